@@ -13,19 +13,21 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
-use crate::budget::Budget;
-use crate::care::Care;
+use crate::background::BackgroundTasks;
+use crate::batch::decoding::Decoding;
+use crate::cluster::metadata::{self, Metadata, OpenError};
+use crate::cluster::producer_ids::ProducerIds;
 use crate::config::{Config, HostPort};
 use crate::data_dir::{DataDir, DataDirError};
-use crate::decoding::Decoding;
-use crate::in_place::InPlace;
-use crate::meta::{self, Metadata, OpenError};
+use crate::partition::local::inline_flush::InlineFlushPolicy;
+use crate::partition::state::producers::ProducerLimits;
 use crate::partition::{Appends, PartitionEnv, PartitionLimits};
-use crate::producer_ids::ProducerIds;
-use crate::producers::ProducerLimits;
-use crate::request_memory::RequestMemory;
-use crate::seldom::Seldom;
 use crate::topics::{self, Topics, TopicsError};
+use crate::util::budget::Budget;
+use crate::util::log_throttle::LogThrottle;
+use crate::util::request_memory::RequestMemory;
+
+pub use self::BrokerEnv as Surroundings;
 
 /// The id of the one broker of a cluster of one.
 pub const BROKER_ID: i32 = 1;
@@ -64,15 +66,15 @@ pub struct Broker<F: FileSystem> {
     /// Where batches are taken apart.
     pub decoding: Decoding,
     /// Which batches are written by the thread that read them.
-    pub in_place: InPlace,
+    pub in_place: InlineFlushPolicy,
     /// That a client waits for a consumer group.
-    pub groups: Seldom,
+    pub groups: LogThrottle,
     /// That a connection was closed for what came on it, which was no request.
-    pub nonsense: Seldom,
+    pub nonsense: LogThrottle,
     /// That a connection was closed for another reason.
-    pub cut_off: Seldom,
+    pub cut_off: LogThrottle,
     meta: Metadata<F>,
-    care: Care,
+    background: BackgroundTasks,
 }
 
 /// Why a broker does not start. Nothing was deleted.
@@ -100,13 +102,13 @@ pub enum StartError {
 
 /// What a broker takes from outside.
 #[derive(Debug)]
-pub struct Surroundings<F: FileSystem> {
+pub struct BrokerEnv<F: FileSystem> {
     /// The file system.
     pub fs: Arc<F>,
     /// How appends reach it.
     pub appends: Appends<F>,
     /// Which of them are made by the thread that read them.
-    pub in_place: InPlace,
+    pub in_place: InlineFlushPolicy,
     /// Time.
     pub clock: Arc<dyn Clock>,
     /// Randomness: for the ids of the cluster and of topics and segments.
@@ -122,9 +124,9 @@ impl<F: FileSystem> Broker<F> {
     pub async fn start(
         config: Config,
         advertised: HostPort,
-        surroundings: Surroundings<F>,
+        surroundings: BrokerEnv<F>,
     ) -> Result<Arc<Self>, StartError> {
-        let Surroundings {
+        let BrokerEnv {
             fs,
             appends,
             in_place,
@@ -146,7 +148,7 @@ impl<F: FileSystem> Broker<F> {
             recovery_point_bytes: config.recovery_point_bytes,
             ..WalConfig::new(data_dir.path())
         };
-        let setup = meta::Setup {
+        let setup = metadata::Setup {
             fs: Arc::clone(&fs),
             clock: Arc::clone(&clock),
             broker: sq_meta::Broker {
@@ -160,7 +162,7 @@ impl<F: FileSystem> Broker<F> {
             reserve: wal.reserve.clone(),
             commit_delay: config.meta.commit_delay,
         };
-        let meta = meta::open(&data_dir, setup, |topic| {
+        let meta = metadata::open(&data_dir, setup, |topic| {
             let overrides = topics::overrides_of(topic).unwrap_or_default();
             topics::wal_config(&wal, &overrides.over(&config.topic))
         })
@@ -175,7 +177,7 @@ impl<F: FileSystem> Broker<F> {
             roll: config.roll.clone(),
             node: Node::new(Arc::clone(&clock), config.roll.preparations),
             opening: Semaphore::new(OPENING_AT_A_TIME),
-            full: Seldom::default(),
+            full: LogThrottle::default(),
             runtime: Handle::current(),
         });
         time_a_commit(&meta, &env);
@@ -186,9 +188,9 @@ impl<F: FileSystem> Broker<F> {
             meta.close().await;
         }
         let topics = topics?;
-        let care = Care::begin(&topics, &clock, &config);
+        let background = BackgroundTasks::begin(&topics, &clock, &config);
         Ok(Arc::new(Self {
-            care,
+            background,
             identity: Identity {
                 cluster_id: kafka_text(stamp.cluster_id),
                 broker_id: stamp.broker_id,
@@ -205,16 +207,16 @@ impl<F: FileSystem> Broker<F> {
             fetch_memory: Budget::new(config.limits.fetch_memory_bytes),
             decoding: Decoding::default(),
             in_place,
-            groups: Seldom::default(),
-            nonsense: Seldom::default(),
-            cut_off: Seldom::default(),
+            groups: LogThrottle::default(),
+            nonsense: LogThrottle::default(),
+            cut_off: LogThrottle::default(),
             config,
         }))
     }
 
     /// In how many places the check of what nobody reads found damage since the start.
     pub fn damage_found(&self) -> u64 {
-        self.care.damage_found()
+        self.background.damage_found()
     }
 
     /// Closes every partition cleanly, so that the next start has the least to find out. Says of how many

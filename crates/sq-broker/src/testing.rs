@@ -17,10 +17,10 @@ use sq_storage::TopicName;
 use sq_storage::log::Executor;
 use tracing::subscriber::DefaultGuard;
 
-use crate::broker::{Broker, StartError, Surroundings};
+use crate::broker::{Broker, BrokerEnv, StartError};
 use crate::config::{Config, HostPort, RollConfig, TopicOverrides};
-use crate::in_place::InPlace;
 use crate::partition::Appends;
+use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::topics::NewTopic;
 
 /// The data directory of the tests.
@@ -130,13 +130,13 @@ pub(crate) async fn try_start_with(
     config.roll.longest_wait = Duration::from_millis(1);
     set(&mut config);
     let fs = Arc::new(fs.for_this_process());
-    let surroundings = Surroundings {
+    let surroundings = BrokerEnv {
         fs: Arc::clone(&fs),
         appends: Appends {
             fs,
             executor: Executor::Runtime(tokio::runtime::Handle::current()),
         },
-        in_place: InPlace::never(),
+        in_place: InlineFlushPolicy::never(),
         clock,
         rng: StdRng::seed_from_u64(seed),
     };

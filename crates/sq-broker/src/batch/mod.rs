@@ -20,6 +20,7 @@
 //! header can't be right about its greatest timestamp.
 
 mod codec;
+pub mod decoding;
 mod header;
 mod lookup;
 mod validate;

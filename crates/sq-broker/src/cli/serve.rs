@@ -17,12 +17,12 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 use super::LogLines;
-use crate::atomic_file;
-use crate::broker::{Broker, StartError, Surroundings};
+use crate::broker::{Broker, BrokerEnv, StartError};
 use crate::config::{Config, ConfigError, HostPort, MAX_SYNC_INTERVAL_MS};
-use crate::in_place::InPlace;
 use crate::partition::Appends;
+use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::server::Server;
+use crate::util::atomic_file;
 
 /// The largest settings file that is read, in bytes.
 const MAX_CONFIG_BYTES: usize = 1 << 20;
@@ -146,14 +146,14 @@ impl ServeArgs {
         let rng = StdRng::try_from_rng(&mut SysRng)
             .map_err(|error| ServeError::Entropy(error.to_string()))?;
         let threads = AppendThreads::start(APPEND_THREADS).map_err(ServeError::Threads)?;
-        let surroundings = Surroundings {
+        let surroundings = BrokerEnv {
             // A successor, too, is prepared past the cache that its appends go past.
             fs: disk(OsFileSystem::blocking_pool()),
             appends: Appends {
                 fs: disk(OsFileSystem::inline()),
                 executor: Executor::Threads(threads),
             },
-            in_place: InPlace::start(&Handle::current()).map_err(ServeError::Threads)?,
+            in_place: InlineFlushPolicy::start(&Handle::current()).map_err(ServeError::Threads)?,
             clock: Arc::new(SystemClock),
             rng,
         };

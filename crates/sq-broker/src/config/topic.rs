@@ -10,7 +10,7 @@ use sq_storage::Retention;
 
 use super::fixed;
 use super::nearest::{nearest, suggestion};
-use crate::quote::quote;
+use crate::util::quote::quote;
 
 /// A setting of a topic that can be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

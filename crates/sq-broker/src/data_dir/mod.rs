@@ -15,9 +15,9 @@
 //! | `@orphans/{n}/{topic}` | a directory that belonged to no topic, moved out of the way, kept |
 //! | `@orphans/{n}/{topic}/{partition}` | one that belonged to no partition of its topic, the same |
 
+mod cleanup;
 mod epoch;
-mod stamp;
-mod tidy;
+mod identity;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,10 +28,10 @@ use sq_sim::{DirEntry, EntryKind, FileLock, FileSystem, create_dir_durably};
 use sq_storage::TopicName;
 use uuid::Uuid;
 
-pub use stamp::{Stamp, StampDamage};
+pub use identity::{DirectoryIdentity, DirectoryIdentity as Stamp, StampDamage};
 
-use crate::atomic_file::{self, TEMPORARY_SUFFIX};
-use stamp::STAMP_LEN;
+use crate::util::atomic_file::{self, TEMPORARY_SUFFIX};
+use identity::STAMP_LEN;
 
 const LOCK_FILE: &str = "@lock";
 const STAMP_FILE: &str = "@stamp";
@@ -85,7 +85,7 @@ pub enum DataDirError {
 pub struct DataDir<F: FileSystem> {
     fs: Arc<F>,
     path: PathBuf,
-    stamp: Stamp,
+    stamp: DirectoryIdentity,
     leader_epoch: AtomicI32,
     holds_topics: bool,
     _lock: Box<dyn FileLock>,
@@ -136,7 +136,7 @@ impl<F: FileSystem> DataDir<F> {
                     name,
                 });
             }
-            Stamp {
+            DirectoryIdentity {
                 cluster_id: new_cluster_id,
                 broker_id,
             }
@@ -175,7 +175,7 @@ impl<F: FileSystem> DataDir<F> {
     }
 
     /// Whose it is.
-    pub fn stamp(&self) -> Stamp {
+    pub fn stamp(&self) -> DirectoryIdentity {
         self.stamp
     }
 

@@ -14,8 +14,8 @@ use uuid::Uuid;
 use super::describe_configs::{Described, describe_topic};
 use super::{short, text};
 use crate::broker::Broker;
+use crate::cluster::metadata::MetaError;
 use crate::config::{TopicKey, TopicOverrides};
-use crate::meta::MetaError;
 use crate::protocol::ResponseError;
 use crate::topics::{CreateTopicError, NewTopic};
 

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{short, text};
 use crate::broker::Broker;
-use crate::meta::{MetaError, TopicId};
+use crate::cluster::metadata::{MetaError, TopicId};
 use crate::protocol::ResponseError;
 use crate::topics::{DeleteTopicError, TopicMap};
 

@@ -17,11 +17,11 @@ use tokio::sync::watch;
 
 use super::{Caller, finish, text};
 use crate::batch::BatchHeader;
-use crate::budget::Held;
 use crate::config::Config;
 use crate::partition::DeleteTo;
 use crate::protocol::{Api, FetchedPartition, Request, RequestBody, ResponseBody, ResponseError};
 use crate::testing::{TestBroker, batch, block_on, broker, disk, in_time, new_topic, pass};
+use crate::util::budget::MemoryPermit;
 
 fn name() -> WireName {
     WireName(text("t"))
@@ -42,7 +42,9 @@ async fn ask(broker: &TestBroker, api: Api, version: i16, body: RequestBody) -> 
         client_id: None,
         body,
     };
-    finish(broker, &caller, request, Held::nothing()).await.body
+    finish(broker, &caller, request, MemoryPermit::nothing())
+        .await
+        .body
 }
 
 /// Produces one batch, and gives its base offset.

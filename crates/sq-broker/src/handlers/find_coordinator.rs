@@ -8,7 +8,7 @@ use sq_sim::FileSystem;
 use super::text;
 use crate::broker::Broker;
 use crate::protocol::ResponseError;
-use crate::quote::quote;
+use crate::util::quote::quote;
 
 /// The first version that asks for several keys at once (KIP-699).
 const BATCHED: i16 = 4;
@@ -31,7 +31,7 @@ pub(super) fn handle<F: FileSystem>(
     let (error, message) = refusal(request.key_type);
     // Clients ask again and again, and tell nobody why they read nothing.
     if request.key_type == GROUP
-        && let Some(left_out) = broker.groups.say(broker.clock.now())
+        && let Some(left_out) = broker.groups.should_log(broker.clock.now())
     {
         let group = keys.first().map(|key| quote(key)).unwrap_or_default();
         // Who assigns partitions asks as well, and can't be told from who joins.

@@ -16,8 +16,8 @@ use uuid::Uuid;
 
 use super::{operations, text};
 use crate::broker::Broker;
+use crate::cluster::metadata::{MetaError, TopicId};
 use crate::config::TopicOverrides;
-use crate::meta::{MetaError, TopicId};
 use crate::partition::Partition;
 use crate::protocol::ResponseError;
 use crate::topics::{CreateTopicError, NewTopic, Topic};

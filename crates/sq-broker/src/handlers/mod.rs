@@ -31,9 +31,9 @@ pub use fetch::{FetchCursor, ReadAhead};
 pub use produce::{ProduceFailed, Produced};
 
 use crate::broker::Broker;
-use crate::budget::Held;
 use crate::partition::{Partition, Unavailable};
 use crate::protocol::{Request, RequestBody, ResponseBody, ResponseError};
+use crate::util::budget::MemoryPermit;
 
 /// Who sent a request.
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +72,7 @@ pub struct Answer {
     /// The response's body.
     pub body: ResponseBody,
     /// The part of the fetch memory that its batches take.
-    pub memory: Held,
+    pub memory: MemoryPermit,
 }
 
 /// What becomes of a request.
@@ -81,7 +81,7 @@ pub enum Begun<F: FileSystem> {
     /// A produce request whose batches are queued.
     Produce(Produced<F>),
     /// Any other request, with nothing done yet.
-    Later(Box<Request>, Held),
+    Later(Box<Request>, MemoryPermit),
 }
 
 /// Does the part of a request that has to be done in the order of arrival: queueing the batches of a
@@ -94,7 +94,7 @@ pub async fn begin<F: FileSystem>(
     broker: &Broker<F>,
     sender: Sender,
     request: Request,
-    memory: Held,
+    memory: MemoryPermit,
     stop: &mut watch::Receiver<bool>,
 ) -> Begun<F> {
     match request.body {
@@ -115,7 +115,7 @@ pub async fn finish<F: FileSystem>(
     broker: &Broker<F>,
     caller: &Caller,
     request: Request,
-    memory: Held,
+    memory: MemoryPermit,
 ) -> Answer {
     let version = request.version;
     if waits_for_its_turn(&request.body) {
@@ -127,8 +127,15 @@ pub async fn finish<F: FileSystem>(
         }
         RequestBody::Produce(body) => {
             let mut stop = caller.hurry.clone();
-            let produced =
-                produce::begin(broker, version, body, Held::nothing(), None, &mut stop).await;
+            let produced = produce::begin(
+                broker,
+                version,
+                body,
+                MemoryPermit::nothing(),
+                None,
+                &mut stop,
+            )
+            .await;
             ResponseBody::Produce(produced.finish().await.response)
         }
         RequestBody::ListOffsets(body) => {
@@ -171,7 +178,7 @@ pub async fn finish<F: FileSystem>(
     };
     Answer {
         body,
-        memory: Held::nothing(),
+        memory: MemoryPermit::nothing(),
     }
 }
 

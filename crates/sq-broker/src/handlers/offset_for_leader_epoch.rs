@@ -11,8 +11,8 @@ use sq_sim::FileSystem;
 
 use super::{check_leader_epoch, unavailable, wire_offset};
 use crate::broker::Broker;
-use crate::leader_epochs::EpochEnd;
 use crate::partition::Partition;
+use crate::partition::state::leader_epochs::EpochEnd;
 use crate::protocol::ResponseError;
 
 /// What stands for an epoch, and for an offset, that there isn't.

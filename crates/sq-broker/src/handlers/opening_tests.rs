@@ -19,9 +19,9 @@ use sq_sim::{
 use tokio::sync::watch;
 
 use super::{Begun, Caller, FetchCursor, Sender, begin, finish, text};
-use crate::budget::Held;
 use crate::protocol::{Api, Request, RequestBody, ResponseBody, ResponseError};
 use crate::testing::{self, DIR, TestBroker, batch, block_on, in_time, new_topic, pass};
+use crate::util::budget::MemoryPermit;
 
 /// The longest that a request may wait for what is being opened.
 const SHORT: Duration = Duration::from_secs(4);
@@ -79,7 +79,15 @@ impl Machine {
             waits: false,
         };
         let answer = async {
-            match begin(&self.broker, sender, request, Held::nothing(), &mut stop).await {
+            match begin(
+                &self.broker,
+                sender,
+                request,
+                MemoryPermit::nothing(),
+                &mut stop,
+            )
+            .await
+            {
                 Begun::Produce(produced) => ResponseBody::Produce(produced.finish().await.response),
                 Begun::Later(request, memory) => {
                     finish(&self.broker, &caller, *request, memory).await.body

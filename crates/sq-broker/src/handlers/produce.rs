@@ -18,14 +18,14 @@ use crate::batch::{
     BatchError, BatchHeader, check_timestamp, greatest_timestamp, validate_produced,
 };
 use crate::broker::Broker;
-use crate::budget::Held;
-use crate::in_place::Leave;
+use crate::partition::local::inline_flush::InlineFlushPermit;
+use crate::partition::state::producers::ProducerStamp;
 use crate::partition::{AppendError, Appended, NewBatch, PendingAppend};
-use crate::producers::ProducerStamp;
 use crate::protocol::ResponseError;
 use crate::protocol::frame::READ_CHUNK;
-use crate::quote::quote;
 use crate::topics::Topic;
+use crate::util::budget::MemoryPermit;
+use crate::util::quote::quote;
 
 /// No acknowledgement: the response is left out.
 const ACKS_NONE: i16 = 0;
@@ -82,8 +82,8 @@ pub(super) async fn begin<F: FileSystem>(
     broker: &Broker<F>,
     version: i16,
     request: ProduceRequest,
-    memory: Held,
-    here: Option<Leave<'_>>,
+    memory: MemoryPermit,
+    here: Option<InlineFlushPermit<'_>>,
     stop: &mut watch::Receiver<bool>,
 ) -> Produced<F> {
     let memory = Arc::new(memory);
@@ -141,7 +141,7 @@ async fn queue<F: FileSystem>(
     topic: Option<&Topic<F>>,
     version: i16,
     data: PartitionProduceData,
-    memory: &Arc<Held>,
+    memory: &Arc<MemoryPermit>,
     here: bool,
 ) -> Queued<F> {
     let unknown = || {
@@ -334,7 +334,7 @@ mod tests {
             .with_acks(-1)
             .with_topic_data(vec![topic]);
         let (_going_on, mut stop) = watch::channel(false);
-        let produced = begin(broker, 9, request, Held::nothing(), None, &mut stop).await;
+        let produced = begin(broker, 9, request, MemoryPermit::nothing(), None, &mut stop).await;
         let outcome = in_time(clock, produced.finish()).await;
         outcome.response.responses[0].partition_responses[0].clone()
     }

@@ -8,8 +8,8 @@ use sq_storage::log::{Append, Summed};
 
 use super::Unavailable;
 use crate::batch::{BatchHeader, assign};
-use crate::budget::Held;
-use crate::producers::{ProducerStamp, Verdict};
+use crate::partition::state::producers::{ProducerStamp, Verdict};
+use crate::util::budget::MemoryPermit;
 
 /// A validated record batch, as it came from the client.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ pub struct NewBatch {
     /// Who sent it, if it was an idempotent producer.
     pub producer: Option<ProducerStamp>,
     /// What is held while the batch waits to be stored.
-    pub memory: Option<Arc<Held>>,
+    pub memory: Option<Arc<MemoryPermit>>,
 }
 
 /// A batch that is durable.
@@ -116,7 +116,7 @@ impl NewBatch {
 
     /// The same batch, holding its request's memory until it is stored or refused.
     #[must_use]
-    pub fn holding(self, memory: &Arc<Held>) -> Self {
+    pub fn holding(self, memory: &Arc<MemoryPermit>) -> Self {
         Self {
             memory: Some(Arc::clone(memory)),
             ..self

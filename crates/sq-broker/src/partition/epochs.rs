@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering;
 
 use sq_sim::FileSystem;
 
-use super::gather::lock;
-use super::{Gate, Open, Partition, Unavailable};
-use crate::leader_epochs::EpochEnd;
+use super::state::snapshot::lock;
+use super::{LifecycleState, Open, Partition, Unavailable};
+use crate::partition::state::leader_epochs::EpochEnd;
 
 impl<F: FileSystem> Partition<F> {
     /// The epoch in which its records are written now.
@@ -19,7 +19,10 @@ impl<F: FileSystem> Partition<F> {
     pub fn leadership(&self) -> (i32, bool) {
         // Under the gate's lock, or there might be none in the epoch that has one.
         let gate = self.shared.gate.borrow();
-        (self.leader_epoch(), !matches!(&*gate, Gate::Failed(_)))
+        (
+            self.leader_epoch(),
+            !matches!(&*gate, LifecycleState::Failed(_)),
+        )
     }
 
     /// The epoch that an offset belongs to, if the log is open and knows.
@@ -30,7 +33,7 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Up to where what was read in an epoch is what is there; see
-    /// [`LeaderEpochs::end_of`](crate::leader_epochs::LeaderEpochs::end_of). It waits for the log as
+    /// [`LeaderEpochs::end_of`](crate::partition::state::leader_epochs::LeaderEpochs::end_of). It waits for the log as
     /// [`reader_soon`](Self::reader_soon) does.
     ///
     /// # Errors

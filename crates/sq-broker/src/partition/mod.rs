@@ -9,15 +9,9 @@
 mod append;
 mod delete;
 mod epochs;
-mod gather;
-mod head;
-mod intake;
-mod later;
-mod life;
-mod open;
-pub(crate) mod pause;
-mod snapshots;
-mod upkeep;
+mod lifecycle;
+pub mod local;
+pub mod state;
 mod waiters;
 
 use std::fmt;
@@ -36,13 +30,13 @@ pub use append::{AppendError, Appended, NewBatch};
 pub use delete::{DeleteError, DeleteTo};
 pub use waiters::WaitGuard;
 
+use crate::cluster::metadata::Metadata;
 use crate::config::RollConfig;
-use crate::meta::Metadata;
-use crate::producers::{ProducerLimits, ProducerStamp, ProducerTable};
-use crate::seldom::Seldom;
-use gather::SharedProducers;
-use head::PartitionHead;
-use intake::Batches;
+use crate::partition::state::producers::{ProducerLimits, ProducerStamp, ProducerTable};
+use crate::util::log_throttle::LogThrottle;
+use local::append::Batches;
+use local::writer::PartitionHead;
+use state::snapshot::SharedProducers;
 use waiters::Waiters;
 
 /// For how long from its beginning on an opening is waited for. Requests share this time, however many come:
@@ -73,7 +67,7 @@ pub struct PartitionEnv<F: FileSystem> {
     /// Bounds how many partitions are opened at a time.
     pub opening: Semaphore,
     /// That the disk is full, which all of them find.
-    pub full: Seldom,
+    pub full: LogThrottle,
     /// Where everything runs that is not an append.
     pub runtime: Handle,
 }
@@ -162,7 +156,7 @@ struct Open<F: FileSystem> {
 
 /// What stands between a partition's handles and its log.
 #[derive(Debug)]
-enum Gate<F: FileSystem> {
+enum LifecycleState<F: FileSystem> {
     Opening,
     Open(Arc<Open<F>>),
     /// It could not be opened, and is tried again.
@@ -178,7 +172,7 @@ enum Gate<F: FileSystem> {
     },
 }
 
-impl<F: FileSystem> Gate<F> {
+impl<F: FileSystem> LifecycleState<F> {
     /// The log, or why there is none.
     fn log(&self) -> Result<Arc<Open<F>>, Unavailable> {
         match self {
@@ -206,7 +200,7 @@ pub struct Partition<F: FileSystem> {
 /// What a partition's handle and those at work for it share.
 #[derive(Debug)]
 struct Shared<F: FileSystem> {
-    gate: watch::Sender<Gate<F>>,
+    gate: watch::Sender<LifecycleState<F>>,
     /// Changes with the gate, under its lock.
     leader_epoch: AtomicI32,
     clock: Arc<dyn Clock>,
@@ -219,7 +213,7 @@ struct Shared<F: FileSystem> {
     /// Held by whoever deletes records, or lets go of old ones.
     deleting: Arc<tokio::sync::Mutex<()>>,
     /// That it could not be read, which everybody finds who tries.
-    unreadable: Seldom,
+    unreadable: LogThrottle,
 }
 
 impl<F: FileSystem> Shared<F> {
@@ -234,7 +228,9 @@ impl<F: FileSystem> Shared<F> {
             log => return log,
         }
         let mut gate = self.gate.subscribe();
-        let gate = gate.wait_for(|gate| !matches!(gate, Gate::Opening)).await;
+        let gate = gate
+            .wait_for(|gate| !matches!(gate, LifecycleState::Opening))
+            .await;
         gate.map_err(|_| Unavailable::Closed)?.log()
     }
 
@@ -309,7 +305,7 @@ impl<F: FileSystem> Partition<F> {
         leader_epoch: i32,
     ) -> Self {
         let shared = Arc::new(Shared {
-            gate: watch::Sender::new(Gate::Opening),
+            gate: watch::Sender::new(LifecycleState::Opening),
             leader_epoch: AtomicI32::new(leader_epoch),
             patient_until: env.clock.now() + OPENING_PATIENCE,
             clock: Arc::clone(&env.clock),
@@ -317,10 +313,10 @@ impl<F: FileSystem> Partition<F> {
             waiters: Waiters::default(),
             appended_bytes: AtomicU64::new(0),
             deleting: Arc::default(),
-            unreadable: Seldom::default(),
+            unreadable: LogThrottle::default(),
         });
         let runtime = env.runtime.clone();
-        life::begin(env, id.clone(), config, leader_epoch, &shared);
+        lifecycle::begin(env, id.clone(), config, leader_epoch, &shared);
         Self {
             id,
             runtime,
@@ -413,12 +409,12 @@ impl<F: FileSystem> Partition<F> {
     /// Takes in that a request could not read what the log holds. If that is to be logged: how often it was not since
     /// the last time.
     pub fn say_unreadable(&self) -> Option<u64> {
-        self.shared.unreadable.say(self.shared.clock.now())
+        self.shared.unreadable.should_log(self.shared.clock.now())
     }
 
     /// Whether the log is still being opened.
     pub fn is_opening(&self) -> bool {
-        matches!(&*self.shared.gate.borrow(), Gate::Opening)
+        matches!(&*self.shared.gate.borrow(), LifecycleState::Opening)
     }
 
     /// Whether the log could not be opened, or is closed.
@@ -430,7 +426,10 @@ impl<F: FileSystem> Partition<F> {
     /// Whether it was closed, for good.
     pub fn is_closed(&self) -> bool {
         let gate = self.shared.gate.borrow();
-        matches!(&*gate, Gate::Closing { .. } | Gate::Closed { .. })
+        matches!(
+            &*gate,
+            LifecycleState::Closing { .. } | LifecycleState::Closed { .. }
+        )
     }
 
     /// Wakes `waiter` at every append, and when the partition opens or closes, until the guard is dropped.
@@ -489,8 +488,8 @@ impl<F: FileSystem> Partition<F> {
     /// for a log that is going to be deleted; any other is closed so that it opens quickly.
     pub fn begin_close(&self, discard: bool) -> Closing<F> {
         let closed = Closing(self.shared.gate.subscribe());
-        if let Some(open) = life::begin_to_close(&self.shared, discard) {
-            let end = life::end(Arc::clone(&self.shared), open, discard);
+        if let Some(open) = lifecycle::begin_to_close(&self.shared, discard) {
+            let end = lifecycle::end(Arc::clone(&self.shared), open, discard);
             // Whoever wants to know when it has ended has the other half.
             drop(self.runtime.spawn(end));
         }
@@ -500,16 +499,16 @@ impl<F: FileSystem> Partition<F> {
 
 /// A partition that is being closed.
 #[derive(Debug)]
-pub struct Closing<F: FileSystem>(watch::Receiver<Gate<F>>);
+pub struct Closing<F: FileSystem>(watch::Receiver<LifecycleState<F>>);
 
 impl<F: FileSystem> Closing<F> {
     /// Waits until the log is closed. Whether all that was acknowledged is durable, where it is to be kept: what is
     /// not was logged.
     pub async fn closed(mut self) -> bool {
-        let is_closed = |gate: &Gate<F>| matches!(gate, Gate::Closed { .. });
+        let is_closed = |gate: &LifecycleState<F>| matches!(gate, LifecycleState::Closed { .. });
         let gate = self.0.wait_for(is_closed).await;
         // An error means that the partition is gone.
-        !gate.is_ok_and(|gate| matches!(*gate, Gate::Closed { is_durable: false }))
+        !gate.is_ok_and(|gate| matches!(*gate, LifecycleState::Closed { is_durable: false }))
     }
 }
 

@@ -20,10 +20,10 @@ use super::{
 };
 use crate::batch::{BatchHeader, validate_produced};
 use crate::config::RollConfig;
-use crate::leader_epochs::LeaderEpochs;
-use crate::producers::{ProducerLimits, ProducerStamp, ProducerTable};
-use crate::seldom::Seldom;
+use crate::partition::state::leader_epochs::LeaderEpochs;
+use crate::partition::state::producers::{ProducerLimits, ProducerStamp, ProducerTable};
 use crate::testing::{DIR, Logged, Stop, batch, block_on, in_time, pass};
+use crate::util::log_throttle::LogThrottle;
 
 const PARTITION: &str = "/data/orders/0";
 
@@ -85,7 +85,7 @@ impl Machine {
             roll: RollConfig::default(),
             node: Node::new(Arc::new(self.clock.clone()), 1),
             opening: Semaphore::new(1),
-            full: Seldom::default(),
+            full: LogThrottle::default(),
         };
         let id = PartitionId {
             topic: TopicName::new("orders").unwrap(),

@@ -19,15 +19,15 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use super::eager::Eager;
-use super::owing::{InFlight, Owing};
-use super::pace::Pace;
-use super::reply::{Owed, Reply, ReplyError};
+use super::reply::{PendingResponse, Reply, ReplyError};
+use super::response_queue::{InFlight, ResponseQueue};
+use super::timeouts::ProgressTimeout;
 use crate::broker::Broker;
-use crate::budget::{Budget, Held};
 use crate::handlers::{self, Begun, Caller, FetchCursor, ReadAhead, Sender};
 use crate::protocol::frame::{self, FrameError, Unsent};
 use crate::protocol::{Checked, DecodeError};
-use crate::request_memory::SMALL_BYTES;
+use crate::util::budget::{Budget, MemoryPermit};
+use crate::util::request_memory::SMALL_BYTES;
 
 /// Requests of one connection that are under way at a time.
 const REQUESTS_AT_A_TIME: usize = 256;
@@ -119,7 +119,7 @@ struct Connection<F: FileSystem> {
     ahead: Arc<ReadAhead>,
     /// Bytes of this connection's requests in flight.
     memory: Budget,
-    owing: Owing<F>,
+    owing: ResponseQueue<F>,
 }
 
 /// Serves a connection until the client closes it, something is wrong, or the broker stops.
@@ -142,7 +142,7 @@ where
         cursor: Arc::new(Mutex::new(FetchCursor::default())),
         ahead: Arc::default(),
         memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
-        owing: Owing::new(REQUESTS_AT_A_TIME),
+        owing: ResponseQueue::new(REQUESTS_AT_A_TIME),
     });
     let reading = async {
         let outcome = connection.read_all(reader, stop).await;
@@ -241,10 +241,10 @@ impl<F: FileSystem> Connection<F> {
         reader: &mut R,
         buffer: &mut BytesMut,
         length: usize,
-    ) -> Result<(Checked, Held, (Held, Held)), ConnectionError> {
+    ) -> Result<(Checked, MemoryPermit, (MemoryPermit, MemoryPermit)), ConnectionError> {
         let own = self.memory.take(length).await;
         let (node, clock) = (&self.broker.request_memory, &*self.broker.clock);
-        let mut bytes = Held::nothing();
+        let mut bytes = MemoryPermit::nothing();
         let mut part = length.min(SMALL_BYTES);
         self.part(reader, buffer, (length, part), &bytes).await?;
         while part < length {
@@ -273,11 +273,11 @@ impl<F: FileSystem> Connection<F> {
         reader: &mut R,
         buffer: &mut BytesMut,
         (length, part): (usize, usize),
-        held: &Held,
+        held: &MemoryPermit,
     ) -> Result<(), ConnectionError> {
         let clock = &self.broker.clock;
         let before = buffer.len();
-        let mut pace = Pace::begin(clock.now());
+        let mut pace = ProgressTimeout::begin(clock.now());
         loop {
             tokio::select! {
                 biased;
@@ -300,10 +300,10 @@ impl<F: FileSystem> Connection<F> {
     async fn begin(
         &self,
         frame: Checked,
-        memory: Held,
+        memory: MemoryPermit,
         waits: bool,
         stop: &mut watch::Receiver<bool>,
-    ) -> Result<Owed<F>, ConnectionError> {
+    ) -> Result<PendingResponse<F>, ConnectionError> {
         let request = match frame.decode() {
             Ok(request) => request,
             Err(
@@ -314,7 +314,7 @@ impl<F: FileSystem> Connection<F> {
                 tracing::info!(peer = %self.peer, %error, "answered with what is spoken");
                 return error
                     .into_answer()
-                    .map(Owed::ready)
+                    .map(PendingResponse::ready)
                     .ok_or(ConnectionError::Idle);
             }
             Err(error) => return Err(error.into()),
@@ -326,7 +326,9 @@ impl<F: FileSystem> Connection<F> {
         };
         let begun = handlers::begin(&self.broker, sender, request, memory, stop).await;
         Ok(match begun {
-            Begun::Produce(produced) => Owed::produced(produced, version, correlation_id),
+            Begun::Produce(produced) => {
+                PendingResponse::produced(produced, version, correlation_id)
+            }
             Begun::Later(request, memory) => {
                 let broker = Arc::clone(&self.broker);
                 let (turn_sender, turn) = watch::channel(false);
@@ -344,9 +346,9 @@ impl<F: FileSystem> Connection<F> {
                 if is_a_change {
                     // What was sent behind it may be about what it changes, and is not begun before.
                     let reply = Box::pin(execution).await.map_err(ReplyError::from)?;
-                    return Ok(Owed::ready(reply.encoded));
+                    return Ok(PendingResponse::ready(reply.encoded));
                 }
-                Owed::task(tokio::spawn(execution), turn_sender)
+                PendingResponse::task(tokio::spawn(execution), turn_sender)
             }
         })
     }
@@ -374,7 +376,7 @@ impl<F: FileSystem> Connection<F> {
     ) -> Result<(), ConnectionError> {
         let clock = &self.broker.clock;
         let mut unsent = Unsent::of(&reply.encoded);
-        let mut pace = Pace::begin(clock.now());
+        let mut pace = ProgressTimeout::begin(clock.now());
         loop {
             tokio::select! {
                 biased;

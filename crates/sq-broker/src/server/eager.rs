@@ -146,12 +146,12 @@ mod tests {
     use sq_storage::{TopicName, WalConfig, WalWriter};
     use tokio::task::{JoinSet, yield_now};
 
-    use super::super::owing::{InFlight, Owing};
-    use super::super::reply::Owed;
+    use super::super::reply::PendingResponse;
+    use super::super::response_queue::{InFlight, ResponseQueue};
     use super::*;
-    use crate::budget::Held;
     use crate::protocol::{self, ResponseBody, response};
     use crate::testing::{DIR, block_on, disk};
+    use crate::util::budget::MemoryPermit;
 
     async fn log(threads: usize) -> Log<InMemoryFileSystem> {
         let fs = Arc::new(disk(1).await);
@@ -215,10 +215,10 @@ mod tests {
             let body = ResponseBody::ApiVersions(response::api_versions(0));
             let encoded = protocol::encode(0, 0, body).unwrap();
             let went_on = |log: Log<InMemoryFileSystem>| {
-                let owing = Owing::<InMemoryFileSystem>::new(2);
+                let owing = ResponseQueue::<InMemoryFileSystem>::new(2);
                 owing.push(InFlight {
-                    owed: Owed::ready(encoded.clone()),
-                    memory: (Held::nothing(), Held::nothing()),
+                    owed: PendingResponse::ready(encoded.clone()),
+                    memory: (MemoryPermit::nothing(), MemoryPermit::nothing()),
                 });
                 eagerly(async move {
                     let went_on = append(&log).await;

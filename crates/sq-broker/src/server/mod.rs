@@ -2,9 +2,9 @@
 
 mod connection;
 mod eager;
-mod owing;
-mod pace;
 mod reply;
+mod response_queue;
+mod timeouts;
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use crate::broker::Broker;
-use crate::seldom::Seldom;
+use crate::util::log_throttle::LogThrottle;
 
 /// How long the listener rests when it cannot accept: out of file descriptors, most often.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -62,7 +62,7 @@ impl Server {
     ) -> usize {
         let slots = Arc::new(Semaphore::new(broker.config.limits.max_connections));
         let mut connections = JoinSet::new();
-        let (failures, refusals) = (Seldom::default(), Seldom::default());
+        let (failures, refusals) = (LogThrottle::default(), LogThrottle::default());
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -74,7 +74,7 @@ impl Server {
             let (stream, peer) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    if let Some(left_out) = failures.say(broker.clock.now()) {
+                    if let Some(left_out) = failures.should_log(broker.clock.now()) {
                         tracing::warn!(%error, left_out, "connection not accepted");
                     }
                     broker.clock.sleep(ACCEPT_PAUSE).await;
@@ -82,7 +82,7 @@ impl Server {
                 }
             };
             let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else {
-                if let Some(left_out) = refusals.say(broker.clock.now()) {
+                if let Some(left_out) = refusals.should_log(broker.clock.now()) {
                     let most = broker.config.limits.max_connections;
                     tracing::warn!(%peer, most, left_out, "connection refused: limits.max_connections is reached");
                 }
@@ -142,7 +142,7 @@ async fn serve<F: FileSystem>(
             } else {
                 &broker.cut_off
             };
-            if let Some(left_out) = seldom.say(broker.clock.now()) {
+            if let Some(left_out) = seldom.should_log(broker.clock.now()) {
                 tracing::warn!(%peer, %error, left_out, "connection closed");
             }
         }

@@ -4,16 +4,16 @@ use sq_sim::FileSystem;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::budget::Held;
 use crate::handlers::{Answer, ProduceFailed, Produced};
 use crate::protocol::response::EncodeError;
 use crate::protocol::{self, Encoded, ResponseBody};
+use crate::util::budget::MemoryPermit;
 
 /// An answer ready to be written, and the memory it holds until then.
 #[derive(Debug)]
 pub(super) struct Reply {
     pub(super) encoded: Encoded,
-    memory: Held,
+    memory: MemoryPermit,
 }
 
 /// Why a request can't be answered. All that is left is to close the connection.
@@ -32,7 +32,7 @@ pub(super) enum ReplyError {
 
 /// An answer that is owed.
 #[derive(Debug)]
-pub(super) struct Owed<F: FileSystem>(Kind<F>);
+pub(super) struct PendingResponse<F: FileSystem>(Kind<F>);
 
 #[derive(Debug)]
 enum Kind<F: FileSystem> {
@@ -78,7 +78,7 @@ impl Reply {
     }
 }
 
-impl<F: FileSystem> Owed<F> {
+impl<F: FileSystem> PendingResponse<F> {
     pub(super) fn ready(encoded: Encoded) -> Self {
         Self(Kind::Ready(encoded))
     }
@@ -105,7 +105,7 @@ impl<F: FileSystem> Owed<F> {
         match self.0 {
             Kind::Ready(encoded) => Ok(Some(Reply {
                 encoded,
-                memory: Held::nothing(),
+                memory: MemoryPermit::nothing(),
             })),
             Kind::Produced {
                 produced,
@@ -123,7 +123,7 @@ impl<F: FileSystem> Owed<F> {
                 let body = ResponseBody::Produce(outcome.response);
                 let answer = Answer {
                     body,
-                    memory: Held::nothing(),
+                    memory: MemoryPermit::nothing(),
                 };
                 Ok(Some(Reply::encode(version, correlation_id, answer)?))
             }

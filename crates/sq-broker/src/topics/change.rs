@@ -9,9 +9,9 @@ use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use super::{Changes, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
+use crate::cluster::metadata::{MetaError, TopicId, TopicRecord};
 use crate::config::{TopicConfigError, TopicOverrides};
-use crate::meta::{MetaError, TopicId, TopicRecord};
-use crate::partition::pause;
+use crate::partition::local::backoff;
 
 /// A topic to be created.
 #[derive(Clone, Debug)]
@@ -236,10 +236,10 @@ impl<F: FileSystem> Topics<F> {
         let topics = Arc::downgrade(self);
         let clock = Arc::clone(&self.env.clock);
         tokio::spawn(async move {
-            let mut pause = pause::FIRST;
+            let mut pause = backoff::FIRST;
             loop {
                 clock.sleep(pause).await;
-                pause = (pause * 2).min(pause::LONGEST);
+                pause = (pause * 2).min(backoff::LONGEST);
                 let Some(topics) = topics.upgrade() else {
                     return;
                 };
@@ -316,7 +316,7 @@ impl<F: FileSystem> Topics<F> {
         let clock = Arc::clone(&self.env.clock);
         let removing = Arc::downgrade(&self.removing);
         tokio::spawn(async move {
-            let mut pause = pause::FIRST;
+            let mut pause = backoff::FIRST;
             // Once these topics are no longer served, the next start goes on with it.
             while let Some(removing) = removing.upgrade() {
                 // One at a time: several at once would be as hard on the disk as no pauses.
@@ -329,7 +329,7 @@ impl<F: FileSystem> Topics<F> {
                 tracing::warn!(path = %path.display(), %error, ?pause,
                     "a deleted topic is not all gone");
                 clock.sleep(pause).await;
-                pause = (pause * 2).min(pause::LONGEST);
+                pause = (pause * 2).min(backoff::LONGEST);
             }
         });
     }

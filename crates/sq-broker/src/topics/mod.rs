@@ -17,9 +17,9 @@ use sq_storage::{MaintenanceMode, TopicName, WalConfig};
 
 pub use change::{CreateTopicError, DeleteTopicError, NewTopic};
 
+use crate::cluster::metadata::{Metadata, TopicId, TopicRecord};
 use crate::config::{TopicConfig, TopicConfigError, TopicOverrides};
 use crate::data_dir::DataDir;
-use crate::meta::{Metadata, TopicId, TopicRecord};
 use crate::partition::{Partition, PartitionEnv, PartitionId};
 
 /// Partitions that a topic may have.

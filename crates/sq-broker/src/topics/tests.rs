@@ -10,8 +10,8 @@ use sq_storage::TopicName;
 use super::{CreateTopicError, DeleteTopicError, NewTopic, Topic};
 use crate::batch::BatchHeader;
 use crate::broker::StartError;
+use crate::cluster::metadata::MetaError;
 use crate::config::{Config, TopicOverrides};
-use crate::meta::MetaError;
 use crate::partition::{AppendError, NewBatch, Partition};
 use crate::testing::{
     TestBroker, batch, block_on, broker, cut_short_anywhere, disk, failing_metadata, in_time, pass,

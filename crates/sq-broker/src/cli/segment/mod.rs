@@ -18,7 +18,7 @@ use sq_sim::FileSystem;
 use sq_storage::wal::segment::SegmentHeaderError;
 
 use super::finish;
-use crate::meta::META_LOG_DIR;
+use crate::cluster::metadata::META_LOG_DIR;
 
 /// What `sq segment` can do.
 #[derive(Clone, Debug, Subcommand)]

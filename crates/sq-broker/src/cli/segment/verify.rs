@@ -27,7 +27,7 @@ use sq_storage::wal::segment::{SegmentHeader, SegmentName};
 use super::batch_state::batch_in;
 use super::walk::{Part, Walk};
 use super::{SegmentError, is_metadata};
-use crate::meta::META_LOG_DIR;
+use crate::cluster::metadata::META_LOG_DIR;
 
 /// How deep below a broker's data directory a partition is: its topic's directory, and its own.
 const DEPTH: usize = 2;
@@ -377,7 +377,7 @@ impl Segment {
             Part::Hole {
                 position, error, ..
             }
-            | Part::Rest {
+            | Part::ReconcileMode {
                 position,
                 error,
                 has_data: true,
@@ -386,7 +386,7 @@ impl Segment {
                 self.stop
                     .get_or_insert(format!("at position {position}: {error}"));
             }
-            Part::Rest { .. } => {}
+            Part::ReconcileMode { .. } => {}
         }
     }
 

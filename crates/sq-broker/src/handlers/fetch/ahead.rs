@@ -12,8 +12,8 @@ use sq_sim::{Clock, FileSystem};
 use sq_storage::{LogReader, StoredFrame};
 use tokio::sync::oneshot;
 
-use crate::budget::{Budget, Held};
-use crate::meta::TopicId;
+use crate::cluster::metadata::TopicId;
+use crate::util::budget::{Budget, MemoryPermit};
 
 /// How long memory is held for an answer that is still being sent, and then for a fetch that does not come.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub(super) struct Place {
 }
 
 /// Frames, and the part of the fetch memory that they take.
-type Ready = (Vec<StoredFrame>, Held);
+type Ready = (Vec<StoredFrame>, MemoryPermit);
 
 /// What is read ahead for a connection: one place at most.
 #[derive(Debug, Default)]

@@ -18,10 +18,10 @@ use tokio::sync::Notify;
 
 use super::{Answer, Caller, wire_offset};
 use crate::broker::Broker;
-use crate::budget::Held;
 use crate::partition::Partition;
 use crate::protocol::{FetchResponse, FetchedPartition, FetchedTopic, ResponseBody, ResponseError};
-use crate::request_memory::SMALL_BYTES;
+use crate::util::budget::MemoryPermit;
+use crate::util::request_memory::SMALL_BYTES;
 
 use read::Pass;
 use request::{Fetch, Wanted};
@@ -44,7 +44,7 @@ pub(super) async fn handle<F: FileSystem>(
     caller: &Caller,
     version: i16,
     request: FetchRequest,
-    mut memory: Held,
+    mut memory: MemoryPermit,
 ) -> Answer {
     if !matches!(request.session_epoch, NEW_SESSION | NO_SESSION) {
         // No session is ever opened, so this one is not known. The client then asks for everything.
@@ -55,7 +55,7 @@ pub(super) async fn handle<F: FileSystem>(
         });
         return Answer {
             body,
-            memory: Held::nothing(),
+            memory: MemoryPermit::nothing(),
         };
     }
     let fetch = Fetch::new(broker, version, request);
@@ -177,7 +177,7 @@ async fn sleep_until<F: FileSystem>(broker: &Broker<F>, deadline: Instant) {
 }
 
 /// The response's topics, in the request's order.
-fn respond<F: FileSystem>(fetch: Fetch<F>, pass: Pass) -> (Vec<FetchedTopic>, Held) {
+fn respond<F: FileSystem>(fetch: Fetch<F>, pass: Pass) -> (Vec<FetchedTopic>, MemoryPermit) {
     let mut topics: Vec<FetchedTopic> = fetch
         .topics
         .into_iter()

@@ -11,11 +11,11 @@ use super::ahead::ReadAhead;
 use super::request::{Fetch, Wanted};
 use super::sleep_until;
 use crate::broker::Broker;
-use crate::budget::{Budget, Held};
 use crate::handlers::{unavailable, wire_offset};
-use crate::leader_epochs::EpochEnd;
+use crate::partition::state::leader_epochs::EpochEnd;
 use crate::partition::{Partition, Unavailable};
 use crate::protocol::ResponseError;
+use crate::util::budget::{Budget, MemoryPermit};
 
 /// What one partition gave.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ pub(super) struct Pass {
     /// Bytes that had been appended to all the partitions before any was read.
     pub(super) seen: u64,
     /// The memory that the batches take.
-    pub(super) memory: Held,
+    pub(super) memory: MemoryPermit,
 }
 
 impl Pass {
@@ -77,7 +77,7 @@ impl Pass {
             no_room_at: None,
             max_bytes: fetch.max_bytes.min(fair_share(&broker.fetch_memory)),
             seen,
-            memory: Held::nothing(),
+            memory: MemoryPermit::nothing(),
         };
         for step in 0..fetch.wanted.len() {
             let at = (start + step) % fetch.wanted.len();
@@ -228,7 +228,7 @@ impl Pass {
         bytes: usize,
         is_first: bool,
         deadline: Instant,
-    ) -> Option<Held> {
+    ) -> Option<MemoryPermit> {
         if let Some(held) = broker.fetch_memory.try_take(bytes) {
             return Some(held);
         }
@@ -274,7 +274,7 @@ fn fair_share(memory: &Budget) -> usize {
 }
 
 /// Has it hold `bytes`, if they are free.
-fn top_up(held: &mut Held, bytes: usize, memory: &Budget) -> bool {
+fn top_up(held: &mut MemoryPermit, bytes: usize, memory: &Budget) -> bool {
     let missing = bytes.saturating_sub(held.bytes());
     if missing > 0 {
         let Some(more) = memory.try_take(missing) else {

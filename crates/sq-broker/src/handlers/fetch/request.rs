@@ -11,8 +11,8 @@ use uuid::Uuid;
 
 use super::ahead::Place;
 use crate::broker::Broker;
+use crate::cluster::metadata::TopicId;
 use crate::handlers::{check_leader_epoch, text};
-use crate::meta::TopicId;
 use crate::partition::Partition;
 use crate::protocol::ResponseError;
 use crate::topics::Topic;

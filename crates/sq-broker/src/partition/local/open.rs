@@ -1,0 +1,184 @@
+//! Opening a partition: its log, and what the log says about its producers.
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use sq_roll::{Epoch, LocalSource, Start};
+use sq_sim::FileSystem;
+use sq_storage::log::Executor;
+use sq_storage::wal::manifest::MANIFEST_NAME;
+use sq_storage::{Damage, RecoveryReport, WalConfig, WalWriter};
+
+use super::writer::PartitionHead;
+use crate::cluster::metadata::{MetaSource, reconcile};
+use crate::migrate::producer_snapshots;
+use crate::partition::state::snapshot::{self, ProducerStateLoader, SharedProducers};
+use crate::partition::{PartitionEnv, PartitionId};
+
+/// A partition that is ready for appends.
+pub(crate) struct Opened<F: FileSystem> {
+    pub(crate) head: PartitionHead<F>,
+    pub(crate) producers: SharedProducers,
+    /// In which it is written from now on.
+    pub(crate) leader_epoch: i32,
+}
+
+/// What can be done where a segment's file is missing.
+const MISSING_SEGMENT: &str = "put the missing file back; or, if it is lost, an empty one in its place: then what is \
+    around it is served, and what it held is reported as lost";
+
+/// Why a log was not opened.
+#[derive(Debug)]
+pub(crate) struct NotOpened {
+    /// In words.
+    pub(crate) reason: String,
+    /// What can be done about it, if only somebody else can.
+    pub(crate) advice: Option<&'static str>,
+}
+
+impl From<String> for NotOpened {
+    fn from(reason: String) -> Self {
+        let advice = None;
+        Self { reason, advice }
+    }
+}
+
+impl From<sq_storage::Error> for NotOpened {
+    fn from(error: sq_storage::Error) -> Self {
+        let is_missing = matches!(error, sq_storage::Error::MissingSegment { .. });
+        Self {
+            reason: error.to_string(),
+            advice: is_missing.then_some(MISSING_SEGMENT),
+        }
+    }
+}
+
+/// Opens the log, which brings its producers back.
+pub(crate) async fn open<F: FileSystem>(
+    env: &PartitionEnv<F>,
+    id: &PartitionId,
+    config: WalConfig,
+    leader_epoch: i32,
+) -> Result<Opened<F>, NotOpened> {
+    let (fs, clock) = (Arc::clone(&env.appends.fs), Arc::clone(&env.clock));
+    let (topic, partition, limits) = (id.topic.clone(), id.partition, env.limits.producers);
+    let directory = config.data_dir.join(topic.as_str());
+    let directory = directory.join(partition.to_string());
+    let knows_start = has_manifest(&*env.fs, &directory).await;
+    let mut earlier = producer_snapshots::load(&*env.fs, &directory, id, limits)
+        .await
+        .map_err(|e| format!("producer snapshots in {}: {e}", directory.display()))?;
+    let mut gathering = ProducerStateLoader::new(limits, earlier.newest.take());
+    let opening = async move {
+        let visitor = &mut gathering;
+        let writer = WalWriter::visited(fs, config, topic, partition, clock, visitor).await;
+        writer.map(|writer| (writer, gathering))
+    };
+    let opened = where_it_may_block(env, opening).await?;
+    let (mut writer, gathering) = opened?;
+    if gathering.has_sidecar {
+        earlier.remove(&*env.fs).await;
+    }
+    report(id, writer.recovery_report());
+    let mut producers = gathering.finish(writer.next_offset());
+    producers.table.expire(env.clock.wall_ms());
+    let log_start = writer.reader().start_offset();
+    producers.epochs.forget_below(log_start);
+    let given = leader_epoch;
+    let leader_epoch = producers.epochs.above_all(given);
+    if leader_epoch != given {
+        tracing::warn!(%id, given, leader_epoch,
+            "the log has records of a later leader epoch than the broker's: the file @epoch- was lost, or the log is another's");
+    }
+    producers.epochs.begin(leader_epoch, writer.next_offset());
+    let producers = Arc::new(Mutex::new(producers));
+    writer.set_sidecar_source(snapshot::sidecars(&producers));
+    if !knows_start {
+        report_start(env, id, &writer);
+    }
+    let head = head(env, id, writer).await?;
+    Ok(Opened {
+        head,
+        producers,
+        leader_epoch,
+    })
+}
+
+/// Waits for what is done through the file system of appends, which may block whoever calls it. Nothing else is
+/// waited for on such a thread: all of the pool's may be taken by others that wait for one more.
+async fn where_it_may_block<F: FileSystem, T: Send + 'static>(
+    env: &PartitionEnv<F>,
+    work: impl Future<Output = T> + Send + 'static,
+) -> Result<T, String> {
+    if !matches!(env.appends.executor, Executor::Threads(_)) {
+        return Ok(work.await);
+    }
+    let runtime = env.runtime.clone();
+    let done = env.runtime.spawn_blocking(move || runtime.block_on(work));
+    done.await.map_err(|error| error.to_string())
+}
+
+/// Has the log roll from now on, through the metadata if that knows of it. It is to follow first what the
+/// log holds.
+async fn head<F: FileSystem>(
+    env: &PartitionEnv<F>,
+    id: &PartitionId,
+    writer: WalWriter<F>,
+) -> Result<PartitionHead<F>, String> {
+    let Some(metadata) = &env.metadata else {
+        let start = Start::resume(&writer, Epoch(0));
+        return Ok(PartitionHead::new(env, writer, start, LocalSource));
+    };
+    let known = metadata.partition_id(&id.topic, id.partition);
+    let known = known.ok_or("its topic is deleted")?;
+    let start = reconcile::resume(metadata, known, &writer)
+        .await
+        .map_err(|e| e.to_string())?;
+    let source = MetaSource::new(metadata.clone(), known, writer.reader());
+    Ok(PartitionHead::new(env, writer, start, source))
+}
+
+/// Whether there is a manifest, which says what was deleted. Where it can't be looked for, opening tells.
+async fn has_manifest<F: FileSystem>(fs: &F, directory: &Path) -> bool {
+    let found = fs.open_read_only(&directory.join(MANIFEST_NAME)).await;
+    !matches!(found, Err(error) if error.kind() == io::ErrorKind::NotFound)
+}
+
+/// Says if a log without a manifest begins behind the start that the metadata knows: segments may be missing.
+fn report_start<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId, writer: &WalWriter<F>) {
+    let Some(metadata) = &env.metadata else {
+        return;
+    };
+    let known = metadata.partition_id(&id.topic, id.partition);
+    let state = metadata.state();
+    let known = known.and_then(|known| state.partition(known));
+    let start = writer.reader().start_offset();
+    if let Some(before) = known.map(|partition| partition.log_start)
+        && before < start
+    {
+        tracing::error!(%id, before, start,
+            "the log has no manifest and begins behind its known start: acknowledged records may be lost");
+    }
+}
+
+/// Says what opening found that someone may have to look at.
+fn report(id: &PartitionId, report: &RecoveryReport) {
+    for Damage {
+        path,
+        position,
+        offsets,
+        reason,
+        evidence,
+    } in &report.damage
+    {
+        let path = path.display();
+        tracing::error!(%id, %path, position, ?offsets, %reason, %evidence,
+            "acknowledged records are damaged; what is around them is served");
+    }
+    if let Some(tail) = &report.unacknowledged_tail {
+        let path = tail.path.display();
+        tracing::warn!(%id, %path, position = tail.position, offset = tail.offset,
+            "the log ends in a write that was cut short; it is left in its file");
+    }
+}
