@@ -4,8 +4,7 @@
 //! memory for it and begins it: batches are queued and topics are changed in the order of arrival, and
 //! anything else that may take a while runs on its own. The writing half takes the answers in the order
 //! of the requests. So a fetch that waits for data holds back the answers behind it, as the protocol
-//! wants, and the execution of no batch and no change. The writing half also goes on where a batch was
-//! synced ([`Eager`]).
+//! wants, and the execution of no batch and no change.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,7 +17,6 @@ use sq_sim::FileSystem;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
-use super::eager::Eager;
 use super::reply::{PendingResponse, Reply, ReplyError};
 use super::response_queue::{InFlight, ResponseQueue};
 use super::timeouts::ProgressTimeout;
@@ -133,9 +131,9 @@ pub(super) async fn serve<F, R, W>(
 where
     F: FileSystem,
     R: AsyncRead + Unpin,
-    W: AsyncWrite + Unpin + Send + 'static,
+    W: AsyncWrite + Unpin,
 {
-    let connection = Arc::new(Connection {
+    let connection = Connection {
         broker: Arc::clone(broker),
         peer,
         hurry: watch::Sender::new(false),
@@ -143,7 +141,7 @@ where
         ahead: Arc::default(),
         memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
         owing: ResponseQueue::new(REQUESTS_AT_A_TIME),
-    });
+    };
     let reading = async {
         let outcome = connection.read_all(reader, stop).await;
         // Nothing more will come: whoever waits for data is answered with what there is.
@@ -152,12 +150,12 @@ where
         outcome
     };
     let mut reading = std::pin::pin!(reading);
-    let writing = Eager::new(Arc::clone(&connection).write_all(writer));
+    let mut writing = std::pin::pin!(connection.write_all(writer));
     let mut read = None;
     std::future::poll_fn(|context| {
         loop {
             let seen = connection.owing.changes();
-            if let Poll::Ready(written) = writing.poll(context) {
+            if let Poll::Ready(written) = writing.as_mut().poll(context) {
                 // Only an error ends the writing half before the reading one.
                 return Poll::Ready(written.and_then(|()| read.take().unwrap_or(Ok(()))));
             }
@@ -353,10 +351,7 @@ impl<F: FileSystem> Connection<F> {
         })
     }
 
-    async fn write_all<W: AsyncWrite + Unpin>(
-        self: Arc<Self>,
-        mut writer: W,
-    ) -> Result<(), ConnectionError> {
+    async fn write_all<W: AsyncWrite + Unpin>(&self, mut writer: W) -> Result<(), ConnectionError> {
         while let Some(InFlight { owed, memory }) = self.owing.pop().await {
             let reply = owed.reply().await?;
             // A client that takes its time over answers holds no request's memory for it.

@@ -1,7 +1,6 @@
 //! The listener, and what ends it.
 
 mod connection;
-mod eager;
 mod reply;
 mod response_queue;
 mod timeouts;

@@ -5,7 +5,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
 use sq_sim::FileSystem;
-use sq_storage::log::AppendThreads;
 
 use super::reply::PendingResponse;
 use crate::util::budget::MemoryPermit;
@@ -82,14 +81,8 @@ impl<F: FileSystem> ResponseQueue<F> {
 
     /// Takes the first, once there is one; `None` once there will be no more.
     pub(super) async fn pop(&self) -> Option<InFlight<F>> {
-        std::future::poll_fn(|context| {
+        std::future::poll_fn(|_| {
             let mut state = self.lock();
-            // The thread that synced a batch has time for its answer, and not for all that is owed behind it.
-            if AppendThreads::has_time() && !state.queue.is_empty() {
-                drop(state);
-                context.waker().wake_by_ref();
-                return Poll::Pending;
-            }
             let first = state.queue.pop_front();
             state.is_answering = first.is_some();
             match first {
