@@ -17,7 +17,7 @@ use crate::background::BackgroundTasks;
 use crate::batch::decoding::Decoding;
 use crate::cluster::metadata::{self, Metadata, OpenError};
 use crate::cluster::producer_ids::ProducerIds;
-use crate::config::{Config, HostPort};
+use crate::config::{Config, HostPort, Settings};
 use crate::data_dir::{DataDir, DataDirError};
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::partition::state::producers::ProducerLimits;
@@ -49,8 +49,10 @@ pub struct Identity {
 /// A broker without its listener.
 #[derive(Debug)]
 pub struct Broker<F: FileSystem> {
-    /// The settings.
+    /// Shorthand for `settings.config`.
     pub config: Config,
+    /// All settings.
+    pub settings: Settings,
     /// Who this is.
     pub identity: Identity,
     /// Time.
@@ -126,6 +128,19 @@ impl<F: FileSystem> Broker<F> {
         advertised: HostPort,
         surroundings: BrokerEnv<F>,
     ) -> Result<Arc<Self>, StartError> {
+        Self::start_with(config.into(), advertised, surroundings).await
+    }
+
+    /// Like [`start`](Self::start), with the complete [`Settings`].
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start_with(
+        settings: Settings,
+        advertised: HostPort,
+        surroundings: BrokerEnv<F>,
+    ) -> Result<Arc<Self>, StartError> {
+        let config = settings.config.clone();
         let BrokerEnv {
             fs,
             appends,
@@ -211,6 +226,7 @@ impl<F: FileSystem> Broker<F> {
             nonsense: LogThrottle::default(),
             cut_off: LogThrottle::default(),
             config,
+            settings,
         }))
     }
 

@@ -5,9 +5,18 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
+use sq_broker::protocol::extended::Header;
 use sq_broker::protocol::{DecodeError, decode};
 
 fuzz_target!(|input: &[u8]| {
+    if let Some(header) = Header::peek(input) {
+        if let Ok(frame) = header.check(Bytes::copy_from_slice(input))
+            && let Err(error) = frame.decode()
+        {
+            assert!(error.to_string().contains("utf-8"), "{error}");
+        }
+        return;
+    }
     match decode(Bytes::copy_from_slice(input)) {
         Ok(request) => {
             assert!(request.api.served().contains(&request.version));

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use super::LogLines;
 use crate::broker::{Broker, BrokerEnv, StartError};
-use crate::config::{Config, ConfigError, HostPort, MAX_SYNC_INTERVAL_MS};
+use crate::config::{ConfigError, HostPort, MAX_SYNC_INTERVAL_MS, Settings};
 use crate::partition::Appends;
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::server::Server;
@@ -124,7 +124,8 @@ impl ServeArgs {
     }
 
     async fn serve(self, log: &Arc<LogLines>) -> Result<(), ServeError> {
-        let config = self.settings(&OsFileSystem::blocking_pool()).await?;
+        let settings = self.settings(&OsFileSystem::blocking_pool()).await?;
+        let config = &settings.config;
         let disk = |disk: OsFileSystem| {
             Arc::new(if config.direct_writes {
                 disk.with_direct_writes()
@@ -158,7 +159,7 @@ impl ServeArgs {
             rng,
         };
         let data_dir = config.data_dir.clone();
-        let broker = Broker::start(config, advertised.clone(), surroundings).await?;
+        let broker = Broker::start_with(settings, advertised.clone(), surroundings).await?;
         greet(&server, &advertised, &data_dir);
         match server.run(broker, stop).await {
             0 => {
@@ -169,17 +170,18 @@ impl ServeArgs {
         }
     }
 
-    async fn settings(self, fs: &OsFileSystem) -> Result<Config, ServeError> {
-        let mut config = match &self.config {
-            None => Config::default(),
+    async fn settings(self, fs: &OsFileSystem) -> Result<Settings, ServeError> {
+        let mut settings = match &self.config {
+            None => Settings::default(),
             Some(path) => {
-                let config = Config::from_toml(&read_text(fs, path).await?);
+                let config = Settings::from_toml(&read_text(fs, path).await?);
                 config.map_err(|error| ServeError::Settings {
                     path: path.clone(),
                     error,
                 })?
             }
         };
+        let config = &mut settings.config;
         if let Some(listen) = self.listen {
             config.listen = listen;
         }
@@ -189,12 +191,12 @@ impl ServeArgs {
         if let Some(interval_ms) = self.sync_interval_ms {
             config.sync_every_ms(interval_ms);
         }
-        config.advertise = self.advertise.or(config.advertise);
-        config.validate()?;
+        config.advertise = self.advertise.or(config.advertise.take());
+        settings.validate()?;
         if !self.unsafe_test_settings {
-            config.refuse_test_settings()?;
+            settings.config.refuse_test_settings()?;
         }
-        Ok(config)
+        Ok(settings)
     }
 }
 

@@ -8,218 +8,71 @@ use toml::{Table, Value};
 
 use super::nearest::nearest;
 use super::topic::TopicKey;
-use super::{Config, ConfigError, HostPort, MAX_SYNC_INTERVAL_MS, RollMode, SoftMark};
-use crate::topics::MAX_PARTITIONS_PER_TOPIC;
+use super::{ConfigError, HostPort, MAX_SYNC_INTERVAL_MS, RollMode, Settings, SoftMark};
 
-/// An `sq.toml` that says what is so anyway.
-pub const EXAMPLE: &str = r#"# What stands here is what holds without a file.
-
-# Where to listen, and what to tell clients to connect to: by default, where the broker listens.
-# An address that stands for all of the machine's own (0.0.0.0, [::]) needs `advertise`.
-listen = "127.0.0.1:9092"
-# advertise = "broker.example.net:9092"
-
-data_dir = "./sq-data"
-
-# A topic that a client asks about and that is not there is created, with so many partitions.
-auto_create_topics = true
-default_partitions = 1
-
-# How long a producer that sends nothing is remembered, so that a retry is recognised.
-producer_id_expiry_ms = 86400000
-
-# How long after its last append an idle partition writes down what is durable.
-idle_mark_ms = 100
-
-# When what was appended is synced. 0: before it is acknowledged, so that nothing acknowledged is ever
-# lost. Any other number: at most so many milliseconds after that. What was acknowledged longer ago, and
-# longer than a write and a sync take, is durable; what is younger can be lost from the end of a
-# partition if the machine loses power or crashes, and not if only the broker dies. A consumer that has read it
-# goes back, if its client knows leader epochs.
-sync_interval_ms = 0
-
-# Whether what is appended goes past the page cache: durable sooner. A consumer that is far behind, so that
-# the tail cache does not have what it reads, then waits for the disk. false: memory that nothing else needs
-# holds what was appended last.
-direct_writes = true
-
-# Room that is kept on the disk for what must still work when it is full: deleting topics, and a clean
-# stop. 0 for none.
-reserve_bytes = 16777216
-
-# Bytes of deleted segments that are kept for some minutes, to be written again as the next ones: that costs
-# appends less than fresh space. 0 for none, as where backups hold hard links to segments.
-spare_segment_bytes = 2147483648
-
-# After a crash, a start reads about so many bytes of each partition at most, and after a clean stop next to
-# none. 0 for no such points: then it reads all of the segment that each partition writes to.
-recovery_point_bytes = 67108864
-
-# How often it is looked for records that are not to be kept any longer.
-retention_check_interval_ms = 300000
-
-# How a log goes on in its next segment. "anticipatory": it is prepared before it is needed, so that no
-# append waits for it; "reactive": when it is needed, to compare with.
-[roll]
-mode = "anticipatory"
-# Where in a segment the next one is asked for: "auto", as late as the write rate and the time that it
-# takes allow, or a fraction of the segment, such as 0.9.
-soft_mark = "auto"
-# Segments that are prepared at a time, over all partitions.
-preparations = 8
-# How long an append waits where there is no segment to go to. Then producers are told to try again.
-longest_wait_ms = 5000
-# How many of a partition's last rolls are remembered.
-kept_records = 128
-
-# By how much each change of the metadata is held up. Only for tests and benchmarks, and refused without
-# --unsafe-test-settings.
-[meta]
-commit_delay_ms = 0
-
-# What a topic has where its creation says nothing. The names are Kafka's. -1: no bound.
-[topic]
-max.message.bytes = 1048588
-message.timestamp.after.max.ms = 9223372036854775807
-retention.bytes = -1
-retention.ms = 604800000
-segment.bytes = 1073741824
-segment.ms = 604800000
-
-# Everything is read now and then, whether somebody wants it or not: rot is found while there is
-# another copy. So many bytes a second, 0 for never, and a rest before it begins again.
-[scrub]
-bytes_per_second = 4194304
-pause_ms = 604800000
-
-[limits]
-# The largest request.
-max_frame_bytes = 104857600
-max_connections = 1024
-# Bytes of requests that are being served, of one connection and of all.
-connection_in_flight_bytes = 134217728
-node_in_flight_bytes = 536870912
-# Bytes of one fetch response (a first batch is whole even if it is larger), and of all of them.
-max_fetch_bytes = 57671680
-fetch_memory_bytes = 536870912
-# Bytes of the batches stored last that are kept in memory for consumers that have caught up.
-tail_cache_bytes = 67108864
-# Bytes of one batch decompressed. That is done for lookups by timestamp, and once for a batch of several
-# records that comes with a header that does not tell their greatest timestamp.
-max_decompressed_bytes = 134217728
-"#;
+/// A commented `sq.toml` with the default values.
+pub const EXAMPLE: &str = include_str!("example.toml");
 
 /// A setting of the file that is not a topic's.
-type Setter = fn(&mut Config, &'static str, &Value) -> Result<(), ConfigError>;
+type Setter = fn(&mut Settings, &'static str, &Value) -> Result<(), ConfigError>;
 
 /// The most that a frame's own length can say, in bytes.
 const FRAME: i64 = i32::MAX as i64;
 /// More memory than a machine has, in bytes.
 const MEMORY: i64 = 1 << 44;
+const PARTITIONS: i64 = (sq_meta::MAX_PARTITIONS_PER_TOPIC as u64).cast_signed();
 
-const SETTINGS: [(&str, Setter); 29] = [
-    ("listen", |c, key, v| set(&mut c.listen, address(key, v)?)),
-    ("advertise", |c, key, v| {
-        set(&mut c.advertise, Some(address(key, v)?))
+/// Declares a key as `key => field = parser(arguments)`.
+macro_rules! key {
+    ($key:literal => $($field:ident).+ = $parse:ident($($argument:expr),*)) => {
+        ($key, |s, key, v| set(&mut s.$($field).+, $parse(key, v $(, $argument)*)?))
+    };
+}
+
+const SETTINGS: &[(&str, Setter)] = &[
+    key!("listen" => config.listen = address()),
+    ("advertise", |s, key, v| {
+        set(&mut s.config.advertise, Some(address(key, v)?))
     }),
-    ("data_dir", |c, key, v| set(&mut c.data_dir, path(key, v)?)),
-    ("auto_create_topics", |c, key, v| {
-        set(&mut c.auto_create_topics, boolean(key, v)?)
+    key!("data_dir" => config.data_dir = path()),
+    key!("auto_create_topics" => config.auto_create_topics = boolean()),
+    key!("default_partitions" => config.default_partitions = whole(1, PARTITIONS)),
+    key!("producer_id_expiry_ms" => config.producer_id_expiry = millis()),
+    key!("idle_mark_ms" => config.idle_mark = millis()),
+    ("sync_interval_ms", |s, key, v| {
+        whole(key, v, 0, MAX_SYNC_INTERVAL_MS.cast_signed()).map(|ms| s.config.sync_every_ms(ms))
     }),
-    ("default_partitions", |c, key, v| {
-        let most = MAX_PARTITIONS_PER_TOPIC.into();
-        set(&mut c.default_partitions, whole(key, v, 1, most)?)
-    }),
-    ("producer_id_expiry_ms", |c, key, v| {
-        set(&mut c.producer_id_expiry, millis(key, v)?)
-    }),
-    ("idle_mark_ms", |c, key, v| {
-        set(&mut c.idle_mark, millis(key, v)?)
-    }),
-    ("sync_interval_ms", |c, key, v| {
-        c.sync_every_ms(whole(key, v, 0, MAX_SYNC_INTERVAL_MS.cast_signed())?);
-        Ok(())
-    }),
-    ("direct_writes", |c, key, v| {
-        set(&mut c.direct_writes, boolean(key, v)?)
-    }),
-    ("reserve_bytes", |c, key, v| {
-        set(&mut c.reserve_bytes, whole(key, v, 0, MEMORY)?)
-    }),
-    ("spare_segment_bytes", |c, key, v| {
-        set(&mut c.spare_segment_bytes, whole(key, v, 0, MEMORY)?)
-    }),
-    ("recovery_point_bytes", |c, key, v| {
-        set(&mut c.recovery_point_bytes, whole(key, v, 0, MEMORY)?)
-    }),
-    ("retention_check_interval_ms", |c, key, v| {
-        set(&mut c.retention_check_interval, millis(key, v)?)
-    }),
-    ("scrub.bytes_per_second", |c, key, v| {
+    key!("direct_writes" => config.direct_writes = boolean()),
+    key!("reserve_bytes" => config.reserve_bytes = whole(0, MEMORY)),
+    key!("spare_segment_bytes" => config.spare_segment_bytes = whole(0, MEMORY)),
+    key!("recovery_point_bytes" => config.recovery_point_bytes = whole(0, MEMORY)),
+    key!("retention_check_interval_ms" => config.retention_check_interval = millis()),
+    ("scrub.bytes_per_second", |s, key, v| {
         let bytes = whole(key, v, 0, MEMORY)?;
-        set(&mut c.scrub.bytes_per_second, NonZeroU64::new(bytes))
+        set(&mut s.config.scrub.bytes_per_second, NonZeroU64::new(bytes))
     }),
-    ("scrub.pause_ms", |c, key, v| {
-        set(&mut c.scrub.pause, millis(key, v)?)
+    key!("scrub.pause_ms" => config.scrub.pause = millis()),
+    key!("roll.mode" => config.roll.mode = mode()),
+    key!("roll.soft_mark" => config.roll.soft_mark = soft_mark()),
+    key!("roll.preparations" => config.roll.preparations = whole(1, 100_000)),
+    key!("roll.longest_wait_ms" => config.roll.longest_wait = millis()),
+    key!("roll.kept_records" => config.roll.kept_records = whole(1, 100_000)),
+    ("meta.commit_delay_ms", |s, key, v| {
+        let delay = Duration::from_millis(whole(key, v, 0, 60_000)?);
+        set(&mut s.config.meta.commit_delay, delay)
     }),
-    ("roll.mode", |c, key, v| {
-        set(&mut c.roll.mode, mode(key, v)?)
+    key!("limits.max_frame_bytes" => config.limits.max_frame_bytes = whole(1024, FRAME)),
+    ("limits.max_connections", |s, key, v| {
+        s.config.limits.max_connections = whole(key, v, 1, 1_000_000)?;
+        set(&mut s.derive_max_connections, false)
     }),
-    ("roll.soft_mark", |c, key, v| {
-        set(&mut c.roll.soft_mark, soft_mark(key, v)?)
-    }),
-    ("roll.preparations", |c, key, v| {
-        set(&mut c.roll.preparations, whole(key, v, 1, 100_000)?)
-    }),
-    ("roll.longest_wait_ms", |c, key, v| {
-        set(&mut c.roll.longest_wait, millis(key, v)?)
-    }),
-    ("roll.kept_records", |c, key, v| {
-        set(&mut c.roll.kept_records, whole(key, v, 1, 100_000)?)
-    }),
-    ("meta.commit_delay_ms", |c, key, v| {
-        let delay = whole(key, v, 0, 60_000)?;
-        set(&mut c.meta.commit_delay, Duration::from_millis(delay))
-    }),
-    ("limits.max_frame_bytes", |c, key, v| {
-        set(&mut c.limits.max_frame_bytes, whole(key, v, 1024, FRAME)?)
-    }),
-    ("limits.max_connections", |c, key, v| {
-        set(&mut c.limits.max_connections, whole(key, v, 1, 1_000_000)?)
-    }),
-    ("limits.connection_in_flight_bytes", |c, key, v| {
-        set(
-            &mut c.limits.connection_in_flight_bytes,
-            whole(key, v, 1024, MEMORY)?,
-        )
-    }),
-    ("limits.node_in_flight_bytes", |c, key, v| {
-        set(
-            &mut c.limits.node_in_flight_bytes,
-            whole(key, v, 1024, MEMORY)?,
-        )
-    }),
-    ("limits.max_fetch_bytes", |c, key, v| {
-        set(
-            &mut c.limits.max_fetch_bytes,
-            whole(key, v, 1024, FRAME / 2)?,
-        )
-    }),
-    ("limits.fetch_memory_bytes", |c, key, v| {
-        set(
-            &mut c.limits.fetch_memory_bytes,
-            whole(key, v, 1024, MEMORY)?,
-        )
-    }),
-    ("limits.tail_cache_bytes", |c, key, v| {
-        set(&mut c.limits.tail_cache_bytes, whole(key, v, 0, MEMORY)?)
-    }),
-    ("limits.max_decompressed_bytes", |c, key, v| {
-        set(
-            &mut c.limits.max_decompressed_bytes,
-            whole(key, v, 1024, MEMORY)?,
-        )
-    }),
+    key!("limits.connection_in_flight_bytes" => config.limits.connection_in_flight_bytes = whole(1024, MEMORY)),
+    key!("limits.node_in_flight_bytes" => config.limits.node_in_flight_bytes = whole(1024, MEMORY)),
+    key!("limits.max_fetch_bytes" => config.limits.max_fetch_bytes = whole(1024, FRAME / 2)),
+    key!("limits.fetch_memory_bytes" => config.limits.fetch_memory_bytes = whole(1024, MEMORY)),
+    key!("limits.tail_cache_bytes" => config.limits.tail_cache_bytes = whole(0, MEMORY)),
+    key!("limits.max_decompressed_bytes" => config.limits.max_decompressed_bytes = whole(1024, MEMORY)),
+    key!("limits.producer_state_bytes" => producer_state_bytes = whole(1024, MEMORY)),
 ];
 
 /// The topic settings' keys, in the order of [`TopicKey::ALL`].
@@ -232,34 +85,28 @@ const TOPIC_SETTINGS: [&str; TopicKey::ALL.len()] = [
     "topic.segment.ms",
 ];
 
-/// The tables that a file may have.
-const TABLES: [&str; 5] = ["topic", "scrub", "roll", "meta", "limits"];
-
 fn known_keys() -> impl Iterator<Item = &'static str> {
-    SETTINGS
-        .into_iter()
-        .map(|(key, _)| key)
-        .chain(TOPIC_SETTINGS)
+    SETTINGS.iter().map(|(key, _)| *key).chain(TOPIC_SETTINGS)
 }
 
-pub(super) fn parse(text: &str) -> Result<Config, ConfigError> {
+pub(super) fn parse(text: &str) -> Result<Settings, ConfigError> {
     let table = text.parse::<Table>().map_err(|e| ConfigError::Syntax {
         reason: e.to_string().trim_end().to_owned(),
     })?;
-    let mut config = Config::default();
-    apply(&mut config, "", &table)?;
-    Ok(config)
+    let mut settings = Settings::default();
+    apply(&mut settings, "", &table)?;
+    Ok(settings)
 }
 
 /// Applies a table's values; a key is its whole path, joined by dots.
-fn apply(config: &mut Config, path: &str, table: &Table) -> Result<(), ConfigError> {
+fn apply(settings: &mut Settings, path: &str, table: &Table) -> Result<(), ConfigError> {
     for (name, value) in table {
         let key = format!("{path}{name}");
         match value {
             Value::Table(inner) => {
                 let prefix = format!("{key}.");
                 if !known_keys().any(|known| known.starts_with(&prefix)) {
-                    let known = TABLES.into_iter();
+                    let known = known_keys().filter_map(|key| Some(key.split_once('.')?.0));
                     return Err(match inner.keys().next() {
                         // A part of a topic's setting: they have dots in their names.
                         Some(rest) if !path.is_empty() => {
@@ -268,17 +115,17 @@ fn apply(config: &mut Config, path: &str, table: &Table) -> Result<(), ConfigErr
                         _ => unknown(key, known),
                     });
                 }
-                apply(config, &prefix, inner)?;
+                apply(settings, &prefix, inner)?;
             }
-            value => apply_one(config, key, value)?,
+            value => apply_one(settings, key, value)?,
         }
     }
     Ok(())
 }
 
-fn apply_one(config: &mut Config, key: String, value: &Value) -> Result<(), ConfigError> {
-    if let Some((known, set)) = SETTINGS.into_iter().find(|(known, _)| *known == key) {
-        return set(config, known, value);
+fn apply_one(settings: &mut Settings, key: String, value: &Value) -> Result<(), ConfigError> {
+    if let Some((known, set)) = SETTINGS.iter().find(|(known, _)| *known == key) {
+        return set(settings, known, value);
     }
     let topic = TOPIC_SETTINGS
         .into_iter()
@@ -287,7 +134,8 @@ fn apply_one(config: &mut Config, key: String, value: &Value) -> Result<(), Conf
     let Some((known, topic_key)) = topic else {
         return Err(unknown(key, known_keys()));
     };
-    config
+    settings
+        .config
         .topic
         .set(topic_key, topic_key.check(integer(known, value)?)?);
     Ok(())
@@ -392,14 +240,15 @@ fn wrong_type(key: &'static str, wanted: &'static str, value: &Value) -> ConfigE
 
 #[cfg(test)]
 mod tests {
-    use super::{Config, ConfigError, EXAMPLE, SETTINGS, SoftMark, TOPIC_SETTINGS, TopicKey};
+    use super::{ConfigError, EXAMPLE, SETTINGS, SoftMark, TOPIC_SETTINGS, TopicKey};
+    use crate::config::{Config, Settings};
     use proptest::prelude::{prop_assert, proptest};
     use sq_storage::SyncPolicy;
     use std::time::Duration;
 
     #[test]
     fn the_example_says_what_is_so_without_it() {
-        assert_eq!(Config::from_toml(EXAMPLE), Ok(Config::default()));
+        assert_eq!(Settings::from_toml(EXAMPLE), Ok(Settings::default()));
         assert_eq!(Config::from_toml(""), Ok(Config::default()));
         assert_eq!(Config::default().validate(), Ok(()));
         for (key, _) in SETTINGS {

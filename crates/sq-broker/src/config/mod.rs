@@ -8,9 +8,10 @@
 mod address;
 mod error;
 mod file;
-mod fixed;
 mod nearest;
+mod settings;
 mod topic;
+mod topic_options;
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -21,9 +22,10 @@ use sq_storage::SyncPolicy;
 pub use address::{AddressError, HostPort};
 pub use error::ConfigError;
 pub use file::EXAMPLE;
-pub use fixed::FixedSetting;
+pub use settings::Settings;
 pub use sq_roll::{Mode as RollMode, SoftMark};
 pub use topic::{ConfigType, TopicConfig, TopicConfigError, TopicKey, TopicOverrides};
+pub use topic_options::{CompressionType, FixedSetting, TimestampType};
 
 /// The longest time after an acknowledgement at which a record is synced, in milliseconds: an hour.
 pub const MAX_SYNC_INTERVAL_MS: u64 = 60 * 60 * 1000;
@@ -211,7 +213,7 @@ impl Config {
     /// # Errors
     /// [`ConfigError`], naming the key.
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
-        file::parse(text)
+        file::parse(text).map(|settings| settings.config)
     }
 
     /// Has what was appended synced every so many milliseconds, and before every acknowledgement if

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use sq_storage::Retention;
 
-use super::fixed;
 use super::nearest::{nearest, suggestion};
+use super::topic_options::{self, CompressionType, FixedSetting, TimestampType};
 use crate::util::quote::quote;
 
 /// A setting of a topic that can be changed.
@@ -117,7 +117,7 @@ impl TopicKey {
             .into_iter()
             .find(|key| key.name() == name)
             .ok_or_else(|| {
-                let fixed = fixed::all().map(|(name, _)| name);
+                let fixed = FixedSetting::accepted().map(|setting| setting.name);
                 let nearest = nearest(name, Self::ALL.into_iter().map(Self::name).chain(fixed));
                 TopicConfigError::Unknown {
                     name: quote(name),
@@ -157,7 +157,7 @@ pub enum TopicConfigError {
         nearest: Option<&'static str>,
     },
     /// The setting has one value, and this is another.
-    #[error("{name}: {only} is the one value that is accepted")]
+    #[error("{name}: unsupported value; expected {only}")]
     Fixed {
         /// The setting.
         name: &'static str,
@@ -196,6 +196,7 @@ pub enum TopicConfigError {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicOverrides {
     values: BTreeMap<TopicKey, i64>,
+    options: BTreeMap<&'static str, String>,
 }
 
 impl TopicOverrides {
@@ -208,9 +209,10 @@ impl TopicOverrides {
         pairs: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
     ) -> Result<Self, TopicConfigError> {
         let mut values = BTreeMap::new();
+        let mut options = BTreeMap::new();
         for (name, value) in pairs {
-            if let Some(checked) = fixed::check(name, value) {
-                checked?;
+            if let Some(option) = topic_options::parse(name, value) {
+                options.extend([option?]);
                 continue;
             }
             let key = TopicKey::from_name(name)?;
@@ -221,7 +223,47 @@ impl TopicOverrides {
             })?;
             values.insert(key, key.check(number)?);
         }
-        Ok(Self { values })
+        Ok(Self { values, options })
+    }
+
+    /// All overrides as text, as the metadata log stores them.
+    pub fn to_map(&self) -> BTreeMap<String, String> {
+        let values = self
+            .iter()
+            .map(|(key, value)| (key.name(), value.to_string()));
+        let all = values.chain(self.options.clone());
+        all.map(|(name, value)| (name.to_owned(), value)).collect()
+    }
+
+    /// The override of a setting that is not a [`TopicKey`].
+    pub fn option(&self, name: &str) -> Option<&str> {
+        self.options.get(name).map(String::as_str)
+    }
+
+    /// A numeric option, unless it is unset or unlimited (`i64::MAX`).
+    pub(crate) fn limit(&self, name: &str) -> Option<u64> {
+        let limit = self.option(name)?.parse::<i64>().ok()?;
+        (limit < i64::MAX).then_some(limit.unsigned_abs())
+    }
+
+    /// The value of `message.timestamp.type`.
+    pub fn timestamp_type(&self) -> TimestampType {
+        match self.option("message.timestamp.type") {
+            Some("LogAppendTime") => TimestampType::LogAppendTime,
+            _ => TimestampType::CreateTime,
+        }
+    }
+
+    /// The value of `compression.type`.
+    pub fn compression(&self) -> CompressionType {
+        match self.option("compression.type") {
+            Some("uncompressed") => CompressionType::Uncompressed,
+            Some("gzip") => CompressionType::Gzip,
+            Some("snappy") => CompressionType::Snappy,
+            Some("lz4") => CompressionType::Lz4,
+            Some("zstd") => CompressionType::Zstd,
+            _ => CompressionType::Producer,
+        }
     }
 
     /// The value that was set, if one was.
@@ -318,7 +360,7 @@ impl TopicConfig {
 
 #[cfg(test)]
 mod tests {
-    use super::{TopicConfig, TopicConfigError, TopicKey, TopicOverrides, fixed};
+    use super::*;
 
     #[test]
     fn overrides_go_over_the_defaults_and_stay_apart_from_them() {
@@ -359,28 +401,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_true_of_all_topics_may_be_said_of_one() {
-        for (name, only) in fixed::all() {
-            for value in [only.to_owned(), format!(" {only} ")] {
-                let overrides = TopicOverrides::from_pairs([(name, Some(value.as_str()))]);
-                assert_eq!(overrides, Ok(TopicOverrides::default()), "{name}");
+    fn options_accept_their_default_and_reject_garbage() {
+        for setting in FixedSetting::accepted() {
+            let padded = format!(" {} ", setting.value);
+            let overrides = TopicOverrides::from_pairs([(setting.name, Some(&*padded))]).unwrap();
+            assert_eq!(overrides.option(setting.name), Some(setting.value));
+            for bad in [None, Some("-17"), Some("x")] {
+                TopicOverrides::from_pairs([(setting.name, bad)]).unwrap_err();
             }
-            let other = TopicOverrides::from_pairs([(name, Some("17"))]);
-            assert_eq!(other, Err(TopicConfigError::Fixed { name, only }));
         }
-        // As Python writes it.
-        let python = [("unclean.leader.election.enable", Some("False"))];
-        TopicOverrides::from_pairs(python).unwrap();
     }
 
     #[test]
-    fn what_says_nothing_here_may_be_said_either_way() {
-        // Topics copied from Kafka 3 have it true, which is the default there, and were refused.
-        for value in ["true", "false", "True"] {
-            let pair = ("message.downconversion.enable", Some(value));
-            let overrides = TopicOverrides::from_pairs([pair]);
-            assert_eq!(overrides, Ok(TopicOverrides::default()), "{value}");
-        }
+    fn options_are_stored_in_canonical_form() {
+        let overrides = TopicOverrides::from_pairs([
+            ("preallocate", Some("True")),
+            ("compression.type", Some("ZSTD")),
+            ("message.timestamp.type", Some("LogAppendTime")),
+        ])
+        .unwrap();
+        assert_eq!(overrides.to_map()["preallocate"], "true");
+        assert_eq!(overrides.compression(), CompressionType::Zstd);
+        assert_eq!(overrides.timestamp_type(), TimestampType::LogAppendTime);
     }
 
     #[test]
@@ -418,12 +460,12 @@ mod tests {
             (
                 "cleanup.policy",
                 Some("compact"),
-                "cleanup.policy: delete is the one value that is accepted",
+                "cleanup.policy: unsupported value; expected delete (compaction is unsupported)",
             ),
             (
                 "min.insync.replicas",
                 None,
-                "min.insync.replicas: 1 is the one value that is accepted",
+                "min.insync.replicas: unsupported value; expected 1",
             ),
             (
                 "segment.ms",

@@ -13,9 +13,9 @@ pub(super) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsR
         &request.client_software_version,
     ];
     if version >= SAYS_WHAT_IT_IS && !named.iter().all(|text| is_software_name(text)) {
-        return response::api_versions(ResponseError::InvalidRequest.code());
+        return response::all_api_versions(ResponseError::InvalidRequest.code());
     }
-    response::api_versions(0)
+    response::all_api_versions(0)
 }
 
 /// Kafka's rule: letters, digits, hyphens and dots, a letter or digit at both ends.

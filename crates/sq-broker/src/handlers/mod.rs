@@ -10,6 +10,7 @@ mod delete_topics;
 mod describe_cluster;
 mod describe_configs;
 mod describe_rolls;
+mod dispatch;
 mod fetch;
 mod find_coordinator;
 mod init_producer_id;
@@ -27,6 +28,7 @@ use kafka_protocol::protocol::StrBytes;
 use sq_sim::FileSystem;
 use tokio::sync::watch;
 
+pub(crate) use dispatch::{RequestContext, ResponseFuture, dispatch};
 pub use fetch::{FetchCursor, ReadAhead};
 pub use produce::{ProduceFailed, Produced};
 

@@ -7,6 +7,7 @@ use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::StrBytes;
 
 use super::ResponseError;
+use super::extended::ExtendedResponse;
 use super::response::ResponseBody;
 
 /// "Not asked for": what a field of authorized operations says without one.
@@ -39,6 +40,36 @@ impl ResponseBody {
                     .with_ongoing_txn_producer_epoch(-1),
             ),
             other => other,
+        }
+    }
+}
+
+impl ExtendedResponse {
+    /// Clears the fields that `version` lacks.
+    pub(super) fn fit_to(&mut self, version: i16) {
+        match self {
+            Self::JoinGroup(body) => {
+                body.skip_assignment &= version >= 9;
+                if version < 7 {
+                    body.protocol_name.get_or_insert_default();
+                }
+            }
+            Self::LeaveGroup(body) if version < 3 => {
+                // These versions report the only member's error at the top level.
+                if let (0, Some(member)) = (body.error_code, body.members.first()) {
+                    body.error_code = member.error_code;
+                }
+                body.members.clear();
+            }
+            Self::DescribeGroups(body) if version < 6 => {
+                for group in &mut body.groups {
+                    group.error_message = None;
+                    if version < 3 {
+                        group.authorized_operations = NO_OPERATIONS;
+                    }
+                }
+            }
+            _ => {}
         }
     }
 }

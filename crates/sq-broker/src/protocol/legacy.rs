@@ -1,6 +1,12 @@
-//! Produce 0 to 2: advertised, never served, and refused in their own layout.
+//! Codecs for versions that `kafka-protocol` lacks: Produce 0 to 2 and `OffsetCommit` 0 and 1.
 
+use anyhow::Context;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use kafka_protocol::messages::OffsetCommitRequest;
+use kafka_protocol::messages::offset_commit_request::{
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use kafka_protocol::protocol::StrBytes;
 
 use super::Api;
 use super::chunks::Chunks;
@@ -50,6 +56,39 @@ pub(super) fn refuse_produce(
         out.put_i32(0); // the throttle time
     }
     response::finish(Chunks::new(out)).ok()
+}
+
+/// Decodes version 0 or 1. Version 1's commit timestamp is ignored: the broker's clock is used.
+pub(super) fn decode_offset_commit(
+    body: &mut Bytes,
+    version: i16,
+) -> anyhow::Result<OffsetCommitRequest> {
+    let string = |body: &mut Bytes| {
+        anyhow::Ok(StrBytes::from_utf8(
+            text(body).context("truncated string")?,
+        )?)
+    };
+    let mut request = OffsetCommitRequest::default().with_group_id(string(body)?.into());
+    if version == 1 {
+        request.generation_id_or_member_epoch = body.try_get_i32()?;
+        request.member_id = string(body)?;
+    }
+    for _ in 0..body.try_get_i32()? {
+        let mut topic = OffsetCommitRequestTopic::default().with_name(string(body)?.into());
+        for _ in 0..body.try_get_i32()? {
+            let partition = OffsetCommitRequestPartition::default()
+                .with_partition_index(body.try_get_i32()?)
+                .with_committed_offset(body.try_get_i64()?);
+            if version == 1 {
+                body.try_get_i64()?;
+            }
+            topic
+                .partitions
+                .push(partition.with_committed_metadata(Some(string(body)?)));
+        }
+        request.topics.push(topic);
+    }
+    Ok(request)
 }
 
 /// An array's count, repeated in the response.

@@ -7,6 +7,7 @@
 
 pub mod api;
 mod chunks;
+pub mod extended;
 pub mod fetch;
 mod fit;
 pub mod frame;

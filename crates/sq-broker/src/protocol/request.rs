@@ -1,6 +1,6 @@
 //! Requests in: from a frame to a message, or to the reason why not.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::{Decodable, StrBytes};
 
@@ -168,10 +168,7 @@ impl Checked {
     ///
     /// One that will be refused weighs nothing.
     pub fn weight(&self) -> usize {
-        match &self.outcome {
-            Ok(head) if head.items > FEW_ITEMS => head.items * ITEM_BYTES,
-            _ => 0,
-        }
+        self.outcome.as_ref().map_or(0, |head| weight(head.items))
     }
 
     /// Decodes the request. Allocates in proportion to what the frame holds, whatever it announces.
@@ -210,15 +207,25 @@ pub fn decode(frame: Bytes) -> Result<Request, DecodeError> {
     Checked::new(frame).decode()
 }
 
+pub(super) fn weight(items: usize) -> usize {
+    if items > FEW_ITEMS {
+        items * ITEM_BYTES
+    } else {
+        0
+    }
+}
+
+/// The API key, version and correlation id of a frame.
+pub(super) fn peek_header(mut frame: &[u8]) -> Option<(i16, i16, i32)> {
+    (frame.len() >= 8).then(|| (frame.get_i16(), frame.get_i16(), frame.get_i32()))
+}
+
 fn check(frame: &Bytes) -> Result<Head, DecodeError> {
-    let Some(&[k0, k1, v0, v1, c0, c1, c2, c3]) = frame.first_chunk::<8>() else {
+    let Some((key, version, correlation_id)) = peek_header(frame) else {
         return Err(DecodeError::NoHeader {
             length: frame.len(),
         });
     };
-    let key = i16::from_be_bytes([k0, k1]);
-    let version = i16::from_be_bytes([v0, v1]);
-    let correlation_id = i32::from_be_bytes([c0, c1, c2, c3]);
     let Some(api) = Api::from_key(key) else {
         return Err(DecodeError::UnknownApi {
             key,
@@ -261,7 +268,7 @@ fn answer_to_unsupported(
     match api {
         // KIP-511: whatever was asked, in the layout of version 0, and the client asks again.
         Api::ApiVersions => {
-            let body = ResponseBody::ApiVersions(response::api_versions(unsupported));
+            let body = ResponseBody::ApiVersions(response::all_api_versions(unsupported));
             response::encode(0, correlation_id, body).ok()
         }
         Api::Produce if (0..=2).contains(&version) => {

@@ -7,6 +7,7 @@ use kafka_protocol::protocol::Encodable;
 
 use super::Api;
 use super::chunks::Chunks;
+use super::extended::ExtendedApi;
 use super::fetch::FetchResponse;
 use super::frame::LENGTH_PREFIX;
 use super::rolls::DescribeRollsResponse;
@@ -130,7 +131,21 @@ pub(super) fn finish(mut out: Chunks) -> Result<Encoded, EncodeError> {
     })
 }
 
-/// The `ApiVersions` response: what is advertised, with an error or 0.
+/// The broker's `ApiVersions` response, listing both [`Api`] and [`ExtendedApi`].
+pub fn all_api_versions(error_code: i16) -> kafka::ApiVersionsResponse {
+    let mut response = api_versions(error_code);
+    let advertised = ExtendedApi::ALL.iter().filter(|api| api.is_advertised());
+    response.api_keys.extend(advertised.map(|api| {
+        ApiVersion::default()
+            .with_api_key(api.key())
+            .with_min_version(*api.versions().start())
+            .with_max_version(*api.versions().end())
+    }));
+    response.api_keys.sort_by_key(|api| api.api_key);
+    response
+}
+
+/// An `ApiVersions` response that lists only [`Api`].
 pub fn api_versions(error_code: i16) -> kafka::ApiVersionsResponse {
     let advertised = Api::ALL.into_iter().filter(|api| api.is_kafkas());
     let keys = advertised.map(|api| {

@@ -159,6 +159,20 @@ pub(super) struct Struct {
 /// # Errors
 /// [`SchemaError`]: the first thing that does not fit.
 pub fn check_request(frame: &[u8], api: Api, version: i16) -> Result<usize, SchemaError> {
+    check_frame(
+        frame,
+        schemas::request(api),
+        version,
+        api.flexible_request_header(version),
+    )
+}
+
+pub(super) fn check_frame(
+    frame: &[u8],
+    body: &Struct,
+    version: i16,
+    flexible: bool,
+) -> Result<usize, SchemaError> {
     let mut walk = Walk {
         bytes: frame,
         at: 0,
@@ -170,9 +184,9 @@ pub fn check_request(frame: &[u8], api: Api, version: i16) -> Result<usize, Sche
     for field in schemas::REQUEST_HEADER.fields {
         walk.field(field)?;
     }
-    walk.flexible = api.flexible_request_header(version);
+    walk.flexible = flexible;
     walk.tagged_fields(&schemas::REQUEST_HEADER)?;
-    walk.structure(schemas::request(api))?;
+    walk.structure(body)?;
     Ok(walk.items)
 }
 
@@ -219,6 +233,8 @@ impl Walk<'_> {
                 None => Ok(()),
             },
             Kind::List(element) => self.list(name, element, null),
+            // A nullable structure starts with a presence byte.
+            Kind::Nested(_) if null && self.take(name)? != [1] => Ok(()),
             Kind::Nested(what) => self.structure(what),
         }
     }
@@ -389,3 +405,6 @@ impl Walk<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

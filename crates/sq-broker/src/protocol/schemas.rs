@@ -31,7 +31,7 @@ const fn text(name: &'static str) -> Field {
     Field::new(name, Kind::Text)
 }
 
-const fn records(name: &'static str) -> Field {
+const fn bytes(name: &'static str) -> Field {
     Field::new(name, Kind::Blob)
 }
 
@@ -44,6 +44,13 @@ const fn plain(fields: &'static [Field]) -> Struct {
         fields,
         tagged: &[],
     }
+}
+
+/// An array of structures without known tagged fields.
+macro_rules! structs {
+    ($name:literal, $fields:expr) => {
+        list($name, &Kind::Nested(&plain(&$fields)))
+    };
 }
 
 /// The header of every request. Its tagged fields come with header version 2.
@@ -85,7 +92,7 @@ static PRODUCE: Struct = plain(&[
             uuid("topic_id").since(13),
             list(
                 "partition_data",
-                &Kind::Nested(&plain(&[i32("index"), records("records").null_since(0)])),
+                &Kind::Nested(&plain(&[i32("index"), bytes("records").null_since(0)])),
             ),
         ])),
     ),
@@ -284,3 +291,180 @@ static DESCRIBE_CLUSTER: Struct = plain(&[
 ]);
 
 static DESCRIBE_ROLLS: Struct = plain(&[text("topic"), i32("partition"), i32("most")]);
+
+const GROUP_INSTANCE_ID: Field = text("group_instance_id").null_since(0);
+const PARTITIONS: Field = list("partitions", &Kind::Fixed(4));
+const OPTIONAL_TOPICS: Field = structs!("topics", [text("name"), PARTITIONS]).null_since(0);
+
+pub(super) static OFFSET_COMMIT: Struct = plain(&[
+    text("group_id"),
+    i32("generation_id").since(1),
+    text("member_id").since(1),
+    GROUP_INSTANCE_ID.since(7),
+    i64("retention_time_ms").since(2).until(4),
+    structs!(
+        "topics",
+        [
+            text("name"),
+            structs!(
+                "partitions",
+                [
+                    i32("partition_index"),
+                    i64("committed_offset"),
+                    i32("committed_leader_epoch").since(6),
+                    i64("commit_timestamp").since(1).until(1),
+                    text("committed_metadata").null_since(0)
+                ]
+            )
+        ]
+    ),
+]);
+
+pub(super) static OFFSET_FETCH: Struct = plain(&[
+    text("group_id").until(7),
+    OPTIONAL_TOPICS.until(7),
+    structs!(
+        "groups",
+        [
+            text("group_id"),
+            text("member_id").since(9).null_since(9),
+            i32("member_epoch").since(9),
+            OPTIONAL_TOPICS
+        ]
+    )
+    .since(8),
+    boolean("require_stable").since(7),
+]);
+
+pub(super) static JOIN_GROUP: Struct = plain(&[
+    text("group_id"),
+    i32("session_timeout_ms"),
+    i32("rebalance_timeout_ms").since(1),
+    text("member_id"),
+    GROUP_INSTANCE_ID.since(5),
+    text("protocol_type"),
+    structs!("protocols", [text("name"), bytes("metadata")]),
+    text("reason").since(8).null_since(8),
+]);
+
+pub(super) static HEARTBEAT: Struct = plain(&[
+    text("group_id"),
+    i32("generation_id"),
+    text("member_id"),
+    GROUP_INSTANCE_ID.since(3),
+]);
+
+pub(super) static LEAVE_GROUP: Struct = plain(&[
+    text("group_id"),
+    text("member_id").until(2),
+    structs!(
+        "members",
+        [
+            text("member_id"),
+            GROUP_INSTANCE_ID,
+            text("reason").since(5).null_since(5)
+        ]
+    )
+    .since(3),
+]);
+
+pub(super) static SYNC_GROUP: Struct = plain(&[
+    text("group_id"),
+    i32("generation_id"),
+    text("member_id"),
+    GROUP_INSTANCE_ID.since(3),
+    text("protocol_type").since(5).null_since(5),
+    text("protocol_name").since(5).null_since(5),
+    structs!("assignments", [text("member_id"), bytes("assignment")]),
+]);
+
+pub(super) static DESCRIBE_GROUPS: Struct = plain(&[
+    list("groups", &Kind::Text),
+    boolean("include_authorized_operations").since(3),
+]);
+
+pub(super) static LIST_GROUPS: Struct = plain(&[
+    list("states_filter", &Kind::Text).since(4),
+    list("types_filter", &Kind::Text).since(5),
+]);
+
+pub(super) static DELETE_GROUPS: Struct = plain(&[list("groups_names", &Kind::Text)]);
+
+pub(super) static OFFSET_DELETE: Struct = plain(&[
+    text("group_id"),
+    structs!("topics", [text("name"), PARTITIONS]),
+]);
+
+pub(super) static CONSUMER_GROUP_HEARTBEAT: Struct = plain(&[
+    text("group_id"),
+    text("member_id"),
+    i32("member_epoch"),
+    text("instance_id").null_since(0),
+    text("rack_id").null_since(0),
+    i32("rebalance_timeout_ms"),
+    list("subscribed_topic_names", &Kind::Text).null_since(0),
+    text("subscribed_topic_regex").since(1).null_since(1),
+    text("server_assignor").null_since(0),
+    structs!("topic_partitions", [uuid("topic_id"), PARTITIONS]).null_since(0),
+]);
+
+pub(super) static CONSUMER_GROUP_DESCRIBE: Struct = plain(&[
+    list("group_ids", &Kind::Text),
+    boolean("include_authorized_operations"),
+]);
+
+pub(super) static CREATE_PARTITIONS: Struct = plain(&[
+    structs!(
+        "topics",
+        [
+            text("name"),
+            i32("count"),
+            structs!("assignments", [list("broker_ids", &Kind::Fixed(4))]).null_since(0)
+        ]
+    ),
+    i32("timeout_ms"),
+    boolean("validate_only"),
+]);
+
+pub(super) static ALTER_CONFIGS: Struct = plain(&[
+    structs!(
+        "resources",
+        [
+            i8("resource_type"),
+            text("resource_name"),
+            structs!("configs", [text("name"), text("value").null_since(0)])
+        ]
+    ),
+    boolean("validate_only"),
+]);
+
+pub(super) static INCREMENTAL_ALTER_CONFIGS: Struct = plain(&[
+    structs!(
+        "resources",
+        [
+            i8("resource_type"),
+            text("resource_name"),
+            structs!(
+                "configs",
+                [
+                    text("name"),
+                    i8("config_operation"),
+                    text("value").null_since(0)
+                ]
+            )
+        ]
+    ),
+    boolean("validate_only"),
+]);
+
+pub(super) static DESCRIBE_LOG_DIRS: Struct = plain(&[OPTIONAL_TOPICS]);
+
+pub(super) static DESCRIBE_TOPIC_PARTITIONS: Struct = plain(&[
+    structs!("topics", [text("name")]),
+    i32("response_partition_limit"),
+    Field::new(
+        "cursor",
+        Kind::Nested(&plain(&[text("topic_name"), i32("partition_index")])),
+    )
+    .null_since(0),
+]);

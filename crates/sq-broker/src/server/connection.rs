@@ -21,7 +21,8 @@ use super::reply::{PendingResponse, Reply, ReplyError};
 use super::response_queue::{InFlight, ResponseQueue};
 use super::timeouts::ProgressTimeout;
 use crate::broker::Broker;
-use crate::handlers::{self, Begun, Caller, FetchCursor, ReadAhead, Sender};
+use crate::handlers::{self, Begun, Caller, FetchCursor, ReadAhead, RequestContext, Sender};
+use crate::protocol::extended::{CheckedFrame, CodecError, Header};
 use crate::protocol::frame::{self, FrameError, Unsent};
 use crate::protocol::{Checked, DecodeError};
 use crate::util::budget::{Budget, MemoryPermit};
@@ -50,6 +51,8 @@ pub(super) enum ConnectionError {
     /// What came is no request.
     #[error(transparent)]
     Decode(#[from] DecodeError),
+    #[error(transparent)]
+    Codec(#[from] CodecError),
     /// A request came too slowly.
     #[error(
         "of a request of {length} bytes {arrived} had arrived after {} s, and it did not go on",
@@ -90,7 +93,7 @@ pub(super) enum ConnectionError {
 impl ConnectionError {
     /// Whether what came was no request.
     pub(super) fn is_nonsense(&self) -> bool {
-        matches!(self, Self::Frame(_) | Self::Decode(_))
+        matches!(self, Self::Frame(_) | Self::Decode(_) | Self::Codec(_))
     }
 
     /// Whether the client just went away, which is nobody's fault.
@@ -106,6 +109,12 @@ impl ConnectionError {
             _ => false,
         }
     }
+}
+
+/// A request frame whose lengths have been checked.
+enum Frame {
+    Core(Checked),
+    Extended(CheckedFrame),
 }
 
 /// What the halves of a connection share.
@@ -196,7 +205,10 @@ impl<F: FileSystem> Connection<F> {
             let is_alone = self.owing.is_settled() && buffer.is_empty() && length <= SMALL_BYTES;
             alone = if is_alone { alone.saturating_add(1) } else { 0 };
             let waits = alone > ALONE_BEFORE;
-            let owed = self.begin(frame, bytes, waits, &mut stop).await?;
+            let owed = match frame {
+                Frame::Core(frame) => self.begin(frame, bytes, waits, &mut stop).await?,
+                Frame::Extended(frame) => self.begin_extended(frame, bytes).await?,
+            };
             let mut room = std::pin::pin!(self.owing.room());
             let has_room = tokio::select! {
                 biased;
@@ -239,7 +251,7 @@ impl<F: FileSystem> Connection<F> {
         reader: &mut R,
         buffer: &mut BytesMut,
         length: usize,
-    ) -> Result<(Checked, MemoryPermit, (MemoryPermit, MemoryPermit)), ConnectionError> {
+    ) -> Result<(Frame, MemoryPermit, (MemoryPermit, MemoryPermit)), ConnectionError> {
         let own = self.memory.take(length).await;
         let (node, clock) = (&self.broker.request_memory, &*self.broker.clock);
         let mut bytes = MemoryPermit::nothing();
@@ -252,8 +264,14 @@ impl<F: FileSystem> Connection<F> {
         }
         let frame = frame::take_body(buffer, length);
         node.grow(clock, &mut bytes, length, length).await;
-        let frame = Checked::new(frame);
-        let weight = frame.weight();
+        let frame = match Header::peek(&frame) {
+            Some(header) => Frame::Extended(header.check(frame)?),
+            None => Frame::Core(Checked::new(frame)),
+        };
+        let weight = match &frame {
+            Frame::Core(frame) => frame.weight(),
+            Frame::Extended(frame) => frame.weight(),
+        };
         let elements = node.take_for_elements(weight).await;
         if weight == 0 {
             return Ok((frame, bytes, (own, elements)));
@@ -292,6 +310,30 @@ impl<F: FileSystem> Connection<F> {
                 });
             }
         }
+    }
+
+    async fn begin_extended(
+        &self,
+        frame: CheckedFrame,
+        memory: MemoryPermit,
+    ) -> Result<PendingResponse<F>, ConnectionError> {
+        let header = frame.header();
+        let (decoded, request) = frame.decode()?;
+        let context = RequestContext {
+            version: decoded.request_api_version,
+            client_id: decoded.client_id.unwrap_or_default(),
+            peer: self.peer,
+            hurry: self.hurry.subscribe(),
+            _memory: memory,
+        };
+        let response = Box::pin(handlers::dispatch(
+            Arc::clone(&self.broker),
+            context,
+            request,
+        ))
+        .await;
+        let response = response.ok_or(io::Error::from(io::ErrorKind::Unsupported))?;
+        Ok(PendingResponse::extended(header, response))
     }
 
     /// Begins a request.

@@ -4,7 +4,8 @@ use sq_sim::FileSystem;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::handlers::{Answer, ProduceFailed, Produced};
+use crate::handlers::{Answer, ProduceFailed, Produced, ResponseFuture};
+use crate::protocol::extended::{CodecError, Header};
 use crate::protocol::response::EncodeError;
 use crate::protocol::{self, Encoded, ResponseBody};
 use crate::util::budget::MemoryPermit;
@@ -22,6 +23,8 @@ pub(super) enum ReplyError {
     /// The response has no encoding.
     #[error(transparent)]
     Encode(#[from] EncodeError),
+    #[error("cannot encode the response to {0}")]
+    Codec(#[from] CodecError),
     /// The client wanted no response, and would take silence for success.
     #[error("a batch sent with acks=0 was not stored: {0}")]
     Silent(#[from] ProduceFailed),
@@ -31,12 +34,11 @@ pub(super) enum ReplyError {
 }
 
 /// An answer that is owed.
-#[derive(Debug)]
 pub(super) struct PendingResponse<F: FileSystem>(Kind<F>);
 
-#[derive(Debug)]
 enum Kind<F: FileSystem> {
     Ready(Encoded),
+    Extended(Header, ResponseFuture),
     Produced {
         produced: Produced<F>,
         version: i16,
@@ -83,6 +85,10 @@ impl<F: FileSystem> PendingResponse<F> {
         Self(Kind::Ready(encoded))
     }
 
+    pub(super) fn extended(header: Header, response: ResponseFuture) -> Self {
+        Self(Kind::Extended(header, response))
+    }
+
     pub(super) fn produced(produced: Produced<F>, version: i16, correlation_id: i32) -> Self {
         Self(Kind::Produced {
             produced,
@@ -103,6 +109,10 @@ impl<F: FileSystem> PendingResponse<F> {
     /// Waits for the answer; `None` if the client wants none.
     pub(super) async fn reply(self) -> Result<Option<Reply>, ReplyError> {
         match self.0 {
+            Kind::Extended(header, response) => Ok(Some(Reply {
+                encoded: header.encode_response(response.await)?,
+                memory: MemoryPermit::nothing(),
+            })),
             Kind::Ready(encoded) => Ok(Some(Reply {
                 encoded,
                 memory: MemoryPermit::nothing(),

@@ -107,11 +107,7 @@ impl<F: FileSystem> Topics<F> {
         self.catch_up(&mut changing).await;
         self.check(&topic)?;
         self.make_way(&topic.name).await?;
-        let configs = topic
-            .overrides
-            .iter()
-            .map(|(key, value)| (key.name().to_owned(), value.to_string()))
-            .collect();
+        let configs = topic.overrides.to_map();
         let id = TopicId::from_random(
             self.rng
                 .lock()

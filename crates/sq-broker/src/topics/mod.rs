@@ -18,7 +18,9 @@ use sq_storage::{MaintenanceMode, TopicName, WalConfig};
 pub use change::{CreateTopicError, DeleteTopicError, NewTopic};
 
 use crate::cluster::metadata::{Metadata, TopicId, TopicRecord};
-use crate::config::{TopicConfig, TopicConfigError, TopicOverrides};
+use crate::config::{
+    CompressionType, TimestampType, TopicConfig, TopicConfigError, TopicOverrides,
+};
 use crate::data_dir::DataDir;
 use crate::partition::{Partition, PartitionEnv, PartitionId};
 
@@ -37,6 +39,12 @@ pub struct Topic<F: FileSystem> {
     pub overrides: TopicOverrides,
     /// Its settings, all of them.
     pub config: TopicConfig,
+    /// `message.timestamp.type`.
+    pub timestamp_type: TimestampType,
+    /// `message.timestamp.before.max.ms`; `None` is unlimited.
+    pub timestamp_before_max_ms: Option<u64>,
+    /// `compression.type`.
+    pub compression: CompressionType,
     partitions: Vec<Partition<F>>,
 }
 
@@ -312,6 +320,9 @@ impl<F: FileSystem> Topics<F> {
         };
         let partitions = (0..record.partitions).map(start).collect();
         Ok(Arc::new(Topic {
+            timestamp_type: overrides.timestamp_type(),
+            timestamp_before_max_ms: overrides.limit("message.timestamp.before.max.ms"),
+            compression: overrides.compression(),
             record,
             overrides,
             config,

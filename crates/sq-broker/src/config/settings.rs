@@ -1,0 +1,53 @@
+//! The complete set of `sq.toml` settings.
+
+use super::{Config, ConfigError, file};
+
+/// All broker settings. New keys are added here, because [`Config`] cannot gain fields.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Settings {
+    /// Listener, storage, topic and memory settings.
+    pub config: Config,
+    /// Whether `sq serve` derives the connection limit from the open-file limit. True unless
+    /// `limits.max_connections` is set.
+    pub derive_max_connections: bool,
+    /// Memory for idempotent producer state across all partitions (`limits.producer_state_bytes`).
+    pub producer_state_bytes: usize,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            config: Config::default(),
+            derive_max_connections: true,
+            producer_state_bytes: 256 << 20,
+        }
+    }
+}
+
+impl From<Config> for Settings {
+    fn from(config: Config) -> Self {
+        Self {
+            config,
+            ..Self::default()
+        }
+    }
+}
+
+impl Settings {
+    /// Parses an `sq.toml`. Call [`validate`](Self::validate) after applying any overrides.
+    ///
+    /// # Errors
+    /// [`ConfigError`], naming the key.
+    pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
+        file::parse(text)
+    }
+
+    /// Checks constraints that span several keys.
+    ///
+    /// # Errors
+    /// [`ConfigError`], naming the keys.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        self.config.validate()
+    }
+}

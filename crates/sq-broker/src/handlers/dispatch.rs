@@ -1,0 +1,54 @@
+//! Routes the APIs of [`protocol::extended`](crate::protocol::extended) to their handlers.
+
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use kafka_protocol::protocol::StrBytes;
+use sq_sim::FileSystem;
+use tokio::sync::watch;
+
+use crate::broker::Broker;
+use crate::protocol::extended::{ExtendedRequest as R, ExtendedResponse};
+use crate::util::budget::MemoryPermit;
+
+/// The header fields of a request and the connection it arrived on.
+#[derive(Debug)]
+pub(crate) struct RequestContext {
+    pub(crate) version: i16,
+    /// Empty if the client sent none.
+    pub(crate) client_id: StrBytes,
+    pub(crate) peer: SocketAddr,
+    /// Turns true when the client disconnects or the broker stops: respond without further waiting.
+    pub(crate) hurry: watch::Receiver<bool>,
+    /// The request's share of the node's request memory.
+    pub(crate) _memory: MemoryPermit,
+}
+
+pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = ExtendedResponse> + Send>>;
+
+/// Starts a request. Whatever an arm awaits runs in arrival order, before the connection reads its
+/// next request, so long waits belong in [`deferred`].
+pub(crate) async fn dispatch<F: FileSystem>(
+    broker: Arc<Broker<F>>,
+    context: RequestContext,
+    request: R,
+) -> Option<ResponseFuture> {
+    Some(match request {
+        // Topic administration.
+
+        // Consumer groups.
+        _ => return None,
+    })
+}
+
+fn ready(response: impl Into<ExtendedResponse>) -> ResponseFuture {
+    Box::pin(std::future::ready(response.into()))
+}
+
+/// Runs `response` once all earlier responses on the connection have been written.
+fn deferred<T: Into<ExtendedResponse>>(
+    response: impl Future<Output = T> + Send + 'static,
+) -> ResponseFuture {
+    Box::pin(async move { response.await.into() })
+}
