@@ -1,8 +1,13 @@
-//! The codecs of a batch's records, as streams that decompress no further than they are read.
+//! Streaming decompression and compression for Kafka's codecs.
 
-use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::io::{self, BufReader, Cursor, Read, Write};
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, BufMut, Bytes};
+
+use super::record::RecordError;
+
+/// A stream of decompressed bytes.
+pub(super) type Decoder = BufReader<Box<dyn Read + Send>>;
 
 /// How a batch's records are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +49,12 @@ const SNAPPY_EXPANSION: usize = 22;
 /// allowed at all, as powers of two: what levels up to 19 ask for, and what any level does.
 const ZSTD_WINDOW_LOG: (u32, u32) = (23, 27);
 
+/// Uncompressed bytes per Snappy block, as in the Java library.
+const SNAPPY_BLOCK_BYTES: usize = 32 << 10;
+
+const LZ4_MAGIC: &[u8] = b"\x04\x22\x4d\x18";
+const LZ4_INDEPENDENT_BLOCKS: u8 = 0x20;
+
 impl Compression {
     /// The attributes' bits that name the codec.
     pub const BITS: i16 = 0x07;
@@ -60,31 +71,101 @@ impl Compression {
         }
     }
 
-    /// A stream of what `records` hold.
-    ///
-    /// It holds no more than `max` bytes of them, or the codec's window where that is larger: 8 MiB
-    /// for LZ4 and for zstd.
-    pub(super) fn reader(self, records: Bytes, max: usize) -> io::Result<Box<dyn BufRead>> {
-        let source = Cursor::new(records.clone());
-        Ok(match self {
-            Self::None => Box::new(source),
-            Self::Gzip => Box::new(BufReader::new(flate2::bufread::MultiGzDecoder::new(source))),
-            Self::Snappy if records.starts_with(SNAPPY_FRAMING) => {
-                Box::new(BufReader::new(SnappyBlocks {
-                    rest: records,
-                    block: Bytes::new(),
-                    max,
-                }))
-            }
-            Self::Snappy => Box::new(Cursor::new(snappy_block(&records, max)?)),
-            Self::Lz4 => Box::new(BufReader::new(lz4_flex::frame::FrameDecoder::new(source))),
+    /// Opens a stream over compressed `records`. `max_block_bytes` limits a Snappy block, which is
+    /// decompressed whole, and `max_window_bytes` the zstd window, within [`ZSTD_WINDOW_LOG`].
+    pub(super) fn decoder(
+        self,
+        records: Bytes,
+        max_block_bytes: usize,
+        max_window_bytes: usize,
+    ) -> io::Result<Decoder> {
+        Ok(BufReader::new(match self {
+            Self::None => Box::new(records.reader()),
+            Self::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(records.reader())),
+            Self::Snappy if records.starts_with(SNAPPY_FRAMING) => Box::new(SnappyBlocks {
+                rest: records,
+                block: Bytes::new(),
+                max: max_block_bytes,
+            }),
+            Self::Snappy => Box::new(Cursor::new(snappy_block(&records, max_block_bytes)?)),
+            Self::Lz4 => Box::new(Lz4Frame(Some(lz4_flex::frame::FrameDecoder::new(
+                Lz4Input(records),
+            )))),
             Self::Zstd => {
-                let mut decoder = zstd::stream::read::Decoder::with_buffer(source)?;
-                let (least, most) = ZSTD_WINDOW_LOG;
-                decoder.window_log_max(max.checked_ilog2().unwrap_or(0).clamp(least, most))?;
-                Box::new(BufReader::new(decoder))
+                let mut decoder = zstd::stream::read::Decoder::with_buffer(records.reader())?;
+                let (min, max) = ZSTD_WINDOW_LOG;
+                decoder.window_log_max(max_window_bytes.max(1).ilog2().clamp(min, max))?;
+                Box::new(decoder)
             }
-        })
+        }))
+    }
+
+    /// Rejects streams that sq could decode but Kafka and its Java consumer cannot.
+    pub(super) fn check_portable(self, records: &[u8]) -> io::Result<()> {
+        let flags = records.strip_prefix(LZ4_MAGIC).and_then(<[u8]>::first);
+        if self == Self::Lz4 && flags.is_none_or(|flags| flags & LZ4_INDEPENDENT_BLOCKS == 0) {
+            return Err(invalid("expected an LZ4 frame with independent blocks"));
+        }
+        Ok(())
+    }
+
+    /// Compresses with the framing and default level of the Java producer.
+    pub(super) fn compress(self, plain: Bytes) -> io::Result<Bytes> {
+        Ok(Bytes::from(match self {
+            Self::None => return Ok(plain),
+            Self::Gzip => {
+                let level = flate2::Compression::default();
+                let mut encoder = flate2::write::GzEncoder::new(Vec::new(), level);
+                encoder.write_all(&plain)?;
+                encoder.finish()?
+            }
+            Self::Snappy => {
+                let mut out = [SNAPPY_FRAMING, &[0, 0, 0, 1, 0, 0, 0, 1]].concat();
+                let mut encoder = snap::raw::Encoder::new();
+                for chunk in plain.chunks(SNAPPY_BLOCK_BYTES) {
+                    let block = encoder.compress_vec(chunk)?;
+                    out.put_uint(block.len() as u64, 4);
+                    out.put_slice(&block);
+                }
+                out
+            }
+            Self::Lz4 => {
+                use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
+                let info = FrameInfo::new().block_size(BlockSize::Max64KB);
+                let mut encoder = FrameEncoder::with_frame_info(info, Vec::new());
+                encoder.write_all(&plain)?;
+                encoder.finish()?
+            }
+            Self::Zstd => zstd::bulk::compress(&plain, zstd::DEFAULT_COMPRESSION_LEVEL)?,
+        }))
+    }
+}
+
+/// Exactly one LZ4 frame; `None` after its end.
+struct Lz4Frame(Option<lz4_flex::frame::FrameDecoder<Lz4Input>>);
+
+impl Read for Lz4Frame {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let read = self.0.as_mut().map_or(Ok(0), |frame| frame.read(out))?;
+        match self.0.take_if(|_| read == 0 && !out.is_empty()) {
+            Some(ended) if !ended.get_ref().0.is_empty() => {
+                Err(invalid("data after the LZ4 frame"))
+            }
+            _ => Ok(read),
+        }
+    }
+}
+
+/// Fails at the end of input, because `lz4_flex` accepts a frame without an end mark and consumers
+/// do not.
+struct Lz4Input(Bytes);
+
+impl Read for Lz4Input {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.0.is_empty() {
+            return Err(invalid("truncated LZ4 frame"));
+        }
+        (&mut self.0).reader().read(out)
     }
 }
 
@@ -101,17 +182,20 @@ impl Read for SnappyBlocks {
             // Streams that were written one behind the other each have their own beginning.
             if self.rest.starts_with(SNAPPY_FRAMING) {
                 let begin = SNAPPY_FRAMING.len() + SNAPPY_VERSIONS;
-                self.rest.advance(begin.min(self.rest.len()));
+                if begin > self.rest.len() {
+                    return Err(invalid("truncated snappy header"));
+                }
+                self.rest.advance(begin);
                 continue;
             }
             let length = self
                 .rest
                 .try_get_i32()
-                .map_err(|_| invalid("a cut snappy block"))?;
+                .map_err(|_| invalid("truncated snappy block"))?;
             let length = usize::try_from(length)
                 .ok()
                 .filter(|length| *length <= self.rest.len());
-            let length = length.ok_or_else(|| invalid("a snappy block longer than its stream"))?;
+            let length = length.ok_or_else(|| invalid("truncated snappy block"))?;
             self.block = snappy_block(&self.rest.split_to(length), self.max)?.into();
         }
         let take = self.block.len().min(out.len());
@@ -124,10 +208,11 @@ impl Read for SnappyBlocks {
 
 fn snappy_block(block: &[u8], max: usize) -> io::Result<Vec<u8>> {
     let length = snap::raw::decompress_len(block).map_err(io::Error::other)?;
-    if length > max || length > SNAPPY_EXPANSION.saturating_mul(block.len()) {
-        return Err(invalid(
-            "a snappy block that claims more than it can hold or than is allowed",
-        ));
+    if length > SNAPPY_EXPANSION.saturating_mul(block.len()) {
+        return Err(invalid("snappy block declares an impossible length"));
+    }
+    if length > max {
+        return Err(io::Error::other(RecordError::TooLarge { max }));
     }
     snap::raw::Decoder::new()
         .decompress_vec(block)

@@ -1,35 +1,77 @@
-//! Where records are decompressed.
+//! Runs CPU-heavy batch work off the network threads.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-/// Batches that are taken apart at a time. Each may take as much memory as the greatest is allowed to hold.
-const AT_A_TIME: usize = 4;
+use super::codec::Compression;
+use super::header::BatchHeader;
+use super::record::{RecordError, RecordSummary, validate_records, validate_within};
 
-/// Threads for what takes batches apart. A batch of a few kilobytes can take milliseconds, and nobody else
-/// is served meanwhile by the thread that does it.
+/// Concurrent jobs. This bounds the memory used for decompression.
+const MAX_JOBS: usize = 4;
+
+/// Up to these sizes validation costs about as much as handing the batch to another thread.
+const INLINE_UNCOMPRESSED_BYTES: usize = 1 << 20;
+const INLINE_COMPRESSED_BYTES: usize = 16 << 10;
+const INLINE_DECOMPRESSED_BYTES: usize = 128 << 10;
+const INLINE_RECORDS: i32 = 16 << 10;
+
+/// An executor for decompression and validation. The default uses tokio's blocking pool.
 #[derive(Clone, Debug)]
-pub struct Decoding(Arc<Semaphore>);
+pub struct Decoding(Option<Arc<Semaphore>>);
 
 impl Default for Decoding {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(AT_A_TIME)))
+        Self(Some(Arc::new(Semaphore::new(MAX_JOBS))))
     }
 }
 
 impl Decoding {
-    /// Does such work, in its turn. `None` if it panicked. Dropping this does not end what has begun.
+    /// Runs all work on the calling thread, as deterministic simulation requires.
+    pub fn inline() -> Self {
+        Self(None)
+    }
+
+    /// Runs `work`. Returns `None` if it panicked on the pool. Work that has started cannot be
+    /// cancelled.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        // The semaphore is never closed; should it be, the work goes on unbounded.
-        let turn = Arc::clone(&self.0).acquire_owned().await;
+        let Some(jobs) = &self.0 else {
+            return Some(work());
+        };
+        // The semaphore is never closed.
+        let permit = Arc::clone(jobs).acquire_owned().await;
         let work = move || {
-            let _turn = turn;
+            let _permit = permit;
             work()
         };
         tokio::task::spawn_blocking(work).await.ok()
+    }
+
+    /// Runs [`validate_records`], on the calling thread if the batch is small.
+    pub async fn validate(
+        &self,
+        batch: &Bytes,
+        header: &BatchHeader,
+        max_block_bytes: usize,
+    ) -> Option<Result<RecordSummary, RecordError>> {
+        let inline_bytes = match header.attributes.compression() {
+            Some(Compression::None) => INLINE_UNCOMPRESSED_BYTES,
+            _ => INLINE_COMPRESSED_BYTES,
+        };
+        if batch.len() <= inline_bytes && header.record_count <= INLINE_RECORDS {
+            let max = INLINE_DECOMPRESSED_BYTES;
+            // A failure may be due to the tighter limit, so the full pass decides.
+            if let Ok(summary) = validate_within(batch, max.min(max_block_bytes), max) {
+                return Some(Ok(summary));
+            }
+        }
+        let batch = batch.clone();
+        self.run(move || validate_records(&batch, max_block_bytes))
+            .await
     }
 }

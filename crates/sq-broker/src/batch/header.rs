@@ -16,6 +16,9 @@ pub(super) const MAGIC_AT: usize = 16;
 /// Where what the checksum covers begins.
 const CRC_FROM: usize = 21;
 
+/// The timestamp type bit of the attributes.
+const LOG_APPEND_TIME: i16 = 0x08;
+
 /// The header of a record batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHeader {
@@ -59,7 +62,7 @@ impl Attributes {
 
     /// Whether the timestamps are the broker's and not the producer's: then each is the greatest.
     pub fn is_log_append_time(self) -> bool {
-        self.0 & 0x08 != 0
+        self.0 & LOG_APPEND_TIME != 0
     }
 
     /// Whether the batch is part of a transaction.
@@ -94,6 +97,27 @@ impl BatchHeader {
             base_sequence: i32::from_be_bytes(take(&mut rest)?),
             record_count: i32::from_be_bytes(take(&mut rest)?),
         })
+    }
+
+    /// Encodes the header with the checksum that it has when followed by `body`.
+    pub(super) fn encode(&self, body: &[u8]) -> Vec<u8> {
+        let mut out = Vec::with_capacity(HEADER_LEN);
+        out.put_i64(self.base_offset);
+        out.put_i32(self.batch_length);
+        out.put_i32(self.leader_epoch);
+        out.put_i8(self.magic);
+        out.put_u32(0);
+        out.put_i16(self.attributes.0);
+        out.put_i32(self.last_offset_delta);
+        out.put_i64(self.base_timestamp);
+        out.put_i64(self.max_timestamp);
+        out.put_i64(self.producer_id);
+        out.put_i16(self.producer_epoch);
+        out.put_i32(self.base_sequence);
+        out.put_i32(self.record_count);
+        let crc = crc32c::crc32c_append(checksum(&out), body);
+        out.splice(MAGIC_AT + 1..CRC_FROM, crc.to_be_bytes());
+        out
     }
 
     /// The batch's size in bytes, as its header tells it; `None` if it tells a negative one.
@@ -149,6 +173,24 @@ pub fn assign(batch: &Bytes, base_offset: i64, leader_epoch: i32) -> [Bytes; 2] 
     front.put_slice(&length);
     front.put_i32(leader_epoch);
     [front.freeze(), batch.slice(MAGIC_AT..)]
+}
+
+/// Returns the header that gives every record of `batch` the log append time `now_ms`.
+pub(crate) fn stamp_append_time(batch: &[u8], now_ms: i64) -> Option<Bytes> {
+    let mut header = BatchHeader::parse(batch)?;
+    header.attributes.0 |= LOG_APPEND_TIME;
+    header.max_timestamp = now_ms;
+    Some(header.encode(batch.get(HEADER_LEN..)?).into())
+}
+
+/// Splits concatenated batches, as in a fetch response. Ignores an incomplete last batch.
+pub fn split(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || {
+        let size = BatchHeader::parse(&bytes)?.size()?;
+        (HEADER_LEN..=bytes.len())
+            .contains(&size)
+            .then(|| bytes.split_to(size))
+    })
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {

@@ -1,4 +1,4 @@
-//! Kafka's record batch, version 2: opaque but for its header.
+//! Kafka record batches (format version 2): parsing, validation and encoding.
 //!
 //! ```text
 //!  0       8      12      16  17      21  23      27        35        43         51    53     57      61
@@ -10,23 +10,24 @@
 //!                                      '-------------- what the checksum covers ------------------------
 //! ```
 //!
-//! All integers are big-endian; the batch length counts what follows it. The broker writes two of
-//! the fields, base offset and leader epoch, and the checksum covers neither: that is what lets a
-//! batch be stored, replicated and served byte for byte.
+//! Header integers are big-endian, and the batch length counts the bytes after it. The broker
+//! assigns the base offset and leader epoch. The checksum covers neither, so the rest of a batch is
+//! stored and served byte for byte unless the topic sets a codec or log append time.
 //!
-//! No work is done per record: what a batch's records hold, how many there are and whether their
-//! own offsets and timestamps agree with the header is not checked. Only a lookup by timestamp
-//! decodes records, those of the one batch that holds its answer, and the arrival of a batch whose
-//! header can't be right about its greatest timestamp.
+//! Timestamps always come from the records: some clients send a wrong max timestamp.
 
+mod builder;
 mod codec;
 pub mod decoding;
 mod header;
 mod lookup;
+mod record;
 mod validate;
 
+pub use builder::{BatchBuilder, recompress};
 pub use codec::Compression;
-pub(crate) use header::checksum;
-pub use header::{Attributes, BatchHeader, HEADER_LEN, assign};
+pub use header::{Attributes, BatchHeader, HEADER_LEN, assign, split};
+pub(crate) use header::{checksum, stamp_append_time};
 pub use lookup::{LookupError, greatest_timestamp, lookup_greatest, lookup_timestamp};
+pub use record::{Record, RecordError, RecordSummary, records, validate_records, verify};
 pub use validate::{BatchError, check_timestamp, validate_produced};
