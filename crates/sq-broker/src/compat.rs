@@ -37,6 +37,18 @@ pub(crate) mod modules {
     }
 }
 
+impl<F: sq_sim::FileSystem> crate::partition::Partition<F> {
+    /// Former name of [`should_log_read_error`](Self::should_log_read_error).
+    pub fn say_unreadable(&self) -> Option<u64> {
+        self.should_log_read_error()
+    }
+
+    /// Former name of [`wait_for_roll`](Self::wait_for_roll).
+    pub async fn left(&self) {
+        self.wait_for_roll().await;
+    }
+}
+
 impl crate::util::log_throttle::LogThrottle {
     /// Former name of [`should_log`](Self::should_log).
     pub fn say(&self, now: sq_sim::Instant) -> Option<u64> {

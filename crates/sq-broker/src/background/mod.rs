@@ -128,7 +128,7 @@ async fn end_in_turn<F: FileSystem>(
         if !is_asked_for {
             continue;
         }
-        if within_patience(clock, partition.left()).await {
+        if within_patience(clock, partition.wait_for_roll()).await {
             // What it held is free only now.
             within_patience(clock, partition.retain(*retention, false)).await;
         } else {

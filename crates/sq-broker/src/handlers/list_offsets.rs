@@ -10,12 +10,11 @@ use kafka_protocol::messages::list_offsets_response::{
 };
 use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse, TopicName as WireName};
 use sq_sim::{FileSystem, Instant};
-use sq_storage::{LogReader, ReadError, StoredFrame};
 
 use super::{check_leader_epoch, unavailable, wire_offset};
 use crate::batch::{LookupError, lookup_greatest, lookup_timestamp};
 use crate::broker::Broker;
-use crate::partition::Partition;
+use crate::partition::{Partition, PartitionReader, ReadError, StoredBatch};
 use crate::protocol::ResponseError;
 
 /// Times that stand for something else.
@@ -162,10 +161,10 @@ async fn answer<F: FileSystem>(
     if !is_known(asked.timestamp, version) {
         return Err(ResponseError::UnsupportedVersion);
     }
-    let reader = partition.reader_soon().await;
+    let reader = partition.readable().await;
     let reader = reader.map_err(|why| unavailable(&why))?;
     match asked.timestamp {
-        LATEST => Ok(Found::at(reader.end_offset())),
+        LATEST => Ok(Found::at(reader.high_watermark())),
         EARLIEST | EARLIEST_LOCAL => Ok(Found::at(reader.start_offset())),
         LATEST_TIERED => Ok(Found::NOTHING),
         timestamp => by_time(broker, partition, &reader, timestamp).await,
@@ -176,7 +175,7 @@ async fn answer<F: FileSystem>(
 async fn by_time<F: FileSystem>(
     broker: &Broker<F>,
     partition: &Partition<F>,
-    reader: &LogReader<F>,
+    reader: &PartitionReader<F>,
     timestamp: i64,
 ) -> Result<Found, ResponseError> {
     let found = match timestamp {
@@ -184,12 +183,12 @@ async fn by_time<F: FileSystem>(
         timestamp => first_since(broker, reader, timestamp).await,
     };
     // The files of a topic that was deleted meanwhile went with it. That is no damage, nor was nothing in them.
-    if let Err(why) = partition.reader_now() {
+    if let Err(why) = partition.try_readable() {
         return Err(unavailable(&why));
     }
     found.map_err(|error| {
-        if let Some(left_out) = partition.say_unreadable() {
-            tracing::error!(id = %partition.id(), timestamp, %error, left_out, "lookup by time failed");
+        if let Some(suppressed) = partition.should_log_read_error() {
+            tracing::error!(id = %partition.id(), timestamp, %error, suppressed, "lookup by time failed");
         }
         match error {
             ReadError::Damaged(_) => ResponseError::CorruptMessage,
@@ -212,21 +211,21 @@ fn is_known(timestamp: i64, version: i16) -> bool {
 /// The first record with the greatest timestamp of all.
 async fn greatest<F: FileSystem>(
     broker: &Broker<F>,
-    reader: &LogReader<F>,
+    reader: &PartitionReader<F>,
 ) -> Result<Found, ReadError> {
-    let Some(frame) = reader.find_max_timestamp().await? else {
+    let Some(batch) = reader.find_max_timestamp(0).await? else {
         return Ok(Found::NOTHING);
     };
-    if frame.base_offset >= reader.start_offset() {
-        return Ok(greatest_in(broker, reader, &frame).await);
+    if batch.base_offset >= reader.start_offset() {
+        return Ok(greatest_in(broker, reader, &batch).await);
     }
     // The log begins within this batch, and the record that made it the one may be deleted.
-    let left = decoded(broker, reader, &frame, lookup_greatest).await;
+    let left = decoded(broker, reader, &batch, lookup_greatest).await;
     let left = left.unwrap_or(Found::NOTHING);
-    let behind = reader.find_max_timestamp_from(frame.end_offset()).await?;
+    let behind = reader.find_max_timestamp(batch.end_offset).await?;
     Ok(match behind {
-        Some(frame) if frame.max_timestamp_ms > left.timestamp => {
-            greatest_in(broker, reader, &frame).await
+        Some(batch) if batch.max_timestamp_ms > left.timestamp => {
+            greatest_in(broker, reader, &batch).await
         }
         _ => left,
     })
@@ -235,43 +234,43 @@ async fn greatest<F: FileSystem>(
 /// The first record with the greatest timestamp of a batch.
 async fn greatest_in<F: FileSystem>(
     broker: &Broker<F>,
-    reader: &LogReader<F>,
-    frame: &StoredFrame,
+    reader: &PartitionReader<F>,
+    batch: &StoredBatch,
 ) -> Found {
-    let timestamp = frame.max_timestamp_ms;
+    let timestamp = batch.max_timestamp_ms;
     // A batch whose header promises a time that no record has is answered as it promises.
     let last = Found {
         timestamp,
-        ..Found::at(frame.end_offset().saturating_sub(1))
+        ..Found::at(batch.end_offset.saturating_sub(1))
     };
-    let found = look_into(broker, reader, frame, timestamp).await;
+    let found = look_into(broker, reader, batch, timestamp).await;
     found.unwrap_or(last)
 }
 
 /// The first record at or after a time.
 async fn first_since<F: FileSystem>(
     broker: &Broker<F>,
-    reader: &LogReader<F>,
+    reader: &PartitionReader<F>,
     timestamp: i64,
 ) -> Result<Found, ReadError> {
-    let Some(frame) = reader.find_by_timestamp(timestamp).await? else {
+    let Some(batch) = reader.find_by_timestamp(timestamp).await? else {
         return Ok(Found::NOTHING);
     };
-    if let Some(found) = look_into(broker, reader, &frame, timestamp).await {
+    if let Some(found) = look_into(broker, reader, &batch, timestamp).await {
         return Ok(found);
     }
-    let mut next = frame.end_offset();
+    let mut next = batch.end_offset;
     loop {
-        let frames = reader.read(next, SEARCH_BYTES).await?;
-        let Some(last) = frames.last() else {
+        let batches = reader.read(next, SEARCH_BYTES).await?;
+        let Some(last) = batches.last() else {
             return Ok(Found::NOTHING);
         };
-        next = last.end_offset();
-        let late_enough = frames
+        next = last.end_offset;
+        let late_enough = batches
             .iter()
-            .filter(|frame| frame.max_timestamp_ms >= timestamp);
-        for frame in late_enough {
-            if let Some(found) = look_into(broker, reader, frame, timestamp).await {
+            .filter(|batch| batch.max_timestamp_ms >= timestamp);
+        for batch in late_enough {
+            if let Some(found) = look_into(broker, reader, batch, timestamp).await {
                 return Ok(found);
             }
         }
@@ -282,30 +281,30 @@ async fn first_since<F: FileSystem>(
 /// records can't be read.
 async fn look_into<F: FileSystem>(
     broker: &Broker<F>,
-    reader: &LogReader<F>,
-    frame: &StoredFrame,
+    reader: &PartitionReader<F>,
+    batch: &StoredBatch,
     timestamp: i64,
 ) -> Option<Found> {
     let look = move |batch: &Bytes, start, most| lookup_timestamp(batch, timestamp, start, most);
-    decoded(broker, reader, frame, look).await
+    decoded(broker, reader, batch, look).await
 }
 
 /// What is found in a batch, of which the log may hold only what begins at an offset, within a bound on the bytes
 /// that it is decompressed to.
 async fn decoded<F: FileSystem>(
     broker: &Broker<F>,
-    reader: &LogReader<F>,
-    frame: &StoredFrame,
+    reader: &PartitionReader<F>,
+    batch: &StoredBatch,
     look: impl FnOnce(&Bytes, i64, usize) -> Result<Option<(i64, i64)>, LookupError> + Send + 'static,
 ) -> Option<Found> {
     let most = broker.config.limits.max_decompressed_bytes;
     let start = wire_offset(reader.start_offset());
-    let payload = frame.payload.clone();
-    let look = move || look(&payload.to_bytes(), start, most);
+    let stored = batch.clone();
+    let look = move || look(&stored.to_bytes(), start, most);
     match broker.decoding.run(look).await? {
         Ok(hit) => hit.map(|(offset, timestamp)| Found { offset, timestamp }),
         Err(error) => {
-            tracing::warn!(offset = frame.base_offset, %error, "a batch's records can't be read");
+            tracing::warn!(offset = batch.base_offset, %error, "a batch's records can't be read");
             None
         }
     }
@@ -337,7 +336,7 @@ mod tests {
             let queued = partition.enqueue(NewBatch::new(records, &header)).await;
             in_time(&clock, queued.unwrap().outcome()).await.unwrap();
 
-            let reader = partition.reader_now().unwrap();
+            let reader = partition.try_readable().unwrap();
             let deleted = broker.topics.delete(topic.record.id);
             in_time(&clock, deleted).await.unwrap();
             for timestamp in [0, GREATEST_TIMESTAMP] {

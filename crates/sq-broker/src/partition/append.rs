@@ -1,4 +1,4 @@
-//! What goes into an append and what comes out.
+//! Input and result of an append.
 
 use std::sync::Arc;
 
@@ -6,107 +6,81 @@ use bytes::Bytes;
 use sq_storage::Batch;
 use sq_storage::log::{Append, Summed};
 
-use super::Unavailable;
-use crate::batch::{BatchHeader, assign};
-use crate::partition::state::producers::{ProducerStamp, Verdict};
+use super::AppendError;
+use super::state::producers::{Admission, ProducerStamp, ProducerTable, Verdict};
+use crate::batch::{BatchHeader, HEADER_LEN, assign, stamp_append_time};
 use crate::util::budget::MemoryPermit;
 
-/// A validated record batch, as it came from the client.
+/// A validated record batch that has no offsets yet.
 #[derive(Clone, Debug)]
 pub struct NewBatch {
-    /// The batch (format version 2), untouched.
+    /// The encoded batch.
     pub bytes: Bytes,
-    /// What of it is stored as it is: summed where it came in, while the disk is busy with others.
+    /// The part that is stored unchanged, checksummed here to keep that work off the writer.
     rest: Summed,
-    /// How many offsets it takes.
+    log_append_time: bool,
+    /// The number of records.
     pub record_count: u32,
-    /// The greatest timestamp of its records, in milliseconds.
+    /// The largest record timestamp.
     pub max_timestamp_ms: i64,
-    /// Who sent it, if it was an idempotent producer.
+    /// Set for an idempotent producer.
     pub producer: Option<ProducerStamp>,
-    /// What is held while the batch waits to be stored.
+    /// Request memory, held until the append completes.
     pub memory: Option<Arc<MemoryPermit>>,
 }
 
-/// A batch that is durable.
+/// An acknowledged batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
     /// The offset of its first record.
     pub base_offset: u64,
-    /// The log's first offset.
+    /// The log start offset.
     pub log_start_offset: u64,
 }
 
-/// Why a batch was not stored.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AppendError {
-    /// Neither the producer's next batch nor one of its last.
-    #[error("the batch begins at sequence {found}, the producer's next is {expected}")]
-    OutOfOrder {
-        /// Where it begins.
-        found: i32,
-        /// Where it should have begun.
-        expected: i32,
-    },
-    /// A later epoch of the producer has written.
-    #[error("the producer's epoch is {current} by now, the batch has {found}")]
-    StaleEpoch {
-        /// The batch's.
-        found: i16,
-        /// The latest.
-        current: i16,
-    },
-    /// The log did not take it. Whether it may be tried again is for the log to say then.
-    #[error("{0}")]
-    Storage(Arc<str>),
-    /// There was no segment to go to for too long, and nothing was written. It may be tried again.
-    #[error("{0}")]
-    NoSegment(Arc<str>),
-    /// The log is still being opened, and has been for a while.
-    #[error("the log is still being opened")]
-    Opening,
-    /// The log could not be opened.
-    #[error("the log could not be opened: {0}")]
-    Unavailable(Arc<str>),
-    /// The partition was closed first.
-    #[error("the partition is closed")]
-    Closed,
+/// Extends [`Appended`], which is public and exhaustive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Committed {
+    pub(crate) base_offset: u64,
+    pub(crate) log_start_offset: u64,
+    /// The time passed to [`NewBatch::at`]; `None` for a duplicate.
+    pub(crate) append_time_ms: Option<u64>,
 }
 
-impl From<Unavailable> for AppendError {
-    fn from(why: Unavailable) -> Self {
-        match why {
-            Unavailable::Opening => Self::Opening,
-            Unavailable::Failed(reason) => Self::Unavailable(reason),
-            Unavailable::Closed => Self::Closed,
-        }
-    }
-}
-
-impl AppendError {
-    /// The error that a verdict stands for, if it is one.
-    pub(super) fn of(verdict: Verdict, batch: &ProducerStamp) -> Option<Self> {
-        match verdict {
-            Verdict::OutOfOrder { expected } => Some(Self::OutOfOrder {
-                found: batch.first_sequence,
-                expected,
-            }),
-            Verdict::StaleEpoch { current } => Some(Self::StaleEpoch {
-                found: batch.epoch,
-                current,
-            }),
-            Verdict::Append | Verdict::Duplicate { .. } | Verdict::DuplicateInGroup { .. } => None,
-        }
-    }
+/// Where a batch belongs in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Placement {
+    /// At the end: the batch is new.
+    Append,
+    /// It duplicates the committed batch at this offset.
+    Committed(u64),
+    /// It duplicates the uncommitted batch at this offset and shares its outcome.
+    InFlight(u64),
 }
 
 impl NewBatch {
-    /// A batch whose header was validated.
+    /// Wraps a validated batch. `header.max_timestamp` must be that of the records.
     pub fn new(bytes: Bytes, header: &BatchHeader) -> Self {
-        let [_, rest] = assign(&bytes, 0, 0);
+        Self::with_timestamp_type(bytes, header, false)
+    }
+
+    /// With `log_append_time`, the writer stamps the batch, so that times follow offset order.
+    pub(crate) fn with_timestamp_type(
+        bytes: Bytes,
+        header: &BatchHeader,
+        log_append_time: bool,
+    ) -> Self {
+        let log_append_time = log_append_time && bytes.len() >= HEADER_LEN;
+        let rest = if log_append_time {
+            bytes.slice(HEADER_LEN..)
+        } else {
+            let [_, rest] = assign(&bytes, 0, 0);
+            rest
+        };
         Self {
             bytes,
             rest: Summed::new(rest),
+            log_append_time,
             record_count: u32::try_from(header.record_count).unwrap_or(0),
             max_timestamp_ms: header.max_timestamp,
             producer: ProducerStamp::of(header),
@@ -114,7 +88,7 @@ impl NewBatch {
         }
     }
 
-    /// The same batch, holding its request's memory until it is stored or refused.
+    /// Holds `memory` until the batch is stored or rejected.
     #[must_use]
     pub fn holding(self, memory: &Arc<MemoryPermit>) -> Self {
         Self {
@@ -123,21 +97,49 @@ impl NewBatch {
         }
     }
 
-    /// The batch as it is stored at `base_offset`, in this epoch.
-    pub(super) fn at(&self, base_offset: u64, leader_epoch: i32) -> Append {
-        let base_offset = offset_on_the_wire(base_offset);
-        let [front, _] = assign(&self.bytes, base_offset, leader_epoch);
+    /// Deduplicates the batch against committed and in-flight batches. Does no I/O.
+    pub(super) fn deduplicate(
+        &self,
+        committed: &ProducerTable,
+        in_flight: &mut Admission,
+        next_offset: u64,
+    ) -> Result<Placement, AppendError> {
+        let Some(stamp) = &self.producer else {
+            return Ok(Placement::Append);
+        };
+        match in_flight.admit(committed, stamp, next_offset) {
+            Verdict::Append => Ok(Placement::Append),
+            Verdict::Duplicate { base_offset } => Ok(Placement::Committed(base_offset)),
+            Verdict::DuplicateInGroup { base_offset } => Ok(Placement::InFlight(base_offset)),
+            Verdict::OutOfOrder { expected } => Err(AppendError::OutOfOrder {
+                found: stamp.first_sequence,
+                expected,
+            }),
+            Verdict::StaleEpoch { current } => Err(AppendError::StaleEpoch {
+                found: stamp.epoch,
+                current,
+            }),
+        }
+    }
+
+    /// The log entry for this batch when appended at `base_offset` at the time `now_ms`.
+    pub(super) fn at(&self, base_offset: u64, leader_epoch: i32, now_ms: u64) -> Append {
+        let [base_offset, now_ms] =
+            [base_offset, now_ms].map(|n| i64::try_from(n).unwrap_or(i64::MAX));
+        let (payload, max_timestamp_ms) = if self.log_append_time
+            && let Some(header) = stamp_append_time(&self.bytes, now_ms)
+        {
+            (assign(&header, base_offset, leader_epoch).into(), now_ms)
+        } else {
+            let [front, _] = assign(&self.bytes, base_offset, leader_epoch);
+            (vec![front], self.max_timestamp_ms)
+        };
         let batch = Batch {
-            payload: vec![front],
+            payload,
             record_count: self.record_count,
-            max_timestamp_ms: self.max_timestamp_ms,
+            max_timestamp_ms,
             leader_epoch: leader_epoch.cast_unsigned(),
         };
         Append::batch_with(batch, self.rest.clone())
     }
-}
-
-/// Offsets have 63 bits on the wire, and so they do in the log.
-fn offset_on_the_wire(offset: u64) -> i64 {
-    i64::try_from(offset).unwrap_or(i64::MAX)
 }

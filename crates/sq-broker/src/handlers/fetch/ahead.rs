@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use sq_sim::{Clock, FileSystem};
-use sq_storage::{LogReader, StoredFrame};
 use tokio::sync::oneshot;
 
 use crate::cluster::metadata::TopicId;
+use crate::partition::{PartitionReader, StoredBatch};
 use crate::util::budget::{Budget, MemoryPermit};
 
 /// How long memory is held for an answer that is still being sent, and then for a fetch that does not come.
@@ -33,7 +33,7 @@ pub(super) struct Place {
 }
 
 /// Frames, and the part of the fetch memory that they take.
-type Ready = (Vec<StoredFrame>, MemoryPermit);
+type Ready = (Vec<StoredBatch>, MemoryPermit);
 
 /// What is read ahead for a connection: one place at most.
 #[derive(Debug, Default)]
@@ -60,7 +60,7 @@ impl ReadAhead {
     pub(super) fn plan<F: FileSystem>(
         &self,
         place: Place,
-        reader: LogReader<F>,
+        reader: PartitionReader<F>,
         memory: &Budget,
         clock: Arc<dyn Clock>,
     ) {
@@ -87,23 +87,23 @@ impl ReadAhead {
             if !begins {
                 return;
             }
-            let end = reader.end_offset();
+            let end = reader.high_watermark();
             // A fetch that meets the error itself reports it.
-            let Ok(frames) = reader.read(place.offset, place.room).await else {
+            let Ok(batches) = reader.read(place.offset, place.room).await else {
                 return;
             };
-            let next = frames.last().map_or(end, StoredFrame::end_offset);
+            let next = batches.last().map_or(end, |batch| batch.end_offset);
             let called = async {
                 // An error means that the connection is gone, or reads elsewhere.
                 let Ok(answer) = called.await else {
                     return;
                 };
                 // Where the log has grown beyond what was all of it, the fetch gets more if it reads by itself.
-                if next < end || next == reader.end_offset() {
-                    let _ = answer.send((frames, held));
+                if next < end || next == reader.high_watermark() {
+                    let _ = answer.send((batches, held));
                 } else {
                     // The memory is free before the fetch looks for some.
-                    drop((frames, held));
+                    drop((batches, held));
                 }
             };
             tokio::select! {

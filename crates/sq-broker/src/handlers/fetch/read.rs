@@ -4,8 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sq_sim::{FileSystem, Instant};
-use sq_storage::frame::FrameKind;
-use sq_storage::{ReadError, StoredFrame};
 
 use super::ahead::ReadAhead;
 use super::request::{Fetch, Wanted};
@@ -13,7 +11,7 @@ use super::sleep_until;
 use crate::broker::Broker;
 use crate::handlers::{unavailable, wire_offset};
 use crate::partition::state::leader_epochs::EpochEnd;
-use crate::partition::{Partition, Unavailable};
+use crate::partition::{Partition, ReadError, StoredBatch, Unavailable};
 use crate::protocol::ResponseError;
 use crate::util::budget::{Budget, MemoryPermit};
 
@@ -111,11 +109,11 @@ impl Pass {
         deadline: Instant,
     ) -> Result<Read, ResponseError> {
         let partition = wanted.partition().ok_or_else(|| wanted.refusal())?;
-        let reader = partition.reader_now().map_err(|why| {
+        let reader = partition.try_readable().map_err(|why| {
             self.opening += usize::from(why == Unavailable::Opening);
             unavailable(&why)
         })?;
-        let (start, end) = (reader.start_offset(), reader.end_offset());
+        let (start, end) = (reader.start_offset(), reader.high_watermark());
         let diverging = diverging(partition, wanted, start)?;
         if diverging.is_some() {
             return Ok(Read {
@@ -149,7 +147,7 @@ impl Pass {
             Some(place) => ahead.take(place).await,
             None => None,
         };
-        let (mut frames, mut held) = if let Some(ready) = was_read {
+        let (mut batches, mut held) = if let Some(ready) = was_read {
             ready
         } else {
             let held = if room == 0 && !is_first {
@@ -163,35 +161,34 @@ impl Pass {
                 return Ok(nothing);
             };
             let read = reader.read(offset, room).await;
-            let frames = read.map_err(|error| refusal(partition, &error))?;
-            (frames, held)
+            let batches = read.map_err(|error| refusal(partition, &error))?;
+            (batches, held)
         };
-        check(partition, &frames)?;
-        let bytes: usize = frames.iter().map(|frame| frame.payload.len()).sum();
+        let bytes: usize = batches.iter().map(StoredBatch::size_bytes).sum();
         if bytes > room && !is_first {
             self.had_no_room(wanted, at);
             return Ok(nothing);
         }
         if !top_up(&mut held, bytes, &broker.fetch_memory) {
             // The first batch is larger than its room. Who waits for memory holds none.
-            drop((frames, held));
+            drop((batches, held));
             let Some(found) = self.find_memory(broker, bytes, true, deadline).await else {
                 self.had_no_room(wanted, at);
                 return Ok(nothing);
             };
             held = found;
             let again = reader.read(offset, room).await;
-            frames = again.map_err(|error| refusal(partition, &error))?;
+            batches = again.map_err(|error| refusal(partition, &error))?;
         }
         held.shrink_to(bytes);
         self.memory.merge(held);
         self.bytes += bytes;
-        let next = frames.last().map_or(end, StoredFrame::end_offset);
+        let next = batches.last().map_or(end, |batch| batch.end_offset);
         let cut_off_at = if next < end { wanted.max_bytes } else { 0 };
         self.add_readable(bytes.max(cut_off_at));
         // What was appended since the end was looked at is among them.
         let end = end.max(next);
-        if next < reader.end_offset()
+        if next < reader.high_watermark()
             && self.max_bytes == fetch.max_bytes
             && ReadAhead::is_worth_it(bytes, room)
             && let Some(place) = wanted.place(next, room)
@@ -199,9 +196,9 @@ impl Pass {
             let clock = Arc::clone(&broker.clock);
             ahead.plan(place, reader, &broker.fetch_memory, clock);
         }
-        let mut records = Vec::with_capacity(frames.len());
-        for frame in &frames {
-            records.extend_from_slice(frame.payload.parts());
+        let mut records = Vec::with_capacity(batches.len());
+        for batch in &batches {
+            records.extend_from_slice(batch.parts());
         }
         Ok(Read {
             end: wire_offset(end),
@@ -287,36 +284,20 @@ fn top_up(held: &mut MemoryPermit, bytes: usize, memory: &Budget) -> bool {
 
 fn refusal<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> ResponseError {
     // The files of a topic that was deleted meanwhile went with it, and that is no damage.
-    if let Err(why) = partition.reader_now() {
+    if let Err(why) = partition.try_readable() {
         return unavailable(&why);
     }
     let (refusal, what) = match error {
         // Deleted since the offset was compared with the log's start.
-        ReadError::OutOfRange { .. } => return ResponseError::OffsetOutOfRange,
+        ReadError::OutOfRange(_) => return ResponseError::OffsetOutOfRange,
         ReadError::Damaged(_) => (ResponseError::CorruptMessage, "damage found by a fetch"),
-        _ => (ResponseError::KafkaStorageError, "fetch failed"),
+        ReadError::Storage(_) => (ResponseError::KafkaStorageError, "fetch failed"),
     };
     // Its client asks again at once, and for ever.
-    if let Some(left_out) = partition.say_unreadable() {
-        tracing::error!(id = %partition.id(), %error, left_out, "{what}");
+    if let Some(suppressed) = partition.should_log_read_error() {
+        tracing::error!(id = %partition.id(), %error, suppressed, "{what}");
     }
     refusal
-}
-
-/// Whether a client can make something of what was stored. Batches are sent as they came, also such as its version of
-/// `Fetch` has no name for: Kafka refuses zstd below version 10 only where a topic's own setting asks for it (KIP-110).
-fn check<F: FileSystem>(
-    partition: &Partition<F>,
-    frames: &[StoredFrame],
-) -> Result<(), ResponseError> {
-    if let Some(frame) = frames.iter().find(|frame| frame.kind != FrameKind::Batch) {
-        let offset = frame.base_offset;
-        if let Some(left_out) = partition.say_unreadable() {
-            tracing::error!(id = %partition.id(), offset, left_out, "the log holds what no Kafka client wrote");
-        }
-        return Err(ResponseError::KafkaStorageError);
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -392,7 +373,7 @@ mod tests {
             };
             let (ahead, memory) = (ReadAhead::default(), &broker.fetch_memory);
             let plan = || {
-                let reader = topic.partition(0).unwrap().reader_now().unwrap();
+                let reader = topic.partition(0).unwrap().try_readable().unwrap();
                 ahead.plan(place, reader, memory, Arc::new(clock.clone()));
             };
             for is_sent in [false, true] {

@@ -1,307 +1,192 @@
-//! What is decided about batches where they are written: which are retries, where each goes, and what
-//! is to be done behind them.
+//! The append path: queueing batches, and deduplicating and acknowledging them in group commits.
 
-use std::sync::{Arc, MutexGuard, Weak};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use sq_sim::FileSystem;
-use sq_storage::log::{Append, Head as _, Intake, Outcome, Stage};
-use sq_storage::{Action, Error, LogReader, Maintenance, Removal, Retention, WalWriter};
+use sq_storage::log::{Append, Intake, Outcome, Stage};
+use sq_storage::{Action, Error, LogReader, WalWriter};
 
 use super::backoff::WriteBackoff;
-use super::maintenance::MaintenanceTask;
-use super::open::Opened;
-use super::timers::{self, FlushTimers};
-use super::writer::PartitionHead;
-use crate::partition::append::{AppendError, Appended, NewBatch};
-use crate::partition::delete::{DeleteError, DeleteTo};
-use crate::partition::state::producers::{Admission, ProducerStamp, Verdict};
-use crate::partition::state::snapshot::{Producers, SharedProducers, lock};
-use crate::partition::{PartitionEnv, PartitionId, Shared};
+use super::flush::FlushTimers;
+use super::maintenance::MaintenanceTasks;
+use super::{LocalAppend, LocalPartition, OpenLog};
+use crate::partition::append::Placement;
+use crate::partition::state::producers::{Admission, ProducerLimits, ProducerStamp, ProducerTable};
+use crate::partition::state::snapshot::{SharedProducers, lock};
+use crate::partition::{AppendError, Committed, NewBatch, PartitionEnv, PartitionId, Unavailable};
 use crate::util::budget::MemoryPermit;
 use crate::util::log_throttle::LogThrottle;
 
-/// What became of a batch.
-pub(crate) type Answer = Result<Appended, AppendError>;
+impl<F: FileSystem> LocalPartition<F> {
+    pub(crate) async fn submit(
+        &self,
+        batch: NewBatch,
+        inline: bool,
+    ) -> Result<LocalAppend<F>, AppendError> {
+        let open = self.log_for(batch.producer.as_ref()).await?;
+        Ok(if inline {
+            open.log.enter_here(batch).await
+        } else {
+            open.log.enter(batch).await
+        })
+    }
 
-/// A batch that is being written, or a copy of one.
+    pub(crate) async fn refuse(&self, producer: ProducerStamp) {
+        if let Ok(open) = self.log_for(Some(&producer)).await {
+            let recorded = open.log.with_writer(move |_, appender| {
+                Box::pin(async move { appender.record_failure(&producer) })
+            });
+            // An error means that the log was closed first.
+            let _ = recorded.await;
+        }
+    }
+
+    /// Returns the log, or records the rejection so that a later batch cannot overtake the retry.
+    async fn log_for(
+        &self,
+        producer: Option<&ProducerStamp>,
+    ) -> Result<Arc<OpenLog<F>>, Unavailable> {
+        if let Ok(open) = self.log_soon().await {
+            return Ok(open);
+        }
+        let mut refused = self.refused.lock();
+        let log = self.log_now();
+        if let (Err(_), Some(producer)) = (&log, producer) {
+            let empty = || Box::new(ProducerTable::new(ProducerLimits::default()));
+            let refused = refused.get_or_insert_with(empty);
+            refused.record_failure(producer, self.env.clock.wall_ms());
+        }
+        log
+    }
+}
+
+/// A batch in the current group commit, or a duplicate of one.
 pub(crate) struct Staged {
     base_offset: u64,
     /// The batch is stored if the log reaches this offset.
     end_offset: u64,
-    /// The batch's size in bytes; of a copy, none.
+    /// Zero for a duplicate.
     bytes: usize,
     producer: Option<ProducerStamp>,
-    /// Its request's memory, with what else of that request is not stored yet.
     _memory: Option<Arc<MemoryPermit>>,
 }
 
-/// The intake of one partition's log. It alone decides about duplicates, since it alone knows what is
-/// in flight.
-pub(crate) struct Batches<F: FileSystem> {
+/// The log's append hook. Deduplication runs here because only the writer knows what is in flight.
+pub(crate) struct Appender<F: FileSystem> {
+    pub(super) id: PartitionId,
+    pub(super) reader: LogReader<F>,
+    pub(super) backoff: WriteBackoff,
+    pub(super) timers: FlushTimers,
+    pub(super) tasks: MaintenanceTasks<F>,
     env: Arc<PartitionEnv<F>>,
-    id: PartitionId,
-    shared: Weak<Shared<F>>,
-    reader: LogReader<F>,
+    partition: Weak<LocalPartition<F>>,
     producers: SharedProducers,
+    in_flight: Admission,
     leader_epoch: i32,
-    admission: Admission,
-    /// The log's start when the turn began.
-    log_start_offset: u64,
-    /// The wall clock when the turn began.
-    now_ms: u64,
-    /// Bytes of batches that were stored since the last turn's end.
-    stored_bytes: usize,
-    /// Why the turn failed, in words.
-    reason: Option<Arc<str>>,
-    failures: LogThrottle,
-    pause: WriteBackoff,
-    later: FlushTimers,
-    maintenance: MaintenanceTask<Maintenance<F>>,
-    removal: MaintenanceTask<Removal<F>>,
+    write_errors: LogThrottle,
+    group: GroupCommit,
 }
 
-impl<F: FileSystem> Batches<F> {
-    /// The intake of a log that was just opened, and its writer.
-    pub(crate) fn new(
-        env: Arc<PartitionEnv<F>>,
-        id: PartitionId,
-        shared: Weak<Shared<F>>,
-        opened: Opened<F>,
-    ) -> (Self, PartitionHead<F>) {
-        let Opened {
-            head,
+#[derive(Default)]
+struct GroupCommit {
+    log_start_offset: u64,
+    now_ms: u64,
+    stored_bytes: u64,
+    error: Option<AppendError>,
+}
+
+impl<F: FileSystem> Appender<F> {
+    pub(super) fn new(
+        partition: &Arc<LocalPartition<F>>,
+        writer: &WalWriter<F>,
+        producers: SharedProducers,
+        leader_epoch: i32,
+    ) -> Self {
+        let (id, env) = (partition.id.clone(), Arc::clone(&partition.env));
+        Self {
+            reader: writer.reader_through(Arc::clone(&env.fs)),
+            backoff: WriteBackoff::default(),
+            timers: FlushTimers::default(),
+            tasks: MaintenanceTasks::start(&env, &id, writer),
+            partition: Arc::downgrade(partition),
             producers,
+            in_flight: Admission::default(),
             leader_epoch,
-        } = opened;
-        let writer = head.writer();
-        let (fs, clock, runtime) = (&env.fs, &env.clock, &env.runtime);
-        let maintenance = writer.maintenance_through(Arc::clone(fs));
-        let removal = writer.removal_through(Arc::clone(fs));
-        let intake = Self {
-            reader: writer.reader_through(Arc::clone(fs)),
-            maintenance: MaintenanceTask::new(
-                id.clone(),
-                maintenance,
-                Arc::clone(clock),
-                runtime.clone(),
-            ),
-            removal: MaintenanceTask::new(id.clone(), removal, Arc::clone(clock), runtime.clone()),
-            shared,
-            producers,
-            leader_epoch,
-            admission: Admission::default(),
-            log_start_offset: 0,
-            now_ms: 0,
-            stored_bytes: 0,
-            reason: None,
-            failures: LogThrottle::default(),
-            pause: WriteBackoff::default(),
-            later: FlushTimers::default(),
+            write_errors: LogThrottle::default(),
+            group: GroupCommit::default(),
             id,
             env,
-        };
-        // What the last life of the process took out and did not get to remove.
-        intake.removal.begin_if_due();
-        (intake, head)
-    }
-
-    pub(crate) fn reader(&self) -> LogReader<F> {
-        self.reader.clone()
-    }
-
-    /// Lets go of what is not to be kept any longer. Its files go behind the appends, in small steps.
-    pub(crate) async fn retain(
-        &mut self,
-        head: &mut PartitionHead<F>,
-        retention: Retention,
-        may_end: bool,
-    ) {
-        let before = self.reader.start_offset();
-        self.end_pause(head.writer_mut());
-        if let Err(error) = head.apply_retention(&retention, may_end).await {
-            // The next check tries again.
-            tracing::warn!(id = %self.id, %error, "retention failed");
-        }
-        let start = self.reader.start_offset();
-        if start != before {
-            tracing::info!(id = %self.id, before, start, "old segments are let go of");
-        }
-        self.look_after(head.writer_mut());
-        self.removal.begin_if_due();
-    }
-
-    /// Deletes records, and says where the log begins then. Appends go on in the segment that they went
-    /// to; the files of those of which nothing is left go behind the appends, in small steps.
-    pub(crate) async fn delete(
-        &mut self,
-        head: &mut PartitionHead<F>,
-        to: DeleteTo,
-    ) -> Result<u64, DeleteError> {
-        let offset = to.within(self.reader.end_offset())?;
-        let before = self.reader.start_offset();
-        self.end_pause(head.writer_mut());
-        // Where a sync fails, what it left in memory finds its place in the next segment first.
-        let _ = head.sync().await;
-        // An error of that is one of this, if it is about what is deleted.
-        let deleted = head.writer_mut().advance_start(offset).await;
-        self.look_after(head.writer_mut());
-        self.removal.begin_if_due();
-        if let Err(error) = deleted {
-            tracing::error!(id = %self.id, offset, %error, "records could not be deleted");
-            return Err(DeleteError::Storage(error.to_string().into()));
-        }
-        let start = self.reader.start_offset();
-        if start != before {
-            tracing::info!(id = %self.id, before, start, "records are deleted");
-        }
-        Ok(start)
-    }
-
-    /// Takes note of a batch that is refused, and comes again.
-    pub(crate) fn refuse(&self, producer: &ProducerStamp) {
-        let now_ms = self.env.clock.wall_ms();
-        self.producers().table.record_failure(producer, now_ms);
-    }
-
-    /// Has the log say how far it is durable.
-    pub(crate) async fn mark(&mut self, writer: &mut WalWriter<F>) {
-        self.later.is_to_mark = false;
-        if let Err(error) = writer.mark().await {
-            // Nothing depends on it: the next append or the next opening says the same.
-            tracing::warn!(id = %self.id, %error, "the log could not be marked");
         }
     }
 
-    /// Makes durable what was acknowledged. Whether that is to be tried again.
-    pub(crate) async fn sync(&mut self, head: &mut PartitionHead<F>) -> bool {
-        self.end_pause(head.writer_mut());
-        let synced = head.sync().await;
-        match &synced {
-            Ok(()) => self.pause.over(),
-            // Of a log that is deleted nothing is missed.
-            Err(Error::Stopped { .. }) if self.is_deleted() => {}
-            Err(error) => {
-                if let Some(left_out) = self.failures.should_log(self.env.clock.now()) {
-                    tracing::error!(id = %self.id, %error, left_out, "acknowledged records are not durable yet");
-                }
-                self.pause_if_read_only(error);
-            }
-        }
-        // Where another leads, or nobody, it would find the same for ever.
-        let again = synced.is_err_and(|error| !matches!(error, Error::Stopped { .. }));
-        self.later.is_to_sync = again;
-        again
-    }
-
-    /// Leaves a log from which the next opening has the least to find out. Whether all that was acknowledged is
-    /// durable.
-    pub(crate) async fn close(&mut self, mut head: PartitionHead<F>) -> bool {
-        // It is the last chance of what is in memory only.
-        head.writer_mut().allow_writes();
-        let synced = head.sync().await;
-        let writer = head.writer();
-        let (from, end) = (writer.durable_offset(), writer.next_offset());
-        if let Err(error) = synced {
-            // Before it is tried once more: that may take longer than whoever stops the process waits.
-            tracing::error!(id = %self.id, from, end, %error,
-                "the log could not be synced: acknowledged records are not durable from this offset on");
-        }
-        match head.close().await {
-            Ok(()) if from < end => {
-                tracing::info!(id = %self.id, end, "the log could be synced after all");
-                true
-            }
-            Err(error) if from == end => {
-                // The next opening finds out by itself what is durable.
-                tracing::warn!(id = %self.id, %error, "the log was not closed cleanly; nothing is lost");
-                true
-            }
-            closed => closed.is_ok(),
-        }
-    }
-
-    fn producers(&self) -> MutexGuard<'_, Producers> {
-        lock(&self.producers)
-    }
-
-    /// Begins what the log leaves to be done behind its appends.
-    fn look_after(&mut self, writer: &mut WalWriter<F>) {
-        // What is to be known of them is in their sidecars.
-        drop(writer.take_closed());
-        self.maintenance.begin_if_due();
-    }
-
-    fn appended(&self, base_offset: u64) -> Appended {
-        Appended {
-            base_offset,
-            log_start_offset: self.log_start_offset,
-        }
-    }
-
-    /// Has a log that became read-only be written to again, once it was left alone for long enough.
-    fn end_pause(&self, writer: &mut WalWriter<F>) {
-        if self.pause.may_try(self.env.clock.now()) {
+    /// Makes a read-only log writable again once its backoff has passed.
+    pub(super) fn resume_writes(&self, writer: &mut WalWriter<F>) {
+        if self.backoff.may_try(self.env.clock.now()) {
             writer.allow_writes();
         }
     }
 
-    fn pause_if_read_only(&mut self, error: &Error) {
-        if error.action() == Action::Reopen {
-            self.pause.read_only(self.env.clock.now());
-        }
-    }
-
-    /// Whether the metadata has deleted it.
-    fn is_deleted(&self) -> bool {
-        let known = self.env.metadata.as_ref();
-        known.is_none_or(|known| {
-            let partition = known.partition_id(&self.id.topic, self.id.partition);
-            partition.is_none()
-        })
-    }
-
-    /// Notes why a turn failed, and gives it in words.
-    fn reason(&mut self, error: &Error) -> Arc<str> {
-        if let Some(reason) = &self.reason {
-            return Arc::clone(reason);
-        }
-        let action = error.action();
-        let seldom = if error.is_out_of_space() {
+    /// Logs a failed write or sync, and starts the backoff if the log became read-only.
+    pub(super) fn write_failed(&mut self, error: &Error, message: &str) {
+        let (action, now) = (error.action(), self.env.clock.now());
+        let throttle = if error.is_out_of_space() {
             &self.env.full
         } else {
-            &self.failures
+            &self.write_errors
         };
         if matches!(error, Error::Stopped { .. }) && self.is_deleted() {
-            // Nothing is wrong: producers write until they hear that the topic is deleted.
-            tracing::debug!(id = %self.id, %error, "append refused");
-        } else if let Some(left_out) = seldom.should_log(self.env.clock.now()) {
-            tracing::error!(id = %self.id, %error, ?action, left_out, "append failed");
+            // Expected: producers keep writing until they learn of the deletion.
+            tracing::debug!(id = %self.id, %error, "write to a deleted topic rejected");
+        } else if let Some(suppressed) = throttle.should_log(now) {
+            tracing::error!(id = %self.id, %error, ?action, suppressed, "{message}");
         }
-        self.pause_if_read_only(error);
-        let reason: Arc<str> = error.to_string().into();
-        Arc::clone(self.reason.insert(reason))
+        if action == Action::Reopen {
+            self.backoff.read_only(now);
+        }
+    }
+
+    fn is_deleted(&self) -> bool {
+        let metadata = self.env.metadata.as_ref();
+        metadata.is_none_or(|m| m.partition_id(&self.id.topic, self.id.partition).is_none())
+    }
+
+    fn record_failure(&self, producer: &ProducerStamp) {
+        let now_ms = self.env.clock.wall_ms();
+        lock(&self.producers).table.record_failure(producer, now_ms);
+    }
+
+    /// The error for the batches of a failed group commit, which is logged once.
+    fn group_error(&mut self, failure: &Error) -> AppendError {
+        if self.group.error.is_none() {
+            self.write_failed(failure, "append failed");
+        }
+        let error = self.group.error.get_or_insert_with(|| match failure {
+            Error::Stopped { .. } => AppendError::Closed,
+            Error::NoSuccessor { .. } => AppendError::NoSegment(failure.to_string().into()),
+            _ => AppendError::Storage(failure.to_string().into()),
+        });
+        error.clone()
     }
 }
 
-impl<F: FileSystem> Intake<F> for Batches<F> {
+impl<F: FileSystem> Intake<F> for Appender<F> {
     type Entry = NewBatch;
     type Staged = Staged;
-    type Answer = Answer;
+    type Answer = Result<Committed, AppendError>;
 
     fn bytes(batch: &NewBatch) -> usize {
         batch.bytes.len()
     }
 
     fn begin(&mut self, writer: &mut WalWriter<F>) {
-        self.now_ms = self.env.clock.wall_ms();
-        self.log_start_offset = self.reader.start_offset();
-        {
-            let mut producers = self.producers();
-            producers.end_offset = writer.next_offset();
-            producers.table.expire(self.now_ms);
-        }
-        self.admission.begin(self.now_ms);
-        self.end_pause(writer);
+        self.group.now_ms = self.env.clock.wall_ms();
+        self.group.log_start_offset = self.reader.start_offset();
+        self.in_flight.begin(self.group.now_ms);
+        self.resume_writes(writer);
+        let mut producers = lock(&self.producers);
+        producers.end_offset = writer.next_offset();
+        producers.table.expire(self.group.now_ms);
     }
 
     fn stage(
@@ -309,18 +194,12 @@ impl<F: FileSystem> Intake<F> for Batches<F> {
         batch: NewBatch,
         offset: u64,
         frames: &mut Vec<Append>,
-    ) -> Stage<Staged, Answer> {
-        let verdict = match &batch.producer {
-            Some(producer) => {
-                // Not through a method, as the admission is changed meanwhile.
-                let producers = lock(&self.producers);
-                self.admission.admit(&producers.table, producer, offset)
-            }
-            None => Verdict::Append,
-        };
-        match verdict {
-            Verdict::Append => {
-                frames.push(batch.at(offset, self.leader_epoch));
+    ) -> Stage<Staged, Self::Answer> {
+        let placement =
+            batch.deduplicate(&lock(&self.producers).table, &mut self.in_flight, offset);
+        match placement {
+            Ok(Placement::Append) => {
+                frames.push(batch.at(offset, self.leader_epoch, self.group.now_ms));
                 Stage::Settle(Staged {
                     base_offset: offset,
                     end_offset: offset.saturating_add(u64::from(batch.record_count)),
@@ -329,67 +208,65 @@ impl<F: FileSystem> Intake<F> for Batches<F> {
                     _memory: batch.memory,
                 })
             }
-            Verdict::DuplicateInGroup { base_offset } => Stage::Settle(Staged {
+            Ok(Placement::InFlight(base_offset)) => Stage::Settle(Staged {
                 base_offset,
                 end_offset: base_offset.saturating_add(1),
                 bytes: 0,
                 producer: None,
                 _memory: None,
             }),
-            Verdict::Duplicate { base_offset } => Stage::Answer(Ok(self.appended(base_offset))),
-            Verdict::OutOfOrder { .. } | Verdict::StaleEpoch { .. } => {
-                let producer = batch.producer;
-                let error = producer.and_then(|p| AppendError::of(verdict, &p));
-                Stage::Answer(Err(error.unwrap_or(AppendError::Closed)))
-            }
+            Ok(Placement::Committed(base_offset)) => Stage::Answer(Ok(Committed {
+                base_offset,
+                log_start_offset: self.group.log_start_offset,
+                append_time_ms: None,
+            })),
+            Err(error) => Stage::Answer(Err(error)),
         }
     }
 
-    fn settle(&mut self, staged: Staged, outcome: Outcome<'_>) -> Answer {
-        let failure = match outcome.failure {
-            Some(failure) if staged.end_offset > outcome.end_offset => failure,
-            _ => {
-                let (base_offset, now_ms) = (staged.base_offset, self.now_ms);
-                let mut producers = self.producers();
-                if let Some(producer) = &staged.producer {
-                    producers.table.record(producer, base_offset, now_ms);
-                }
-                producers.end_offset = producers.end_offset.max(staged.end_offset);
-                drop(producers);
-                self.stored_bytes += staged.bytes;
-                return Ok(self.appended(staged.base_offset));
+    fn settle(&mut self, staged: Staged, outcome: Outcome<'_>) -> Self::Answer {
+        if let Some(failure) = outcome.failure
+            && staged.end_offset > outcome.end_offset
+        {
+            if let Some(producer) = &staged.producer {
+                self.record_failure(producer);
             }
-        };
-        let reason = self.reason(failure);
-        if let Some(producer) = &staged.producer {
-            let now_ms = self.now_ms;
-            self.producers().table.record_failure(producer, now_ms);
+            return Err(self.group_error(failure));
         }
-        Err(match **failure {
-            // Another leads by now, or nobody: whoever sent it has to ask again.
-            Error::Stopped { .. } => AppendError::Closed,
-            Error::NoSuccessor { .. } => AppendError::NoSegment(reason),
-            _ => AppendError::Storage(reason),
+        let (base_offset, now_ms) = (staged.base_offset, self.group.now_ms);
+        let mut producers = lock(&self.producers);
+        if let Some(producer) = &staged.producer {
+            producers.table.record(producer, base_offset, now_ms);
+        }
+        producers.end_offset = producers.end_offset.max(staged.end_offset);
+        self.group.stored_bytes += staged.bytes as u64;
+        Ok(Committed {
+            base_offset,
+            log_start_offset: self.group.log_start_offset,
+            append_time_ms: Some(now_ms),
         })
     }
 
     fn end(&mut self, writer: &mut WalWriter<F>, _outcome: Outcome<'_>) {
-        if self.reason.take().is_some() {
-            // On a full disk a file that is kept to be written again makes room.
-            self.removal.begin_if_due();
+        if self.group.error.take().is_some() {
+            // On a full disk, deleting recycled files frees space.
+            self.tasks.schedule_removal();
         }
-        let stored = std::mem::take(&mut self.stored_bytes);
+        let stored = std::mem::take(&mut self.group.stored_bytes);
         if stored > 0 {
-            self.pause.over();
-            if let Some(shared) = self.shared.upgrade() {
-                shared.appended(stored as u64);
-                timers::begin_if_due(&self.env, &shared, &mut self.later, writer);
+            self.backoff.reset();
+            if let Some(partition) = self.partition.upgrade() {
+                partition
+                    .appended_bytes
+                    .fetch_add(stored, Ordering::Release);
+                partition.waiters.wake();
+                self.timers.schedule(&partition, writer);
             }
         }
-        self.look_after(writer);
+        self.tasks.schedule_maintenance(writer);
     }
 
-    fn closed() -> Answer {
+    fn closed() -> Self::Answer {
         Err(AppendError::Closed)
     }
 }

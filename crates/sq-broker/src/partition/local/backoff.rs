@@ -33,7 +33,7 @@ impl WriteBackoff {
     }
 
     /// The log took an append.
-    pub(crate) fn over(&mut self) {
+    pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }
 
@@ -62,7 +62,7 @@ mod tests {
             now += expected;
             assert!(pause.may_try(now));
         }
-        pause.over();
+        pause.reset();
         assert!(!pause.may_try(now));
         pause.read_only(now);
         assert!(pause.may_try(now + FIRST));

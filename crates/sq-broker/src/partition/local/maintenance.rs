@@ -6,17 +6,48 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use sq_sim::{Clock, FileSystem};
-use sq_storage::{Error, Maintenance, Removal};
+use sq_storage::{Error, Maintenance, Removal, WalWriter};
 use tokio::runtime::Handle;
 
-use crate::partition::PartitionId;
+use crate::partition::{PartitionEnv, PartitionId};
 
 /// How long after a failure it is tried again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// The background tasks of one log.
+pub(super) struct MaintenanceTasks<F: FileSystem> {
+    maintenance: MaintenanceTask<Maintenance<F>>,
+    removal: MaintenanceTask<Removal<F>>,
+}
+
+impl<F: FileSystem> MaintenanceTasks<F> {
+    /// Also resumes file deletions that a restart interrupted.
+    pub(super) fn start(env: &PartitionEnv<F>, id: &PartitionId, writer: &WalWriter<F>) -> Self {
+        let (clock, runtime) = (|| Arc::clone(&env.clock), || env.runtime.clone());
+        let maintenance = writer.maintenance_through(Arc::clone(&env.fs));
+        let removal = writer.removal_through(Arc::clone(&env.fs));
+        let tasks = Self {
+            maintenance: MaintenanceTask::new(id.clone(), maintenance, clock(), runtime()),
+            removal: MaintenanceTask::new(id.clone(), removal, clock(), runtime()),
+        };
+        tasks.schedule_removal();
+        tasks
+    }
+
+    pub(super) fn schedule_maintenance(&self, writer: &mut WalWriter<F>) {
+        // The list of closed segments grows unless it is drained.
+        drop(writer.take_closed());
+        self.maintenance.begin_if_due();
+    }
+
+    pub(super) fn schedule_removal(&self) {
+        self.removal.begin_if_due();
+    }
+}
+
 /// Something that piles up, and is done by whoever comes.
 #[async_trait]
-pub(crate) trait Work: Clone + Send + Sync + 'static {
+trait Work: Clone + Send + Sync + 'static {
     /// What it is, for the log.
     const NAME: &str;
 
@@ -73,7 +104,7 @@ impl Drop for Running {
 
 /// Has a partition's work done by a task that is there only while there is something to do: ten
 /// thousand idle partitions cost nothing.
-pub(crate) struct MaintenanceTask<W> {
+struct MaintenanceTask<W> {
     id: PartitionId,
     work: W,
     clock: Arc<dyn Clock>,
@@ -84,7 +115,7 @@ pub(crate) struct MaintenanceTask<W> {
 }
 
 impl<W: Work> MaintenanceTask<W> {
-    pub(crate) fn new(id: PartitionId, work: W, clock: Arc<dyn Clock>, runtime: Handle) -> Self {
+    fn new(id: PartitionId, work: W, clock: Arc<dyn Clock>, runtime: Handle) -> Self {
         Self {
             id,
             work,
@@ -95,7 +126,7 @@ impl<W: Work> MaintenanceTask<W> {
     }
 
     /// Starts on what is pending, unless that is being done already.
-    pub(crate) fn begin_if_due(&self) {
+    fn begin_if_due(&self) {
         if !self.work.is_pending() || self.is_running.swap(true, Ordering::AcqRel) {
             return;
         }

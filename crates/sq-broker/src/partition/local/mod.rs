@@ -1,9 +1,83 @@
-//! The write path of a partition stored on this broker alone.
+//! A partition stored on this broker alone.
+//!
+//! Appends pass through the log's bounded queue and are written in group commits. Reads bypass the
+//! queue. An idle partition has no timer and one sleeping task, its roll driver.
 
-pub(super) mod append;
+mod append;
 pub(crate) mod backoff;
+mod flush;
 pub mod inline_flush;
-pub(super) mod maintenance;
-pub(super) mod open;
-pub(super) mod timers;
-pub(super) mod writer;
+mod lifecycle;
+mod maintenance;
+mod open;
+mod retention;
+mod writer;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use sq_roll::RollHandle;
+use sq_sim::{FileSystem, Instant};
+use sq_storage::log::{Log, Pending};
+use sq_storage::{LogReader, WalConfig};
+use tokio::sync::watch;
+
+use super::state::leader_epochs::EpochEnd;
+use super::state::producers::ProducerTable;
+use super::state::snapshot::{SharedProducers, lock};
+use super::waiters::Waiters;
+use super::{Leadership, PartitionEnv, PartitionId};
+use crate::util::log_throttle::LogThrottle;
+use append::Appender;
+pub(super) use lifecycle::LifecycleState;
+use writer::PartitionHead;
+
+pub(super) type LocalAppend<F> = Pending<F, Appender<F>, PartitionHead<F>>;
+
+/// State shared by a partition's handles and tasks.
+#[derive(Debug)]
+pub(super) struct LocalPartition<F: FileSystem> {
+    pub(super) id: PartitionId,
+    pub(super) env: Arc<PartitionEnv<F>>,
+    pub(super) leadership_watch: watch::Sender<Leadership>,
+    pub(super) waiters: Waiters,
+    pub(super) read_errors: LogThrottle,
+    config: Mutex<WalConfig>,
+    state: watch::Sender<LifecycleState<F>>,
+    /// Changes only under the lock of `state`.
+    leader_epoch: AtomicI32,
+    /// Requests wait for the log to open until this time.
+    open_deadline: Instant,
+    /// Producers whose batches were rejected before the log was open.
+    refused: Mutex<Option<Box<ProducerTable>>>,
+    appended_bytes: AtomicU64,
+    /// Keeps at most one deletion or retention job in the queue while the disk is slow.
+    deleting: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl<F: FileSystem> LocalPartition<F> {
+    pub(super) fn appended_bytes(&self) -> u64 {
+        self.appended_bytes.load(Ordering::Acquire)
+    }
+}
+
+/// A recovered log.
+#[derive(Debug)]
+pub(super) struct OpenLog<F: FileSystem> {
+    log: Log<F, Appender<F>, PartitionHead<F>>,
+    pub(super) reader: LogReader<F>,
+    pub(super) rolls: RollHandle<F>,
+    pub(super) producers: SharedProducers,
+}
+
+impl<F: FileSystem> OpenLog<F> {
+    pub(super) fn epoch_at(&self, offset: u64) -> Option<i32> {
+        lock(&self.producers).epochs.at(offset)
+    }
+
+    pub(super) fn end_of_epoch(&self, epoch: i32) -> Option<EpochEnd> {
+        let log = self.reader.start_offset()..self.reader.end_offset();
+        lock(&self.producers).epochs.end_of(epoch, &log)
+    }
+}

@@ -1,73 +1,93 @@
-//! Deleting records: the log begins where somebody says, from now on.
+//! Advances the log start offset, for retention and `DeleteRecords`.
+//!
+//! Both run on the writer, after queued appends. Segment files are deleted in the background.
 
 use std::sync::Arc;
 
 use sq_sim::FileSystem;
+use sq_storage::Retention;
+use sq_storage::log::Head as _;
 
-use super::{Partition, Unavailable};
+use super::LocalPartition;
+use super::append::Appender;
+use super::writer::PartitionHead;
+use crate::partition::{DeleteError, DeleteTo, Unavailable};
 
-/// Up to where records are deleted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DeleteTo {
-    /// Those below this offset.
-    Offset(u64),
-    /// All that are stored when it comes to that.
-    End,
-}
-
-impl DeleteTo {
-    /// The offset, in a log that ends at `end`.
-    pub(super) fn within(self, end: u64) -> Result<u64, DeleteError> {
-        match self {
-            Self::End => Ok(end),
-            Self::Offset(offset) if offset <= end => Ok(offset),
-            Self::Offset(offset) => Err(DeleteError::BeyondEnd { offset, end }),
-        }
-    }
-}
-
-/// Why records were not deleted.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum DeleteError {
-    /// The log does not reach that far.
-    #[error("offset {offset} is beyond the log's end, {end}")]
-    BeyondEnd {
-        /// Up to where they were to be deleted.
-        offset: u64,
-        /// Where the log ends.
-        end: u64,
-    },
-    /// It could not be made durable. They may be gone already, and may be back after a crash.
-    #[error("{0}")]
-    Storage(Arc<str>),
-    /// There is no log to delete them from.
-    #[error(transparent)]
-    Unavailable(#[from] Unavailable),
-}
-
-impl<F: FileSystem> Partition<F> {
-    /// Deletes records, behind all that is queued, and returns where the log begins then, durably. Below
-    /// its start there is nothing to delete. A call that is dropped may still take place.
-    ///
-    /// # Errors
-    /// [`DeleteError`].
-    pub async fn delete_records(&self, to: DeleteTo) -> Result<u64, DeleteError> {
-        let open = self.shared.log().await?;
-        // However often it is asked for while the disk is slow, no more than one is in the queue.
-        let turn = Arc::clone(&self.shared.deleting).lock_owned().await;
-        let deleted = open.log.with_writer(move |head, intake| {
+impl<F: FileSystem> LocalPartition<F> {
+    pub(crate) async fn delete_records(&self, to: DeleteTo) -> Result<u64, DeleteError> {
+        let open = self.log().await?;
+        let guard = Arc::clone(&self.deleting).lock_owned().await;
+        let deleted = open.log.with_writer(move |head, appender| {
             Box::pin(async move {
-                let _turn = turn;
-                match head {
-                    Some(head) => intake.delete(head, to).await,
-                    None => Err(Unavailable::Closed.into()),
+                let _guard = guard;
+                delete(head.as_mut().ok_or(Unavailable::Closed)?, appender, to).await
+            })
+        });
+        deleted.await.map_err(|_| Unavailable::Closed)?
+    }
+
+    pub(crate) async fn retain(&self, retention: Retention, may_roll: bool) {
+        // An emptied log is not skipped: it may have recycled files to expire.
+        let Some(open) = self.log_now().ok().filter(|o| o.reader.end_offset() > 0) else {
+            return;
+        };
+        let guard = Arc::clone(&self.deleting).lock_owned().await;
+        let retained = open.log.with_writer(move |head, appender| {
+            Box::pin(async move {
+                let _guard = guard;
+                let Some(head) = head else { return };
+                let before = appender.reader.start_offset();
+                appender.resume_writes(head.writer_mut());
+                if let Err(error) = head.apply_retention(&retention, may_roll).await {
+                    tracing::warn!(id = %appender.id, %error, "retention failed; the next check retries");
                 }
+                clean_up(head, appender, before, "retention");
             })
         });
         // An error means that the log was closed first.
-        let closed = |_| Err(Unavailable::Closed.into());
-        deleted.await.unwrap_or_else(closed)
+        let _ = retained.await;
     }
+
+    pub(crate) fn is_emptied(&self) -> bool {
+        self.log_now().is_ok_and(|open| {
+            let is_empty = open.reader.start_offset() == open.reader.end_offset();
+            is_empty && !open.reader.segments().is_empty() && !open.rolls.is_ending()
+        })
+    }
+}
+
+async fn delete<F: FileSystem>(
+    head: &mut PartitionHead<F>,
+    appender: &mut Appender<F>,
+    to: DeleteTo,
+) -> Result<u64, DeleteError> {
+    let offset = to.within(appender.reader.end_offset())?;
+    let before = appender.reader.start_offset();
+    appender.resume_writes(head.writer_mut());
+    // If a failed sync affects the deleted range, `advance_start` fails too.
+    let _ = head.sync().await;
+    let deleted = head.writer_mut().advance_start(offset).await;
+    clean_up(head, appender, before, "request");
+    if let Err(error) = deleted {
+        tracing::error!(id = %appender.id, offset, %error, "records could not be deleted");
+        return Err(DeleteError::Storage(error.to_string().into()));
+    }
+    Ok(appender.reader.start_offset())
+}
+
+/// Logs a start offset that has moved from `before`, and schedules file deletion.
+fn clean_up<F: FileSystem>(
+    head: &mut PartitionHead<F>,
+    appender: &Appender<F>,
+    before: u64,
+    cause: &str,
+) {
+    let start = appender.reader.start_offset();
+    if start != before {
+        tracing::info!(id = %appender.id, before, start, cause, "log start offset advanced");
+    }
+    appender.tasks.schedule_maintenance(head.writer_mut());
+    appender.tasks.schedule_removal();
 }
 
 #[cfg(test)]
@@ -78,8 +98,8 @@ mod tests {
     use sq_sim::{Effect, Errno, Fault, Keep, OpKind, PathPattern, SyncFailure};
     use sq_storage::{Retention, SyncPolicy};
 
-    use super::super::tests::{Machine, TestPartition, new_batch};
     use super::*;
+    use crate::partition::tests::{Machine, TestPartition, new_batch};
     use crate::testing::{block_on, in_time, pass};
 
     /// Appends as many batches of one record, as far as that goes.

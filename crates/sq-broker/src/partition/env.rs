@@ -1,0 +1,82 @@
+//! Resources and limits shared by the partitions of a broker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sq_roll::Node;
+use sq_sim::{Clock, FileSystem};
+use sq_storage::WalConfig;
+use sq_storage::log::Executor;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+use super::state::producers::ProducerLimits;
+use crate::cluster::metadata::Metadata;
+use crate::config::RollConfig;
+use crate::util::log_throttle::LogThrottle;
+
+/// Resources shared by all partitions.
+#[derive(Debug)]
+pub struct PartitionEnv<F: FileSystem> {
+    /// The file system for reads and background work.
+    pub fs: Arc<F>,
+    /// The file system and executor for appends.
+    pub appends: Appends<F>,
+    /// The clock.
+    pub clock: Arc<dyn Clock>,
+    /// Per-partition limits.
+    pub limits: PartitionLimits,
+    /// The base log configuration, with node-wide caches and budgets.
+    pub wal: WalConfig,
+    /// The metadata log that tracks segments; `None` for standalone logs.
+    pub metadata: Option<Metadata<F>>,
+    /// Segment roll settings.
+    pub roll: RollConfig,
+    /// Node-wide roll scheduling.
+    pub node: Node,
+    /// Bounds how many partitions are opened at a time.
+    pub opening: Semaphore,
+    /// Throttles disk-full messages across partitions.
+    pub full: LogThrottle,
+    /// The runtime for everything except appends.
+    pub runtime: Handle,
+}
+
+/// The append I/O path.
+///
+/// Dedicated threads with a blocking file system cost one thread hop each way. Sending the write
+/// and the sync to a pool would add two more.
+#[derive(Debug)]
+pub struct Appends<F: FileSystem> {
+    /// The same files as [`PartitionEnv::fs`]. Blocks if and only if the executor has threads.
+    pub fs: Arc<F>,
+    /// Runs group commits.
+    pub executor: Executor,
+}
+
+/// Limits of one partition.
+#[derive(Clone, Copy, Debug)]
+pub struct PartitionLimits {
+    /// Maximum number of queued batches.
+    pub queue_entries: usize,
+    /// Maximum bytes queued or being written. A larger batch waits until it is alone.
+    pub queue_bytes: u32,
+    /// A group commit takes no more batches once it has this many bytes.
+    pub flush_bytes: usize,
+    /// Idle time after which a sync marker is written.
+    pub mark_after: Duration,
+    /// Idempotent producers.
+    pub producers: ProducerLimits,
+}
+
+impl Default for PartitionLimits {
+    fn default() -> Self {
+        Self {
+            queue_entries: 1024,
+            queue_bytes: 16 << 20,
+            flush_bytes: 1 << 20,
+            mark_after: Duration::from_millis(100),
+            producers: ProducerLimits::default(),
+        }
+    }
+}

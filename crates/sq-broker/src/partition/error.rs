@@ -1,0 +1,132 @@
+//! Errors of partition operations.
+
+use std::sync::Arc;
+
+use kafka_protocol::ResponseError;
+
+/// Why a partition cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unavailable {
+    /// Log recovery has not finished.
+    #[error("the log is still being opened")]
+    Opening,
+    /// Opening failed and will be retried.
+    #[error("the log could not be opened: {0}")]
+    Failed(Arc<str>),
+    /// The topic was deleted or the broker is shutting down.
+    #[error("the partition is closed")]
+    Closed,
+}
+
+/// Why a batch was not stored.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AppendError {
+    /// The batch is neither the producer's next nor a retry of a recent one.
+    #[error("out of order sequence number: expected {expected}, found {found}")]
+    OutOfOrder {
+        /// The batch's first sequence number.
+        found: i32,
+        /// The expected sequence number.
+        expected: i32,
+    },
+    /// The producer has written with a newer epoch.
+    #[error("producer epoch {found} is older than the current epoch {current}")]
+    StaleEpoch {
+        /// The batch's epoch.
+        found: i16,
+        /// The current epoch.
+        current: i16,
+    },
+    /// The write or sync failed.
+    #[error("{0}")]
+    Storage(Arc<str>),
+    /// No successor segment was ready in time. Nothing was written; the batch can be retried.
+    #[error("{0}")]
+    NoSegment(Arc<str>),
+    /// Log recovery has not finished.
+    #[error("the log is still being opened")]
+    Opening,
+    /// The log could not be opened.
+    #[error("the log could not be opened: {0}")]
+    Unavailable(Arc<str>),
+    /// The partition is closed.
+    #[error("the partition is closed")]
+    Closed,
+}
+
+impl From<Unavailable> for AppendError {
+    fn from(why: Unavailable) -> Self {
+        match why {
+            Unavailable::Opening => Self::Opening,
+            Unavailable::Failed(reason) => Self::Unavailable(reason),
+            Unavailable::Closed => Self::Closed,
+        }
+    }
+}
+
+/// Why a batch was not acknowledged. Extends [`AppendError`], which is public and exhaustive.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum WriteError {
+    #[error(transparent)]
+    Append(#[from] AppendError),
+    #[error("not a record batch with at least one record")]
+    InvalidBatch,
+}
+
+impl WriteError {
+    /// The error code for a produce response.
+    pub(crate) fn code(&self) -> ResponseError {
+        use AppendError as E;
+        match self {
+            Self::InvalidBatch => ResponseError::InvalidRecord,
+            Self::Append(E::OutOfOrder { .. }) => ResponseError::OutOfOrderSequenceNumber,
+            Self::Append(E::StaleEpoch { .. }) => ResponseError::InvalidProducerEpoch,
+            // Clients retry this code without refreshing metadata, which may be what is slow.
+            Self::Append(E::NoSegment(_)) => ResponseError::NotEnoughReplicas,
+            Self::Append(E::Storage(_) | E::Unavailable(_)) => ResponseError::KafkaStorageError,
+            Self::Append(E::Closed | E::Opening) => ResponseError::NotLeaderOrFollower,
+        }
+    }
+
+    /// The closest public error.
+    pub(super) fn into_public(self) -> AppendError {
+        match self {
+            Self::Append(error) => error,
+            Self::InvalidBatch => AppendError::Storage(self.to_string().into()),
+        }
+    }
+}
+
+/// Why a read failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReadError {
+    /// The offset is below the log start offset or above the high watermark.
+    #[error("offset {0} is out of range")]
+    OutOfRange(u64),
+    /// Stored records are corrupt or missing.
+    #[error("{0}")]
+    Damaged(Arc<str>),
+    /// Any other storage failure.
+    #[error("{0}")]
+    Storage(Arc<str>),
+}
+
+/// Why records were not deleted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DeleteError {
+    /// The offset is above the high watermark.
+    #[error("offset {offset} is beyond the log end offset {end}")]
+    BeyondEnd {
+        /// The requested offset.
+        offset: u64,
+        /// The log end offset.
+        end: u64,
+    },
+    /// The new start offset is not durable. The records may be gone now and return after a crash.
+    #[error("{0}")]
+    Storage(Arc<str>),
+    /// The partition is unavailable.
+    #[error(transparent)]
+    Unavailable(#[from] Unavailable),
+}

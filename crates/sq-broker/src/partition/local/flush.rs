@@ -1,0 +1,127 @@
+//! Syncs outside the append path: the idle sync marker, the interval sync and the final sync.
+//!
+//! Timer tasks exist only while work is pending, so idle partitions have none.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use sq_sim::{Clock, FileSystem};
+use sq_storage::log::Head as _;
+use sq_storage::{Error, SyncPolicy, WalWriter};
+
+use super::LocalPartition;
+use super::append::Appender;
+use super::writer::PartitionHead;
+use crate::partition::PartitionId;
+
+/// Which timer tasks are running.
+#[derive(Debug, Default)]
+pub(super) struct FlushTimers {
+    marker: bool,
+    sync: bool,
+}
+
+impl FlushTimers {
+    /// Starts the timers that an append needs.
+    pub(super) fn schedule<F: FileSystem>(
+        &mut self,
+        partition: &Arc<LocalPartition<F>>,
+        writer: &WalWriter<F>,
+    ) {
+        let env = &partition.env;
+        let timer = |period| Timer {
+            partition: Arc::downgrade(partition),
+            clock: Arc::clone(&env.clock),
+            period,
+        };
+        if !std::mem::replace(&mut self.marker, true) {
+            let seen = partition.appended_bytes();
+            env.runtime
+                .spawn(timer(env.limits.mark_after).mark_when_idle(seen));
+        }
+        if let SyncPolicy::Every(interval) = env.wal.sync
+            && writer.unsynced_since().is_some()
+            && !std::mem::replace(&mut self.sync, true)
+        {
+            env.runtime.spawn(timer(interval).sync_until_durable());
+        }
+    }
+}
+
+/// A periodic task. Its methods return `None` if the partition is closed first.
+struct Timer<F: FileSystem> {
+    partition: Weak<LocalPartition<F>>,
+    clock: Arc<dyn Clock>,
+    period: Duration,
+}
+
+impl<F: FileSystem> Timer<F> {
+    /// Writes a sync marker after a period without appends. Polls, so that appends reset no timer.
+    async fn mark_when_idle(self, mut seen: u64) -> Option<()> {
+        loop {
+            self.clock.sleep(self.period).await;
+            let appended = self.partition.upgrade()?.appended_bytes();
+            if std::mem::replace(&mut seen, appended) == appended {
+                break;
+            }
+        }
+        let open = self.partition.upgrade()?.log_now().ok()?;
+        let marked = open.log.with_writer(|head, appender| {
+            Box::pin(async move {
+                appender.timers.marker = false;
+                if let Err(error) = head.as_mut()?.writer_mut().mark().await {
+                    // Harmless: the next append or recovery records the same.
+                    tracing::warn!(id = %appender.id, %error, "cannot write a sync marker");
+                }
+                Some(())
+            })
+        });
+        marked.await.ok()?
+    }
+
+    async fn sync_until_durable(self) -> Option<()> {
+        loop {
+            self.clock.sleep(self.period).await;
+            let open = self.partition.upgrade()?.log_now().ok()?;
+            let retry = open.log.with_writer(|head, appender| {
+                Box::pin(async move { Some(sync(head.as_mut()?, appender).await) })
+            });
+            if !retry.await.ok()?? {
+                return Some(());
+            }
+        }
+    }
+}
+
+/// Syncs acknowledged records. Returns whether to retry.
+async fn sync<F: FileSystem>(head: &mut PartitionHead<F>, appender: &mut Appender<F>) -> bool {
+    appender.resume_writes(head.writer_mut());
+    let synced = head.sync().await;
+    match &synced {
+        Ok(()) => appender.backoff.reset(),
+        Err(error) => appender.write_failed(error, "acknowledged records are not durable yet"),
+    }
+    appender.timers.sync = synced.is_err_and(|error| !matches!(error, Error::Stopped { .. }));
+    appender.timers.sync
+}
+
+/// Syncs and closes the log. Returns whether all acknowledged records are durable.
+pub(super) async fn close<F: FileSystem>(id: &PartitionId, mut head: PartitionHead<F>) -> bool {
+    // Ignore the backoff: this is the last chance for records that are only in memory.
+    head.writer_mut().allow_writes();
+    let synced = head.sync().await;
+    let (from, end) = (head.writer().durable_offset(), head.writer().next_offset());
+    if let Err(error) = synced {
+        // Logged before the retry, during which the process may be killed.
+        tracing::error!(%id, from, end, %error,
+            "the log could not be synced: acknowledged records are not durable from this offset on");
+    }
+    match head.close().await {
+        Ok(()) if from < end => tracing::info!(%id, end, "the log was synced on retry"),
+        Err(error) if from == end => {
+            tracing::warn!(%id, %error, "the log was not closed cleanly; nothing is lost");
+        }
+        closed => return closed.is_ok(),
+    }
+    true
+}

@@ -1,0 +1,291 @@
+//! Opening and closing a local partition.
+
+use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sq_sim::FileSystem;
+use sq_storage::WalConfig;
+use sq_storage::log::{Head as _, Log, LogConfig};
+use tokio::sync::watch;
+
+use super::append::Appender;
+use super::open::{self, NotOpened, Opened};
+use super::{LocalPartition, OpenLog, backoff, flush};
+use crate::partition::state::snapshot::lock;
+use crate::partition::waiters::Waiters;
+use crate::partition::{Leadership, PartitionEnv, PartitionId, Unavailable};
+use crate::util::log_throttle::LogThrottle;
+
+/// How long after the start requests wait for the log to open. They share one deadline, because
+/// pipelined requests would otherwise add up their waits and outlast the client's timeout.
+const OPEN_WAIT: Duration = Duration::from_secs(2);
+
+/// The leader of a partition that has no metadata log.
+const STANDALONE_BROKER_ID: i32 = 1;
+
+#[derive(Debug)]
+pub(in crate::partition) enum LifecycleState<F: FileSystem> {
+    Opening,
+    Open(Arc<OpenLog<F>>),
+    /// Opening failed and will be retried.
+    Failed(Arc<str>),
+    /// Draining the queue. With `discard` the log will be deleted and needs no sync.
+    Closing {
+        discard: bool,
+    },
+    Closed {
+        is_durable: bool,
+    },
+}
+
+impl<F: FileSystem> LifecycleState<F> {
+    fn log(&self) -> Result<Arc<OpenLog<F>>, Unavailable> {
+        match self {
+            Self::Opening => Err(Unavailable::Opening),
+            Self::Open(open) => Ok(Arc::clone(open)),
+            Self::Failed(reason) => Err(Unavailable::Failed(Arc::clone(reason))),
+            Self::Closing { .. } | Self::Closed { .. } => Err(Unavailable::Closed),
+        }
+    }
+
+    fn leadership(&self, env: &PartitionEnv<F>, epoch: i32) -> Leadership {
+        let metadata = env.metadata.as_ref();
+        let broker = metadata.map_or(STANDALONE_BROKER_ID, |m| m.broker().0.cast_signed());
+        Leadership {
+            leader: (!matches!(self, Self::Failed(_))).then_some(broker),
+            epoch,
+            is_serving: matches!(self, Self::Open(_)),
+        }
+    }
+}
+
+impl<F: FileSystem> LocalPartition<F> {
+    pub(crate) fn start(
+        env: Arc<PartitionEnv<F>>,
+        id: PartitionId,
+        config: WalConfig,
+        leader_epoch: i32,
+    ) -> Arc<Self> {
+        let state = LifecycleState::Opening;
+        let partition = Arc::new(Self {
+            id,
+            env: Arc::clone(&env),
+            leadership_watch: watch::Sender::new(state.leadership(&env, leader_epoch)),
+            waiters: Waiters::default(),
+            read_errors: LogThrottle::default(),
+            config: Mutex::new(config),
+            state: watch::Sender::new(state),
+            leader_epoch: AtomicI32::new(leader_epoch),
+            open_deadline: env.clock.now() + OPEN_WAIT,
+            refused: Mutex::default(),
+            appended_bytes: AtomicU64::new(0),
+            deleting: Arc::default(),
+        });
+        let opener = Opener {
+            partition: Arc::downgrade(&partition),
+            state: partition.state.subscribe(),
+        };
+        partition.env.runtime.spawn(opener.run(env, leader_epoch));
+        partition
+    }
+
+    pub(crate) fn leadership(&self) -> Leadership {
+        let state = self.state.borrow();
+        state.leadership(&self.env, self.leader_epoch.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn log_now(&self) -> Result<Arc<OpenLog<F>>, Unavailable> {
+        self.state.borrow().log()
+    }
+
+    /// Waits for the first attempt to open the log.
+    pub(crate) async fn log(&self) -> Result<Arc<OpenLog<F>>, Unavailable> {
+        match self.log_now() {
+            Err(Unavailable::Opening) => {}
+            log => return log,
+        }
+        let mut state = self.state.subscribe();
+        let state = state
+            .wait_for(|s| !matches!(s, LifecycleState::Opening))
+            .await;
+        state.map_err(|_| Unavailable::Closed)?.log()
+    }
+
+    /// Like [`log`](Self::log), but waits only until the open deadline.
+    pub(crate) async fn log_soon(&self) -> Result<Arc<OpenLog<F>>, Unavailable> {
+        let clock = &self.env.clock;
+        match self.log_now() {
+            Err(Unavailable::Opening) if clock.now() < self.open_deadline => {}
+            log => return log,
+        }
+        let left = self.open_deadline.saturating_duration_since(clock.now());
+        tokio::select! {
+            biased;
+            log = self.log() => log,
+            () = clock.sleep(left) => Err(Unavailable::Opening),
+        }
+    }
+
+    /// Closes an open log in the background. A log that is still opening is closed by its opener.
+    pub(crate) fn begin_close(
+        self: &Arc<Self>,
+        discard: bool,
+    ) -> watch::Receiver<LifecycleState<F>> {
+        let mut log = Err(Unavailable::Closed);
+        self.transition(|state| {
+            log = state.log();
+            if !matches!(log, Err(Unavailable::Closed)) {
+                *state = LifecycleState::Closing { discard };
+            }
+        });
+        if let Ok(open) = log {
+            self.env
+                .runtime
+                .spawn(Arc::clone(self).close(open, discard));
+        }
+        self.state.subscribe()
+    }
+
+    /// Changes the state and notifies everything that depends on it.
+    fn transition(&self, change: impl FnOnce(&mut LifecycleState<F>)) {
+        self.state.send_modify(change);
+        self.leadership_watch.send_if_modified(|published| {
+            let current = self.leadership();
+            std::mem::replace(published, current) != current
+        });
+        self.waiters.wake();
+    }
+
+    /// Starts serving a recovered log, or closes it if a close was requested meanwhile.
+    async fn serve(self: Arc<Self>, opened: Opened<F>) {
+        let Opened {
+            head,
+            producers,
+            leader_epoch,
+        } = opened;
+        let limits = &self.env.limits;
+        let config = LogConfig {
+            queue_entries: u32::try_from(limits.queue_entries).unwrap_or(u32::MAX),
+            queue_bytes: limits.queue_bytes,
+            turn_bytes: limits.flush_bytes,
+            executor: self.env.appends.executor.clone(),
+            ..LogConfig::default()
+        };
+        let appender = Appender::new(&self, head.writer(), Arc::clone(&producers), leader_epoch);
+        let open = Arc::new(OpenLog {
+            reader: appender.reader.clone(),
+            rolls: head.rolls(),
+            log: Log::with_intake(head, appender, config),
+            producers,
+        });
+        let mut closing = None;
+        {
+            // Held across the transition, so that every batch is either recorded here or queued.
+            let mut refused = self.refused.lock();
+            if let Some(refused) = refused.take() {
+                lock(&open.producers).table.take_over_failures(&refused);
+            }
+            self.transition(|state| {
+                if let LifecycleState::Closing { discard } = state {
+                    closing = Some(*discard);
+                } else {
+                    *state = LifecycleState::Open(Arc::clone(&open));
+                    self.leader_epoch.store(leader_epoch, Ordering::Release);
+                }
+            });
+        }
+        if let Some(discard) = closing {
+            self.close(open, discard).await;
+        }
+    }
+
+    /// Closes the log after everything that is queued.
+    async fn close(self: Arc<Self>, open: Arc<OpenLog<F>>, discard: bool) {
+        let closed = open.log.with_writer(move |head, appender| {
+            let head = head.take();
+            Box::pin(async move {
+                match head {
+                    Some(head) if discard => head.abandon().await,
+                    Some(head) => return flush::close(&appender.id, head).await,
+                    None => {}
+                }
+                true
+            })
+        });
+        // An error means that a group commit panicked, which has been reported.
+        let is_durable = closed.await.unwrap_or(true);
+        let _ = open.log.close().await;
+        self.transition(|state| *state = LifecycleState::Closed { is_durable });
+    }
+}
+
+/// The task that opens a log. It ends early if the partition is closed or dropped.
+struct Opener<F: FileSystem> {
+    partition: Weak<LocalPartition<F>>,
+    state: watch::Receiver<LifecycleState<F>>,
+}
+
+impl<F: FileSystem> Opener<F> {
+    /// Retries with backoff, since a shortage of descriptors or memory may pass.
+    async fn run(mut self, env: Arc<PartitionEnv<F>>, first_epoch: i32) -> Option<()> {
+        let (mut pause, mut epoch, mut was_advised) = (backoff::FIRST, first_epoch, false);
+        loop {
+            let permit = self.unless_closed(env.opening.acquire()).await?;
+            // Boxed to keep the thousands of waiting tasks small.
+            let opened = Box::pin(self.open(&env, epoch)).await?;
+            drop(permit);
+            let partition = self.partition.upgrade()?;
+            let NotOpened { reason, advice } = match opened {
+                Ok(opened) => {
+                    Box::pin(partition.serve(opened)).await;
+                    return Some(());
+                }
+                Err(error) => error,
+            };
+            tracing::error!(id = %partition.id, reason, ?pause, "partition could not be opened");
+            if let Some(advice) = advice.filter(|_| !was_advised) {
+                tracing::error!(id = %partition.id, "{advice}");
+                was_advised = true;
+            }
+            partition.transition(|state| {
+                if !matches!(state, LifecycleState::Closing { .. }) {
+                    *state = LifecycleState::Failed(reason.into());
+                }
+            });
+            drop(partition);
+            self.unless_closed(env.clock.sleep(pause)).await?;
+            // After seeing no leader, some clients accept one only with a greater epoch.
+            epoch = first_epoch + 1;
+            pause = (pause * 2).min(backoff::LONGEST);
+        }
+    }
+
+    async fn open(
+        &self,
+        env: &PartitionEnv<F>,
+        epoch: i32,
+    ) -> Option<Result<Opened<F>, NotOpened>> {
+        let partition = self.partition.upgrade()?;
+        let (id, config) = (partition.id.clone(), partition.config.lock().clone());
+        drop(partition);
+        Some(open::open(env, &id, config, epoch).await)
+    }
+
+    /// Waits for `awaited`. If the partition is closed first, completes the close and returns `None`.
+    async fn unless_closed<T>(&mut self, awaited: impl Future<Output = T>) -> Option<T> {
+        let is_closing =
+            |state: &LifecycleState<F>| matches!(state, LifecycleState::Closing { .. });
+        let output = tokio::select! {
+            biased;
+            // The result holds the state's lock.
+            closing = self.state.wait_for(is_closing) => { drop(closing); None }
+            output = awaited => Some(output),
+        };
+        if let (None, Some(partition)) = (&output, self.partition.upgrade()) {
+            partition.transition(|state| *state = LifecycleState::Closed { is_durable: true });
+        }
+        output
+    }
+}

@@ -1,0 +1,84 @@
+//! Value types of the partition interface.
+
+use std::fmt;
+
+use bytes::Bytes;
+use sq_storage::{Payload, TopicName};
+
+use super::DeleteError;
+
+/// A topic name and partition index.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PartitionId {
+    /// The topic.
+    pub topic: TopicName,
+    /// The partition index.
+    pub partition: u32,
+}
+
+impl fmt::Display for PartitionId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.topic, self.partition)
+    }
+}
+
+/// The leader of a partition, as this broker sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Leadership {
+    /// The leader's broker id; `None` while the partition is offline.
+    pub leader: Option<i32>,
+    /// The leader epoch.
+    pub epoch: i32,
+    /// Whether this broker is the leader and accepts reads and appends now.
+    pub is_serving: bool,
+}
+
+/// A committed record batch.
+#[derive(Clone, Debug)]
+pub struct StoredBatch {
+    /// The offset of the first record.
+    pub base_offset: u64,
+    /// The offset after the last record.
+    pub end_offset: u64,
+    /// The largest record timestamp; -1 for none.
+    pub max_timestamp_ms: i64,
+    pub(super) payload: Payload,
+}
+
+impl StoredBatch {
+    /// The encoded batch as consecutive buffers, without copying.
+    pub fn parts(&self) -> &[Bytes] {
+        self.payload.parts()
+    }
+
+    /// The encoded batch as one buffer.
+    pub fn to_bytes(&self) -> Bytes {
+        self.payload.to_bytes()
+    }
+
+    /// The encoded size.
+    pub fn size_bytes(&self) -> usize {
+        self.payload.len()
+    }
+}
+
+/// The target of a record deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeleteTo {
+    /// Delete the records below this offset.
+    Offset(u64),
+    /// Delete up to the high watermark.
+    End,
+}
+
+impl DeleteTo {
+    /// Resolves the target in a log that ends at `end`.
+    pub(super) fn within(self, end: u64) -> Result<u64, DeleteError> {
+        match self {
+            Self::End => Ok(end),
+            Self::Offset(offset) if offset <= end => Ok(offset),
+            Self::Offset(offset) => Err(DeleteError::BeyondEnd { offset, end }),
+        }
+    }
+}
