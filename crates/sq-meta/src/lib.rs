@@ -116,6 +116,7 @@ mod command;
 pub mod failover;
 mod ids;
 mod log;
+mod operation;
 pub mod placement;
 mod raft;
 mod state;
@@ -130,9 +131,13 @@ pub use ids::{
     BrokerId, InvalidReplicaSet, MAX_BROKER_ID, MAX_REPLICAS, PartitionId, ReplicaSet, SegmentId,
     TopicId,
 };
-pub use log::{MetaLog, MetaLogConfig, MetaLogPeers, StartError, SubmitError};
+pub use log::{
+    MAX_OPERATION_BYTES, MetaLog, MetaLogConfig, MetaLogPeers, ProposeError, StartError,
+    SubmitError,
+};
+pub use operation::{MAX_BATCH_DEPTH, Operation, Outcome, ProposalId, Rejection};
 pub use raft::{JournalError, OpenError, StoreConfig, Transport, VoteFileError};
 pub use state::{
-    ActiveSegment, Broker, Deleted, Link, LinkState, Load, MAX_PARTITIONS_PER_TOPIC, MetaState,
-    Partition, SealedSegment, Segment, Topic, Violation,
+    ActiveSegment, Broker, Deleted, Link, LinkState, Load, MAX_PARTITIONS_PER_TOPIC, Member,
+    MemberState, MetaState, Partition, SealedSegment, Segment, Topic, Violation,
 };

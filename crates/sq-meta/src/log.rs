@@ -12,11 +12,15 @@ use tokio::sync::{Mutex, watch};
 
 use crate::command::{Applied, Command, Refusal};
 use crate::ids::BrokerId;
+use crate::operation::{MAX_BATCH_DEPTH, Operation, Outcome, Rejection};
 use crate::raft::{
     self, LogStore, Machine, Node, NodeConfig, NodeError, OpenError, Peers, ReceiveError,
     StoreConfig, Transport, WriteError,
 };
 use crate::state::MetaState;
+
+/// The maximum encoded size of an operation passed to [`MetaLog::propose`].
+pub const MAX_OPERATION_BYTES: usize = 8 << 20;
 
 /// How the log is kept.
 #[derive(Clone, Debug)]
@@ -102,6 +106,31 @@ pub enum SubmitError {
     /// The log was shut down.
     #[error("the metadata's log was shut down")]
     ShutDown,
+}
+
+/// The reason a proposal has no [`Outcome`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ProposeError {
+    /// The operation was rejected and changed nothing.
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    /// The operation did not reach the log.
+    #[error("metadata is unavailable: {0}")]
+    Unavailable(String),
+    /// The operation may have been applied, or may be applied later.
+    #[error("the outcome of the metadata change is unknown: {0}")]
+    Unknown(String),
+}
+
+impl From<SubmitError> for ProposeError {
+    fn from(error: SubmitError) -> Self {
+        match error {
+            SubmitError::Refused(refusal) => Self::Rejected(refusal.into()),
+            SubmitError::Unknown(reason) => Self::Unknown(reason),
+            other => Self::Unavailable(other.to_string()),
+        }
+    }
 }
 
 /// The log. Cheap to clone: clones share it.
@@ -217,13 +246,39 @@ impl<F: FileSystem> MetaLog<F> {
     /// # Errors
     /// [`SubmitError`] says whether the command can still take place.
     pub async fn submit(&self, command: Command) -> Result<Applied, SubmitError> {
+        match self.commit(command.into()).await? {
+            Ok(Outcome::Applied(applied)) => Ok(applied),
+            Err(Rejection::Refused(refusal)) => Err(refusal.into()),
+            other => Err(SubmitError::Unknown(format!("unexpected result {other:?}"))),
+        }
+    }
+
+    /// Like [`submit`](Self::submit), for any [`Operation`].
+    ///
+    /// # Errors
+    /// [`ProposeError`] says whether the operation may still be applied.
+    pub async fn propose(&self, operation: Operation) -> Result<Outcome, ProposeError> {
+        if !operation.fits_depth(MAX_BATCH_DEPTH)
+            || crate::codec::operation::encode(&operation).len() > MAX_OPERATION_BYTES
+        {
+            return Err(Rejection::TooLarge.into());
+        }
+        Ok(self.commit(operation).await??)
+    }
+
+    async fn commit(
+        &self,
+        operation: Operation,
+    ) -> Result<Result<Outcome, Rejection>, SubmitError> {
         let delay = self.inner.config.commit_delay;
         if !delay.is_zero() {
             self.inner.config.store.clock.sleep(delay).await;
         }
         let node = self.inner.running().await?;
-        match node.write(command).await {
-            Ok(outcome) => Ok(outcome?),
+        match node.write(operation.into()).await {
+            Ok(response) => {
+                response.ok_or_else(|| SubmitError::Unknown("the entry was skipped".to_owned()))
+            }
             Err(WriteError::NotLeader { leader }) => Err(SubmitError::NotLeader {
                 leader: leader.and_then(broker_id),
             }),

@@ -18,7 +18,7 @@ use crate::command::{Command, Ends, Kept, NewPartition, NewTopic, SealedBefore};
 use crate::ids::{BrokerId, PartitionId, SegmentId};
 use crate::state::Broker;
 
-const VERSION: u8 = 1;
+pub(super) const VERSION: u8 = 1;
 
 /// The shortest encoding of a segment with one replica.
 const MIN_SEGMENT_LEN: usize = 8 + 1 + 4;
@@ -42,22 +42,27 @@ mod kind {
 pub fn encode(command: &Command) -> Bytes {
     let mut out = BytesMut::with_capacity(64);
     out.put_u8(VERSION);
+    put_command(&mut out, command);
+    out.freeze()
+}
+
+pub(super) fn put_command(out: &mut BytesMut, command: &Command) {
     match command {
         Command::RegisterBroker(broker) => {
             out.put_u8(kind::REGISTER_BROKER);
-            put_broker(&mut out, broker);
+            put_broker(out, broker);
         }
         Command::CreateTopic(topic) => {
             out.put_u8(kind::CREATE_TOPIC);
-            put_topic(&mut out, topic);
+            put_topic(out, topic);
         }
         Command::DeleteTopic { topic } => {
             out.put_u8(kind::DELETE_TOPIC);
-            put_topic_id(&mut out, *topic);
+            put_topic_id(out, *topic);
         }
         Command::ForgetDeleted { topic, broker } => {
             out.put_u8(kind::FORGET_DELETED);
-            put_topic_id(&mut out, *topic);
+            put_topic_id(out, *topic);
             out.put_u32(broker.0);
         }
         Command::AllocateProducerIds { count } => {
@@ -68,9 +73,8 @@ pub fn encode(command: &Command) -> Bytes {
             out.put_u8(kind::SKIP_PRODUCER_IDS);
             out.put_i64(*below);
         }
-        _ => put_partition_command(&mut out, command),
+        _ => put_partition_command(out, command),
     }
-    out.freeze()
 }
 
 fn put_partition_command(out: &mut BytesMut, command: &Command) {
@@ -134,12 +138,12 @@ fn put_partition_command(out: &mut BytesMut, command: &Command) {
             put_head(out, kind::ADVANCE_LOG_START, *partition, Some(*epoch));
             out.put_u64(*log_start);
         }
-        // `encode` has dealt with the others.
+        // `put_command` handles the others.
         _ => {}
     }
 }
 
-fn put_head(out: &mut BytesMut, kind: u8, partition: PartitionId, epoch: Option<u32>) {
+pub(super) fn put_head(out: &mut BytesMut, kind: u8, partition: PartitionId, epoch: Option<u32>) {
     out.put_u8(kind);
     put_topic_id(out, partition.topic);
     out.put_u32(partition.partition);
@@ -168,8 +172,12 @@ fn put_topic(out: &mut BytesMut, topic: &NewTopic) {
     put_topic_id(out, topic.id);
     put_text(out, topic.name.as_str());
     put_configs(out, &topic.configs);
-    put_count(out, topic.partitions.len());
-    for partition in &topic.partitions {
+    put_partitions(out, &topic.partitions);
+}
+
+pub(super) fn put_partitions(out: &mut BytesMut, partitions: &[NewPartition]) {
+    put_count(out, partitions.len());
+    for partition in partitions {
         out.put_u32(partition.leader.0);
         out.put_u64(partition.log_start);
         put_count(out, partition.sealed.len());
@@ -193,13 +201,13 @@ pub fn decode(bytes: &[u8]) -> Result<Command, Damage> {
     if version != VERSION {
         return Err(Damage::Version(version.into()));
     }
-    let command = read_command(&mut reader)?;
+    let command = read_command(reader.u8()?, &mut reader)?;
     reader.end()?;
     Ok(command)
 }
 
-fn read_command(reader: &mut Reader<'_>) -> Result<Command, Damage> {
-    Ok(match reader.u8()? {
+pub(super) fn read_command(kind: u8, reader: &mut Reader<'_>) -> Result<Command, Damage> {
+    Ok(match kind {
         kind::REGISTER_BROKER => Command::RegisterBroker(read_broker(reader)?),
         kind::CREATE_TOPIC => Command::CreateTopic(read_topic(reader)?),
         kind::DELETE_TOPIC => Command::DeleteTopic {
@@ -256,7 +264,7 @@ fn read_command(reader: &mut Reader<'_>) -> Result<Command, Damage> {
     })
 }
 
-fn read_partition_id(reader: &mut Reader<'_>) -> Result<PartitionId, Damage> {
+pub(super) fn read_partition_id(reader: &mut Reader<'_>) -> Result<PartitionId, Damage> {
     Ok(PartitionId {
         topic: reader.topic_id()?,
         partition: reader.u32()?,
@@ -296,19 +304,17 @@ pub(super) fn read_configs(reader: &mut Reader<'_>) -> Result<BTreeMap<String, S
 }
 
 fn read_topic(reader: &mut Reader<'_>) -> Result<NewTopic, Damage> {
-    let (id, name) = (reader.topic_id()?, reader.topic_name()?);
-    let configs = read_configs(reader)?;
-    let count = reader.count(4 + 8 + 4 + MIN_SEGMENT_LEN + 8)?;
-    let mut partitions = Vec::with_capacity(count);
-    for _ in 0..count {
-        partitions.push(read_partition(reader)?);
-    }
     Ok(NewTopic {
-        id,
-        name,
-        configs,
-        partitions,
+        id: reader.topic_id()?,
+        name: reader.topic_name()?,
+        configs: read_configs(reader)?,
+        partitions: read_partitions(reader)?,
     })
+}
+
+pub(super) fn read_partitions(reader: &mut Reader<'_>) -> Result<Vec<NewPartition>, Damage> {
+    let count = reader.count(4 + 8 + 4 + MIN_SEGMENT_LEN + 8)?;
+    (0..count).map(|_| read_partition(reader)).collect()
 }
 
 fn read_partition(reader: &mut Reader<'_>) -> Result<NewPartition, Damage> {

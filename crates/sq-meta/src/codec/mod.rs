@@ -4,6 +4,7 @@
 //! the bytes at hand can't fill. What it accepts it would encode to the same bytes.
 
 pub mod command;
+pub mod operation;
 pub mod snapshot;
 
 use bytes::{Buf, BufMut, BytesMut};

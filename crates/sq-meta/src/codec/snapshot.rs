@@ -1,8 +1,8 @@
-//! A snapshot: the whole state, version 1.
+//! The snapshot format. Version 2 adds two cluster tables, and is written when either has entries.
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1           2
+//!   4  version = 1 or 2      2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -20,6 +20,8 @@
 //!        prepared            1 (+ segment)
 //!      a segment is: id 8, replicas 1 + 4 n, predecessor 1 (+ 8), writer epoch 4
 //!   …  being deleted         4   then for each, sorted by id: id 16, name 4 + n, holders 4 + 4 n sorted
+//!   …  members (v2)          4   then for each, sorted by id: id 4, directory 16, address 4 + n, state 1
+//!   …  last proposals (v2)   4   then for each, sorted by broker: broker 4, session 8, sequence 8
 //!   …  CRC-32 of all before  4   and nothing behind it
 //! ```
 
@@ -29,16 +31,18 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::command::{put_broker, put_configs, read_broker, read_configs};
+use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
     Damage, Reader, put_bool, put_count, put_option, put_replicas, put_text, put_topic_id,
 };
 use crate::ids::{BrokerId, SegmentId};
 use crate::state::{
-    ActiveSegment, Broker, Deleted, MetaState, Partition, SealedSegment, Segment, Topic,
+    ActiveSegment, Broker, Deleted, Member, MetaState, Partition, SealedSegment, Segment, Topic,
 };
 
 const MAGIC: &[u8; 4] = b"SQMS";
-const VERSION: u16 = 1;
+const STANDALONE_VERSION: u16 = 1;
+const CLUSTER_VERSION: u16 = 2;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -49,7 +53,7 @@ const MIN_PARTITION_LEN: usize = 4 + 1 + 4 + 8 + 4 + 4 + MIN_SEGMENT_LEN + 8 + 1
 pub fn encode(state: &MetaState) -> Bytes {
     let mut out = BytesMut::with_capacity(1 << 12);
     out.put_slice(MAGIC);
-    out.put_u16(VERSION);
+    out.put_u16(version_for(state));
     out.put_u16(0);
     out.put_u64(state.revision);
     out.put_i64(state.next_producer_id);
@@ -70,9 +74,51 @@ pub fn encode(state: &MetaState) -> Bytes {
             out.put_u32(holder.0);
         }
     }
+    if version_for(state) == CLUSTER_VERSION {
+        put_cluster_tables(&mut out, state);
+    }
     let crc = crc32fast::hash(&out);
     out.put_u32(crc);
     out.freeze()
+}
+
+fn version_for(state: &MetaState) -> u16 {
+    if state.members.is_empty() && state.last_proposals.is_empty() {
+        STANDALONE_VERSION
+    } else {
+        CLUSTER_VERSION
+    }
+}
+
+fn put_cluster_tables(out: &mut BytesMut, state: &MetaState) {
+    put_count(out, state.members.len());
+    for member in state.members.values() {
+        out.put_u32(member.id.0);
+        out.put_u128(member.directory.as_u128());
+        put_text(out, &member.peer_address);
+        put_member_state(out, member.state);
+    }
+    put_count(out, state.last_proposals.len());
+    for id in state.last_proposals.values() {
+        put_proposal_id(out, *id);
+    }
+}
+
+fn read_cluster_tables(reader: &mut Reader<'_>, state: &mut MetaState) -> Result<(), Damage> {
+    for _ in 0..reader.count(4 + 16 + 4 + 1)? {
+        let member = Member {
+            id: BrokerId(reader.u32()?),
+            directory: uuid::Uuid::from_u128(reader.u128()?),
+            peer_address: reader.text()?.to_owned(),
+            state: read_member_state(reader)?,
+        };
+        insert(&mut state.members, member.id, Arc::new(member))?;
+    }
+    for _ in 0..reader.count(4 + 8 + 8)? {
+        let id = read_proposal_id(reader)?;
+        insert(&mut state.last_proposals, id.broker, id)?;
+    }
+    Ok(())
 }
 
 fn put_topic(out: &mut BytesMut, topic: &Topic) {
@@ -122,7 +168,7 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
         return Err(Damage::Magic);
     }
     let version = reader.u16()?;
-    if version != VERSION {
+    if !matches!(version, STANDALONE_VERSION | CLUSTER_VERSION) {
         return Err(Damage::Version(version));
     }
     let (stored, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(content));
@@ -132,7 +178,15 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     if reader.u16()? != 0 {
         return Err(Damage::Content("a reserved field is not zero"));
     }
-    let state = read_state(&mut reader)?;
+    let mut state = read_state(&mut reader)?;
+    if version == CLUSTER_VERSION {
+        read_cluster_tables(&mut reader, &mut state)?;
+    }
+    if version != version_for(&state) {
+        return Err(Damage::Content(
+            "a version 2 snapshot has empty cluster tables",
+        ));
+    }
     reader.end()?;
     state
         .validate()

@@ -6,7 +6,8 @@ use ::bytes::{BufMut, BytesMut};
 use openraft::{BasicNode, EntryPayload, LeaderId};
 
 use super::{Entry, LogId, Membership, SnapshotMeta, StoredMembership, Vote};
-use crate::codec::{Damage, Reader, command, put_bool, put_count, put_option, put_text};
+use crate::codec::{Damage, Reader, operation, put_bool, put_count, put_option, put_text};
+use crate::operation::Proposal;
 
 pub(super) fn put_log_id(out: &mut BytesMut, id: LogId) {
     out.put_u64(id.leader_id.term);
@@ -100,14 +101,21 @@ pub(super) fn read_snapshot_meta(reader: &mut Reader<'_>) -> Result<SnapshotMeta
 const BLANK: u8 = 0;
 const COMMAND: u8 = 1;
 const MEMBERSHIP: u8 = 2;
+const FORWARDED: u8 = 3;
 
 pub(super) fn put_entry(out: &mut BytesMut, entry: &Entry) {
     put_log_id(out, entry.log_id);
     match &entry.payload {
         EntryPayload::Blank => out.put_u8(BLANK),
-        EntryPayload::Normal(command) => {
-            out.put_u8(COMMAND);
-            let bytes = command::encode(command);
+        EntryPayload::Normal(proposal) => {
+            match proposal.id {
+                None => out.put_u8(COMMAND),
+                Some(id) => {
+                    out.put_u8(FORWARDED);
+                    operation::put_proposal_id(out, id);
+                }
+            }
+            let bytes = operation::encode(&proposal.operation);
             put_count(out, bytes.len());
             out.put_slice(&bytes);
         }
@@ -122,9 +130,13 @@ pub(super) fn read_entry(reader: &mut Reader<'_>) -> Result<Entry, Damage> {
     let log_id = read_log_id(reader)?;
     let payload = match reader.u8()? {
         BLANK => EntryPayload::Blank,
-        COMMAND => {
+        kind @ (COMMAND | FORWARDED) => {
+            let id = (kind == FORWARDED)
+                .then(|| operation::read_proposal_id(reader))
+                .transpose()?;
             let len = reader.count(1)?;
-            EntryPayload::Normal(command::decode(reader.bytes(len)?)?)
+            let operation = operation::decode(reader.bytes(len)?)?;
+            EntryPayload::Normal(Proposal { id, operation })
         }
         MEMBERSHIP => EntryPayload::Membership(read_membership(reader)?),
         _ => return Err(Damage::Content("an entry is of an unknown kind")),

@@ -9,10 +9,11 @@ use sq_sim::FileSystem;
 use tokio::sync::watch;
 
 use super::{
-    Entry, Journal, JournalError, LogId, Outcome, SnapshotMeta, StorageError, StoredMembership,
+    Entry, Journal, JournalError, LogId, Response, SnapshotMeta, StorageError, StoredMembership,
     Types, fatal,
 };
 use crate::codec::{Damage, snapshot};
+use crate::operation::Proposal;
 use crate::state::MetaState;
 
 /// What was applied. Cheap to clone: clones share it.
@@ -90,7 +91,7 @@ impl Machine {
         Ok(())
     }
 
-    fn apply(&self, entries: impl IntoIterator<Item = Entry>) -> Vec<Outcome> {
+    fn apply(&self, entries: impl IntoIterator<Item = Entry>) -> Vec<Response> {
         let mut outcomes = Vec::new();
         let mut position = self.position();
         // The state is changed in place unless someone still holds an earlier one.
@@ -99,13 +100,11 @@ impl Machine {
             for entry in entries {
                 position.applied = Some(entry.log_id);
                 outcomes.push(match entry.payload {
-                    EntryPayload::Blank => Outcome::Own,
-                    EntryPayload::Normal(command) => {
-                        Outcome::Command(Arc::make_mut(state).apply(&command))
-                    }
+                    EntryPayload::Blank => None,
+                    EntryPayload::Normal(proposal) => execute(Arc::make_mut(state), &proposal),
                     EntryPayload::Membership(membership) => {
                         position.membership = StoredMembership::new(Some(entry.log_id), membership);
-                        Outcome::Own
+                        None
                     }
                 });
             }
@@ -121,6 +120,16 @@ impl Machine {
             journal: journal.clone(),
         }
     }
+}
+
+fn execute(state: &mut MetaState, proposal: &Proposal) -> Response {
+    if let Some(id) = proposal.id {
+        if state.has_applied(id) {
+            return None;
+        }
+        state.last_proposals.insert(id.broker, id);
+    }
+    Some(state.execute(&proposal.operation))
 }
 
 /// The state machine with where its snapshots go.
@@ -165,7 +174,7 @@ impl<F: FileSystem> RaftStateMachine<Types> for Store<F> {
         Ok((position.applied, position.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcome>, StorageError>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Response>, StorageError>
     where
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,

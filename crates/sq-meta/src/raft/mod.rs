@@ -45,7 +45,7 @@ pub(crate) use node::{Node, NodeConfig, NodeError, Peers, ReceiveError, WriteErr
 use journal::Journal;
 use vote_file::VoteFile;
 
-use crate::command::{Applied, Command, Refusal};
+use crate::operation::{Outcome, Proposal, Rejection};
 
 #[cfg(not(test))]
 type Runtime = openraft::TokioRuntime;
@@ -57,22 +57,16 @@ type Runtime = tests::runtime::SeededRuntime;
 openraft::declare_raft_types!(
     /// What openraft is told to work with.
     pub(crate) Types:
-        D = Command,
-        R = Outcome,
+        D = Proposal,
+        R = Response,
         NodeId = u64,
         Node = openraft::BasicNode,
         SnapshotData = ::bytes::Bytes,
         AsyncRuntime = Runtime,
 );
 
-/// What came of an entry of the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// The entry was openraft's own.
-    Own,
-    /// It was a command.
-    Command(Result<Applied, Refusal>),
-}
+/// The result of a log entry; `None` for Raft's own entries and for skipped duplicates.
+pub(crate) type Response = Option<Result<Outcome, Rejection>>;
 
 type LogId = openraft::LogId<u64>;
 type Vote = openraft::Vote<u64>;

@@ -11,9 +11,10 @@ use sq_sim::FileSystem;
 
 use super::network::{Network, Transport};
 use super::rpc::{Answer, Request};
-use super::{Journal, LogStore, Machine, OpenError, Outcome, Types};
+use super::{Journal, LogStore, Machine, OpenError, Response, Types};
 use crate::codec::{Damage, snapshot};
-use crate::command::{Command, Refusal};
+use crate::command::Command;
+use crate::operation::Proposal;
 
 /// How many entries that a snapshot holds are kept all the same, for a follower that is a little behind.
 const ENTRIES_BEHIND_SNAPSHOT: u64 = 256;
@@ -170,19 +171,15 @@ impl<F: FileSystem> Node<F> {
         leads.map_err(NodeError::failed)?;
         // What was committed before is applied behind this node's back, and the position that was
         // written down lags. When this entry is applied, which changes nothing, all before it is.
-        let barrier = self.write(Command::SkipProducerIds { below: 0 }).await;
+        let barrier = self
+            .write(Command::SkipProducerIds { below: 0 }.into())
+            .await;
         barrier.map(drop).map_err(NodeError::failed)
     }
 
-    pub(crate) async fn write(
-        &self,
-        command: Command,
-    ) -> Result<Result<crate::command::Applied, Refusal>, WriteError> {
-        match self.raft.client_write(command).await {
-            Ok(response) => match response.data {
-                Outcome::Command(outcome) => Ok(outcome),
-                Outcome::Own => Err(WriteError::Stopped("no command was applied".to_owned())),
-            },
+    pub(crate) async fn write(&self, proposal: Proposal) -> Result<Response, WriteError> {
+        match self.raft.client_write(proposal).await {
+            Ok(response) => Ok(response.data),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
                 Err(WriteError::NotLeader {
                     leader: forward.leader_id,

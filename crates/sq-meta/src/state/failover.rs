@@ -9,21 +9,56 @@ use crate::ids::{BrokerId, PartitionId};
 const MAX_EPOCH: u32 = i32::MAX as u32;
 
 impl MetaState {
-    pub(super) fn begin_failover(&mut self, id: PartitionId) -> Result<Applied, Refusal> {
+    pub(super) fn nominate(
+        &mut self,
+        id: PartitionId,
+        expected_epoch: u32,
+        candidate: BrokerId,
+    ) -> Result<Applied, Refusal> {
+        let partition = self.known(id)?;
+        let is_retry = expected_epoch.checked_add(1) == Some(partition.epoch)
+            && !partition.elected
+            && partition.leader == candidate;
+        if is_retry {
+            return Ok(partition.failover_begun());
+        }
+        partition.check_epoch(expected_epoch)?;
+        self.check_broker(candidate)?;
+        self.begin_failover(id, Some(candidate))
+    }
+
+    pub(super) fn raise_epoch(&mut self, id: PartitionId, epoch: u32) -> Result<(), Refusal> {
+        if epoch > MAX_EPOCH {
+            return Err(Refusal::EpochsExhausted(MAX_EPOCH));
+        }
+        if epoch > self.known(id)?.epoch {
+            self.change(id, |p| {
+                p.epoch = epoch;
+                if p.elected {
+                    for segment in p.prepared.iter_mut().chain([&mut p.active.segment]) {
+                        segment.writer_epoch = epoch;
+                    }
+                }
+            });
+        }
+        Ok(())
+    }
+
+    pub(super) fn begin_failover(
+        &mut self,
+        id: PartitionId,
+        candidate: Option<BrokerId>,
+    ) -> Result<Applied, Refusal> {
         let partition = self.known(id)?;
         if partition.epoch >= MAX_EPOCH {
             return Err(Refusal::EpochsExhausted(partition.epoch));
         }
-        let begun = Applied::FailoverBegun {
-            epoch: partition.epoch + 1,
-            active: partition.active.clone(),
-            successor: partition.prepared.clone(),
-        };
         self.change(id, |p| {
             p.epoch += 1;
             p.elected = false;
+            p.leader = candidate.unwrap_or(p.leader);
         });
-        Ok(begun)
+        Ok(self.known(id)?.failover_begun())
     }
 
     pub(super) fn elect_leader(
@@ -56,6 +91,14 @@ impl MetaState {
 }
 
 impl Partition {
+    fn failover_begun(&self) -> Applied {
+        Applied::FailoverBegun {
+            epoch: self.epoch,
+            active: self.active.clone(),
+            successor: self.prepared.clone(),
+        }
+    }
+
     /// The ends must continue the chain. That they lose nothing is not to be seen from here.
     fn check_ends(&self, ends: Ends) -> Result<(), Refusal> {
         let (base, end) = (self.active.base, ends.active_end);

@@ -5,7 +5,9 @@
 
 mod failover;
 mod load;
+mod member;
 mod partition;
+mod repair;
 mod retention;
 mod roll;
 mod topic;
@@ -18,12 +20,14 @@ use std::sync::Arc;
 use sq_storage::TopicName;
 
 pub use load::Load;
+pub use member::{Member, MemberState};
 pub use partition::{ActiveSegment, Link, LinkState, Partition, SealedSegment, Segment};
 pub use topic::{Broker, Deleted, MAX_PARTITIONS_PER_TOPIC, Topic};
 pub use validate::Violation;
 
 use crate::command::{Applied, Command, Refusal};
 use crate::ids::{BrokerId, PartitionId, TopicId};
+use crate::operation::{Operation, Outcome, ProposalId, Rejection};
 use load::Loads;
 
 /// Everything the metadata says at one moment.
@@ -36,6 +40,9 @@ pub struct MetaState {
     pub(crate) brokers: BTreeMap<BrokerId, Arc<Broker>>,
     pub(crate) topics: BTreeMap<TopicId, Arc<Topic>>,
     pub(crate) deleted: BTreeMap<TopicId, Deleted>,
+    pub(crate) members: BTreeMap<BrokerId, Arc<Member>>,
+    /// The last proposal applied for each broker, to skip duplicates.
+    pub(crate) last_proposals: BTreeMap<BrokerId, ProposalId>,
     /// The topics by name; follows from `topics`.
     names: BTreeMap<TopicName, TopicId>,
     /// What each broker carries; follows from `topics`.
@@ -130,7 +137,7 @@ impl MetaState {
                 epoch,
                 segment,
             } => self.abandon_segment(*partition, *epoch, *segment),
-            Command::BeginFailover { partition } => self.begin_failover(*partition),
+            Command::BeginFailover { partition } => self.begin_failover(*partition, None),
             Command::ElectLeader {
                 partition,
                 epoch,
@@ -144,6 +151,73 @@ impl MetaState {
                 log_start,
             } => self.advance_log_start(*partition, *epoch, *log_start),
         }
+    }
+
+    /// Applies an operation.
+    ///
+    /// # Errors
+    /// The reason it was rejected. The state is unchanged.
+    pub fn execute(&mut self, operation: &Operation) -> Result<Outcome, Rejection> {
+        let done = |()| Outcome::Done;
+        Ok(match operation {
+            Operation::Command(command) => Outcome::Applied(self.apply(command)?),
+            Operation::AddPartitions {
+                topic,
+                first_index,
+                partitions,
+            } => self
+                .add_partitions(*topic, *first_index, partitions)
+                .map(done)?,
+            Operation::SetTopicConfigs { topic, configs } => {
+                self.set_topic_configs(*topic, configs).map(done)?
+            }
+            Operation::BeginFailover {
+                partition,
+                expected_epoch,
+                candidate,
+            } => Outcome::Applied(self.nominate(*partition, *expected_epoch, *candidate)?),
+            Operation::RaiseEpoch { partition, epoch } => {
+                self.raise_epoch(*partition, *epoch).map(done)?
+            }
+            Operation::SetLogStart {
+                partition,
+                epoch,
+                log_start,
+            } => Outcome::Applied(self.set_log_start(*partition, *epoch, *log_start)?),
+            Operation::SetReplicas {
+                partition,
+                segment,
+                expected,
+                replicas,
+            } => self
+                .set_replicas(*partition, *segment, expected, replicas)
+                .map(done)?,
+            Operation::AddMember {
+                directory,
+                peer_address,
+            } => Outcome::MemberAdded(self.add_member(*directory, peer_address)?),
+            Operation::RegisterMember {
+                broker,
+                directory,
+                peer_address,
+            } => self
+                .register_member(broker, *directory, peer_address)
+                .map(done)?,
+            Operation::SetMemberState {
+                broker,
+                state,
+                force,
+            } => self.set_member_state(*broker, *state, *force).map(done)?,
+            Operation::Batch(all) => {
+                Outcome::Batch(all.iter().map(|one| self.execute(one)).collect())
+            }
+        })
+    }
+
+    /// Whether this proposal, or a later one of the same session, has been applied.
+    pub fn has_applied(&self, id: ProposalId) -> bool {
+        let last = self.last_proposals.get(&id.broker);
+        last.is_some_and(|last| last.session == id.session && last.sequence >= id.sequence)
     }
 
     /// A partition, whoever leads it.
@@ -219,10 +293,12 @@ impl MetaState {
             deleted,
             names,
             loads,
+            ..Self::default()
         }
     }
 
     fn broker_ids(&self) -> BTreeSet<BrokerId> {
-        self.brokers.keys().copied().collect()
+        let ids = self.brokers.keys().copied();
+        ids.filter(|id| !self.is_removed(*id)).collect()
     }
 }

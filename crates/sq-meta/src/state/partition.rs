@@ -45,7 +45,7 @@ pub struct Partition {
     pub epoch: u32,
     /// Whether this epoch has its leader; if not, a failover is under way.
     pub elected: bool,
-    /// The leader that was elected last.
+    /// The leader, or during a failover the candidate (the previous leader if none was named).
     pub leader: BrokerId,
     /// The first offset that can be read.
     pub log_start: u64,

@@ -5,6 +5,31 @@ use crate::command::{Applied, Refusal};
 use crate::ids::PartitionId;
 
 impl MetaState {
+    pub(super) fn set_log_start(
+        &mut self,
+        id: PartitionId,
+        epoch: u32,
+        log_start: u64,
+    ) -> Result<Applied, Refusal> {
+        let partition = self.led(id, epoch)?;
+        if log_start > i64::MAX.unsigned_abs() {
+            return Err(Refusal::Offsets {
+                base: partition.log_start,
+                end: log_start,
+            });
+        }
+        let log_start = log_start.max(partition.log_start);
+        let count = partition.sealed.partition_point(|s| s.end <= log_start);
+        let mut dropped = Vec::new();
+        if count > 0 || log_start > partition.log_start {
+            self.change(id, |p| {
+                p.log_start = log_start;
+                dropped.extend(p.sealed.drain(..count));
+            });
+        }
+        Ok(Applied::LogStart { log_start, dropped })
+    }
+
     pub(super) fn advance_log_start(
         &mut self,
         id: PartitionId,

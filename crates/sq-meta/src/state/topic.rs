@@ -8,12 +8,13 @@ use sq_storage::TopicName;
 use super::{ActiveSegment, MetaState, Partition, SealedSegment, Segment};
 use crate::command::{Applied, NewPartition, NewSegment, NewTopic, Refusal};
 use crate::ids::{BrokerId, MAX_BROKER_ID, SegmentId, TopicId};
+use crate::operation::Rejection;
 
 /// The most partitions of one topic.
 pub const MAX_PARTITIONS_PER_TOPIC: usize = 10_000;
 
 /// The longest host or rack of a broker, and the longest name of a setting, in bytes.
-const MAX_ADDRESS_LEN: usize = 255;
+pub(super) const MAX_ADDRESS_LEN: usize = 255;
 
 /// The longest value of a setting, in bytes.
 const MAX_SETTING_LEN: usize = 1 << 16;
@@ -112,6 +113,59 @@ impl MetaState {
         self.topics.insert(new.id, Arc::new(topic));
         self.revision += 1;
         Ok(Applied::TopicCreated { repeated: false })
+    }
+
+    pub(super) fn add_partitions(
+        &mut self,
+        id: TopicId,
+        first_index: u32,
+        new: &[NewPartition],
+    ) -> Result<(), Rejection> {
+        let existing = &self.topic(id).ok_or(Refusal::UnknownTopic(id))?.partitions;
+        let first = first_index as usize;
+        let total = first.saturating_add(new.len());
+        // Segment ids are unique, so finding one identifies a retry.
+        let mut pairs = existing
+            .get(first..total)
+            .unwrap_or_default()
+            .iter()
+            .zip(new);
+        if pairs.any(|(partition, new)| partition.find(new.active.id).is_some()) {
+            return Ok(());
+        }
+        if first != existing.len() {
+            return Err(Rejection::PartitionCount {
+                expected: first_index,
+                current: u32::try_from(existing.len()).unwrap_or(u32::MAX),
+            });
+        }
+        if total > MAX_PARTITIONS_PER_TOPIC {
+            return Err(Refusal::Partitions(total).into());
+        }
+        let added = new.iter().map(|new| self.new_partition(new).map(Arc::new));
+        let added = added.collect::<Result<Vec<_>, _>>()?;
+        for partition in &added {
+            self.loads.add(partition);
+        }
+        self.revision += u64::from(!added.is_empty());
+        self.topics
+            .entry(id)
+            .and_modify(|topic| Arc::make_mut(topic).partitions.extend(added));
+        Ok(())
+    }
+
+    pub(super) fn set_topic_configs(
+        &mut self,
+        id: TopicId,
+        configs: &BTreeMap<String, String>,
+    ) -> Result<(), Refusal> {
+        let topic = self.topics.get_mut(&id).ok_or(Refusal::UnknownTopic(id))?;
+        check_configs(configs)?;
+        if topic.configs != *configs {
+            Arc::make_mut(topic).configs.clone_from(configs);
+            self.revision += 1;
+        }
+        Ok(())
     }
 
     fn new_partition(&self, new: &NewPartition) -> Result<Partition, Refusal> {
@@ -214,8 +268,17 @@ impl MetaState {
     }
 
     fn check_known(&self, new: &NewSegment) -> Result<(), Refusal> {
-        let unknown = new.replicas.iter().find(|b| !self.brokers.contains_key(b));
-        unknown.map_or(Ok(()), |broker| Err(Refusal::UnknownBroker(broker)))
+        new.replicas
+            .iter()
+            .try_for_each(|broker| self.check_broker(broker))
+    }
+
+    pub(super) fn check_broker(&self, broker: BrokerId) -> Result<(), Refusal> {
+        if self.brokers.contains_key(&broker) && !self.is_removed(broker) {
+            Ok(())
+        } else {
+            Err(Refusal::UnknownBroker(broker))
+        }
     }
 }
 

@@ -107,8 +107,6 @@ impl Partition {
             rules! {
                 sealed.base == at, "a segment begins where the one before it ends";
                 sealed.base <= sealed.end, "a segment does not end before it begins";
-                sealed.end > self.log_start || sealed.base == sealed.end,
-                    "a segment below the log start is dropped";
             }
             at = sealed.end;
         }
@@ -116,7 +114,7 @@ impl Partition {
             self.active.base == at, "the active segment begins where the one before it ends";
             at <= i64::MAX.unsigned_abs(), "offsets fit what Kafka carries";
             start <= self.log_start, "the log start is not below the first segment";
-            self.log_start <= self.active.base, "the log start is not behind the active segment's base";
+            self.log_start <= i64::MAX.unsigned_abs(), "the log start fits in 63 bits";
         }
         Ok(())
     }
@@ -143,7 +141,7 @@ impl Partition {
                 "the leader holds the active segment";
             self.prepared.as_ref().is_none_or(|s| s.writer_epoch == written),
                 "a successor is of the epoch of the segment before it";
-            self.prepared.as_ref().is_none_or(|s| s.replicas.contains(self.leader)),
+            !self.elected || self.prepared.as_ref().is_none_or(|s| s.replicas.contains(self.leader)),
                 "the leader holds the prepared successor";
         }
         Ok(())

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use sq_meta::{
     Applied, Broker, BrokerId, Command, MetaLog, MetaState, NewPartition, NewSegment, NewTopic,
-    PartitionId, Refusal, ReplicaSet, SegmentId, SubmitError,
+    Operation, Outcome, PartitionId, ProposeError, Refusal, ReplicaSet, SegmentId, SubmitError,
 };
 use sq_sim::FileSystem;
 use sq_storage::{SegmentIds, TopicName};
@@ -90,6 +90,17 @@ impl From<Refusal> for MetaError {
             Refusal::BeingDeleted(name) => Self::BeingDeleted(name),
             Refusal::ProducerIdsExhausted => Self::ProducerIdsExhausted,
             other => Self::Refused(other),
+        }
+    }
+}
+
+impl From<ProposeError> for MetaError {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            ProposeError::Rejected(sq_meta::Rejection::Refused(refusal)) => refusal.into(),
+            ProposeError::Unknown(reason) => Self::InDoubt(reason),
+            ProposeError::Unavailable(reason) => Self::Unavailable(reason),
+            other => Self::Unavailable(other.to_string()),
         }
     }
 }
@@ -255,6 +266,30 @@ impl<F: FileSystem> Metadata<F> {
             }
         }
         Err(MetaError::InDoubt(doubt.unwrap_or_default()))
+    }
+
+    /// Proposes an operation and retries while its outcome is unknown. The local state includes it
+    /// on return.
+    ///
+    /// # Errors
+    /// [`ProposeError`].
+    pub async fn propose(&self, operation: Operation) -> Result<Outcome, ProposeError> {
+        let mut doubt = None;
+        for _ in 0..TRIES {
+            match (self.log.propose(operation.clone()).await, doubt) {
+                (Err(ProposeError::Unknown(reason)), _) => doubt = Some(reason),
+                (Err(ProposeError::Unavailable(error)), Some(reason)) => {
+                    return Err(ProposeError::Unknown(format!("{reason}; then: {error}")));
+                }
+                (result, _) => return result,
+            }
+        }
+        Err(ProposeError::Unknown(doubt.unwrap_or_default()))
+    }
+
+    /// Subscribes to state changes.
+    pub fn watch(&self) -> tokio::sync::watch::Receiver<Arc<MetaState>> {
+        self.log.watch()
     }
 
     /// Stops the log, so that the next start has the least to find out.

@@ -356,9 +356,9 @@ fn records() -> Vec<Record> {
     let bodies = [
         payload(EntryPayload::Blank),
         payload(EntryPayload::Membership(membership)),
-        payload(EntryPayload::Normal(Command::AllocateProducerIds {
-            count: 3,
-        })),
+        payload(EntryPayload::Normal(
+            Command::AllocateProducerIds { count: 3 }.into(),
+        )),
         Body::Truncated { since: 8 },
         Body::Purged { upto: id(3, 7) },
         Body::Committed,

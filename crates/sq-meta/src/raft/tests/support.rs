@@ -35,7 +35,7 @@ pub(super) fn entry(term: u64, index: u64) -> Entry {
     let below = i64::try_from(term * 1_000_000 + index).unwrap();
     Entry {
         log_id: id(term, index),
-        payload: EntryPayload::Normal(Command::SkipProducerIds { below }),
+        payload: EntryPayload::Normal(Command::SkipProducerIds { below }.into()),
     }
 }
 

@@ -1,0 +1,173 @@
+//! The member table: which data directory owns each broker id, and how peers reach it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use super::topic::MAX_ADDRESS_LEN;
+use super::{Broker, MetaState};
+use crate::command::Refusal;
+use crate::ids::{BrokerId, MAX_BROKER_ID};
+use crate::operation::Rejection;
+
+/// A broker that joined the cluster. Entries are never deleted, so ids are never reused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Member {
+    /// The broker id.
+    pub id: BrokerId,
+    /// The UUID of its data directory.
+    pub directory: Uuid,
+    /// `host:port` of its peer listener.
+    pub peer_address: String,
+    /// Its administrative state.
+    pub state: MemberState,
+}
+
+/// The administrative state of a [`Member`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MemberState {
+    /// Eligible for new segments and leaderships.
+    Active,
+    /// Its replicas and leaderships are being moved to other brokers.
+    Draining,
+    /// Decommissioned.
+    Removed,
+}
+
+impl MetaState {
+    /// All members by id, including removed ones. Empty for a standalone broker.
+    pub fn members(&self) -> impl ExactSizeIterator<Item = &Arc<Member>> {
+        self.members.values()
+    }
+
+    /// Looks up a member. It has no [`broker`](Self::broker) entry until it first registers.
+    pub fn member(&self, id: BrokerId) -> Option<&Arc<Member>> {
+        self.members.get(&id)
+    }
+
+    /// Whether the broker was decommissioned.
+    pub fn is_removed(&self, id: BrokerId) -> bool {
+        self.member(id)
+            .is_some_and(|member| member.state == MemberState::Removed)
+    }
+
+    /// Counts the segment replicas of each broker that has any. Scans every chain.
+    pub fn replica_counts(&self) -> BTreeMap<BrokerId, u64> {
+        let mut counts = BTreeMap::new();
+        for partition in self.topics.values().flat_map(|topic| &topic.partitions) {
+            for broker in partition
+                .chain()
+                .flat_map(|link| link.segment.replicas.iter())
+            {
+                *counts.entry(broker).or_default() += 1;
+            }
+        }
+        counts
+    }
+
+    pub(super) fn add_member(
+        &mut self,
+        directory: Uuid,
+        address: &str,
+    ) -> Result<BrokerId, Rejection> {
+        check_address(address)?;
+        let known = self.members().find(|member| member.directory == directory);
+        let last = self.members.keys().chain(self.brokers.keys()).max();
+        let id = match known {
+            Some(member) => self.current_member(member.id)?.id,
+            None => BrokerId(last.map_or(0, |id| id.0.saturating_add(1))),
+        };
+        if id.0 > MAX_BROKER_ID {
+            return Err(Refusal::BrokerId(id.0).into());
+        }
+        self.set_address(id, directory, address);
+        Ok(id)
+    }
+
+    pub(super) fn register_member(
+        &mut self,
+        broker: &Broker,
+        directory: Uuid,
+        address: &str,
+    ) -> Result<(), Rejection> {
+        check_address(address)?;
+        if !self.members.is_empty() && self.current_member(broker.id)?.directory != directory {
+            return Err(Rejection::DirectoryMismatch(broker.id));
+        }
+        self.register_broker(broker)?;
+        self.set_address(broker.id, directory, address);
+        Ok(())
+    }
+
+    pub(super) fn set_member_state(
+        &mut self,
+        broker: BrokerId,
+        state: MemberState,
+        force: bool,
+    ) -> Result<(), Rejection> {
+        if self
+            .member(broker)
+            .is_some_and(|member| member.state == state)
+        {
+            return Ok(());
+        }
+        let member = self.current_member(broker)?.clone();
+        let remains = |other: &Arc<Member>| {
+            other.id != broker
+                && other.state == MemberState::Active
+                && self.brokers.contains_key(&other.id)
+        };
+        if state != MemberState::Active && !self.members().any(remains) {
+            return Err(Rejection::LastMember(broker));
+        }
+        if state == MemberState::Removed {
+            if !force && let Some(&segments) = self.replica_counts().get(&broker) {
+                return Err(Rejection::MemberNotEmpty { broker, segments });
+            }
+            // It will never confirm a deletion, which would block the topic's name forever.
+            self.deleted.retain(|_, deleted| {
+                deleted.holders.remove(&broker);
+                !deleted.holders.is_empty()
+            });
+        }
+        self.put_member(Member { state, ..member });
+        Ok(())
+    }
+
+    fn current_member(&self, id: BrokerId) -> Result<&Member, Rejection> {
+        match self.member(id) {
+            None => Err(Rejection::UnknownMember(id)),
+            Some(_) if self.is_removed(id) => Err(Rejection::MemberRemoved(id)),
+            Some(member) => Ok(member),
+        }
+    }
+
+    fn set_address(&mut self, id: BrokerId, directory: Uuid, address: &str) {
+        self.put_member(Member {
+            id,
+            directory,
+            peer_address: address.to_owned(),
+            state: self
+                .member(id)
+                .map_or(MemberState::Active, |member| member.state),
+        });
+    }
+
+    fn put_member(&mut self, member: Member) {
+        if self.member(member.id).is_none_or(|old| **old != member) {
+            self.members.insert(member.id, Arc::new(member));
+            self.revision += 1;
+        }
+    }
+}
+
+fn check_address(address: &str) -> Result<(), Refusal> {
+    if (1..=MAX_ADDRESS_LEN).contains(&address.len()) {
+        Ok(())
+    } else {
+        Err(Refusal::BrokerAddress("peer address"))
+    }
+}
