@@ -17,6 +17,8 @@ mod offsets;
 mod order;
 mod process;
 mod produce;
+mod public_paths;
 mod retention;
 mod support;
 mod topics;
+mod upgrade;

@@ -1,0 +1,213 @@
+#!/usr/bin/env python3
+"""Writes the data directory fixtures that `tests/it/upgrade.rs` opens.
+
+Each archive holds `data/` and `expected.json`. The latter lists what was sent and acknowledged; no record in it is
+read back from the broker.
+"""
+
+import argparse
+import json
+import struct
+import tarfile
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import crc32c
+from confluent_kafka import Consumer, TopicCollection, TopicPartition
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
+
+from suite import wire
+from suite.clients import CODECS, HERE
+from suite.deployment import CheckFailed, Deployment, wait_until
+from suite.lines import Record
+
+# No reserve file keeps the archive small; frequent recovery points put some in it.
+CONFIG = "reserve_bytes = 0\nrecovery_point_bytes = 4096\n"
+RECORDS_PER_BATCH = 3
+NO_PRODUCER = (-1, -1, -1)
+
+
+class Connection(wire.Connection):
+    def init_producer_id(self) -> int:
+        _, error, producer_id, _ = struct.unpack(">ihqh", self._call(22, 0, struct.pack(">hi", -1, 60_000)))
+        if error:
+            raise CheckFailed(f"InitProducerId: error {error}")
+        return int(producer_id)
+
+    def produce_batch(self, topic: str, partition: int, batch: bytes) -> int:
+        body = struct.pack(">hhiih", -1, -1, 30_000, 1, len(topic)) + topic.encode()
+        response = self._call(0, 7, body + struct.pack(">iii", 1, partition, len(batch)) + batch)
+        error, offset = struct.unpack_from(">hq", response, 14 + len(topic))
+        if error:
+            raise CheckFailed(f"Produce to {topic}-{partition}: error {error}")
+        return int(offset)
+
+
+def encode(records: list[Record], codec: str, producer: tuple[int, int, int]) -> bytes:
+    plain = wire.encode_batch(records)
+    body = struct.pack(">h", wire.CODECS[codec]) + plain[23:43] + struct.pack(">qhii", *producer, len(records))
+    body += wire.compress(codec, plain[61:])
+    return bytes(struct.pack(">qiibI", 0, 9 + len(body), -1, 2, crc32c.crc32c(body)) + body)
+
+
+class Workload:
+    def __init__(self, sq: Deployment) -> None:
+        self.sq = sq
+        self.now_ms = time.time_ns() // 1_000_000
+        self.topics: dict[str, Any] = {}
+        self.groups: dict[str, Any] = {}
+        self.consumers: list[Consumer] = []
+        self.admin = AdminClient({"bootstrap.servers": sq.bootstrap, "log_level": 0})
+
+    def create(self, topic: str, partitions: int = 1, segment_bytes: int = 8192) -> None:
+        configs = {"segment.bytes": str(segment_bytes), "retention.ms": "-1"}
+        self.admin.create_topics([NewTopic(topic, partitions, config=configs)])[topic].result()
+        uuid = self.admin.describe_topics(TopicCollection([topic]))[topic].result().topic_id
+        self.topics[topic] = {
+            "id": struct.pack(">qq", uuid.get_most_significant_bits(), uuid.get_least_significant_bits()).hex(),
+            "configs": configs,
+            "partitions": [{"start": 0, "end": 0, "batches": []} for _ in range(partitions)],
+        }
+
+    def append(
+        self, topic: str, index: int = 0, codec: str = "none", producer: tuple[int, int, int] = NO_PRODUCER
+    ) -> None:
+        partition = self.topics[topic]["partitions"][index]
+        base = partition["end"]
+        records = [
+            Record(self.now_ms + n, b"%d" % n, f"{topic}-{index}-{n}".ljust(400, ".").encode(), (("header", b"x"),))
+            for n in range(base, base + RECORDS_PER_BATCH)
+        ]
+        batch = encode(records, codec, producer)
+        with Connection(self.sq.port) as connection:
+            if connection.produce_batch(topic, index, batch) != base:
+                raise CheckFailed(f"{topic}-{index} did not assign offset {base}")
+        partition["batches"].append({"offset": base, "hex": batch.hex()})
+        partition["end"] += RECORDS_PER_BATCH
+
+    def fill(self, topic: str, batches: int) -> None:
+        for _ in range(batches):
+            self.append(topic)
+
+    def trim(self, topic: str, offset: int) -> None:
+        for future in self.admin.delete_records([TopicPartition(topic, 0, offset)]).values():
+            future.result()
+        partition = self.topics[topic]["partitions"][0]
+        partition["start"] = offset
+        partition["batches"] = [each for each in partition["batches"] if each["offset"] + RECORDS_PER_BATCH > offset]
+
+    def write_logs(self) -> None:
+        for topic in ("trimmed", "emptied", "deleted", "recreated"):
+            self.create(topic)
+            self.fill(topic, 14)
+        # Inside a batch of the second segment.
+        self.trim("trimmed", 22)
+        self.trim("emptied", 14 * RECORDS_PER_BATCH)
+        for topic, future in self.admin.delete_topics(["deleted", "recreated"]).items():
+            future.result()
+            del self.topics[topic]
+        for topic in ("recreated", "idempotent"):
+            self.create(topic)
+        self.append("recreated")
+        self.create("rolled", partitions=3)
+        self.fill("rolled", 14)
+        for codec in CODECS:
+            self.append("rolled", 1, codec)
+
+    def write_idempotent(self) -> None:
+        """Leaves one producer's last batch in a sealed segment and another's in the active one."""
+        for batches in (2, 12):
+            with Connection(self.sq.port) as connection:
+                producer_id = connection.init_producer_id()
+            for n in range(batches):
+                self.append("idempotent", producer=(producer_id, 0, n * RECORDS_PER_BATCH))
+
+    def write_recycled(self) -> None:
+        """Ends in a reused file that still holds deleted records after the log end."""
+        directory = self.sq.data_dir / "recycled" / "0"
+        self.create("recycled", segment_bytes=24_576)
+        self.fill("recycled", 60)
+        self.trim("recycled", 170)
+        wait_until(lambda: len(list(directory.glob("*.spare"))) > 1, "deleted segments are kept for reuse")
+
+        def has_stale_records() -> bool:
+            active = max(directory.glob("*.wal")).read_bytes()
+            if any(b"recycled-0-%d." % n in active for n in range(150)):
+                return True
+            self.append("recycled")
+            return False
+
+        wait_until(has_stale_records, "the active segment is a reused file")
+
+    def write_altered_topic(self) -> None:
+        self.create("altered")
+        self.append("altered")
+        self.admin.create_partitions([NewPartitions("altered", 2)])["altered"].result()
+        self.topics["altered"]["partitions"].append({"start": 0, "end": 0, "batches": []})
+        self.append("altered", 1)
+        changes = {"segment.bytes": "16384", "compression.type": "gzip", "message.timestamp.type": "LogAppendTime"}
+        entries = [ConfigEntry(*change, incremental_operation=AlterConfigOpType.SET) for change in changes.items()]
+        resource = ConfigResource("topic", "altered", incremental_configs=entries)
+        self.admin.incremental_alter_configs([resource])[resource].result()
+        self.topics["altered"]["configs"] |= changes
+
+    def join(self, group: str, protocol: str) -> Consumer:
+        settings = {"group.id": group, "group.protocol": protocol, "enable.auto.commit": False, "log_level": 0}
+        consumer = Consumer({"bootstrap.servers": self.sq.bootstrap} | settings)
+        consumer.subscribe(["rolled"])
+        wait_until(lambda: consumer.poll(0) is None and len(consumer.assignment()) == 3, f"{group} is stable")
+        offset = 10 + len(self.groups)
+        for each in (1, offset):
+            consumer.commit(offsets=[TopicPartition("rolled", 0, each, f"by {group}")], asynchronous=False)
+        self.groups[group] = {"protocol": protocol, "state": "Stable", "offset": offset, "metadata": f"by {group}"}
+        return consumer
+
+    def write_groups(self) -> None:
+        for protocol in ("classic", "consumer"):
+            self.consumers.append(self.join(f"{protocol}-stable", protocol))
+            self.join(f"{protocol}-empty", protocol).close()
+            self.groups[f"{protocol}-empty"]["state"] = "Empty"
+        self.join("deleted", "classic").close()
+        self.admin.delete_consumer_groups(["deleted"])["deleted"].result()
+        del self.groups["deleted"]
+
+
+def write_fixture(binary: Path, version: int, ending: str, directory: Path) -> None:
+    with Deployment(binary, directory, config=CONFIG) as sq:
+        workload = Workload(sq)
+        workload.write_logs()
+        # The directory then holds files of an earlier clean stop as well as newer appends.
+        sq.stop()
+        sq.start()
+        if version >= 2:
+            workload.write_altered_topic()
+            workload.write_groups()
+        workload.write_recycled()
+        workload.fill("rolled", 7)
+        workload.write_idempotent()
+        if ending == "clean":
+            sq.stop()
+    expected = {"written_at_ms": time.time_ns() // 1_000_000, "topics": workload.topics, "groups": workload.groups}
+    (directory / "expected.json").write_text(json.dumps(expected, indent=1))
+    # Mode "x": a committed fixture is never overwritten.
+    with tarfile.open(
+        HERE.parent / "fixtures" / f"v{version}-{ending}.tar.gz", "x:gz", format=tarfile.GNU_FORMAT
+    ) as tar:
+        for name in ("data", "expected.json"):
+            tar.add(directory / name, name)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--sq", type=Path, required=True, help="binary that writes the fixtures")
+    parser.add_argument("--version", type=int, required=True, help="directory version that the binary writes")
+    options = parser.parse_args()
+    for ending in ("clean", "killed"):
+        with tempfile.TemporaryDirectory() as directory:
+            write_fixture(options.sq, options.version, ending, Path(directory))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,224 @@
+//! Opens the data directories in `tests/fixtures`, which earlier versions wrote.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::{Buf, Bytes};
+use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use kafka_protocol::messages::{DescribeConfigsRequest, InitProducerIdRequest};
+use serde::Deserialize;
+use sq_broker::protocol::ResponseError;
+use sq_sim::{Clock, Instant, SystemClock};
+
+use crate::support::{
+    Batch, Client, FETCH, LIST_OFFSETS, METADATA, PRODUCE, TestBroker, batches, block_on, code,
+    fetch, metadata, name, produce,
+};
+
+/// A fixture's `expected.json`, written by `tests/clients/make_fixtures.py`.
+#[derive(Deserialize)]
+struct Expected {
+    written_at_ms: u64,
+    topics: BTreeMap<String, Topic>,
+}
+
+#[derive(Deserialize)]
+struct Topic {
+    id: String,
+    configs: BTreeMap<String, String>,
+    partitions: Vec<Partition>,
+}
+
+#[derive(Deserialize)]
+struct Partition {
+    start: i64,
+    end: i64,
+    batches: Vec<SentBatch>,
+}
+
+#[derive(Deserialize)]
+struct SentBatch {
+    offset: i64,
+    hex: String,
+}
+
+impl SentBatch {
+    fn bytes(&self) -> Bytes {
+        let byte = |at| u8::from_str_radix(&self.hex[at..at + 2], 16).unwrap();
+        (0..self.hex.len()).step_by(2).map(byte).collect()
+    }
+}
+
+// Field positions in a record batch. The broker rewrites only what precedes the magic byte.
+const MAGIC: usize = 16;
+const MAX_TIMESTAMP: usize = 35;
+const PRODUCER_ID: usize = 43;
+
+/// Pins the date to when the fixture was written, so that its producers and offsets never expire.
+#[derive(Debug)]
+struct FixtureClock(u64);
+
+#[async_trait]
+impl Clock for FixtureClock {
+    fn now(&self) -> Instant {
+        SystemClock.now()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.0
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        SystemClock.sleep(duration).await;
+    }
+}
+
+fn run(command: &mut Command) -> Vec<u8> {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    output.stdout
+}
+
+fn verify(data_dir: &Path) {
+    let mut sq = Command::new(env!("CARGO_BIN_EXE_sq"));
+    run(sq.args(["segment", "verify"]).arg(data_dir));
+}
+
+async fn open(fixture: &str) -> (TestBroker, Expected) {
+    let root = env!("CARGO_MANIFEST_DIR");
+    let archive = format!("{root}/tests/fixtures/{fixture}.tar.gz");
+    let json = run(Command::new("tar").args(["-xzOf", &archive, "expected.json"]));
+    let expected: Expected = serde_json::from_slice(&json).unwrap();
+    let clock = Arc::new(FixtureClock(expected.written_at_ms));
+    let broker = TestBroker::on(clock, |config| {
+        let parent = config.data_dir.parent().unwrap();
+        run(Command::new("tar")
+            .args(["-xzf", &archive])
+            .current_dir(parent));
+        verify(&config.data_dir);
+    });
+    (broker.await, expected)
+}
+
+async fn check_metadata(client: &mut Client, expected: &Expected) {
+    let mut listed = client.call(METADATA, &metadata(None)).await.topics;
+    listed.retain(|topic| !topic.is_internal);
+    let names: BTreeSet<_> = listed.into_iter().filter_map(|topic| topic.name).collect();
+    assert_eq!(names, expected.topics.keys().map(|key| name(key)).collect());
+    for (topic, expected) in &expected.topics {
+        let found = client.describe(topic).await;
+        assert_eq!(found.topic_id.simple().to_string(), expected.id);
+        assert_eq!(found.partitions.len(), expected.partitions.len());
+        let resource = DescribeConfigsResource::default()
+            .with_resource_type(2)
+            .with_resource_name(name(topic).0)
+            .with_configuration_keys(None);
+        let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
+        let configs = client.call(4, &request).await.results.remove(0).configs;
+        for (key, value) in &expected.configs {
+            let config = configs.iter().find(|c| c.name.as_str() == key).unwrap();
+            assert_eq!(config.value.as_deref(), Some(value.as_str()), "{topic}");
+        }
+    }
+}
+
+async fn check_records(client: &mut Client, topic: &str, index: i32, expected: &Partition) {
+    let mut read = async |offset| {
+        let mut response = client.call(FETCH, &fetch(topic, index, offset)).await;
+        response.responses.remove(0).partitions.remove(0)
+    };
+    let found = read(expected.start).await;
+    assert_eq!(
+        (
+            found.error_code,
+            found.log_start_offset,
+            found.high_watermark
+        ),
+        (0, expected.start, expected.end),
+        "{topic}-{index}"
+    );
+    let deleted = read(expected.start - 1).await;
+    assert_eq!(deleted.error_code, code(ResponseError::OffsetOutOfRange));
+    for sent in &expected.batches {
+        let found = read(sent.offset.max(expected.start)).await;
+        let stored = batches(found.records.as_ref()).remove(0);
+        assert_eq!(
+            (stored.clone().get_i64(), stored.slice(MAGIC..)),
+            (sent.offset, sent.bytes().slice(MAGIC..)),
+            "{topic}-{index}"
+        );
+    }
+}
+
+async fn check_time_lookups(client: &mut Client, expected: &Expected) {
+    for pair in expected.topics["rolled"].partitions[0].batches.windows(2) {
+        let after = pair[0].bytes().slice(MAX_TIMESTAMP..).get_i64() + 1;
+        let found = client.list_offsets(LIST_OFFSETS, "rolled", after).await;
+        assert_eq!(found.offset, pair[1].offset);
+    }
+}
+
+/// A retry of each producer's last batch is deduplicated, and no producer id is issued again.
+async fn check_producers(client: &mut Client, expected: &Expected) {
+    let sent = expected.topics["idempotent"].partitions[0].batches.iter();
+    let last: BTreeMap<_, _> = sent
+        .map(|batch| (batch.bytes().slice(PRODUCER_ID..).get_i64(), batch))
+        .collect();
+    assert_eq!(last.len(), 2);
+    for sent in last.values() {
+        assert_eq!(client.append("idempotent", sent.bytes()).await, sent.offset);
+    }
+    let request = InitProducerIdRequest::default().with_transactional_id(None);
+    let response = client.call(1, &request).await;
+    assert_eq!(response.error_code, 0);
+    assert!(!last.contains_key(&response.producer_id.0));
+}
+
+/// Appends enough to roll the segment.
+async fn extend(client: &mut Client, topic: &str, index: i32, expected: &mut Partition) {
+    for _ in 0..3 {
+        let request = produce(topic, index, -1, Batch::of(1).sized(3_000).bytes());
+        let response = client.call(PRODUCE, &request).await;
+        let found = &response.responses[0].partition_responses[0];
+        assert_eq!((found.error_code, found.base_offset), (0, expected.end));
+        expected.end += 1;
+    }
+}
+
+async fn check_and_extend(broker: &TestBroker, expected: &mut Expected) {
+    let mut client = broker.client().await;
+    check_metadata(&mut client, expected).await;
+    check_time_lookups(&mut client, expected).await;
+    check_producers(&mut client, expected).await;
+    for (name, topic) in &mut expected.topics {
+        for (index, partition) in (0..).zip(&mut topic.partitions) {
+            check_records(&mut client, name, index, partition).await;
+            extend(&mut client, name, index, partition).await;
+        }
+    }
+}
+
+fn check_fixture(fixture: &str) {
+    block_on(async {
+        let (broker, mut expected) = open(fixture).await;
+        check_and_extend(&broker, &mut expected).await;
+        // The second start reads what the upgrade wrote.
+        let broker = broker.restart().await;
+        check_and_extend(&broker, &mut expected).await;
+        verify(&broker.stop().await.path().join("data"));
+    });
+}
+
+#[test]
+fn opens_version_1_after_a_clean_stop() {
+    check_fixture("v1-clean");
+}
+
+#[test]
+fn opens_version_1_after_a_kill() {
+    check_fixture("v1-killed");
+}
