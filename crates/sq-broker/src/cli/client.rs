@@ -15,10 +15,11 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::config::HostPort;
+use crate::protocol::extended::FIRST_PRIVATE_KEY;
 use crate::protocol::{FrameError, read_frame};
 
 /// The largest response that is read, in bytes.
-const MAX_RESPONSE: usize = 64 * 1024 * 1024;
+const MAX_RESPONSE: usize = 1 << 30;
 
 /// Why a broker could not be asked.
 #[derive(Debug, thiserror::Error)]
@@ -125,15 +126,23 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub async fn call<R: Request>(&mut self, request: &R) -> Result<R::Response, ClientError> {
-        let version = self.highest::<R>();
-        let Some(version) = version else {
+        self.call_up_to(request, i16::MAX).await
+    }
+
+    pub(super) async fn call_up_to<R: Request>(
+        &mut self,
+        request: &R,
+        max_version: i16,
+    ) -> Result<R::Response, ClientError> {
+        let unadvertised = (R::KEY >= FIRST_PRIVATE_KEY).then_some(R::VERSIONS.max);
+        let Some(version) = self.highest::<R>().or(unadvertised) else {
             let broker = self.broker.clone();
             return Err(ClientError::NoCommonVersion {
                 broker,
                 api_key: R::KEY,
             });
         };
-        self.call_in(request, version).await
+        self.call_in(request, version.min(max_version)).await
     }
 
     /// Asks what Kafka does not have and a broker does not say that it speaks, in version 0. One that does

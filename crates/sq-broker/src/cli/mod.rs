@@ -4,6 +4,7 @@
 //! that says why. (A mistake on the command line itself is clap's, and 2.)
 
 mod client;
+mod cluster_client;
 mod log_lines;
 mod roll;
 mod segment;
@@ -15,11 +16,12 @@ use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
 pub use client::{Client, ClientError};
+pub use cluster_client::{Broker, TopicError};
 pub use log_lines::LogLines;
 pub use roll::RollCommand;
 pub use segment::{SegmentCommand, SegmentError};
 pub use serve::{ServeArgs, ServeError};
-pub use topic::{Broker, TopicCommand, TopicError};
+pub use topic::{AlterTopicArgs, TopicCommand};
 
 /// Writes what a command has to say, and gives its exit code.
 fn finish<E: Display>(output: &[u8], result: Result<(), E>) -> ExitCode {
@@ -39,4 +41,11 @@ fn finish<E: Display>(output: &[u8], result: Result<(), E>) -> ExitCode {
     };
     let _ = writeln!(std::io::stderr(), "sq: {failure}");
     ExitCode::FAILURE
+}
+
+fn key_value(argument: &str) -> Result<(String, String), String> {
+    match argument.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
+        _ => Err("expected KEY=VALUE".to_owned()),
+    }
 }

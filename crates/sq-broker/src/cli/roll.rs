@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 
+use super::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, topic_name};
 use super::finish;
-use super::topic::{Broker, TopicError, accepted, topic, topic_name};
 use crate::protocol::rolls::{DescribeRollsRequest, MOST_ROLLS, RollEntry, TRIGGERS};
 
 /// What `sq roll` can do.
@@ -64,10 +64,11 @@ impl RollCommand {
             last,
             broker,
         } = self;
+        let mut client = ClusterClient::connect(&broker).await?;
         let partitions = if let Some(partition) = partition {
             vec![partition]
         } else {
-            let all = topic(&name, &broker).await?.partitions;
+            let all = client.topic(&name, false).await?.partitions;
             all.iter().map(|p| p.partition_index).collect()
         };
         writeln!(
@@ -75,7 +76,6 @@ impl RollCommand {
             "partition\tswitched ms\tend\ttrigger\tbytes\tsoft mark bytes\tsoft mark before\tasked before\tready before\tsealed after\t\
              overrun\twaited\tproducer gap\ttail gap\tusual gap\tfrom\tto"
         )?;
-        let mut client = broker.connect().await?;
         let mut refused = Ok(());
         for partition in partitions {
             let request = DescribeRollsRequest {
@@ -83,7 +83,15 @@ impl RollCommand {
                 partition,
                 most: last,
             };
-            let answer = client.call_own(&request).await?;
+            // Errors are not retried: each offline partition would cost the whole timeout.
+            let route = Route::Leader(&name, partition);
+            let answer = match client.call(route, 0, &request, |_| 0).await {
+                Err(error @ TopicError::Refused { .. }) => {
+                    refused = refused.and(Err(error));
+                    continue;
+                }
+                answer => answer?,
+            };
             // One whose log can't be opened hides no other.
             refused = refused.and(accepted(
                 &format!("{name}/{partition}"),

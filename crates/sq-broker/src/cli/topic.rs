@@ -4,24 +4,29 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::Write;
 use std::process::ExitCode;
-use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
-use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
-use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
-use kafka_protocol::messages::{
-    CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest, MetadataRequest, TopicName,
+use kafka_protocol::messages::incremental_alter_configs_request::{
+    AlterConfigsResource, AlterableConfig,
 };
-use kafka_protocol::protocol::StrBytes;
+use kafka_protocol::messages::{
+    CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest,
+    IncrementalAlterConfigsRequest,
+};
 
-use super::client::{Client, ClientError};
-use super::finish;
-use crate::config::HostPort;
+use super::cluster_client::{
+    Broker, ClusterClient, Route, TopicError, accepted, first, text, topic_name,
+};
+use super::{finish, key_value};
+
+/// The `ConfigResource` type of a topic.
+const TOPIC: i8 = 2;
 
 /// What `sq topic` can do.
 #[derive(Clone, Debug, Subcommand)]
@@ -64,45 +69,6 @@ pub enum TopicCommand {
     },
 }
 
-/// Which broker to ask, and for how long to wait.
-#[derive(Clone, Debug, Args)]
-pub struct Broker {
-    /// A broker's host and port.
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9092")]
-    bootstrap: HostPort,
-    /// How long to wait for an answer, in milliseconds.
-    #[arg(long, value_name = "MS", default_value_t = 10_000,
-        value_parser = clap::value_parser!(u32).range(1..))]
-    timeout_ms: u32,
-}
-
-/// Why a command failed.
-#[derive(Debug, thiserror::Error)]
-pub enum TopicError {
-    /// The broker could not be asked.
-    #[error(transparent)]
-    Client(#[from] ClientError),
-    /// The broker refused.
-    #[error("{topic}: {error}{}", detail.as_ref().map_or(String::new(), |d| format!(": {d}")))]
-    Refused {
-        /// The topic.
-        topic: String,
-        /// The broker's error.
-        error: ResponseError,
-        /// What it says about it.
-        detail: Option<String>,
-    },
-    /// The broker did not answer about the topic it was asked about.
-    #[error("{topic}: the broker's answer does not mention it")]
-    NotAnswered {
-        /// The topic.
-        topic: String,
-    },
-    /// The output could not be written.
-    #[error("can't write: {0}")]
-    Output(#[from] std::io::Error),
-}
-
 impl TopicCommand {
     /// Does it, with output to standard output and errors to standard error.
     pub async fn run(self) -> ExitCode {
@@ -127,7 +93,10 @@ impl TopicCommand {
                 writeln!(out, "created {name}")?;
             }
             Self::List { broker } => {
-                for topic in metadata(&broker, None).await? {
+                let mut client = ClusterClient::connect(&broker).await?;
+                let mut topics = client.metadata(None).await?.topics;
+                topics.sort_by(|a, b| a.name.cmp(&b.name));
+                for topic in topics {
                     let name = topic.name.as_deref().map_or("", |name| name.as_str());
                     writeln!(out, "{name}\t{} partitions", topic.partitions.len())?;
                 }
@@ -142,17 +111,94 @@ impl TopicCommand {
     }
 }
 
-impl Broker {
-    pub(super) async fn connect(&self) -> Result<Client, ClientError> {
-        Client::connect(
-            &self.bootstrap,
-            Duration::from_millis(self.timeout_ms.into()),
-        )
-        .await
+/// Arguments of `sq topic alter`.
+#[derive(Clone, Debug, Args)]
+#[command(group(ArgGroup::new("change").required(true).multiple(true)))]
+pub struct AlterTopicArgs {
+    /// Topic name.
+    name: String,
+    /// New partition count. It can only grow.
+    #[arg(long, group = "change", value_parser = clap::value_parser!(i32).range(1..))]
+    partitions: Option<i32>,
+    /// Set a topic setting (repeatable).
+    #[arg(long, group = "change", value_name = "KEY=VALUE", value_parser = key_value)]
+    config: Vec<(String, String)>,
+    /// Reset a topic setting to its default (repeatable).
+    #[arg(long, group = "change", value_name = "KEY")]
+    delete_config: Vec<String>,
+    /// Check the changes without applying them.
+    #[arg(long)]
+    validate_only: bool,
+    #[command(flatten)]
+    broker: Broker,
+}
+
+impl AlterTopicArgs {
+    /// Runs the command.
+    pub async fn run(self) -> ExitCode {
+        let mut out = Vec::new();
+        let result = self.execute(&mut out).await;
+        finish(&out, result)
     }
 
-    fn timeout_ms(&self) -> i32 {
-        i32::try_from(self.timeout_ms).unwrap_or(i32::MAX)
+    async fn execute(&self, out: &mut impl Write) -> Result<(), TopicError> {
+        let mut client = ClusterClient::connect(&self.broker).await?;
+        // Validate both changes first, so that a mistake in one does not leave the other applied.
+        self.send(&mut client, true).await?;
+        if self.validate_only {
+            return Ok(writeln!(out, "validated {}", self.name)?);
+        }
+        self.send(&mut client, false).await?;
+        Ok(writeln!(out, "altered {}", self.name)?)
+    }
+
+    async fn send(
+        &self,
+        client: &mut ClusterClient,
+        validate_only: bool,
+    ) -> Result<(), TopicError> {
+        const DELETE: i8 = 1;
+        let name = &self.name;
+        let edit = |key: &str| AlterableConfig::default().with_name(text(key));
+        let set = self
+            .config
+            .iter()
+            .map(|(key, value)| edit(key).with_value(Some(text(value))));
+        let deleted = self
+            .delete_config
+            .iter()
+            .map(|key| edit(key).with_config_operation(DELETE));
+        let edits: Vec<_> = set.chain(deleted).collect();
+        if !edits.is_empty() {
+            let resource = AlterConfigsResource::default()
+                .with_resource_type(TOPIC)
+                .with_resource_name(text(name))
+                .with_configs(edits);
+            let request = IncrementalAlterConfigsRequest::default()
+                .with_resources(vec![resource])
+                .with_validate_only(validate_only);
+            let response = client.call(Route::Controller, 1, &request, |r| {
+                r.responses.first().map_or(0, |r| r.error_code)
+            });
+            let result = first(name, response.await?.responses)?;
+            accepted(name, result.error_code, result.error_message.as_deref())?;
+        }
+        let Some(count) = self.partitions else {
+            return Ok(());
+        };
+        let topic = CreatePartitionsTopic::default()
+            .with_name(topic_name(name))
+            .with_count(count)
+            .with_assignments(None);
+        let request = CreatePartitionsRequest::default()
+            .with_topics(vec![topic])
+            .with_timeout_ms(client.timeout_ms())
+            .with_validate_only(validate_only);
+        let response = client.call(Route::Controller, 3, &request, |r| {
+            r.results.first().map_or(0, |r| r.error_code)
+        });
+        let result = first(name, response.await?.results)?;
+        accepted(name, result.error_code, result.error_message.as_deref())
     }
 }
 
@@ -162,6 +208,7 @@ async fn create(
     config: &[(String, String)],
     broker: &Broker,
 ) -> Result<(), TopicError> {
+    let mut client = ClusterClient::connect(broker).await?;
     let configs = config.iter().map(|(key, value)| {
         CreatableTopicConfig::default()
             .with_name(text(key))
@@ -174,22 +221,19 @@ async fn create(
         .with_configs(configs.collect());
     let request = CreateTopicsRequest::default()
         .with_topics(vec![topic])
-        .with_timeout_ms(broker.timeout_ms());
-    let response = broker.connect().await?.call(&request).await?;
-    let result = response
-        .topics
-        .into_iter()
-        .find(|topic| topic.name.as_str() == name);
-    let result = result.ok_or_else(|| TopicError::NotAnswered {
-        topic: name.to_owned(),
-    })?;
+        .with_timeout_ms(client.timeout_ms());
+    let response = client.call(Route::Controller, 7, &request, |r| {
+        r.topics.first().map_or(0, |r| r.error_code)
+    });
+    let results = response.await?.topics.into_iter();
+    let result = first(name, results.filter(|topic| topic.name.as_str() == name))?;
     accepted(name, result.error_code, result.error_message.as_deref())
 }
 
 async fn delete(name: &str, broker: &Broker) -> Result<(), TopicError> {
-    let mut client = broker.connect().await?;
+    let mut client = ClusterClient::connect(broker).await?;
     // Version 6 has the one field, those before it the other; each version drops what it lacks.
-    let request = DeleteTopicsRequest::default().with_timeout_ms(broker.timeout_ms());
+    let request = DeleteTopicsRequest::default().with_timeout_ms(client.timeout_ms());
     let request = if client
         .highest::<DeleteTopicsRequest>()
         .is_some_and(|version| version >= 6)
@@ -199,20 +243,20 @@ async fn delete(name: &str, broker: &Broker) -> Result<(), TopicError> {
     } else {
         request.with_topic_names(vec![topic_name(name)])
     };
-    let response = client.call(&request).await?;
-    let named = |n: &Option<TopicName>| n.as_deref().is_some_and(|n| n.as_str() == name);
-    let result = response
-        .responses
-        .into_iter()
-        .find(|topic| named(&topic.name));
-    let result = result.ok_or_else(|| TopicError::NotAnswered {
-        topic: name.to_owned(),
-    })?;
+    let response = client.call(Route::Controller, 6, &request, |r| {
+        r.responses.first().map_or(0, |r| r.error_code)
+    });
+    let results = response.await?.responses.into_iter();
+    let result = first(
+        name,
+        results.filter(|topic| topic.name == Some(topic_name(name))),
+    )?;
     accepted(name, result.error_code, result.error_message.as_deref())
 }
 
 async fn describe(name: &str, broker: &Broker, out: &mut impl Write) -> Result<(), TopicError> {
-    let topic = topic(name, broker).await?;
+    let mut client = ClusterClient::connect(broker).await?;
+    let topic = client.topic(name, false).await?;
     writeln!(
         out,
         "topic\t{name}\nid\t{}\npartitions\t{}",
@@ -237,7 +281,7 @@ async fn describe(name: &str, broker: &Broker, out: &mut impl Write) -> Result<(
         }
         writeln!(out, "{line}")?;
     }
-    for (key, (value, source)) in settings(name, broker).await? {
+    for (key, (value, source)) in settings(name, &mut client).await? {
         writeln!(out, "{key}={value}\t({source})")?;
     }
     Ok(())
@@ -246,19 +290,17 @@ async fn describe(name: &str, broker: &Broker, out: &mut impl Write) -> Result<(
 /// A topic's settings by name: the value, and where it comes from.
 async fn settings(
     name: &str,
-    broker: &Broker,
+    client: &mut ClusterClient,
 ) -> Result<BTreeMap<String, (String, &'static str)>, TopicError> {
-    const TOPIC: i8 = 2;
     let resource = DescribeConfigsResource::default()
         .with_resource_type(TOPIC)
         .with_resource_name(text(name))
         .with_configuration_keys(None);
     let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
-    let response = broker.connect().await?.call(&request).await?;
-    let result = response.results.into_iter().next();
-    let result = result.ok_or_else(|| TopicError::NotAnswered {
-        topic: name.to_owned(),
-    })?;
+    let response = client.call(Route::Any, 4, &request, |r| {
+        r.results.first().map_or(0, |r| r.error_code)
+    });
+    let result = first(name, response.await?.results)?;
     accepted(name, result.error_code, result.error_message.as_deref())?;
     let entry = |config: DescribeConfigsResourceResult| {
         let value = config
@@ -272,73 +314,4 @@ async fn settings(
         (config.name.to_string(), (value, source))
     };
     Ok(result.configs.into_iter().map(entry).collect())
-}
-
-/// One topic, which is there.
-pub(super) async fn topic(
-    name: &str,
-    broker: &Broker,
-) -> Result<MetadataResponseTopic, TopicError> {
-    let topic = metadata(broker, Some(name)).await?.into_iter().next();
-    let topic = topic.ok_or_else(|| TopicError::NotAnswered {
-        topic: name.to_owned(),
-    })?;
-    accepted(name, topic.error_code, None)?;
-    Ok(topic)
-}
-
-/// All topics or one, sorted by name. A topic that is not there is not created by the question.
-async fn metadata(
-    broker: &Broker,
-    topic: Option<&str>,
-) -> Result<Vec<MetadataResponseTopic>, TopicError> {
-    let topics =
-        topic.map(|name| vec![MetadataRequestTopic::default().with_name(Some(topic_name(name)))]);
-    let request = MetadataRequest::default()
-        .with_topics(topics)
-        .with_allow_auto_topic_creation(false);
-    let mut topics = broker.connect().await?.call(&request).await?.topics;
-    topics.sort_by(|a, b| a.name.cmp(&b.name));
-    for topic in &mut topics {
-        topic
-            .partitions
-            .sort_by_key(|partition| partition.partition_index);
-    }
-    Ok(topics)
-}
-
-pub(super) fn accepted(
-    topic: &str,
-    error_code: i16,
-    detail: Option<&str>,
-) -> Result<(), TopicError> {
-    match ResponseError::try_from_code(error_code) {
-        None => Ok(()),
-        Some(error) => {
-            let in_words =
-                (error == ResponseError::UnknownTopicOrPartition).then_some("there is none");
-            let detail = detail.filter(|text| !text.is_empty()).or(in_words);
-            let detail = detail.map(str::to_owned);
-            Err(TopicError::Refused {
-                topic: topic.to_owned(),
-                error,
-                detail,
-            })
-        }
-    }
-}
-
-fn key_value(argument: &str) -> Result<(String, String), String> {
-    match argument.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err("KEY=VALUE is wanted".to_owned()),
-    }
-}
-
-pub(super) fn topic_name(name: &str) -> TopicName {
-    TopicName(text(name))
-}
-
-fn text(text: &str) -> StrBytes {
-    StrBytes::from_string(text.to_owned())
 }

@@ -19,7 +19,7 @@ use super::{legacy, request, schemas};
 const NEVER: i16 = i16::MAX;
 
 /// Keys from here on are sq's own and are not advertised.
-const FIRST_PRIVATE_KEY: i16 = i16::from_be_bytes(*b"sq");
+pub(crate) const FIRST_PRIVATE_KEY: i16 = i16::from_be_bytes(*b"sq");
 
 macro_rules! apis {
     ($($name:ident = $key:literal, $versions:expr, $flexible:expr, $schema:ident, $request:ty => $response:ty;)*) => {

@@ -8,7 +8,7 @@ use rand::RngExt;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
-use super::{Changes, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
+use super::{Changes, INTERNAL_KEY, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
 use crate::cluster::metadata::{MetaError, TopicId, TopicRecord};
 use crate::config::{TopicConfigError, TopicOverrides};
 use crate::partition::local::backoff;
@@ -72,7 +72,7 @@ impl<F: FileSystem> Topics<F> {
             return Err(CreateTopicError::Partitions(topic.partitions));
         }
         let current = self.current();
-        if current.by_name(topic.name.as_str()).is_some() {
+        if current.by_name.contains_key(&topic.name) {
             return Err(MetaError::TopicExists(topic.name.clone()).into());
         }
         let present = current.partitions();
@@ -91,7 +91,30 @@ impl<F: FileSystem> Topics<F> {
         topic: NewTopic,
     ) -> Result<Arc<Topic<F>>, CreateTopicError> {
         let topics = Arc::clone(self);
-        tokio::spawn(async move { topics.create_now(topic).await })
+        tokio::spawn(async move { topics.create_now(topic, None).await })
+            .await
+            .unwrap_or(Err(CreateTopicError::Stopping))
+    }
+
+    /// Returns the internal topic of this kind, creating it as `__sq_KIND` if necessary.
+    pub(crate) async fn create_internal(
+        self: &Arc<Self>,
+        kind: &str,
+        partitions: u32,
+        overrides: TopicOverrides,
+    ) -> Result<Arc<Topic<F>>, CreateTopicError> {
+        let mut name = format!("__sq_{kind}");
+        while self.current().by_name(&name).is_some() {
+            name.push('_');
+        }
+        let name = TopicName::new(&name).map_err(|e| MetaError::Unavailable(e.to_string()))?;
+        let topic = NewTopic {
+            name,
+            partitions,
+            overrides,
+        };
+        let (topics, kind) = (Arc::clone(self), kind.to_owned());
+        tokio::spawn(async move { topics.create_now(topic, Some(kind)).await })
             .await
             .unwrap_or(Err(CreateTopicError::Stopping))
     }
@@ -99,15 +122,22 @@ impl<F: FileSystem> Topics<F> {
     async fn create_now(
         self: &Arc<Self>,
         topic: NewTopic,
+        internal_kind: Option<String>,
     ) -> Result<Arc<Topic<F>>, CreateTopicError> {
         let mut changing = self.changing.lock().await;
         if *changing == Changes::Over {
             return Err(CreateTopicError::Stopping);
         }
         self.catch_up(&mut changing).await;
+        if let Some(kind) = &internal_kind
+            && let Some(existing) = self.current().internal(kind)
+        {
+            return Ok(Arc::clone(existing));
+        }
         self.check(&topic)?;
         self.make_way(&topic.name).await?;
-        let configs = topic.overrides.to_map();
+        let mut configs = topic.overrides.to_map();
+        configs.extend(internal_kind.map(|kind| (INTERNAL_KEY.to_owned(), kind)));
         let id = TopicId::from_random(
             self.rng
                 .lock()
@@ -286,7 +316,7 @@ impl<F: FileSystem> Topics<F> {
             }
         }
         for topic in state.topics() {
-            let is_served = current.by_id(topic.id);
+            let is_served = current.by_id.get(&topic.id);
             if is_served.is_some_and(|served| !served.is_closed()) {
                 continue;
             }

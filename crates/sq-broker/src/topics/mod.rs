@@ -30,6 +30,9 @@ pub const MAX_PARTITIONS_PER_TOPIC: u32 = 10_000;
 /// Partitions that a broker may have.
 pub const MAX_PARTITIONS: u64 = 100_000;
 
+/// The config key that marks an internal topic; its value is the kind. Clients cannot set it.
+const INTERNAL_KEY: &str = "sq.internal";
+
 /// A topic that is served.
 #[derive(Debug)]
 pub struct Topic<F: FileSystem> {
@@ -64,6 +67,10 @@ impl<F: FileSystem> Topic<F> {
         self.partitions.iter().all(Partition::is_closed)
     }
 
+    fn internal_kind(&self) -> Option<&str> {
+        self.record.configs.get(INTERNAL_KEY).map(String::as_str)
+    }
+
     async fn close(&self, discard: bool) {
         let mut closing = Vec::with_capacity(self.partitions.len());
         for partition in &self.partitions {
@@ -80,22 +87,37 @@ impl<F: FileSystem> Topic<F> {
 pub struct TopicMap<F: FileSystem> {
     by_name: BTreeMap<TopicName, Arc<Topic<F>>>,
     by_id: BTreeMap<TopicId, Arc<Topic<F>>>,
+    internal: BTreeMap<String, TopicId>,
 }
 
 impl<F: FileSystem> TopicMap<F> {
     /// The topic of this name, which may be any text.
     pub fn by_name(&self, name: &str) -> Option<&Arc<Topic<F>>> {
-        self.by_name.get(name)
+        self.by_name
+            .get(name)
+            .filter(|topic| topic.internal_kind().is_none())
     }
 
     /// The topic with this id.
     pub fn by_id(&self, id: TopicId) -> Option<&Arc<Topic<F>>> {
-        self.by_id.get(&id)
+        self.by_id
+            .get(&id)
+            .filter(|topic| topic.internal_kind().is_none())
     }
 
     /// All topics, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Topic<F>>> {
+        self.all().filter(|topic| topic.internal_kind().is_none())
+    }
+
+    /// All topics including internal ones, which the other lookups hide from clients.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Topic<F>>> {
         self.by_name.values()
+    }
+
+    /// The internal topic of this kind.
+    pub(crate) fn internal(&self, kind: &str) -> Option<&Arc<Topic<F>>> {
+        self.by_id.get(self.internal.get(kind)?)
     }
 
     fn partitions(&self) -> u64 {
@@ -109,6 +131,9 @@ impl<F: FileSystem> TopicMap<F> {
     }
 
     fn add(&mut self, topic: Arc<Topic<F>>) {
+        if let Some(kind) = topic.internal_kind() {
+            self.internal.insert(kind.to_owned(), topic.record.id);
+        }
         self.by_id.insert(topic.record.id, Arc::clone(&topic));
         self.by_name.insert(topic.record.name.clone(), topic);
     }
@@ -126,6 +151,7 @@ impl<F: FileSystem> Clone for TopicMap<F> {
         Self {
             by_name: self.by_name.clone(),
             by_id: self.by_id.clone(),
+            internal: self.internal.clone(),
         }
     }
 }
@@ -135,6 +161,7 @@ impl<F: FileSystem> Default for TopicMap<F> {
         Self {
             by_name: BTreeMap::new(),
             by_id: BTreeMap::new(),
+            internal: BTreeMap::new(),
         }
     }
 }
@@ -291,7 +318,7 @@ impl<F: FileSystem> Topics<F> {
         *self.changing.lock().await = Changes::Over;
         let map = self.current();
         let mut closing = Vec::new();
-        for partition in map.iter().flat_map(|topic| topic.partitions()) {
+        for partition in map.all().flat_map(|topic| topic.partitions()) {
             closing.push(partition.begin_close(false));
         }
         let mut not_durable = 0;
@@ -347,7 +374,10 @@ pub fn wal_config(wal: &WalConfig, config: &TopicConfig) -> WalConfig {
 /// # Errors
 /// [`TopicConfigError`]: they are not ones that this version knows.
 pub fn overrides_of(record: &TopicRecord) -> Result<TopicOverrides, TopicConfigError> {
-    let pairs = record.configs.iter();
+    let pairs = record
+        .configs
+        .iter()
+        .filter(|(key, _)| *key != INTERNAL_KEY);
     TopicOverrides::from_pairs(pairs.map(|(key, value)| (key.as_str(), Some(value.as_str()))))
 }
 

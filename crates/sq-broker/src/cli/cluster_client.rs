@@ -1,0 +1,355 @@
+//! A Kafka client that routes requests to the right broker and retries transient failures.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::Args;
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
+use kafka_protocol::messages::{
+    FindCoordinatorRequest, ListOffsetsRequest, ListOffsetsResponse, MetadataRequest,
+    MetadataResponse, TopicName,
+};
+use kafka_protocol::protocol::{Request, StrBytes};
+use sq_sim::{Clock, SystemClock};
+
+use super::client::{Client, ClientError};
+use crate::config::HostPort;
+
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+pub(super) type CommandError = anyhow::Error;
+
+/// Connection options shared by the client commands.
+#[derive(Clone, Debug, Args)]
+pub struct Broker {
+    /// Address of any broker.
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9092")]
+    bootstrap: HostPort,
+    /// How long to wait for a response, and to retry, in milliseconds.
+    #[arg(long, value_name = "MS", default_value_t = 10_000,
+        value_parser = clap::value_parser!(u32).range(1..))]
+    timeout_ms: u32,
+}
+
+/// A failed client command.
+#[derive(Debug, thiserror::Error)]
+pub enum TopicError {
+    /// The request got no valid response.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// The broker returned an error.
+    #[error("{topic}: {error}{}", detail.as_ref().map_or(String::new(), |d| format!(": {d}")))]
+    Refused {
+        /// The topic or other resource.
+        topic: String,
+        /// The error code.
+        error: ResponseError,
+        /// The broker's message.
+        detail: Option<String>,
+    },
+    /// The response omits the requested topic.
+    #[error("{topic}: missing from the broker's response")]
+    NotAnswered {
+        /// The topic.
+        topic: String,
+    },
+    /// The output could not be written.
+    #[error("can't write: {0}")]
+    Output(#[from] std::io::Error),
+}
+
+/// The broker that must receive a request.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Route<'a> {
+    Any,
+    Controller,
+    Broker(i32),
+    Leader(&'a str, i32),
+    Coordinator(&'a str),
+}
+
+#[derive(Debug)]
+pub(super) struct ClusterClient {
+    /// The broker for [`Route::Any`]: the bootstrap address until it fails.
+    current: HostPort,
+    timeout: Duration,
+    connections: BTreeMap<String, Client>,
+    brokers: BTreeMap<i32, HostPort>,
+    leaders: BTreeMap<(String, i32), i32>,
+}
+
+impl ClusterClient {
+    pub(super) async fn connect(broker: &Broker) -> Result<Self, ClientError> {
+        let mut client = Self {
+            current: broker.bootstrap.clone(),
+            timeout: Duration::from_millis(broker.timeout_ms.into()),
+            connections: BTreeMap::new(),
+            brokers: BTreeMap::new(),
+            leaders: BTreeMap::new(),
+        };
+        let connection = Client::connect(&client.current, client.timeout).await?;
+        client
+            .connections
+            .insert(client.current.to_string(), connection);
+        Ok(client)
+    }
+
+    pub(super) fn timeout_ms(&self) -> i32 {
+        i32::try_from(self.timeout.as_millis()).unwrap_or(i32::MAX)
+    }
+
+    /// The highest version of a request that a connected broker supports.
+    pub(super) fn highest<R: Request>(&self) -> Option<i16> {
+        self.connections.values().next()?.highest::<R>()
+    }
+
+    /// Sends a request in at most `version`. Until the timeout, it is rerouted and resent while
+    /// `error_code` of the response is transient. The caller checks the final response's code.
+    pub(super) async fn call<R: Request>(
+        &mut self,
+        route: Route<'_>,
+        version: i16,
+        request: &R,
+        error_code: impl Fn(&R::Response) -> i16,
+    ) -> Result<R::Response, TopicError> {
+        let deadline = SystemClock.now() + self.timeout;
+        let mut is_retry = false;
+        loop {
+            let result = match self.resolve(route, is_retry).await {
+                Ok(address) => self.send(address, version, request).await,
+                Err(error) => Err(error),
+            };
+            is_retry = match &result {
+                Ok(response) => is_transient(error_code(response)),
+                Err(TopicError::Refused { error, .. }) => is_transient(error.code()),
+                Err(TopicError::Client(
+                    ClientError::NotKafka { .. } | ClientError::NoCommonVersion { .. },
+                )) => false,
+                // Before the first metadata response, a wrong address is the likely cause.
+                Err(_) => !self.brokers.is_empty(),
+            };
+            if !is_retry || SystemClock.now() >= deadline {
+                return result;
+            }
+            self.leaders.clear();
+            SystemClock.sleep(RETRY_BACKOFF).await;
+        }
+    }
+
+    /// Metadata of the given topics, or of all. Creates none.
+    pub(super) async fn metadata(
+        &mut self,
+        topics: Option<&[&str]>,
+    ) -> Result<MetadataResponse, TopicError> {
+        let response = self
+            .call(Route::Any, i16::MAX, &metadata_request(topics), |r| {
+                r.error_code
+            })
+            .await?;
+        self.remember(&response);
+        Ok(response)
+    }
+
+    /// Metadata of one topic, with its partitions in order.
+    pub(super) async fn topic(
+        &mut self,
+        name: &str,
+        auto_create: bool,
+    ) -> Result<MetadataResponseTopic, TopicError> {
+        let request = metadata_request(Some(&[name])).with_allow_auto_topic_creation(auto_create);
+        let code = |r: &MetadataResponse| r.topics.first().map_or(0, |topic| topic.error_code);
+        let response = self.call(Route::Any, i16::MAX, &request, code).await?;
+        self.remember(&response);
+        let mut topic = first(name, response.topics)?;
+        accepted(name, topic.error_code, None)?;
+        topic.partitions.sort_by_key(|p| p.partition_index);
+        Ok(topic)
+    }
+
+    /// The first offset at or after `timestamp`; -2 asks for the log start and -1 for its end.
+    pub(super) async fn list_offset(
+        &mut self,
+        topic: &str,
+        partition: i32,
+        timestamp: i64,
+    ) -> Result<i64, CommandError> {
+        let wanted = ListOffsetsPartition::default()
+            .with_partition_index(partition)
+            .with_timestamp(timestamp);
+        let wanted = ListOffsetsTopic::default()
+            .with_name(topic_name(topic))
+            .with_partitions(vec![wanted]);
+        let request = ListOffsetsRequest::default()
+            .with_replica_id((-1).into())
+            .with_topics(vec![wanted]);
+        let result = |r: &ListOffsetsResponse| r.topics.first()?.partitions.first().cloned();
+        let code = |r: &ListOffsetsResponse| result(r).map_or(0, |p| p.error_code);
+        let response = self
+            .call(Route::Leader(topic, partition), 7, &request, code)
+            .await?;
+        check(&format!("{topic}/{partition}"), code(&response), None)?;
+        Ok(result(&response)
+            .context("empty ListOffsets response")?
+            .offset)
+    }
+
+    /// A partition's leader according to the latest metadata.
+    pub(super) fn cached_leader(&self, topic: &str, partition: i32) -> Option<i32> {
+        self.leaders.get(&(topic.to_owned(), partition)).copied()
+    }
+
+    async fn resolve(&mut self, route: Route<'_>, is_retry: bool) -> Result<HostPort, TopicError> {
+        let (subject, id) = match route {
+            Route::Any => return Ok(self.current.clone()),
+            // Brokers normally forward to the controller.
+            Route::Controller if !is_retry => return Ok(self.current.clone()),
+            Route::Controller => (
+                "controller".to_owned(),
+                self.refresh(&[]).await?.controller_id.0,
+            ),
+            Route::Broker(id) => {
+                self.refresh(&[]).await?;
+                (format!("broker {id}"), id)
+            }
+            Route::Leader(topic, partition) => {
+                let subject = format!("{topic}/{partition}");
+                if self.cached_leader(topic, partition).is_none() {
+                    let described = first(topic, self.refresh(&[topic]).await?.topics)?;
+                    accepted(&subject, described.error_code, None)?;
+                }
+                let unknown = || refused(&subject, ResponseError::UnknownTopicOrPartition, None);
+                let leader = self.cached_leader(topic, partition).ok_or_else(unknown)?;
+                (subject, leader)
+            }
+            Route::Coordinator(group) => {
+                self.refresh(&[]).await?;
+                let request = FindCoordinatorRequest::default().with_key(text(group));
+                let found = self.send(self.current.clone(), 3, &request).await?;
+                accepted(group, found.error_code, found.error_message.as_deref())?;
+                (group.to_owned(), found.node_id.0)
+            }
+        };
+        // A single broker may be reachable only at the bootstrap address, as through a tunnel.
+        if self.brokers.len() == 1 && !matches!(route, Route::Broker(_)) {
+            return Ok(self.current.clone());
+        }
+        let address = self.brokers.get(&id).cloned();
+        address.ok_or_else(|| refused(&subject, ResponseError::LeaderNotAvailable, None))
+    }
+
+    async fn refresh(&mut self, topics: &[&str]) -> Result<MetadataResponse, TopicError> {
+        let response = self
+            .send(
+                self.current.clone(),
+                i16::MAX,
+                &metadata_request(Some(topics)),
+            )
+            .await?;
+        self.remember(&response);
+        Ok(response)
+    }
+
+    fn remember(&mut self, metadata: &MetadataResponse) {
+        for broker in &metadata.brokers {
+            let address = HostPort::new(
+                broker.host.as_str(),
+                u16::try_from(broker.port).unwrap_or(0),
+            );
+            self.brokers.insert(broker.node_id.0, address);
+        }
+        for topic in &metadata.topics {
+            let name = topic.name.as_ref().map_or("", |name| name.as_str());
+            let leaders = topic.partitions.iter();
+            self.leaders
+                .extend(leaders.map(|p| ((name.to_owned(), p.partition_index), p.leader_id.0)));
+        }
+    }
+
+    async fn send<R: Request>(
+        &mut self,
+        address: HostPort,
+        version: i16,
+        request: &R,
+    ) -> Result<R::Response, TopicError> {
+        let result = async {
+            // A failed connection is not put back.
+            let mut client = match self.connections.remove(&address.to_string()) {
+                Some(client) => client,
+                None => Client::connect(&address, self.timeout).await?,
+            };
+            let response = client.call_up_to(request, version).await?;
+            self.connections.insert(address.to_string(), client);
+            Ok(response)
+        }
+        .await;
+        if result.is_err() && address == self.current && self.brokers.len() > 1 {
+            let next = self
+                .brokers
+                .values()
+                .skip_while(|known| **known != address)
+                .nth(1);
+            self.current = next
+                .or(self.brokers.values().next())
+                .cloned()
+                .unwrap_or(address);
+        }
+        result
+    }
+}
+
+fn metadata_request(topics: Option<&[&str]>) -> MetadataRequest {
+    let topic = |name: &&str| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
+    MetadataRequest::default()
+        .with_topics(topics.map(|names| names.iter().map(topic).collect()))
+        .with_allow_auto_topic_creation(false)
+}
+
+/// Kafka's retriable errors, except those that usually mean a mistyped name or damaged data.
+pub(super) fn is_transient(code: i16) -> bool {
+    use ResponseError::{CorruptMessage, UnknownTopicOrPartition};
+    ResponseError::try_from_code(code).is_some_and(|error| {
+        error.is_retriable() && !matches!(error, CorruptMessage | UnknownTopicOrPartition)
+    })
+}
+
+/// Turns a non-zero error code into an error about `subject`.
+pub(super) fn accepted(subject: &str, code: i16, detail: Option<&str>) -> Result<(), TopicError> {
+    ResponseError::try_from_code(code).map_or(Ok(()), |error| Err(refused(subject, error, detail)))
+}
+
+/// Like [`accepted`], for commands that return [`CommandError`].
+pub(super) fn check(subject: &str, code: i16, detail: Option<&str>) -> Result<(), CommandError> {
+    Ok(accepted(subject, code, detail)?)
+}
+
+fn refused(subject: &str, error: ResponseError, detail: Option<&str>) -> TopicError {
+    let fallback = (error == ResponseError::UnknownTopicOrPartition).then_some("it does not exist");
+    let detail = detail.filter(|text| !text.is_empty()).or(fallback);
+    TopicError::Refused {
+        topic: subject.to_owned(),
+        error,
+        detail: detail.map(str::to_owned),
+    }
+}
+
+/// The result of a request about one topic.
+pub(super) fn first<T>(topic: &str, results: impl IntoIterator<Item = T>) -> Result<T, TopicError> {
+    results
+        .into_iter()
+        .next()
+        .ok_or_else(|| TopicError::NotAnswered {
+            topic: topic.to_owned(),
+        })
+}
+
+pub(super) fn topic_name(name: &str) -> TopicName {
+    TopicName(text(name))
+}
+
+pub(super) fn text(text: &str) -> StrBytes {
+    StrBytes::from_string(text.to_owned())
+}
