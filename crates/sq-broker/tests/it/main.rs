@@ -7,11 +7,13 @@
     reason = "a test stops where something is not as it must be"
 )]
 
+mod alloc;
 mod configs;
 mod delete_records;
 mod fetch;
 mod hostile;
 mod idempotence;
+mod memory;
 mod neighbours;
 mod offsets;
 mod order;
@@ -22,3 +24,4 @@ mod retention;
 mod support;
 mod topics;
 mod upgrade;
+mod wire;

@@ -11,6 +11,10 @@ mod election;
 mod failover;
 mod histories;
 mod log;
+mod metadata;
+// sq-roll's model checker, run here against the real metadata state machine.
+#[path = "../../../sq-roll/tests/it/model/mod.rs"]
+mod model;
 mod oracle;
 mod placement;
 mod quorum;

@@ -1,9 +1,10 @@
-//! An allocator that remembers the largest thing each thread asked it for.
+//! An allocator that tracks peak memory use per thread and for the whole process.
 
 #![expect(unsafe_code, reason = "an allocator can't be written without it")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 struct Measured;
 
@@ -12,6 +13,9 @@ thread_local! {
     static LIVE: Cell<isize> = const { Cell::new(0) };
     static PEAK: Cell<isize> = const { Cell::new(0) };
 }
+
+static PROCESS_LIVE: AtomicUsize = AtomicUsize::new(0);
+static PROCESS_PEAK: AtomicUsize = AtomicUsize::new(0);
 
 #[global_allocator]
 static ALLOCATOR: Measured = Measured;
@@ -41,7 +45,26 @@ pub(crate) fn measure<T>(work: impl FnOnce() -> T) -> (T, Asked) {
     )
 }
 
+/// Resets the process-wide peak and returns the bytes now allocated.
+pub(crate) fn begin() -> usize {
+    let live = PROCESS_LIVE.load(Ordering::SeqCst);
+    PROCESS_PEAK.store(live, Ordering::SeqCst);
+    live
+}
+
+/// The process-wide peak since [`begin`], in bytes.
+pub(crate) fn peak() -> usize {
+    PROCESS_PEAK.load(Ordering::SeqCst)
+}
+
 fn note(taken: usize, given_back: usize) {
+    if taken > 0 {
+        let live = PROCESS_LIVE.fetch_add(taken, Ordering::SeqCst) + taken;
+        PROCESS_PEAK.fetch_max(live, Ordering::SeqCst);
+    }
+    if given_back > 0 {
+        PROCESS_LIVE.fetch_sub(given_back, Ordering::SeqCst);
+    }
     // A thread that is being torn down has no counters any more, and needs none.
     let _ = LARGEST.try_with(|largest| largest.set(largest.get().max(taken)));
     let _ = LIVE.try_with(|live| {

@@ -6,7 +6,7 @@ use kafka_protocol::protocol::Decodable;
 use proptest::prelude::{any, proptest};
 use sq_broker::protocol::{Api, DecodeError, RequestBody, decode};
 
-use crate::make::{every_version, raw, request};
+use super::make::{every_version, raw, request};
 
 proptest! {
     #[test]

@@ -1,14 +1,11 @@
-//! The protocol layer against `kafka-protocol`'s own encoders, and against lies.
+//! The protocol layer against `kafka-protocol`'s own encoders, and against malformed input.
 
 #![expect(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
     clippy::cast_possible_truncation,
     clippy::cast_possible_wrap,
-    reason = "a test may fail this way, and its numbers are small"
+    reason = "test values are small"
 )]
 
-mod alloc;
 mod batches;
 mod frames;
 mod hostile;

@@ -1,21 +1,9 @@
-//! What a broker holds in memory, whatever its clients do. The measure is the whole process's, so these
-//! tests have one to themselves, and take turns in it.
-
-#![expect(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    reason = "a test stops where something is not as it must be"
-)]
-
-mod alloc;
-#[expect(dead_code, reason = "other tests use the rest")]
-#[path = "../it/support.rs"]
-mod support;
+//! Bounds on the broker's memory use, measured across the whole process.
 
 use std::collections::BTreeSet;
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,14 +13,30 @@ use sq_sim::{Clock, SystemClock, VirtualClock};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
-use support::{
-    Batch, Client, FETCH, METADATA, PRODUCE, TestBroker, block_on, encode, fetch, fetch_partition,
+use crate::alloc;
+use crate::support::{
+ self,    Batch, Client, FETCH, METADATA, PRODUCE, TestBroker, block_on, encode, fetch, fetch_partition,
     produce,
 };
 
-static TURN: Mutex<()> = Mutex::new(());
-
 const MIB: usize = 1 << 20;
+
+/// Runs the calling test in a child process, so that other tests' allocations are not counted.
+fn in_own_process(test: impl Future<Output = ()>) {
+    const CHILD: &str = "SQ_TEST_CHILD";
+    if std::env::var_os(CHILD).is_some() {
+        return block_on(test);
+    }
+    // The test harness names each thread after its test.
+    let output = Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", std::thread::current().name().unwrap()])
+        .env(CHILD, "1")
+        .output()
+        .unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && stdout.contains(" 1 passed"), "{stdout}{stderr}");
+}
 
 /// Takes a response and keeps nothing of it: its length in bytes.
 async fn discard_response(client: &mut Client) -> usize {
@@ -51,8 +55,7 @@ fn a_fetch_of_many_partitions_takes_what_its_answer_does() {
     // With only a limit for each partition, a fetch of thousands took all the memory there was.
     const PARTITIONS: i32 = 100;
     const MOST: usize = 4 * MIB;
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    block_on(async {
+    in_own_process(async {
         let broker = TestBroker::with(|config| config.limits.tail_cache_bytes = 0).await;
         let mut client = broker.client().await;
         assert_eq!(client.create("t", PARTITIONS, &[]).await, 0);
@@ -130,8 +133,7 @@ fn hostile_requests() -> Vec<Bytes> {
 
 #[test]
 fn hostile_clients_take_no_more_than_there_is_and_others_go_on() {
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    block_on(async {
+    in_own_process(async {
         let clock = VirtualClock::new();
         let broker = TestBroker::on(Arc::new(clock.clone()), |config| {
             config.limits.max_connections = 256;

@@ -11,7 +11,7 @@ use sq_sim::{FileSystem, InMemoryFileSystem};
 use sq_storage::wal::segment::SEGMENT_HEADER_LEN;
 use sq_storage::{Batch, MaintenanceMode, TopicName, WalConfig, WalWriter};
 
-use crate::batches::batch_of;
+use super::batches::batch_of;
 
 type Fs = Arc<InMemoryFileSystem>;
 

@@ -8,7 +8,7 @@ use sq_broker::protocol::schema::MAX_ITEMS;
 use sq_broker::protocol::{Api, DecodeError, decode};
 
 use crate::alloc::{Asked, measure};
-use crate::make::{every_version, raw, request};
+use super::make::{every_version, raw, request};
 
 /// What a decoder may ask for, for each byte of a frame: the largest structure that the fewest
 /// bytes can stand for, and the doubling of what holds it.

@@ -37,7 +37,7 @@ use sq_broker::protocol::{
 };
 use uuid::Uuid;
 
-use crate::make::{Make, every_version};
+use super::make::{Make, every_version};
 
 impl Make {
     /// A response with every field set that a handler may set, whatever the version.
