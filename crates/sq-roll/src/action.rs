@@ -1,73 +1,73 @@
-//! What the state machine wants done, in the order in which it says so.
+//! Outputs of the roll state machine.
 
 use std::fmt;
 use std::ops::Range;
 
 use crate::{Epoch, SegmentId, Ticket};
 
-/// One thing to do. None of them has to be done by the time [`Roll::on`](crate::Roll::on) is called
-/// again, but for what appends wait for.
+/// An instruction to the caller of [`Roll::on`](crate::Roll::on). Start actions in order. Only those
+/// that an append depends on must finish before the next call.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// Write the append that was asked about.
+    /// Write the proposed append.
     Write {
-        /// The segment that takes it.
+        /// The destination segment.
         segment: SegmentId,
         /// The offset of its first record.
         offset: u64,
     },
-    /// The append that was asked about has no place.
+    /// Reject the proposed append.
     Refuse(Refusal),
     /// Appends that were refused for [`Refusal::Backpressure`] can be tried again.
     Resume,
     /// Prepare a successor: commit its placement, make its files, connect. Repeated with the same
     /// ticket until it is answered.
     Request {
-        /// What the answer has to carry.
+        /// Identifies the request in its response.
         successor: Ticket,
         /// The segment that it will follow.
         predecessor: SegmentId,
-        /// What asked for it first.
+        /// The cause of the first request.
         trigger: Trigger,
     },
-    /// From now on frames go to the successor. In memory: nothing waits for it.
+    /// Send further frames to the successor. Needs no I/O.
     Switch(Switch),
-    /// The switch is taken back: from now on frames go to the old segment again.
+    /// Undo the switch: send further frames to the old segment.
     Reopen {
         /// The segment that is active again.
         segment: SegmentId,
         /// The one that was active.
         abandoned: SegmentId,
-        /// Frames to write again there, with the offsets and payloads that they have.
+        /// Frames to rewrite there, with unchanged offsets and payloads.
         reissue: Range<u64>,
     },
     /// Ask the metadata to forget a successor. Repeated until it is answered.
     Abandon {
-        /// What the answer has to carry.
+        /// Identifies the request in its response.
         successor: Ticket,
     },
-    /// Remove what was made of a successor, or what may still be made of it.
+    /// Delete a successor's files, including any still being created.
     Discard {
-        /// That successor.
+        /// The successor.
         segment: SegmentId,
     },
     /// Every record below `end` is acknowledged.
     Commit {
-        /// The first offset that is not.
+        /// The first unacknowledged offset.
         end: u64,
     },
-    /// Ask the metadata to seal a segment. Repeated, word for word, until it is answered.
+    /// Ask the metadata to seal a segment. Retried unchanged until answered.
     Seal {
-        /// What the answer has to carry.
+        /// Identifies the request in its response.
         segment: Ticket,
-        /// Where it ends: the first offset that it doesn't hold, and its successor's base.
+        /// The exclusive end offset, which is also the successor's base.
         end: u64,
-        /// Becomes the active one by it.
+        /// The segment that becomes active.
         successor: SegmentId,
     },
     /// A segment is sealed: write its index, release its handles.
     Finish {
-        /// That segment.
+        /// The sealed segment.
         segment: SegmentId,
     },
 }
@@ -75,43 +75,43 @@ pub enum Action {
 /// The change from one segment to the next.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Switch {
-    /// The segment that takes no further offset.
+    /// The old segment.
     pub from: SegmentId,
-    /// The one that does.
+    /// The new active segment.
     pub to: SegmentId,
     /// The first offset that `from` doesn't hold, and the base of `to`.
     pub end: u64,
-    /// Frames to write again on `to`, with the offsets and payloads that they have. Empty but after a
-    /// replica of `from` failed.
+    /// Frames to rewrite on `to`, with unchanged offsets and payloads. Empty unless a replica of `from`
+    /// failed.
     pub reissue: Range<u64>,
-    /// What made `from` end here.
+    /// The cause of the roll.
     pub trigger: Trigger,
     /// By how much `from` passed its cap.
     pub overrun_bytes: u64,
 }
 
-/// What made a segment end.
+/// The cause of a roll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Trigger {
-    /// Its size.
+    /// The size limit.
     Size,
-    /// Its age.
+    /// The age limit.
     Age,
-    /// Somebody asked.
+    /// An explicit seal request.
     Seal,
-    /// A replica of it failed.
+    /// A replica failure.
     Failure,
 }
 
-/// Why an append has no place.
+/// The reason an append was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Refusal {
-    /// The segment is at its hard limit, and no successor is ready. Nothing was written; wait for
-    /// [`Action::Resume`] for as long as you like, then give the producer a retriable error.
+    /// The segment is at its hard limit and no successor is ready. Nothing was written. Wait for
+    /// [`Action::Resume`], or give the producer a retriable error.
     Backpressure,
-    /// Another leads this partition, or will.
+    /// The partition has a newer leader epoch.
     Fenced {
-        /// The newest epoch heard of.
+        /// The highest known epoch.
         epoch: Epoch,
     },
     /// The partition is deleted.
@@ -132,7 +132,7 @@ impl fmt::Display for Refusal {
                 f.write_str("the segment is full and its successor is not ready yet")
             }
             Self::Fenced { epoch } => {
-                write!(f, "the partition has a newer leader, of epoch {epoch}")
+                write!(f, "fenced by leader epoch {epoch}")
             }
             Self::Deleted => f.write_str("the partition is deleted"),
         }

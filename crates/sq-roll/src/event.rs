@@ -1,8 +1,8 @@
-//! What the state machine is told.
+//! Inputs of the roll state machine.
 
 use crate::{Epoch, SegmentId, Ticket};
 
-/// Something that happened. Times are handed to [`Roll::on`](crate::Roll::on) beside it.
+/// An input to [`Roll::on`](crate::Roll::on).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
     /// A group of records is about to be written, as one frame, or as several that fit
@@ -10,28 +10,27 @@ pub enum Event {
     /// [`Action::Write`](crate::Action::Write), possibly behind a switch, or by
     /// [`Action::Refuse`](crate::Action::Refuse).
     Append {
-        /// The length of what is written.
+        /// The encoded size.
         bytes: u64,
         /// How many offsets it takes; at least one.
         records: u64,
     },
-    /// The end of what was last answered by [`Action::Write`](crate::Action::Write) was not written
-    /// after all, and no other broker has heard of it: its offsets are given anew.
+    /// A suffix of the last [`Action::Write`](crate::Action::Write) was neither written nor replicated.
+    /// Its offsets will be reassigned.
     Withdrawn {
-        /// The length of what was not written.
+        /// The size of the suffix.
         bytes: u64,
         /// How many offsets it would have taken.
         records: u64,
     },
-    /// Frames that take no offset went to the active segment: frames that an action asked to write
-    /// again, marks.
+    /// Frames that need no new offsets (rewrites and sync markers) were added to the active segment.
     Accounted {
         /// Their total length.
         bytes: u64,
     },
-    /// Time passed. Wanted at [`Roll::deadline`](crate::Roll::deadline); harmless at any other time.
+    /// Time passed. Required at [`Roll::deadline`](crate::Roll::deadline), harmless otherwise.
     Tick,
-    /// Every replica of `segment` has all of its frames below `end` on disk, and said so unfenced.
+    /// Every replica of `segment` confirmed, while unfenced, that all frames below `end` are durable.
     Durable {
         /// A segment that this leader wrote.
         segment: SegmentId,
@@ -66,11 +65,11 @@ pub enum Event {
         /// From [`Action::Seal`](crate::Action::Seal).
         segment: Ticket,
     },
-    /// Somebody wants the active segment closed, such as retention when all of its records expired.
+    /// Close the active segment, for example because all its records expired.
     SealRequested,
-    /// A newer leader's epoch was heard of.
+    /// A newer leader epoch was observed.
     Fenced {
-        /// That epoch.
+        /// The newer epoch.
         epoch: Epoch,
     },
     /// The partition is deleted.
@@ -80,9 +79,8 @@ pub enum Event {
 /// Why a preparation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PrepareFailure {
-    /// Not done, or not known to be done: the same request is made again after a pause.
+    /// The request failed or its outcome is unknown. It is retried after a backoff.
     Retry,
-    /// The placement is committed, and that successor can never be ready, since a replica of it is
-    /// lost: it is abandoned, and another is asked for.
+    /// The placement is committed but a replica is lost. The successor is abandoned and replaced.
     Final,
 }

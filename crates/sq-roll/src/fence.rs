@@ -1,12 +1,12 @@
-//! A replica's fence.
+//! Leader epoch fencing on a replica.
 
 use crate::Epoch;
 
-/// Keeps the frames of deposed leaders out of a replica. Each broker has one for each partition, made
-/// durable *before* it answers a newer leader, whether or not it holds a file of that partition.
+/// Rejects frames from deposed leaders. A broker keeps one per partition, even if it stores no file of
+/// it, and persists it *before* answering a newer leader.
 ///
-/// It is asked twice about a frame: before it is written, and again before the write is answered, since
-/// the fence can be raised while the flush is under way.
+/// Check each frame before writing it and again before acknowledging it, because the fence can rise
+/// during the flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Fence {
     epoch: Epoch,
@@ -15,7 +15,7 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// A fence at `epoch`, as it was made durable.
+    /// Restores a fence from its persisted epoch.
     pub fn new(epoch: Epoch) -> Self {
         Self {
             epoch,
@@ -24,12 +24,12 @@ impl Fence {
         }
     }
 
-    /// Frames of older epochs than this are kept out.
+    /// The lowest accepted epoch.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// Whether a frame that was written in `epoch` may come in, and its flush be answered.
+    /// Whether a frame from `epoch` may be written and acknowledged.
     pub fn admits(&self, epoch: Epoch) -> bool {
         #[cfg(feature = "mutants")]
         if self.lacking == Some(crate::mutants::Guard::Fence) {
@@ -38,8 +38,8 @@ impl Fence {
         epoch >= self.epoch
     }
 
-    /// Raises the fence. `false`: it stands higher already, and whoever asks is deposed. A repeat is
-    /// fine. The caller makes it durable before it answers.
+    /// Raises the fence, or returns `false` if it is already higher. Idempotent. Persist it before
+    /// answering.
     pub fn raise(&mut self, epoch: Epoch) -> bool {
         let current = epoch >= self.epoch;
         if current {
@@ -48,7 +48,7 @@ impl Fence {
         current
     }
 
-    /// Takes a guard away.
+    /// Disables a safety check.
     #[cfg(feature = "mutants")]
     #[must_use]
     pub fn without(mut self, guard: Option<crate::mutants::Guard>) -> Self {

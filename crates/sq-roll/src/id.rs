@@ -1,8 +1,8 @@
-//! What a segment, and a request about it, are known by.
+//! Segment, epoch and request identifiers.
 
 use std::fmt;
 
-/// A segment's identity: drawn at random by whoever proposes it, never used again.
+/// A segment id: random, chosen by the proposer, never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentId(pub u64);
 
@@ -22,13 +22,12 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// What a request carries and its answer brings back. An answer that fits no request in flight is late
-/// or a duplicate, and is ignored.
+/// Matches a response to its request. Late and duplicate responses are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket {
     /// The segment that the request is about.
     pub segment: SegmentId,
-    /// The leader's epoch that asked.
+    /// The requesting leader's epoch.
     pub epoch: Epoch,
 }
 

@@ -1,22 +1,21 @@
-//! Where a segment ends, and how patient its leader is.
+//! Segment limits and the retry policy.
 
 use std::time::Duration;
 
-/// The marks of a segment. Anything is a valid value: a soft mark above the cap counts as the cap.
+/// Segment size and age limits. All values are valid; a soft mark above the cap is clamped to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Limits {
     /// The size at which a successor is asked for, in bytes.
     pub soft_bytes: u64,
-    /// The size that a frame may not take the segment past once the successor is ready, in bytes.
+    /// The maximum size once a successor is ready.
     pub cap_bytes: u64,
-    /// How far past the cap appends may go while it is not, in bytes.
+    /// How far appends may exceed the cap while no successor is ready.
     pub overrun_bytes: u64,
     /// The age at which a successor is asked for.
     pub soft_age: Duration,
-    /// The age at which an append goes to the successor, if that is ready. A segment too old is no
-    /// reason to refuse an append.
+    /// The age at which appends switch to a ready successor. Age never causes an append to be rejected.
     pub cap_age: Duration,
-    /// A segment that was not written for so long prepares nothing for its age.
+    /// A segment idle for this long does not request a successor because of its age.
     pub idle_after: Duration,
 }
 
@@ -45,8 +44,7 @@ impl Limits {
         }
     }
 
-    /// Asks for a successor only at the cap, where appends then wait for it: what brokers without an
-    /// anticipated roll do.
+    /// Requests a successor only at the cap, so appends wait for it.
     #[must_use]
     pub fn reactive(self) -> Self {
         Self {
@@ -57,24 +55,24 @@ impl Limits {
         }
     }
 
-    /// The size that no append takes the segment past, in bytes.
+    /// The hard limit: cap plus overrun.
     pub fn hard_bytes(&self) -> u64 {
         self.cap_bytes.saturating_add(self.overrun_bytes)
     }
 }
 
-/// How requests are repeated.
+/// Timeout and backoff for metadata requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Patience {
-    /// A request that was not answered for so long is made again.
+pub struct RetryPolicy {
+    /// The timeout after which an unanswered request is retried.
     pub answer: Duration,
-    /// The pause after the first failed preparation. It doubles with each that follows.
+    /// The initial backoff. It doubles after each failure.
     pub pause: Duration,
-    /// The longest pause.
+    /// The maximum backoff.
     pub longest_pause: Duration,
 }
 
-impl Default for Patience {
+impl Default for RetryPolicy {
     fn default() -> Self {
         Self {
             answer: Duration::from_secs(5),

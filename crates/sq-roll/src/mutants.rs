@@ -1,4 +1,4 @@
-//! The state machine without one of its guards: for tests that show that they would notice.
+//! Switches that disable one safety check, for mutation tests.
 
 /// A guard of [`Roll`](crate::Roll) or [`Fence`](crate::Fence).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

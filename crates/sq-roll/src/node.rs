@@ -1,11 +1,12 @@
-//! What the logs of one node share.
+//! Roll state shared by all logs on a node.
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sq_sim::{Clock, Instant};
 use tokio::sync::{Notify, broadcast};
 
@@ -14,8 +15,8 @@ use crate::{Latencies, Limits, Preparations, RollRecord, Slack};
 /// How many roll records wait for a subscriber that is slow. It misses those before.
 const RECORDS_IN_FLIGHT: usize = 256;
 
-/// What the logs of one node share: a bound on the successors' files that are made at a time, how long
-/// preparations have taken, and the records of all rolls. Cheap to clone.
+/// Shared by all logs on a node: limits concurrent file preparations, tracks their latency and publishes
+/// roll records. Cheap to clone.
 #[derive(Clone)]
 pub struct Node {
     shared: Arc<Shared>,
@@ -39,7 +40,7 @@ struct State {
 }
 
 impl Node {
-    /// The files of at most `preparations` successors are made at a time, and of at least one.
+    /// Creates a node that prepares up to `preparations` files at once (at least one).
     pub fn new(clock: Arc<dyn Clock>, preparations: usize) -> Self {
         let zero = clock.now();
         let state = State {
@@ -59,18 +60,18 @@ impl Node {
         }
     }
 
-    /// The record of each roll from now on. One who is slow misses the oldest of them.
+    /// Subscribes to future roll records. A lagging subscriber misses the oldest.
     pub fn subscribe(&self) -> broadcast::Receiver<Arc<RollRecord>> {
         self.shared.records.subscribe()
     }
 
-    /// How many successors' files are being made, and how many logs wait for their turn to make one.
+    /// The numbers of running and queued file preparations.
     pub fn preparations(&self) -> (usize, usize) {
-        let state = lock(&self.shared.state);
+        let state = self.shared.state.lock();
         (state.preparations.running(), state.preparations.waiting())
     }
 
-    /// The time since this node began, which is what its logs go by.
+    /// The time since the node was created. All roll timestamps use it.
     pub fn now(&self) -> Duration {
         self.shared.clock.now() - self.shared.zero
     }
@@ -85,19 +86,18 @@ impl Node {
     }
 
     pub(crate) fn limits(&self, slack: &Slack) -> Limits {
-        slack.limits(&lock(&self.shared.state).latencies)
+        slack.limits(&self.shared.state.lock().latencies)
     }
 
     /// A preparation took so long, without the tries that failed before.
     pub(crate) fn prepared_in(&self, latency: Duration) {
-        lock(&self.shared.state).latencies.observe(latency);
+        self.shared.state.lock().latencies.observe(latency);
     }
 
-    /// A commit of the metadata took so long: each preparation waits for one. Until enough of them were
-    /// observed this is what is known of how long they take, and without it the first roll comes too late
-    /// where commits are slow. One that is quick makes no roll ask later.
+    /// Reports a metadata commit latency. It is a lower bound on preparation time until enough
+    /// preparations are measured, so that the first roll starts early enough when commits are slow.
     pub fn committed_in(&self, latency: Duration) {
-        lock(&self.shared.state).latencies.hint(latency);
+        self.shared.state.lock().latencies.hint(latency);
     }
 
     pub(crate) fn publish(&self, record: &Arc<RollRecord>) {
@@ -107,10 +107,10 @@ impl Node {
 
     /// Waits until a log that needs its successor at `due` may make its file. It does so until the turn is
     /// dropped.
-    pub(crate) async fn turn(self, key: u64, due: Duration) -> Turn {
-        let turn = Turn { node: self, key };
+    pub(crate) async fn turn(self, key: u64, due: Duration) -> PreparationPermit {
+        let turn = PreparationPermit { node: self, key };
         let told = {
-            let mut state = lock(&turn.node.shared.state);
+            let mut state = turn.node.shared.state.lock();
             if state.preparations.ask(key, due) {
                 None
             } else {
@@ -126,7 +126,7 @@ impl Node {
 
     /// A log needs its successor at `due` by now, which counts if it still waits for its turn.
     pub(crate) fn hurry(&self, key: u64, due: Duration) {
-        let mut state = lock(&self.shared.state);
+        let mut state = self.shared.state.lock();
         if state.waiting.contains_key(&key) {
             state.preparations.ask(key, due);
         }
@@ -147,15 +147,15 @@ impl fmt::Debug for Node {
     }
 }
 
-/// Leave to make a successor's file.
-pub(crate) struct Turn {
+/// Permission to create a successor's file.
+pub(crate) struct PreparationPermit {
     node: Node,
     key: u64,
 }
 
-impl Drop for Turn {
+impl Drop for PreparationPermit {
     fn drop(&mut self) {
-        let mut state = lock(&self.node.shared.state);
+        let mut state = self.node.shared.state.lock();
         state.waiting.remove(&self.key);
         if let Some(next) = state.preparations.done(&self.key)
             && let Some(told) = state.waiting.remove(&next)
@@ -163,9 +163,4 @@ impl Drop for Turn {
             told.notify_one();
         }
     }
-}
-
-/// Locks a mutex whose data is whole at every unlock, so that a panic elsewhere spoils nothing.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! Which preparations run, of those that a node wants.
+//! Earliest-deadline-first scheduling of a node's preparations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,8 +35,7 @@ impl<K: Ord + Clone> Preparations<K> {
         }
     }
 
-    /// Whether `who`, whose segment will be at its cap at `due`, may begin now, or has begun. If not it
-    /// waits; asking again while it does moves it to where `due` belongs.
+    /// Returns whether `who` may run now. Otherwise queues it, or moves it, by its deadline `due`.
     pub fn ask(&mut self, who: K, due: Duration) -> bool {
         if self.running.contains(&who) {
             return true;
@@ -51,7 +50,7 @@ impl<K: Ord + Clone> Preparations<K> {
         false
     }
 
-    /// `who` is ready, failed, or wants nothing any more. Who begins in its place, if anybody.
+    /// Removes `who` and returns the preparation that starts in its place, if any.
     pub fn done(&mut self, who: &K) -> Option<K> {
         self.forget(who);
         if !self.running.remove(who) {
@@ -69,12 +68,12 @@ impl<K: Ord + Clone> Preparations<K> {
         }
     }
 
-    /// How many run.
+    /// The number of running preparations.
     pub fn running(&self) -> usize {
         self.running.len()
     }
 
-    /// How many wait.
+    /// The number of queued preparations.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }

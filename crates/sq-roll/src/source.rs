@@ -1,4 +1,4 @@
-//! Where a broker's metadata and placement plug in.
+//! The interface to a broker's metadata and placement.
 
 use std::error::Error;
 use std::fmt;
@@ -7,39 +7,39 @@ use async_trait::async_trait;
 
 use crate::{Epoch, SegmentId, Ticket, Trigger};
 
-/// A successor that is wanted.
+/// A request to prepare a successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
     /// Its id, and the leader's epoch.
     pub successor: Ticket,
     /// The segment that it will follow.
     pub predecessor: SegmentId,
-    /// What asked for it.
+    /// The cause of the roll.
     pub trigger: Trigger,
 }
 
-/// A segment that has ended.
+/// A request to seal a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seal {
     /// Its id, and the leader's epoch.
     pub segment: Ticket,
-    /// Where it ends: the first offset that it doesn't hold, and its successor's base.
+    /// The exclusive end offset, which is also the successor's base.
     pub end: u64,
-    /// Becomes the active one by it.
+    /// The segment that becomes active.
     pub successor: SegmentId,
 }
 
-/// Why a [`SuccessorSource`] did not do what it was asked.
+/// A failed [`SuccessorSource`] call.
 #[derive(Debug)]
 pub enum SourceError {
-    /// Not done, or not known to be done. The same call is made again after a pause.
+    /// The call failed or its outcome is unknown. It is retried after a backoff.
     Retry(Box<dyn Error + Send + Sync>),
-    /// It can never be done. A successor is abandoned then, and another asked for; a seal or an
-    /// abandonment is asked for again all the same, since there is no other way on.
+    /// The call can never succeed. A failed `prepare` abandons the successor and requests another. Seals
+    /// and abandonments are still retried, because the log cannot continue without them.
     Final(Box<dyn Error + Send + Sync>),
-    /// A newer leader of this epoch is there: the log takes no append any more.
+    /// A newer leader holds this epoch. The log stops accepting appends.
     Fenced(Epoch),
-    /// The partition is deleted: the log takes no append any more.
+    /// The partition is deleted. The log stops accepting appends.
     Deleted,
 }
 
@@ -47,7 +47,7 @@ impl fmt::Display for SourceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Retry(error) | Self::Final(error) => error.fmt(f),
-            Self::Fenced(epoch) => write!(f, "there is a newer leader, of epoch {epoch}"),
+            Self::Fenced(epoch) => write!(f, "fenced by leader epoch {epoch}"),
             Self::Deleted => f.write_str("the partition is deleted"),
         }
     }
@@ -62,13 +62,12 @@ impl Error for SourceError {
     }
 }
 
-/// What decides about the segments of one log besides its writer: where they are placed, and that
-/// others know of it. The file on this machine is no part of it; a driver prepares
-/// that meanwhile.
+/// Records a log's segment placements and seals in external metadata. The driver prepares the local file
+/// concurrently.
 ///
-/// No append waits for any of these calls. Each can be made again with the same argument: after an
-/// error, and after [`Patience::answer`](crate::Patience::answer) beside the first one, which may still
-/// be under way. One that is done already is answered with success. A call may be dropped at any await.
+/// Calls run off the append path, and must be idempotent and cancel-safe. They are retried after an
+/// error, and after [`RetryPolicy::answer`](crate::RetryPolicy::answer) while the first attempt may
+/// still be running.
 #[async_trait]
 pub trait SuccessorSource: Send + Sync + 'static {
     /// Commits a successor's placement. When this returns, and the file is there, the successor may
@@ -82,7 +81,7 @@ pub trait SuccessorSource: Send + Sync + 'static {
     async fn abandon(&self, successor: Ticket) -> Result<(), SourceError>;
 }
 
-/// For a log whose segments are files on this machine, and nothing else.
+/// A source for a standalone log with no external metadata.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LocalSource;
 

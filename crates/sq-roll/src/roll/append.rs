@@ -1,4 +1,4 @@
-//! Appends, the marks that they pass, and the room that is left.
+//! Append admission against the soft mark and the caps.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Leaving a segment: the switch, what is acknowledged meanwhile, the seal, and going back.
+//! Switching, committing across a switch, sealing and reopening.
 
 use super::{Old, Roll, Segment, SegmentId, Successor, Ticket, Trigger};
 use crate::mutants::Guard;

@@ -7,19 +7,18 @@ mod successor;
 use std::time::Duration;
 
 use crate::mutants::Guard;
-use crate::{Action, Epoch, Event, Limits, Patience, Refusal, SegmentId, Ticket, Trigger};
+use crate::{Action, Epoch, Event, Limits, Refusal, RetryPolicy, SegmentId, Ticket, Trigger};
 use successor::Successor;
 
-/// Decides when and how the segments of one partition follow each other, for as long as one epoch of
-/// its leadership lasts.
+/// Decides when one partition rolls, for one leader epoch.
 ///
-/// [`Roll::on`] takes what happened and says what to do. There is no clock, no randomness and no I/O
-/// in it, so the same events give the same actions, and a model checker can walk through it.
+/// [`Roll::on`] maps events to actions. It uses no clock, randomness or I/O, so it is deterministic and
+/// can be model checked.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Roll {
     epoch: Epoch,
     limits: Limits,
-    patience: Patience,
+    patience: RetryPolicy,
     now: Duration,
     /// The next offset to give.
     next: u64,
@@ -93,7 +92,7 @@ struct Old {
     seal: Option<Duration>,
 }
 
-/// Where a leader begins.
+/// A leader's initial state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Start {
     /// The epoch that it was elected in.
@@ -103,21 +102,20 @@ pub struct Start {
     pub active: SegmentId,
     /// That segment's first offset.
     pub base: u64,
-    /// What it holds already, in bytes.
+    /// The active segment's size.
     pub bytes: u64,
     /// How long ago its first frame was written.
     pub age: Duration,
-    /// The next offset to give. What is below it is acknowledged.
+    /// The next offset to assign. All earlier offsets are acknowledged.
     pub next: u64,
-    /// A segment before it that the metadata still calls the active one, and which ends at `base`: a
-    /// restart came between the switch and the seal.
+    /// The previous segment, ending at `base`, if a restart came between its switch and its seal.
     pub unsealed: Option<SegmentId>,
     /// A prepared successor that the metadata knows of and that holds no frame.
     pub prepared: Option<SegmentId>,
 }
 
 impl Start {
-    /// An empty segment, with no past.
+    /// Starts with an empty segment and no pending roll.
     pub fn empty(epoch: Epoch, active: SegmentId, base: u64) -> Self {
         Self {
             epoch,
@@ -132,27 +130,27 @@ impl Start {
     }
 }
 
-/// What a leader is doing about its next roll.
+/// The progress of the next roll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum State {
-    /// Nothing: the soft mark is not reached, or an earlier roll is still being finished.
+    /// The soft mark is not reached, or the previous roll is still finishing.
     Filling,
-    /// A successor was asked for.
+    /// A successor is requested.
     Preparing,
-    /// It is ready.
+    /// The successor is ready.
     Armed,
-    /// It is not, and the segment is past its cap.
+    /// The segment is past its cap and no successor is ready.
     Overrun,
-    /// It is not, and an append was refused since the segment is at its hard limit.
+    /// An append was rejected at the hard limit and no successor is ready.
     Backpressure,
-    /// Another leads, or the partition is deleted.
+    /// The leader is fenced or the partition is deleted.
     Stopped,
 }
 
 impl Roll {
     /// A leader that was just elected, or that goes on after a restart. `now` is measured from any
     /// fixed point, here and in [`Roll::on`].
-    pub fn new(start: Start, limits: Limits, patience: Patience, now: Duration) -> Self {
+    pub fn new(start: Start, limits: Limits, patience: RetryPolicy, now: Duration) -> Self {
         let mut active = Segment::new(start.active, start.base);
         active.bytes = start.bytes;
         active.durable = start.next;
@@ -191,8 +189,8 @@ impl Roll {
         }
     }
 
-    /// Takes what happened at `now` and says what to do, in order. `draw` gives a fresh segment id,
-    /// and is called once for each successor that is asked for.
+    /// Applies an event and returns the actions, in order. `draw` supplies a fresh id for each requested
+    /// successor.
     pub fn on(
         &mut self,
         now: Duration,
@@ -204,8 +202,7 @@ impl Roll {
         actions
     }
 
-    /// [`on`](Self::on) that says what to do behind what is in `actions` already, whose room serves one
-    /// event after the other.
+    /// Like [`on`](Self::on), but appends to `actions` to avoid an allocation.
     pub fn handle(
         &mut self,
         now: Duration,
@@ -284,12 +281,12 @@ impl Roll {
         ticket == self.ticket(segment)
     }
 
-    /// Changes the marks, from the next event on.
+    /// Changes the limits, effective from the next event.
     pub fn set_limits(&mut self, limits: Limits) {
         self.limits = limits;
     }
 
-    /// The marks.
+    /// The current limits.
     pub fn limits(&self) -> &Limits {
         &self.limits
     }
@@ -299,7 +296,7 @@ impl Roll {
         self.epoch
     }
 
-    /// What it is doing about its next roll.
+    /// The progress of the next roll.
     pub fn state(&self) -> State {
         if self.stopped.is_some() {
             State::Stopped
@@ -316,38 +313,37 @@ impl Roll {
         }
     }
 
-    /// The segment that takes appends.
+    /// The active segment.
     pub fn active(&self) -> SegmentId {
         self.active.id
     }
 
-    /// Its first offset.
+    /// The active segment's base offset.
     pub fn active_base(&self) -> u64 {
         self.active.base
     }
 
-    /// Its size in bytes.
+    /// The active segment's size.
     pub fn active_bytes(&self) -> u64 {
         self.active.bytes
     }
 
-    /// Its age at `now`, from its first frame on; zero while it is empty.
+    /// The time since the active segment's first frame; zero if it is empty.
     pub fn active_age(&self, now: Duration) -> Duration {
         self.active.age(self.now.max(now))
     }
 
-    /// What will make it end, once something will: its soft mark is passed.
+    /// The cause of the coming roll, once the soft mark is passed.
     pub fn trigger(&self) -> Option<Trigger> {
         self.active.trigger
     }
 
-    /// Whether it will not be written any more, and ends as soon as there is a successor.
+    /// Whether the active segment ends as soon as a successor is ready.
     pub fn is_ending(&self) -> bool {
         self.active.at_once
     }
 
-    /// How many bytes it takes before an append goes to the successor, or is refused where that is not
-    /// ready. A single frame that is larger still has a place where the segment is empty.
+    /// Bytes left before an append switches or is rejected. An empty segment accepts one larger frame.
     pub fn room(&self) -> u64 {
         let limit = if self.successor.is_ready() {
             self.limits.cap_bytes
@@ -357,13 +353,13 @@ impl Roll {
         limit.saturating_sub(self.active.bytes)
     }
 
-    /// Whether an append of so many bytes would go to the successor by now.
+    /// Whether an append of `bytes` at `now` would switch to the successor.
     pub fn switches_for(&self, now: Duration, bytes: u64) -> bool {
         let age = self.active.age(now);
         self.successor.is_ready() && self.old.is_none() && self.passes_cap(bytes, age).is_some()
     }
 
-    /// The segment before it and the first offset that it doesn't hold, until its seal is committed.
+    /// The previous segment and its end offset, until its seal is committed.
     pub fn unsealed(&self) -> Option<(SegmentId, u64)> {
         self.old.as_ref().map(|old| (old.segment.id, old.end))
     }
@@ -373,7 +369,7 @@ impl Roll {
         self.successor.id()
     }
 
-    /// The next offset to give.
+    /// The next offset to assign.
     pub fn next_offset(&self) -> u64 {
         self.next
     }
@@ -412,7 +408,7 @@ impl Roll {
         (!idle).then_some(at)
     }
 
-    /// Takes a guard away.
+    /// Disables a safety check.
     #[cfg(feature = "mutants")]
     #[must_use]
     pub fn without(mut self, guard: Option<Guard>) -> Self {

@@ -1,4 +1,4 @@
-//! The one successor: asked for, ready, or being abandoned.
+//! Successor lifecycle: requested, ready, abandoned.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Calls under way, of which some may be answered before others.
+//! In-flight driver calls, which may complete in any order.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! What is done for a log's rolls behind its appends.
+//! The background task that prepares successors and commits seals.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,7 +9,6 @@ use sq_storage::{LogReader, Prepared, Preparer};
 
 use super::calls::{Call, Calls, Kind};
 use super::shared::{Core, DriverState, Shared, Work};
-use crate::node::lock;
 use crate::{
     Event, PrepareFailure, Request, Seal, SegmentId, SourceError, SuccessorSource, Ticket, Trigger,
 };
@@ -18,11 +17,10 @@ use crate::{
 /// is given up for a further one; one that is only slow has time for so many repeats.
 const CALLS_AT_ONCE: usize = 8;
 
-/// Does what a [`RollingWriter`](super::RollingWriter) wants done behind its appends: prepares
-/// successors, and tells the source of what became of them. [`run`](Self::run) it beside the log; while
-/// nobody does, no successor is ever ready.
+/// The background half of a [`RollingWriter`](super::RollingWriter): prepares successors and reports
+/// seals to the source. Spawn [`run`](Self::run), or no successor ever becomes ready.
 ///
-/// It sleeps while there is nothing to do: an idle log costs no time, no timer and no open file.
+/// An idle driver uses no CPU, timer or file descriptor.
 pub struct Driver<F: FileSystem, S: SuccessorSource> {
     shared: Arc<Shared<F>>,
     source: Arc<S>,
@@ -70,10 +68,10 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
         }
     }
 
-    /// Does what there is to do, until the log is closed.
+    /// Runs until the log is closed.
     pub async fn run(mut self) {
         let shared = Arc::clone(&self.shared);
-        lock(&shared.core).driver = DriverState::Running;
+        shared.core.lock().driver = DriverState::Running;
         let mut work = VecDeque::new();
         while let Some(pause) = shared.take_work(&mut work) {
             for work in work.drain(..) {
@@ -200,7 +198,7 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
             }
             Answer::Seen(segment) => {
                 let now = self.shared.node.now();
-                lock(&self.shared.core).history.seen(now, segment);
+                self.shared.core.lock().history.seen(now, segment);
             }
         }
     }
@@ -217,7 +215,7 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
         };
         let successor = pending.request.successor;
         // No append may come between what is seen and what is done.
-        let mut core = lock(&self.shared.core);
+        let mut core = self.shared.core.lock();
         if pending.file.is_none() && needs_file(&core, &self.reader) {
             drop(core);
             if self.calls.count(Kind::File, successor) == 0 {
@@ -251,9 +249,9 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
         };
         // On a full disk each log comes here every few seconds.
         if std::mem::replace(&mut pending.has_failed, true) {
-            tracing::debug!(successor = %ticket, %error, "no successor prepared");
+            tracing::debug!(successor = %ticket, %error, "cannot prepare the next segment; will retry");
         } else {
-            tracing::warn!(successor = %ticket, %error, "no successor prepared");
+            tracing::warn!(successor = %ticket, %error, "cannot prepare the next segment; will retry");
         }
         let failure = match error {
             SourceError::Retry(_) => PrepareFailure::Retry,
@@ -284,7 +282,7 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
 
     fn tell(&self, event: Event) {
         self.shared
-            .tell_between(&mut lock(&self.shared.core), event);
+            .tell_between(&mut self.shared.core.lock(), event);
     }
 }
 
@@ -298,7 +296,7 @@ impl<F: FileSystem, S: SuccessorSource> Drop for Driver<F, S> {
     fn drop(&mut self) {
         self.calls = Calls::new();
         self.pending = None;
-        lock(&self.shared.core).driver = DriverState::Gone;
+        self.shared.core.lock().driver = DriverState::Gone;
         self.shared.relief.notify_waiters();
     }
 }
@@ -326,14 +324,14 @@ async fn make_file<F: FileSystem>(
 ) -> Answer<F> {
     let began = shared.node.now();
     let due = {
-        let mut core = lock(&shared.core);
+        let mut core = shared.core.lock();
         core.paused = Duration::ZERO;
         shared.due(&core)
     };
     let _turn = shared.node.clone().turn(shared.key, due).await;
     let preparation = preparer.preparation(Some(successor.segment.0));
     let made = preparation.paced_by(shared.clone()).run().await;
-    let worked = shared.node.now().saturating_sub(lock(&shared.core).paused);
+    let worked = shared.node.now().saturating_sub(shared.core.lock().paused);
     Answer::File(successor, worked.saturating_sub(began), made)
 }
 
@@ -353,9 +351,9 @@ where
         match call().await {
             Err(error @ (SourceError::Retry(_) | SourceError::Final(_))) => {
                 if std::mem::replace(&mut has_failed, true) {
-                    tracing::debug!(%error, "the metadata do not know of a roll yet");
+                    tracing::debug!(%error, "cannot commit the roll to metadata; will retry");
                 } else {
-                    tracing::warn!(%error, "the metadata do not know of a roll yet");
+                    tracing::warn!(%error, "cannot commit the roll to metadata; will retry");
                 }
                 shared.node.clock().sleep(pause).await;
                 pause = pause.saturating_mul(2).min(patience.longest_pause);

@@ -1,10 +1,9 @@
-//! How the writer follows the machine from segment to segment, and the machine the writer.
+//! Keeps the WAL writer and the state machine on the same segment.
 
 use sq_sim::FileSystem;
 use sq_storage::{Error, Result};
 
 use super::writer::RollingWriter;
-use crate::node::lock;
 use crate::{Event, SegmentId, State, Switch};
 
 /// How the writer stands to what the machine says.
@@ -33,14 +32,14 @@ impl<F: FileSystem> RollingWriter<F> {
                 Step::None(condition) => return Ok(condition),
                 Step::Switch(switch) => self.make_switch(&switch).await?,
                 Step::Begin(segment) => self.writer.begin(segment.0).await?,
-                Step::Lost => return Err(self.stopped("its end was moved: open it again")),
+                Step::Lost => return Err(self.stopped("the log end was moved; reopen the log")),
             }
         }
     }
 
     fn next_step(&mut self) -> Step {
         let shared = &*self.shared;
-        let mut core = lock(&shared.core);
+        let mut core = shared.core.lock();
         let active = self.writer.active_segment();
         let segment = core.roll.active();
         // What was dropped in the middle of its write has ended the segment.
@@ -92,14 +91,14 @@ impl<F: FileSystem> RollingWriter<F> {
 
     /// Whether the writer writes the machine's active segment.
     pub(super) fn is_in_step(&self) -> bool {
-        let segment = lock(&self.shared.core).roll.active();
+        let segment = self.shared.core.lock().roll.active();
         let active = self.writer.active_segment();
         active.is_some_and(|active| active.id == segment.0)
     }
 
     /// Whether another leads, or the partition is deleted.
     pub(super) fn is_stopped(&self) -> bool {
-        lock(&self.shared.core).roll.state() == State::Stopped
+        self.shared.core.lock().roll.state() == State::Stopped
     }
 
     /// Makes a switch that the machine has decided on.
@@ -118,7 +117,7 @@ impl<F: FileSystem> RollingWriter<F> {
         self.tell(Event::Durable { segment, end });
         if end < switch.end {
             {
-                let mut core = lock(&self.shared.core);
+                let mut core = self.shared.core.lock();
                 core.switch.take_if(|next| next.to == switch.to);
                 // A machine that has stopped takes nothing back, nor does it have anything discarded that it had
                 // decided to go to.
@@ -130,7 +129,7 @@ impl<F: FileSystem> RollingWriter<F> {
             return Ok(());
         }
         let (prepared, is_unmade) = {
-            let mut core = lock(&self.shared.core);
+            let mut core = self.shared.core.lock();
             (core.prepared.take(), core.unmade == Some(switch.to))
         };
         if let Some(prepared) = prepared {
@@ -144,7 +143,7 @@ impl<F: FileSystem> RollingWriter<F> {
             if matches!(error, Error::ReadOnly { .. }) {
                 return Err(error);
             }
-            tracing::warn!(%error, "acknowledged records are not on a disk yet");
+            tracing::warn!(%error, "cannot sync acknowledged records; will retry");
         }
         if self.writer.armed() == Some(switch.to.0) {
             self.writer.switch();
@@ -154,7 +153,7 @@ impl<F: FileSystem> RollingWriter<F> {
         self.is_begun = true;
         self.has_failed = false;
         let active = self.writer.active_segment();
-        let mut core = lock(&self.shared.core);
+        let mut core = self.shared.core.lock();
         // Another may have been decided on meanwhile.
         core.switch.take_if(|next| next.to == switch.to);
         if let Some(active) = active
@@ -166,6 +165,6 @@ impl<F: FileSystem> RollingWriter<F> {
     }
 
     fn tell(&self, event: Event) {
-        let _ = self.shared.tell(&mut lock(&self.shared.core), event);
+        let _ = self.shared.tell(&mut self.shared.core.lock(), event);
     }
 }

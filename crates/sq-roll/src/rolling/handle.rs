@@ -1,4 +1,4 @@
-//! What others see of a log's rolls, and ask of them.
+//! A handle to inspect and control a log's rolls.
 
 use std::sync::Arc;
 
@@ -6,10 +6,9 @@ use sq_sim::FileSystem;
 
 use super::record::RollRecord;
 use super::shared::{DriverState, Shared};
-use crate::node::lock;
 use crate::{Epoch, Event, SegmentId, State};
 
-/// What others see of a log's rolls, and ask of them. Cheap to clone.
+/// Inspects and controls a log's rolls. Cheap to clone.
 pub struct RollHandle<F: FileSystem> {
     pub(super) shared: Arc<Shared<F>>,
 }
@@ -23,7 +22,7 @@ impl<F: FileSystem> Clone for RollHandle<F> {
 
 impl<F: FileSystem> std::fmt::Debug for RollHandle<F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let core = lock(&self.shared.core);
+        let core = self.shared.core.lock();
         f.debug_struct("RollHandle")
             .field("roll", &core.roll)
             .field("switch", &core.switch)
@@ -33,27 +32,27 @@ impl<F: FileSystem> std::fmt::Debug for RollHandle<F> {
 }
 
 impl<F: FileSystem> RollHandle<F> {
-    /// What the log is doing about its next roll.
+    /// The progress of the next roll.
     pub fn state(&self) -> State {
-        lock(&self.shared.core).roll.state()
+        self.shared.core.lock().roll.state()
     }
 
-    /// The segment that takes appends.
+    /// The active segment.
     pub fn active(&self) -> SegmentId {
-        lock(&self.shared.core).roll.active()
+        self.shared.core.lock().roll.active()
     }
 
     /// The records of the last rolls, the oldest first.
     pub fn records(&self) -> Vec<Arc<RollRecord>> {
-        lock(&self.shared.core).history.records()
+        self.shared.core.lock().history.records()
     }
 
-    /// Ends the active segment, however small, if it holds a record: asks for a successor, and returns
-    /// when the next append, or [`RollingWriter::settle`](super::RollingWriter::settle), goes there, or when
-    /// nobody prepares one any more. No append waits for it.
+    /// Rolls the active segment unless it is empty, without blocking appends. Returns when the next
+    /// append or [`RollingWriter::settle`](super::RollingWriter::settle) will switch, or the driver has
+    /// stopped.
     pub async fn seal(&self) {
         let segment = {
-            let mut core = lock(&self.shared.core);
+            let mut core = self.shared.core.lock();
             if core.switch.is_some() {
                 // One has just ended, and nothing is in the next yet.
                 return;
@@ -65,14 +64,14 @@ impl<F: FileSystem> RollHandle<F> {
         self.until_left(segment).await;
     }
 
-    /// Whether the active segment takes no more than it has to, and ends as soon as there is a successor.
+    /// Whether the active segment ends as soon as a successor is ready.
     pub fn is_ending(&self) -> bool {
-        lock(&self.shared.core).roll.is_ending()
+        self.shared.core.lock().roll.is_ending()
     }
 
-    /// Waits until the active segment is left, if it is to end by hand, as
-    /// [`RollingWriter::apply_retention`](super::RollingWriter::apply_retention) may have asked for, or until nobody
-    /// prepares a successor any more.
+    /// Waits until a requested seal, such as one from
+    /// [`RollingWriter::apply_retention`](super::RollingWriter::apply_retention), has switched segments,
+    /// or the driver has stopped.
     pub async fn left(&self) {
         let segment = self.active();
         self.until_left(segment).await;
@@ -82,7 +81,7 @@ impl<F: FileSystem> RollHandle<F> {
         loop {
             let relief = self.shared.relief.notified();
             {
-                let core = lock(&self.shared.core);
+                let core = self.shared.core.lock();
                 let is_over = core.roll.active() != segment
                     || !core.roll.is_ending() && core.inbox.is_empty()
                     || core.roll.state() == State::Stopped
@@ -96,18 +95,18 @@ impl<F: FileSystem> RollHandle<F> {
         }
     }
 
-    /// A leader of a newer epoch is there: appends fail from now on, and what was prepared is removed.
+    /// Reports a newer leader epoch. Further appends fail and any prepared successor is deleted.
     pub fn fence(&self, epoch: Epoch) {
         self.tell(Event::Fenced { epoch });
     }
 
-    /// The partition is deleted: as [`fence`](Self::fence).
+    /// Reports that the partition is deleted, with the same effect as [`fence`](Self::fence).
     pub fn delete(&self) {
         self.tell(Event::Deleted);
     }
 
     fn tell(&self, event: Event) {
         self.shared
-            .tell_between(&mut lock(&self.shared.core), event);
+            .tell_between(&mut self.shared.core.lock(), event);
     }
 }

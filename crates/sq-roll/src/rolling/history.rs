@@ -1,4 +1,4 @@
-//! What is measured of a log's rolls, and the records that come of it.
+//! Roll measurements and the recent roll records.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

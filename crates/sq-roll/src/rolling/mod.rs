@@ -1,4 +1,4 @@
-//! A log's writer whose segments follow each other by the state machine.
+//! A log writer driven by the roll state machine.
 
 mod calls;
 mod driver;

@@ -1,4 +1,4 @@
-//! What is kept of a roll.
+//! The record of one roll.
 
 use std::time::Duration;
 
@@ -6,16 +6,16 @@ use sq_storage::TopicName;
 
 use crate::{SegmentId, Trigger};
 
-/// A moment of a roll.
+/// The time and segment size at one step of a roll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// When it was, on [`Node::now`](crate::Node::now).
+    /// The time, by [`Node::now`](crate::Node::now).
     pub at: Duration,
-    /// How large the segment was that was written then, in bytes.
+    /// The active segment's size.
     pub bytes: u64,
 }
 
-/// What is kept of a roll.
+/// The timeline and cost of one roll.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RollRecord {
     /// The topic.
@@ -24,39 +24,39 @@ pub struct RollRecord {
     pub partition: u32,
     /// The segment that ended.
     pub from: SegmentId,
-    /// The one that appends went to from then on.
+    /// The successor.
     pub to: SegmentId,
-    /// The first offset that the old one doesn't hold.
+    /// The old segment's exclusive end offset.
     pub end: u64,
-    /// What made it end.
+    /// The cause of the roll.
     pub trigger: Trigger,
-    /// The soft mark was passed, or what else made it end came.
+    /// When the soft mark was passed, or another trigger fired.
     pub soft_mark: Mark,
-    /// A successor was asked for.
+    /// When the successor was requested.
     pub request: Mark,
-    /// It was ready.
+    /// When the successor became ready.
     pub ready: Mark,
-    /// Appends went there from now on.
+    /// When appends switched to the successor.
     pub switch: Mark,
-    /// The same, in milliseconds since the Unix epoch.
+    /// The switch time in milliseconds since the Unix epoch.
     pub switch_wall_ms: u64,
-    /// The old one's end was committed; `None` if another roll came first.
+    /// When the seal was committed; `None` if another roll came first.
     pub sealed: Option<Mark>,
-    /// By how much the old one passed its cap.
+    /// Bytes written past the old segment's cap.
     pub overrun_bytes: u64,
     /// How long appends waited for this roll.
     pub waited: Duration,
     /// From the last acknowledgement in the old segment to the first in the new, as a producer gets
     /// them. `None` where there was no earlier one, or no later one before the next roll.
     pub producer_gap: Option<Duration>,
-    /// From that last acknowledgement until a reader at the tail has the record behind it to read.
+    /// From the old segment's last acknowledgement until the next record was readable.
     pub tail_gap: Option<Duration>,
     /// The median time between two acknowledgements, of the last 64 that were not at a roll.
     pub usual_gap: Option<Duration>,
 }
 
 impl RollRecord {
-    /// From the request to the successor's being ready.
+    /// The time from request to ready.
     pub fn prepared_in(&self) -> Duration {
         self.ready.at.saturating_sub(self.request.at)
     }

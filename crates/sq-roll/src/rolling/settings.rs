@@ -1,37 +1,36 @@
-//! How a log rolls.
+//! Rolling writer settings.
 
 use std::time::Duration;
 
-use crate::{Limits, Patience, SlackSettings};
+use crate::{Limits, RetryPolicy, SlackSettings};
 
-/// When a successor is asked for.
+/// The point at which a successor is requested.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
     /// At the soft mark, so that it is ready at the cap.
     #[default]
     Anticipatory,
-    /// At the cap, where appends then wait for it: what brokers do that do not look ahead. To compare
-    /// with. It differs in [`Limits::reactive`] and in nothing else.
+    /// At the cap, so appends wait for it. A baseline for comparison; see [`Limits::reactive`].
     Reactive,
 }
 
-/// How a log rolls.
+/// Rolling writer settings.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RollSettings {
-    /// When a successor is asked for.
+    /// When to request a successor.
     pub mode: Mode,
     /// The caps of a segment. Its soft marks are sized by `slack`.
     pub limits: Limits,
     /// How the soft mark is placed.
     pub slack: SlackSettings,
-    /// How requests to the source are repeated.
-    pub patience: Patience,
-    /// How long appends wait where there is no room and no successor. Then they fail, each at once, with
-    /// [`Error::NoSuccessor`](sq_storage::Error::NoSuccessor), until there is.
+    /// Retry policy for calls to the source.
+    pub patience: RetryPolicy,
+    /// How long appends wait at the hard limit. After that they fail immediately with
+    /// [`Error::NoSuccessor`](sq_storage::Error::NoSuccessor) until a successor is ready.
     pub longest_wait: Duration,
-    /// What the jitter of the caps is drawn from.
+    /// Seed for the cap jitter.
     pub seed: u64,
-    /// How many records of rolls are kept.
+    /// The number of roll records to keep.
     pub kept_records: usize,
 }
 
@@ -42,7 +41,7 @@ impl RollSettings {
             mode: Mode::Anticipatory,
             limits,
             slack: SlackSettings::default(),
-            patience: Patience::default(),
+            patience: RetryPolicy::default(),
             longest_wait: Duration::from_secs(5),
             seed: 0,
             kept_records: 128,

@@ -1,10 +1,11 @@
-//! What the writer of a log and its driver share.
+//! State shared by the writer and its driver.
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sq_sim::FileSystem;
 use sq_storage::{Prepared, SegmentIds};
 use tokio::sync::Notify;
@@ -12,7 +13,6 @@ use tokio::sync::Notify;
 use super::history::History;
 use super::record::Mark;
 use super::settings::{Mode, RollSettings};
-use crate::node::lock;
 use crate::{
     Action, Event, Limits, Node, Refusal, Request, Roll, Seal, SegmentId, Slack, State, Switch,
     Ticket,
@@ -286,7 +286,7 @@ impl<F: FileSystem> Shared<F> {
     /// All that was acknowledged is durable. Who waits next does so for the whole time, unless appends still have
     /// nowhere to go.
     pub(super) fn synced(&self) {
-        let mut core = lock(&self.core);
+        let mut core = self.core.lock();
         if !core.needs_successor() {
             core.stalled_since = None;
         }
@@ -318,7 +318,7 @@ impl<F: FileSystem> Shared<F> {
     /// most for ever. `None` if the log is closed.
     pub(super) fn take_work(&self, work: &mut VecDeque<Work>) -> Option<Duration> {
         let now = self.node.now();
-        let mut core = lock(&self.core);
+        let mut core = self.core.lock();
         if core.is_closed {
             return None;
         }
@@ -343,7 +343,7 @@ impl<F: FileSystem> Shared<F> {
     }
 
     pub(super) fn close(&self) {
-        lock(&self.core).is_closed = true;
+        self.core.lock().is_closed = true;
         self.news.notify_one();
         self.relief.notify_waiters();
     }
@@ -382,7 +382,7 @@ pub(super) struct Crossing<F: FileSystem>(pub(super) Arc<Shared<F>>);
 
 impl<F: FileSystem> Drop for Crossing<F> {
     fn drop(&mut self) {
-        let mut core = lock(&self.0.core);
+        let mut core = self.0.core.lock();
         core.is_crossing = false;
         let held = std::mem::take(&mut core.held);
         core.work.extend(held);
@@ -408,7 +408,7 @@ impl<F: FileSystem> Placed<F> {
 impl<F: FileSystem> Drop for Placed<F> {
     fn drop(&mut self) {
         if let Some(shared) = &self.0 {
-            let mut core = lock(&shared.core);
+            let mut core = shared.core.lock();
             core.was_dropped = true;
             shared.withdraw(&mut core);
         }

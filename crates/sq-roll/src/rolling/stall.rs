@@ -1,4 +1,4 @@
-//! Appends that wait for a successor.
+//! Write stalls and pacing of successor preparation.
 
 use std::time::Duration;
 
@@ -8,7 +8,6 @@ use sq_storage::Pace;
 
 use super::shared::{Core, DriverState, Shared};
 use crate::State;
-use crate::node::lock;
 
 /// Why appends wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +25,7 @@ impl<F: FileSystem> Shared<F> {
         loop {
             let relief = self.relief.notified();
             {
-                let mut core = lock(&self.core);
+                let mut core = self.core.lock();
                 let is_relieved = stall.is_over(&core);
                 if is_relieved || self.gives_up(&mut core) {
                     let waited = self.node.now().saturating_sub(began);
@@ -74,7 +73,7 @@ impl<F: FileSystem> Pace for Shared<F> {
     /// It ends as soon as the successor is needed, or another log waits for its turn to make one's file.
     async fn pause(&self, pieces: u64) {
         let hurry = self.hurry.notified();
-        let due = self.due(&lock(&self.core));
+        let due = self.due(&self.core.lock());
         let began = self.node.now();
         let Some(pause) = pause(due.saturating_sub(began), pieces) else {
             return;
@@ -85,7 +84,7 @@ impl<F: FileSystem> Pace for Shared<F> {
             () = self.node.crowded() => {}
             () = self.node.clock().sleep(pause) => {}
         }
-        lock(&self.core).paused += self.node.now().saturating_sub(began);
+        self.core.lock().paused += self.node.now().saturating_sub(began);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Appends: where they go, and what they wait for.
+//! The append path of a rolling log.
 
 use std::sync::Arc;
 
@@ -13,39 +13,25 @@ use super::history::History;
 use super::settings::RollSettings;
 use super::shared::{Crossing, DriverState, Placed, Shared};
 use super::stall::Stall;
-use crate::node::lock;
 use crate::{
     Epoch, Event, Node, Refusal, Roll, SegmentId, Slack, Start, State, SuccessorSource, Switch,
 };
 
-/// The writer of a log that goes on in the next segment without a wait: a successor is prepared before
-/// the active segment is full, and the append that would pass the cap goes there like any other, with
-/// one write and one sync.
+/// A log writer that prepares the next segment in advance, so the append that crosses the cap needs only
+/// one write and one sync. [`RollingLog`](crate::RollingLog) sets one up with defaults.
 ///
-/// What has to be done meanwhile is the [`Driver`]'s, which shares the state machine with this, behind
-/// a lock that nobody holds while something is waited for. An append asks the machine where it goes,
-/// and makes a switch that it has decided on; there is nothing else on its way. It waits only where
-/// the segment is at its hard limit, or takes no further write since one failed, and no successor is
-/// ready: for at most [`RollSettings::longest_wait`], and then it has appended nothing.
+/// Run its [`Driver`] in the background. Run the WAL's [`Maintenance`](sq_storage::Maintenance) there
+/// too ([`MaintenanceMode::Handed`](sq_storage::MaintenanceMode::Handed)), or appends do that work.
 ///
-/// What a roll leaves to be done for the files is the writer's
-/// [`Maintenance`](sq_storage::Maintenance): have somebody else run that as well
-/// ([`MaintenanceMode::Handed`](sq_storage::MaintenanceMode::Handed)), or an append does it.
+/// An append waits only if no successor is ready and the segment has failed or is at its hard limit.
+/// After [`RollSettings::longest_wait`] it fails and has written nothing.
 ///
-/// A write or sync that fails is made again on the successor, at the same offsets. It is an error only
-/// where there is none in time, or where several files in a row fail. What a full disk has no room for goes
-/// there only if the successor is ready, and so has its room already; else it is an error at once, and the
-/// segment goes on.
+/// A failed write or sync is retried on the successor at the same offsets. It becomes an error if no
+/// successor arrives in time or several files fail in a row. On a full disk the write moves to the
+/// successor only if that is already allocated; otherwise it fails at once and the segment stays active.
 ///
-/// [`writer_mut`](Head::writer_mut) is for what leaves the log's end where it is. Once that was moved, as by
-/// [`WalWriter::truncate_from`], appends fail with [`Error::Stopped`]: the log has to be opened again.
-///
-/// ```text
-///  append ──▶ machine ──▶ WalWriter: write, sync      (the caller's, or a log's turn)
-///                │  ▲
-///       requests ▼  │ answers
-///              Driver ──▶ SuccessorSource, file        (a task)
-/// ```
+/// Do not move the log end through [`writer_mut`](Head::writer_mut). After [`WalWriter::truncate_from`],
+/// appends fail with [`Error::Stopped`] until the log is reopened.
 pub struct RollingWriter<F: FileSystem> {
     pub(super) writer: WalWriter<F>,
     pub(super) shared: Arc<Shared<F>>,
@@ -73,8 +59,8 @@ struct Place {
 }
 
 impl Start {
-    /// Where a log goes on whose writer was just opened: in the segment that it has, or in a fresh one.
-    /// A source that others know of the segments from can know better.
+    /// Resumes a newly opened writer in its active segment, or in a fresh one. With external metadata,
+    /// also set `unsealed` and `prepared`.
     pub fn resume<F: FileSystem>(writer: &WalWriter<F>, epoch: Epoch) -> Self {
         let next = writer.next_offset();
         let Some(active) = writer.active_segment() else {
@@ -91,8 +77,8 @@ impl Start {
 }
 
 impl<F: FileSystem> RollingWriter<F> {
-    /// A writer that goes on from `start`, and its driver, which prepares files through `fs`: where the
-    /// writer's file system blocks the thread it is called on, one that does not.
+    /// Creates the writer and its driver. The driver prepares files through `fs`, which should not block
+    /// the calling thread.
     pub fn new<S: SuccessorSource>(
         mut writer: WalWriter<F>,
         start: Start,
@@ -133,13 +119,13 @@ impl<F: FileSystem> RollingWriter<F> {
         (writer, driver)
     }
 
-    /// What others see of the rolls, and ask of them.
+    /// A handle to inspect and control rolls.
     pub fn handle(&self) -> RollHandle<F> {
         let shared = Arc::clone(&self.shared);
         RollHandle { shared }
     }
 
-    /// Makes a switch that was decided on, such as by [`RollHandle::seal`]. The next append would do so.
+    /// Performs a pending switch, such as one from [`RollHandle::seal`], without waiting for an append.
     ///
     /// # Errors
     /// As for an append.
@@ -147,16 +133,14 @@ impl<F: FileSystem> RollingWriter<F> {
         self.take_over().await.map(drop)
     }
 
-    /// [`WalWriter::apply_retention`] that no append waits for. A segment that takes appends and of which nothing
-    /// is to be kept, or was deleted already, goes on, emptied, until the source knows of a successor; a later call lets
-    /// go of it then. The successor's file is left to the append that goes there: a log that nobody writes to any more
-    /// keeps none.
+    /// Like [`WalWriter::apply_retention`], but never waits for the source.
     ///
-    /// Such an end takes the source's time. Where `may_end` is false the segment is emptied and no successor asked for,
-    /// which is left to a later call. [`RollHandle::left`](super::RollHandle::left) waits for it.
+    /// A fully expired active segment is emptied. If `may_end` is set, a successor is also requested
+    /// ([`RollHandle::left`] waits for it) and a later call deletes the segment. The next append creates
+    /// the successor's file, so an idle log keeps none.
     ///
     /// # Errors
-    /// As there; the next call goes on with it.
+    /// As for [`WalWriter::apply_retention`]. The next call resumes the work.
     pub async fn apply_retention(&mut self, retention: &Retention, may_end: bool) -> Result<()> {
         let expiry = self.writer.expiry(retention).await;
         match expiry.or_else(|| self.expiry_of_nothing()) {
@@ -164,7 +148,7 @@ impl<F: FileSystem> RollingWriter<F> {
                 self.sync_writer().await?;
                 self.writer.advance_start(expiry.purge_to).await?;
                 if may_end {
-                    let mut core = lock(&self.shared.core);
+                    let mut core = self.shared.core.lock();
                     let _ = self.shared.tell(&mut core, Event::SealRequested);
                 }
                 Ok(())
@@ -199,7 +183,7 @@ impl<F: FileSystem> RollingWriter<F> {
     async fn make_room(&mut self) {
         let nothing = self.expiry_of_nothing().filter(|_| !self.is_in_step());
         if let Err(error) = self.writer.expire(nothing).await {
-            tracing::warn!(%error, "an emptied segment still takes room on a full disk");
+            tracing::warn!(%error, "disk full and cannot delete an expired segment");
         }
     }
 
@@ -209,7 +193,7 @@ impl<F: FileSystem> RollingWriter<F> {
         if self.writer.active_segment().is_some() || !self.is_bare() {
             return;
         }
-        let mut core = lock(&self.shared.core);
+        let mut core = self.shared.core.lock();
         let next = core.switch.as_ref().map(|switch| switch.to);
         if core
             .prepared
@@ -222,7 +206,7 @@ impl<F: FileSystem> RollingWriter<F> {
 
     /// Asks the machine for a place for as many of `frames` as fit one segment, and at least for so many.
     fn place(&mut self, frames: &[Append], at_least: usize) -> Result<Place, Refusal> {
-        let mut core = lock(&self.shared.core);
+        let mut core = self.shared.core.lock();
         let limits = self.shared.limits(&core.slack);
         core.roll.set_limits(limits);
         let room = core.roll.room();
@@ -266,7 +250,7 @@ impl<F: FileSystem> RollingWriter<F> {
             return Ok(());
         }
         let now = self.shared.node.now();
-        if lock(&self.shared.core).roll.switches_for(now, bytes) {
+        if self.shared.core.lock().roll.switches_for(now, bytes) {
             self.sync_writer().await?;
         }
         Ok(())
@@ -284,7 +268,7 @@ impl<F: FileSystem> RollingWriter<F> {
 
     fn tell_durable(&self) {
         let end = self.writer.durable_offset();
-        let mut core = lock(&self.shared.core);
+        let mut core = self.shared.core.lock();
         let segment = core.roll.active();
         let _ = self.shared.tell(&mut core, Event::Durable { segment, end });
     }
@@ -294,7 +278,7 @@ impl<F: FileSystem> RollingWriter<F> {
         let count = Head::append(&mut self.writer, frames).await?;
         let (bytes, records) = size(frames.get(count..).unwrap_or_default());
         let end = self.writer.durable_offset();
-        let mut core = lock(&self.shared.core);
+        let mut core = self.shared.core.lock();
         let (placed, _) = core.placed.take().unwrap_or_default();
         if records > 0 {
             let withdrawn = Event::Withdrawn { bytes, records };
@@ -346,13 +330,13 @@ impl<F: FileSystem> RollingWriter<F> {
             match written {
                 Ok(count) => return Ok(count),
                 Err(error) => {
-                    self.shared.withdraw(&mut lock(&self.shared.core));
+                    self.shared.withdraw(&mut self.shared.core.lock());
                     if !self.is_in_step() {
                         self.has_failed = true;
                     } else if !self.leaves_for_room(&error) {
                         return Err(error);
                     }
-                    tracing::warn!(%error, "a segment ends before its time");
+                    tracing::warn!(%error, "write failed; rolling to a new segment");
                     failure = Some(error);
                 }
             }
@@ -364,7 +348,7 @@ impl<F: FileSystem> RollingWriter<F> {
     fn leaves_for_room(&self, error: &Error) -> bool {
         let reserve = self.writer.config().reserve.as_ref();
         let is_refused = reserve.is_some_and(Reserve::is_given_back);
-        let mut core = lock(&self.shared.core);
+        let mut core = self.shared.core.lock();
         let is_ready = core.roll.state() == State::Armed;
         if is_refused || !is_ready || !matches!(error, Error::Write { .. }) {
             return false;
@@ -443,7 +427,7 @@ impl<F: FileSystem> Head<F> for RollingWriter<F> {
                 Err(error) if self.is_in_step() => return Err(error),
                 // No successor comes any more.
                 Err(_) if self.is_stopped() => {
-                    return Err(self.stopped("another leads it, or it is deleted"));
+                    return Err(self.stopped("the leader is fenced or the partition is deleted"));
                 }
                 Err(error) => failure = Some(error),
                 Ok(()) => {}
@@ -456,7 +440,7 @@ impl<F: FileSystem> Head<F> for RollingWriter<F> {
     async fn close(mut self) -> Result<()> {
         // What a failed sync left in memory may need the driver to find it a place. However long others waited for
         // that in vain, this is its last chance.
-        lock(&self.shared.core).stalled_since = None;
+        self.shared.core.lock().stalled_since = None;
         let synced = self.sync().await;
         let Self {
             writer,
@@ -467,14 +451,14 @@ impl<F: FileSystem> Head<F> for RollingWriter<F> {
         drop(closing);
         loop {
             let gone = shared.relief.notified();
-            let is_running = lock(&shared.core).driver == DriverState::Running;
+            let is_running = shared.core.lock().driver == DriverState::Running;
             if !is_running {
                 break;
             }
             gone.await;
         }
         // Removed by the writer as it closes.
-        drop(lock(&shared.core).prepared.take());
+        drop(shared.core.lock().prepared.take());
         let closed = writer.close().await;
         synced.and(closed)
     }

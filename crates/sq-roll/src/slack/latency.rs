@@ -1,4 +1,4 @@
-//! How long preparations take.
+//! Preparation latency statistics.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,8 +8,8 @@ const REMEMBERED: usize = 1024;
 /// Fewer than these say little.
 const ENOUGH: usize = 8;
 
-/// How long the last preparations took, from the try that succeeded to ready, including how long they waited
-/// for their turn. One for each node is best: a partition rolls too seldom to learn from itself.
+/// Recent latencies of successful preparations, including queueing. Share one per node: a single
+/// partition rolls too rarely to give enough samples.
 #[derive(Clone, Debug, Default)]
 pub struct Latencies {
     last: VecDeque<Duration>,
@@ -20,7 +20,7 @@ pub struct Latencies {
 }
 
 impl Latencies {
-    /// Takes a preparation into account.
+    /// Adds a sample.
     pub fn observe(&mut self, latency: Duration) {
         if self.last.len() == REMEMBERED
             && let Some(oldest) = self.last.pop_front()
@@ -33,8 +33,7 @@ impl Latencies {
         self.sorted.insert(at, latency);
     }
 
-    /// Something took so long that a preparation waits for as well, and so takes at least as long. It
-    /// counts until enough preparations were observed.
+    /// Sets a lower bound on the latency, used until there are enough samples.
     pub fn hint(&mut self, latency: Duration) {
         self.hint = Some(latency);
     }

@@ -1,4 +1,4 @@
-//! How far below the cap the soft mark is.
+//! Sizing of the slack between the soft mark and the cap.
 
 mod latency;
 mod rate;
@@ -32,7 +32,7 @@ pub struct Slack {
 }
 
 impl Slack {
-    /// For a segment that begins now. `configured` has the caps; its soft marks count for nothing.
+    /// Starts at a new segment. The soft marks in `configured` are ignored.
     pub fn new(settings: SlackSettings, configured: Limits, seed: u64, segment: SegmentId) -> Self {
         let draw = share(seed, segment);
         Self {
@@ -45,20 +45,20 @@ impl Slack {
         }
     }
 
-    /// Takes a write into account.
+    /// Records a write.
     pub fn appended(&mut self, now: Duration, bytes: u64) {
         self.rate.appended(now, bytes);
         self.largest_frame = self.largest_frame.max(bytes);
     }
 
-    /// The next segment was switched to.
+    /// Records a switch to segment `to`.
     pub fn switched(&mut self, to: SegmentId) {
         self.rate.segment_ended();
         self.draw = share(self.seed, to);
         self.largest_frame /= 2;
     }
 
-    /// Where this segment's marks are by what is known now. Its caps never change.
+    /// The active segment's limits from current measurements. Only the soft marks vary.
     pub fn limits(&self, latencies: &Latencies) -> Limits {
         let configured = self.configured;
         let keep = 1.0 - self.settings.jitter() * self.draw;
@@ -111,8 +111,7 @@ impl Slack {
         }
     }
 
-    /// When a segment of that size and age will be at its cap if it goes on like this, at the latest.
-    /// Preparations that wait are ordered by it.
+    /// Estimates when the segment reaches its cap. Queued preparations are ordered by this time.
     pub fn due(&self, now: Duration, limits: &Limits, bytes: u64, age: Duration) -> Duration {
         let left = as_f64(limits.cap_bytes.saturating_sub(bytes));
         let rate = self.write_rate();
@@ -121,7 +120,7 @@ impl Slack {
         now.saturating_add(full.min(limits.cap_age.saturating_sub(age)))
     }
 
-    /// The rate to be ready for, over the next second, in bytes a second.
+    /// The write rate to plan for over the next second, in bytes per second.
     pub fn write_rate(&self) -> f64 {
         self.rate.estimate(Duration::from_secs(1))
     }

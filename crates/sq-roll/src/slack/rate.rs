@@ -1,4 +1,4 @@
-//! How fast a segment is written.
+//! Write rate estimation.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a user can say about the slack.
+//! Slack settings.
 
 use std::ops::RangeInclusive;
 use std::str::FromStr;
@@ -13,7 +13,7 @@ pub enum SoftMark {
 }
 
 impl SoftMark {
-    /// Where the soft mark is as long as nothing was measured.
+    /// The fraction used until measurements exist.
     pub const FALLBACK: f64 = 0.9;
 }
 
@@ -51,20 +51,20 @@ impl std::fmt::Display for InvalidSoftMark {
 
 impl std::error::Error for InvalidSoftMark {}
 
-/// How the slack is sized. Shares outside 0 to 1 count as the nearer of the two.
+/// Slack settings. Fractions are clamped to the range 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct SlackSettings {
     /// Where the soft mark is.
     pub soft_mark: SoftMark,
-    /// Which of the past preparations is counted on, as a share of them.
+    /// The preparation latency percentile to plan for, as a fraction.
     pub percentile: f64,
-    /// How often over the slack covers a preparation of that length. At least 1.
+    /// The safety factor applied to that latency. At least 1.
     pub safety: f64,
-    /// The least slack, as a share of the cap.
+    /// The minimum slack, as a fraction of the cap.
     pub least: f64,
-    /// The most slack, as a share of the cap.
+    /// The maximum slack, as a fraction of the cap.
     pub most: f64,
-    /// By how much a segment's cap can be lower than the configured one, as a share of it.
+    /// The maximum random reduction of a segment's cap, as a fraction.
     pub jitter: f64,
 }
 

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use sq_roll::{
-    Action, Epoch, Event, Limits, Patience, PrepareFailure, Refusal, Roll, SegmentId, Start,
+    Action, Epoch, Event, Limits, PrepareFailure, Refusal, RetryPolicy, Roll, SegmentId, Start,
     Switch, Ticket,
 };
 
 pub(crate) const EPOCH: Epoch = Epoch(3);
 pub(crate) const FIRST: SegmentId = SegmentId(1);
-pub(crate) const PATIENCE: Patience = Patience {
+pub(crate) const PATIENCE: RetryPolicy = RetryPolicy {
     answer: Duration::from_secs(5),
     pause: Duration::from_millis(100),
     longest_pause: Duration::from_secs(1),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sq_roll::{
-    Action, Epoch, Event, Fence, Limits, Patience, Roll, SegmentId, Start, State, Switch, Ticket,
+    Action, Epoch, Event, Fence, Limits, RetryPolicy, Roll, SegmentId, Start, State, Switch, Ticket,
 };
 
 use super::Bounds;
@@ -104,7 +104,7 @@ const LIMITS: Limits = Limits {
 };
 
 /// Time stands still, and every answer is overdue.
-const PATIENCE: Patience = Patience {
+const PATIENCE: RetryPolicy = RetryPolicy {
     answer: Duration::ZERO,
     pause: Duration::ZERO,
     longest_pause: Duration::ZERO,

@@ -5,7 +5,7 @@ use std::collections::BinaryHeap;
 use std::time::Duration;
 
 use sq_roll::{
-    Action, Epoch, Event, Latencies, Limits, Patience, Preparations, Roll, SegmentId, Slack,
+    Action, Epoch, Event, Latencies, Limits, Preparations, RetryPolicy, Roll, SegmentId, Slack,
     SlackSettings, SoftMark, Start, State, Ticket,
 };
 
@@ -121,7 +121,12 @@ impl World {
             let slack = Slack::new(settings, scenario.limits, scenario.seed, segment);
             let start = Start::empty(Epoch(1), segment, 0);
             Partition {
-                roll: Roll::new(start, scenario.limits, Patience::default(), Duration::ZERO),
+                roll: Roll::new(
+                    start,
+                    scenario.limits,
+                    RetryPolicy::default(),
+                    Duration::ZERO,
+                ),
                 slack,
                 tick: None,
                 refused: false,
