@@ -84,6 +84,7 @@ mod mutants;
 
 mod action;
 mod compat;
+mod embedded;
 mod event;
 mod fence;
 mod id;
@@ -97,6 +98,7 @@ mod source;
 
 pub use action::{Action, Refusal, Switch, Trigger};
 pub use compat::Patience;
+pub use embedded::{Entry, LogError, LogOptions, RollingLog, Tail};
 pub use event::{Event, PrepareFailure};
 pub use fence::Fence;
 pub use id::{Epoch, SegmentId, Ticket};
