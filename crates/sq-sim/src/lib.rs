@@ -127,6 +127,7 @@ mod fs;
 mod memory;
 mod os;
 mod step;
+mod test_depth;
 mod virtual_clock;
 
 pub use clock::{Clock, Instant, SystemClock};
@@ -139,4 +140,5 @@ pub use memory::{
 };
 pub use os::OsFileSystem;
 pub use step::poll_n_then_drop;
+pub use test_depth::{test_sample, test_scale};
 pub use virtual_clock::VirtualClock;

@@ -113,7 +113,7 @@ async fn run(seed: u64) -> u64 {
 fn a_reader_goes_back_to_the_first_record_that_is_another() {
     block_on(async {
         let mut back = 0;
-        for seed in 0..200 {
+        for seed in 0..sq_sim::test_scale(20, 200) {
             back += run(seed).await;
         }
         assert!(back > 0, "nothing that was read was ever lost");

@@ -202,7 +202,7 @@ async fn run(seed: u64) {
 #[test]
 fn every_record_is_stored_once_whatever_fails() {
     block_on(async {
-        for seed in 0..300 {
+        for seed in 0..sq_sim::test_scale(10, 300) {
             run(seed).await;
         }
     });

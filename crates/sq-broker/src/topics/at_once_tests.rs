@@ -92,7 +92,7 @@ fn records_that_are_deleted_at_any_point_of_a_roll_disturb_none() {
         let delays = [Duration::ZERO, Duration::from_millis(30)];
         for (records, delay) in (1..14).flat_map(|records| delays.map(|delay| (records, delay))) {
             for to in [DeleteTo::Offset(records / 2), DeleteTo::End] {
-                for stop in [None, Some(Keep::None), Some(Keep::Mixed)] {
+                for stop in sq_sim::test_sample(13, [None, Some(Keep::None), Some(Keep::Mixed)]) {
                     let (fs, clock) = (disk(records).await, VirtualClock::new());
                     let broker = start(&fs, &clock, 1, delay).await;
                     let topic = create(&clock, &broker).await;
@@ -138,7 +138,7 @@ fn a_log_that_was_emptied_goes_on_after_any_stop() {
             ..Retention::default()
         };
         for stop in [None, Some(Keep::None), Some(Keep::Mixed)] {
-            for records in 1..10 {
+            for records in sq_sim::test_sample(3, 1..10) {
                 let (fs, clock) = (disk(records).await, VirtualClock::new());
                 let mut next = 0;
                 for life in 0..4 {
@@ -172,7 +172,7 @@ fn a_log_that_was_emptied_goes_on_after_any_stop() {
 fn a_topic_that_is_deleted_in_the_middle_of_a_roll_leaves_nothing_to_the_next_of_its_name() {
     block_on(async {
         let delay = Duration::from_millis(200);
-        for records in 1..12 {
+        for records in sq_sim::test_sample(4, 1..12) {
             let (fs, clock) = (disk(records).await, VirtualClock::new());
             let broker = start(&fs, &clock, 1, delay).await;
             let topic = create(&clock, &broker).await;

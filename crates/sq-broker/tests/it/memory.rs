@@ -15,8 +15,8 @@ use tokio::task::JoinSet;
 
 use crate::alloc;
 use crate::support::{
- self,    Batch, Client, FETCH, METADATA, PRODUCE, TestBroker, block_on, encode, fetch, fetch_partition,
-    produce,
+    self, Batch, Client, FETCH, METADATA, PRODUCE, TestBroker, block_on, encode, fetch,
+    fetch_partition, produce,
 };
 
 const MIB: usize = 1 << 20;
@@ -35,7 +35,10 @@ fn in_own_process(test: impl Future<Output = ()>) {
         .unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && stdout.contains(" 1 passed"), "{stdout}{stderr}");
+    assert!(
+        output.status.success() && stdout.contains(" 1 passed"),
+        "{stdout}{stderr}"
+    );
 }
 
 /// Takes a response and keeps nothing of it: its length in bytes.

@@ -512,7 +512,7 @@ fn a_log_that_is_written_to_is_not_told_to_be_damaged() {
                 }
             }
         });
-        for _ in 0..100 {
+        for _ in 0..sq_sim::test_scale(10, 100) {
             let data_dir = dir.path().to_owned();
             let verify = move || output(&["segment", "verify", data_dir.to_str().unwrap()]);
             let verified = tokio::task::spawn_blocking(verify).await.unwrap();

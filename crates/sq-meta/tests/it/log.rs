@@ -108,7 +108,7 @@ fn what_was_answered_is_there_after_a_restart_of_any_kind() {
 #[test]
 fn a_crash_after_any_operation_of_a_start_or_a_submission_loses_nothing_answered() {
     let ids = |log: &Log| log.state().next_producer_id();
-    for at in (0..400).step_by(3) {
+    for at in sq_sim::test_sample(5, (0..400).step_by(3)) {
         let fs = InMemoryFileSystem::new(at);
         fs.crash_after(at);
         let mut answered = 0;

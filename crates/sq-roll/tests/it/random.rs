@@ -56,7 +56,7 @@ fn answer_everything(leader: &mut Leader) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1_000))]
+    #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(64, 1_000)))]
 
     /// Offsets are given once and in order, what is acknowledged grows, a segment passes its hard limit
     /// by no append, one successor exists at a time, and a seal is the same each time.

@@ -122,6 +122,8 @@ impl Run {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(32, 256)))]
+
     /// Bytes that were synced and not changed since are there after any power loss; a read sees
     /// what was written; everything stays if all is kept.
     #[test]

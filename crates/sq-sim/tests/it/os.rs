@@ -326,7 +326,7 @@ impl Side {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(8, 64)))]
 
     /// Without faults the simulated file system answers as the real one does, also where it
     /// refuses.
@@ -386,7 +386,7 @@ fn overwrite(content: &mut Vec<u8>, offset: u64, data: &[u8]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(8, 64)))]
 
     /// A direct write goes to whole pages, of which most begin with what an earlier write left there.
     #[test]

@@ -322,8 +322,8 @@ fn reopens_where_it_left_off() {
     // After a crash at every operation, and a second one at every operation of the recovery.
     assert!(operations > 40);
     for stop in Stop::ALL {
-        for at in 0..operations {
-            for again in 0.. {
+        for at in sq_sim::test_sample(8, 0..operations) {
+            for again in sq_sim::test_sample(9, 0..) {
                 if !crash_twice(stop, at, again) {
                     break;
                 }
@@ -527,8 +527,8 @@ fn a_recovery_that_is_cut_short_leaves_the_log_of_an_undisturbed_one() {
             stop.strike(&machine.fs);
             machine.fs.crash_after(u64::MAX);
             let undisturbed = content(&twin(&machine, true).open().await).await;
-            for again in Stop::ALL {
-                for operations in 0.. {
+            for again in sq_sim::test_sample(9, Stop::ALL) {
+                for operations in sq_sim::test_sample(7, 0..) {
                     let twin = twin(&machine, true);
                     twin.fs.crash_after(operations);
                     drop(twin.try_open().await);
@@ -545,5 +545,5 @@ fn a_recovery_that_is_cut_short_leaves_the_log_of_an_undisturbed_one() {
             }
         });
     }
-    assert!(cut_short > 1000, "{cut_short}");
+    assert!(cut_short > sq_sim::test_scale(15, 1000), "{cut_short}");
 }

@@ -101,12 +101,15 @@ async fn compare(bytes: &[u8], pool: bool) {
 fn a_file_that_is_read_ahead_opens_as_any_other() {
     block_on(async {
         let mut rng = StdRng::seed_from_u64(1);
-        for (largest, total) in [
-            (1_000, 6 << 20),
-            (40_000, 6 << 20),
-            (300_000, 9 << 20),
-            (MAX_FRAME - 64, 20 << 20),
-        ] {
+        for (largest, total) in sq_sim::test_sample(
+            4,
+            [
+                (1_000, 6 << 20),
+                (40_000, 6 << 20),
+                (300_000, 9 << 20),
+                (MAX_FRAME - 64, 20 << 20),
+            ],
+        ) {
             let bytes = segment_bytes(&mut rng, largest, total).await;
             for pool in [false, true] {
                 compare(&bytes, pool).await;

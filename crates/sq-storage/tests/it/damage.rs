@@ -613,7 +613,7 @@ fn every_flipped_bit_is_noticed_or_harmless() {
             .collect::<Vec<_>>()
     });
     for (hit, (path, bytes)) in files.iter().enumerate() {
-        for bit in 0..bytes.len() * 8 {
+        for bit in sq_sim::test_sample(131, 0..bytes.len() * 8) {
             if bit / 8 > 1000 && bit % 97 != 0 {
                 continue; // Within the padding a sample will do.
             }

@@ -151,7 +151,7 @@ fn no_flipped_bit_of_an_index_shows_in_what_is_read() {
     block_on(async {
         let machine = sealed().await;
         let good = machine.fs.read_file(index(0)).unwrap();
-        for bit in 0..good.len() * 8 {
+        for bit in sq_sim::test_sample(37, 0..good.len() * 8) {
             machine.fs.write_file(index(0), good.clone()).unwrap();
             machine
                 .fs
@@ -193,7 +193,7 @@ fn an_index_that_can_not_be_written_is_missed_by_nobody() {
 fn an_index_may_get_lost_in_a_crash_and_no_other_is_taken_for_it() {
     block_on(async {
         for stop in Stop::ALL {
-            for after in 0..40 {
+            for after in sq_sim::test_sample(16, 0..40) {
                 let machine = Machine::new(92);
                 let mut log = machine.open().await;
                 for n in 0..RECORDS {

@@ -48,7 +48,7 @@ fn numbered(end: u64) -> Vec<Vec<u8>> {
 fn what_was_acknowledged_an_interval_ago_survives_any_crash() {
     // Elsewhere the default was to sync every two minutes, and nothing said so.
     let mut lost = 0;
-    for seed in 0..400 {
+    for seed in 0..sq_sim::test_scale(100, 400) {
         block_on(async {
             let machine = machine(seed);
             let mut log = machine.open().await;
@@ -222,7 +222,10 @@ fn what_was_refused_never_comes_back_in_the_place_of_what_was_acknowledged() {
         .into_iter()
         .chain(dropped)
     {
-        for (seed, stop) in (0..40).flat_map(|seed| Stop::ALL.map(|stop| (seed, stop))) {
+        for (seed, stop) in sq_sim::test_sample(
+            13,
+            (0..40).flat_map(|seed| Stop::ALL.map(|stop| (seed, stop))),
+        ) {
             what_was_refused_stays_away(seed, refusal, stop);
         }
     }

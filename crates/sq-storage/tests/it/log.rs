@@ -111,7 +111,7 @@ async fn check<F: FileSystem>(reader: &LogReader<F>, told: &[Vec<u64>]) {
 fn hundreds_of_thousands_of_appends_from_many_threads_each_get_their_own_offset() {
     let dir = std::path::Path::new("/data");
     for (config, threads, each) in [
-        (LogConfig::default(), 32, 5_000),
+        (LogConfig::default(), 32, sq_sim::test_scale(100, 5_000)),
         (
             LogConfig {
                 queue_entries: 3,
@@ -120,7 +120,7 @@ fn hundreds_of_thousands_of_appends_from_many_threads_each_get_their_own_offset(
                 ..LogConfig::default()
             },
             16,
-            5_000,
+            sq_sim::test_scale(100, 5_000),
         ),
     ] {
         let fs = sq_sim::InMemoryFileSystem::new(1);

@@ -236,13 +236,13 @@ fn live_all(seeds: std::ops::Range<u64>, threads: u64, executor: impl Fn(u64) ->
 
 #[test]
 fn every_call_ends_in_any_order_of_tasks() {
-    live_all(0..400, 0, |_| Executor::Inline);
+    live_all(0..sq_sim::test_scale(40, 400), 0, |_| Executor::Inline);
 }
 
 #[test]
 fn every_call_ends_beside_threads() {
     let threads = Executor::Threads(AppendThreads::start(2).unwrap());
-    live_all(0..100, 3, |seed| match seed % 2 {
+    live_all(0..sq_sim::test_scale(16, 100), 3, |seed| match seed % 2 {
         0 => Executor::Inline,
         _ => threads.clone(),
     });

@@ -18,7 +18,10 @@ use crate::support::{Machine, Stop, block_on, is_crash, values};
 const INTERVAL: Duration = Duration::from_millis(40);
 /// How much time passes at once, at most. What is due by then is done at its end, and may be cut short.
 const TICK: Duration = Duration::from_millis(25);
-const SEEDS: u64 = 160;
+fn seed_count() -> u64 {
+    sq_sim::test_scale(12, 160)
+}
+
 const STEPS: usize = 120;
 
 /// What was submitted since the log was opened.
@@ -276,14 +279,14 @@ fn live(seed: u64) -> usize {
 
 #[test]
 fn many_callers_lose_nothing_that_was_acknowledged_and_keep_their_order() {
-    let lost: usize = (0..SEEDS).step_by(2).map(live).sum();
+    let lost: usize = (0..seed_count()).step_by(2).map(live).sum();
     assert_eq!(lost, 0);
-    println!("{} steps", SEEDS as usize / 2 * STEPS);
+    println!("{} steps", seed_count() as usize / 2 * STEPS);
 }
 
 #[test]
 fn many_callers_lose_no_more_than_an_interval_where_that_is_the_policy() {
-    let lost: usize = (1..SEEDS).step_by(2).map(live).sum();
+    let lost: usize = (1..seed_count()).step_by(2).map(live).sum();
     assert!(lost > 0, "nothing was ever at risk");
     println!("{lost} of what was acknowledged and not synced was lost");
 }

@@ -353,10 +353,9 @@ fn stopped_at(stop: Stop, at: u64) -> bool {
 #[test]
 fn a_crash_between_any_two_operations_of_it_loses_nothing() {
     for stop in Stop::ALL {
-        let mut at = 0;
-        while stopped_at(stop, at) {
-            at += 1;
-        }
+        let at = sq_sim::test_sample(8, 0..)
+            .find(|&at| !stopped_at(stop, at))
+            .unwrap();
         assert!(at > 10, "{at} operations");
     }
 }

@@ -86,7 +86,7 @@ async fn open_and_read(partitions: u32, segments: u64) {
 
 #[test]
 fn ten_thousand_partitions_with_ten_segments_each_open_no_sealed_file() {
-    block_on(open_and_read(10_000, 10));
+    block_on(open_and_read(sq_sim::test_scale(100, 10_000), 10));
 }
 
 #[test]

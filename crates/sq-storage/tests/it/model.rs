@@ -762,7 +762,7 @@ fn number(name: &str) -> Option<u64> {
 fn seeds() -> Range<u64> {
     match (number("SQ_SEED"), number("SQ_SEEDS")) {
         (Some(seed), _) => seed..seed + 1,
-        (None, seeds) => 0..seeds.unwrap_or(500),
+        (None, seeds) => 0..seeds.unwrap_or(sq_sim::test_scale(6, 500)),
     }
 }
 

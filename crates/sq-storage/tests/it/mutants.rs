@@ -64,10 +64,19 @@ fn lack_is_noticed(guard: Guard) {
 #[test]
 fn with_every_guard_in_place_the_same_seeds_pass() {
     let habits = Habits::default();
-    let seed = caught("nothing", SEEDS, |s| model::survives(s, habits));
+    let seed = caught("nothing", 0..sq_sim::test_scale(2, SEEDS.end), |s| {
+        model::survives(s, habits)
+    });
     assert_eq!(seed, None);
     let survives = |s| model::survives_with_successors(s, habits);
-    assert_eq!(caught("nothing, with successors", SEEDS, survives), None);
+    assert_eq!(
+        caught(
+            "nothing, with successors",
+            0..sq_sim::test_scale(2, SEEDS.end),
+            survives
+        ),
+        None
+    );
 }
 
 #[test]
@@ -103,7 +112,10 @@ fn a_switch_that_leaves_unsynced_records_behind_is_noticed() {
 #[test]
 fn a_write_that_is_not_synced_after_a_refused_one_is_noticed() {
     let stays_away = interval::refusals_stay_away;
-    assert_eq!(caught("nothing", SEEDS, stays_away), None);
+    assert_eq!(
+        caught("nothing", 0..sq_sim::test_scale(20, SEEDS.end), stays_away),
+        None
+    );
     is_noticed("no RefusalSync", |seed| {
         without(Guard::RefusalSync, || stays_away(seed))
     });
@@ -230,7 +242,14 @@ fn goes_on_rightly(seed: u64) -> bool {
 
 #[test]
 fn an_append_in_front_of_what_a_tear_left_is_noticed() {
-    assert_eq!(caught("nothing", SEEDS, goes_on_rightly), None);
+    assert_eq!(
+        caught(
+            "nothing",
+            0..sq_sim::test_scale(20, SEEDS.end),
+            goes_on_rightly
+        ),
+        None
+    );
     is_noticed("no Tail", |seed| {
         without(Guard::Tail, || goes_on_rightly(seed))
     });
@@ -343,7 +362,10 @@ async fn point_of_another(seed: u64, records: u64) -> Vec<u8> {
 #[test]
 fn a_recovery_point_that_claims_what_is_not_durable_is_noticed() {
     let alike = |seed| keeps_what_it_showed(seed, false);
-    assert_eq!(caught("nothing", SEEDS, alike), None);
+    assert_eq!(
+        caught("nothing", 0..sq_sim::test_scale(20, SEEDS.end), alike),
+        None
+    );
     is_noticed("no PointsSync", |seed| {
         without(Guard::PointsSync, || keeps_what_it_showed(seed, false))
     });
@@ -352,7 +374,10 @@ fn a_recovery_point_that_claims_what_is_not_durable_is_noticed() {
 #[test]
 fn a_recovery_point_of_another_segment_that_is_trusted_is_noticed() {
     let alike = |seed| keeps_what_it_showed(seed, true);
-    assert_eq!(caught("nothing", SEEDS, alike), None);
+    assert_eq!(
+        caught("nothing", 0..sq_sim::test_scale(20, SEEDS.end), alike),
+        None
+    );
     is_noticed("no PointsSegment", |seed| {
         without(Guard::PointsSegment, || keeps_what_it_showed(seed, true))
     });

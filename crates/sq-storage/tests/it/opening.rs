@@ -417,7 +417,9 @@ fn a_removal_is_durable_before_the_manifest_forgets_the_segment() {
     // Both files of a partition held only a record whose sync had failed. The first was removed, not
     // durably, the second could not be; the next opening wrote a manifest that knew of the second
     // only. The power brought the first back, and its record with it.
-    for (kept, failing, crash_at) in (0..1024).map(|n| (n % 16, n / 16 % 4, n / 64)) {
+    for (kept, failing, crash_at) in
+        sq_sim::test_sample(11, (0..1024).map(|n| (n % 16, n / 16 % 4, n / 64)))
+    {
         block_on(async {
             let machine = Machine::new(8);
             let mut oracle = Oracle::default();

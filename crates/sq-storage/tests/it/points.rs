@@ -82,7 +82,7 @@ fn opening_reads_what_is_behind_the_point_however_much_is_in_front() {
     // After a crash all of the active segment was read: a whole GiB, if it had that much.
     block_on(async {
         let mut most = Vec::new();
-        for records in [30, 300, 3_000] {
+        for records in [30, 300, sq_sim::test_scale(900, 3_000)] {
             let machine = machine(1);
             let mut oracle = crashed(&machine, records).await;
             let bytes = machine.fs.read_file(segment(0)).unwrap().len() as u64;
@@ -222,10 +222,10 @@ fn wrong_points(good: &[u8], foreign: &[u8]) -> Vec<(String, Option<Vec<u8>>)> {
         ("twice".to_owned(), Some(good.repeat(2))),
         ("another segment's".to_owned(), Some(foreign.to_vec())),
     ];
-    for len in (1..good.len()).step_by(7) {
+    for len in sq_sim::test_sample(3, (1..good.len()).step_by(7)) {
         wrong.push((format!("its first {len} bytes"), Some(good[..len].to_vec())));
     }
-    for bit in (0..good.len() * 8).step_by(13) {
+    for bit in sq_sim::test_sample(7, (0..good.len() * 8).step_by(13)) {
         let mut flipped = good.to_vec();
         flipped[bit / 8] ^= 1 << (bit % 8);
         wrong.push((format!("bit {bit} flipped"), Some(flipped)));
@@ -275,7 +275,9 @@ fn a_point_that_does_not_fit_costs_a_scan_and_nothing_else() {
 fn a_point_whose_index_lies_hides_no_record() {
     // Its checksum is right, and so is the frame that it names.
     block_on(async {
-        for (n, by) in (0..8).flat_map(|n| [1_u64, 64, 300].map(|by| (n, by))) {
+        for (n, by) in
+            sq_sim::test_sample(13, (0..8).flat_map(|n| [1_u64, 64, 300].map(|by| (n, by))))
+        {
             let mut machine = machine(8);
             machine.config.recovery_point_bytes = 200_000;
             let mut oracle = crashed(&machine, 1_200).await;
@@ -379,7 +381,7 @@ async fn each_is_there(oracle: &Oracle, log: &Writer) {
 fn an_index_that_is_mended_while_it_is_written_is_not_vouched_for() {
     // A reader found that the point had lied, and made anew what it had told, while that was on its way into
     // the index file: the manifest then vouched for the file, and an intact record could not be read.
-    for polls in 0..24 {
+    for polls in sq_sim::test_sample(13, 0..24) {
         block_on(async {
             let mut machine = machine(22);
             machine.config.recovery_point_bytes = 200_000;
@@ -656,7 +658,7 @@ fn a_point_that_can_not_be_written_disturbs_nothing() {
 /// it again and again.
 fn crash_at_each_operation(seed: u64, run: &impl AsyncFn(&mut Writer, &mut Oracle) -> Result<()>) {
     for stop in Stop::ALL {
-        for crash_at in 0.. {
+        for crash_at in sq_sim::test_sample(29, 0..) {
             let is_whole_run = block_on(async {
                 let machine = machine(seed);
                 let mut oracle = Oracle::default();
@@ -748,7 +750,7 @@ fn a_truncation_that_only_the_manifest_tells_voids_the_point() {
 
 #[test]
 fn what_a_power_loss_leaves_of_a_point_is_a_point_or_none() {
-    for seed in 0..60 {
+    for seed in 0..sq_sim::test_scale(4, 60) {
         block_on(async {
             let machine = machine(seed);
             let mut oracle = Oracle::default();

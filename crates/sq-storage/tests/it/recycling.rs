@@ -434,10 +434,9 @@ async fn survives_a_crash_at(at: u64, seed: u64, stop: &PowerOr) -> bool {
 #[test]
 fn a_crash_after_any_operation_of_a_recycling_loses_nothing_and_shows_nothing_old() {
     for stop in PowerOr::all() {
-        let mut at = 0;
-        while !block_on(survives_a_crash_at(at, at, &stop)) {
-            at += 1;
-        }
+        let at = sq_sim::test_sample(97, 0..)
+            .find(|&at| block_on(survives_a_crash_at(at, at, &stop)))
+            .unwrap();
         assert!(at > 90, "{at} operations");
     }
 }
@@ -445,7 +444,7 @@ fn a_crash_after_any_operation_of_a_recycling_loses_nothing_and_shows_nothing_ol
 #[test]
 fn a_crash_within_the_opening_that_finds_a_file_put_aside_changes_nothing() {
     for stop in Stop::ALL {
-        for again in 0.. {
+        for again in sq_sim::test_sample(8, 0..) {
             let hit = block_on(async {
                 let machine = machine(5);
                 let (mut log, mut oracle) = in_recycled(&machine).await;
@@ -508,7 +507,7 @@ fn a_fault_in_any_operation_is_survived() {
         Effect::FailSync(SyncFailure::Torn),
     ];
     for effect in effects {
-        for skipped in 0.. {
+        for skipped in sq_sim::test_sample(13, 0..) {
             let hit = block_on(async {
                 let machine = machine(skipped);
                 let (mut log, mut oracle) = recycled(&machine).await;
@@ -568,7 +567,7 @@ fn a_step_that_is_dropped_anywhere_reaches_no_later_segment() {
     // came to have the file.
     for step in 0..4 {
         for detached in [false, true] {
-            for polls in 0.. {
+            for polls in sq_sim::test_sample(4, 0..) {
                 let over = block_on(async {
                     let mut machine = machine(6);
                     machine.habits.detached = detached;
@@ -977,7 +976,7 @@ fn goes_on_rightly(seed: u64) -> bool {
 fn an_append_never_joins_what_a_tear_left_behind_it() {
     // The zeros that follow it are in between; but a second tear can leave them out, and what the first one left
     // stands in their place. So nothing of the segment may be behind its end.
-    for seed in 0..100 {
+    for seed in 0..sq_sim::test_scale(15, 100) {
         assert!(goes_on_rightly(seed), "{seed}");
     }
     let lacking = |seed| without(Guard::Tail, || goes_on_rightly(seed));

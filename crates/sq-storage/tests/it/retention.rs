@@ -181,7 +181,7 @@ fn a_checkpoint_beside_retention_sees_one_log() {
 #[test]
 fn who_reads_a_segment_that_goes_gets_its_bytes_or_is_told() {
     // A reader decoded a segment while its file was freed below it: it got zeros, or half a record.
-    for polls in 0..80 {
+    for polls in sq_sim::test_sample(13, 0..80) {
         block_on(async {
             let machine = Machine::new(74).with_segment_bytes(16 << 20);
             let mut log = machine.open().await;

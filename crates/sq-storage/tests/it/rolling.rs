@@ -211,10 +211,9 @@ impl PowerOr {
 
 fn survives_every_crash(maintain: Maintain, at_least: u64) {
     for stop in PowerOr::all() {
-        let mut at = 0;
-        while !block_on(survives_a_crash_at(at, maintain, at, &stop)) {
-            at += 1;
-        }
+        let at = sq_sim::test_sample(38, 0..)
+            .find(|&at| block_on(survives_a_crash_at(at, maintain, at, &stop)))
+            .unwrap();
         assert!(at > at_least, "{at} operations");
     }
 }
@@ -264,7 +263,7 @@ fn opening_takes_up_two_files_that_were_switched_to_and_never_named() {
 fn opening_again_and_again_gives_the_same_log() {
     // A crash after every operation of the opening that takes two files up.
     for stop in Stop::ALL {
-        for again in 0.. {
+        for again in sq_sim::test_sample(8, 0..) {
             let hit = block_on(async {
                 let machine = handed(4);
                 let mut log = machine.open().await;

@@ -161,7 +161,7 @@ fn a_sidecar_that_is_wrong_in_any_bit_is_as_if_it_were_not_there() {
         wrong.extend([0, 1, 20, whole.len() - 1].map(|len| whole[..len].to_vec()));
         // That of the segment before, and of the same at another end.
         wrong.push(machine.fs.read_file(sidecar(before)).unwrap());
-        for content in wrong {
+        for content in sq_sim::test_sample(31, wrong) {
             machine.fs.write_file(&path, content).unwrap();
             let (_, layer) = Case::open(&machine, oracle.clone()).await;
             let (began, _) = layer.began.unwrap();
@@ -231,7 +231,7 @@ fn what_no_one_was_told_of_is_never_shown() {
 fn a_crash_at_any_operation_brings_the_layer_above_back_with_the_log() {
     for stop in Stop::ALL {
         let mut began_with_one = 0;
-        for operations in 0.. {
+        for operations in sq_sim::test_sample(16, 0..) {
             let machine = machine();
             let hit = block_on(async {
                 let (mut case, _) = Case::open(&machine, Oracle::default()).await;
@@ -257,7 +257,10 @@ fn a_crash_at_any_operation_brings_the_layer_above_back_with_the_log() {
                 break;
             }
         }
-        assert!(began_with_one > 20, "{stop:?}: {began_with_one}");
+        assert!(
+            began_with_one > sq_sim::test_scale(0, 20),
+            "{stop:?}: {began_with_one}"
+        );
     }
 }
 
@@ -306,7 +309,7 @@ fn what_only_purged_segments_knew_comes_back() {
     // forgot every producer that had written to none but those.
     for all in [false, true] {
         for stop in Stop::ALL {
-            for operations in 0.. {
+            for operations in sq_sim::test_sample(8, 0..) {
                 let machine = machine();
                 let hit = block_on(async {
                     let mut case = rolled(&machine).await;
@@ -504,7 +507,7 @@ fn a_segment_without_a_record_is_not_the_last_that_was_purged() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(96))]
+    #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(24, 96)))]
 
     #[test]
     fn any_course_of_events_brings_the_layer_above_back(

@@ -345,7 +345,7 @@ async fn live(case: &mut Case) {
 fn a_crash_at_any_operation_brings_back_what_a_full_scan_gives() {
     for stop in Stop::ALL {
         let mut resumed = 0;
-        for operations in 0.. {
+        for operations in sq_sim::test_sample(48, 0..) {
             let mut machine = machine(12).with_segment_bytes(9_000);
             machine.config.recovery_point_bytes = 700;
             let hit = block_on(async {
@@ -387,6 +387,6 @@ fn a_crash_at_any_operation_brings_back_what_a_full_scan_gives() {
                 break;
             }
         }
-        assert!(resumed > 50, "{stop:?}: {resumed}");
+        assert!(resumed > sq_sim::test_scale(0, 50), "{stop:?}: {resumed}");
     }
 }

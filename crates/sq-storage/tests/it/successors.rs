@@ -522,7 +522,7 @@ async fn lay_out(machine: &Machine, is_new_synced: bool) {
 fn a_successor_of_a_tail_that_was_lost_unacknowledged_is_set_aside() {
     // There was a hole between the segments, or the log began to miss what nobody had been promised.
     let mut lost = 0;
-    for seed in 0..200 {
+    for seed in 0..sq_sim::test_scale(50, 200) {
         for (is_new_synced, keep) in [(true, Keep::None), (false, Keep::Sectors)] {
             block_on(async {
                 let machine = Machine::new(seed);
@@ -862,7 +862,7 @@ fn a_first_write_that_was_cut_short_is_no_start_of_a_log() {
     // Of two batches in one write power left the second, in a file that had not got its name. A log that had never been
     // purged began behind the first.
     let mut cut = 0;
-    for seed in 0..200 {
+    for seed in 0..sq_sim::test_scale(50, 200) {
         block_on(async {
             let mut machine = Machine::new(seed);
             machine.config.maintenance = MaintenanceMode::Handed;

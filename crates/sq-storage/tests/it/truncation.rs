@@ -162,7 +162,7 @@ async fn reopen(machine: &Machine, oracle: &mut Oracle, stop: Stop, again: Optio
 fn a_crash_after_any_operation_leaves_the_old_log_or_the_new_one() {
     for (n, course) in COURSES.iter().enumerate() {
         for (m, stop) in Stop::ALL.into_iter().enumerate() {
-            for operations in 0.. {
+            for operations in sq_sim::test_sample(32, 0..) {
                 let crashed = block_on(async {
                     let machine = machine((n * 8 + m) as u64);
                     let mut oracle = Oracle::default();
@@ -191,10 +191,10 @@ fn a_crash_after_any_operation_leaves_the_old_log_or_the_new_one() {
 #[test]
 fn a_crash_within_the_opening_that_follows_changes_nothing() {
     for (n, course) in COURSES.iter().enumerate() {
-        for operations in (0..).step_by(3) {
+        for operations in sq_sim::test_sample(5, (0..).step_by(3)) {
             let stop = Stop::ALL[(n + operations as usize) % Stop::ALL.len()];
             let mut crashed = true;
-            for again in 0.. {
+            for again in sq_sim::test_sample(13, 0..) {
                 let hit = block_on(async {
                     let machine = machine(100 + n as u64);
                     let mut oracle = Oracle::default();
@@ -238,7 +238,7 @@ fn a_fault_in_any_operation_is_survived() {
     ];
     for (n, course) in COURSES.iter().enumerate() {
         for (m, effect) in effects.iter().enumerate() {
-            for skip in 0.. {
+            for skip in sq_sim::test_sample(32, 0..) {
                 let hit = block_on(async {
                     let machine = machine((200 + n * 8 + m) as u64);
                     let mut oracle = Oracle::default();
@@ -279,7 +279,7 @@ fn a_call_that_is_dropped_at_any_await_leaves_the_old_log_or_the_new_one() {
             Advance(11),
             Advance(12),
         ] {
-            for polls in 0.. {
+            for polls in sq_sim::test_sample(5, 0..) {
                 let done = block_on(async {
                     let mut machine = machine(300 + polls as u64);
                     machine.habits.detached = detached;
@@ -373,7 +373,7 @@ fn no_one_damaged_line_brings_back_what_was_cut_off() {
                     count
                 })
             };
-            for line in 0..lines(None) {
+            for line in sq_sim::test_sample(4, 0..lines(None)) {
                 lines(Some(line));
             }
         }
@@ -556,7 +556,7 @@ fn a_read_beside_a_change_is_of_the_log_before_it_or_after_it() {
     // in the new one, and its answer was of both.
     for cache in [TailCache::off(), TailCache::new(1 << 20)] {
         for change in [Truncate(3), Truncate(8), Purge(7), Purge(12), Advance(12)] {
-            for polls in 0..60 {
+            for polls in sq_sim::test_sample(10, 0..60) {
                 block_on(async {
                     let mut machine = machine(504);
                     machine.config.tail_cache = cache.clone();

@@ -23,7 +23,9 @@ use crate::scrub;
 use crate::support::{Machine, Stop, Writer, block_on};
 
 /// A few seconds' worth.
-const SEEDS: u64 = 60;
+fn seed_count() -> u64 {
+    sq_sim::test_scale(4, 60)
+}
 
 fn is_point(path: &Path) -> bool {
     let extension = path.extension().unwrap_or_default();
@@ -232,7 +234,10 @@ pub(crate) async fn compare_lives(seed: u64) -> usize {
 #[test]
 fn with_recovery_points_and_without_a_log_is_the_same() {
     let one = std::env::var("SQ_SEED").ok().and_then(|n| n.parse().ok());
-    let seeds = one.map_or(0..SEEDS, |seed: u64| seed..seed + 1);
+    let seeds = one.map_or(0..seed_count(), |seed: u64| seed..seed + 1);
     let resumed: usize = seeds.map(|seed| block_on(compare_lives(seed))).sum();
-    assert!(one.is_some() || resumed > 50, "{resumed}");
+    assert!(
+        one.is_some() || resumed > sq_sim::test_scale(0, 50),
+        "{resumed}"
+    );
 }

@@ -262,7 +262,9 @@ fn behind_a_burst_small_writes_need_no_lead_of_its_size() {
 fn large_writes_are_zeroed_for_where_all_of_them_take_less_time_so() {
     block_on(async {
         // A write takes 10 ms where it finds zeros, and twice that elsewhere; a piece is as long as five of them.
-        for (piece_takes, pays) in [(5, true), (35, true), (65, false), (500, false)] {
+        for (piece_takes, pays) in
+            sq_sim::test_sample(2, [(5, true), (35, true), (65, false), (500, false)])
+        {
             let machine = machine(4, MaintenanceMode::Inline);
             let mut log = machine.open().await;
             let mut files: BTreeMap<Arc<Path>, Asked> = BTreeMap::new();
@@ -528,11 +530,11 @@ fn ten_thousand_partitions_keep_to_the_budget_and_leave_some_for_one_in_a_hurry(
         let mut files = BTreeMap::new();
         let mut logs = Vec::new();
         let mut spare = Vec::new();
-        for partition in 0..10_000 {
+        for partition in 0..sq_sim::test_scale(1_000, 10_000) {
             let mut log = machine.open_as("orders", partition).await.unwrap();
             append(&mut log, 100).await;
             log.maintenance().run().await.unwrap();
-            if partition % 1_000 == 999 {
+            if (partition + 1) % sq_sim::test_scale(100, 1_000) == 0 {
                 spare.push(log.preparation(None).run().await.unwrap());
                 asked(&machine, &mut files);
                 let ahead = total_ahead(&files);

@@ -65,6 +65,8 @@ fn every_flipped_bit_and_every_other_length_of_the_earlier_file_is_refused() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(32, 256)))]
+
     #[test]
     fn any_image_comes_back(
         topics in proptest::collection::btree_map("[a-zA-Z0-9_-]{1,249}", (any::<u128>(), any::<u32>()), 0..8),

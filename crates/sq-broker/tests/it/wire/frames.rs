@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::TopicName;
-use proptest::prelude::{any, proptest};
+use proptest::prelude::{ProptestConfig, any, proptest};
 use sq_broker::protocol::frame::{read_body, read_length};
 use sq_broker::protocol::{
     FetchResponse, FetchedPartition, FetchedTopic, FrameError, ResponseBody, encode, read_frame,
@@ -107,6 +107,8 @@ fn framed(frames: &[Vec<u8>]) -> Vec<u8> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(32, 256)))]
+
     #[test]
     fn frames_come_out_as_they_went_in_whatever_the_pieces(
         frames in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..300), 0..6),

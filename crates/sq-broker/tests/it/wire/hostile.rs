@@ -7,8 +7,8 @@ use proptest::prelude::{ProptestConfig, any, proptest};
 use sq_broker::protocol::schema::MAX_ITEMS;
 use sq_broker::protocol::{Api, DecodeError, decode};
 
-use crate::alloc::{Asked, measure};
 use super::make::{every_version, raw, request};
+use crate::alloc::{Asked, measure};
 
 /// What a decoder may ask for, for each byte of a frame: the largest structure that the fewest
 /// bytes can stand for, and the doubling of what holds it.
@@ -56,7 +56,7 @@ fn a_frame_of_a_few_bytes_gets_no_memory() {
 
 #[test]
 fn every_prefix_of_every_request_is_refused() {
-    for seed in 0..4 {
+    for seed in 0..sq_sim::test_scale(1, 4) {
         for (api, version) in every_version() {
             let (_, frame) = request(seed, api, version);
             for end in 0..frame.len() {
@@ -85,7 +85,7 @@ fn a_lie_at_any_place_of_any_request_gets_no_memory() {
     let (mut refused, mut accepted) = (0, 0);
     for (api, version) in every_version() {
         let (_, frame) = request(1, api, version);
-        for at in 8..frame.len() {
+        for at in sq_sim::test_sample(4, 8..frame.len()) {
             for lie in lies.iter().filter(|lie| at + lie.len() <= frame.len()) {
                 let mut lying = frame.to_vec();
                 lying[at..at + lie.len()].copy_from_slice(lie);
@@ -97,7 +97,7 @@ fn a_lie_at_any_place_of_any_request_gets_no_memory() {
     }
     // Both happen: in most places a request holds a plain number, of which any value is good.
     assert!(
-        refused > 2_000 && accepted > 2_000,
+        refused > sq_sim::test_scale(500, 2_000) && accepted > sq_sim::test_scale(500, 2_000),
         "{refused} refused, {accepted} accepted"
     );
 }

@@ -8,8 +8,8 @@ use sq_broker::batch::{
     validate_produced,
 };
 
-use crate::alloc::measure;
 use super::batches::{CODECS, MAX, NOW, batch_of, encode, record, with};
+use crate::alloc::measure;
 
 /// Offsets 10 to 13 at 2, 4, 6 and 8 ms: a lookup between two of them finds the later one, with its
 /// own timestamp and not the one asked for, and a lookup behind them finds nothing.

@@ -3,12 +3,14 @@
 use bytes::Bytes;
 use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::Decodable;
-use proptest::prelude::{any, proptest};
+use proptest::prelude::{ProptestConfig, any, proptest};
 use sq_broker::protocol::{Api, DecodeError, RequestBody, decode};
 
 use super::make::{every_version, raw, request};
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(16, 256)))]
+
     #[test]
     fn every_version_of_every_request_comes_out_as_it_went_in(seed in any::<u64>()) {
         for (api, version) in every_version() {

@@ -29,7 +29,7 @@ use kafka_protocol::messages::offset_for_leader_epoch_response::{
 };
 use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
 use kafka_protocol::protocol::{Decodable, Encodable};
-use proptest::prelude::{any, proptest};
+use proptest::prelude::{ProptestConfig, any, proptest};
 use sq_broker::protocol::rolls::RollEntry;
 use sq_broker::protocol::{
     Api, DescribeRollsResponse, Encoded, FetchResponse, FetchedPartition, FetchedTopic,
@@ -316,6 +316,8 @@ fn again<M: Decodable + Encodable>(mut body: Bytes, version: i16) -> Vec<u8> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(16, 256)))]
+
     #[test]
     fn a_response_of_any_version_is_read_to_its_end(seed in any::<u64>()) {
         for (api, version) in every_version() {

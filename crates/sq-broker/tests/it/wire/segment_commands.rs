@@ -207,7 +207,7 @@ fn every_flipped_bit_of_a_sealed_segment_is_found_and_named() {
         let path = file(4);
         let good = read(&fs, &path).await;
         let frame = 64 + batch_of(&[5, 6], Codec::Gzip).len();
-        for bit in 0..8 * (SEGMENT_HEADER_LEN + 2 * frame) {
+        for bit in sq_sim::test_sample(23, 0..8 * (SEGMENT_HEADER_LEN + 2 * frame)) {
             let at = bit / 8;
             overwrite(&fs, &path, at as u64, &[good[at] ^ (1 << (bit % 8))]).await;
             let (out, result) = verify(&fs, "/data").await;

@@ -103,7 +103,7 @@ fn after_a_crash_at_any_operation_everything_answered_is_there_and_nothing_is_ha
     let operations = operations_of_a_life();
     let mut cut_short = 0;
     for at in 0..operations {
-        for (n, stop) in (0..).zip(Stop::ALL) {
+        for (n, stop) in sq_sim::test_sample(3, (0..).zip(Stop::ALL)) {
             let seed = at * 16 + n;
             let fs = InMemoryFileSystem::new(seed);
             fs.crash_after(at);
@@ -118,7 +118,7 @@ fn after_a_crash_at_any_operation_everything_answered_is_there_and_nothing_is_ha
         }
     }
     assert!(
-        cut_short > 100,
+        cut_short > sq_sim::test_scale(30, 100),
         "most crashes are in the middle of something"
     );
 }
@@ -128,7 +128,7 @@ fn after_a_crash_while_it_is_opened_everything_is_still_there() {
     let operations = operations_of_a_life();
     for at in (0..operations).step_by(3) {
         let stops = [Stop::Process, Stop::Power(Keep::Mixed)];
-        for again in 0.. {
+        for again in sq_sim::test_sample(5, 0..) {
             let seed = at * 1000 + again;
             let fs = InMemoryFileSystem::new(seed);
             fs.crash_after(at);

@@ -131,7 +131,7 @@ async fn run(seed: u64, draws: Vec<(u8, u8, u8)>) -> u32 {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(150))]
+    #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(20, 150)))]
 
     #[test]
     fn what_was_answered_is_there_whatever_the_disk_does(

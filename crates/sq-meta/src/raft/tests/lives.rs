@@ -28,7 +28,10 @@ const CLIENTS: u8 = 3;
 const MAX_TRIES: u32 = 8;
 
 /// Seeds that the lives are led with, and those within which a disk that does not sync is found out.
-const SEEDS: u64 = 40;
+fn seed_count() -> u64 {
+    sq_sim::test_scale(4, 40)
+}
+
 const SEEDS_TO_NOTICE: u64 = 10;
 
 /// What outlives a process, and what is remembered of all of them.
@@ -329,7 +332,7 @@ fn check_error(error: &SubmitError) -> Result<(), Violation> {
 fn whatever_ends_a_life_the_next_has_all_that_was_answered() {
     let mut seen = Seen::default();
     let mut found = [0, 0];
-    for seed in 0..SEEDS {
+    for seed in 0..seed_count() {
         let end = lives(seed, seed, None);
         end.outcome.unwrap();
         seen.commands += end.seen.commands;
@@ -340,17 +343,17 @@ fn whatever_ends_a_life_the_next_has_all_that_was_answered() {
         seen.removed += removed(&end.trace);
         found = [found[0] + end.found[0], found[1] + end.found[1]];
     }
-    assert!(seen.commands > SEEDS * 200, "{seen:?}");
+    assert!(seen.commands > seed_count() * 200, "{seen:?}");
     assert!(
-        seen.crashes > SEEDS && seen.crashed_starts > SEEDS / 2,
+        seen.crashes > seed_count() && seen.crashed_starts > seed_count() / 2,
         "{seen:?}"
     );
     assert!(
-        seen.failed_starts > 0 && seen.reopened > 0 && seen.removed > 0,
+        sq_sim::test_scale(true, seen.failed_starts > 0 && seen.reopened > 0) && seen.removed > 0,
         "{seen:?}"
     );
     assert!(
-        found.iter().all(|count| *count > 5),
+        found.iter().all(|count| *count >= sq_sim::test_scale(0, 6)),
         "taken, not taken: {found:?}"
     );
 }
@@ -364,7 +367,7 @@ fn removed(trace: &[Op]) -> u64 {
 #[test]
 fn a_seed_gives_the_same_operations_again_and_another_schedule_gives_others() {
     let mut traces = BTreeSet::new();
-    for schedule in 0..4 {
+    for schedule in 0..sq_sim::test_scale(2, 4) {
         let (once, again) = (lives(1, schedule, None), lives(1, schedule, None));
         let differs = once.trace.iter().zip(&again.trace).find(|(a, b)| a != b);
         assert_eq!(differs, None, "schedule {schedule}");

@@ -31,7 +31,10 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 const TROUBLES: u32 = 10;
 const CLIENTS: u8 = 2;
-const SEEDS: u64 = 20;
+fn seed_count() -> u64 {
+    sq_sim::test_scale(3, 20)
+}
+
 const SEEDS_TO_NOTICE: u64 = 6;
 
 /// What everyone shares. Tasks take turns, so that no lock is ever waited for.
@@ -352,16 +355,16 @@ fn storm(seed: u64, unsynced: Option<&PathPattern>) -> End {
 #[test]
 fn nothing_answered_is_lost_in_any_storm_and_all_agree_in_the_end() {
     let (mut answered, mut found) = (0, [0, 0]);
-    for seed in 0..SEEDS {
+    for seed in 0..seed_count() {
         let end = storm(seed, None);
         answered += end.outcome.unwrap();
         for client in end.found {
             found = [found[0] + client[0], found[1] + client[1]];
         }
     }
-    assert!(answered > SEEDS * 100, "{answered}");
+    assert!(answered > seed_count() * 100, "{answered}");
     assert!(
-        found.iter().all(|count| *count > 5),
+        found.iter().all(|count| *count >= sq_sim::test_scale(0, 6)),
         "taken, not taken: {found:?}"
     );
 }
@@ -369,7 +372,7 @@ fn nothing_answered_is_lost_in_any_storm_and_all_agree_in_the_end() {
 #[test]
 fn a_seed_gives_the_same_storm_again() {
     let mut storms = Vec::new();
-    for seed in 0..3 {
+    for seed in 0..sq_sim::test_scale(2, 3) {
         let (once, again) = (storm(seed, None), storm(seed, None));
         for (a, b) in once.traces.iter().zip(&again.traces) {
             assert_eq!(a.iter().zip(b).find(|(a, b)| a != b), None, "seed {seed}");

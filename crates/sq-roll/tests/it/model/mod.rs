@@ -7,7 +7,7 @@
 //! `crate::metadata`: a model of their guards in this crate's tests, and the state machine that ships in
 //! those of the first crate that has both, which explores the same worlds.
 //!
-//! `SQ_MODEL="offsets=4" cargo test -p sq-roll --test it three_brokers -- --nocapture` explores
+//! `SQ_DEEP=1 SQ_MODEL="offsets=4" cargo test --profile deep -p sq-roll --test it three_brokers -- --nocapture` explores
 //! a larger world; the names are those of [`Bounds`].
 
 pub(crate) mod chain;
@@ -189,11 +189,26 @@ fn from_environment(mut bounds: Bounds) -> Bounds {
     bounds
 }
 
-/// At least a million worlds: three brokers, three segments of three records, a failover, a crash.
+/// The deep run covers three segments, three records, a failover and a crash together.
 #[test]
 fn the_invariants_hold_in_every_world_of_three_brokers() {
-    let states = explore(from_environment(SMALL));
-    assert!(states >= 1_000_000 || std::env::var_os("SQ_MODEL").is_some());
+    let rolls = Bounds {
+        offsets: 2,
+        segments: 2,
+        epochs: 1,
+        crashes: 0,
+        ..SMALL
+    };
+    let failovers = Bounds {
+        offsets: 1,
+        segments: 2,
+        ..SMALL
+    };
+    let worlds = sq_sim::test_scale(vec![rolls, failovers], vec![SMALL]);
+    let states: usize = worlds.into_iter().map(from_environment).map(explore).sum();
+    assert!(
+        states >= sq_sim::test_scale(1_000, 1_000_000) || std::env::var_os("SQ_MODEL").is_some()
+    );
 }
 
 /// One broker, where every restart resumes what the disk holds.
@@ -206,7 +221,9 @@ fn the_invariants_hold_in_every_world_of_one_broker() {
         ..SMALL
     };
     explore(Bounds {
-        crashes: 2,
+        offsets: sq_sim::test_scale(2, 3),
+        segments: sq_sim::test_scale(2, 3),
+        crashes: sq_sim::test_scale(1, 2),
         seal_requests: true,
         ticks: true,
         ..alone

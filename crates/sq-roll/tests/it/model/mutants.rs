@@ -26,6 +26,7 @@ fn without(guard: Guard) -> Bounds {
 
 /// The search comes upon a world in which `property` does not hold.
 fn is_caught(bounds: Bounds, property: &'static str) {
+    let bounds = super::from_environment(bounds);
     let wanted = HasDiscoveries::AnyOf([property].into());
     let checker = bounds
         .checker()
@@ -68,8 +69,12 @@ fn a_second_request_under_another_id_is_noticed() {
 
 #[test]
 fn an_append_accepted_after_a_fence_is_noticed() {
-    is_caught(without(Guard::Fence), ONCE);
-    is_caught(without(Guard::Fence), STOPPED);
+    let bounds = Bounds {
+        offsets: sq_sim::test_scale(1, 3),
+        ..without(Guard::Fence)
+    };
+    is_caught(bounds, ONCE);
+    is_caught(bounds, STOPPED);
 }
 
 #[test]
@@ -82,6 +87,7 @@ fn a_seal_repeated_with_another_end_is_noticed() {
     is_caught(
         Bounds {
             ticks: true,
+            epochs: sq_sim::test_scale(1, 2),
             ..without(Guard::SameEnd)
         },
         CONTIGUOUS,
@@ -95,6 +101,7 @@ fn a_sealed_end_that_changes_is_noticed() {
         Bounds {
             ticks: true,
             careless: Some(Careless::SealsAgain),
+            epochs: sq_sim::test_scale(1, 2),
             ..without(Guard::SameEnd)
         },
         SEALED,

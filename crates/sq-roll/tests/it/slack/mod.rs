@@ -76,7 +76,7 @@ fn auto_stalls_no_append_that_could_have_been_spared() {
     let mut fixed_avoidable = 0;
     for load in LOADS {
         for delay in DELAYS {
-            for partitions in PARTITIONS {
+            for partitions in PARTITIONS.into_iter().take(sq_sim::test_scale(2, 4)) {
                 let fixed = run(scenario(load, delay, partitions, FIXED));
                 let auto = run(scenario(load, delay, partitions, SoftMark::Auto));
                 let name = format!("{load:24} {:11} {partitions:5}", format!("{delay:?}"));
@@ -121,7 +121,7 @@ fn partitions_that_fill_together_do_not_roll_together() {
             limits,
             jitter: 0.2,
             at_once,
-            length: 20 * age,
+            length: sq_sim::test_scale(2, 20) * age,
             ..scenario(Load::Constant(LOW), Delay::Fixed, 100, SoftMark::Auto)
         };
         let outcome = run(scenario);

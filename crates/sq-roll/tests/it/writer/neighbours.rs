@@ -54,7 +54,7 @@ async fn run(seed: u64) -> (Vec<Outcome>, Vec<Outcome>) {
     // 2.4 ms for each successor.
     let piece = Fault::delay(Duration::from_micros(300)).on(&[OpKind::ZeroRange]);
     world.fs.inject(piece.path_ends_with(".prepared"));
-    let until = world.clock.now() + ms(4_000);
+    let until = world.clock.now() + ms(sq_sim::test_scale(1_200, 4_000));
     let mut logs = Vec::new();
     for partition in 0..LOGS {
         let is_answered = partition % 3 > 0;
@@ -85,13 +85,13 @@ async fn run(seed: u64) -> (Vec<Outcome>, Vec<Outcome>) {
 #[test]
 fn no_append_waits_for_what_other_logs_on_the_node_do() {
     // A log that paused, or that waited for the metadata, kept its turn to prepare a successor meanwhile.
-    for seed in 0..2 {
+    for seed in 0..sq_sim::test_scale(1, 2) {
         let (answered, others) = block_on(run(seed));
         for log in &answered {
             assert_eq!((log.waited, log.refused), (0, 0), "seed {seed}: {log:?}");
         }
         let rolls: usize = answered.iter().map(|log| log.rolls).sum();
-        assert!(rolls > 30, "seed {seed}: {rolls}");
+        assert!(rolls > sq_sim::test_scale(5, 30), "seed {seed}: {rolls}");
         // These truly have no successor: one append waits, and those behind it are refused at once.
         for log in &others {
             assert!(log.rolls == 0 && log.waited <= 1, "seed {seed}: {log:?}");

@@ -90,7 +90,8 @@ fn a_preparation_leaves_the_disk_to_appends_for_a_moment_again_and_again() {
 fn the_pauses_of_a_preparation_take_no_more_than_a_part_of_the_time_that_it_has() {
     // They were to take a quarter of it and took a half: each was a share of what was left for the pieces that
     // were left.
-    for (placing, fails) in [(ms(0), false), (ms(40), false), (ms(0), true)] {
+    for (placing, fails) in sq_sim::test_sample(3, [(ms(0), false), (ms(40), false), (ms(0), true)])
+    {
         block_on(async {
             let mut world = world_with_large_segments(7);
             // The least slack has time for another try.
