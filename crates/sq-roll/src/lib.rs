@@ -105,7 +105,9 @@ pub use id::{Epoch, SegmentId, Ticket};
 pub use limits::{Limits, RetryPolicy};
 pub use node::Node;
 pub use roll::{Roll, Start, State};
-pub use rolling::{Driver, Mark, Mode, RollHandle, RollRecord, RollSettings, RollingWriter};
+pub use rolling::{
+    Driver, Mark, Mode, RollHandle, RollHistory, RollRecord, RollSettings, RollingWriter,
+};
 pub use schedule::Preparations;
 pub use slack::{InvalidSoftMark, Latencies, Slack, SlackSettings, SoftMark};
 pub use source::{LocalSource, Request, Seal, SourceError, SuccessorSource};

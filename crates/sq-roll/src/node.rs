@@ -85,12 +85,13 @@ impl Node {
         self.shared.next_key.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub(crate) fn limits(&self, slack: &Slack) -> Limits {
+    /// The limits that `slack` gives with this node's preparation latencies.
+    pub fn limits(&self, slack: &Slack) -> Limits {
         slack.limits(&self.shared.state.lock().latencies)
     }
 
-    /// A preparation took so long, without the tries that failed before.
-    pub(crate) fn prepared_in(&self, latency: Duration) {
+    /// Reports the latency of a successful preparation, excluding failed attempts.
+    pub fn prepared_in(&self, latency: Duration) {
         self.shared.state.lock().latencies.observe(latency);
     }
 

@@ -9,8 +9,13 @@ use sq_storage::TopicName;
 use super::record::{Mark, RollRecord};
 use crate::{Node, SegmentId, Switch};
 
-/// What is measured of a log's rolls, and the records of the last of them.
-pub(super) struct History {
+/// Builds [`RollRecord`]s for a custom driver of [`Roll`](crate::Roll), and publishes them on the
+/// [`Node`].
+///
+/// A record is complete once the old segment is sealed and the successor's first record is acknowledged
+/// and readable, or at the next switch.
+#[derive(Debug)]
+pub struct RollHistory {
     node: Node,
     topic: TopicName,
     partition: u32,
@@ -55,8 +60,9 @@ impl Finishing {
     }
 }
 
-impl History {
-    pub(super) fn new(node: Node, topic: TopicName, partition: u32, most: usize) -> Self {
+impl RollHistory {
+    /// Creates a history that keeps the last `most` records.
+    pub fn new(node: Node, topic: TopicName, partition: u32, most: usize) -> Self {
         Self {
             node,
             topic,
@@ -71,34 +77,34 @@ impl History {
     }
 
     /// The records of the last rolls, the oldest first.
-    pub(super) fn records(&self) -> Vec<Arc<RollRecord>> {
+    pub fn records(&self) -> Vec<Arc<RollRecord>> {
         self.kept.iter().cloned().collect()
     }
 
-    /// The soft mark is passed, now or before.
-    pub(super) fn is_past_soft_mark(&mut self, mark: Mark) {
+    /// Records the first time the soft mark is passed.
+    pub fn is_past_soft_mark(&mut self, mark: Mark) {
         self.draft.soft_mark.get_or_insert(mark);
     }
 
-    /// A successor is asked for, or is asked for again.
-    pub(super) fn requested(&mut self, mark: Mark) {
+    /// Records the first request for a successor.
+    pub fn requested(&mut self, mark: Mark) {
         self.is_past_soft_mark(mark);
         self.draft.request.get_or_insert(mark);
     }
 
     /// The successor is ready.
-    pub(super) fn ready(&mut self, mark: Mark) {
+    pub fn ready(&mut self, mark: Mark) {
         self.draft.ready.get_or_insert(mark);
     }
 
     /// The successor will not be used.
-    pub(super) fn abandoned(&mut self) {
+    pub fn abandoned(&mut self) {
         self.draft.request = None;
         self.draft.ready = None;
     }
 
-    /// A switch is decided on.
-    pub(super) fn switched(&mut self, switch: &Switch, mark: Mark) {
+    /// Records a switch.
+    pub fn switched(&mut self, switch: &Switch, mark: Mark) {
         self.publish_if(|_| true);
         let draft = std::mem::take(&mut self.draft);
         let record = RollRecord {
@@ -128,13 +134,13 @@ impl History {
         });
     }
 
-    /// The switch was taken back: there is no such roll.
-    pub(super) fn reopened(&mut self) {
+    /// Discards the record of a switch that was undone.
+    pub fn reopened(&mut self) {
         self.finishing = None;
     }
 
-    /// An append waited for so long; with a switch that is not made yet, until that was decided on.
-    pub(super) fn waited(&mut self, waited: Duration, is_switching: bool) {
+    /// Adds stall time: to the last switch if `is_switching`, otherwise to the next.
+    pub fn waited(&mut self, waited: Duration, is_switching: bool) {
         match &mut self.finishing {
             Some(finishing) if is_switching => finishing.record.waited += waited,
             _ => self.draft.waited += waited,
@@ -142,7 +148,7 @@ impl History {
     }
 
     /// An append was acknowledged.
-    pub(super) fn acknowledged(&mut self, now: Duration) {
+    pub fn acknowledged(&mut self, now: Duration) {
         match &mut self.finishing {
             Some(finishing) if !finishing.is_acknowledged => {
                 finishing.is_acknowledged = true;
@@ -158,8 +164,8 @@ impl History {
         self.last_ack = Some(now);
     }
 
-    /// A reader has the first record of a segment to read.
-    pub(super) fn seen(&mut self, now: Duration, segment: SegmentId) {
+    /// Records that the first record of `segment` is readable.
+    pub fn seen(&mut self, now: Duration, segment: SegmentId) {
         if let Some(finishing) = &mut self.finishing
             && finishing.record.to == segment
         {
@@ -170,7 +176,7 @@ impl History {
     }
 
     /// The old segment's end is committed.
-    pub(super) fn sealed(&mut self, mark: Mark) {
+    pub fn sealed(&mut self, mark: Mark) {
         if let Some(finishing) = &mut self.finishing {
             finishing.record.sealed = Some(mark);
         }
@@ -238,7 +244,7 @@ mod tests {
             let node = Node::new(Arc::new(VirtualClock::new()), 1);
             let mut told = node.subscribe();
             let topic = TopicName::new("orders").unwrap();
-            let mut history = History::new(node, topic, 0, most);
+            let mut history = RollHistory::new(node, topic, 0, most);
             for n in 0..6 {
                 let switch = Switch {
                     from: SegmentId(n),

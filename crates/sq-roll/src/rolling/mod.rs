@@ -13,6 +13,7 @@ mod writer;
 
 pub use driver::Driver;
 pub use handle::RollHandle;
+pub use history::RollHistory;
 pub use record::{Mark, RollRecord};
 pub use settings::{Mode, RollSettings};
 pub use writer::RollingWriter;

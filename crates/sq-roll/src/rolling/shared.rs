@@ -10,7 +10,7 @@ use sq_sim::FileSystem;
 use sq_storage::{Prepared, SegmentIds};
 use tokio::sync::Notify;
 
-use super::history::History;
+use super::history::RollHistory;
 use super::record::Mark;
 use super::settings::{Mode, RollSettings};
 use crate::{
@@ -55,7 +55,7 @@ pub(super) struct Shared<F: FileSystem> {
 pub(super) struct Core<F: FileSystem> {
     pub(super) roll: Roll,
     pub(super) slack: Slack,
-    pub(super) history: History,
+    pub(super) history: RollHistory,
     actions: Vec<Action>,
     /// For the driver.
     work: VecDeque<Work>,
@@ -88,7 +88,7 @@ impl<F: FileSystem> Shared<F> {
     pub(super) fn new(
         roll: Roll,
         slack: Slack,
-        history: History,
+        history: RollHistory,
         node: Node,
         settings: RollSettings,
         ids: SegmentIds,

@@ -9,7 +9,7 @@ use sq_storage::{Error, Expiry, Reserve, Result, Retention, WalWriter};
 use super::driver::Driver;
 use super::follow::Condition;
 use super::handle::RollHandle;
-use super::history::History;
+use super::history::RollHistory;
 use super::settings::RollSettings;
 use super::shared::{Crossing, DriverState, Placed, Shared};
 use super::stall::Stall;
@@ -91,7 +91,7 @@ impl<F: FileSystem> RollingWriter<F> {
         let now = node.now();
         let slack = Slack::new(settings.slack, settings.limits, settings.seed, start.active);
         let roll = Roll::new(start, settings.limits, settings.patience, now);
-        let history = History::new(
+        let history = RollHistory::new(
             node.clone(),
             writer.topic().clone(),
             writer.partition(),
