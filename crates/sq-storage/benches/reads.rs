@@ -1,6 +1,6 @@
 //! How fast a log is opened and read, as ratios to a plain read of the same bytes with the same checksum.
 //!
-//! `cargo run --release -p sq-storage --example reads [MIB]`
+//! `cargo bench -p sq-storage --bench reads -- [MIB]`
 //!
 //! Writes a segment of 1 KiB records (1 GiB unless told otherwise) to the temporary directory, leaves it
 //! as a crash would, and times, in turn and warm: the plain read, opening the log, reading it from its
@@ -20,6 +20,7 @@ const READ_LEN: usize = 1 << 20;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mib: u64 = std::env::args()
+        .filter(|arg| arg != "--bench")
         .nth(1)
         .map_or(Ok(1024), |arg| arg.parse())?;
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;

@@ -1,6 +1,6 @@
 //! What an append costs beside many partitions, and behind many segments, as ratios to one alone.
 //!
-//! `cargo run --release -p sq-storage --example scale [MOST]`
+//! `cargo bench -p sq-storage --bench scale -- [MOST]`
 //!
 //! With 1, 100 and 10,000 (or less, if told so) partitions open, and with as many segments in the one
 //! partition, appends of 1 KiB are timed in turn, each with its sync; medians. Every partition that was
@@ -24,6 +24,7 @@ type Log = WalWriter<OsFileSystem>;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let most: usize = std::env::args()
+        .filter(|arg| arg != "--bench")
         .nth(1)
         .map_or(Ok(10_000), |arg| arg.parse())?;
     let maximum = getrlimit(Resource::Nofile).maximum;

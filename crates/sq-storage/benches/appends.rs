@@ -1,6 +1,6 @@
 //! How many durable appends of 1 KiB a log takes, as ratios to one at a time on the bare disk.
 //!
-//! `cargo run --release -p sq-storage --example appends [window|callers|batches] [COUNT] [SECONDS]`
+//! `cargo bench -p sq-storage --bench appends -- [window|callers|batches] [COUNT] [SECONDS]`
 //!
 //! One producer that keeps COUNT appends on their way (256 unless told otherwise), COUNT threads that each wait
 //! for theirs, or one that appends COUNT records with each call. The bare disk, a write and a sync to a file of
@@ -25,7 +25,7 @@ const FLOOR_BYTES: u64 = 16 << 20;
 type Failure = Box<dyn Error + Send + Sync>;
 
 fn main() -> Result<(), Failure> {
-    let mut args = std::env::args().skip(1);
+    let mut args = std::env::args().filter(|arg| arg != "--bench").skip(1);
     let job = args.next().unwrap_or_else(|| "window".to_owned());
     let count = args.next().map_or(Ok(256), |arg| arg.parse())?;
     let seconds = args.next().map_or(Ok(1.0), |arg| arg.parse())?;

@@ -1,6 +1,6 @@
 //! How long a log of one voter takes to start and to commit, on a real disk: prints a table.
 //!
-//! `cargo run --release -p sq-meta --example start_up [DIRECTORY]`
+//! `cargo bench -p sq-meta --bench start_up -- [DIRECTORY]`
 #![expect(clippy::print_stdout, reason = "it is what the program is for")]
 
 use std::sync::Arc;
@@ -14,7 +14,10 @@ const COMMITS: usize = 2000;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let parent = std::env::args().nth(1).unwrap_or_else(|| ".".to_owned());
+    let parent = std::env::args()
+        .filter(|arg| arg != "--bench")
+        .nth(1)
+        .unwrap_or_else(|| ".".to_owned());
     let dir = tempfile::tempdir_in(parent)?;
     println!(
         "{:32} {:>10} {:>10} {:>10}",
