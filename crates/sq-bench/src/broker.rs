@@ -1,4 +1,4 @@
-//! A broker as a process of its own.
+//! Runs the broker as a subprocess.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -15,13 +15,13 @@ use crate::run::Run;
 use crate::time::now;
 use crate::wire::Connection;
 
-/// Which broker is measured, and where its data goes.
+/// Broker binary and scratch directory.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The broker to run [default: this tree's, built for release].
     #[arg(long, value_name = "PATH")]
     sq: Option<PathBuf>,
-    /// Where scratch data goes [default: the build's directory].
+    /// Scratch directory [default: the target directory].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }

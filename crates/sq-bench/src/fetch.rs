@@ -1,4 +1,4 @@
-//! `fetch`: a broker's fetch path, for a consumer that catches up with what is in the page cache.
+//! `fetch`: catch-up read throughput with a warm page cache.
 
 use std::path::Path;
 use std::time::Duration;
@@ -23,18 +23,18 @@ const RECORD_BYTES: usize = 1024;
 /// Bytes of one raw fetch, and of one read of a file.
 const AT_A_TIME: u32 = 8 << 20;
 
-/// What `fetch` can be told.
+/// Arguments of `fetch`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     broker: broker::Args,
-    /// Rounds of each.
+    /// Rounds per measurement.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Records to catch up with.
+    /// Records to read.
     #[arg(long, default_value_t = 2_000_000)]
     records: u64,
-    /// A setting of librdkafka's consumer, over those that it has here.
+    /// Override a librdkafka consumer setting.
     #[arg(short = 'X', value_name = "KEY=VALUE")]
     settings: Vec<Setting>,
 }
@@ -58,7 +58,7 @@ struct Round {
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     let (sq, run) = args.broker.begin(1 + 5 * args.rounds as u64)?;
-    run.step("write what is to be read");
+    run.step("writing the log");
     let data_dir = run.dir().join("data");
     let broker = Broker::start(&sq, &data_dir)?;
     let bootstrap = broker.address().to_string();
@@ -82,9 +82,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             Ok((run.bytes, run.took))
         };
         let client = measured(broker.pid(), || consume(&bootstrap))?;
-        run.step("librdkafka, answers from memory");
+        run.step("librdkafka, stub responses from memory");
         let client_alone = measured(stand_in.pid(), || consume(&stand_in.address))?;
-        run.step("librdkafka, answers from a file");
+        run.step("librdkafka, stub responses from a file");
         let client_of_file = measured(with_file.pid(), || consume(&with_file.address))?;
         rounds.push(Round {
             plain,
@@ -94,7 +94,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             client_of_file,
         });
     }
-    let mut table = Table::new("fetch: catching up, records of 1 KiB, warm");
+    let mut table = Table::new("fetch: catch-up, records of 1 KiB, warm");
     report(&rounds, &mut table);
     let load = run.finish()?;
     crate::run::print(&table, &load)
@@ -158,7 +158,7 @@ fn report(rounds: &[Round], table: &mut Table) {
     table.push(Row::new("plain reads of the files, from the page cache").figure(plain, unit));
     let raw = of(|r| r.raw.megabytes_per_second);
     table.push(
-        Row::new("catching up, raw fetches; beside: plain reads")
+        Row::new("catch-up, raw fetches vs plain reads")
             .beside(plain, unit)
             .figure(raw, unit)
             .ratio(of(|r| r.raw.megabytes_per_second / r.plain))
@@ -166,7 +166,7 @@ fn report(rounds: &[Round], table: &mut Table) {
     );
     let client = of(|r| r.client.megabytes_per_second);
     table.push(
-        Row::new("catching up, librdkafka; beside: raw fetches")
+        Row::new("catch-up, librdkafka vs raw fetches")
             .beside(raw, unit)
             .figure(client, unit)
             .ratio(of(|r| {
@@ -177,16 +177,18 @@ fn report(rounds: &[Round], table: &mut Table) {
     );
     let beside = |place: &str, get: fn(&Round) -> Reading| {
         let ratio = |r: &Round| r.client.megabytes_per_second / get(r).megabytes_per_second;
-        let row = Row::new(format!("the same; beside: no log, answers {place}"))
-            .beside(
-                median(rounds.iter().map(|r| get(r).megabytes_per_second)),
-                unit,
-            )
-            .figure(client, unit)
-            .note(shares(rounds, get));
+        let row = Row::new(format!(
+            "catch-up, librdkafka vs stub broker, responses {place}"
+        ))
+        .beside(
+            median(rounds.iter().map(|r| get(r).megabytes_per_second)),
+            unit,
+        )
+        .figure(client, unit)
+        .note(shares(rounds, get));
         (row, median(rounds.iter().map(ratio)))
     };
-    let (row, ratio) = beside("in a processor's caches", |r| r.client_alone);
+    let (row, ratio) = beside("in the CPU cache", |r| r.client_alone);
     table.push(row.ratio(ratio));
     // The verdict goes by this one: a log has its bytes in files, and other ones for each answer.
     let (row, ratio) = beside("in a file", |r| r.client_of_file);
@@ -198,7 +200,7 @@ fn shares(rounds: &[Round], get: fn(&Round) -> Reading) -> String {
     let part =
         |part: fn(&Reading) -> f64| 100.0 * median(rounds.iter().map(|round| part(&get(round))));
     format!(
-        "of a core: client {:.0} %, server {:.0} %",
+        "CPU: client {:.0} %, server {:.0} %",
         part(|r| r.client),
         part(|r| r.server)
     )

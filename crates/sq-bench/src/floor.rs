@@ -1,7 +1,6 @@
-//! The floor: what the disk itself takes for one durable append.
+//! The disk floor: the minimum cost of one durable append.
 //!
-//! A `pwrite` and an `fdatasync` into a file that was written with zeros before, so that neither its
-//! length nor its blocks change: the least that a log on this file system can do.
+//! It is a `pwrite` and an `fdatasync` into a zero-filled file, so no file metadata changes.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;

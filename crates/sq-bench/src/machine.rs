@@ -1,4 +1,4 @@
-//! What the system says of itself and of processes: load, processor time, memory.
+//! System load, and CPU time and memory of a process.
 
 use std::path::{Path, PathBuf};
 use std::process;

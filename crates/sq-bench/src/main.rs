@@ -1,7 +1,7 @@
-//! sq beside the disk's own speed, other logs and real clients.
+//! Benchmarks of sq against the raw disk, other logs and real clients.
 //!
-//! Each command prints one table. What is compared is measured in turn, in rounds, never at the same
-//! time, and a ratio is the median of the rounds' ratios: absolute figures drift from hour to hour.
+//! Subjects run in alternating rounds, and each ratio is the median over the rounds, because absolute
+//! figures drift from hour to hour.
 
 mod batch;
 mod broker;
@@ -23,7 +23,7 @@ mod wire;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
-/// Measures sq: its log beside the disk and other logs, its broker beside the disk and its clients.
+/// Benchmarks for sq. Run them in a release build on an idle machine.
 #[derive(Debug, Parser)]
 #[command(name = "sq-bench", version)]
 struct Cli {
@@ -33,21 +33,21 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// A broker's produce path, memory and start-up.
+    /// Produce latency and throughput, memory and start-up time.
     Produce(produce::Args),
-    /// A broker's fetch path.
+    /// Fetch throughput.
     Fetch(fetch::Args),
-    /// A broker's segment rolls, as its clients see them.
+    /// Client latency during segment rolls.
     Roll(roll::Args),
-    /// A log beside the disk's own speed and beside other logs.
+    /// The storage engine compared with the raw disk and other logs.
     Wal(wal::Args),
-    /// A log that is written by a process of its own, to be killed.
+    /// Subprocess of `wal`: writes a log until it is killed.
     #[command(hide = true)]
     Fill(wal::FillArgs),
-    /// A broker that answers fetches from memory, in a process of its own, for `fetch`.
+    /// Subprocess: a stub broker with no log.
     #[command(hide = true)]
     StandIn(stand_in::Args),
-    /// A consumer in a process of its own, for the other commands.
+    /// Subprocess: a tailing consumer.
     #[command(hide = true)]
     Tail(tail::Args),
 }

@@ -1,4 +1,4 @@
-//! What the jobs of one run share.
+//! Scratch directory and progress bar of a run.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};

@@ -1,11 +1,7 @@
-//! A broker's stand-in: it answers fetches again and again with the same batches, writes and syncs what is produced and
-//! forgets it, and hands everything else on to the broker. There is no log behind it, and next to no work, so what a
-//! consumer takes of it is the consumer's own limit, and what a producer brings is what one producer and the disk can do
-//! at once.
+//! A stub broker that shows the client's own limits. It repeats one fetch response, writes and syncs
+//! produced data without indexing it, and proxies other requests to a real broker.
 //!
-//! What it answers with is one piece of memory, which stays in the processor's caches, or as many copies in a file as do
-//! not: those go from the page cache to the socket (`sendfile(2)`), neither copied nor looked at, which is the least
-//! that is to be done for bytes in files.
+//! Responses come from one buffer in the CPU cache, or from a larger file through `sendfile(2)`.
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -37,15 +33,15 @@ const MAX_WAITING: usize = 8;
 /// Bytes of answers in a file: several times what a processor's caches hold.
 const FILE_BYTES: u64 = 512 << 20;
 
-/// What the stand-in is told.
+/// Arguments of the stub broker.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     broker: SocketAddr,
-    /// The offset behind the last record.
+    /// The log end offset.
     end: u64,
-    /// Where there is room for what is produced, and for answers.
+    /// Scratch directory.
     dir: PathBuf,
-    /// Has the answers to fetches in a file.
+    /// Serve fetch responses from a file.
     #[arg(long)]
     file: bool,
 }
@@ -120,7 +116,7 @@ impl Client {
     fn fetch(&mut self, frame: &[u8], mut asked: Asked) -> Result<()> {
         let request = FetchRequest::decode(&mut asked.body, asked.version)?;
         let partition = request.topics.first().and_then(|t| t.partitions.first());
-        let offset = partition.context("a fetch of nothing")?.fetch_offset;
+        let offset = partition.context("empty fetch request")?.fetch_offset;
         let offset = u64::try_from(offset)?;
         let left = self.end.saturating_sub(offset);
         let mut ready = self.ready.lock().unwrap_or_else(PoisonError::into_inner);
@@ -143,7 +139,7 @@ impl Client {
             return disk
                 .send(std::mem::take(frame))
                 .ok()
-                .context("nobody writes any more");
+                .context("the writer thread stopped");
         }
         let answer = with_length(self.broker.exchange(frame)?)?;
         write_all(&mut self.stream, &answer)?;
@@ -189,7 +185,9 @@ fn store(
             // Behind the length and the request's kind stands its number, with which the answer begins.
             let number = request.get(PREFIX + 4..PREFIX + 8);
             let place = answer.get_mut(PREFIX..PREFIX + 4);
-            let (number, place) = number.zip(place).context("a request without a number")?;
+            let (number, place) = number
+                .zip(place)
+                .context("the request has no correlation id")?;
             place.copy_from_slice(number);
             write_all(&mut client, &answer)?;
         }

@@ -1,4 +1,4 @@
-//! What is made of many measurements.
+//! Medians, quantiles and latency histograms.
 
 use std::time::Duration;
 

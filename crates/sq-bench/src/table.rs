@@ -167,7 +167,7 @@ impl Table {
             let numbers = row.value.into_iter().chain(row.plain);
             for (value, _) in numbers {
                 let can_be = value.is_finite() && value > 0.0;
-                ensure!(can_be, "{}: {value} can't be", row.job);
+                ensure!(can_be, "{}: implausible value {value}", row.job);
             }
         }
         Ok(())
@@ -177,7 +177,7 @@ impl Table {
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const HEAD: [&str; 7] = [
-            "job", "beside", "figure", "ratio", "target", "verdict", "note",
+            "job", "baseline", "result", "ratio", "target", "verdict", "note",
         ];
         let head = HEAD.map(str::to_owned);
         let lines: Vec<_> = std::iter::once(head)

@@ -1,4 +1,4 @@
-//! A consumer in a process of its own, so that its processor time can be told from the producer's.
+//! A consumer subprocess, so that its CPU time is counted separately.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use crate::librdkafka;
 use crate::machine::Pid;
 
-/// What the consumer is told.
+/// Arguments of the consumer.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     bootstrap: String,

@@ -1,4 +1,4 @@
-//! Time.
+//! The benchmark clock.
 
 use sq_sim::{Clock as _, Instant, SystemClock};
 

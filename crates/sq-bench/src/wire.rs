@@ -1,4 +1,4 @@
-//! One raw connection, one request at a time: the least that a client can add to a broker's time.
+//! A minimal Kafka client: one connection, one request in flight.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -48,7 +48,7 @@ impl Connection {
         let header = ResponseHeader::decode(&mut answer, header_version)?;
         ensure!(
             header.correlation_id == self.correlation_id,
-            "another request's answer"
+            "correlation id mismatch"
         );
         R::Response::decode(&mut answer, version)
     }
@@ -110,7 +110,7 @@ impl Connection {
             .topics
             .first()
             .and_then(|topic| topic.partitions.first())
-            .context("an answer without the partition")?;
+            .context("the response lacks the partition")?;
         ensure!(answer.error_code == 0, "no offset: {answer:?}");
         Ok(u64::try_from(answer.offset)?)
     }
@@ -124,7 +124,7 @@ impl Connection {
             .responses
             .first()
             .and_then(|topic| topic.partition_responses.first())
-            .context("an answer without the partition")?;
+            .context("the response lacks the partition")?;
         ensure!(partition.error_code == 0, "not stored: {partition:?}");
         Ok(partition.base_offset)
     }

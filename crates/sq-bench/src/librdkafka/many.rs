@@ -1,5 +1,5 @@
-//! Many messages with one call, which the safe interface does not have: taken one by one, each goes
-//! through an allocation and two locks, and the measure would be of those.
+//! Batch consume through the C API. The safe API's allocation and two locks per message would dominate
+//! the measurement.
 
 #![expect(
     unsafe_code,
@@ -70,7 +70,7 @@ impl<'a> Messages<'a> {
             }
         }
         if count == 0 {
-            bail!("nothing came for {patience:?}");
+            bail!("no message received for {patience:?}");
         }
         outcome
     }

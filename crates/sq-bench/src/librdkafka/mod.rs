@@ -1,4 +1,4 @@
-//! librdkafka, as a program that uses it would.
+//! librdkafka producers and consumers.
 
 mod many;
 
@@ -85,7 +85,7 @@ impl FromStr for Setting {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (key, value) = text.split_once('=').ok_or("not KEY=VALUE")?;
+        let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
         Ok(Self {
             key: key.to_owned(),
             value: value.to_owned(),
@@ -180,7 +180,10 @@ pub(crate) fn batched(
         }
     }
     while producer.in_flight_count() > 0 {
-        ensure!(now().duration_since(begun) < 10 * PATIENCE, "no end of it");
+        ensure!(
+            now().duration_since(begun) < 10 * PATIENCE,
+            "timed out flushing the producer"
+        );
         thread::park_timeout(PAUSE);
     }
     let took = now().duration_since(begun);
@@ -212,13 +215,13 @@ pub(crate) fn arrivals(bootstrap: &str, topic: &str, end: &AtomicU64) -> Result<
     while (arrived.len() as u64) < end.load(Ordering::Relaxed) {
         let polled = consumer.poll(Duration::from_millis(100));
         let at = now();
-        ensure!(at.duration_since(last) < PATIENCE, "nothing came");
+        ensure!(at.duration_since(last) < PATIENCE, "no message received");
         let Some(message) = polled else { continue };
         let message = message?;
         last = at;
         ensure!(
             usize::try_from(message.offset())? == arrived.len(),
-            "offset {} came where {} was to",
+            "offset {} received, expected {}",
             message.offset(),
             arrived.len()
         );
@@ -261,7 +264,7 @@ pub(crate) fn consume(
             begun.get_or_insert_with(now);
             ensure!(
                 u64::try_from(offset)? == next,
-                "offset {offset} came where {next} was to"
+                "offset {offset} received, expected {next}"
             );
             next += 1;
             bytes += len as u64;

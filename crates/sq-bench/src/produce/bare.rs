@@ -1,4 +1,4 @@
-//! What a connection costs by itself: the other end writes and syncs what it gets, answers, and does nothing else.
+//! A baseline server that only writes, syncs and replies.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};

@@ -1,4 +1,4 @@
-//! As many records as one librdkafka producer sends, in batches; then with a consumer at the tail.
+//! Batched throughput of one librdkafka producer, with and without a tailing consumer.
 
 use std::time::Duration;
 
@@ -76,9 +76,9 @@ pub(super) fn run(bench: &Bench<'_>, table: &mut Table) -> Result<()> {
         let topic = format!("alone-{round}");
         connection.create_topic(&topic, 1, &[])?;
         let alone = produce(bench, &broker, &mut connection, &topic, false)?;
-        bench.run.step("batched, in files that were written before");
+        bench.run.step("batched, recycled files");
         let steady = produce(bench, &steady, &mut steady_connection, STEADY_TOPIC, false)?;
-        bench.run.step("batched, librdkafka's own broker");
+        bench.run.step("batched, librdkafka mock broker");
         let mock_run = librdkafka::batched(
             &mock.bootstrap_servers(),
             &topic,
@@ -112,10 +112,10 @@ pub(super) fn run(bench: &Bench<'_>, table: &mut Table) -> Result<()> {
             .judge(idle.now_mib, Unit::Mebibytes, Target::AtMost(15.0)),
     );
     table.push(
-        Row::new("memory, at most under that load")
+        Row::new("memory, peak under batched load")
             .figure(loaded.peak_mib, Unit::Mebibytes)
             .judge(loaded.peak_mib, Unit::Mebibytes, Target::AtMost(200.0))
-            .note(format!("{:.1} MiB when it is over", loaded.now_mib)),
+            .note(format!("{:.1} MiB afterwards", loaded.now_mib)),
     );
     Ok(())
 }
@@ -160,7 +160,7 @@ fn report(rounds: &[Round], table: &mut Table) {
     let alone = of(|r| r.alone.records_per_second);
     let bytes = alone * float_record() / 1e6;
     table.push(
-        Row::new("batched, one producer; ratio: to the floor's 1 KiB appends")
+        Row::new("batched, one producer vs 1 KiB floor")
             .beside(floor, Unit::PerSecond)
             .figure(alone, Unit::PerSecond)
             .judge(
@@ -169,17 +169,17 @@ fn report(rounds: &[Round], table: &mut Table) {
                 Target::AtLeast(RECORDS_PER_SECOND / APPENDS_PER_SECOND),
             )
             .note(format!(
-                "{bytes:.0} MB/s, the disk takes {large:.0}; {}",
+                "{bytes:.0} MB/s, raw disk {large:.0}; {}",
                 shares(|r| r.alone, rounds)
             )),
     );
     table.push(
-        Row::new("batched, as a plain figure")
+        Row::new("batched, absolute rate")
             .figure(alone, Unit::PerSecond)
             .judge(alone, Unit::PerSecond, Target::AtLeast(RECORDS_PER_SECOND)),
     );
     table.push(
-        Row::new("batched, in files that were written before; ratio: to the floor's 1 KiB appends")
+        Row::new("batched, recycled files vs 1 KiB floor")
             .beside(floor, Unit::PerSecond)
             .figure(of(|r| r.steady.records_per_second), Unit::PerSecond)
             .judge(
@@ -191,19 +191,19 @@ fn report(rounds: &[Round], table: &mut Table) {
     );
     let no_log = of(|r| r.no_log_per_second);
     table.push(
-        Row::new("batched, in files that were written before; beside: to a process that writes and syncs, and has no log")
+        Row::new("batched, recycled files vs stub broker")
             .beside(no_log, Unit::PerSecond)
             .figure(of(|r| r.steady.records_per_second), Unit::PerSecond)
             .ratio(of(|r| r.steady.records_per_second / r.no_log_per_second)),
     );
     table.push(
-        Row::new("batched; beside: to librdkafka's own mock broker")
+        Row::new("batched vs librdkafka mock broker")
             .beside(of(|r| r.mock_per_second), Unit::PerSecond)
             .figure(alone, Unit::PerSecond)
             .ratio(of(|r| r.alone.records_per_second / r.mock_per_second)),
     );
     table.push(
-        Row::new("batched, a consumer at the tail; beside: without")
+        Row::new("batched, tailing consumer vs none")
             .beside(alone, Unit::PerSecond)
             .figure(of(|r| r.with_tail.records_per_second), Unit::PerSecond)
             .judge(
@@ -230,5 +230,5 @@ fn shares(get: fn(&Round) -> Produced, rounds: &[Round]) -> String {
     } else {
         String::new()
     };
-    format!("of a core: producer {producer:.0} %, broker {broker:.0} %{consumer}")
+    format!("CPU: producer {producer:.0} %, broker {broker:.0} %{consumer}")
 }

@@ -18,43 +18,43 @@ use crate::table::Table;
 /// Bytes of a record's value.
 const RECORD_BYTES: usize = 1024;
 
-/// What `produce` can be told.
+/// Arguments of `produce`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     broker: broker::Args,
-    /// Another broker, whose records in flight are measured in turn with this one's: what a change costs one record.
+    /// A second sq binary to compare single-record latency with.
     #[arg(long, value_name = "PATH")]
     beside: Option<PathBuf>,
-    /// What to measure.
+    /// Jobs to run.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = [Job::Single, Job::Batched, Job::StartUp])]
     jobs: Vec<Job>,
-    /// Rounds of each.
+    /// Rounds per job.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Seconds of each measurement of latency in a round.
+    /// Seconds per latency measurement.
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
-    /// Records of each batched round.
+    /// Records per batched round.
     #[arg(long, default_value_t = 1_000_000)]
     records: u64,
-    /// Bytes that a broker is started with after a crash.
+    /// Bytes stored for the start-up job.
     #[arg(long, default_value_t = 10 << 30)]
     start_up_bytes: u64,
-    /// Segments that they are in.
+    /// Total segments for the start-up job.
     #[arg(long, default_value_t = 1_000)]
     start_up_segments: u64,
-    /// Partitions that those are of.
+    /// Partitions for the start-up job.
     #[arg(long, default_value_t = 10)]
     start_up_partitions: u32,
 }
 
-/// What can be measured.
+/// A benchmark job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Job {
     /// One record in flight.
     Single,
-    /// As many as go, with memory, and with a consumer at the tail.
+    /// Batched throughput and memory, with and without a tailing consumer.
     Batched,
     /// Start-up, empty and after a crash.
     StartUp,

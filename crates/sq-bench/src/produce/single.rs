@@ -94,7 +94,7 @@ pub(super) fn run(bench: &Bench<'_>, table: &mut Table) -> Result<()> {
         let client = librdkafka::one_at_a_time(&bootstrap, TOPIC, &bench.value, time)?;
         bench
             .run
-            .step("one record in flight, librdkafka's own broker");
+            .step("one record in flight, librdkafka mock broker");
         let alone = mock.bootstrap_servers();
         let client_alone = librdkafka::one_at_a_time(&alone, TOPIC, &bench.value, time)?;
         rounds.push(Round {
@@ -132,20 +132,20 @@ fn report(rounds: &[Round], table: &mut Table) {
     let all =
         |get: fn(&Round) -> Summary| Summary::median(&rounds.iter().map(get).collect::<Vec<_>>());
     table.push(
-        Row::new("the floor: pwrite and fdatasync, zeroed file, p50")
+        Row::new("disk floor: pwrite and fdatasync, zeroed file, p50")
             .figure(floor.latency.p50, us)
             .note(format!("{appends}; {}", beyond(floor.latency))),
     );
     table.push(Row::new("the floor, p99").figure(floor.latency.p99, us));
     table.push(
-        Row::new("a bare connection to a thread that writes and syncs, p50")
+        Row::new("bare write-and-sync server, p50")
             .beside(floor.latency.p50, us)
             .figure(of(|r| r.bare.p50), us)
             .ratio(of(|r| r.bare.p50 / r.floor.latency.p50))
             .note(beyond(all(|r| r.bare))),
     );
     table.push(
-        Row::new("a bare connection to a thread that writes and syncs, p99")
+        Row::new("bare write-and-sync server, p99")
             .beside(floor.latency.p99, us)
             .figure(of(|r| r.bare.p99), us)
             .ratio(of(|r| r.bare.p99 / r.floor.latency.p99)),
@@ -162,7 +162,7 @@ fn report(rounds: &[Round], table: &mut Table) {
             .note(beyond(all(|r| r.raw))),
     );
     table.push(
-        Row::new("... beside the bare connection, p50")
+        Row::new("one in flight vs bare server, p50")
             .beside(of(|r| r.bare.p50), us)
             .figure(of(|r| r.raw.p50), us)
             .ratio(of(|r| r.raw.p50 / r.bare.p50)),
@@ -174,7 +174,7 @@ fn report(rounds: &[Round], table: &mut Table) {
     };
     if others().next().is_some() {
         table.push(
-            Row::new("... beside the other broker, p50")
+            Row::new("one in flight vs other broker, p50")
                 .beside(median(others().map(|(_, other)| other)), us)
                 .figure(of(|r| r.raw.p50), us)
                 .ratio(median(others().map(|(this, other)| this / other))),
@@ -191,20 +191,20 @@ fn report(rounds: &[Round], table: &mut Table) {
             ),
     );
     table.push(
-        Row::new("... beside the bare connection, p99")
+        Row::new("one in flight vs bare server, p99")
             .beside(of(|r| r.bare.p99), us)
             .figure(of(|r| r.raw.p99), us)
             .ratio(of(|r| r.raw.p99 / r.bare.p99)),
     );
     table.push(
-        Row::new("one in flight, librdkafka, p50; beside: its own mock broker")
+        Row::new("one in flight, librdkafka, p50 vs its mock broker")
             .beside(of(|r| r.client_alone.p50), us)
             .figure(of(|r| r.client.p50), us)
             .ratio(of(|r| r.client.p50 / r.client_alone.p50))
             .note(beyond(all(|r| r.client))),
     );
     table.push(
-        Row::new("one in flight, librdkafka, p99; beside: its own mock broker")
+        Row::new("one in flight, librdkafka, p99 vs its mock broker")
             .beside(of(|r| r.client_alone.p99), us)
             .figure(of(|r| r.client.p99), us)
             .ratio(of(|r| r.client.p99 / r.client_alone.p99))

@@ -1,4 +1,4 @@
-//! From starting the process to the first answer: empty, and after a crash with much data.
+//! Time from process start to first response, empty and after a crash.
 
 use anyhow::{Result, ensure};
 
@@ -21,11 +21,11 @@ pub(super) fn run(bench: &Bench<'_>, table: &mut Table) -> Result<()> {
     }
     let ms = median(empty);
     table.push(
-        Row::new("start-up to the first answer, empty")
+        Row::new("start-up to first response, empty")
             .figure(ms, Unit::Milliseconds)
             .judge(ms, Unit::Milliseconds, Target::AtMost(25.0)),
     );
-    bench.run.step("much data");
+    bench.run.step("writing the log");
     let mut broker = fill(bench)?;
     let (mut answer_ms, mut all_ms) = (Vec::new(), Vec::new());
     for _ in 0..bench.args.rounds {
@@ -49,7 +49,7 @@ pub(super) fn run(bench: &Bench<'_>, table: &mut Table) -> Result<()> {
         args.start_up_partitions
     );
     table.push(
-        Row::new(format!("start-up to the first answer, {what}"))
+        Row::new(format!("start-up to first response, {what}"))
             .figure(answer_ms, Unit::Milliseconds)
             .judge(answer_ms, Unit::Milliseconds, Target::AtMost(250.0))
             .note(format!("every partition answers after {all_ms:.1} ms")),

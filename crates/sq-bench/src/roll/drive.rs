@@ -111,7 +111,9 @@ pub(super) fn run(bootstrap: &str, topic: &str, load: Load) -> Result<Seen> {
         .resize(usize::try_from(load.records)?, (f64::NAN, f64::NAN));
     let mut answered = 0;
     while answered < load.records {
-        let report = reported.recv_timeout(PATIENCE).context("no answer")?;
+        let report = reported
+            .recv_timeout(PATIENCE)
+            .context("timed out waiting for a delivery report")?;
         answered += 1;
         let Some(sent_at) = begun_at.get(report.sequence) else {
             continue;
@@ -128,7 +130,9 @@ pub(super) fn run(bootstrap: &str, topic: &str, load: Load) -> Result<Seen> {
     for _ in 0..IDLE_APPENDS {
         wait_until(now() + IDLE);
         send(&mut begun_at)?;
-        let report = reported.recv_timeout(PATIENCE).context("no answer")?;
+        let report = reported
+            .recv_timeout(PATIENCE)
+            .context("timed out waiting for a delivery report")?;
         ensure!(report.offset.is_some(), "a record failed");
         let sent_at = begun_at.last().context("nothing sent")?;
         seen.after_idleness

@@ -1,8 +1,7 @@
-//! `roll`: what a producer and a consumer at the tail see of a broker's segment rolls.
+//! `roll`: the effect of segment rolls on a producer and a tailing consumer.
 //!
-//! A broker of small segments is driven at a steady rate, once with segments that are prepared ahead of
-//! time and once with a broker that reacts at the cap, while commits of its metadata are held up by
-//! known times. Where the segments end is what the broker's own records of its rolls say.
+//! A steady load runs against small segments in reactive and anticipatory mode, with metadata commits
+//! delayed by a fixed time. Segment boundaries come from the broker's roll records.
 
 mod drive;
 mod plot;
@@ -30,21 +29,21 @@ const RECORD_BYTES: usize = 1000;
 /// What a record takes in a segment, in bytes, with the header of its batch and frame.
 const FRAME_BYTES: u64 = 1160;
 
-/// What `roll` can be told.
+/// Arguments of `roll`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     broker: broker::Args,
-    /// Rolls of each series; a tenth of it where commits take half a second or more.
+    /// Rolls per series; a tenth as many for delays of 500 ms or more.
     #[arg(long, default_value_t = 1_000)]
     rolls: u64,
-    /// By how much commits are held up, in milliseconds.
+    /// Metadata commit delays, in milliseconds.
     #[arg(long, value_delimiter = ',', default_values_t = [0, 5, 50, 500])]
     delays: Vec<u64>,
-    /// Records a second.
+    /// Records per second.
     #[arg(long, default_value_t = 1_000)]
     rate: u64,
-    /// Where the figure goes.
+    /// Output path of the plot.
     #[arg(long, value_name = "FILE", default_value = "roll.svg")]
     svg: PathBuf,
 }

@@ -70,7 +70,7 @@ impl Panel {
         let at = |end: &usize| seen.get(*end).map(|(at, _)| seconds(*at));
         Self {
             title: format!(
-                "{}: latency of acknowledgements, ms (commits {} ms late; a line at each roll)",
+                "{}: ack latency, ms (metadata commits delayed {} ms; a line at each roll)",
                 series.mode.name(),
                 series.delay_ms
             ),

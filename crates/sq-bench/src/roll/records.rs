@@ -1,4 +1,4 @@
-//! What a broker's own records of its rolls say.
+//! Parses roll records from the broker's log.
 
 use anyhow::{Context as _, Result};
 

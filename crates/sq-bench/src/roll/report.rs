@@ -1,4 +1,4 @@
-//! What a run comes to.
+//! Result tables of the roll benchmark.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -56,11 +56,11 @@ impl Series {
 pub(super) fn print(all: &[Series], load: &str, svg: &Path) -> Result<()> {
     let mut out = std::io::stdout();
     let head = "| mode, commit delay | records | rolls | ack, us: p50 / p99 / p99.9 / max \
-        | in 50 after a switch | tail gap, us | in 50 after a switch | errors | rolls that made \
+        | ack after a switch | tail gap, us | tail gap after a switch | errors | rolls that made \
         appends wait | overrun bytes | prepared in, ms |";
-    writeln!(out, "rolls, as clients see them\n\n{head}")?;
+    writeln!(out, "roll: client latency\n\n{head}")?;
     writeln!(out, "|{}", "---|".repeat(11))?;
-    let mut table = Table::new("what that is against windows of 50 away from rolls");
+    let mut table = Table::new("50 records after each switch vs mid-segment windows");
     for series in all {
         let windows = Windows::new(&series.ends(), series.seen.acknowledged.len());
         let latencies = series.latencies();
@@ -89,7 +89,7 @@ pub(super) fn print(all: &[Series], load: &str, svg: &Path) -> Result<()> {
     }
     writeln!(out)?;
     crate::run::print(&table, load)?;
-    writeln!(out, "the figure is in {}", svg.display())?;
+    writeln!(out, "plot written to {}", svg.display())?;
     Ok(())
 }
 
@@ -114,7 +114,7 @@ fn judge(table: &mut Table, series: &Series, what: &str, seen: Comparison) {
         ("p50", seen.after.p50, seen.away.p50, 1.2),
         ("p99", seen.after.p99, seen.away.p99, 1.2),
         (
-            "p99.9, beside: 95 of 100 draws",
+            "p99.9 vs 95th percentile of resamples",
             seen.after.p999,
             seen.away_p999_high,
             1.0,
@@ -134,7 +134,7 @@ fn judge_crossing(table: &mut Table, series: &Series, latencies: &[f64]) {
     let idle = Summary::of(series.seen.after_idleness.iter().copied());
     let us = Unit::Microseconds;
     let row = Row::new(format!(
-        "{}: the record that crosses, p50, beside: after 5 ms idle",
+        "{}: crossing record, p50 vs a record after 5 ms idle",
         series.name()
     ))
     .figure(crossing.p50, us)

@@ -1,4 +1,4 @@
-//! What is near a roll against what is not.
+//! Compares windows of records after a roll with mid-segment windows.
 
 use std::ops::Range;
 

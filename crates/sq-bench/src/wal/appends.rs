@@ -345,7 +345,7 @@ fn floors(rounds: &[Round], table: &mut Table) {
     let row = |name: &str, get: fn(&Round) -> FloorRound| {
         let round = FloorRound::median(&rounds.iter().map(get).collect::<Vec<_>>());
         let latency = round.latency;
-        Row::new(format!("the floor: {name}"))
+        Row::new(format!("disk floor: {name}"))
             .figure(round.appends_per_second, Unit::PerSecond)
             .note(format!(
                 "p50 {:.0} us, p99 {:.0}, p99.9 {:.0}, max {:.0}",
@@ -357,11 +357,9 @@ fn floors(rounds: &[Round], table: &mut Table) {
     table.push(row("100 KiB", |r| r.floor_batch));
     table.push(row("128 KiB", |r| r.floor_half));
     table.push(row("1 MiB", |r| r.floor_large));
-    table.push(row("100 KiB, in space that was never written", |r| {
-        r.fresh_batch
-    }));
-    table.push(row("128 KiB, the same", |r| r.fresh_half));
-    table.push(row("1 MiB, the same", |r| r.fresh_large));
+    table.push(row("100 KiB, in unwritten extents", |r| r.fresh_batch));
+    table.push(row("128 KiB, in unwritten extents", |r| r.fresh_half));
+    table.push(row("1 MiB, in unwritten extents", |r| r.fresh_large));
 }
 
 fn no_log(rounds: &[Round], table: &mut Table) {
@@ -370,7 +368,7 @@ fn no_log(rounds: &[Round], table: &mut Table) {
             ours: round.no_log.get(at).copied().unwrap_or(f64::NAN),
             floor: round.floor.appends_per_second,
         };
-        let job = format!("{callers} callers, who write and sync for each other, and no log");
+        let job = format!("{callers} callers, bare group commit");
         let (row, ratio) = row(job, rounds.iter().map(beside), Unit::PerSecond);
         table.push(row.ratio(ratio));
     }
@@ -429,7 +427,7 @@ impl<'a> Rows<'a> {
                 get(sq).ours / get(okaywal).ours.max(get(raft_engine).ours)
             };
             let ratio = median(slices.map(ratio));
-            let row = Row::new("... beside the best of the others");
+            let row = Row::new("... vs best other log");
             table.push(row.judge(ratio, Unit::Times, Target::AtLeast(target)));
         }
     }
@@ -471,7 +469,7 @@ impl<'a> Rows<'a> {
         let job = format!("one producer, window {WINDOW}");
         self.judge(table, &job, |side| &side.window, 90.0);
         let halves = self.sides().flat_map(|side| &side.window_halves).copied();
-        let job = "... beside half a window at a time".to_owned();
+        let job = "... vs half a window at a time".to_owned();
         let (row, ratio) = row(job, halves, Unit::PerSecond);
         table.push(row.ratio(ratio));
         let half = float(WINDOW as u64 / 2);
@@ -481,7 +479,7 @@ impl<'a> Rows<'a> {
         self.judge(table, job, |side| &side.large, 0.9);
         let floor = |round: &Round| round.fresh_large.appends_per_second;
         self.beside_fresh(table, |side| &side.large, floor);
-        let job = format!("batches of 1 MiB, {LARGE_WINDOW} under way");
+        let job = format!("batches of 1 MiB, {LARGE_WINDOW} in flight");
         self.judge(table, &job, |side| &side.large_window, 0.9);
     }
 
@@ -497,7 +495,7 @@ impl<'a> Rows<'a> {
             let ratios = rounds.map(|(side, round)| {
                 median(get(side).iter().map(|slice| slice.ours)) / floor(round)
             });
-            let row = Row::new("... beside the floor in space that was never written");
+            let row = Row::new("... vs the floor in unwritten extents");
             table.push(row.ratio(median(ratios)));
         }
     }

@@ -1,8 +1,7 @@
-//! Whether logs that share a disk share it fairly: what one gets of it alone, and beside others that write.
+//! Fairness between logs that share a disk.
 //!
-//! The logs are a broker's: one group of threads takes the turns of all of them, and one runtime has a
-//! task for each that appends, and one that does its chores. A turn is one write and one sync; a fair disk
-//! gives each log that waits for it as many as any other.
+//! As in the broker, one thread pool runs the group commits of all logs. Each busy log should get an
+//! equal share of them.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -67,9 +66,9 @@ impl Load {
     fn name(self) -> String {
         match self {
             Self { others: 0, .. } => "one log".to_owned(),
-            Self { window: 1, .. } => format!("one log beside {} that write", self.others),
+            Self { window: 1, .. } => format!("one log with {} busy logs", self.others),
             _ => format!(
-                "one log beside {} that write {} at a time",
+                "one log with {} writing {} at a time",
                 self.others, self.window
             ),
         }
@@ -331,7 +330,7 @@ fn report(measured: &[Measured], table: &mut Table) {
         let (one, turns) = (of(|r| r.one), of(|r| r.turns));
         let row = Row::new(match load.others {
             0 => format!("{} of many, {THREADS} threads", load.name()),
-            _ => format!("{}, turns; beside: their mean", load.name()),
+            _ => format!("{}, group commits vs mean of the others", load.name()),
         })
         .figure(one, Unit::PerSecond);
         if load.others == 0 {
@@ -340,7 +339,7 @@ fn report(measured: &[Measured], table: &mut Table) {
             continue;
         }
         let all = format!(
-            "the least of them {:.2} of that; all {}, {}, {:.2} of one alone",
+            "slowest {:.2} of the mean; total {}, {}, {:.2} of one alone",
             of(|r| r.least / r.others),
             write(turns, Unit::PerSecond),
             write_records(of(|r| r.records)),
@@ -354,7 +353,7 @@ fn report(measured: &[Measured], table: &mut Table) {
         );
         let turn_of_each = 1e6 * float(load.others as u64 + 1) / turns;
         table.push(
-            Row::new("... p99 of its appends; beside: a turn of each")
+            Row::new("append p99 vs one commit per log")
                 .beside(turn_of_each, Unit::Microseconds)
                 .figure(latency.p99, Unit::Microseconds)
                 .ratio(latency.p99 / turn_of_each)

@@ -1,5 +1,4 @@
-//! Threads that write and sync for each other, and no log: what waking each other leaves to callers who each wait for
-//! theirs. A log that holds a write back for the last of a few callers can do better.
+//! A group commit baseline with no log, which isolates the cost of waking threads.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU8, Ordering};

@@ -1,4 +1,4 @@
-//! `wal`: sq-storage beside the disk and beside other logs.
+//! `wal`: sq-storage compared with the raw disk and other logs.
 
 mod appends;
 mod fair;
@@ -27,42 +27,41 @@ pub(crate) use open::{FillArgs, fill};
 /// Bytes of a record's value.
 const RECORD_BYTES: usize = 1024;
 
-/// What `wal` can be told.
+/// Arguments of `wal`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Where scratch data goes [default: the build's directory].
+    /// Scratch directory [default: the target directory].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// What to measure.
+    /// Jobs to run.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Job::ALL)]
     jobs: Vec<Job>,
-    /// Rounds of each.
+    /// Rounds per job.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Seconds of each measurement in a round.
+    /// Seconds per measurement.
     #[arg(long, default_value_t = 0.5)]
     seconds: f64,
-    /// MiB that are written, to be opened or read.
+    /// Log size in MiB for the open and read jobs.
     #[arg(long, default_value_t = 1024)]
     mebibytes: u32,
-    /// A short run that checks that everything is measured and that figures can be true, without a
-    /// word about whether they are good ones.
+    /// Smoke test: run each job briefly and check only that its results are plausible.
     #[arg(long)]
     quick: bool,
 }
 
-/// What can be measured.
+/// A benchmark job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Job {
-    /// Appends: one at a time, by many callers, in batches, in a window, large ones.
+    /// Single, concurrent, batched, pipelined and large appends.
     Appends,
-    /// One log's appends beside those of others.
+    /// Fairness between logs.
     Fair,
-    /// Opening after a crash.
+    /// Recovery after a crash.
     Open,
     /// Appends while a successor is prepared, and while a segment is removed.
     Roll,
-    /// Reading from the first record to the last.
+    /// Sequential read.
     Read,
 }
 

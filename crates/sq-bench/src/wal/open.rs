@@ -1,4 +1,4 @@
-//! Opening a log after its process was killed, with what was written in the page cache.
+//! Recovery time after a kill, with a warm page cache.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ pub(super) const STEPS: u64 = 4;
 /// Bytes of a segment where everything is sealed.
 const SEALED_BYTES: u64 = 64 << 20;
 
-/// What the process that writes is told.
+/// Arguments of the writer subprocess.
 #[derive(Debug, clap::Args)]
 pub(crate) struct FillArgs {
     subject: Subject,
@@ -94,7 +94,7 @@ pub(super) fn run(bench: &Bench, table: &mut Table) -> Result<()> {
     }
     let best = |r: &Round| r.peers.iter().copied().fold(f64::NAN, f64::min);
     table.push(
-        Row::new("open after a crash, sq; beside: the best of the others")
+        Row::new("open after a crash, sq vs best other log")
             .beside(median(rounds.iter().map(best)), ms)
             .figure(median(rounds.iter().map(|r| r.sq)), ms)
             .judge(

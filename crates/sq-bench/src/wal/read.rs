@@ -60,14 +60,14 @@ pub(super) fn run(bench: &Bench, table: &mut Table) -> Result<()> {
     };
     let unit = Unit::MegabytesPerSecond;
     table.push(
-        Row::new("read from start to end, sq; beside: pread and CRC-32")
+        Row::new("read from start to end, sq vs pread and CRC-32")
             .beside(median(plains.clone()), unit)
             .figure(median(ours.clone()), unit)
             .judge(ratio(&plains), Unit::Times, Target::AtLeast(0.5))
             .note(format!("{} MiB, warm", bench.bytes >> 20)),
     );
     table.push(
-        Row::new("... beside pread and a CRC-32 of each record")
+        Row::new("... vs pread and a CRC-32 of each record")
             .beside(median(by_record.clone()), unit)
             .ratio(ratio(&by_record)),
     );

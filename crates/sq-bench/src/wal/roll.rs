@@ -57,19 +57,19 @@ pub(super) fn run(bench: &Bench, table: &mut Table) -> Result<()> {
             .judge(median(ratios), Unit::Times, Target::AtMost(bound))
     };
     table.push(row(
-        "append while a successor is prepared, p99; beside: undisturbed",
+        "append while a successor is prepared, p99 vs undisturbed",
         |s| s.p99,
         |r| r.preparing,
         1.2,
     ));
     table.push(row(
-        "append while a segment is removed, p99; beside: undisturbed",
+        "append while a segment is removed, p99 vs undisturbed",
         |s| s.p99,
         |r| r.removing,
         1.5,
     ));
     table.push(row(
-        "append while a segment is removed, max; beside: undisturbed",
+        "append while a segment is removed, max vs undisturbed",
         |s| s.max,
         |r| r.removing,
         2.0,
@@ -103,13 +103,13 @@ fn beside_another(rounds: &[Round], table: &mut Table) {
     };
     let fates: [(&str, Of); 2] = [
         ("removed", |r| &r.removed),
-        ("written again", |r| &r.written_again),
+        ("recycled", |r| &r.written_again),
     ];
     for (fate, of) in fates {
         let name = |figure| {
             format!(
                 "append while another log's segments are {fate} as fast as they are written, \
-                 {figure}; beside: while they are kept"
+                 {figure} vs while they are kept"
             )
         };
         table.push(row(name("p99"), |s| s.p99, of, 1.5));

@@ -1,4 +1,4 @@
-//! sq-storage, as an embedder would use it.
+//! The sq-storage adapter.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What the logs have in common, and how they are driven.
+//! The common interface and load generator for the compared logs.
 
 use std::path::Path;
 use std::thread;
@@ -34,7 +34,7 @@ impl Files {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::New => "new files",
-            Self::Written => "files written before",
+            Self::Written => "recycled files",
         }
     }
 }

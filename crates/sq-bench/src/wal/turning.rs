@@ -1,4 +1,4 @@
-//! A log that goes on in prepared segments, whatever becomes of those behind it.
+//! A log that rolls continuously while old segments are kept, deleted or recycled.
 
 use std::path::Path;
 use std::time::Duration;
