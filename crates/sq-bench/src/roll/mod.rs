@@ -35,17 +35,20 @@ pub(crate) struct Args {
     #[command(flatten)]
     broker: broker::Args,
     /// Rolls per series; a tenth as many for delays of 500 ms or more.
-    #[arg(long, default_value_t = 1_000)]
+    #[arg(long, default_value_t = 1_000, default_value_if("quick", "true", "40"))]
     rolls: u64,
     /// Metadata commit delays, in milliseconds.
-    #[arg(long, value_delimiter = ',', default_values_t = [0, 5, 50, 500])]
+    #[arg(long, value_delimiter = ',', default_values_t = [0, 5, 50, 500], default_value_if("quick", "true", "50"))]
     delays: Vec<u64>,
     /// Records per second.
-    #[arg(long, default_value_t = 1_000)]
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
     /// Output path of the plot.
     #[arg(long, value_name = "FILE", default_value = "roll.svg")]
     svg: PathBuf,
+    /// Run for about 30 seconds (40 rolls, 50 ms delay) and print a short summary.
+    #[arg(long)]
+    quick: bool,
 }
 
 /// Who asks for the next segment when.
@@ -75,6 +78,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     }
     let load = run.finish()?;
     plot::draw(&args.svg, &all)?;
+    if args.quick {
+        return report::print_summary(&all, &load, &args.svg);
+    }
     report::print(&all, &load, &args.svg)
 }
 
@@ -115,4 +121,22 @@ fn series(args: &Args, sq: &Path, run: &Run, mode: Mode, delay_ms: u64) -> Resul
 #[expect(clippy::disallowed_methods, reason = "a scratch file of a benchmark")]
 fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).with_context(|| path.display().to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use crate::{Cli, Command};
+
+    #[test]
+    fn quick_changes_only_the_defaults() {
+        let parse = |line: &str| match Cli::parse_from(line.split(' ')).command {
+            Command::Roll(args) => (args.rolls, args.delays),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(parse("sq-bench roll"), (1_000, vec![0, 5, 50, 500]));
+        assert_eq!(parse("sq-bench roll --quick"), (40, vec![50]));
+        assert_eq!(parse("sq-bench roll --quick --delays 5"), (40, vec![5]));
+    }
 }

@@ -47,6 +47,15 @@ impl Series {
         self.rolls.iter().map(get).sum()
     }
 
+    /// Latencies of the first record of each new segment.
+    fn crossing(&self, latencies: &[f64]) -> Summary {
+        Summary::of(
+            self.ends()
+                .iter()
+                .filter_map(|end| latencies.get(*end).copied()),
+        )
+    }
+
     fn waited(&self) -> usize {
         self.rolls.iter().filter(|roll| roll.waited_us > 0).count()
     }
@@ -93,6 +102,29 @@ pub(super) fn print(all: &[Series], load: &str, svg: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Prints medians and counts only: a short run has too few rolls for tail percentiles.
+pub(super) fn print_summary(all: &[Series], load: &str, svg: &Path) -> Result<()> {
+    let mut out = std::io::stdout();
+    let mut table = Table::new("roll: ack latency of the crossing record vs all records, p50");
+    for series in all {
+        let latencies = series.latencies();
+        let crossing = series.crossing(&latencies).p50;
+        let usual = Summary::of(latencies.iter().copied()).p50;
+        let (stalls, rolls, errors) = (series.waited(), series.rolls.len(), series.seen.errors);
+        let row = Row::new(series.name())
+            .figure(crossing, Unit::Microseconds)
+            .beside(usual, Unit::Microseconds)
+            .ratio(crossing / usual)
+            .note(format!(
+                "{stalls} of {rolls} rolls stalled, {errors} errors"
+            ));
+        table.push(row);
+    }
+    crate::run::print(&table, load)?;
+    writeln!(out, "plot written to {}", svg.display())?;
+    Ok(())
+}
+
 fn cell(of: Summary) -> String {
     format!(
         "{:.0} / {:.0} / {:.0} / {:.0}",
@@ -129,8 +161,7 @@ fn judge(table: &mut Table, series: &Series, what: &str, seen: Comparison) {
 
 /// The record that crosses, against the first after 5 ms of idleness, which costs more without any roll.
 fn judge_crossing(table: &mut Table, series: &Series, latencies: &[f64]) {
-    let ends = series.ends();
-    let crossing = Summary::of(ends.iter().filter_map(|end| latencies.get(*end).copied()));
+    let crossing = series.crossing(latencies);
     let idle = Summary::of(series.seen.after_idleness.iter().copied());
     let us = Unit::Microseconds;
     let row = Row::new(format!(
