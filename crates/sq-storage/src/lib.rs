@@ -79,7 +79,7 @@
 //! segment was durable, written behind the appends after each [`WalConfig::recovery_point_bytes`]. So opening
 //! after a crash takes as long for a segment of 1 GiB as for one of 64 MiB. What lies in front of the point is
 //! as sealed segments are: damage there is found when it is read, or by a [`Scrub`]. A [`RecoveryVisitor`] goes
-//! on from the [`Sidecar`] that came with the point, or with a later one; where there is none, or it is refused,
+//! on from the [`StateSnapshot`] that came with the point, or with a later one; where there is none, or it is refused,
 //! all of the active segment is read. [`WalWriter::recovery_report`] says what was.
 //!
 //! # Many callers, many readers
@@ -90,8 +90,8 @@
 //!
 //! # A layer above
 //! What somebody else makes of the records, a broker of its producers say, comes back together with the
-//! log: a [`Sidecar`] is kept beside each sealed segment, and beside the active one with each recovery point
-//! ([`WalWriter::set_sidecar_source`]), and [`WalWriter::visited`] shows a [`RecoveryVisitor`] the newest
+//! log: a [`StateSnapshot`] is kept beside each sealed segment, and beside the active one with each recovery point
+//! ([`WalWriter::set_snapshot_source`]), and [`WalWriter::visited`] shows a [`RecoveryVisitor`] the newest
 //! good one and then the frames behind it, which opening reads anyway. That of the last segment that was
 //! purged is kept until there is a newer one.
 //!
@@ -122,6 +122,7 @@
 //! Any change that this code could not read raises a version. So code from before version 2 can't read a log
 //! that has come to write files again; with [`Spares::none`] from the start it can.
 
+mod compat;
 mod error;
 pub mod frame;
 pub mod log;
@@ -130,6 +131,7 @@ mod reserve;
 mod topic;
 pub mod wal;
 
+pub use compat::Sidecar;
 pub use error::{Action, DamageReason, Error, Evidence, ReadError, Result};
 pub use record::{Header, Record};
 pub use reserve::Reserve;
@@ -138,6 +140,6 @@ pub use wal::{
     ActiveSegment, Batch, ClosedSegment, Damage, Expiry, LogReader, Maintenance, MaintenanceMode,
     Pace, Payload, Preparation, Prepared, Preparer, RecoveryPoint, RecoveryReport, RecoveryVisitor,
     Removal, Retention, Rotation, Scrub, ScrubFinding, ScrubTotals, SegmentCache, SegmentIds,
-    SegmentInfo, Sidecar, Spares, StoredFrame, SyncPolicy, TailCache, WalConfig, WalWriter,
+    SegmentInfo, Spares, StateSnapshot, StoredFrame, SyncPolicy, TailCache, WalConfig, WalWriter,
     Zeroing,
 };

@@ -32,13 +32,13 @@ pub struct Append(FrameContent);
 /// Bytes that are to be appended, with their checksum taken: by whoever has them at hand, so that whoever
 /// writes them need not look at them.
 #[derive(Clone, Debug)]
-pub struct Summed {
+pub struct ChecksummedBytes {
     bytes: Bytes,
     /// Left out where it does not pay.
     crc: Option<u32>,
 }
 
-impl Summed {
+impl ChecksummedBytes {
     /// Sums `bytes`.
     pub fn new(bytes: Bytes) -> Self {
         let crc = sum_early(&bytes);
@@ -65,8 +65,8 @@ impl Append {
     }
 
     /// The frame of a batch that goes on behind its payload with `rest`, which is not looked at.
-    pub fn batch_with(mut batch: Batch, rest: Summed) -> Self {
-        let Summed { bytes, crc } = rest;
+    pub fn batch_with(mut batch: Batch, rest: ChecksummedBytes) -> Self {
+        let ChecksummedBytes { bytes, crc } = rest;
         let crc = crc.map(|crc| {
             let mut all = sum(&batch.payload);
             let rest = crc32fast::Hasher::new_with_initial_len(crc, bytes.len() as u64);
@@ -190,7 +190,7 @@ mod tests {
             front in vec(any::<u8>(), 0..50), rest in vec(any::<u8>(), 3_900..4_300),
         ) {
             let (front, rest) = (Bytes::from(front), Bytes::from(rest));
-            let append = Append::batch_with(batch(vec![front.clone()]), Summed::new(rest.clone()));
+            let append = Append::batch_with(batch(vec![front.clone()]), ChecksummedBytes::new(rest.clone()));
             let all = [&front[..], &rest].concat();
             prop_assert_eq!(append.payload().concat(), all.clone());
             prop_assert_eq!(append.frame_len(), FRAME_HEADER_LEN + all.len());

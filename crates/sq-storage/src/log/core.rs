@@ -10,15 +10,15 @@ use tokio::sync::{Semaphore, watch};
 
 use super::append::Append;
 use super::executor::{Executor, Turns, take_turn_of, wake_the_only_one};
-use super::flusher::{Flusher, FrontOf, Job};
-use super::front::{Front, Phase, Queued, Work};
-use super::head::Head;
-use super::intake::Intake;
+use super::flusher::{Flusher, Job, QueueOf};
+use super::hook::AppendHook;
+use super::queue::{Phase, Queued, SubmissionQueue, Work};
 use super::slots::{Answered, SlotId};
+use super::writer::LogWriter;
 use crate::wal::lock;
 
 /// Half-way through a turn, or between two.
-enum Driver<F: FileSystem, I: Intake<F>, H: Head<F>> {
+enum Driver<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     Idle(Box<Flusher<F, I, H>>),
     Turning(TurnFuture<F, I, H>),
     /// A turn panicked.
@@ -26,15 +26,17 @@ enum Driver<F: FileSystem, I: Intake<F>, H: Head<F>> {
 }
 
 /// Whether frames are left of the last turn, which the next one writes.
-fn is_under_way<F: FileSystem, I: Intake<F>, H: Head<F>>(driver: &Driver<F, I, H>) -> bool {
+fn is_under_way<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>>(
+    driver: &Driver<F, I, H>,
+) -> bool {
     matches!(driver, Driver::Idle(flusher) if flusher.is_under_way())
 }
 
 type TurnFuture<F, I, H> = Pin<Box<dyn Future<Output = Box<Flusher<F, I, H>>> + Send>>;
 
 /// What the handles of a log share.
-pub(super) struct Core<F: FileSystem, I: Intake<F>, H: Head<F>> {
-    front: Mutex<FrontOf<F, I, H>>,
+pub(super) struct Core<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
+    front: Mutex<QueueOf<F, I, H>>,
     /// How many entries the queue has, to look at without a lock.
     queued: AtomicUsize,
     /// Locked by the one that takes a turn, and by nobody else.
@@ -67,9 +69,9 @@ const MOST_LOOKS: usize = 10_000;
 
 /// Ends the log unless it is forgotten, as it is where no turn panics: whoever waits for it must not wait for
 /// ever. The thread may be panicking already, for a reason of its own.
-struct WreckOnPanic<'a, F: FileSystem, I: Intake<F>, H: Head<F>>(&'a Core<F, I, H>);
+struct PoisonGuard<'a, F: FileSystem, I: AppendHook<F>, H: LogWriter<F>>(&'a Core<F, I, H>);
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> Drop for WreckOnPanic<'_, F, I, H> {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Drop for PoisonGuard<'_, F, I, H> {
     fn drop(&mut self) {
         let wakers = lock(&self.0.front).wreck(I::closed);
         self.0.refuse_more();
@@ -78,19 +80,19 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Drop for WreckOnPanic<'_, F, I, H>
 }
 
 /// One who waits for room, until it is dropped.
-struct RoomWaiter<'a, F: FileSystem, I: Intake<F>, H: Head<F>> {
+struct RoomWaiter<'a, F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     core: &'a Core<F, I, H>,
     id: u64,
 }
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> Drop for RoomWaiter<'_, F, I, H> {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Drop for RoomWaiter<'_, F, I, H> {
     fn drop(&mut self) {
         // Dropped behind the lock, as in `abandon`.
         let _waker = lock(&self.core.front).leave_room(self.id);
     }
 }
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> Core<F, I, H> {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
     pub(super) fn new(
         flusher: Flusher<F, I, H>,
         room: usize,
@@ -98,7 +100,7 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Core<F, I, H> {
         clock: Arc<dyn Clock>,
     ) -> Self {
         Self {
-            front: Mutex::new(Front::new()),
+            front: Mutex::new(SubmissionQueue::new()),
             queued: AtomicUsize::new(0),
             driver: Mutex::new(Driver::Idle(Box::new(flusher))),
             room: Semaphore::new(room),
@@ -170,7 +172,7 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Core<F, I, H> {
     /// Queues work; whether the executor is to be told.
     fn queue(
         &self,
-        front: &mut FrontOf<F, I, H>,
+        front: &mut QueueOf<F, I, H>,
         size: Size,
         work: Work<I::Entry, Job<I, H>>,
         blocks: bool,
@@ -294,7 +296,7 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Core<F, I, H> {
 
     /// Goes on with the turn under way, or takes one. The caller leads; it does no more afterwards.
     fn take_turn(self: &Arc<Self>, own: Option<SlotId>, may_wait: bool) -> Poll<()> {
-        let wreck = WreckOnPanic(self);
+        let wreck = PoisonGuard(self);
         let mut afterwards = Afterwards::default();
         let (polled, successors) = {
             let mut driver = lock(&self.driver);
@@ -389,7 +391,7 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Core<F, I, H> {
     }
 }
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> Wake for Core<F, I, H> {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Wake for Core<F, I, H> {
     /// The file system has something for the turn that is under way.
     fn wake(self: Arc<Self>) {
         let mut front = lock(&self.front);
@@ -414,10 +416,10 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Wake for Core<F, I, H> {
     }
 }
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> Turns for Core<F, I, H> {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Turns for Core<F, I, H> {
     fn take_one(self: Arc<Self>) -> bool {
         lock(&self.front).phase = Phase::Running { again: false };
-        let wreck = WreckOnPanic(&*self);
+        let wreck = PoisonGuard(&*self);
         let mut afterwards = Afterwards::default();
         let again = {
             let mut driver = lock(&self.driver);

@@ -8,10 +8,10 @@ use sq_sim::FileSystem;
 
 use super::append::Append;
 use super::fill::FillWait;
-use super::front::{Front, Queued, Work};
-use super::head::Head;
-use super::intake::{Intake, Outcome, Stage};
+use super::hook::{AppendHook, Outcome, Stage};
+use super::queue::{Queued, SubmissionQueue, Work};
 use super::slots::{Answered, SlotId};
+use super::writer::LogWriter;
 use crate::error::Error;
 
 /// Something that needs the writer for itself.
@@ -23,8 +23,8 @@ pub(super) type Job<I, H> = Box<
         + Send,
 >;
 
-pub(super) type FrontOf<F, I, H> =
-    Front<<I as Intake<F>>::Entry, <I as Intake<F>>::Answer, Job<I, H>>;
+pub(super) type QueueOf<F, I, H> =
+    SubmissionQueue<<I as AppendHook<F>>::Entry, <I as AppendHook<F>>::Answer, Job<I, H>>;
 
 /// How much one turn takes.
 #[derive(Clone, Copy, Debug)]
@@ -43,10 +43,10 @@ struct Waiting<S> {
 }
 
 /// The one who writes.
-pub(super) struct Flusher<F: FileSystem, I: Intake<F>, H: Head<F>> {
+pub(super) struct Flusher<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     /// Gone once the log is closed.
     head: Option<H>,
-    intake: I,
+    hook: I,
     limits: TurnLimits,
     taken: VecDeque<Queued<I::Entry, Job<I, H>>>,
     frames: Vec<Append>,
@@ -62,11 +62,11 @@ pub(super) struct Flusher<F: FileSystem, I: Intake<F>, H: Head<F>> {
     pub(super) fill: FillWait,
 }
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> Flusher<F, I, H> {
-    pub(super) fn new(head: H, intake: I, limits: TurnLimits, fill: FillWait) -> Self {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
+    pub(super) fn new(head: H, hook: I, limits: TurnLimits, fill: FillWait) -> Self {
         Self {
             head: Some(head),
-            intake,
+            hook,
             limits,
             taken: VecDeque::new(),
             frames: Vec::new(),
@@ -87,7 +87,7 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Flusher<F, I, H> {
 
     /// Takes from the queue what goes into a turn: a job alone, or entries up to the limits, at least
     /// one. Whether there was something.
-    pub(super) fn take(&mut self, front: &mut FrontOf<F, I, H>) -> bool {
+    pub(super) fn take(&mut self, front: &mut QueueOf<F, I, H>) -> bool {
         let TurnLimits { bytes, entries } = self.limits;
         if let Some(all) = front.take_all(bytes, entries, std::mem::take(&mut self.taken)) {
             self.taken = all;
@@ -123,7 +123,7 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Flusher<F, I, H> {
             }
             return;
         };
-        self.intake.begin(head.writer_mut());
+        self.hook.begin(head.writer_mut());
         let mut offset = head.writer().next_offset();
         for Queued {
             slot, weight, work, ..
@@ -133,7 +133,7 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Flusher<F, I, H> {
                 continue;
             };
             let before = self.frames.len();
-            match self.intake.stage(entry, offset, &mut self.frames) {
+            match self.hook.stage(entry, offset, &mut self.frames) {
                 Stage::Settle(staged) => self.waiting.push_back(Waiting {
                     slot,
                     weight,
@@ -158,7 +158,7 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Flusher<F, I, H> {
         }) = self.taken.pop_front()
         {
             if let Work::Job(job) = work {
-                job(&mut self.head, &mut self.intake).await;
+                job(&mut self.head, &mut self.hook).await;
             }
             self.answers.push((slot, Answered::Job));
             self.freed += weight as usize;
@@ -193,12 +193,12 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Flusher<F, I, H> {
             let Some(next) = self.waiting.pop_front() else {
                 break;
             };
-            let answer = self.intake.settle(next.staged, outcome);
+            let answer = self.hook.settle(next.staged, outcome);
             self.answers.push((next.slot, Answered::Append(answer)));
             self.freed += next.weight as usize;
             self.entries += 1;
         }
-        self.intake.end(head.writer_mut(), outcome);
+        self.hook.end(head.writer_mut(), outcome);
         let over = self.failure.take().is_some() || self.written >= self.frames.len();
         if !over {
             return Vec::new();

@@ -70,11 +70,11 @@ mod error;
 mod executor;
 mod fill;
 mod flusher;
-mod front;
-mod head;
-mod intake;
+mod hook;
 mod park;
+mod queue;
 mod slots;
+mod writer;
 
 use std::fmt;
 use std::pin::Pin;
@@ -84,11 +84,12 @@ use std::time::Duration;
 
 use sq_sim::FileSystem;
 
-pub use append::{Append, Summed};
+pub use crate::compat::log::*;
+pub use append::{Append, ChecksummedBytes};
 pub use error::AppendError;
 pub use executor::{AppendThreads, Executor};
-pub use head::Head;
-pub use intake::{Direct, DirectEntry, Intake, Outcome, Stage};
+pub use hook::{AppendHook, Direct, DirectEntry, Outcome, Stage};
+pub use writer::LogWriter;
 
 use self::core::{Core, Size};
 use crate::error::{Error, Result};
@@ -96,8 +97,8 @@ use crate::record::Header;
 use crate::wal::{Batch, LogReader, SyncPolicy, WalWriter, lock};
 use fill::FillWait;
 use flusher::{Flusher, Job, TurnLimits};
-use front::Work;
 use park::{block_on, block_on_begun};
+use queue::Work;
 use slots::{Answered, SlotId};
 
 /// How a log's appends are queued and gathered.
@@ -132,9 +133,9 @@ impl Default for LogConfig {
 
 /// A handle of a partition's log, to be cloned for everyone who appends.
 ///
-/// See the [module](self) for what it does. An [`Intake`] other than [`Direct`] decides about entries
-/// when their offset is known, and a [`Head`] other than a [`WalWriter`] about where segments end.
-pub struct Log<F: FileSystem, I: Intake<F> = Direct, H: Head<F> = WalWriter<F>> {
+/// See the [module](self) for what it does. An [`AppendHook`] other than [`Direct`] decides about entries
+/// when their offset is known, and a [`LogWriter`] other than a [`WalWriter`] about where segments end.
+pub struct Log<F: FileSystem, I: AppendHook<F> = Direct, H: LogWriter<F> = WalWriter<F>> {
     core: Arc<Core<F, I, H>>,
     reader: LogReader<F>,
     limits: Limits,
@@ -149,10 +150,10 @@ struct Limits {
     sync: SyncPolicy,
 }
 
-impl<F: FileSystem, H: Head<F>> Log<F, Direct, H> {
+impl<F: FileSystem, H: LogWriter<F>> Log<F, Direct, H> {
     /// A log whose entries need no decision.
     pub fn new(head: H, config: LogConfig) -> Self {
-        Self::with_intake(head, Direct, config)
+        Self::with_hook(head, Direct, config)
     }
 
     /// Appends one record and returns its offset once it is as durable as the writer's [`SyncPolicy`] says.
@@ -238,9 +239,9 @@ impl<F: FileSystem, H: Head<F>> Log<F, Direct, H> {
     }
 }
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> Log<F, I, H> {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
     /// A log whose entries go through an intake.
-    pub fn with_intake(head: H, intake: I, config: LogConfig) -> Self {
+    pub fn with_hook(head: H, hook: I, config: LogConfig) -> Self {
         let writer = head.writer();
         let reader = writer.reader();
         let entries = config.queue_entries.max(1);
@@ -256,7 +257,7 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Log<F, I, H> {
         };
         let clock = writer.clock();
         let fill = FillWait::new(config.fill_wait);
-        let flusher = Flusher::new(head, intake, turn, fill);
+        let flusher = Flusher::new(head, hook, turn, fill);
         let room = limits.queue_bytes as usize;
         let core = Core::new(flusher, room, config.executor, clock);
         Self {
@@ -302,7 +303,7 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Log<F, I, H> {
         })
     }
 
-    /// Runs `work` on the writer, or whatever else is its [`Head`], behind everything that is queued and
+    /// Runs `work` on the writer, or whatever else is its [`LogWriter`], behind everything that is queued and
     /// before anything that is queued later, where appends are made. It is gone once the log is closed.
     ///
     /// The call queues it, whatever becomes of the future, and it takes no room in the queue: whoever drops such
@@ -432,8 +433,8 @@ fn job<I, H, T: Send + 'static>(
     + 'static,
     output: Arc<Mutex<Option<T>>>,
 ) -> Job<I, H> {
-    Box::new(move |writer, intake| {
-        let work = work(writer, intake);
+    Box::new(move |writer, hook| {
+        let work = work(writer, hook);
         Box::pin(async move {
             let done = work.await;
             *lock(&output) = Some(done);
@@ -441,7 +442,7 @@ fn job<I, H, T: Send + 'static>(
     })
 }
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> Clone for Log<F, I, H> {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Clone for Log<F, I, H> {
     fn clone(&self) -> Self {
         Self {
             core: Arc::clone(&self.core),
@@ -451,7 +452,7 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Clone for Log<F, I, H> {
     }
 }
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> fmt::Debug for Log<F, I, H> {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> fmt::Debug for Log<F, I, H> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Log")
             .field("reader", &self.reader)
@@ -461,14 +462,14 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> fmt::Debug for Log<F, I, H> {
 
 /// An append on its way: a future of its answer. Dropping it does not take the append back.
 #[must_use = "the answer says whether it was stored"]
-pub struct Pending<F: FileSystem, I: Intake<F> = Direct, H: Head<F> = WalWriter<F>> {
+pub struct Pending<F: FileSystem, I: AppendHook<F> = Direct, H: LogWriter<F> = WalWriter<F>> {
     core: Arc<Core<F, I, H>>,
     /// Gone once the answer was fetched.
     slot: Option<SlotId>,
     may_wait: bool,
 }
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> Pending<F, I, H> {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Pending<F, I, H> {
     fn poll_answered(&mut self, context: &Context<'_>) -> Poll<Answered<I::Answer>> {
         let Some(slot) = self.slot else {
             return Poll::Ready(Answered::Closed);
@@ -481,7 +482,7 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Pending<F, I, H> {
     }
 }
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> Future for Pending<F, I, H> {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Future for Pending<F, I, H> {
     type Output = I::Answer;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<I::Answer> {
@@ -492,7 +493,7 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Future for Pending<F, I, H> {
     }
 }
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> Drop for Pending<F, I, H> {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Drop for Pending<F, I, H> {
     fn drop(&mut self) {
         if let Some(slot) = self.slot {
             self.core.abandon(slot);
@@ -500,16 +501,16 @@ impl<F: FileSystem, I: Intake<F>, H: Head<F>> Drop for Pending<F, I, H> {
     }
 }
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> fmt::Debug for Pending<F, I, H> {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> fmt::Debug for Pending<F, I, H> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pending").finish_non_exhaustive()
     }
 }
 
 /// A job on its way.
-struct Finished<F: FileSystem, I: Intake<F>, H: Head<F>>(Pending<F, I, H>);
+struct Finished<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>>(Pending<F, I, H>);
 
-impl<F: FileSystem, I: Intake<F>, H: Head<F>> Future for Finished<F, I, H> {
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Future for Finished<F, I, H> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {

@@ -1,5 +1,9 @@
 //! What readers keep of segments: open files and indexes, under bounds of the node.
 
+mod lru;
+pub(super) mod tail;
+pub(super) mod write_buffer;
+
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -7,8 +11,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use sq_sim::FileHandle;
 use tokio::sync::OnceCell;
 
-use super::index::Index;
-use super::lru::Lru;
+use self::lru::Lru;
+use super::format::index::Index;
 use super::state::lock;
 
 /// What readers keep of the segments that they read: open files, and the indexes of those that take no

@@ -9,10 +9,10 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use super::budget::Zeroing;
 use super::cache::SegmentCache;
-use super::spare::Spares;
-use super::tail::TailCache;
-use super::zeroing::Zeroing;
+use super::cache::tail::TailCache;
+use super::prealloc::recycle::Spares;
 use crate::reserve::Reserve;
 
 /// Who decides when a segment is full.
@@ -113,7 +113,7 @@ pub struct WalConfig {
     /// that is there counts in any case. A close makes one too, if more than 1 MiB would be left to read.
     ///
     /// A [`RecoveryVisitor`](super::RecoveryVisitor) goes on there from what the log's source of sidecars
-    /// ([`set_sidecar_source`](super::WalWriter::set_sidecar_source)) knew; without that, it is shown all of
+    /// ([`set_snapshot_source`](super::WalWriter::set_snapshot_source)) knew; without that, it is shown all of
     /// the segment.
     pub recovery_point_bytes: u64,
     /// Bounds the files of purged segments that are kept to be written again. Shared like the budget of zeros.

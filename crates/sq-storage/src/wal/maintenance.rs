@@ -6,6 +6,10 @@
 //! were put there. Each may be done again, and a crash between any two leaves a directory that opens
 //! to the same log.
 
+pub(super) mod checkpoints;
+pub(super) mod removal;
+pub(super) mod scrub;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,15 +21,16 @@ use sq_sim::{Clock, FileHandle, FileSystem};
 use tokio::sync::{MutexGuard, Notify};
 use tokio::time::Instant;
 
-use super::ahead::Ahead;
+use self::removal::remove_file_unthrottled;
 use super::cache::SegmentCache;
-use super::companion::{Companion, dir};
+use super::format::companion::{Companion, dir};
+use super::format::index;
+use super::format::scan::end_of_file;
+use super::format::snapshot;
+use super::format::snapshot::StateSnapshot;
 use super::manifest::{MANIFEST_NAME, Manifest, ManifestEntry};
-use super::removal::remove_file_swiftly;
-use super::scan::end_of_file;
-use super::sidecar::Sidecar;
+use super::prealloc::zero_fill::ZeroFiller;
 use super::state::{Segment, lock};
-use super::{index, points, sidecar};
 use crate::error::{Error, Result};
 
 /// With so many chores waiting, a writer does them itself, whoever else should have.
@@ -38,12 +43,12 @@ const MAX_ATTEMPTS: u32 = 3;
 const MAX_PUT_OFF: usize = 64;
 
 /// Something to do for a partition behind its appends. To add one: a variant here, what it does in
-/// [`Chore::run`], and the place in the writer that puts it on the backlog.
+/// [`MaintenanceJob::run`], and the place in the writer that puts it on the backlog.
 ///
 /// A chore may be run again after it failed, after it was dropped half-way, and beside the late rest
 /// of a run that was dropped. It opens files by their paths, through the file system of whoever runs it.
 #[derive(Clone, Debug)]
-pub(super) enum Chore {
+pub(super) enum MaintenanceJob {
     /// Give the prepared file that became a segment its name, durably.
     Name(Arc<Segment>),
     /// Remove a prepared file that nobody wants any more.
@@ -64,7 +69,7 @@ pub(super) enum Chore {
     WriteIndex(Arc<Segment>, SegmentCache),
     /// Write the sidecar of a segment that takes no more records, durably: what the layer above knew
     /// at its end.
-    WriteSidecar(Arc<Segment>, Sidecar),
+    WriteSidecar(Arc<Segment>, StateSnapshot),
     /// Write the recovery point that an active segment waits for.
     WritePoint(Arc<Segment>),
     /// Tell the manifest of a segment that began.
@@ -79,12 +84,12 @@ pub(super) enum Chore {
 /// A handle that is closed once, by whoever gets to it first.
 pub(super) type WrittenThrough = Arc<Mutex<Option<Box<dyn FileHandle>>>>;
 
-impl Chore {
+impl MaintenanceJob {
     async fn run<F: FileSystem>(&self, fs: &F) -> Result<()> {
         match self {
             Self::Name(segment) => name(fs, segment).await,
             Self::Discard(path) => {
-                let removed = remove_file_swiftly(fs, path).await;
+                let removed = remove_file_unthrottled(fs, path).await;
                 removed.map_err(Error::io("remove", path))
             }
             Self::Trim {
@@ -101,12 +106,12 @@ impl Chore {
                 Ok(())
             }
             Self::WriteSidecar(segment, sidecar) => {
-                let written = sidecar::write(fs, dir(segment), &segment.name, segment.id, sidecar);
-                let path = Companion::Sidecar.path(dir(segment), &segment.name);
+                let written = snapshot::write(fs, dir(segment), &segment.name, segment.id, sidecar);
+                let path = Companion::StateSnapshot.path(dir(segment), &segment.name);
                 written.await.map_err(Error::io("write", path))
             }
             Self::WritePoint(segment) => {
-                points::write(fs, segment).await;
+                checkpoints::write(fs, segment).await;
                 Ok(())
             }
             // Done with the backlog's help, and together with those behind them.
@@ -136,7 +141,7 @@ impl Chore {
     fn outdated_point(&self) -> Option<PathBuf> {
         match self {
             Self::ListSealed(segment) if segment.points.may_be_there() => {
-                Some(Companion::Point.path(dir(segment), &segment.name))
+                Some(Companion::Checkpoint.path(dir(segment), &segment.name))
             }
             _ => None,
         }
@@ -166,7 +171,7 @@ impl Chore {
 /// A chore that is to be done.
 #[derive(Debug)]
 struct Task {
-    chore: Chore,
+    job: MaintenanceJob,
     /// How often it failed.
     attempts: u32,
 }
@@ -195,7 +200,7 @@ async fn exists<F: FileSystem>(fs: &F, path: &Path) -> bool {
 
 async fn trim<F: FileSystem>(fs: &F, segment: &Segment, length: Option<u64>) -> Result<()> {
     let path = &segment.path;
-    let operation = segment.wear.begin();
+    let operation = segment.reuse.begin();
     let file = match fs.open(path).await {
         // It was put off until the segment was removed.
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -243,14 +248,14 @@ pub(super) struct Backlog {
     /// Held by a preparation that creates or removes its file.
     turn: tokio::sync::Mutex<()>,
     news: Notify,
-    ahead: Ahead,
+    ahead: ZeroFiller,
 }
 
 #[derive(Debug, Default)]
 struct Pending {
     tasks: VecDeque<Task>,
     /// What failed too often to hold up others, and is worth another attempt.
-    put_off: Vec<Chore>,
+    put_off: Vec<MaintenanceJob>,
     /// The writer is gone, or about to go: nothing more is done.
     has_ended: bool,
     /// The writer is gone, and did not wait for what was under way.
@@ -266,17 +271,17 @@ impl Backlog {
             manifest: tokio::sync::Mutex::new(manifest),
             turn: tokio::sync::Mutex::default(),
             news: Notify::new(),
-            ahead: Ahead::default(),
+            ahead: ZeroFiller::default(),
         }
     }
 
-    pub(super) fn push(&self, chore: Chore) {
+    pub(super) fn push(&self, job: MaintenanceJob) {
         let mut pending = lock(&self.pending);
         if !pending.has_ended {
-            pending.tasks.push_back(Task { chore, attempts: 0 });
+            pending.tasks.push_back(Task { job, attempts: 0 });
             let attempts = MAX_ATTEMPTS - 1;
             let put_off = std::mem::take(&mut pending.put_off).into_iter();
-            let again = put_off.map(|chore| Task { chore, attempts });
+            let again = put_off.map(|job| Task { job, attempts });
             pending.tasks.extend(again);
             self.news.notify_waiters();
         }
@@ -334,7 +339,7 @@ impl Backlog {
     }
 
     /// The zeros in front of the active segment's head.
-    pub(super) fn ahead(&self) -> &Ahead {
+    pub(super) fn ahead(&self) -> &ZeroFiller {
         &self.ahead
     }
 
@@ -342,7 +347,7 @@ impl Backlog {
     pub(super) fn may_go_on(&self) -> bool {
         let pending = lock(&self.pending);
         let first = pending.tasks.front();
-        first.is_some_and(|task| task.chore.is_tidying())
+        first.is_some_and(|task| task.job.is_tidying())
     }
 
     /// Makes room for a write that ends at byte `end` of the active segment. `false` if there is none:
@@ -393,8 +398,10 @@ impl Backlog {
                     }
                     recorded
                 }
-                Next::Chore(Chore::Sweep(id, path)) => self.sweep(&**fs, id, &path).await,
-                Next::Chore(chore) => chore.run(&**fs).await,
+                Next::MaintenanceJob(MaintenanceJob::Sweep(id, path)) => {
+                    self.sweep(&**fs, id, &path).await
+                }
+                Next::MaintenanceJob(job) => job.run(&**fs).await,
             };
             self.settle(count, done)?;
         }
@@ -406,21 +413,21 @@ impl Backlog {
         if turn.is_none() || is_wanted {
             return Ok(());
         }
-        let removed = remove_file_swiftly(fs, path).await;
+        let removed = remove_file_unthrottled(fs, path).await;
         removed.map_err(Error::io("remove", path))
     }
 
     /// The first chore, with those behind it that are done in one go.
     fn next(&self) -> Option<Next> {
         let pending = lock(&self.pending);
-        let mut chores = pending.tasks.iter().map(|task| &task.chore);
-        let lines: Vec<_> = chores.clone().map_while(Chore::line).collect();
+        let mut jobs = pending.tasks.iter().map(|task| &task.job);
+        let lines: Vec<_> = jobs.clone().map_while(MaintenanceJob::line).collect();
         if !lines.is_empty() {
-            let chores = chores.take(lines.len());
-            let outdated = chores.filter_map(Chore::outdated_point).collect();
+            let jobs = jobs.take(lines.len());
+            let outdated = jobs.filter_map(MaintenanceJob::outdated_point).collect();
             return Some(Next::Lines { lines, outdated });
         }
-        chores.next().cloned().map(Next::Chore)
+        jobs.next().cloned().map(Next::MaintenanceJob)
     }
 
     /// Strikes off what was done, or counts a failure.
@@ -431,14 +438,14 @@ impl Backlog {
                 return Err(error);
             };
             first.attempts += 1;
-            let Task { chore, attempts } = first;
+            let Task { job, attempts } = first;
             tracing::warn!(%error, attempts, "maintenance failed");
-            if *attempts < MAX_ATTEMPTS || !chore.is_tidying() {
+            if *attempts < MAX_ATTEMPTS || !job.is_tidying() {
                 return Err(error);
             }
-            let chore = chore.clone();
-            if chore.frees_room() && pending.put_off.len() < MAX_PUT_OFF {
-                pending.put_off.push(chore);
+            let job = job.clone();
+            if job.frees_room() && pending.put_off.len() < MAX_PUT_OFF {
+                pending.put_off.push(job);
             }
         }
         // Fewer are left if the backlog ended meanwhile.
@@ -454,7 +461,7 @@ enum Next {
         /// Files that can go once the lines are written.
         outdated: Vec<PathBuf>,
     },
-    Chore(Chore),
+    MaintenanceJob(MaintenanceJob),
 }
 
 impl Next {
@@ -462,7 +469,7 @@ impl Next {
     fn len(&self) -> usize {
         match self {
             Self::Lines { lines, .. } => lines.len(),
-            Self::Chore(_) => 1,
+            Self::MaintenanceJob(_) => 1,
         }
     }
 }

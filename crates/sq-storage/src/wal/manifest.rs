@@ -41,7 +41,7 @@ use std::{fmt, io};
 use bytes::{BufMut, Bytes, BytesMut};
 use sq_sim::FileSystem;
 
-use super::removal::Trash;
+use super::maintenance::removal::DeleteQueue;
 
 pub use content::{MANIFEST_VERSION, ManifestContent};
 pub use line::{
@@ -125,7 +125,7 @@ pub(super) struct Manifest {
     rewrite: Option<Rewrite>,
     /// What is known is not what the file says, and nothing but the file could say it.
     is_uncommitted: bool,
-    trash: Arc<Trash>,
+    deletes: Arc<DeleteQueue>,
 }
 
 impl Manifest {
@@ -137,7 +137,7 @@ impl Manifest {
         found: &ManifestContent,
         entries: Vec<ManifestEntry>,
         removed: Vec<ManifestEntry>,
-        trash: Arc<Trash>,
+        deletes: Arc<DeleteQueue>,
     ) -> Self {
         let known = ManifestContent {
             entries,
@@ -161,7 +161,7 @@ impl Manifest {
             len,
             rewrite: None,
             is_uncommitted: false,
-            trash,
+            deletes,
         }
     }
 
@@ -171,8 +171,8 @@ impl Manifest {
     }
 
     /// What becomes of the files of removed segments.
-    pub(super) fn trash(&self) -> &Arc<Trash> {
-        &self.trash
+    pub(super) fn deletes(&self) -> &Arc<DeleteQueue> {
+        &self.deletes
     }
 
     /// Writes the file anew, so that what it says is durable for certain: what was read from it may
@@ -231,23 +231,23 @@ impl Manifest {
         };
         self.len = Some(match appended {
             Some(len) => len,
-            None => self.write_anew(fs).await?,
+            None => self.replace_file(fs).await?,
         });
         Ok(())
     }
 
     /// Writes the file anew, and gives its length.
-    async fn write_anew<F: FileSystem>(&mut self, fs: &Arc<F>) -> io::Result<u64> {
+    async fn replace_file<F: FileSystem>(&mut self, fs: &Arc<F>) -> io::Result<u64> {
         self.finish_what_is_left().await;
         let mut content = self.known.clone();
-        self.trash.strike_off(&mut content.removed);
+        self.deletes.retain_undeleted(&mut content.removed);
         content.drop_what_is_settled();
         let work = write_file(Arc::clone(fs), self.dir.clone(), content.encode());
         let rewrite = self.rewrite.insert(Rewrite::new(work));
         let written = rewrite.finish().await;
         self.rewrite = None;
         let written = written?;
-        self.trash.condemn(&self.dir, &content);
+        self.deletes.schedule_deletes(&self.dir, &content);
         self.known = content;
         self.is_uncommitted = false;
         Ok(written)

@@ -1,6 +1,6 @@
 //! Reading a partition's log, beside its writer.
 
-mod places;
+mod seek;
 
 use std::io;
 use std::ops::Range;
@@ -10,11 +10,11 @@ use std::sync::Arc;
 use sq_sim::FileSystem;
 use tokio::sync::watch;
 
-use super::companion::dir;
-use super::index::Index;
+use super::format::companion::dir;
+use super::format::index::Index;
+use super::format::payload::Payload;
+use super::format::scan::{Walk, Window};
 use super::manifest::{SegmentTimes, read_manifest};
-use super::payload::Payload;
-use super::scan::{Walk, Window};
 use super::state::{Extent, LogState, Segment};
 use crate::error::{Error, Evidence, ReadError};
 use crate::frame::{FRAME_HEADER_LEN, Frame, FrameHeader, FrameKind};

@@ -7,8 +7,12 @@
 //! bounds what may be read of it. So nothing is cut away here, nothing needs space, and a crash at
 //! any point leaves a directory that gives the same log again.
 
+mod adoption;
+pub(super) mod chain;
 mod leftovers;
+mod replay;
 mod resumed;
+mod rewrite;
 mod scanned;
 mod settle;
 
@@ -21,18 +25,17 @@ use std::time::Duration;
 
 use sq_sim::{Clock, FileHandle, FileSystem};
 
-use super::adoption;
-use super::chain::{Chain, Damage, build_chain};
+use self::chain::{Chain, Damage, build_chain};
+use self::replay::Replay;
+use self::rewrite::rewrite;
 use super::config::{MAX_UNSYNCED_BYTES, WalConfig};
+use super::format::scan::{Scope, walk_runs};
+use super::format::snapshot::RecoveryVisitor;
 use super::manifest::{
     self, MANIFEST_NAME, Manifest, ManifestContent, ManifestEntry, read_manifest,
 };
-use super::replay::Replay;
-use super::rewrite::rewrite;
-use super::scan::{Scope, walk_runs};
+use super::prealloc::recycle;
 use super::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentName};
-use super::sidecar::RecoveryVisitor;
-use super::spare;
 use super::state::{Extent, Segment};
 use crate::error::{DamageReason, Error, Result};
 use crate::frame::FRAME_HEADER_LEN;
@@ -107,7 +110,7 @@ pub struct UnacknowledgedTail {
 
 /// Where a partition's files are.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct LogLocation {
     pub(super) dir: PathBuf,
     pub(super) header: SegmentHeader,
 }
@@ -138,7 +141,7 @@ pub(super) struct RecoveredActive {
     /// How old its first frame is, by the wall clock.
     pub(super) age: Duration,
     /// The highest `committed_before` that stands in it.
-    pub(super) told_committed: u64,
+    pub(super) recorded_commit: u64,
     /// Where its recovery point is, or else its first frame.
     pub(super) read_from: u64,
 }
@@ -248,7 +251,7 @@ impl Candidate {
 pub(super) async fn recover<F: FileSystem>(
     fs: &Arc<F>,
     config: &WalConfig,
-    place: &Place,
+    place: &LogLocation,
     clock: &dyn Clock,
     visitor: Option<&mut dyn RecoveryVisitor>,
 ) -> Result<Recovered> {
@@ -329,7 +332,7 @@ async fn list<F: FileSystem>(fs: &F, dir: &Path) -> Result<Vec<(OsString, u64)>>
 }
 
 /// What the manifest says, if this code can tell.
-async fn known_manifest<F: FileSystem>(fs: &F, place: &Place) -> Result<ManifestContent> {
+async fn known_manifest<F: FileSystem>(fs: &F, place: &LogLocation) -> Result<ManifestContent> {
     let path = place.dir.join(MANIFEST_NAME);
     let found = read_manifest(fs, &place.dir).await;
     let found = found.map_err(Error::io("read", &path))?;
@@ -341,7 +344,7 @@ async fn known_manifest<F: FileSystem>(fs: &F, place: &Place) -> Result<Manifest
 
 fn check_nothing_is_missing(
     config: &WalConfig,
-    place: &Place,
+    place: &LogLocation,
     names: &[(OsString, u64)],
     found: &ManifestContent,
 ) -> Result<()> {
@@ -365,7 +368,7 @@ fn check_nothing_is_missing(
 /// A full disk keeps no log from being opened.
 async fn keep_cuts<F: FileSystem>(
     fs: &Arc<F>,
-    place: &Place,
+    place: &LogLocation,
     manifest: &mut Manifest,
 ) -> Result<()> {
     match manifest.make_durable(fs).await {
@@ -389,17 +392,17 @@ fn longest_tear(config: &WalConfig) -> u64 {
 }
 
 /// The files that were to be written again.
-fn spares(place: &Place, names: &[(OsString, u64)]) -> impl Iterator<Item = PathBuf> {
+fn spares(place: &LogLocation, names: &[(OsString, u64)]) -> impl Iterator<Item = PathBuf> {
     let names = names.iter().map(|(name, _)| name);
     names
-        .filter(|name| spare::is_spare(name))
+        .filter(|name| recycle::is_spare(name))
         .map(|name| place.dir.join(name))
 }
 
 /// Where no segment is left, the manifest alone says which offsets were given out.
 fn check_that_the_start_is_known(
     config: &WalConfig,
-    place: &Place,
+    place: &LogLocation,
     names: &[(OsString, u64)],
     found: &ManifestContent,
     chain: &Chain,
@@ -426,7 +429,7 @@ fn present(names: &[(OsString, u64)]) -> HashSet<SegmentName> {
 async fn open_candidates<F: FileSystem>(
     fs: &F,
     config: &WalConfig,
-    place: &Place,
+    place: &LogLocation,
     names: &[(OsString, u64)],
     found: &ManifestContent,
     report: &mut RecoveryReport,
@@ -538,7 +541,7 @@ async fn last_place<F: FileSystem>(
 /// clean because their sync failed; only a new write makes the next sync mean anything.
 async fn make_durable<F: FileSystem>(
     fs: &F,
-    place: &Place,
+    place: &LogLocation,
     chain: &Chain,
     names: &[(OsString, u64)],
     found: &ManifestContent,

@@ -12,8 +12,8 @@ use sq_sim::{FileSystem, Instant};
 
 use super::manifest::SegmentTimes;
 use super::state::Segment;
-use super::truncate::Uncommitted;
 use super::writer::WalWriter;
+use super::writer::truncate::Uncommitted;
 use crate::error::Result;
 
 /// How much of a log is kept, and for how long. [`Default`] keeps everything.

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use sq_sim::{FileHandle, FileSystem, Instant};
 use tokio::sync::watch;
 
+use super::cache::tail::{Tail, TailCache};
 use super::cache::{SealedIndex, SegmentCache, Slot};
-use super::index::{Index, Subject};
+use super::format::index::{Index, Subject};
+use super::maintenance::checkpoints::Checkpoints;
 use super::manifest::{ManifestEntry, Seal, SegmentTimes};
-use super::points::Points;
+use super::prealloc::recycle::ReuseFlag;
 use super::segment::SegmentName;
-use super::spare::Wear;
-use super::tail::{Tail, TailCache};
 use crate::frame::FrameHeader;
 
 /// One segment as readers see it.
@@ -38,11 +38,11 @@ pub(super) struct Segment {
     /// The checksum of its index file, 0 if that is not known.
     index_checksum: AtomicU32,
     /// What there is of recovery points while it takes records.
-    pub(super) points: Points,
+    pub(super) points: Checkpoints,
     /// What readers keep of it.
     pub(super) slot: Slot,
     /// What was done to its file.
-    pub(super) wear: Arc<Wear>,
+    pub(super) reuse: Arc<ReuseFlag>,
     /// How much of its file was written when it was an earlier segment's, if it was.
     pub(super) recycled: Option<u64>,
 }
@@ -75,9 +75,9 @@ impl Segment {
             times: OnceLock::new(),
             live_index: Mutex::default(),
             index_checksum: AtomicU32::new(0),
-            points: Points::default(),
+            points: Checkpoints::default(),
             slot: Slot::default(),
-            wear: Arc::default(),
+            reuse: Arc::default(),
             recycled: None,
         }
     }
@@ -141,7 +141,7 @@ impl Segment {
     }
 
     /// The same segment, of which opening knows these recovery points.
-    pub(super) fn with_points(self, points: Points) -> Self {
+    pub(super) fn with_points(self, points: Checkpoints) -> Self {
         Self { points, ..self }
     }
 
@@ -250,7 +250,7 @@ impl Segment {
         let (name, path) = (self.name, self.path.clone());
         let cut = Self::new(self.id, self.ordinal, name, path, extent);
         // What was cut off stays in its file.
-        cut.wear.spoil();
+        cut.reuse.taint();
         // Its records may be older than that: then it is kept for longer.
         cut.set_times(self.times());
         *lock(&cut.appended_at) = self.appended_at();

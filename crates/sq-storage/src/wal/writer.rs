@@ -1,12 +1,16 @@
 //! The writer of a partition's log.
 
+pub(super) mod batch;
+mod checkpoints;
 mod file;
+pub(super) mod framed;
 mod interval;
 mod layout;
-mod opening;
-mod points;
+mod open;
+pub(super) mod prepared;
 mod roll;
 mod switch;
+pub(super) mod truncate;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,18 +23,18 @@ use tokio::time::Instant;
 
 use interval::Unsynced;
 
-use super::batch::{ActiveSegment, Batch, ClosedSegment};
+use self::batch::{ActiveSegment, Batch, ClosedSegment};
+use self::framed::{FrameContent, Framed};
+use self::prepared::Prepared;
+use self::truncate::Uncommitted;
+use super::cache::write_buffer::WriteBuffer;
 use super::config::{Rotation, WalConfig};
-use super::framed::{FrameContent, Framed};
-use super::maintenance::{Backlog, Chore, Maintenance};
-use super::prepared::Prepared;
+use super::format::snapshot::SnapshotSource;
+use super::maintenance::removal::DeleteQueue;
+use super::maintenance::{Backlog, Maintenance, MaintenanceJob};
 use super::reader::LogReader;
-use super::recovery::{Place, RecoveryReport};
-use super::removal::Trash;
-use super::sidecar::SidecarSource;
+use super::recovery::{LogLocation, RecoveryReport};
 use super::state::{Extent, LogState, Segment};
-use super::truncate::Uncommitted;
-use super::written::Written;
 use crate::error::{Error, Result};
 use crate::frame::FRAME_HEADER_LEN;
 use crate::record::{Header, Record, encode_record};
@@ -55,7 +59,7 @@ pub struct WalWriter<F: FileSystem> {
     topic: TopicName,
     partition: u32,
     pub(super) clock: Arc<dyn Clock>,
-    pub(super) place: Place,
+    pub(super) place: LogLocation,
     active_segment: Option<Box<dyn FileHandle>>,
     pub(super) segment_base_offset: u64,
     /// Where the next frame starts, in bytes.
@@ -67,7 +71,7 @@ pub struct WalWriter<F: FileSystem> {
     /// What the readers see of the active segment.
     pub(super) segment: Option<Arc<Segment>>,
     /// The highest `committed_before` that a frame of the active segment says.
-    told_committed: u64,
+    recorded_commit: u64,
     /// Something was written that no sync covers yet.
     has_unsynced_write: bool,
     /// What is acknowledged and may not be durable yet.
@@ -85,9 +89,9 @@ pub struct WalWriter<F: FileSystem> {
     /// The bases of files that opening left and that are no part of the log.
     leftover_bases: BTreeSet<u64>,
     /// Chores were left that were not looked at yet.
-    has_chores: bool,
+    has_jobs: bool,
     /// What ends segments, held back while one of them may alone have records that are acknowledged.
-    held_chores: Vec<Chore>,
+    deferred_jobs: Vec<MaintenanceJob>,
     /// Once so much of the active segment is durable, a recovery point is wanted.
     point_due: u64,
     pub(super) next_ordinal: u32,
@@ -98,11 +102,11 @@ pub struct WalWriter<F: FileSystem> {
     /// The last append that was there then, by the wall clock.
     pub(super) appended_before_ms: u64,
     pub(super) backlog: Arc<Backlog>,
-    pub(super) trash: Arc<Trash>,
+    pub(super) deletes: Arc<DeleteQueue>,
     pub(super) uncommitted: Uncommitted,
     pub(super) state: Arc<LogState>,
     /// Where the sidecars of segments that end come from.
-    sidecar_source: Option<SidecarSource>,
+    snapshot_source: Option<SnapshotSource>,
     report: RecoveryReport,
 }
 
@@ -186,14 +190,14 @@ impl<F: FileSystem> WalWriter<F> {
     /// Has a sidecar written behind the end of each segment from now on, and with each recovery point
     /// ([`WalConfig::recovery_point_bytes`]). `source` is called with the offset there, before anything behind
     /// that is acknowledged, and gives what the layer above knows of all records below it:
-    /// [`Sidecar`](super::Sidecar). `None` where it stands elsewhere, or has nothing to say: then there is none,
+    /// [`StateSnapshot`](super::StateSnapshot). `None` where it stands elsewhere, or has nothing to say: then there is none,
     /// and a recovery point waits for the next append. The append behind that offset waits for the call, and
     /// not for what is done with its result. More than 256 MiB are not kept.
-    pub fn set_sidecar_source(
+    pub fn set_snapshot_source(
         &mut self,
         source: impl FnMut(u64) -> Option<Bytes> + Send + Sync + 'static,
     ) {
-        self.sidecar_source = Some(Box::new(source));
+        self.snapshot_source = Some(Box::new(source));
     }
 
     /// The segments that were closed since the last call, by rotation or by a failure. They are kept
@@ -267,7 +271,7 @@ impl<F: FileSystem> WalWriter<F> {
 
     /// The disk is full: gives back what is kept for that.
     async fn make_room(&self) {
-        self.trash.give_up_spares();
+        self.deletes.give_up_spares();
         if let Some(reserve) = &self.config.reserve {
             reserve.give_back().await;
         }
@@ -290,7 +294,7 @@ impl<F: FileSystem> WalWriter<F> {
             self.go_on_for(first).await?;
         }
         self.reach_point();
-        if std::mem::take(&mut self.has_chores) {
+        if std::mem::take(&mut self.has_jobs) {
             self.keep_up().await;
         }
         let began = self.clock.now();
@@ -302,8 +306,8 @@ impl<F: FileSystem> WalWriter<F> {
                 break group;
             }
             self.settle_unsynced(true).await?;
-            self.fill_active();
-            self.go_on().await?;
+            self.finish_active();
+            self.roll().await?;
         };
         let Some(segment) = self.segment.clone() else {
             return Ok(0);
@@ -322,7 +326,7 @@ impl<F: FileSystem> WalWriter<F> {
             let written = frames.iter().take(group.count);
             self.unsynced.add(written, durable, now);
         }
-        self.told_committed = group.committed_before;
+        self.recorded_commit = group.committed_before;
         self.next_offset = group.end_offset;
         self.poisoned_in_a_row = 0;
         let bytes = self.segment_position;
@@ -332,7 +336,7 @@ impl<F: FileSystem> WalWriter<F> {
         };
         segment.append(extent, now);
         if self.state.tail().is_on() {
-            let written = Written::new(group.buffers, group.headers, group.bytes);
+            let written = WriteBuffer::new(group.buffers, group.headers, group.bytes);
             self.state.tail().push(written);
         }
         self.state.publish(self.next_offset);
@@ -403,7 +407,7 @@ impl<F: FileSystem> WalWriter<F> {
         // Whoever opens the log next must not meet what is under way: zeros would be written to what it appends, and
         // files would go that it has just found.
         self.backlog.end_and_settle().await;
-        self.trash.end_and_settle().await;
+        self.deletes.end_and_settle().await;
         finished?;
         self.commit().await
     }
@@ -414,12 +418,14 @@ impl<F: FileSystem> WalWriter<F> {
         self.sync_file().await?;
         self.reach_last_point();
         if let Some(segment) = &self.segment {
-            self.backlog.push(Chore::ListClosed(Arc::clone(segment)));
+            self.backlog
+                .push(MaintenanceJob::ListClosed(Arc::clone(segment)));
         }
         // An armed successor is removed as a chore.
         self.armed = None;
-        while let Some(spare) = self.trash.take_spare() {
-            self.backlog.push(Chore::Discard(spare.path().to_owned()));
+        while let Some(spare) = self.deletes.take_spare() {
+            self.backlog
+                .push(MaintenanceJob::Discard(spare.path().to_owned()));
             spare.used();
         }
         // Of those that are only tidying up one may fail; where the log ended has to be told.
@@ -441,7 +447,7 @@ impl<F: FileSystem> WalWriter<F> {
     /// dropping it may follow.
     pub async fn let_go(&mut self) {
         self.backlog.end_and_settle().await;
-        self.trash.end_and_settle().await;
+        self.deletes.end_and_settle().await;
     }
 }
 
@@ -449,7 +455,7 @@ impl<F: FileSystem> Drop for WalWriter<F> {
     fn drop(&mut self) {
         // Whoever opens the partition next must not meet what this writer left to be done.
         self.backlog.abandon();
-        self.trash.end();
+        self.deletes.end();
         self.state.leave();
     }
 }

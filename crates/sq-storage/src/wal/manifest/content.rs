@@ -4,10 +4,10 @@ use std::collections::{HashMap, HashSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::super::segment::SegmentName;
 use super::line::{
     LINE_LEN_V1, LogStart, MANIFEST_LINE_LEN, ManifestEntry, ManifestLine, Truncation, decode_v1,
 };
+use crate::wal::segment::SegmentName;
 
 /// The version of the format that is written.
 pub const MANIFEST_VERSION: u16 = 2;
@@ -110,7 +110,7 @@ impl ManifestContent {
     }
 
     /// Whether lines can be appended to the file that this was read from.
-    pub(in super::super) fn takes_lines(&self) -> bool {
+    pub(crate) fn takes_lines(&self) -> bool {
         self.is_intact() && !self.is_older
     }
 
@@ -135,7 +135,7 @@ impl ManifestContent {
     }
 
     /// Whether no part of a segment is part of the log any more.
-    pub(in super::super) fn is_void(&self, entry: &ManifestEntry) -> bool {
+    pub(crate) fn is_void(&self, entry: &ManifestEntry) -> bool {
         let (base, start) = (entry.name.base_offset, self.start_offset());
         let is_purged = base < start && entry.seal.is_some_and(|s| s.end_offset <= start);
         is_purged || base >= self.limit_of(entry.ordinal)
@@ -143,7 +143,7 @@ impl ManifestContent {
 
     /// The last segment that was purged, and where it ended, as long as it is listed. It is listed as one
     /// of the log where it took appends at the time and was sealed since.
-    pub(in super::super) fn last_purged(&self) -> Option<(ManifestEntry, u64)> {
+    pub(crate) fn last_purged(&self) -> Option<(ManifestEntry, u64)> {
         let listed = self.removed.iter().chain(&self.entries);
         let purged = listed.filter_map(|entry| {
             let end = entry.seal?.end_offset;
@@ -156,7 +156,7 @@ impl ManifestContent {
     }
 
     /// Takes in a change of a segment, or a new one; whether that is one of the log.
-    pub(in super::super) fn set(&mut self, entry: ManifestEntry) -> bool {
+    pub(crate) fn set(&mut self, entry: ManifestEntry) -> bool {
         if self.removed.iter().any(|e| e.id == entry.id) {
             return false;
         }
@@ -168,7 +168,7 @@ impl ManifestContent {
     }
 
     /// Takes segments out of the log.
-    pub(in super::super) fn remove(&mut self, removed: &[ManifestEntry]) {
+    pub(crate) fn remove(&mut self, removed: &[ManifestEntry]) {
         let ids: HashSet<_> = removed.iter().map(|e| e.id).collect();
         self.entries.retain(|e| !ids.contains(&e.id));
         self.removed.retain(|e| !ids.contains(&e.id));
@@ -286,9 +286,9 @@ impl Lines {
 
 #[cfg(test)]
 mod tests {
-    use super::super::line::tests::{entry, line};
-    use super::super::line::{Seal, SegmentTimes};
     use super::*;
+    use crate::wal::manifest::line::tests::{entry, line};
+    use crate::wal::manifest::line::{Seal, SegmentTimes};
     use proptest::collection::vec;
     use proptest::prelude::*;
 

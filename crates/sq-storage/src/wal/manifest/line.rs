@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BufMut};
 
-use super::super::segment::SegmentName;
+use crate::wal::segment::SegmentName;
 
 /// The bytes of one line.
 pub const MANIFEST_LINE_LEN: usize = 64;
@@ -310,7 +310,7 @@ pub(super) mod tests {
         )
     }
 
-    pub(in super::super) fn entry() -> impl Strategy<Value = ManifestEntry> {
+    pub(crate) fn entry() -> impl Strategy<Value = ManifestEntry> {
         (
             any::<u64>(),
             any::<u32>(),
@@ -338,7 +338,7 @@ pub(super) mod tests {
             )
     }
 
-    pub(in super::super) fn line() -> impl Strategy<Value = ManifestLine> {
+    pub(crate) fn line() -> impl Strategy<Value = ManifestLine> {
         let removed = entry().prop_filter_map("sealed", |e| {
             e.seal.is_some().then_some(ManifestLine::Removed(e))
         });

@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use sq_sim::FileSystem;
 
-use super::super::companion::Companion;
-use super::super::manifest::{self, ManifestContent};
-use super::super::removal::remove_file_swiftly;
-use super::super::sidecar;
-use super::{Place, Recovered, RecoveryReport};
+use super::{LogLocation, Recovered, RecoveryReport};
 use crate::error::{Error, Result};
+use crate::wal::format::companion::Companion;
+use crate::wal::format::snapshot;
+use crate::wal::maintenance::removal::remove_file_unthrottled;
+use crate::wal::manifest::{self, ManifestContent};
 
 /// Renames a segment that continues nothing to a name that no recovery reads again.
 pub(super) async fn set_aside<F: FileSystem>(
@@ -39,18 +39,18 @@ pub(super) async fn set_aside<F: FileSystem>(
 /// Has the sidecar of the last segment that was purged outlive it, where the removal did not come to that.
 pub(super) async fn keep_last_sidecar<F: FileSystem>(
     fs: &F,
-    place: &Place,
+    place: &LogLocation,
     names: &[(OsString, u64)],
     found: &ManifestContent,
 ) {
     let Some((entry, end_offset)) = found.last_purged() else {
         return;
     };
-    let path = Companion::Sidecar.path(&place.dir, &entry.name);
+    let path = Companion::StateSnapshot.path(&place.dir, &entry.name);
     if !names.iter().any(|(name, _)| path.file_name() == Some(name)) {
         return;
     }
-    let kept = sidecar::keep(fs, &path, entry.id, end_offset).await;
+    let kept = snapshot::keep(fs, &path, entry.id, end_offset).await;
     // Before the manifest can forget the segment.
     if let Err(error) = kept.and(fs.sync_dir(&place.dir).await) {
         tracing::warn!(%error, "sidecar not kept");
@@ -60,7 +60,7 @@ pub(super) async fn keep_last_sidecar<F: FileSystem>(
 /// Removes prepared files that were never switched to. A failure costs nothing but the leftover.
 pub(super) async fn remove_prepared<F: FileSystem>(
     fs: &F,
-    place: &Place,
+    place: &LogLocation,
     empty: Vec<PathBuf>,
     report: &mut RecoveryReport,
 ) {
@@ -68,7 +68,7 @@ pub(super) async fn remove_prepared<F: FileSystem>(
         return;
     }
     for path in empty {
-        if remove_file_swiftly(fs, &path).await.is_ok() {
+        if remove_file_unthrottled(fs, &path).await.is_ok() {
             report.removed_empty.push(path);
         }
     }
@@ -81,7 +81,7 @@ pub(super) async fn remove_prepared<F: FileSystem>(
 /// at a power loss, and must not be taken for more than it was. A failure costs nothing but the leftover.
 pub(super) async fn remove_leftovers<F: FileSystem>(
     fs: &Arc<F>,
-    place: &Place,
+    place: &LogLocation,
     names: &[(OsString, u64)],
     found: &ManifestContent,
     recovered: &mut Recovered,
@@ -96,7 +96,7 @@ pub(super) async fn remove_leftovers<F: FileSystem>(
             || Companion::is_unfinished(name)
             || of.is_some_and(|(companion, of)| {
                 let is_outdated = sealed.contains(&of) && active != Some(of);
-                !segments.contains(&of) || companion == Companion::Point && is_outdated
+                !segments.contains(&of) || companion == Companion::Checkpoint && is_outdated
             })
     };
     for (name, _) in names.iter().filter(|(name, _)| is_leftover(name)) {

@@ -5,23 +5,23 @@ use std::path::Path;
 
 use sq_sim::{FileHandle, FileSystem};
 
-use super::super::companion::Companion;
-use super::super::config::WalConfig;
-use super::super::manifest::ManifestContent;
-use super::super::point::Point;
-use super::super::segment::SegmentName;
-use super::{Candidate, Place, longest_write};
+use super::{Candidate, LogLocation, longest_write};
 use crate::frame::FrameHeader;
+use crate::wal::config::WalConfig;
+use crate::wal::format::checkpoint::Checkpoint;
+use crate::wal::format::companion::Companion;
+use crate::wal::manifest::ManifestContent;
+use crate::wal::segment::SegmentName;
 
 /// A recovery point that fits its segment, and the frame in front of it.
-pub(in super::super) struct Resumed {
-    pub(in super::super) point: Point,
+pub(crate) struct Resumed {
+    pub(crate) point: Checkpoint,
     pub(super) last: FrameHeader,
 }
 
 /// Whether a recovery point lies beside a segment, by the names in their directory.
 pub(super) fn has_point(names: &[(OsString, u64)], name: &SegmentName) -> bool {
-    let path = Companion::Point.path(Path::new(""), name);
+    let path = Companion::Checkpoint.path(Path::new(""), name);
     let found = names.binary_search_by(|(name, _)| name.as_os_str().cmp(path.as_os_str()));
     found.is_ok()
 }
@@ -32,7 +32,7 @@ pub(super) fn has_point(names: &[(OsString, u64)], name: &SegmentName) -> bool {
 pub(super) async fn resumed<F: FileSystem>(
     fs: &F,
     config: &WalConfig,
-    place: &Place,
+    place: &LogLocation,
     file: &dyn FileHandle,
     found: &ManifestContent,
     candidate: &Candidate,
@@ -40,8 +40,8 @@ pub(super) async fn resumed<F: FileSystem>(
     // What is not known to be the segment that the point says is none, and what has no name yet has none.
     let id = candidate.id().filter(|_| candidate.has_point)?;
     let name = &candidate.name;
-    let written = Companion::Point.read(fs, &place.dir, name).await;
-    let point = written.and_then(|file| Point::decode(&file, id, name.base_offset));
+    let written = Companion::Checkpoint.read(fs, &place.dir, name).await;
+    let point = written.and_then(|file| Checkpoint::decode(&file, id, name.base_offset));
     let resumed = match point {
         Some(point) => confirmed(config, file, found, candidate, point).await,
         None => None,
@@ -57,7 +57,7 @@ async fn confirmed(
     file: &dyn FileHandle,
     found: &ManifestContent,
     candidate: &Candidate,
-    point: Point,
+    point: Checkpoint,
 ) -> Option<Resumed> {
     let len = file.len().await.ok()?;
     let last = point

@@ -7,25 +7,25 @@ use std::path::Path;
 
 use sq_sim::{FileHandle, FileSystem};
 
-use super::super::config::WalConfig;
-use super::super::index::Index;
-use super::super::manifest::ManifestContent;
-use super::super::replay::Replay;
-use super::super::scan::{Run, Runs, Scope, Stop, read_header, walk_runs};
-use super::super::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
-use super::super::spare::end_of_zeros;
-use super::super::state::Extent;
+use super::replay::Replay;
 use super::resumed::{Resumed, resumed};
-use super::{Candidate, Place, RecoveryPoint, RecoveryReport, longest_tear};
+use super::{Candidate, LogLocation, RecoveryPoint, RecoveryReport, longest_tear};
 use crate::error::{DamageReason, Error, Result};
 use crate::frame::{FrameHeader, SEGMENT_ID_POSITION};
+use crate::wal::config::WalConfig;
+use crate::wal::format::index::Index;
+use crate::wal::format::scan::{Run, Runs, Scope, Stop, read_header, walk_runs};
+use crate::wal::manifest::ManifestContent;
+use crate::wal::prealloc::recycle::end_of_zeros;
+use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
+use crate::wal::state::Extent;
 
 /// The frame that a segment begins with, as far as that matters.
 #[derive(Clone, Copy, Debug)]
-pub(in super::super) struct First {
-    pub(in super::super) segment_id: u64,
-    pub(in super::super) ordinal: u32,
-    pub(in super::super) append_time_ms: u64,
+pub(crate) struct First {
+    pub(crate) segment_id: u64,
+    pub(crate) ordinal: u32,
+    pub(crate) append_time_ms: u64,
 }
 
 impl From<&FrameHeader> for First {
@@ -39,27 +39,27 @@ impl From<&FrameHeader> for First {
 }
 
 /// What reading a segment gave.
-pub(in super::super) struct Scan {
+pub(crate) struct Scan {
     pub(super) file: Box<dyn FileHandle>,
     pub(super) header: Result<SegmentHeader, SegmentHeaderError>,
-    pub(in super::super) first: Option<First>,
+    pub(crate) first: Option<First>,
     /// The recovery point that reading began at: its position, and the offset there. What is in front of it
     /// is as a whole scan would have found it, but for damage.
     pub(super) resumed_at: Option<(u64, u64)>,
     /// Whether a truncation voids all that it could take from now on.
-    pub(in super::super) is_cut: bool,
+    pub(crate) is_cut: bool,
     /// The file's length.
-    pub(in super::super) file_len: u64,
+    pub(crate) file_len: u64,
     /// Where the last frame starts.
     pub(super) last_position: u64,
     /// The stretches of frames that can be read; at least one.
-    pub(in super::super) runs: Vec<Run>,
+    pub(crate) runs: Vec<Run>,
     /// Whether anything but zeros stands behind the last of them, and what an earlier segment left.
-    pub(in super::super) has_data_behind: bool,
+    pub(crate) has_data_behind: bool,
     /// Everything below this is known to have been committed, by its frames or its recovery point.
-    pub(in super::super) committed_before: u64,
+    pub(crate) committed_before: u64,
     /// The highest `committed_before` in a frame.
-    pub(super) told_committed: u64,
+    pub(super) recorded_commit: u64,
     /// Where the frames begin that none of its own says is committed: position and base offset.
     pub(super) unproven: VecDeque<(u64, u64)>,
     pub(super) index: Index,
@@ -70,7 +70,7 @@ pub(in super::super) struct Scan {
 
 impl Scan {
     /// The segment's file.
-    pub(in super::super) fn file(&self) -> &dyn FileHandle {
+    pub(crate) fn file(&self) -> &dyn FileHandle {
         &*self.file
     }
 
@@ -82,7 +82,7 @@ impl Scan {
     }
 
     /// Whether every frame counts, if so much of the segment does.
-    pub(in super::super) fn all_count(&self, extent: Extent) -> bool {
+    pub(crate) fn all_count(&self, extent: Extent) -> bool {
         let resumed = self.resumed_at;
         self.last_position < extent.bytes
             && resumed.is_none_or(|(_, offset)| offset <= extent.end_offset)
@@ -95,7 +95,7 @@ impl Scan {
     }
 
     /// Where the frame begins whose first offset is `offset`, of those not known to be committed.
-    pub(in super::super) fn position_of(&self, offset: u64) -> Option<u64> {
+    pub(crate) fn position_of(&self, offset: u64) -> Option<u64> {
         let frame = self.unproven.iter().find(|(_, base)| *base >= offset);
         frame.map(|(position, _)| *position)
     }
@@ -119,7 +119,7 @@ pub(super) async fn is_segment<F: FileSystem>(fs: &F, path: &Path, id: u64) -> R
 pub(super) async fn scan<F: FileSystem>(
     fs: &F,
     config: &WalConfig,
-    place: &Place,
+    place: &LogLocation,
     found: &ManifestContent,
     candidate: &mut Candidate,
     report: &mut RecoveryReport,
@@ -234,7 +234,7 @@ impl Reading<'_> {
         let zeros = zeros.filter(|zeros| !zeros.is_empty());
         let (runs, has_data_behind) = cut.apply(runs, has_data_behind);
         #[cfg(feature = "mutants")]
-        let runs = if super::super::mutants::lacks(super::super::mutants::Guard::LastFrame) {
+        let runs = if crate::wal::mutants::lacks(crate::wal::mutants::Guard::LastFrame) {
             trust_length(runs, limit)
         } else {
             runs
@@ -242,7 +242,7 @@ impl Reading<'_> {
         let SoFar {
             first,
             committed_before,
-            told_committed,
+            recorded_commit,
             unproven,
             index,
             last_position,
@@ -261,7 +261,7 @@ impl Reading<'_> {
             runs,
             has_data_behind,
             committed_before,
-            told_committed,
+            recorded_commit,
             unproven,
             index,
             zeros,
@@ -275,7 +275,7 @@ struct SoFar {
     resumed_at: Option<(u64, u64)>,
     first: Option<First>,
     committed_before: u64,
-    told_committed: u64,
+    recorded_commit: u64,
     unproven: VecDeque<(u64, u64)>,
     index: Index,
     last_position: u64,
@@ -295,7 +295,7 @@ impl SoFar {
             }),
             // It was durable when the point was made.
             committed_before: extent.end_offset,
-            told_committed: last.committed_before,
+            recorded_commit: last.committed_before,
             unproven: VecDeque::new(),
             index: point.index,
             last_position: point.last.position,
@@ -304,8 +304,8 @@ impl SoFar {
 
     fn take_in(&mut self, position: u64, header: &FrameHeader, begins: bool) {
         self.last_position = position;
-        self.told_committed = header.committed_before.max(self.told_committed);
-        self.committed_before = self.told_committed.max(self.committed_before);
+        self.recorded_commit = header.committed_before.max(self.recorded_commit);
+        self.committed_before = self.recorded_commit.max(self.committed_before);
         let committed_before = self.committed_before;
         while self
             .unproven

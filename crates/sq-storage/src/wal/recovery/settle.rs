@@ -7,24 +7,24 @@ use std::time::Duration;
 
 use sq_sim::{Clock, FileHandle, FileSystem};
 
-use super::super::chain::{Chain, Link};
-use super::super::config::WalConfig;
-use super::super::maintenance::write_index;
-use super::super::manifest::{Manifest, ManifestContent, ManifestEntry, Seal};
-use super::super::points::Points;
-use super::super::removal::Trash;
-use super::super::segment::SEGMENT_HEADER_LEN;
-use super::super::spare::Shelf;
-use super::super::state::Segment;
-use super::{Candidate, Place, Recovered, RecoveredActive, RecoveryReport, Scan};
+use super::chain::{Chain, Link};
+use super::{Candidate, LogLocation, Recovered, RecoveredActive, RecoveryReport, Scan};
 use crate::error::{DamageReason, Error, Result};
 use crate::reserve::is_out_of_space;
+use crate::wal::config::WalConfig;
+use crate::wal::maintenance::checkpoints::Checkpoints;
+use crate::wal::maintenance::removal::DeleteQueue;
+use crate::wal::maintenance::write_index;
+use crate::wal::manifest::{Manifest, ManifestContent, ManifestEntry, Seal};
+use crate::wal::prealloc::recycle::RecyclePool;
+use crate::wal::segment::SEGMENT_HEADER_LEN;
+use crate::wal::state::Segment;
 
 /// Turns the chain into what the writer works with.
 pub(super) async fn settle<F: FileSystem>(
     fs: &F,
     config: &WalConfig,
-    place: &Place,
+    place: &LogLocation,
     clock: &dyn Clock,
     chain: Chain,
     found: &ManifestContent,
@@ -90,11 +90,11 @@ pub(super) async fn settle<F: FileSystem>(
     let files: Vec<_> = files
         .map(|path| (path.clone(), by_path.get(&path).copied()))
         .collect();
-    let trash = Trash::found(&removed, &files, Shelf::new(config));
-    trash.reserve_ids(found.entries.iter().map(|e| e.id));
+    let deletes = DeleteQueue::found(&removed, &files, RecyclePool::new(config));
+    deletes.reserve_ids(found.entries.iter().map(|e| e.id));
     // It may come back, and the manifest may list it by its name alone for a while yet.
-    trash.reserve(&missing);
-    let manifest = Manifest::adopt(fs, place.dir.clone(), found, entries, removed, trash).await;
+    deletes.reserve(&missing);
+    let manifest = Manifest::adopt(fs, place.dir.clone(), found, entries, removed, deletes).await;
     Ok(Recovered {
         segments,
         active,
@@ -158,7 +158,7 @@ fn settle_link(
     } = candidate;
     let recycled = scan.as_ref().and_then(Scan::recycled);
     let resumed_at = scan.as_ref().and_then(|s| s.resumed_at);
-    let points = Points::found(has_point, resumed_at.map_or(0, |(position, _)| position));
+    let points = Checkpoints::found(has_point, resumed_at.map_or(0, |(position, _)| position));
     let mut segment = Segment::new(id, ordinal, name, path, extent)
         .recycled(recycled)
         .with_points(points);
@@ -202,7 +202,7 @@ fn next_ordinal(chain: &Chain, found: &ManifestContent) -> u32 {
 /// Makes ready the segment that appends go on in. `None` if it is empty and a full disk has no room for its
 /// header: the next append gets a fresh one, once there is some.
 async fn continue_segment(
-    place: &Place,
+    place: &LogLocation,
     clock: &dyn Clock,
     scan: Scan,
     segment: &Arc<Segment>,
@@ -224,13 +224,13 @@ async fn continue_segment(
         file: scan.file,
         segment: Arc::clone(segment),
         age: Duration::from_millis(now.saturating_sub(began)),
-        told_committed: scan.told_committed,
+        recorded_commit: scan.recorded_commit,
         read_from,
     }))
 }
 
 /// Makes an empty segment as it is when it is created.
-async fn begin_again(file: &dyn FileHandle, place: &Place) -> io::Result<()> {
+async fn begin_again(file: &dyn FileHandle, place: &LogLocation) -> io::Result<()> {
     let header = bytes::Bytes::copy_from_slice(&place.header.encode());
     file.set_len(0).await?;
     file.write_at(0, &[header]).await?;

@@ -3,11 +3,11 @@
 use bytes::{Bytes, BytesMut};
 use sq_sim::{DurableWriteError, FileSystem};
 
-use super::super::spare;
 use super::WalWriter;
 use crate::error::{Error, Result};
 use crate::frame::{FRAME_HEADER_LEN, FrameHeader, FrameKind};
 use crate::reserve::is_out_of_space;
+use crate::wal::prealloc::recycle;
 
 /// Each write ends at a multiple of this, padded with zeros: a partial page that is not in the cache
 /// would first be read back.
@@ -33,7 +33,7 @@ impl<F: FileSystem> WalWriter<F> {
         let count = buffers.len();
         let padded = match segment.recycled {
             // What an earlier segment left follows right behind.
-            Some(_) => spare::end_of_zeros(end),
+            Some(_) => recycle::end_of_zeros(end),
             None => end.next_multiple_of(PAGE_LEN as u64),
         };
         if let Some(zeros) = usize::try_from(padded - end)
@@ -123,7 +123,7 @@ impl<F: FileSystem> WalWriter<F> {
         let Some(segment) = self.segment.clone() else {
             return Ok(());
         };
-        if self.told_committed >= self.next_offset || self.segment_is_empty() {
+        if self.recorded_commit >= self.next_offset || self.segment_is_empty() {
             return Ok(());
         }
         let header = FrameHeader {
@@ -139,7 +139,7 @@ impl<F: FileSystem> WalWriter<F> {
         };
         let end = self.segment_position + FRAME_HEADER_LEN as u64;
         if !self.backlog.make_way(end).await {
-            self.fill_active();
+            self.finish_active();
             return Ok(());
         }
         let mut buffer = BytesMut::with_capacity(FRAME_HEADER_LEN);
@@ -151,7 +151,7 @@ impl<F: FileSystem> WalWriter<F> {
             })?;
         self.write(&mut vec![buffer.freeze()], FRAME_HEADER_LEN as u64, sync)
             .await?;
-        self.told_committed = self.next_offset;
+        self.recorded_commit = self.next_offset;
         Ok(())
     }
 }

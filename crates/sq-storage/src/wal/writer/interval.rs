@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use sq_sim::{FileSystem, Instant};
 
-use super::super::config::{MAX_UNSYNCED_BYTES, SyncPolicy};
-use super::super::framed::{FrameContent, Framed};
-use super::super::state::{Extent, LogState, Segment};
 use super::WalWriter;
+use super::framed::{FrameContent, Framed};
 use crate::error::Result;
+use crate::wal::config::{MAX_UNSYNCED_BYTES, SyncPolicy};
+use crate::wal::state::{Extent, LogState, Segment};
 
 /// Frames that are acknowledged and not known to be durable, in the order of their offsets.
 #[derive(Default)]
@@ -61,7 +61,7 @@ impl Unsynced {
     /// was refused in the place of one that was acknowledged, and have those that follow that one follow it.
     pub(super) fn leave_remains(&mut self) {
         #[cfg(feature = "mutants")]
-        if super::super::mutants::lacks(super::super::mutants::Guard::RefusalSync) {
+        if crate::wal::mutants::lacks(crate::wal::mutants::Guard::RefusalSync) {
             return;
         }
         self.has_remains = true;
@@ -161,7 +161,7 @@ impl<F: FileSystem> WalWriter<F> {
                 .make_way(self.segment_position + group.bytes)
                 .await
             {
-                self.fill_active();
+                self.finish_active();
                 continue;
             }
             let Some(segment) = self.segment.as_ref().map(Arc::clone) else {
@@ -174,14 +174,14 @@ impl<F: FileSystem> WalWriter<F> {
                 bytes: self.segment_position,
             };
             segment.append(extent, self.clock.now());
-            self.told_committed = group.committed_before;
+            self.recorded_commit = group.committed_before;
             self.poisoned_in_a_row = 0;
             self.unsynced.frames.drain(..group.count);
             self.unsynced.durable = Some(extent);
             if self.unsynced.is_empty() {
                 self.unsynced.clear();
                 self.leave_chores();
-                self.has_chores = true;
+                self.has_jobs = true;
             }
         }
         Ok(())

@@ -3,11 +3,11 @@
 use bytes::{Bytes, BytesMut};
 use sq_sim::FileSystem;
 
-use super::super::config::Rotation;
-use super::super::framed::Framed;
 use super::WalWriter;
+use super::framed::Framed;
 use crate::error::{Error, Result};
 use crate::frame::{BodyTooLong, FRAME_HEADER_LEN, FrameHeader};
+use crate::wal::config::Rotation;
 
 /// The most buffers handed to one write; Linux takes 1,024 (`IOV_MAX`).
 const MAX_WRITE_BUFFERS: usize = 1000;

@@ -7,44 +7,44 @@ use std::time::Duration;
 use bytes::Bytes;
 use sq_sim::{FileHandle, FileSystem, create_dir_durably};
 
-use super::super::ahead::Zone;
-use super::super::config::MaintenanceMode;
-use super::super::framed::Framed;
-use super::super::index::Index;
-use super::super::maintenance::{Chore, MAX_HANDED};
-use super::super::prepared::Origin;
-use super::super::segment::{SEGMENT_HEADER_LEN, SegmentName};
-use super::super::state::{Extent, Segment};
-use super::super::zeroing::Held;
+use super::framed::Framed;
+use super::prepared::Origin;
 use super::{ClosedSegment, Opens, WalWriter};
 use crate::error::{Error, Result};
+use crate::wal::budget::BudgetPermit;
+use crate::wal::config::MaintenanceMode;
+use crate::wal::format::index::Index;
+use crate::wal::maintenance::{MAX_HANDED, MaintenanceJob};
+use crate::wal::prealloc::zero_fill::Zone;
+use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
+use crate::wal::state::{Extent, Segment};
 
 impl<F: FileSystem> WalWriter<F> {
     /// Ends the active file after a failure: nothing is ever written to it again.
     pub(super) fn poison(&mut self) {
         self.poisoned_in_a_row = self.poisoned_in_a_row.saturating_add(1);
-        self.wear();
+        self.reuse();
         self.retire();
     }
 
     /// Ends the active file if an earlier call was dropped while it wrote.
-    pub(in super::super) fn retire_if_abandoned(&mut self) {
+    pub(crate) fn retire_if_abandoned(&mut self) {
         if std::mem::take(&mut self.write_under_way) {
             self.unsynced.leave_remains();
-            self.wear();
+            self.reuse();
             self.retire();
         }
     }
 
     /// What the active file holds is not known, or may change: it is never another segment's.
-    fn wear(&self) {
+    fn reuse(&self) {
         if let Some(segment) = &self.segment {
-            segment.wear.spoil();
+            segment.reuse.taint();
         }
     }
 
     /// Lets go of the active segment; it ends at what is acknowledged.
-    pub(in super::super) fn retire(&mut self) {
+    pub(crate) fn retire(&mut self) {
         self.active_segment = None;
         self.backlog.ahead().end();
         let Some(segment) = self.segment.take() else {
@@ -53,16 +53,16 @@ impl<F: FileSystem> WalWriter<F> {
         self.unsynced.strand(&segment, &self.state);
         let extent = segment.extent();
         let cache = self.config.segment_cache.clone();
-        let index = Chore::WriteIndex(Arc::clone(&segment), cache);
-        self.held_chores.push(index);
+        let index = MaintenanceJob::WriteIndex(Arc::clone(&segment), cache);
+        self.deferred_jobs.push(index);
         if extent.end_offset > segment.name.base_offset
             && let Some(sidecar) = self.sidecar(extent.end_offset)
         {
-            let sidecar = Chore::WriteSidecar(Arc::clone(&segment), sidecar);
-            self.held_chores.push(sidecar);
+            let sidecar = MaintenanceJob::WriteSidecar(Arc::clone(&segment), sidecar);
+            self.deferred_jobs.push(sidecar);
         }
-        let seal = Chore::ListSealed(Arc::clone(&segment));
-        self.held_chores.push(seal);
+        let seal = MaintenanceJob::ListSealed(Arc::clone(&segment));
+        self.deferred_jobs.push(seal);
         self.leave_chores();
         self.closed.push(ClosedSegment {
             path: segment.path.clone(),
@@ -78,13 +78,13 @@ impl<F: FileSystem> WalWriter<F> {
         if self.unsynced.is_stranded() {
             return;
         }
-        for chore in self.held_chores.drain(..) {
-            self.backlog.push(chore);
+        for job in self.deferred_jobs.drain(..) {
+            self.backlog.push(job);
         }
     }
 
     /// Goes on in the next segment: the armed successor, or else one that is created now.
-    pub(super) async fn go_on(&mut self) -> Result<()> {
+    pub(super) async fn roll(&mut self) -> Result<()> {
         if self.switch() {
             return Ok(());
         }
@@ -94,13 +94,13 @@ impl<F: FileSystem> WalWriter<F> {
 
     /// An id that no segment has, or had as far as that is known.
     pub(super) fn free_id(&self) -> u64 {
-        let is_taken = |id| self.state.holds(id) || self.trash.knows_id(id);
+        let is_taken = |id| self.state.holds(id) || self.deletes.knows_id(id);
         self.config.segment_ids.draw_free(is_taken)
     }
 
     /// Goes on in the next segment for `frame`. Where there is none, a segment that is merely too old takes it.
     pub(super) async fn go_on_for<B: Framed>(&mut self, frame: &B) -> Result<()> {
-        let Err(error) = self.go_on().await else {
+        let Err(error) = self.roll().await else {
             return Ok(());
         };
         if self.active_segment.is_none() || !self.has_room(self.segment_position, frame.frame_len())
@@ -173,11 +173,13 @@ impl<F: FileSystem> WalWriter<F> {
         let segment = Arc::new(segment.with_index(Index::default()));
         // The manifest lists a segment under the name that it has, durably.
         if is_prepared {
-            self.backlog.push(Chore::Name(Arc::clone(&segment)));
+            self.backlog
+                .push(MaintenanceJob::Name(Arc::clone(&segment)));
         }
-        self.fill_active();
+        self.finish_active();
         self.state.push(Arc::clone(&segment));
-        self.backlog.push(Chore::ListCreated(Arc::clone(&segment)));
+        self.backlog
+            .push(MaintenanceJob::ListCreated(Arc::clone(&segment)));
         self.zero_ahead(&segment, bytes, zeroed);
         self.active_segment = Some(file);
         self.segment = Some(segment);
@@ -186,14 +188,19 @@ impl<F: FileSystem> WalWriter<F> {
         self.segment_opened_at = self.clock.now();
         self.segment_age_when_opened = Duration::ZERO;
         self.outlived_at = None;
-        self.told_committed = 0;
+        self.recorded_commit = 0;
         self.has_unsynced_write = false;
         self.point_due = self.next_point(bytes);
-        self.has_chores = true;
+        self.has_jobs = true;
     }
 
     /// Has the active segment zeroed in front of its head, which is at `position`.
-    pub(super) fn zero_ahead(&self, segment: &Arc<Segment>, position: u64, zeroed: Option<Held>) {
+    pub(super) fn zero_ahead(
+        &self,
+        segment: &Arc<Segment>,
+        position: u64,
+        zeroed: Option<BudgetPermit>,
+    ) {
         let (end, most) = (self.config.max_segment_bytes, self.config.zero_ahead_bytes);
         if most == 0 {
             return;
@@ -238,7 +245,7 @@ impl<F: FileSystem> WalWriter<F> {
         let is_given = from_here
             .filter(|s| s.name == plain)
             .any(|s| s.prepared().is_some());
-        if !is_given && !self.trash.knows(plain) {
+        if !is_given && !self.deletes.knows(plain) {
             self.last_attempt = Some(base_offset);
             let path = dir.join(plain.file_name());
             match self.fs.create_new(&path).await {
@@ -280,10 +287,10 @@ impl<F: FileSystem> WalWriter<F> {
     }
 
     /// Lets go of the active segment, all of whose records are durable.
-    pub(super) fn fill_active(&mut self) {
+    pub(super) fn finish_active(&mut self) {
         let length = self.segment_position;
         if let (Some(file), Some(segment)) = (self.active_segment.take(), &self.segment) {
-            self.backlog.push(Chore::Trim {
+            self.backlog.push(MaintenanceJob::Trim {
                 segment: Arc::clone(segment),
                 length: Some(length),
                 written_through: Arc::new(Mutex::new(Some(file))),
@@ -327,7 +334,7 @@ impl<F: FileSystem> WalWriter<F> {
                 bytes,
             });
         }
-        self.fill_active();
+        self.finish_active();
         self.keep_up().await;
         // Taken out last: a call that is dropped leaves it to `take_closed`.
         Ok(self.closed.pop())

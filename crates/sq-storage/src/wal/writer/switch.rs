@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use sq_sim::FileSystem;
 
-use super::super::config::Rotation;
-use super::super::prepared::{Preparation, Prepared, Preparer};
-use super::super::segment::SegmentName;
-use super::super::state::Segment;
+use super::prepared::{Preparation, Prepared, Preparer};
 use super::{Opens, WalWriter};
 use crate::error::{Error, Result};
+use crate::wal::config::Rotation;
+use crate::wal::segment::SegmentName;
+use crate::wal::state::Segment;
 
 impl<F: FileSystem> WalWriter<F> {
     /// What it takes to prepare a successor, whose id is drawn unless it is given. An id is used for
@@ -38,16 +38,16 @@ impl<F: FileSystem> WalWriter<F> {
             backlog: Arc::clone(&self.backlog),
             state: Arc::clone(&self.state),
             reserve: self.config.reserve.clone(),
-            trash: Arc::clone(&self.trash),
+            deletes: Arc::clone(&self.deletes),
             clock: Arc::clone(&self.clock),
         }
     }
 
     /// From now on the writer ends no segment by itself, as with
-    /// [`Rotation::External`](super::super::Rotation::External), and opens none either: it goes on in an
+    /// [`Rotation::External`](crate::wal::Rotation::External), and opens none either: it goes on in an
     /// armed successor only, or in what [`begin`](Self::begin) opens. Where it has neither, an append fails
     /// with [`Error::NoSuccessor`].
-    pub fn take_no_step_alone(&mut self) {
+    pub fn disable_auto_roll(&mut self) {
         self.config.rotation = Rotation::External;
         self.opens = Opens::OnlyTold;
     }
@@ -80,7 +80,7 @@ impl<F: FileSystem> WalWriter<F> {
     /// Whether a segment with this id was taken out of the log, by a truncation or a purge: the manifest could not
     /// tell another with the same id from it.
     pub fn has_removed(&self, id: u64) -> bool {
-        self.trash.has_removed(id)
+        self.deletes.has_removed(id)
     }
 
     /// Gives the writer the successor that it goes on in when the active segment is full, or at the
@@ -108,11 +108,11 @@ impl<F: FileSystem> WalWriter<F> {
 
     /// Makes the armed successor the active segment: the one before it ends here, and the next append
     /// goes there, with one write and one sync like any other. In memory only; what is left to be done
-    /// for both is [`Maintenance`](super::super::Maintenance).
+    /// for both is [`Maintenance`](crate::wal::Maintenance).
     ///
     /// Returns whether it took place. Not without an armed successor, nor while the active segment
     /// has no record: that would leave an empty one behind. Nor while something is acknowledged and not
-    /// synced ([`SyncPolicy::Every`](super::super::SyncPolicy::Every)): call [`sync`](Self::sync) first.
+    /// synced ([`SyncPolicy::Every`](crate::wal::SyncPolicy::Every)): call [`sync`](Self::sync) first.
     pub fn switch(&mut self) -> bool {
         self.retire_if_abandoned();
         if self.segment.is_some() && self.segment_is_empty() || self.waits_for_sync() {
@@ -124,7 +124,7 @@ impl<F: FileSystem> WalWriter<F> {
     /// Whether the active segment holds what is acknowledged and not synced.
     fn waits_for_sync(&self) -> bool {
         #[cfg(feature = "mutants")]
-        if super::super::mutants::lacks(super::super::mutants::Guard::SwitchSync) {
+        if crate::wal::mutants::lacks(crate::wal::mutants::Guard::SwitchSync) {
             return false;
         }
         !self.unsynced.is_empty()
@@ -155,7 +155,7 @@ impl<F: FileSystem> WalWriter<F> {
             id: None,
         };
         self.last_attempt == Some(base_offset)
-            || self.trash.knows(plain)
+            || self.deletes.knows(plain)
             || self.leftover_bases.contains(&base_offset)
             || self.last_segment_from(base_offset).is_some()
     }

@@ -6,24 +6,24 @@ use std::path::{Path, PathBuf};
 
 use sq_sim::FileSystem;
 
-use super::manifest::{MANIFEST_NAME, ManifestContent};
-use super::prepared;
-use super::recovery::{Candidate, Place};
-use super::scan::{Window, first_frame};
-use super::segment::{SEGMENT_HEADER_LEN, SegmentName};
 use crate::error::{Error, Result};
 use crate::frame::{FRAME_HEADER_LEN, FrameHeader};
+use crate::wal::format::scan::{Window, first_frame};
+use crate::wal::manifest::{MANIFEST_NAME, ManifestContent};
+use crate::wal::recovery::{Candidate, LogLocation};
+use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
+use crate::wal::writer::prepared;
 
 /// What the prepared files of a partition are.
 #[derive(Default)]
-pub(super) struct PreparedFiles {
+pub(crate) struct PreparedFiles {
     /// Those that hold frames: a switch took place, and the file did not get its name. In the order
     /// of their bases, not scanned yet.
-    pub(super) switched: Vec<Candidate>,
+    pub(crate) switched: Vec<Candidate>,
     /// Those with nothing but zeros behind their header, and what an earlier segment left.
-    pub(super) empty: Vec<PathBuf>,
+    pub(crate) empty: Vec<PathBuf>,
     /// Those with something in them that is no frame.
-    pub(super) unexplained: Vec<PathBuf>,
+    pub(crate) unexplained: Vec<PathBuf>,
 }
 
 /// A prepared file's first readable frame.
@@ -68,9 +68,9 @@ impl Content {
 }
 
 /// Looks at every prepared file beside the other segments. `most` are the bytes of a first write.
-pub(super) async fn look<F: FileSystem>(
+pub(crate) async fn look<F: FileSystem>(
     fs: &F,
-    place: &Place,
+    place: &LogLocation,
     most: u64,
     names: &[(OsString, u64)],
     found: &ManifestContent,
@@ -192,7 +192,7 @@ async fn read<F: FileSystem>(fs: &F, path: &Path, id: u64, most: u64) -> Result<
 }
 
 /// Gives the prepared files that became segments their names. The directory is yet to be synced.
-pub(super) async fn rename<F: FileSystem>(fs: &F, candidate: &Candidate) -> Result<bool> {
+pub(crate) async fn rename<F: FileSystem>(fs: &F, candidate: &Candidate) -> Result<bool> {
     let Some((_, from)) = &candidate.prepared else {
         return Ok(false);
     };

@@ -7,56 +7,56 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use sq_sim::FileSystem;
 
-use super::segment::SegmentName;
-use super::sidecar;
-use super::state::Segment;
+use super::snapshot;
+use crate::wal::segment::SegmentName;
+use crate::wal::state::Segment;
 
 /// What lies beside a segment's file and goes with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Companion {
+pub(crate) enum Companion {
     /// Where its frames stand.
     Index,
     /// What the layer above knew at its end, or at its recovery point.
-    Sidecar,
+    StateSnapshot,
     /// From where on opening has to read it.
-    Point,
+    Checkpoint,
 }
 
 impl Companion {
-    pub(super) const ALL: [Self; 3] = [Self::Index, Self::Sidecar, Self::Point];
+    pub(crate) const ALL: [Self; 3] = [Self::Index, Self::StateSnapshot, Self::Checkpoint];
 
     /// Its file's extension.
-    pub(super) fn extension(self) -> &'static str {
+    pub(crate) fn extension(self) -> &'static str {
         match self {
             Self::Index => "index",
-            Self::Sidecar => "sidecar",
-            Self::Point => "point",
+            Self::StateSnapshot => "sidecar",
+            Self::Checkpoint => "point",
         }
     }
 
     fn temporary_extension(self) -> &'static str {
         match self {
             Self::Index => "index-tmp",
-            Self::Sidecar => "sidecar-tmp",
-            Self::Point => "point-tmp",
+            Self::StateSnapshot => "sidecar-tmp",
+            Self::Checkpoint => "point-tmp",
         }
     }
 
     /// The largest that is read, in bytes: beyond all that is ever written.
     fn max_len(self) -> usize {
         match self {
-            Self::Index | Self::Point => 1 << 20,
-            Self::Sidecar => sidecar::MAX_FILE_LEN,
+            Self::Index | Self::Checkpoint => 1 << 20,
+            Self::StateSnapshot => snapshot::MAX_FILE_LEN,
         }
     }
 
     /// The companion of the segment whose file has this name.
-    pub(super) fn path(self, dir: &Path, name: &SegmentName) -> PathBuf {
+    pub(crate) fn path(self, dir: &Path, name: &SegmentName) -> PathBuf {
         dir.join(format!("{}.{}", stem(name), self.extension()))
     }
 
     /// Which companion a file is, whole or not, and of which segment.
-    pub(super) fn parse(name: &OsStr) -> Option<(Self, SegmentName)> {
+    pub(crate) fn parse(name: &OsStr) -> Option<(Self, SegmentName)> {
         let (stem, extension) = name.to_str()?.rsplit_once('.')?;
         let is_ours = |c: &Self| [c.extension(), c.temporary_extension()].contains(&extension);
         let companion = Self::ALL.into_iter().find(is_ours)?;
@@ -65,14 +65,14 @@ impl Companion {
     }
 
     /// Whether a file is a companion that was never completed.
-    pub(super) fn is_unfinished(name: &OsStr) -> bool {
+    pub(crate) fn is_unfinished(name: &OsStr) -> bool {
         let found = Self::parse(name);
         let extension = Path::new(name).extension();
         found.is_some_and(|(c, _)| extension == Some(OsStr::new(c.temporary_extension())))
     }
 
     /// Reads the companion of a segment; `None` if there is none that could be one.
-    pub(super) async fn read<F: FileSystem>(
+    pub(crate) async fn read<F: FileSystem>(
         self,
         fs: &F,
         dir: &Path,
@@ -82,7 +82,7 @@ impl Companion {
     }
 
     /// [`read`](Self::read) of a companion that is at a path. Takes memory for no more than the file holds.
-    pub(super) async fn read_at<F: FileSystem>(self, fs: &F, path: &Path) -> Option<Bytes> {
+    pub(crate) async fn read_at<F: FileSystem>(self, fs: &F, path: &Path) -> Option<Bytes> {
         let file = fs.open_read_only(path).await.ok()?;
         let len = usize::try_from(file.len().await.ok()?).ok()?;
         if len > self.max_len() {
@@ -93,7 +93,7 @@ impl Companion {
 
     /// Writes a segment's companion, all or nothing, as long as the machine stays up: after a power
     /// loss its checksum tells, and there is a whole one still if each was synced.
-    pub(super) async fn write<F: FileSystem>(
+    pub(crate) async fn write<F: FileSystem>(
         self,
         fs: &F,
         dir: &Path,
@@ -133,7 +133,7 @@ fn stem(name: &SegmentName) -> String {
 }
 
 /// The directory that a segment's files are in.
-pub(super) fn dir(segment: &Segment) -> &Path {
+pub(crate) fn dir(segment: &Segment) -> &Path {
     segment.path.parent().unwrap_or(Path::new(""))
 }
 

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 
-use super::reader::StoredFrame;
-use super::state::lock;
-use super::written::Written;
+use super::write_buffer::WriteBuffer;
+use crate::wal::reader::StoredFrame;
+use crate::wal::state::lock;
 
 /// What was appended last, kept in memory for readers, under a bound that all partitions share.
 ///
@@ -90,7 +90,7 @@ impl fmt::Debug for TailCache {
 
 /// The part of the cache that one partition has.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(crate) struct Tail {
     cache: TailCache,
     held: Mutex<Held>,
 }
@@ -99,23 +99,27 @@ pub(super) struct Tail {
 struct Held {
     /// Each append's turn and frames, oldest first, none without a frame. Without a gap; the last one ends
     /// where the log does.
-    appends: VecDeque<(u64, Written)>,
+    appends: VecDeque<(u64, WriteBuffer)>,
     bytes: usize,
 }
 
 impl Held {
     /// Lets go of the oldest append, and returns what it counted for.
-    fn pop_oldest(&mut self, dropped: &mut Vec<Written>) -> usize {
+    fn pop_oldest(&mut self, dropped: &mut Vec<WriteBuffer>) -> usize {
         let popped = self.appends.pop_front();
         self.let_go(popped, dropped)
     }
 
-    fn pop_newest(&mut self, dropped: &mut Vec<Written>) -> usize {
+    fn pop_newest(&mut self, dropped: &mut Vec<WriteBuffer>) -> usize {
         let popped = self.appends.pop_back();
         self.let_go(popped, dropped)
     }
 
-    fn let_go(&mut self, popped: Option<(u64, Written)>, dropped: &mut Vec<Written>) -> usize {
+    fn let_go(
+        &mut self,
+        popped: Option<(u64, WriteBuffer)>,
+        dropped: &mut Vec<WriteBuffer>,
+    ) -> usize {
         let Some((_, written)) = popped else {
             return 0;
         };
@@ -139,19 +143,19 @@ impl Held {
 }
 
 impl Tail {
-    pub(super) fn new(cache: TailCache) -> Arc<Self> {
+    pub(crate) fn new(cache: TailCache) -> Arc<Self> {
         let held = Mutex::default();
         Arc::new(Self { cache, held })
     }
 
     /// Whether it would hold anything.
-    pub(super) fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         self.cache.0.max_partition_bytes > 0
     }
 
     /// Takes in the frames of one append. They are about to be published, so that whoever is woken by
     /// that finds them here.
-    pub(super) fn push(self: &Arc<Self>, mut written: Written) {
+    pub(crate) fn push(self: &Arc<Self>, mut written: WriteBuffer) {
         // Memory is freed, and other tails are let go of, when no lock is held any more.
         let (mut dropped, mut visited) = (Vec::new(), Vec::new());
         let Some(first) = written.start_offset() else {
@@ -194,7 +198,7 @@ impl Tail {
     }
 
     /// Lets go of what lies at or behind `offset`: it is not in the log any more.
-    pub(super) fn forget_from(self: &Arc<Self>, offset: u64) {
+    pub(crate) fn forget_from(self: &Arc<Self>, offset: u64) {
         let mut dropped = Vec::new();
         let mut order = lock(&self.cache.0.order);
         self.change(&mut order, |held, _| {
@@ -214,7 +218,7 @@ impl Tail {
     }
 
     /// Lets go of what lies before `offset`: nobody reads it any more.
-    pub(super) fn forget_before(self: &Arc<Self>, offset: u64) {
+    pub(crate) fn forget_before(self: &Arc<Self>, offset: u64) {
         let mut dropped = Vec::new();
         let mut order = lock(&self.cache.0.order);
         self.change(&mut order, |held, _| {
@@ -251,13 +255,13 @@ impl Tail {
     }
 
     /// The first offset that is held; `None` if nothing is.
-    pub(super) fn start(&self) -> Option<u64> {
+    pub(crate) fn start(&self) -> Option<u64> {
         lock(&self.held).start()
     }
 
     /// Adds the frames from the one that holds `offset` on that begin below `end`, as far as there is
     /// room; at least one if `frames` is empty. Whether `offset` is held.
-    pub(super) fn read(
+    pub(crate) fn read(
         &self,
         offset: u64,
         end: u64,
@@ -270,7 +274,7 @@ impl Tail {
         if !covers {
             return false;
         }
-        let ends_before = |(_, written): &(u64, Written)| written.end_offset() <= Some(offset);
+        let ends_before = |(_, written): &(u64, WriteBuffer)| written.end_offset() <= Some(offset);
         let first = held.appends.partition_point(ends_before);
         let appends = held.appends.range(first..);
         for frame in appends.flat_map(|(_, written)| written.frames_from(offset)) {
@@ -306,14 +310,14 @@ impl Drop for Tail {
 
 #[cfg(test)]
 mod tests {
-    use super::super::written::header_at;
     use super::*;
+    use crate::wal::cache::write_buffer::header_at;
     use bytes::BytesMut;
     use proptest::collection::vec;
     use proptest::prelude::*;
 
     /// What is written of frames with bodies of these lengths, two offsets each.
-    fn written(offset: u64, lens: &[usize]) -> Written {
+    fn written(offset: u64, lens: &[usize]) -> WriteBuffer {
         let mut bytes = BytesMut::new();
         let mut frames = Vec::new();
         for (len, n) in lens.iter().zip(0..) {
@@ -324,7 +328,7 @@ mod tests {
                 .unwrap();
         }
         let len = bytes.len() as u64;
-        Written::new(vec![bytes.freeze()], frames, len)
+        WriteBuffer::new(vec![bytes.freeze()], frames, len)
     }
 
     #[derive(Clone, Debug)]

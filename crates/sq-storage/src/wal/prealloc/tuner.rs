@@ -16,7 +16,7 @@ const MIB: u64 = 1 << 20;
 
 /// Compares the two ways, and says which one it is at present.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Trial {
+pub(crate) struct ZeroFillTuner {
     has_zeros: bool,
     /// What was written in this way so far, in bytes, of so many.
     written: u64,
@@ -26,14 +26,14 @@ pub(super) struct Trial {
     other: Option<u128>,
 }
 
-impl Trial {
+impl ZeroFillTuner {
     /// Whether there should be zeros in front of the writes.
-    pub(super) fn has_zeros(&self) -> bool {
+    pub(crate) fn has_zeros(&self) -> bool {
         self.has_zeros
     }
 
     /// A write of `len` bytes took so long, with its sync and what it had to wait for.
-    pub(super) fn note(&mut self, len: u64, took: Duration, found_zeros: bool) {
+    pub(crate) fn note(&mut self, len: u64, took: Duration, found_zeros: bool) {
         let is_of_other = found_zeros != self.has_zeros;
         // What the other way has left comes first, and a prepared segment begins with zeros in any case.
         if is_of_other && (found_zeros || self.written == 0) {
@@ -68,7 +68,7 @@ impl Trial {
     }
 }
 
-impl Default for Trial {
+impl Default for ZeroFillTuner {
     fn default() -> Self {
         Self {
             has_zeros: true,
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     /// Writes so many MiB, which take these microseconds each with zeros and without: how many had zeros.
-    fn write(trial: &mut Trial, count: u32, with: u64, without: u64) -> u32 {
+    fn write(trial: &mut ZeroFillTuner, count: u32, with: u64, without: u64) -> u32 {
         let mut zeroed = 0;
         for _ in 0..count {
             let has_zeros = trial.has_zeros();
@@ -100,7 +100,7 @@ mod tests {
     fn each_way_is_tried_and_the_better_one_kept_until_the_other_one_is() {
         for (with, without, zeroed) in [(500, 1_000, 16 + 256), (1_000, 500, 16), (990, 1_000, 16)]
         {
-            let mut trial = Trial::default();
+            let mut trial = ZeroFillTuner::default();
             assert_eq!(write(&mut trial, 32, with, without), 16);
             assert_eq!(write(&mut trial, 256, with, without), zeroed - 16);
             // Then the other one has its turn, and may be the better one by now.
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn what_the_other_way_left_is_not_counted() {
-        let mut trial = Trial::default();
+        let mut trial = ZeroFillTuner::default();
         write(&mut trial, 16, 1_000, 1);
         assert!(!trial.has_zeros());
         // The head runs through the zeros that are still there, quickly.

@@ -6,27 +6,27 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use sq_sim::{FileHandle, FileSystem};
 
-use super::companion::{Companion, dir};
-use super::index::{Index, Subject};
-use super::manifest::SegmentTimes;
-use super::point::{LastFrame, Point};
-use super::scan::{Expected, Found, Walk, Window, frame_at};
-use super::segment::SEGMENT_HEADER_LEN;
-use super::sidecar::{self, Sidecar};
-use super::state::{Extent, Segment, lock};
 use crate::frame::{FRAME_HEADER_LEN, stored_crc};
+use crate::wal::format::checkpoint::{Checkpoint, LastFrame};
+use crate::wal::format::companion::{Companion, dir};
+use crate::wal::format::index::{Index, Subject};
+use crate::wal::format::scan::{Expected, Found, Walk, Window, frame_at};
+use crate::wal::format::snapshot::{self, StateSnapshot};
+use crate::wal::manifest::SegmentTimes;
+use crate::wal::segment::SEGMENT_HEADER_LEN;
+use crate::wal::state::{Extent, Segment, lock};
 
 /// How much of a segment is durable, when that is from, and what the layer above made of it.
 #[derive(Clone, Debug)]
 struct Reached {
     extent: Extent,
     times: SegmentTimes,
-    sidecar: Option<Sidecar>,
+    sidecar: Option<StateSnapshot>,
 }
 
 /// What there is to know of a segment's recovery points.
 #[derive(Debug, Default)]
-pub(super) struct Points {
+pub(crate) struct Checkpoints {
     /// Where there is to be one.
     due: Mutex<Option<Reached>>,
     /// Whether there may be a file.
@@ -35,9 +35,9 @@ pub(super) struct Points {
     told_below: AtomicU64,
 }
 
-impl Points {
+impl Checkpoints {
     /// Those of a segment that opening found one of, or a file that could not be used.
-    pub(super) fn found(is_there: bool, told_below: u64) -> Self {
+    pub(crate) fn found(is_there: bool, told_below: u64) -> Self {
         Self {
             due: Mutex::default(),
             is_there: is_there.into(),
@@ -46,17 +46,17 @@ impl Points {
     }
 
     /// Whether there may be a file.
-    pub(super) fn may_be_there(&self) -> bool {
+    pub(crate) fn may_be_there(&self) -> bool {
         self.is_there.load(Ordering::Acquire)
     }
 
     /// Below this position, the segment's index is as a recovery point told it.
-    pub(super) fn told_below(&self) -> u64 {
+    pub(crate) fn told_below(&self) -> u64 {
         self.told_below.load(Ordering::Acquire)
     }
 
     /// The index was made of what the segment holds.
-    pub(super) fn confirmed(&self) {
+    pub(crate) fn confirmed(&self) {
         self.told_below.store(0, Ordering::Release);
     }
 }
@@ -64,7 +64,7 @@ impl Points {
 impl Segment {
     /// It is durable up to `extent`, where a recovery point is wanted. Whether that has to be said to
     /// whoever makes it: not while an earlier one waits, which then becomes this.
-    pub(super) fn reached(&self, extent: Extent, sidecar: Option<Sidecar>) -> bool {
+    pub(crate) fn reached(&self, extent: Extent, sidecar: Option<StateSnapshot>) -> bool {
         let Some(times) = self.in_live_index(Index::times).flatten() else {
             return false;
         };
@@ -78,23 +78,23 @@ impl Segment {
 }
 
 /// Writes the recovery point that a segment waits for. The next one makes good for one that fails.
-pub(super) async fn write<F: FileSystem>(fs: &F, segment: &Segment) {
+pub(crate) async fn write<F: FileSystem>(fs: &F, segment: &Segment) {
     let due = lock(&segment.points.due).take();
     let Some(reached) = due else { return };
     let written = async {
         let file = segment.open_read_only(fs).await?;
-        let Some(point) = Point::of(segment, &*file, &reached).await? else {
+        let Some(point) = Checkpoint::of(segment, &*file, &reached).await? else {
             return Ok(());
         };
         let (dir, name) = (dir(segment), &segment.name);
         if let Some(sidecar) = &reached.sidecar {
             // Durable first: opening has no use for one that is behind its point.
-            sidecar::write(fs, dir, name, segment.id, sidecar).await?;
+            snapshot::write(fs, dir, name, segment.id, sidecar).await?;
         }
         segment.points.is_there.store(true, Ordering::Release);
         // Without one, a layer above would have to be shown all of the segment after a power loss.
         let sync = reached.sidecar.is_some();
-        Companion::Point
+        Companion::Checkpoint
             .write(fs, dir, name, point.encode(), sync)
             .await
     };
@@ -103,7 +103,7 @@ pub(super) async fn write<F: FileSystem>(fs: &F, segment: &Segment) {
     }
 }
 
-impl Point {
+impl Checkpoint {
     /// What a segment gives that is durable up to `reached`; `None` if it does not read as it should.
     async fn of(
         segment: &Segment,

@@ -42,7 +42,7 @@ pub(super) enum Phase {
 }
 
 #[derive(Debug)]
-pub(super) struct Front<E, A, J> {
+pub(super) struct SubmissionQueue<E, A, J> {
     pub(super) queue: VecDeque<Queued<E, J>>,
     /// What the queue's entries count together.
     queued_bytes: usize,
@@ -58,7 +58,7 @@ pub(super) struct Front<E, A, J> {
     pub(super) wrecked: bool,
 }
 
-impl<E, A, J> Front<E, A, J> {
+impl<E, A, J> SubmissionQueue<E, A, J> {
     pub(super) fn new() -> Self {
         Self {
             queue: VecDeque::new(),

@@ -33,7 +33,7 @@ impl Zeroing {
     }
 
     /// Takes whole multiples of `unit` bytes, as many of the `wanted` as there are.
-    pub(super) fn take(&self, wanted: u64, unit: u64, is_small: bool) -> Held {
+    pub(super) fn take(&self, wanted: u64, unit: u64, is_small: bool) -> BudgetPermit {
         let limit = self.0.limit / if is_small { SHARE_OF_SMALL } else { 1 };
         let granted = |used: u64| {
             let left = limit.saturating_sub(used).min(wanted);
@@ -45,7 +45,7 @@ impl Zeroing {
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, |used| {
                 Some(used + granted(used)).filter(|&more| more > used)
             });
-        Held {
+        BudgetPermit {
             budget: self.clone(),
             bytes: taken.map_or(0, granted),
         }
@@ -67,12 +67,12 @@ impl Default for Zeroing {
 
 /// Some of the budget, given back when it is dropped.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct BudgetPermit {
     budget: Zeroing,
     bytes: u64,
 }
 
-impl Held {
+impl BudgetPermit {
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -98,7 +98,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for BudgetPermit {
     fn drop(&mut self) {
         self.shrink_to(0);
     }
@@ -138,7 +138,7 @@ mod tests {
         std::thread::scope(|scope| {
             let held: Vec<_> = (0..4).map(|_| scope.spawn(take)).collect();
             let held: Vec<_> = held.into_iter().flat_map(|h| h.join().unwrap()).collect();
-            assert_eq!(held.iter().map(Held::bytes).sum::<u64>(), 100);
+            assert_eq!(held.iter().map(BudgetPermit::bytes).sum::<u64>(), 100);
         });
         assert_eq!(zeroing.used_bytes(), 0);
     }

@@ -8,17 +8,17 @@ use std::sync::Arc;
 
 use sq_sim::{FileSystem, create_dir_durably};
 
-use super::manifest::{LogStart, MANIFEST_NAME, ManifestContent, ManifestEntry, Truncation};
-use super::removal::Removal;
-use super::scan::{Walk, Window, stands_at};
-use super::segment::SEGMENT_HEADER_LEN;
-use super::state::{Extent, Segment};
-use super::writer::WalWriter;
+use super::WalWriter;
 use crate::error::{Error, Evidence, Result};
+use crate::wal::format::scan::{Walk, Window, stands_at};
+use crate::wal::maintenance::removal::Removal;
+use crate::wal::manifest::{LogStart, MANIFEST_NAME, ManifestContent, ManifestEntry, Truncation};
+use crate::wal::segment::SEGMENT_HEADER_LEN;
+use crate::wal::state::{Extent, Segment};
 
 /// What the manifest may not say yet of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Uncommitted {
+pub(crate) enum Uncommitted {
     Nothing,
     /// Segments that are gone.
     Removals,
@@ -43,7 +43,7 @@ impl<F: FileSystem> WalWriter<F> {
     ///
     /// For a log that may have to take back what it holds: that of a Raft group, or a replica's.
     ///
-    /// Readers see it at once: the end moves back ([`LogReader::watch`](super::LogReader::watch) shows it), and a read across
+    /// Readers see it at once: the end moves back ([`LogReader::watch`](crate::wal::LogReader::watch) shows it), and a read across
     /// the change is made again. When the call returns, it is durable. The files that hold nothing any
     /// more are left to [`removal`](Self::removal).
     ///
@@ -179,7 +179,7 @@ impl<F: FileSystem> WalWriter<F> {
     }
 
     /// Whether segments are listed that took appends when all of them was let go of, and take none now.
-    pub(super) fn has_leftovers(&self) -> bool {
+    pub(crate) fn has_leftovers(&self) -> bool {
         let start = self.state.start();
         let segments = self.state.segments();
         segments
@@ -201,7 +201,7 @@ impl<F: FileSystem> WalWriter<F> {
     /// [`reader_through`](Self::reader_through).
     pub fn removal_through(&self, fs: Arc<F>) -> Removal<F> {
         let (clock, dir) = (Arc::clone(&self.clock), self.place.dir.clone());
-        Removal::new(fs, clock, dir, Arc::clone(&self.trash))
+        Removal::new(fs, clock, dir, Arc::clone(&self.deletes))
     }
 
     /// Changes the log, all at once, and what the manifest will say of it.
@@ -216,7 +216,7 @@ impl<F: FileSystem> WalWriter<F> {
         } = change;
         // Not before: where this is dropped, they stay, and a truncation may take them.
         for segment in &purged {
-            self.trash.offer(segment);
+            self.deletes.offer(segment);
         }
         let next_ordinal = self.next_ordinal;
         let moves_start = start > self.state.start() || left.is_empty();
@@ -231,7 +231,7 @@ impl<F: FileSystem> WalWriter<F> {
             }
             also(known);
         });
-        self.trash.sentence(&removed);
+        self.deletes.mark_removed(&removed);
         self.closed.retain(|c| c.offsets.start < end);
         for closed in &mut self.closed {
             closed.offsets.end = closed.offsets.end.min(end);
@@ -245,7 +245,7 @@ impl<F: FileSystem> WalWriter<F> {
     }
 
     /// Does what is left to be done, so that nothing of it is about a segment that goes.
-    pub(super) async fn do_all_chores(&self) -> Result<()> {
+    pub(crate) async fn do_all_chores(&self) -> Result<()> {
         let done = self.backlog.run(&self.fs).await;
         match (done, &self.config.reserve) {
             (Err(Error::Io { source, .. }), Some(reserve))
@@ -258,7 +258,7 @@ impl<F: FileSystem> WalWriter<F> {
     }
 
     /// Makes durable what [`apply`](Self::apply) did, if that has not been done yet.
-    pub(super) async fn commit(&mut self) -> Result<()> {
+    pub(crate) async fn commit(&mut self) -> Result<()> {
         let mut manifest = self.backlog.manifest().await;
         let mut committed = manifest.commit(&self.fs).await;
         if let (Err(e), Some(reserve)) = (&committed, &self.config.reserve)

@@ -12,7 +12,7 @@ use crate::wal::WalWriter;
 /// All calls come from whoever takes the log's turn, one at a time. A call may wait; the turn is
 /// suspended then, and its thread is free for other logs. A call may be dropped at any await, when the
 /// log is: nothing that was acknowledged depends on the rest of it.
-pub trait Head<F: FileSystem>: Send + 'static {
+pub trait LogWriter<F: FileSystem>: Send + 'static {
     /// The writer at the bottom.
     fn writer(&self) -> &WalWriter<F>;
 
@@ -40,7 +40,7 @@ pub trait Head<F: FileSystem>: Send + 'static {
     fn close(self) -> impl Future<Output = Result<()>> + Send;
 }
 
-impl<F: FileSystem> Head<F> for WalWriter<F> {
+impl<F: FileSystem> LogWriter<F> for WalWriter<F> {
     fn writer(&self) -> &WalWriter<F> {
         self
     }

@@ -13,7 +13,7 @@
 //! offset up to which it was durable, so id and end offset say of which records the content speaks: of a
 //! segment that was cut since, or of another that had the name, it says nothing.
 //!
-//! While the segment takes records, it is durable before the [recovery point](super::point) that it comes
+//! While the segment takes records, it is durable before the [recovery point](super::checkpoint) that it comes
 //! with, so it never ends in front of that. The last one is written behind the seal, in its place, and durable
 //! before the manifest calls the segment sealed. One that is missing or wrong in any way costs reading the
 //! segment.
@@ -30,8 +30,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use sq_sim::FileSystem;
 
 use super::companion::Companion;
-use super::reader::StoredFrame;
-use super::segment::SegmentName;
+use crate::wal::reader::StoredFrame;
+use crate::wal::segment::SegmentName;
 
 /// What a sidecar starts with: magic, version, zero.
 const SIDECAR_HEADER: [u8; 8] = *b"SQSC\x00\x01\x00\x00";
@@ -45,21 +45,21 @@ const CONTENT_POSITION: usize = 24;
 const CRC_LEN: usize = 4;
 
 /// The largest that is kept, in bytes.
-pub(super) const MAX_CONTENT_BYTES: usize = 256 << 20;
+pub(crate) const MAX_CONTENT_BYTES: usize = 256 << 20;
 
 /// The largest file that is read, in bytes.
-pub(super) const MAX_FILE_LEN: usize = CONTENT_POSITION + MAX_CONTENT_BYTES + CRC_LEN;
+pub(crate) const MAX_FILE_LEN: usize = CONTENT_POSITION + MAX_CONTENT_BYTES + CRC_LEN;
 
 /// What the layer above knew of all records below an offset. Opaque to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sidecar {
+pub struct StateSnapshot {
     /// The offset behind the last record that it takes in.
     pub end_offset: u64,
     /// What the layer above made of them.
     pub content: Bytes,
 }
 
-impl Sidecar {
+impl StateSnapshot {
     fn encode(&self, id: u64) -> Bytes {
         let mut file = BytesMut::with_capacity(CONTENT_POSITION + self.content.len() + CRC_LEN);
         file.put_slice(&SIDECAR_HEADER);
@@ -89,35 +89,35 @@ impl Sidecar {
 }
 
 /// Reads the sidecar of a segment at its end; `None` if there is none, or anything is wrong with it.
-pub(super) async fn read<F: FileSystem>(
+pub(crate) async fn read<F: FileSystem>(
     fs: &F,
     dir: &Path,
     name: &SegmentName,
     id: u64,
     end_offset: u64,
-) -> Option<Sidecar> {
-    let path = Companion::Sidecar.path(dir, name);
+) -> Option<StateSnapshot> {
+    let path = Companion::StateSnapshot.path(dir, name);
     read_at(fs, &path, Some(id), end_offset..=end_offset).await
 }
 
 /// Reads the sidecar of a segment that takes records, if it ends at `offset` or behind it.
-pub(super) async fn read_from<F: FileSystem>(
+pub(crate) async fn read_from<F: FileSystem>(
     fs: &F,
     dir: &Path,
     name: &SegmentName,
     id: u64,
     offset: u64,
-) -> Option<Sidecar> {
-    let path = Companion::Sidecar.path(dir, name);
+) -> Option<StateSnapshot> {
+    let path = Companion::StateSnapshot.path(dir, name);
     read_at(fs, &path, Some(id), offset..=u64::MAX).await
 }
 
 /// Reads the sidecar of the last segment that was purged, if it ended at this offset.
-pub(super) async fn read_at_start<F: FileSystem>(
+pub(crate) async fn read_at_start<F: FileSystem>(
     fs: &F,
     dir: &Path,
     end_offset: u64,
-) -> Option<Sidecar> {
+) -> Option<StateSnapshot> {
     read_at(fs, &dir.join(AT_START), None, end_offset..=end_offset).await
 }
 
@@ -126,14 +126,14 @@ async fn read_at<F: FileSystem>(
     path: &Path,
     id: Option<u64>,
     ends: RangeInclusive<u64>,
-) -> Option<Sidecar> {
-    let is_it = |of: u64, sidecar: &Sidecar| {
+) -> Option<StateSnapshot> {
+    let is_it = |of: u64, sidecar: &StateSnapshot| {
         id.is_none_or(|id| id == of) && ends.contains(&sidecar.end_offset)
     };
     // Twice, as in a walk: a bit may have been lost on the way.
     for _ in 0..2 {
-        let file = Companion::Sidecar.read_at(fs, path).await?;
-        if let Some((of, sidecar)) = Sidecar::decode(&file)
+        let file = Companion::StateSnapshot.read_at(fs, path).await?;
+        if let Some((of, sidecar)) = StateSnapshot::decode(&file)
             && is_it(of, &sidecar)
         {
             return Some(sidecar);
@@ -144,7 +144,7 @@ async fn read_at<F: FileSystem>(
 
 /// Keeps the sidecar at `path`, if it is that of this segment at its end, as that of the last segment that
 /// was purged. The log must begin there or behind it, durably.
-pub(super) async fn keep<F: FileSystem>(
+pub(crate) async fn keep<F: FileSystem>(
     fs: &F,
     path: &Path,
     id: u64,
@@ -157,15 +157,17 @@ pub(super) async fn keep<F: FileSystem>(
 }
 
 /// Writes the sidecar of a segment, and makes it and its name durable.
-pub(super) async fn write<F: FileSystem>(
+pub(crate) async fn write<F: FileSystem>(
     fs: &F,
     dir: &Path,
     name: &SegmentName,
     id: u64,
-    sidecar: &Sidecar,
+    sidecar: &StateSnapshot,
 ) -> io::Result<()> {
     let file = sidecar.encode(id);
-    Companion::Sidecar.write(fs, dir, name, file, true).await?;
+    Companion::StateSnapshot
+        .write(fs, dir, name, file, true)
+        .await?;
     fs.sync_dir(dir).await
 }
 
@@ -229,11 +231,11 @@ pub(super) async fn write<F: FileSystem>(
 /// ```
 pub trait RecoveryVisitor: Send {
     /// Starts over, from what a sidecar says or, where there is none, from nothing. Returns the offset
-    /// from which on it wants to see frames, usually [`Sidecar::end_offset`]; `None` if it can make
+    /// from which on it wants to see frames, usually [`StateSnapshot::end_offset`]; `None` if it can make
     /// nothing of the sidecar, whereupon an older one is tried.
     ///
     /// It may be called again at any time before opening is done: what was seen so far does not count.
-    fn begin(&mut self, sidecar: Option<&Sidecar>) -> Option<u64>;
+    fn begin(&mut self, sidecar: Option<&StateSnapshot>) -> Option<u64>;
 
     /// Takes in the next frame of the log, in the order of the offsets. Marks are left out, and so is
     /// what a damaged part held: the offsets tell.
@@ -248,7 +250,7 @@ pub trait RecoveryVisitor: Send {
 }
 
 /// Says what the layer above knows of all records below an offset.
-pub(super) type SidecarSource = Box<dyn FnMut(u64) -> Option<Bytes> + Send + Sync>;
+pub(crate) type SnapshotSource = Box<dyn FnMut(u64) -> Option<Bytes> + Send + Sync>;
 
 #[cfg(test)]
 mod tests {
@@ -261,15 +263,15 @@ mod tests {
         fn a_sidecar_comes_back_as_it_was_or_not_at_all(
             id: u64, end_offset: u64, content: Vec<u8>, bit: prop::sample::Index, cut: prop::sample::Index,
         ) {
-            let sidecar = Sidecar { end_offset, content: content.into() };
+            let sidecar = StateSnapshot { end_offset, content: content.into() };
             let file = sidecar.encode(id);
-            prop_assert_eq!(Sidecar::decode(&file), Some((id, sidecar)));
+            prop_assert_eq!(StateSnapshot::decode(&file), Some((id, sidecar)));
             let mut flipped = file.to_vec();
             let bit = bit.index(flipped.len() * 8);
             flipped[bit / 8] ^= 1 << (bit % 8);
-            prop_assert_eq!(Sidecar::decode(&flipped.into()), None);
+            prop_assert_eq!(StateSnapshot::decode(&flipped.into()), None);
             let short = file.slice(..cut.index(file.len()));
-            prop_assert_eq!(Sidecar::decode(&short), None);
+            prop_assert_eq!(StateSnapshot::decode(&short), None);
         }
     }
 }

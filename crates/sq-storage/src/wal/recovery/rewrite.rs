@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use sq_sim::FileHandle;
 
-use super::scan::{Expected, Found, Window, frame_at};
+use crate::wal::format::scan::{Expected, Found, Window, frame_at};
 
 /// How much is written at a time, in bytes; a larger frame is written in one piece.
 const PIECE_LEN: u64 = 1 << 20;
@@ -55,7 +55,7 @@ impl Piece {
 /// # Errors
 /// The file system's; also where a frame is not what it was, of which those behind it are as they
 /// were, and a new attempt will find what is there now.
-pub(super) async fn rewrite(
+pub(crate) async fn rewrite(
     file: &dyn FileHandle,
     id: u64,
     frames: impl Iterator<Item = (u64, u64)>,

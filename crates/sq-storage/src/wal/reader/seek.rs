@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use sq_sim::FileSystem;
 
-use super::super::cache::{OpenFile, SealedIndex};
-use super::super::companion::{Companion, dir};
-use super::super::index::{Index, checksum};
-use super::super::manifest::SegmentTimes;
-use super::super::scan::{self, Scope, Seen, Walk, Window, walk_runs};
-use super::super::segment::SEGMENT_HEADER_LEN;
-use super::super::state::Segment;
 use super::{LogReader, read_error};
 use crate::error::{Error, ReadError};
+use crate::wal::cache::{OpenFile, SealedIndex};
+use crate::wal::format::companion::{Companion, dir};
+use crate::wal::format::index::{Index, checksum};
+use crate::wal::format::scan::{self, Scope, Seen, Walk, Window, walk_runs};
+use crate::wal::manifest::SegmentTimes;
+use crate::wal::segment::SEGMENT_HEADER_LEN;
+use crate::wal::state::Segment;
 
 /// A frame's offset and position.
 type Place = (u64, u64);
@@ -107,7 +107,7 @@ impl<F: FileSystem> LogReader<F> {
     }
 
     /// When a segment's records are from, by its index; `None` where its file does not tell.
-    pub(in super::super) async fn times_of(&self, segment: &Segment) -> Option<SegmentTimes> {
+    pub(crate) async fn times_of(&self, segment: &Segment) -> Option<SegmentTimes> {
         if let Some(times) = segment.in_live_index(Index::times) {
             return times;
         }

@@ -11,18 +11,18 @@ use std::path::{Path, PathBuf};
 use sq_sim::FileSystem;
 
 use super::chain::{Chain, Link};
-use super::companion::Companion;
-use super::index::Subject;
-use super::manifest::{ManifestContent, ManifestEntry};
-use super::recovery::{Candidate, Place, Resumed};
-use super::scan::{Seen, Walk, Window};
-use super::segment::{SEGMENT_HEADER_LEN, SegmentName};
-use super::sidecar::{self, RecoveryVisitor, Sidecar};
 use crate::error::{Error, Result};
 use crate::frame::FrameHeader;
+use crate::wal::format::companion::Companion;
+use crate::wal::format::index::Subject;
+use crate::wal::format::scan::{Seen, Walk, Window};
+use crate::wal::format::snapshot::{self, RecoveryVisitor, StateSnapshot};
+use crate::wal::manifest::{ManifestContent, ManifestEntry};
+use crate::wal::recovery::{Candidate, LogLocation, Resumed};
+use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
 
 /// A visitor, and what it has seen.
-pub(super) struct Replay<'v> {
+pub(crate) struct Replay<'v> {
     visitor: &'v mut dyn RecoveryVisitor,
     /// What the manifest said.
     found: &'v ManifestContent,
@@ -66,11 +66,11 @@ struct Live {
 struct Missing {
     name: SegmentName,
     id: u64,
-    sidecar: Sidecar,
+    sidecar: StateSnapshot,
 }
 
 impl<'v> Replay<'v> {
-    pub(super) fn new(visitor: &'v mut dyn RecoveryVisitor, found: &'v ManifestContent) -> Self {
+    pub(crate) fn new(visitor: &'v mut dyn RecoveryVisitor, found: &'v ManifestContent) -> Self {
         Self {
             visitor,
             found,
@@ -80,10 +80,10 @@ impl<'v> Replay<'v> {
 
     /// A segment is about to be read, and has a recovery point perhaps. Gives that if it will do for the
     /// visitor, which otherwise is to see all of the segment's frames.
-    pub(super) async fn before<F: FileSystem>(
+    pub(crate) async fn before<F: FileSystem>(
         &mut self,
         fs: &F,
-        place: &Place,
+        place: &LogLocation,
         candidate: &Candidate,
         resumed: Option<Resumed>,
     ) -> Option<Resumed> {
@@ -100,14 +100,14 @@ impl<'v> Replay<'v> {
     async fn resume<F: FileSystem>(
         &mut self,
         fs: &F,
-        place: &Place,
+        place: &LogLocation,
         candidate: &Candidate,
         resumed: &Resumed,
     ) -> bool {
         let Subject { id, extent, .. } = resumed.point.subject;
         // A layer above that misses frames behind it knows less than one that knows none.
         let least = extent.end_offset.max(self.found.start_offset());
-        let sidecar = sidecar::read_from(fs, &place.dir, &candidate.name, id, least).await;
+        let sidecar = snapshot::read_from(fs, &place.dir, &candidate.name, id, least).await;
         let Some(sidecar) = sidecar else { return false };
         let from = self.visitor.begin(Some(&sidecar));
         let Some(from) = from.filter(|from| *from >= extent.end_offset) else {
@@ -129,7 +129,7 @@ impl<'v> Replay<'v> {
         true
     }
 
-    async fn begin<F: FileSystem>(&mut self, fs: &F, place: &Place, candidate: &Candidate) {
+    async fn begin<F: FileSystem>(&mut self, fs: &F, place: &LogLocation, candidate: &Candidate) {
         let base = candidate.name.base_offset;
         let shown = std::mem::replace(&mut self.shown, Shown::Disorder);
         let before = match &shown {
@@ -140,7 +140,7 @@ impl<'v> Replay<'v> {
         let begins = match before {
             None => Some((Began::AtStart, kept(fs, place, self.found, base).await)),
             Some((name, id, end)) if end == base => {
-                let sidecar = sidecar::read(fs, &place.dir, &name, id, end).await;
+                let sidecar = snapshot::read(fs, &place.dir, &name, id, end).await;
                 sidecar.map(|sidecar| (Began::Behind(id), Some(sidecar)))
             }
             Some(_) => None,
@@ -165,7 +165,7 @@ impl<'v> Replay<'v> {
         live.missing = live.last.and_then(|(name, id)| {
             let content = self.visitor.sidecar(live.end)?;
             let end_offset = live.end;
-            let sidecar = Sidecar {
+            let sidecar = StateSnapshot {
                 end_offset,
                 content,
             };
@@ -175,7 +175,7 @@ impl<'v> Replay<'v> {
     }
 
     /// A frame was read of the segment with this name.
-    pub(super) fn see(&mut self, name: SegmentName, seen: &Seen<'_>) {
+    pub(crate) fn see(&mut self, name: SegmentName, seen: &Seen<'_>) {
         let log_start = self.found.start_offset();
         let Shown::Live(live) = &mut self.shown else {
             return;
@@ -183,7 +183,7 @@ impl<'v> Replay<'v> {
         live.last = Some((name, seen.header.segment_id));
         live.end = seen.header.end_offset();
         if is_wanted(seen.header, live.from, log_start) {
-            let frame = super::StoredFrame::new(seen.header, seen.body().into());
+            let frame = crate::wal::StoredFrame::new(seen.header, seen.body().into());
             self.visitor.frame(&frame);
         }
     }
@@ -192,10 +192,10 @@ impl<'v> Replay<'v> {
     ///
     /// # Errors
     /// [`Error::Io`] where a segment can't be read.
-    pub(super) async fn finish<F: FileSystem>(
+    pub(crate) async fn finish<F: FileSystem>(
         mut self,
         fs: &F,
-        place: &Place,
+        place: &LogLocation,
         chain: &Chain,
         names: &[(OsString, u64)],
     ) -> Result<()> {
@@ -213,7 +213,7 @@ impl<'v> Replay<'v> {
             missing = self.sidecar_of(link);
         }
         if let Some(Missing { name, id, sidecar }) = missing {
-            let written = sidecar::write(fs, &place.dir, &name, id, &sidecar).await;
+            let written = snapshot::write(fs, &place.dir, &name, id, &sidecar).await;
             if let Err(error) = written {
                 tracing::warn!(%error, "sidecar not written");
             }
@@ -225,7 +225,7 @@ impl<'v> Replay<'v> {
     async fn start_over<F: FileSystem>(
         &mut self,
         fs: &F,
-        place: &Place,
+        place: &LogLocation,
         chain: &Chain,
         names: &[(OsString, u64)],
     ) -> Result<Option<Missing>> {
@@ -308,7 +308,7 @@ impl<'v> Replay<'v> {
         let id = link.candidate.id()?;
         let end_offset = link.extent.end_offset;
         let content = self.visitor.sidecar(end_offset)?;
-        let sidecar = Sidecar {
+        let sidecar = StateSnapshot {
             end_offset,
             content,
         };
@@ -377,34 +377,34 @@ fn newest_sealed(found: &ManifestContent) -> Option<(SegmentName, u64, u64)> {
 /// nothing of it is gone: a layer above that misses frames in between knows less than one that knows none.
 async fn kept<F: FileSystem>(
     fs: &F,
-    place: &Place,
+    place: &LogLocation,
     found: &ManifestContent,
     first: u64,
-) -> Option<Sidecar> {
+) -> Option<StateSnapshot> {
     if found.log_start?.offset != first {
         return None;
     }
     if let Some((entry, end)) = found.last_purged().filter(|(_, end)| *end == first) {
         // Its removal may not have come to that.
-        let sidecar = sidecar::read(fs, &place.dir, &entry.name, entry.id, end).await;
+        let sidecar = snapshot::read(fs, &place.dir, &entry.name, entry.id, end).await;
         if sidecar.is_some() {
             return sidecar;
         }
     }
-    sidecar::read_at_start(fs, &place.dir, first).await
+    snapshot::read_at_start(fs, &place.dir, first).await
 }
 
 /// The sidecar of a segment of the chain, if there is a good one.
 async fn read_sidecar<F: FileSystem>(
     fs: &F,
-    place: &Place,
+    place: &LogLocation,
     link: &Link,
     names: &[(OsString, u64)],
-) -> Option<Sidecar> {
+) -> Option<StateSnapshot> {
     let (candidate, dir) = (&link.candidate, Path::new(""));
-    let path = Companion::Sidecar.path(dir, &candidate.name);
+    let path = Companion::StateSnapshot.path(dir, &candidate.name);
     // They are in their order.
     let found = names.binary_search_by(|(name, _)| name.as_os_str().cmp(path.as_os_str()));
     let id = candidate.id().filter(|_| found.is_ok())?;
-    sidecar::read(fs, &place.dir, &candidate.name, id, link.extent.end_offset).await
+    snapshot::read(fs, &place.dir, &candidate.name, id, link.extent.end_offset).await
 }

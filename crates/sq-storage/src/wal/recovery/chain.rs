@@ -3,10 +3,10 @@
 use std::ops::Range;
 use std::path::PathBuf;
 
-use super::manifest::{ManifestContent, ManifestEntry, Seal};
-use super::recovery::{Candidate, UnacknowledgedTail};
-use super::state::Extent;
 use crate::error::{DamageReason, Error, Evidence, Result};
+use crate::wal::manifest::{ManifestContent, ManifestEntry, Seal};
+use crate::wal::recovery::{Candidate, UnacknowledgedTail};
+use crate::wal::state::Extent;
 
 /// Acknowledged records that can't be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,34 +25,34 @@ pub struct Damage {
 }
 
 /// A segment of the chain, and how much of it counts.
-pub(super) struct Link {
-    pub(super) candidate: Candidate,
-    pub(super) extent: Extent,
+pub(crate) struct Link {
+    pub(crate) candidate: Candidate,
+    pub(crate) extent: Extent,
     /// The offset behind the last record that can be read.
     readable_end: u64,
     /// What of it is lost.
-    pub(super) damage: Vec<Damage>,
+    pub(crate) damage: Vec<Damage>,
     /// What stands behind its last record that no one was told about.
-    pub(super) tail: Option<UnacknowledgedTail>,
+    pub(crate) tail: Option<UnacknowledgedTail>,
     /// Whether it holds records that do not count, as another segment begins in front of them.
-    pub(super) is_cut: bool,
+    pub(crate) is_cut: bool,
 }
 
 /// What a partition's files amount to.
 #[derive(Default)]
-pub(super) struct Chain {
+pub(crate) struct Chain {
     /// The segments, oldest first, each ending where the next begins.
-    pub(super) links: Vec<Link>,
+    pub(crate) links: Vec<Link>,
     /// Segments that continue nothing, and of which nothing says that they were acknowledged.
-    pub(super) aside: Vec<Candidate>,
+    pub(crate) aside: Vec<Candidate>,
     /// Segments without a byte of data.
-    pub(super) empty: Vec<Candidate>,
+    pub(crate) empty: Vec<Candidate>,
     /// Everything below this offset is known to have been committed.
-    pub(super) committed_before: u64,
+    pub(crate) committed_before: u64,
     /// Segments all of which the log has let go of.
-    pub(super) purged: Vec<Link>,
+    pub(crate) purged: Vec<Link>,
     /// What the manifest should say of others that are no part of the log any more.
-    pub(super) gone: Vec<ManifestEntry>,
+    pub(crate) gone: Vec<ManifestEntry>,
     /// Below this the log has let go of everything.
     purged_to: u64,
 }
@@ -120,9 +120,9 @@ impl Link {
     }
 
     /// Whether the next append can go to it.
-    pub(super) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         #[cfg(feature = "mutants")]
-        if super::mutants::lacks(super::mutants::Guard::Tail) {
+        if crate::wal::mutants::lacks(crate::wal::mutants::Guard::Tail) {
             return self.candidate.scan.is_some() && self.damage.is_empty();
         }
         self.candidate
@@ -135,7 +135,7 @@ impl Link {
 
     /// Where the file ends that takes no further write, if it is longer, and holds nothing but zeros
     /// behind its last frame.
-    pub(super) fn length_to_trim(&self) -> Option<u64> {
+    pub(crate) fn length_to_trim(&self) -> Option<u64> {
         let scan = self.candidate.scan.as_ref()?;
         let [run] = scan.runs.as_slice() else {
             return None;
@@ -146,7 +146,7 @@ impl Link {
 
     /// The seal that the manifest should hold: what it says, or for a segment that others follow,
     /// where they begin.
-    pub(super) fn seal(&self, is_last: bool) -> Option<Seal> {
+    pub(crate) fn seal(&self, is_last: bool) -> Option<Seal> {
         match self.candidate.entry.and_then(|e| e.seal) {
             Some(seal) => Some(Seal {
                 end_offset: self.extent.end_offset,
@@ -212,7 +212,7 @@ impl Adopted {
 
 impl Chain {
     /// The first offset that the log holds, or would hold.
-    pub(super) fn start_offset(&self) -> u64 {
+    pub(crate) fn start_offset(&self) -> u64 {
         let first = self
             .links
             .first()
@@ -221,7 +221,7 @@ impl Chain {
     }
 
     /// The offset behind the last record.
-    pub(super) fn end_offset(&self) -> u64 {
+    pub(crate) fn end_offset(&self) -> u64 {
         let last = self.links.last().map_or(0, |l| l.extent.end_offset);
         last.max(self.purged_to)
     }
@@ -252,7 +252,7 @@ impl Chain {
     }
 
     /// Whether the log ends where it does on the manifest's word alone, or something was lost by it.
-    pub(super) fn relies_on_manifest(&self) -> bool {
+    pub(crate) fn relies_on_manifest(&self) -> bool {
         let unread = |candidate: &Candidate| candidate.scan.is_none();
         // A segment without a record says nothing of the one in front of it.
         let last = self.links.iter().rev().find(|l| !l.candidate.is_empty());
@@ -286,7 +286,7 @@ impl Chain {
 ///
 /// # Errors
 /// [`Error::Damaged`] where two segments claim the same acknowledged offsets.
-pub(super) fn build_chain(
+pub(crate) fn build_chain(
     mut candidates: Vec<Candidate>,
     found: &ManifestContent,
 ) -> Result<Chain> {
@@ -308,7 +308,8 @@ pub(super) fn build_chain(
         let base = candidate.name.base_offset;
         let before = chain.links.last();
         #[cfg(feature = "mutants")]
-        let before = before.filter(|_| !super::mutants::lacks(super::mutants::Guard::Continuity));
+        let before =
+            before.filter(|_| !crate::wal::mutants::lacks(crate::wal::mutants::Guard::Continuity));
         // What was purged leaves no gap.
         let ends = before.map(|l| l.extent.end_offset.max(chain.purged_to));
         let joins = chain.aside.is_empty() && ends.is_none_or(|end| base <= end);

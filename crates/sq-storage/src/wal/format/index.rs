@@ -27,18 +27,18 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::manifest::SegmentTimes;
-use super::state::Extent;
 use crate::frame::FrameHeader;
+use crate::wal::manifest::SegmentTimes;
+use crate::wal::state::Extent;
 
 /// What an index file starts with: magic, version, zero.
 const INDEX_HEADER: [u8; 8] = *b"SQIX\x00\x01\x00\x00";
 
 /// The bytes of an index file in front of its entries.
-pub(super) const INDEX_HEADER_LEN: usize = 60;
+pub(crate) const INDEX_HEADER_LEN: usize = 60;
 
 /// The bytes of an entry.
-pub(super) const INDEX_ENTRY_LEN: usize = 24;
+pub(crate) const INDEX_ENTRY_LEN: usize = 24;
 
 /// The bytes that say what an index is of.
 const SUBJECT_LEN: usize = 32;
@@ -56,7 +56,7 @@ const NONE: i64 = i64::MIN;
 
 /// Where some frames of a segment stand, in the order of their offsets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Index {
+pub(crate) struct Index {
     entries: Vec<IndexEntry>,
     interval_bytes: u64,
     max_timestamp_ms: i64,
@@ -73,10 +73,10 @@ struct IndexEntry {
 
 /// The segment that an index file speaks of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Subject {
-    pub(super) id: u64,
-    pub(super) base_offset: u64,
-    pub(super) extent: Extent,
+pub(crate) struct Subject {
+    pub(crate) id: u64,
+    pub(crate) base_offset: u64,
+    pub(crate) extent: Extent,
 }
 
 impl Default for Index {
@@ -93,7 +93,7 @@ impl Default for Index {
 impl Index {
     /// Notes a frame; frames come in the order of their offsets. One that can't be reached from the
     /// frame before it, because something between them is damaged, `begins` a run.
-    pub(super) fn note(&mut self, position: u64, header: &FrameHeader, begins: bool) {
+    pub(crate) fn note(&mut self, position: u64, header: &FrameHeader, begins: bool) {
         if header.record_count == 0 {
             return;
         }
@@ -123,7 +123,7 @@ impl Index {
     }
 
     /// The index of what is in front of `position`, whose frames are from these times.
-    pub(super) fn up_to(&self, position: u64, times: SegmentTimes) -> Self {
+    pub(crate) fn up_to(&self, position: u64, times: SegmentTimes) -> Self {
         let behind = self.entries.partition_point(|e| e.position < position);
         Self {
             entries: self.entries.get(..behind).unwrap_or_default().to_vec(),
@@ -134,7 +134,7 @@ impl Index {
     }
 
     /// Takes over what another index says of what is in front of `position`.
-    pub(super) fn mend(&mut self, position: u64, front: Self) {
+    pub(crate) fn mend(&mut self, position: u64, front: Self) {
         let behind = self.entries.partition_point(|e| e.position < position);
         self.entries.splice(..behind, front.entries);
         while self.entries.len() > MAX_ENTRIES {
@@ -145,11 +145,11 @@ impl Index {
     }
 
     /// How far apart in the segment its places are, in bytes.
-    pub(super) fn interval_bytes(&self) -> u64 {
+    pub(crate) fn interval_bytes(&self) -> u64 {
         self.interval_bytes
     }
 
-    pub(super) fn with_interval(self, bytes: u64) -> Self {
+    pub(crate) fn with_interval(self, bytes: u64) -> Self {
         Self {
             interval_bytes: bytes.max(MIN_INTERVAL_BYTES),
             ..self
@@ -157,13 +157,13 @@ impl Index {
     }
 
     /// A frame at or before the one that holds `offset`: its offset and position.
-    pub(super) fn before_offset(&self, offset: u64) -> Option<(u64, u64)> {
+    pub(crate) fn before_offset(&self, offset: u64) -> Option<(u64, u64)> {
         let behind = self.entries.partition_point(|e| e.offset <= offset);
         self.place(behind)
     }
 
     /// A frame at or before the first one whose greatest timestamp is at least `timestamp_ms`.
-    pub(super) fn before_timestamp(&self, timestamp_ms: i64) -> Option<(u64, u64)> {
+    pub(crate) fn before_timestamp(&self, timestamp_ms: i64) -> Option<(u64, u64)> {
         let behind = self
             .entries
             .partition_point(|e| e.max_timestamp_before_ms < timestamp_ms);
@@ -177,7 +177,7 @@ impl Index {
     }
 
     /// When the frames are from; `None` while there is none.
-    pub(super) fn times(&self) -> Option<SegmentTimes> {
+    pub(crate) fn times(&self) -> Option<SegmentTimes> {
         (!self.entries.is_empty()).then_some(SegmentTimes {
             max_timestamp_ms: self.max_timestamp_ms,
             last_append_ms: self.last_append_ms,
@@ -185,12 +185,12 @@ impl Index {
     }
 
     /// The bytes that it takes in memory.
-    pub(super) fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.entries.capacity() * size_of::<IndexEntry>()
     }
 
     /// The index file of a segment.
-    pub(super) fn encode(&self, subject: &Subject) -> Bytes {
+    pub(crate) fn encode(&self, subject: &Subject) -> Bytes {
         let len = INDEX_HEADER_LEN + self.entries.len() * INDEX_ENTRY_LEN + CRC_LEN;
         let mut file = BytesMut::with_capacity(len);
         file.put_slice(&INDEX_HEADER);
@@ -212,7 +212,7 @@ impl Index {
     }
 
     /// What an index file says that it is of.
-    pub(super) fn subject_of(file: &[u8]) -> Option<Subject> {
+    pub(crate) fn subject_of(file: &[u8]) -> Option<Subject> {
         let mut rest = file.strip_prefix(&INDEX_HEADER)?;
         Some(Subject {
             id: rest.try_get_u64().ok()?,
@@ -225,7 +225,7 @@ impl Index {
     }
 
     /// Reads an index file; `None` if it is not whole and valid, or not that of the segment as it is.
-    pub(super) fn decode(file: &[u8], subject: &Subject) -> Option<Self> {
+    pub(crate) fn decode(file: &[u8], subject: &Subject) -> Option<Self> {
         let (content, crc) = file.split_last_chunk::<CRC_LEN>()?;
         let mut rest = content.strip_prefix(&INDEX_HEADER)?;
         if content.len() < INDEX_HEADER_LEN || crc32fast::hash(content) != u32::from_be_bytes(*crc)
@@ -276,7 +276,7 @@ impl Index {
 }
 
 /// The checksum at the end of an index file, as the manifest keeps it; 0 for none.
-pub(super) fn checksum(file: &[u8]) -> u32 {
+pub(crate) fn checksum(file: &[u8]) -> u32 {
     let crc = file.last_chunk::<CRC_LEN>();
     crc.map_or(0, |crc| u32::from_be_bytes(*crc))
 }

@@ -6,15 +6,15 @@ use std::ops::Range;
 use bytes::Bytes;
 use sq_sim::{FileHandle, ReadAhead};
 
-use super::config::DEFAULT_MAX_FRAME_BYTES;
-use super::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
-use super::spare::end_of_zeros;
-use super::state::Extent;
 use crate::error::DamageReason;
 use crate::frame::{
     FRAME_HEADER_LEN, FRAME_PREFIX_LEN, Frame, FrameError, FrameHeader, SEGMENT_ID_POSITION,
     length_and_id, stored_crc,
 };
+use crate::wal::config::DEFAULT_MAX_FRAME_BYTES;
+use crate::wal::prealloc::recycle::end_of_zeros;
+use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
+use crate::wal::state::Extent;
 
 /// How much is read at a time, in bytes; a larger frame is read in one piece of its own size.
 const WINDOW_LEN: usize = 1 << 20;
@@ -40,7 +40,7 @@ const STRADDLE_LEN: usize = 4096;
 const HEADER_LEN: u64 = FRAME_HEADER_LEN as u64;
 
 /// A file read forwards in large pieces, of which frames are slices.
-pub(super) struct Window<'a> {
+pub(crate) struct Window<'a> {
     file: &'a dyn FileHandle,
     /// Nothing at or behind this position is looked at.
     limit: u64,
@@ -60,7 +60,7 @@ struct Ahead {
 }
 
 impl<'a> Window<'a> {
-    pub(super) fn new(file: &'a dyn FileHandle, limit: u64) -> Self {
+    pub(crate) fn new(file: &'a dyn FileHandle, limit: u64) -> Self {
         Self {
             file,
             limit,
@@ -81,7 +81,7 @@ impl<'a> Window<'a> {
     }
 
     /// Reads `len` bytes at a time, where it is known how much will be looked at.
-    pub(super) fn with_piece_len(mut self, len: usize) -> Self {
+    pub(crate) fn with_piece_len(mut self, len: usize) -> Self {
         self.set_piece_len(len);
         self
     }
@@ -104,7 +104,7 @@ impl<'a> Window<'a> {
     }
 
     /// At least `len` bytes at `position`, or all that there are before the limit.
-    pub(super) async fn at(&mut self, position: u64, len: usize) -> io::Result<Bytes> {
+    pub(crate) async fn at(&mut self, position: u64, len: usize) -> io::Result<Bytes> {
         let left = usize::try_from(self.limit.saturating_sub(position)).unwrap_or(usize::MAX);
         let len = len.min(left);
         if let Some(bytes) = self.held(position)
@@ -156,7 +156,7 @@ impl<'a> Window<'a> {
     }
 
     /// Lets go of what was read, so that it is read again.
-    pub(super) fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         self.piece = Bytes::new();
     }
 
@@ -175,7 +175,7 @@ impl<'a> Window<'a> {
 
 /// What stands at a position of a segment file.
 #[derive(Debug)]
-pub(super) enum Found {
+pub(crate) enum Found {
     /// A valid frame.
     Frame(Frame),
     /// Nothing was written here: a zero length, or the end of the file.
@@ -185,7 +185,7 @@ pub(super) enum Found {
 }
 
 /// Reads what stands at `position`. Holds no more of it in memory than [`TRUSTED_LEN`], or a frame that is valid.
-pub(super) async fn frame_at(window: &mut Window<'_>, position: u64) -> io::Result<Found> {
+pub(crate) async fn frame_at(window: &mut Window<'_>, position: u64) -> io::Result<Found> {
     let head = window.at(position, FRAME_HEADER_LEN).await?;
     if head.is_empty() {
         return Ok(Found::End);
@@ -257,16 +257,16 @@ impl From<Result<Frame, FrameError>> for Found {
 
 /// What a segment's frames must fit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Expected {
+pub(crate) struct Expected {
     /// The segment's id; `None` until its first frame says it.
-    pub(super) id: Option<u64>,
+    pub(crate) id: Option<u64>,
     /// The offset of the next record.
-    pub(super) offset: u64,
+    pub(crate) offset: u64,
 }
 
 impl Expected {
     /// Why a valid frame does not belong here, if it does not.
-    pub(super) fn check(&self, header: &FrameHeader) -> Result<(), DamageReason> {
+    pub(crate) fn check(&self, header: &FrameHeader) -> Result<(), DamageReason> {
         if let Some(expected) = self.id
             && header.segment_id != expected
         {
@@ -282,7 +282,7 @@ impl Expected {
     }
 
     /// Why what was found is not a frame that belongs here, if it is not.
-    pub(super) fn fit(&self, found: &Found) -> Result<(), Stop> {
+    pub(crate) fn fit(&self, found: &Found) -> Result<(), Stop> {
         match found {
             Found::Frame(frame) => self.check(&frame.header).map_err(Stop::Bad),
             Found::End => Err(Stop::End),
@@ -293,7 +293,7 @@ impl Expected {
 
 /// Where a walk over a segment's frames stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Stop {
+pub(crate) enum Stop {
     /// At a zero length or the end of the file.
     End,
     /// At bytes that do not continue the segment.
@@ -302,7 +302,7 @@ pub(super) enum Stop {
 
 impl Stop {
     /// What is wrong at the stop, if something should be there.
-    pub(super) fn reason(&self) -> DamageReason {
+    pub(crate) fn reason(&self) -> DamageReason {
         match self {
             Self::End => DamageReason::EndOfFile,
             Self::Bad(reason) => reason.clone(),
@@ -311,17 +311,17 @@ impl Stop {
 }
 
 /// Walks the frames of a segment from its first on.
-pub(super) struct Walk<'a> {
+pub(crate) struct Walk<'a> {
     window: Window<'a>,
     /// Where the next frame starts.
-    pub(super) position: u64,
+    pub(crate) position: u64,
     /// What it must fit.
-    pub(super) expected: Expected,
+    pub(crate) expected: Expected,
 }
 
 impl<'a> Walk<'a> {
     /// From a frame known to start at `position` with `offset`.
-    pub(super) fn from(window: Window<'a>, position: u64, id: Option<u64>, offset: u64) -> Self {
+    pub(crate) fn from(window: Window<'a>, position: u64, id: Option<u64>, offset: u64) -> Self {
         Self {
             window,
             position,
@@ -341,7 +341,7 @@ impl<'a> Walk<'a> {
     }
 
     /// The next frame and where it starts, if all of it was read already and nothing is wrong with it.
-    pub(super) fn next_frame_held(&mut self) -> Option<(u64, Frame)> {
+    pub(crate) fn next_frame_held(&mut self) -> Option<(u64, Frame)> {
         let (position, header) = self.next_held()?;
         let range = position + HEADER_LEN..self.position;
         // It was checked where it lies.
@@ -350,12 +350,12 @@ impl<'a> Walk<'a> {
     }
 
     /// Has no more than `len` bytes read at a time from now on, for a frame that is no longer than that.
-    pub(super) fn read_at_most(&mut self, len: usize) {
+    pub(crate) fn read_at_most(&mut self, len: usize) {
         self.window.set_piece_len(len);
     }
 
     /// The length that the next frame says it has, which nothing has confirmed; 0 where there is none.
-    pub(super) async fn next_len(&mut self) -> io::Result<usize> {
+    pub(crate) async fn next_len(&mut self) -> io::Result<usize> {
         let head = self.window.at(self.position, FRAME_HEADER_LEN).await?;
         Ok(length_and_id(&head).map_or(0, |(len, _)| len))
     }
@@ -363,7 +363,7 @@ impl<'a> Walk<'a> {
     /// The next frame and where it starts, or why there is none.
     ///
     /// A bit can get lost on the way from the disk, so what seems to end the segment is read again.
-    pub(super) async fn next(&mut self) -> io::Result<Result<(u64, Frame), Stop>> {
+    pub(crate) async fn next(&mut self) -> io::Result<Result<(u64, Frame), Stop>> {
         if let Some(found) = self.next_frame_held() {
             return Ok(Ok(found));
         }
@@ -385,7 +385,7 @@ impl<'a> Walk<'a> {
 
     /// Goes to the next frame of the segment that can be found behind what the walk stopped at.
     /// Whether there is one.
-    pub(super) async fn skip(&mut self) -> io::Result<bool> {
+    pub(crate) async fn skip(&mut self) -> io::Result<bool> {
         let Window { file, limit, .. } = self.window;
         let (found, _) = search(file, self.position..limit, limit, self.expected).await?;
         if let Some((position, header)) = &found {
@@ -399,67 +399,67 @@ impl<'a> Walk<'a> {
 
 /// A stretch of a segment's frames, each right behind the one before it.
 #[derive(Clone, Debug)]
-pub(super) struct Run {
+pub(crate) struct Run {
     /// The offset at which it begins.
-    pub(super) offset: u64,
+    pub(crate) offset: u64,
     /// Where it ends.
-    pub(super) end_position: u64,
-    pub(super) end_offset: u64,
+    pub(crate) end_position: u64,
+    pub(crate) end_offset: u64,
     /// How many frames were read of it; none only where a segment's first frame can't be read, or nothing
     /// stands behind a recovery point.
-    pub(super) frames: usize,
+    pub(crate) frames: usize,
     /// Why it ends.
-    pub(super) stop: Stop,
+    pub(crate) stop: Stop,
 }
 
 /// All frames of a segment that can be read.
 #[derive(Clone, Debug)]
-pub(super) struct Runs {
+pub(crate) struct Runs {
     /// Never empty.
-    pub(super) runs: Vec<Run>,
+    pub(crate) runs: Vec<Run>,
     /// Whether any byte behind the last one is not zero, but for what an earlier segment left.
-    pub(super) has_data_behind: bool,
+    pub(crate) has_data_behind: bool,
 }
 
 /// What the frames of a segment are looked for in and by.
 #[derive(Clone, Copy)]
-pub(super) struct Scope<'a> {
-    pub(super) file: &'a dyn FileHandle,
+pub(crate) struct Scope<'a> {
+    pub(crate) file: &'a dyn FileHandle,
     /// Nothing at or behind this position counts.
-    pub(super) limit: u64,
+    pub(crate) limit: u64,
     /// The segment's id, where something but its frames says it.
-    pub(super) id: Option<u64>,
-    pub(super) base_offset: u64,
+    pub(crate) id: Option<u64>,
+    pub(crate) base_offset: u64,
     /// Where the first frame begins that is looked at, and its offset, if there are others in front of it,
     /// each right behind the one before it.
-    pub(super) from: Option<(u64, u64)>,
+    pub(crate) from: Option<(u64, u64)>,
     /// The search for further frames ends after so many zeros.
-    pub(super) max_zeros: u64,
+    pub(crate) max_zeros: u64,
     /// Whether the file was another segment's before.
-    pub(super) is_recycled: bool,
+    pub(crate) is_recycled: bool,
 }
 
 /// A frame that a walk came by.
-pub(super) struct Seen<'a> {
-    pub(super) position: u64,
-    pub(super) header: &'a FrameHeader,
+pub(crate) struct Seen<'a> {
+    pub(crate) position: u64,
+    pub(crate) header: &'a FrameHeader,
     /// Whether it is the first of its run.
-    pub(super) begins: bool,
+    pub(crate) begins: bool,
     body: Body<'a>,
 }
 
 /// Where a frame's body is.
 enum Body<'a> {
-    Held(&'a Window<'a>, Range<u64>),
+    BudgetPermit(&'a Window<'a>, Range<u64>),
     Own(&'a Bytes),
 }
 
 impl Seen<'_> {
     /// What the frame carries. Shares what was read.
-    pub(super) fn body(&self) -> Bytes {
+    pub(crate) fn body(&self) -> Bytes {
         match &self.body {
             // It was checked where it lies.
-            Body::Held(window, range) => window.slice(range.clone()).unwrap_or_default(),
+            Body::BudgetPermit(window, range) => window.slice(range.clone()).unwrap_or_default(),
             Body::Own(body) => Bytes::clone(body),
         }
     }
@@ -467,7 +467,7 @@ impl Seen<'_> {
 
 /// Walks a segment from its first frame on and, wherever that stops, from the next frame of the
 /// segment that can be found behind it. `visit` gets each frame.
-pub(super) async fn walk_runs(
+pub(crate) async fn walk_runs(
     scope: Scope<'_>,
     mut visit: impl FnMut(Seen<'_>),
 ) -> io::Result<Runs> {
@@ -488,7 +488,7 @@ pub(super) async fn walk_runs(
                     position,
                     header: &header,
                     begins: frames == 0 && !goes_on,
-                    body: Body::Held(&walk.window, body),
+                    body: Body::BudgetPermit(&walk.window, body),
                 });
                 frames += 1;
             }
@@ -554,7 +554,7 @@ pub(super) async fn walk_runs(
 
 /// Where the file of a segment can be cut that ends there: behind its last record, or the mark that may follow. `None`
 /// if anything else is behind its end, but for what an earlier segment left.
-pub(super) async fn end_of_file(
+pub(crate) async fn end_of_file(
     file: &dyn FileHandle,
     id: u64,
     extent: Extent,
@@ -585,7 +585,7 @@ pub(super) async fn end_of_file(
 }
 
 /// Whether the frame of a segment that begins with this offset stands at this position, as an index says it.
-pub(super) async fn stands_at(
+pub(crate) async fn stands_at(
     file: &dyn FileHandle,
     limit: u64,
     id: u64,
@@ -725,7 +725,7 @@ async fn look_among_older(
 /// The first frame of a segment anywhere in its file, and whether there is anything but zeros in front of
 /// it, or at all. What an earlier segment left does not count; where the zeros that end a log are right
 /// behind the header, it is looked no further than a first write of `most` bytes reaches.
-pub(super) async fn first_frame(
+pub(crate) async fn first_frame(
     file: &dyn FileHandle,
     id: u64,
     most: u64,
@@ -755,7 +755,7 @@ async fn is_recycled(file: &dyn FileHandle) -> io::Result<bool> {
 }
 
 /// Reads a segment's header and checks it against its place.
-pub(super) async fn read_header(
+pub(crate) async fn read_header(
     file: &dyn FileHandle,
     place: &SegmentHeader,
 ) -> io::Result<Result<SegmentHeader, SegmentHeaderError>> {
@@ -794,7 +794,7 @@ fn candidates(piece: &Bytes, expected: Expected) -> Vec<usize> {
             })
     };
     #[cfg(feature = "mutants")]
-    if super::mutants::lacks(super::mutants::Guard::SegmentId) {
+    if crate::wal::mutants::lacks(crate::wal::mutants::Guard::SegmentId) {
         let all = 0..piece.len().saturating_sub(FRAME_HEADER_LEN - 1);
         return all.filter(plausible).collect();
     }

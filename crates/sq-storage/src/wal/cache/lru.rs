@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 /// Values under a bound on their weights. Every operation takes time that grows with the logarithm of
 /// how many there are.
 #[derive(Debug)]
-pub(super) struct Lru<V> {
+pub(crate) struct Lru<V> {
     max_weight: usize,
     weight: usize,
     next_turn: u64,
@@ -22,7 +22,7 @@ struct Entry<V> {
 }
 
 impl<V: Clone> Lru<V> {
-    pub(super) fn new(max_weight: usize) -> Self {
+    pub(crate) fn new(max_weight: usize) -> Self {
         Self {
             max_weight,
             weight: 0,
@@ -33,12 +33,12 @@ impl<V: Clone> Lru<V> {
     }
 
     /// What all values weigh. Never more than the bound.
-    pub(super) fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         self.weight
     }
 
     /// The value of a key, which counts as a use.
-    pub(super) fn get(&mut self, key: u64) -> Option<V> {
+    pub(crate) fn get(&mut self, key: u64) -> Option<V> {
         let entry = self.entries.get_mut(&key)?;
         self.order.remove(&entry.turn);
         entry.turn = self.next_turn;
@@ -50,7 +50,7 @@ impl<V: Clone> Lru<V> {
     /// Sets a key's value, and returns what has to go for it, so that the caller drops it where it
     /// likes. One that is heavier than the bound is among that.
     #[must_use]
-    pub(super) fn put(&mut self, key: u64, value: V, weight: usize) -> Vec<V> {
+    pub(crate) fn put(&mut self, key: u64, value: V, weight: usize) -> Vec<V> {
         let mut gone: Vec<V> = self.remove(key).into_iter().collect();
         let turn = self.next_turn;
         self.next_turn += 1;
@@ -71,7 +71,7 @@ impl<V: Clone> Lru<V> {
         gone
     }
 
-    pub(super) fn remove(&mut self, key: u64) -> Option<V> {
+    pub(crate) fn remove(&mut self, key: u64) -> Option<V> {
         let entry = self.entries.remove(&key)?;
         self.order.remove(&entry.turn);
         self.weight -= entry.weight;

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use sq_sim::{Clock, FileSystem, SystemClock};
 
-use super::super::config::WalConfig;
-use super::super::maintenance::{Backlog, Chore};
-use super::super::recovery::{Place, Recovered, recover};
-use super::super::segment::SegmentHeader;
-use super::super::sidecar::RecoveryVisitor;
-use super::super::state::LogState;
-use super::super::truncate::Uncommitted;
+use super::truncate::Uncommitted;
 use super::{Opens, Unsynced, WalWriter};
 use crate::error::Result;
 use crate::topic::TopicName;
+use crate::wal::config::WalConfig;
+use crate::wal::format::snapshot::RecoveryVisitor;
+use crate::wal::maintenance::{Backlog, MaintenanceJob};
+use crate::wal::recovery::{LogLocation, Recovered, recover};
+use crate::wal::segment::SegmentHeader;
+use crate::wal::state::LogState;
 
 impl<F: FileSystem> WalWriter<F> {
     /// Recovers what is on disk, on the system's clock, and continues it. Creates nothing.
@@ -75,7 +75,7 @@ impl<F: FileSystem> WalWriter<F> {
         clock: Arc<dyn Clock>,
         visitor: Option<&mut dyn RecoveryVisitor>,
     ) -> Result<Self> {
-        let place = Place {
+        let place = LogLocation {
             dir: config
                 .data_dir
                 .join(topic.as_str())
@@ -95,7 +95,7 @@ impl<F: FileSystem> WalWriter<F> {
         topic: TopicName,
         partition: u32,
         clock: Arc<dyn Clock>,
-        place: Place,
+        place: LogLocation,
         recovered: Recovered,
     ) -> Self {
         let start = recovered.start;
@@ -121,7 +121,7 @@ impl<F: FileSystem> WalWriter<F> {
             next_offset,
             segment_age_when_opened: Duration::ZERO,
             segment: None,
-            told_committed: 0,
+            recorded_commit: 0,
             has_unsynced_write: false,
             unsynced: Unsynced::default(),
             write_under_way: false,
@@ -131,12 +131,12 @@ impl<F: FileSystem> WalWriter<F> {
             last_attempt: None,
             outlived_at: None,
             leftover_bases: recovered.leftover_bases,
-            has_chores: false,
-            held_chores: Vec::new(),
+            has_jobs: false,
+            deferred_jobs: Vec::new(),
             point_due: u64::MAX,
             next_ordinal: recovered.next_ordinal,
             poisoned_in_a_row: 0,
-            trash: Arc::clone(recovered.manifest.trash()),
+            deletes: Arc::clone(recovered.manifest.deletes()),
             uncommitted: Uncommitted::Nothing,
             backlog: Arc::new(Backlog::new(recovered.manifest)),
             state: Arc::new(LogState::new(
@@ -146,11 +146,11 @@ impl<F: FileSystem> WalWriter<F> {
                 tail_cache,
                 segment_cache,
             )),
-            sidecar_source: None,
+            snapshot_source: None,
             report: recovered.report,
         };
         for (segment, length) in recovered.untrimmed {
-            writer.backlog.push(Chore::Trim {
+            writer.backlog.push(MaintenanceJob::Trim {
                 segment,
                 length,
                 written_through: Arc::default(),
@@ -159,14 +159,16 @@ impl<F: FileSystem> WalWriter<F> {
         if let Some(retired) = recovered.retired {
             let cache = writer.config.segment_cache.clone();
             let segment = Arc::clone(&retired);
-            writer.backlog.push(Chore::WriteIndex(segment, cache));
-            writer.backlog.push(Chore::ListSealed(retired));
+            writer
+                .backlog
+                .push(MaintenanceJob::WriteIndex(segment, cache));
+            writer.backlog.push(MaintenanceJob::ListSealed(retired));
         }
         if let Some(active) = recovered.active {
             writer.segment_base_offset = active.segment.name.base_offset;
             writer.segment_position = active.segment.extent().bytes;
             writer.segment_age_when_opened = active.age;
-            writer.told_committed = active.told_committed;
+            writer.recorded_commit = active.recorded_commit;
             writer.point_due = writer.next_point(active.read_from);
             writer.zero_ahead(&active.segment, writer.segment_position, None);
             writer.active_segment = Some(active.file);

@@ -11,15 +11,15 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use sq_sim::{Clock, DurableWriteError, FileHandle, FileSystem, Instant};
 
-use super::chain::Damage;
-use super::companion::{Companion, dir};
-use super::index::{Index, checksum};
-use super::reader::LogReader;
-use super::scan::{Run, Runs, Scope, walk_runs};
-use super::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
-use super::state::{Extent, Segment, lock};
 use crate::TopicName;
 use crate::error::{DamageReason, Evidence};
+use crate::wal::format::companion::{Companion, dir};
+use crate::wal::format::index::{Index, checksum};
+use crate::wal::format::scan::{Run, Runs, Scope, walk_runs};
+use crate::wal::reader::LogReader;
+use crate::wal::recovery::chain::Damage;
+use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
+use crate::wal::state::{Extent, Segment, lock};
 
 /// Something that a check found. Nothing was changed by it, and what is around it can be read.
 #[derive(Debug)]

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use sq_sim::{Clock, FileHandle, FileSystem, Instant};
 
-use super::companion::Companion;
-use super::manifest::{ManifestContent, ManifestEntry};
-use super::segment::SegmentName;
-use super::sidecar;
-use super::spare::{self, Offer, Shelf, Spare};
-use super::state::{Segment, lock};
 use crate::error::{Error, Result};
+use crate::wal::format::companion::Companion;
+use crate::wal::format::snapshot;
+use crate::wal::manifest::{ManifestContent, ManifestEntry};
+use crate::wal::prealloc::recycle::{self, Offer, RecyclePool, Spare};
+use crate::wal::segment::SegmentName;
+use crate::wal::state::{Segment, lock};
 
 /// How much of a file is freed at a time, in bytes.
 const STEP_BYTES: u64 = 1 << 20;
@@ -59,7 +59,7 @@ pub async fn remove_file_in_steps<F: FileSystem>(
 
 /// Removes a file in steps without pauses, for whoever has no time for them: a sync that comes meanwhile waits for
 /// a step, and not for all of it.
-pub(super) async fn remove_file_swiftly<F: FileSystem>(fs: &F, path: &Path) -> io::Result<()> {
+pub(crate) async fn remove_file_unthrottled<F: FileSystem>(fs: &F, path: &Path) -> io::Result<()> {
     if let Ok(file) = fs.open(path).await {
         let mut left = file.len().await.unwrap_or(0);
         while let Some(next) = cut(&*file, left).await {
@@ -105,18 +105,18 @@ async fn unlink<F: FileSystem>(fs: &F, path: &Path) -> io::Result<()> {
 
 /// The files of a partition's removed segments.
 #[derive(Debug)]
-pub(super) struct Trash {
-    state: Mutex<TrashState>,
+pub(crate) struct DeleteQueue {
+    state: Mutex<QueueState>,
     /// Held by whoever removes files.
     turn: tokio::sync::Mutex<()>,
     /// The files that are kept to be written again.
-    shelf: Shelf,
+    pool: RecyclePool,
 }
 
 #[derive(Debug, Default)]
-struct TrashState {
+struct QueueState {
     /// Files that may be removed: the manifest durably says so.
-    waiting: VecDeque<Condemned>,
+    waiting: VecDeque<PendingDelete>,
     /// Segments whose files are durably gone, and that the manifest may forget.
     gone: HashSet<u64>,
     /// Names that the log used. They are not used again while the process lives: an operation on the
@@ -133,36 +133,36 @@ struct TrashState {
 
 /// A file to remove, and the segment it was, where that is known.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Condemned {
+struct PendingDelete {
     path: PathBuf,
     id: Option<u64>,
     /// Its sidecar is kept, if it is that of this end.
     keeps: Option<u64>,
 }
 
-impl Trash {
+impl DeleteQueue {
     /// What recovery found: segments that were removed, and the files that hold nothing of the log.
-    pub(super) fn found(
+    pub(crate) fn found(
         removed: &[ManifestEntry],
         files: &[(PathBuf, Option<u64>)],
-        shelf: Shelf,
+        pool: RecyclePool,
     ) -> Arc<Self> {
-        let trash = Self {
+        let deletes = Self {
             state: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
-            shelf,
+            pool,
         };
         {
-            let mut state = lock(&trash.state);
+            let mut state = lock(&deletes.state);
             state.names = removed.iter().map(|e| e.name).collect();
             state.ids = removed.iter().map(|e| e.id).collect();
-            let condemned = |(path, id): &(PathBuf, Option<u64>)| Condemned {
+            let pending = |(path, id): &(PathBuf, Option<u64>)| PendingDelete {
                 path: path.clone(),
                 id: *id,
                 // Opening has done that.
                 keeps: None,
             };
-            state.waiting = files.iter().map(condemned).collect();
+            state.waiting = files.iter().map(pending).collect();
             let there: HashSet<_> = files.iter().filter_map(|(_, id)| *id).collect();
             let gone = removed
                 .iter()
@@ -170,53 +170,53 @@ impl Trash {
                 .filter(|id| !there.contains(id));
             state.gone = gone.collect();
         }
-        Arc::new(trash)
+        Arc::new(deletes)
     }
 
     /// Whether the log ever gave this name away.
-    pub(super) fn knows(&self, name: SegmentName) -> bool {
+    pub(crate) fn knows(&self, name: SegmentName) -> bool {
         lock(&self.state).names.contains(&name)
     }
 
     /// Whether a segment had this id whose file may still be there.
-    pub(super) fn knows_id(&self, id: u64) -> bool {
+    pub(crate) fn knows_id(&self, id: u64) -> bool {
         lock(&self.state).ids.contains(&id)
     }
 
     /// Whether the manifest has a segment with this id as removed, or will have.
-    pub(super) fn has_removed(&self, id: u64) -> bool {
+    pub(crate) fn has_removed(&self, id: u64) -> bool {
         let state = lock(&self.state);
         let is_waiting = || state.waiting.iter().any(|c| c.id == Some(id));
         state.gone.contains(&id) || state.leaving.contains(&id) || is_waiting()
     }
 
     /// Notes names and ids that are not to be used again.
-    pub(super) fn reserve(&self, removed: &[ManifestEntry]) {
+    pub(crate) fn reserve(&self, removed: &[ManifestEntry]) {
         let mut state = lock(&self.state);
         state.names.extend(removed.iter().map(|e| e.name));
         state.ids.extend(removed.iter().map(|e| e.id));
     }
 
     /// Notes what the manifest is to say is removed, and has names and ids not be used again.
-    pub(super) fn sentence(&self, removed: &[ManifestEntry]) {
+    pub(crate) fn mark_removed(&self, removed: &[ManifestEntry]) {
         self.reserve(removed);
         let ids = removed.iter().map(|e| e.id);
         lock(&self.state).leaving.extend(ids);
     }
 
     /// Notes ids that are not to be used again.
-    pub(super) fn reserve_ids(&self, ids: impl Iterator<Item = u64>) {
+    pub(crate) fn reserve_ids(&self, ids: impl Iterator<Item = u64>) {
         lock(&self.state).ids.extend(ids);
     }
 
     /// Takes out of a list the segments whose files are gone.
-    pub(super) fn strike_off(&self, removed: &mut Vec<ManifestEntry>) {
+    pub(crate) fn retain_undeleted(&self, removed: &mut Vec<ManifestEntry>) {
         let state = lock(&self.state);
         removed.retain(|e| !state.gone.contains(&e.id));
     }
 
     /// The manifest durably says that these are removed: their files may go.
-    pub(super) fn condemn(&self, dir: &Path, manifest: &ManifestContent) {
+    pub(crate) fn schedule_deletes(&self, dir: &Path, manifest: &ManifestContent) {
         let (removed, last) = (&manifest.removed, manifest.last_purged());
         let mut state = lock(&self.state);
         let waiting: HashSet<_> = state.waiting.iter().filter_map(|c| c.id).collect();
@@ -227,7 +227,7 @@ impl Trash {
                     // An earlier one that is removed later must not take the place of its sidecar.
                     state.waiting.iter_mut().for_each(|c| c.keeps = None);
                 }
-                state.waiting.push_back(Condemned {
+                state.waiting.push_back(PendingDelete {
                     path: dir.join(entry.name.file_name()),
                     id: Some(entry.id),
                     keeps,
@@ -241,15 +241,15 @@ impl Trash {
     }
 
     /// Nothing more is removed from now on. The next opening finds what is left.
-    pub(super) fn end(&self) {
+    pub(crate) fn end(&self) {
         lock(&self.state).has_ended = true;
-        while let Some(spare) = self.shelf.take() {
+        while let Some(spare) = self.pool.take() {
             drop(spare);
         }
     }
 
     /// [`end`](Self::end), and waits for what is under way.
-    pub(super) async fn end_and_settle(&self) {
+    pub(crate) async fn end_and_settle(&self) {
         self.end();
         let _ = self.turn.lock().await;
     }
@@ -272,33 +272,33 @@ impl Trash {
 
     fn is_pending(&self, now: Instant) -> bool {
         let state = lock(&self.state);
-        !state.has_ended && (!state.waiting.is_empty() || self.shelf.is_overdue(now))
+        !state.has_ended && (!state.waiting.is_empty() || self.pool.is_overdue(now))
     }
 
     /// A segment is about to be purged: its file may be written again.
-    pub(super) fn offer(&self, segment: &Arc<Segment>) {
-        self.shelf.offer(segment);
+    pub(crate) fn offer(&self, segment: &Arc<Segment>) {
+        self.pool.offer(segment);
     }
 
     /// A successor is prepared: before long, another will be.
-    pub(super) fn want_spare(&self, now: Instant) {
-        self.shelf.want(now);
+    pub(crate) fn want_spare(&self, now: Instant) {
+        self.pool.want(now);
     }
 
     /// A file that can be written again, if there is one.
-    pub(super) fn take_spare(&self) -> Option<TakenSpare<'_>> {
-        let spare = self.shelf.take()?;
+    pub(crate) fn take_spare(&self) -> Option<TakenSpare<'_>> {
+        let spare = self.pool.take()?;
         Some(TakenSpare {
-            trash: self,
+            deletes: self,
             path: Some(spare.path.clone()),
             spare,
         })
     }
 
     /// The disk is full: there is to be no spare for now, and what can be removed is wanted soon.
-    pub(super) fn give_up_spares(&self) {
+    pub(crate) fn give_up_spares(&self) {
         lock(&self.state).is_urgent = true;
-        self.shelf.give_up();
+        self.pool.give_up();
         while let Some(spare) = self.take_spare() {
             drop(spare);
         }
@@ -306,7 +306,7 @@ impl Trash {
 
     /// Lets go of the spares that were kept for too long, or, on a full disk, of all.
     fn give_up_overdue(&self, now: Instant) {
-        while self.shelf.is_overdue(now) {
+        while self.pool.is_overdue(now) {
             drop(self.take_spare());
         }
     }
@@ -314,18 +314,18 @@ impl Trash {
     /// A file that nothing knows of any more.
     fn discard(&self, path: PathBuf) {
         let (id, keeps) = (None, None);
-        let condemned = Condemned { path, id, keeps };
-        lock(&self.state).waiting.push_back(condemned);
+        let pending = PendingDelete { path, id, keeps };
+        lock(&self.state).waiting.push_back(pending);
     }
 
-    fn nth(&self, n: usize) -> Option<Condemned> {
+    fn nth(&self, n: usize) -> Option<PendingDelete> {
         let state = lock(&self.state);
         let waiting = (!state.has_ended).then_some(&state.waiting)?;
         waiting.get(n).cloned()
     }
 
     /// Notes that files are durably gone.
-    fn settle(&self, removed: &[Condemned]) {
+    fn settle(&self, removed: &[PendingDelete]) {
         let settled: HashSet<_> = removed.iter().map(|c| (&c.path, c.id)).collect();
         let mut state = lock(&self.state);
         state
@@ -336,8 +336,8 @@ impl Trash {
     }
 
     /// Whether a file is to be kept, beside `more` than there are.
-    fn claim(&self, condemned: &Condemned, more: usize, now: Instant) -> Option<Offer> {
-        self.shelf.claim(condemned.id?, more, now)
+    fn claim(&self, pending: &PendingDelete, more: usize, now: Instant) -> Option<Offer> {
+        self.pool.claim(pending.id?, more, now)
     }
 
     /// Puts the file of a removed segment aside instead of removing it, where it is fit for that.
@@ -346,29 +346,29 @@ impl Trash {
     async fn keep<F: FileSystem>(
         &self,
         fs: &F,
-        condemned: &Condemned,
+        pending: &PendingDelete,
         offer: &Offer,
         now: Instant,
     ) -> Option<Spare> {
-        let (id, path) = (condemned.id?, &condemned.path);
-        let spare_path = path.with_file_name(spare::file_name(id));
+        let (id, path) = (pending.id?, &pending.path);
+        let spare_path = path.with_file_name(recycle::file_name(id));
         let len = fs.open_read_only(path).await.ok()?.len().await.ok()?;
-        let spare = self.shelf.accept(offer, len, &spare_path, now)?;
+        let spare = self.pool.accept(offer, len, &spare_path, now)?;
         if self.has_ended() {
             return None;
         }
         self.discard(spare_path);
         fs.rename(path, &spare.path).await.ok()?;
-        condemned.remove_beside(fs).await.ok()?;
+        pending.remove_beside(fs).await.ok()?;
         Some(spare)
     }
 
     /// The name of a file that was put aside is durable: it can be used.
-    fn shelve(&self, spare: Spare) {
+    fn add_to_pool(&self, spare: Spare) {
         let mut state = lock(&self.state);
         if !state.has_ended {
             state.waiting.retain(|c| c.path != spare.path);
-            self.shelf.put(spare);
+            self.pool.put(spare);
         }
     }
 
@@ -380,25 +380,25 @@ impl Trash {
         let mut failed = None;
         let mut kept: Vec<Spare> = Vec::new();
         let mut n = 0;
-        while let Some(condemned) = self.nth(n) {
+        while let Some(pending) = self.nth(n) {
             n += 1;
-            let path = &condemned.path;
+            let path = &pending.path;
             if kept.iter().any(|spare| spare.path == *path) {
                 continue;
             }
-            if let Some(offer) = self.claim(&condemned, kept.len(), now)
-                && let Some(spare) = self.keep(fs, &condemned, &offer, now).await
+            if let Some(offer) = self.claim(&pending, kept.len(), now)
+                && let Some(spare) = self.keep(fs, &pending, &offer, now).await
             {
                 kept.push(spare);
-                removed.push(condemned);
+                removed.push(pending);
                 continue;
             }
             free(fs, clock, path, || self.pause(removed.len())).await;
             if self.has_ended() {
                 break;
             }
-            match condemned.remove(fs).await {
-                Ok(()) => removed.push(condemned),
+            match pending.remove(fs).await {
+                Ok(()) => removed.push(pending),
                 Err(e) => failed = failed.or(Some(Error::io("remove", path)(e))),
             }
         }
@@ -407,27 +407,27 @@ impl Trash {
             self.settle(&removed);
         }
         for spare in kept {
-            self.shelve(spare);
+            self.add_to_pool(spare);
         }
         failed.map_or(Ok(()), Err)
     }
 }
 
 /// A spare that is about to be used. If that comes to nothing, what is left is removed.
-pub(super) struct TakenSpare<'a> {
-    trash: &'a Trash,
+pub(crate) struct TakenSpare<'a> {
+    deletes: &'a DeleteQueue,
     /// `None` once it is used.
     path: Option<PathBuf>,
     spare: Spare,
 }
 
 impl TakenSpare<'_> {
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.spare.path
     }
 
     /// It is somebody else's now.
-    pub(super) fn used(mut self) {
+    pub(crate) fn used(mut self) {
         self.path = None;
     }
 }
@@ -435,12 +435,12 @@ impl TakenSpare<'_> {
 impl Drop for TakenSpare<'_> {
     fn drop(&mut self) {
         if let Some(path) = self.path.take() {
-            self.trash.discard(path);
+            self.deletes.discard(path);
         }
     }
 }
 
-impl Condemned {
+impl PendingDelete {
     /// Removes what there is of the segment, but for what is to outlive it.
     async fn remove<F: FileSystem>(&self, fs: &F) -> io::Result<()> {
         unlink(fs, &self.path).await?;
@@ -451,7 +451,7 @@ impl Condemned {
     async fn remove_beside<F: FileSystem>(&self, fs: &F) -> io::Result<()> {
         let beside = |companion: Companion| self.path.with_extension(companion.extension());
         if let (Some(id), Some(end_offset)) = (self.id, self.keeps) {
-            sidecar::keep(fs, &beside(Companion::Sidecar), id, end_offset).await?;
+            snapshot::keep(fs, &beside(Companion::StateSnapshot), id, end_offset).await?;
         }
         for companion in Companion::ALL {
             unlink(fs, &beside(companion)).await?;
@@ -467,7 +467,7 @@ pub struct Removal<F: FileSystem> {
     fs: Arc<F>,
     clock: Arc<dyn Clock>,
     dir: PathBuf,
-    trash: Arc<Trash>,
+    deletes: Arc<DeleteQueue>,
 }
 
 impl<F: FileSystem> Clone for Removal<F> {
@@ -476,28 +476,33 @@ impl<F: FileSystem> Clone for Removal<F> {
             fs: Arc::clone(&self.fs),
             clock: Arc::clone(&self.clock),
             dir: self.dir.clone(),
-            trash: Arc::clone(&self.trash),
+            deletes: Arc::clone(&self.deletes),
         }
     }
 }
 
 impl<F: FileSystem> Removal<F> {
-    pub(super) fn new(fs: Arc<F>, clock: Arc<dyn Clock>, dir: PathBuf, trash: Arc<Trash>) -> Self {
+    pub(crate) fn new(
+        fs: Arc<F>,
+        clock: Arc<dyn Clock>,
+        dir: PathBuf,
+        deletes: Arc<DeleteQueue>,
+    ) -> Self {
         Self {
             fs,
             clock,
             dir,
-            trash,
+            deletes,
         }
     }
 
     /// Whether there is a file to remove, one that was kept for too long among them.
     pub fn is_pending(&self) -> bool {
-        self.trash.is_pending(self.clock.now())
+        self.deletes.is_pending(self.clock.now())
     }
 
     /// Removes the files, oldest first, in steps of 1 MiB with pauses. Some may be kept to be written
-    /// again ([`Spares`](super::Spares)). Readers that have one of them open get its bytes or
+    /// again ([`Spares`](crate::wal::Spares)). Readers that have one of them open get its bytes or
     /// [`ReadError::OutOfRange`](crate::ReadError::OutOfRange). Any number of calls may be made at once; they
     /// take turns. One that is dropped leaves the rest to the next.
     ///
@@ -505,6 +510,6 @@ impl<F: FileSystem> Removal<F> {
     /// What went wrong with the first file that could not be removed. It stays pending: call again
     /// after a while. No other file waits for it.
     pub async fn run(&self) -> Result<()> {
-        self.trash.run(&*self.fs, &*self.clock, &self.dir).await
+        self.deletes.run(&*self.fs, &*self.clock, &self.dir).await
     }
 }

@@ -8,7 +8,7 @@
 //! What the earlier segment left there must never pass for the later one's. It has another id, which no
 //! other segment ever has. It lies below every offset that is still to come, as only what was purged is kept,
 //! of files that hold nothing behind their segment's end. And no operation on it may be under way any more:
-//! a file on which one was dropped, or failed, is [worn](Wear) and is never kept.
+//! a file on which one was dropped, or failed, is [worn](ReuseFlag) and is never kept.
 
 use std::collections::{HashMap, VecDeque};
 use std::ffi::OsStr;
@@ -20,11 +20,11 @@ use std::time::Duration;
 
 use sq_sim::Instant;
 
-use super::config::WalConfig;
-use super::state::{Segment, lock};
-use super::zeroing::{Held, Zeroing};
 use crate::frame::FRAME_HEADER_LEN;
 use crate::reserve::Reserve;
+use crate::wal::budget::{BudgetPermit, Zeroing};
+use crate::wal::config::WalConfig;
+use crate::wal::state::{Segment, lock};
 
 /// How long a spare is kept, and how long after a preparation another one is expected. A log that takes
 /// longer over a segment gains little by a spare, and an idle one nothing.
@@ -40,19 +40,19 @@ const PAGE_LEN: u64 = 4096;
 const END_LEN: u64 = 4;
 
 /// Where the zeros end that follow a write which ends at `end`, in a file that was another segment's.
-pub(super) fn end_of_zeros(end: u64) -> u64 {
+pub(crate) fn end_of_zeros(end: u64) -> u64 {
     end.saturating_add(END_LEN)
         .checked_next_multiple_of(PAGE_LEN)
         .unwrap_or(u64::MAX)
 }
 
 /// The name of a spare file that was the file of segment `id`.
-pub(super) fn file_name(id: u64) -> String {
+pub(crate) fn file_name(id: u64) -> String {
     format!("{id:016x}.spare")
 }
 
 /// Whether a file is a spare one.
-pub(super) fn is_spare(name: &OsStr) -> bool {
+pub(crate) fn is_spare(name: &OsStr) -> bool {
     let id = name.to_str().and_then(|name| name.strip_suffix(".spare"));
     let id = id.and_then(|id| u64::from_str_radix(id, 16).ok());
     id.is_some_and(|id| name == OsStr::new(&file_name(id)))
@@ -61,8 +61,8 @@ pub(super) fn is_spare(name: &OsStr) -> bool {
 /// A bound on the bytes of files that are kept to be written again. A configuration that is cloned shares it,
 /// and so do all partitions that are opened with clones.
 ///
-/// A log of which segments are purged ([`WalWriter::purge_to`](super::WalWriter::purge_to), retention) and
-/// prepared ([`WalWriter::preparation`](super::WalWriter::preparation)) keeps purged segments' files for the
+/// A log of which segments are purged ([`WalWriter::purge_to`](crate::wal::WalWriter::purge_to), retention) and
+/// prepared ([`WalWriter::preparation`](crate::wal::WalWriter::preparation)) keeps purged segments' files for the
 /// next preparations, on top of what it was asked to keep: as many as were prepared in the last ten minutes,
 /// for ten minutes, and not while the disk is full. Appends to them cost less than to a fresh file, and so
 /// does preparing them. A log whose segments are not prepared, or that is idle, keeps none.
@@ -88,7 +88,7 @@ impl Spares {
         self.0.used_bytes()
     }
 
-    fn take(&self, len: u64) -> Option<Held> {
+    fn take(&self, len: u64) -> Option<BudgetPermit> {
         let held = self.0.take(len, len, false);
         (held.bytes() == len).then_some(held)
     }
@@ -106,74 +106,74 @@ impl Default for Spares {
 
 /// Whether a segment's file can become another's once the segment is gone.
 #[derive(Debug, Default)]
-pub(super) struct Wear(AtomicBool);
+pub(crate) struct ReuseFlag(AtomicBool);
 
-impl Wear {
+impl ReuseFlag {
     /// It can't: something may still be done to it, or what it holds is not known.
-    pub(super) fn spoil(&self) {
+    pub(crate) fn taint(&self) {
         self.0.store(true, Ordering::Release);
     }
 
-    fn is_spoilt(&self) -> bool {
+    fn is_tainted(&self) -> bool {
         self.0.load(Ordering::Acquire)
     }
 
     /// An operation on the file begins. It spoils the file unless it is [done](Operation::done): one that
     /// was dropped may take place at any time from then on.
-    pub(super) fn begin(&self) -> Operation<'_> {
+    pub(crate) fn begin(&self) -> Operation<'_> {
         Operation(Some(self))
     }
 }
 
 /// An operation on a file, under way.
-pub(super) struct Operation<'a>(Option<&'a Wear>);
+pub(crate) struct Operation<'a>(Option<&'a ReuseFlag>);
 
 impl Operation<'_> {
     /// It took place, and did not fail.
-    pub(super) fn done(mut self) {
+    pub(crate) fn done(mut self) {
         self.0 = None;
     }
 }
 
 impl Drop for Operation<'_> {
     fn drop(&mut self) {
-        if let Some(wear) = self.0 {
-            wear.spoil();
+        if let Some(reuse) = self.0 {
+            reuse.taint();
         }
     }
 }
 
 /// A purged segment, as far as its file may be kept.
 #[derive(Debug)]
-pub(super) struct Offer {
+pub(crate) struct Offer {
     /// Alive as long as somebody may read its file, or do something else with it.
     segment: Weak<Segment>,
-    wear: Arc<Wear>,
+    reuse: Arc<ReuseFlag>,
     /// The bytes up to its end.
     bytes: u64,
 }
 
 /// A file that is kept.
 #[derive(Debug)]
-pub(super) struct Spare {
-    pub(super) path: PathBuf,
+pub(crate) struct Spare {
+    pub(crate) path: PathBuf,
     since: Instant,
     /// Its part of the bound.
-    _held: Held,
+    _held: BudgetPermit,
 }
 
 /// The spare files of one partition, and what decides on how many there are.
 #[derive(Debug)]
-pub(super) struct Shelf {
+pub(crate) struct RecyclePool {
     spares: Spares,
     /// How long a file has to be that is kept, in bytes.
     lengths: RangeInclusive<u64>,
     reserve: Option<Reserve>,
-    state: Mutex<ShelfState>,
+    state: Mutex<PoolState>,
 }
 
 #[derive(Debug, Default)]
-struct ShelfState {
+struct PoolState {
     /// Segments that were purged, by their ids.
     offers: HashMap<u64, Offer>,
     /// Oldest first.
@@ -182,8 +182,8 @@ struct ShelfState {
     wanted_at: VecDeque<Instant>,
 }
 
-impl Shelf {
-    pub(super) fn new(config: &WalConfig) -> Self {
+impl RecyclePool {
+    pub(crate) fn new(config: &WalConfig) -> Self {
         let segment = config.max_segment_bytes;
         Self {
             spares: config.spares.clone(),
@@ -194,17 +194,17 @@ impl Shelf {
     }
 
     /// A segment that is about to be purged.
-    pub(super) fn offer(&self, segment: &Arc<Segment>) {
+    pub(crate) fn offer(&self, segment: &Arc<Segment>) {
         let offer = Offer {
             segment: Arc::downgrade(segment),
-            wear: Arc::clone(&segment.wear),
+            reuse: Arc::clone(&segment.reuse),
             bytes: segment.extent().bytes,
         };
         lock(&self.state).offers.insert(segment.id, offer);
     }
 
     /// A successor is prepared: before long, another will be.
-    pub(super) fn want(&self, now: Instant) {
+    pub(crate) fn want(&self, now: Instant) {
         let wanted_at = &mut lock(&self.state).wanted_at;
         if wanted_at.len() == MAX_SPARES {
             wanted_at.pop_front();
@@ -214,18 +214,18 @@ impl Shelf {
 
     /// Whether the file of a purged segment is to be kept, beside `more` than there are. Asked once: whoever
     /// goes on with a file, and is dropped, leaves it worn.
-    pub(super) fn claim(&self, id: u64, more: usize, now: Instant) -> Option<Offer> {
+    pub(crate) fn claim(&self, id: u64, more: usize, now: Instant) -> Option<Offer> {
         let mut state = lock(&self.state);
         let offer = state.offers.remove(&id)?;
         state.wanted_at.retain(|at| !is_old(*at, now));
         let is_wanted =
             state.spares.len() + more < state.wanted_at.len() && !self.is_out_of_space();
         let is_let_go = offer.segment.strong_count() == 0;
-        (is_wanted && is_let_go && !offer.wear.is_spoilt()).then_some(offer)
+        (is_wanted && is_let_go && !offer.reuse.is_tainted()).then_some(offer)
     }
 
     /// What becomes a spare at `path`, if a file of `len` bytes is fit to be one.
-    pub(super) fn accept(
+    pub(crate) fn accept(
         &self,
         offer: &Offer,
         len: u64,
@@ -243,24 +243,24 @@ impl Shelf {
     }
 
     /// A file is a spare from now on.
-    pub(super) fn put(&self, spare: Spare) {
+    pub(crate) fn put(&self, spare: Spare) {
         lock(&self.state).spares.push_back(spare);
     }
 
     /// Takes a spare, if there is one.
-    pub(super) fn take(&self) -> Option<Spare> {
+    pub(crate) fn take(&self) -> Option<Spare> {
         lock(&self.state).spares.pop_front()
     }
 
     /// Whether there is a spare that is better removed.
-    pub(super) fn is_overdue(&self, now: Instant) -> bool {
+    pub(crate) fn is_overdue(&self, now: Instant) -> bool {
         let state = lock(&self.state);
         let oldest = state.spares.front();
         oldest.is_some_and(|spare| is_old(spare.since, now) || self.is_out_of_space())
     }
 
     /// Expects no preparation for now, and forgets what was purged.
-    pub(super) fn give_up(&self) {
+    pub(crate) fn give_up(&self) {
         let mut state = lock(&self.state);
         state.wanted_at.clear();
         state.offers.clear();
@@ -308,10 +308,10 @@ mod tests {
 
     #[test]
     fn an_operation_that_is_not_done_wears_a_file() {
-        let wear = Wear::default();
-        wear.begin().done();
-        assert!(!wear.is_spoilt());
-        drop(wear.begin());
-        assert!(wear.is_spoilt());
+        let reuse = ReuseFlag::default();
+        reuse.begin().done();
+        assert!(!reuse.is_tainted());
+        drop(reuse.begin());
+        assert!(reuse.is_tainted());
     }
 }

@@ -19,10 +19,10 @@
 //! are big-endian.
 //!
 //! A point is made of what was durable before, so it needs no sync: one that is lost, torn, or older than
-//! another costs reading more. One that comes with a [sidecar](super::sidecar) is synced all the same: without
+//! another costs reading more. One that comes with a [sidecar](super::snapshot) is synced all the same: without
 //! it, a layer above has to see the whole segment. The last frame has to stand where the point says, for the
 //! file to be taken for the one it speaks of. What is in front of it is not read: damage there is found as in
-//! a sealed segment, when it is read, or by a [`Scrub`](super::Scrub).
+//! a sealed segment, when it is read, or by a [`Scrub`](crate::wal::Scrub).
 
 use std::io;
 
@@ -30,9 +30,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use sq_sim::FileHandle;
 
 use super::index::{Index, Subject};
-use super::segment::SEGMENT_HEADER_LEN;
-use super::state::Extent;
 use crate::frame::{Frame, FrameHeader, stored_crc};
+use crate::wal::segment::SEGMENT_HEADER_LEN;
+use crate::wal::state::Extent;
 
 /// What a recovery point starts with: magic, version, zero.
 const POINT_HEADER: [u8; 8] = *b"SQRP\x00\x01\x00\x00";
@@ -44,27 +44,27 @@ const CRC_LEN: usize = 4;
 
 /// A place in a segment in front of which all is durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Point {
+pub(crate) struct Checkpoint {
     /// Which segment it is of, where in it, and at which offset.
-    pub(super) subject: Subject,
-    pub(super) last: LastFrame,
+    pub(crate) subject: Subject,
+    pub(crate) last: LastFrame,
     /// The wall clock at the segment's first frame, milliseconds since the epoch.
-    pub(super) first_append_ms: u64,
+    pub(crate) first_append_ms: u64,
     /// Of what is in front of it.
-    pub(super) index: Index,
+    pub(crate) index: Index,
 }
 
 /// The frame that ends at a recovery point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LastFrame {
-    pub(super) position: u64,
-    pub(super) base_offset: u64,
+pub(crate) struct LastFrame {
+    pub(crate) position: u64,
+    pub(crate) base_offset: u64,
     /// The checksum that it carries.
-    pub(super) crc: u32,
+    pub(crate) crc: u32,
 }
 
-impl Point {
-    pub(super) fn encode(&self) -> Bytes {
+impl Checkpoint {
+    pub(crate) fn encode(&self) -> Bytes {
         let index = self.index.encode(&self.subject);
         let mut file = BytesMut::with_capacity(INDEX_POSITION + index.len() + CRC_LEN);
         file.put_slice(&POINT_HEADER);
@@ -81,7 +81,7 @@ impl Point {
 
     /// Reads a recovery point; `None` if it is not whole and valid, or not one of the segment with this id
     /// and base.
-    pub(super) fn decode(file: &[u8], id: u64, base_offset: u64) -> Option<Self> {
+    pub(crate) fn decode(file: &[u8], id: u64, base_offset: u64) -> Option<Self> {
         let (content, crc) = file.split_last_chunk::<CRC_LEN>()?;
         let (head, index) = content.split_at_checked(INDEX_POSITION)?;
         let mut head = head.strip_prefix(&POINT_HEADER)?;
@@ -118,7 +118,7 @@ impl Point {
 
     fn is_of(&self, id: u64) -> bool {
         #[cfg(feature = "mutants")]
-        if super::mutants::lacks(super::mutants::Guard::PointsSegment) {
+        if crate::wal::mutants::lacks(crate::wal::mutants::Guard::PointsSegment) {
             return true;
         }
         self.subject.id == id
@@ -126,7 +126,7 @@ impl Point {
 
     /// The frame that ends at the point, if it stands there, all of it as it was, in a file of `file_len`
     /// bytes; none is longer than `most` bytes.
-    pub(super) async fn confirm(
+    pub(crate) async fn confirm(
         &self,
         file: &dyn FileHandle,
         file_len: u64,
@@ -140,7 +140,7 @@ impl Point {
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         let found = file.read_at(self.last.position, len).await?;
         #[cfg(feature = "mutants")]
-        if super::mutants::lacks(super::mutants::Guard::PointsSegment) {
+        if crate::wal::mutants::lacks(crate::wal::mutants::Guard::PointsSegment) {
             return Ok(FrameHeader::decode(&found).ok().map(|(header, _)| header));
         }
         let Ok((header, frame_len)) = Frame::check(&found) else {
@@ -166,7 +166,7 @@ mod tests {
     const BASE: u64 = 1000;
 
     /// A point behind frames of these lengths, counts and timestamps, and a mark perhaps.
-    fn point(frames: &[(u64, u32, i64)], crc: u32, ends_in_mark: bool) -> Point {
+    fn point(frames: &[(u64, u32, i64)], crc: u32, ends_in_mark: bool) -> Checkpoint {
         let mut index = Index::default();
         let (mut position, mut offset) = (SEGMENT_HEADER_LEN as u64, BASE);
         let mut last = (position, offset);
@@ -193,7 +193,7 @@ mod tests {
         if ends_in_mark {
             add(64, 0, -1);
         }
-        Point {
+        Checkpoint {
             subject: Subject {
                 id: ID,
                 base_offset: BASE,
@@ -212,7 +212,7 @@ mod tests {
         }
     }
 
-    fn points() -> impl Strategy<Value = Point> {
+    fn points() -> impl Strategy<Value = Checkpoint> {
         let frames = vec((64..100_000_u64, 1..9_u32, any::<i64>()), 1..40);
         (frames, any::<u32>(), any::<bool>()).prop_map(|(f, crc, mark)| point(&f, crc, mark))
     }
@@ -226,7 +226,7 @@ mod tests {
         #[test]
         fn round_trip(point in points()) {
             let file = point.encode();
-            prop_assert_eq!(Point::decode(&file, ID, BASE), Some(point));
+            prop_assert_eq!(Checkpoint::decode(&file, ID, BASE), Some(point));
         }
 
         #[test]
@@ -235,27 +235,27 @@ mod tests {
             for bit in 0..file.len() * 8 {
                 let mut flipped = file.to_vec();
                 flipped[bit / 8] ^= 1 << (bit % 8);
-                prop_assert_eq!(Point::decode(&flipped, ID, BASE), None);
+                prop_assert_eq!(Checkpoint::decode(&flipped, ID, BASE), None);
             }
             for len in 0..file.len() {
-                prop_assert_eq!(Point::decode(&file[..len], ID, BASE), None);
+                prop_assert_eq!(Checkpoint::decode(&file[..len], ID, BASE), None);
             }
-            prop_assert_eq!(Point::decode(&[&file[..], &[0]].concat(), ID, BASE), None);
+            prop_assert_eq!(Checkpoint::decode(&[&file[..], &[0]].concat(), ID, BASE), None);
         }
 
         #[test]
         fn one_of_another_segment_is_refused(point in points(), by in 1..u64::MAX) {
             let file = point.encode();
-            prop_assert_eq!(Point::decode(&file, ID ^ by, BASE), None);
-            prop_assert_eq!(Point::decode(&file, ID, BASE ^ by), None);
+            prop_assert_eq!(Checkpoint::decode(&file, ID ^ by, BASE), None);
+            prop_assert_eq!(Checkpoint::decode(&file, ID, BASE ^ by), None);
         }
 
         #[test]
         fn what_makes_no_sense_is_refused_though_its_checksum_fits(point in points()) {
-            let change = |change: &dyn Fn(&mut Point)| {
+            let change = |change: &dyn Fn(&mut Checkpoint)| {
                 let mut point = point.clone();
                 change(&mut point);
-                Point::decode(&point.encode(), ID, BASE)
+                Checkpoint::decode(&point.encode(), ID, BASE)
             };
             let Extent { end_offset, bytes } = point.subject.extent;
             prop_assert_eq!(change(&|p| p.last.position = bytes), None);
@@ -267,10 +267,10 @@ mod tests {
 
         #[test]
         fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..300), point in points()) {
-            prop_assert!(Point::decode(&bytes, ID, BASE).is_none());
-            let _ = Point::decode(&sealed(&[&POINT_HEADER[..], &bytes].concat()), ID, BASE);
+            prop_assert!(Checkpoint::decode(&bytes, ID, BASE).is_none());
+            let _ = Checkpoint::decode(&sealed(&[&POINT_HEADER[..], &bytes].concat()), ID, BASE);
             let head = &point.encode()[..INDEX_POSITION];
-            let _ = Point::decode(&sealed(&[head, &bytes].concat()), ID, BASE);
+            let _ = Checkpoint::decode(&sealed(&[head, &bytes].concat()), ID, BASE);
         }
     }
 

@@ -18,15 +18,15 @@ use std::time::Duration;
 use sq_sim::{Clock, FileHandle, FileSystem, Instant};
 use tokio::sync::Notify;
 
-use super::state::{Segment, lock};
-use super::trial::Trial;
-use super::zeroing::{Held, Zeroing};
+use super::tuner::ZeroFillTuner;
+use crate::wal::budget::{BudgetPermit, Zeroing};
+use crate::wal::state::{Segment, lock};
 
 /// Zeros are written and counted in whole pages.
-pub(super) const PAGE_LEN: u64 = 4096;
+pub(crate) const PAGE_LEN: u64 = 4096;
 
 /// So many bytes and what is left of the last page: writes are padded to its end.
-pub(super) fn whole_pages(bytes: u64) -> u64 {
+pub(crate) fn whole_pages(bytes: u64) -> u64 {
     bytes.checked_next_multiple_of(PAGE_LEN).unwrap_or(bytes)
 }
 
@@ -78,7 +78,7 @@ const SHORT_PAUSE: Duration = Duration::from_millis(1);
 
 /// What is known of the zeros in the active segment.
 #[derive(Debug, Default)]
-pub(super) struct Ahead {
+pub(crate) struct ZeroFiller {
     zone: Mutex<Option<Zone>>,
     /// How the segment before was written to.
     writes: Mutex<Writes>,
@@ -90,21 +90,21 @@ pub(super) struct Ahead {
 
 /// The zeros of one segment.
 #[derive(Debug)]
-pub(super) struct Zone {
-    pub(super) segment: Arc<Segment>,
-    pub(super) budget: Zeroing,
+pub(crate) struct Zone {
+    pub(crate) segment: Arc<Segment>,
+    pub(crate) budget: Zeroing,
     /// Where the segment ends, in bytes.
-    pub(super) end: u64,
+    pub(crate) end: u64,
     /// In front of this the file was written when it was another segment's: that is as good as zeros.
     written: u64,
     /// The longest lead, in bytes.
-    pub(super) most: u64,
+    pub(crate) most: u64,
     /// Nothing in front of this will be zeroed: it is written, or about to be.
-    pub(super) reserved: u64,
+    pub(crate) reserved: u64,
     /// Where zeros are on the disk; what the head has passed is not in it.
-    pub(super) zeros: Range<u64>,
+    pub(crate) zeros: Range<u64>,
     /// The budget that they take.
-    pub(super) held: Held,
+    pub(crate) held: BudgetPermit,
     claimed: Option<Range<u64>>,
     /// The file, opened for the piece before. Only of a segment that takes much: many that take little
     /// would keep many files open.
@@ -126,7 +126,7 @@ struct Writes {
     /// The length of the one under way, and whether there were zeros for it. `None` where it needs none.
     under_way: Option<(u64, bool)>,
     /// Whether zeros in front of large ones pay.
-    trial: Trial,
+    trial: ZeroFillTuner,
 }
 
 /// Whether a write may go ahead.
@@ -141,7 +141,7 @@ enum Way {
 
 impl Zone {
     /// The zone of a segment whose next frame goes to `position`.
-    pub(super) fn new(
+    pub(crate) fn new(
         segment: Arc<Segment>,
         budget: &Zeroing,
         end: u64,
@@ -169,7 +169,7 @@ impl Zone {
     }
 
     /// The same of a file that is zeroed up to some page, on this part of the budget.
-    pub(super) fn zeroed(self, held: Held) -> Self {
+    pub(crate) fn zeroed(self, held: BudgetPermit) -> Self {
         let mut zone = Self {
             zeros: 0..held.bytes(),
             held,
@@ -180,7 +180,7 @@ impl Zone {
     }
 
     /// The same of a file of which so much was written when it was another segment's.
-    pub(super) fn recycled(self, written: u64) -> Self {
+    pub(crate) fn recycled(self, written: u64) -> Self {
         let written = written - written % PAGE_LEN;
         Self { written, ..self }
     }
@@ -316,28 +316,28 @@ impl Zone {
     }
 }
 
-impl Ahead {
+impl ZeroFiller {
     /// A segment is active from now on.
-    pub(super) fn begin(&self, zone: Zone) {
+    pub(crate) fn begin(&self, zone: Zone) {
         self.end();
         let writes = *lock(&self.writes);
         *lock(&self.zone) = Some(Zone { writes, ..zone });
     }
 
     /// No segment is active any more, or none that should be zeroed.
-    pub(super) fn end(&self) {
+    pub(crate) fn end(&self) {
         if let Some(zone) = lock(&self.zone).take() {
             *lock(&self.writes) = zone.writes;
         }
     }
 
     /// Waits for the piece that is being zeroed.
-    pub(super) async fn settle(&self) {
+    pub(crate) async fn settle(&self) {
         let _ = self.turn.lock().await;
     }
 
     /// The file was cut to this length.
-    pub(super) fn cut(&self, length: u64) {
+    pub(crate) fn cut(&self, length: u64) {
         if let Some(zone) = &mut *lock(&self.zone) {
             let length = length - length % PAGE_LEN;
             zone.zeros.end = zone.zeros.end.min(length);
@@ -348,7 +348,7 @@ impl Ahead {
 
     /// Makes room for a write that ends at `end`. Not if there is none: then the segment has to end.
     /// Says also whether a piece is wanted for which nobody has been waiting.
-    pub(super) async fn make_way(&self, end: u64) -> (bool, bool) {
+    pub(crate) async fn make_way(&self, end: u64) -> (bool, bool) {
         loop {
             let settled = self.settled.notified();
             let (way, is_news) = match &mut *lock(&self.zone) {
@@ -364,7 +364,7 @@ impl Ahead {
     }
 
     /// A write took so long, with its sync and what it waited for.
-    pub(super) fn note_write(&self, took: Duration) {
+    pub(crate) fn note_write(&self, took: Duration) {
         if let Some(zone) = &mut *lock(&self.zone)
             && zone.has_large_writes()
             && let Some((len, found_zeros)) = zone.writes.under_way.take()
@@ -374,12 +374,12 @@ impl Ahead {
     }
 
     /// When the next piece is due, if one is wanted.
-    pub(super) fn due_in(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn due_in(&self, now: Instant) -> Option<Duration> {
         lock(&self.zone).as_ref()?.due_in(now)
     }
 
     /// [`due_in`](Self::due_in) for somebody who is going to wait that long, or for news.
-    pub(super) fn wait_for(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn wait_for(&self, now: Instant) -> Option<Duration> {
         let mut slot = lock(&self.zone);
         let zone = slot.as_mut()?;
         zone.told = zone.wanted();
@@ -387,7 +387,7 @@ impl Ahead {
     }
 
     /// Zeroes the next piece, if it is due, or where `at_once` if it is wanted at all. Whether it was.
-    pub(super) async fn zero<F: FileSystem>(
+    pub(crate) async fn zero<F: FileSystem>(
         &self,
         fs: &F,
         clock: &dyn Clock,
@@ -442,12 +442,12 @@ impl Ahead {
 
 /// A piece that is being zeroed. Dropped before it is settled, it may still be written.
 struct Piece<'a> {
-    ahead: &'a Ahead,
+    ahead: &'a ZeroFiller,
     segment: Arc<Segment>,
     range: Range<u64>,
     file: Option<Box<dyn FileHandle>>,
     /// `None` once it is settled.
-    held: Option<Held>,
+    held: Option<BudgetPermit>,
 }
 
 impl Piece<'_> {
@@ -480,7 +480,7 @@ impl Piece<'_> {
             }
             Err(error) => {
                 zone.failures += 1;
-                zone.segment.wear.spoil();
+                zone.segment.reuse.taint();
                 tracing::warn!(path = %path.display(), %error, "not zeroed ahead");
             }
         });
@@ -491,7 +491,7 @@ impl Drop for Piece<'_> {
     fn drop(&mut self) {
         if self.held.is_some() {
             let from = self.range.start;
-            self.segment.wear.spoil();
+            self.segment.reuse.taint();
             self.ahead
                 .unclaim(&self.segment, |zone| zone.spoilt_from = Some(from));
         }

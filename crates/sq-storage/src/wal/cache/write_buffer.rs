@@ -4,13 +4,13 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::payload::Payload;
-use super::reader::StoredFrame;
 use crate::frame::{FRAME_HEADER_LEN, FrameHeader};
+use crate::wal::format::payload::Payload;
+use crate::wal::reader::StoredFrame;
 
 /// The frames of one write, in the buffers that were written. What a reader gets is a slice of them.
 #[derive(Debug)]
-pub(super) struct Written {
+pub(crate) struct WriteBuffer {
     buffers: Vec<Bytes>,
     /// Each frame's place in the buffers, and its header. Without a gap in the offsets.
     frames: Vec<(usize, FrameHeader)>,
@@ -20,10 +20,10 @@ pub(super) struct Written {
     cost: usize,
 }
 
-impl Written {
+impl WriteBuffer {
     /// Frames with their positions in the file, one right behind the other, and the buffers of `bytes`
     /// bytes that hold them.
-    pub(super) fn new(buffers: Vec<Bytes>, frames: Vec<(u64, FrameHeader)>, bytes: u64) -> Self {
+    pub(crate) fn new(buffers: Vec<Bytes>, frames: Vec<(u64, FrameHeader)>, bytes: u64) -> Self {
         let first = frames.first().map_or(0, |(position, _)| *position);
         let place = |position: u64| usize::try_from(position - first).unwrap_or(usize::MAX);
         let frames = frames.into_iter().map(|(at, header)| (place(at), header));
@@ -38,7 +38,7 @@ impl Written {
     }
 
     /// What it counts for: its bytes, and what it takes to keep track of them.
-    pub(super) fn cost(&self) -> usize {
+    pub(crate) fn cost(&self) -> usize {
         self.cost
     }
 
@@ -53,17 +53,17 @@ impl Written {
     }
 
     /// The first offset; `None` if no frame is left.
-    pub(super) fn start_offset(&self) -> Option<u64> {
+    pub(crate) fn start_offset(&self) -> Option<u64> {
         self.frames.first().map(|(_, header)| header.base_offset)
     }
 
-    pub(super) fn end_offset(&self) -> Option<u64> {
+    pub(crate) fn end_offset(&self) -> Option<u64> {
         self.frames.last().map(|(_, header)| header.end_offset())
     }
 
     /// Lets go of frames, the oldest first, until it counts for no more than `most`. What is left of a
     /// buffer is copied: a slice would keep all of it.
-    pub(super) fn shrink_to(&mut self, most: usize) {
+    pub(crate) fn shrink_to(&mut self, most: usize) {
         if self.cost <= most {
             return;
         }
@@ -91,7 +91,7 @@ impl Written {
     }
 
     /// Forgets the frames that reach behind `offset`.
-    pub(super) fn forget_from(&mut self, offset: u64) {
+    pub(crate) fn forget_from(&mut self, offset: u64) {
         let kept = self.frames_below(offset);
         if let Some((place, _)) = self.frames.get(kept) {
             self.end = *place;
@@ -100,7 +100,7 @@ impl Written {
     }
 
     /// Forgets the frames that end at or before `offset`.
-    pub(super) fn forget_before(&mut self, offset: u64) {
+    pub(crate) fn forget_before(&mut self, offset: u64) {
         let forgotten = self.frames_below(offset);
         self.frames.drain(..forgotten);
     }
@@ -112,7 +112,7 @@ impl Written {
     }
 
     /// The frames from the one that holds `offset` on, or from the first if they begin behind it.
-    pub(super) fn frames_from(&self, offset: u64) -> impl Iterator<Item = StoredFrame> {
+    pub(crate) fn frames_from(&self, offset: u64) -> impl Iterator<Item = StoredFrame> {
         let first = self.frames_below(offset);
         let frames = self.frames.get(first..).unwrap_or_default();
         let ends = frames.iter().skip(1).map(|(place, _)| *place);
@@ -161,7 +161,7 @@ impl Reading<'_> {
 
 /// The header of a batch of two records.
 #[cfg(test)]
-pub(super) fn header_at(base_offset: u64) -> FrameHeader {
+pub(crate) fn header_at(base_offset: u64) -> FrameHeader {
     FrameHeader {
         segment_id: 7,
         base_offset,
@@ -184,7 +184,7 @@ mod tests {
 
     /// Frames of bodies of these lengths at the offsets from 10 on, two each, as they would be written
     /// from position 500 on, and what is expected of each: its base offset and its body.
-    fn written(lens: &[usize], cuts: &[usize]) -> (Written, Vec<(u64, Vec<u8>)>) {
+    fn written(lens: &[usize], cuts: &[usize]) -> (WriteBuffer, Vec<(u64, Vec<u8>)>) {
         let mut all = BytesMut::new();
         let (mut frames, mut expected) = (Vec::new(), Vec::new());
         for (len, n) in lens.iter().zip(0_u8..) {
@@ -204,10 +204,10 @@ mod tests {
         }
         buffers.push(all.freeze());
         buffers.retain(|buffer| !buffer.is_empty());
-        (Written::new(buffers, frames, bytes), expected)
+        (WriteBuffer::new(buffers, frames, bytes), expected)
     }
 
-    fn given(written: &Written, offset: u64) -> Vec<(u64, Vec<u8>)> {
+    fn given(written: &WriteBuffer, offset: u64) -> Vec<(u64, Vec<u8>)> {
         let frames = written.frames_from(offset);
         let given = |f: StoredFrame| (f.base_offset, f.payload.to_bytes().to_vec());
         frames.map(given).collect()

@@ -18,7 +18,7 @@ use crate::wal::WalWriter;
 /// its own, before anything else is staged.
 ///
 /// None of these calls may block: the disk waits for them.
-pub trait Intake<F: FileSystem>: Send + 'static {
+pub trait AppendHook<F: FileSystem>: Send + 'static {
     /// What is submitted.
     type Entry: Send + 'static;
     /// What is kept of an entry while it is being written.
@@ -97,7 +97,7 @@ impl DirectEntry {
     }
 }
 
-impl<F: FileSystem> Intake<F> for Direct {
+impl<F: FileSystem> AppendHook<F> for Direct {
     type Entry = DirectEntry;
     type Staged = std::ops::Range<u64>;
     type Answer = Result<u64, AppendError>;

@@ -90,7 +90,7 @@ impl FrameContent {
     }
 
     /// The same as `frame`.
-    pub(super) fn of<B: Framed>(frame: &B) -> Self {
+    pub(crate) fn of<B: Framed>(frame: &B) -> Self {
         Self {
             payload: Parts::Several(frame.parts().to_vec()),
             frame_len: frame.frame_len(),

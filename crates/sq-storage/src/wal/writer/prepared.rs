@@ -1,7 +1,7 @@
 //! A successor that is there before it is needed: `{id}.prepared`, an empty segment whose file is
 //! created, allocated, zeroed as far as the first appends reach, and durable with its name.
 //!
-//! Where a purged segment left its file ([`spare`](super::spare)), that is renamed, and all of it counts as
+//! Where a purged segment left its file ([`spare`](crate::wal::prealloc::recycle)), that is renamed, and all of it counts as
 //! zeroed; only its first page is written.
 //!
 //! It has an id and no base yet. The first frame that is written there binds its base, and only then
@@ -17,22 +17,22 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use sq_sim::{Clock, FileHandle, FileSystem, create_dir_durably};
 
-use super::ahead::{PAGE_LEN, whole_pages};
-use super::config::SegmentIds;
-use super::maintenance::{Backlog, Chore};
-use super::removal::{TakenSpare, Trash, remove_file_swiftly};
-use super::segment::SegmentHeader;
-use super::state::LogState;
-use super::zeroing::{Held, Zeroing};
 use crate::error::{Error, Result};
 use crate::reserve::Reserve;
+use crate::wal::budget::{BudgetPermit, Zeroing};
+use crate::wal::config::SegmentIds;
+use crate::wal::maintenance::removal::{DeleteQueue, TakenSpare, remove_file_unthrottled};
+use crate::wal::maintenance::{Backlog, MaintenanceJob};
+use crate::wal::prealloc::zero_fill::{PAGE_LEN, whole_pages};
+use crate::wal::segment::SegmentHeader;
+use crate::wal::state::LogState;
 
 /// A whole page is written, so that the first frame, which shares it, need not read it back: it is in the
 /// cache then, or, where writes go past that, not in there, from where it would have to be removed.
 const FIRST_PAGE_LEN: usize = 4096;
 
 /// The name of the prepared file of segment `id`.
-pub(super) fn file_name(id: u64) -> String {
+pub(crate) fn file_name(id: u64) -> String {
     format!("{id:016x}.prepared")
 }
 
@@ -54,30 +54,30 @@ const PIECE_LEN: u64 = 256 << 10;
 /// What prepares the successors of one log's segments, for somebody who does not have the writer.
 #[derive(Debug)]
 pub struct Preparer<F: FileSystem> {
-    pub(super) dir: PathBuf,
-    pub(super) header: SegmentHeader,
-    pub(super) length: u64,
-    pub(super) zero_ahead_bytes: u64,
-    pub(super) zeroing: Zeroing,
-    pub(super) segment_ids: SegmentIds,
-    pub(super) fs: Arc<F>,
-    pub(super) append_fs: Arc<F>,
-    pub(super) backlog: Arc<Backlog>,
-    pub(super) state: Arc<LogState>,
-    pub(super) reserve: Option<Reserve>,
-    pub(super) trash: Arc<Trash>,
-    pub(super) clock: Arc<dyn Clock>,
+    pub(crate) dir: PathBuf,
+    pub(crate) header: SegmentHeader,
+    pub(crate) length: u64,
+    pub(crate) zero_ahead_bytes: u64,
+    pub(crate) zeroing: Zeroing,
+    pub(crate) segment_ids: SegmentIds,
+    pub(crate) fs: Arc<F>,
+    pub(crate) append_fs: Arc<F>,
+    pub(crate) backlog: Arc<Backlog>,
+    pub(crate) state: Arc<LogState>,
+    pub(crate) reserve: Option<Reserve>,
+    pub(crate) deletes: Arc<DeleteQueue>,
+    pub(crate) clock: Arc<dyn Clock>,
 }
 
 impl<F: FileSystem> Preparer<F> {
     /// What it takes to prepare a successor, whose id is drawn unless it is given. An id is used for
     /// one segment only, ever.
     pub fn preparation(&self, id: Option<u64>) -> Preparation<F> {
-        let is_known = |id| self.state.holds(id) || self.trash.knows_id(id);
+        let is_known = |id| self.state.holds(id) || self.deletes.knows_id(id);
         let id = id.unwrap_or_else(|| self.segment_ids.draw_free(is_known));
         let wanted = ZEROED_WHEN_READY.min(self.zero_ahead_bytes);
         let length = whole_pages(self.length);
-        self.trash.want_spare(self.clock.now());
+        self.deletes.want_spare(self.clock.now());
         Preparation {
             id,
             dir: self.dir.clone(),
@@ -91,7 +91,7 @@ impl<F: FileSystem> Preparer<F> {
             backlog: Arc::clone(&self.backlog),
             reserve: self.reserve.clone(),
             is_taken: is_known(id) || !self.backlog.claim(id),
-            trash: Arc::clone(&self.trash),
+            deletes: Arc::clone(&self.deletes),
             pace: None,
         }
     }
@@ -111,48 +111,48 @@ pub trait Pace: fmt::Debug + Send + Sync {
 #[derive(Debug)]
 #[must_use = "nothing is prepared until it is run"]
 pub struct Preparation<F: FileSystem> {
-    pub(super) id: u64,
-    pub(super) dir: PathBuf,
-    pub(super) header: SegmentHeader,
+    pub(crate) id: u64,
+    pub(crate) dir: PathBuf,
+    pub(crate) header: SegmentHeader,
     /// The bytes to allocate.
-    pub(super) length: u64,
+    pub(crate) length: u64,
     /// What to zero of it, on the budget.
-    pub(super) zeroed: Held,
+    pub(crate) zeroed: BudgetPermit,
     /// Through which the work is done.
-    pub(super) fs: Arc<F>,
+    pub(crate) fs: Arc<F>,
     /// Through which the writer writes.
-    pub(super) append_fs: Arc<F>,
-    pub(super) backlog: Arc<Backlog>,
+    pub(crate) append_fs: Arc<F>,
+    pub(crate) backlog: Arc<Backlog>,
     /// Room that is no successor's.
-    pub(super) reserve: Option<Reserve>,
+    pub(crate) reserve: Option<Reserve>,
     /// Whether a segment has the id, or had it, or another preparation.
-    pub(super) is_taken: bool,
+    pub(crate) is_taken: bool,
     /// Where there may be a file to use again.
-    pub(super) trash: Arc<Trash>,
+    pub(crate) deletes: Arc<DeleteQueue>,
     /// `None`: all of it in one go.
-    pub(super) pace: Option<Arc<dyn Pace>>,
+    pub(crate) pace: Option<Arc<dyn Pace>>,
 }
 
 /// What a segment has to know of the file that was prepared for it.
-pub(super) struct Origin {
-    pub(super) path: PathBuf,
-    pub(super) zeroed: Held,
+pub(crate) struct Origin {
+    pub(crate) path: PathBuf,
+    pub(crate) zeroed: BudgetPermit,
     /// How much of the file was written when it was another segment's, if it was.
-    pub(super) recycled: Option<u64>,
+    pub(crate) recycled: Option<u64>,
 }
 
 /// A prepared file, and how much of it was written when it was another segment's.
 type Made = (Box<dyn FileHandle>, Option<u64>);
 
-/// A successor that is ready. [`WalWriter::arm`](super::WalWriter::arm) gives it to the writer.
+/// A successor that is ready. [`WalWriter::arm`](crate::wal::WalWriter::arm) gives it to the writer.
 ///
 /// Dropped, it is removed with the next maintenance; what a crash leaves of it is removed by the
 /// next opening.
 #[derive(Debug)]
 pub struct Prepared<F: FileSystem> {
-    pub(super) id: u64,
-    pub(super) file: Option<Box<dyn FileHandle>>,
-    zeroed: Held,
+    pub(crate) id: u64,
+    pub(crate) file: Option<Box<dyn FileHandle>>,
+    zeroed: BudgetPermit,
     /// How much of the file was written when it was another segment's, if it was.
     recycled: Option<u64>,
     fs: Arc<F>,
@@ -212,7 +212,7 @@ impl<F: FileSystem> Preparation<F> {
                     && let Err(e) = self.fs.remove_file(&path).await
                     && e.kind() != io::ErrorKind::NotFound
                 {
-                    self.backlog.push(Chore::Sweep(self.id, path));
+                    self.backlog.push(MaintenanceJob::Sweep(self.id, path));
                 }
                 prepared.path = None;
                 self.backlog.release(self.id);
@@ -266,7 +266,7 @@ impl<F: FileSystem> Preparation<F> {
     /// Makes the file of what a purged segment left, if there is one, and says how much of it was written.
     /// A failure costs nothing but that file.
     async fn recycle(&self, path: &Path) -> Option<u64> {
-        let spare = self.trash.take_spare()?;
+        let spare = self.deletes.take_spare()?;
         match self.begin_again(&spare, path).await {
             Ok(written) => {
                 spare.used();
@@ -352,22 +352,23 @@ impl<F: FileSystem> Prepared<F> {
         let Some(_turn) = self.backlog.turn().await else {
             return Ok(());
         };
-        let removed = remove_file_swiftly(&*self.fs, &path).await;
+        let removed = remove_file_unthrottled(&*self.fs, &path).await;
         self.path = None;
         self.backlog.release(self.id);
         if removed.is_err() {
-            self.backlog.push(Chore::Sweep(self.id, path.clone()));
+            self.backlog
+                .push(MaintenanceJob::Sweep(self.id, path.clone()));
         }
         removed.map_err(Error::io("remove", path))
     }
 
     /// Whether it was prepared for the writer that has this backlog.
-    pub(super) fn is_for(&self, backlog: &Arc<Backlog>) -> bool {
+    pub(crate) fn is_for(&self, backlog: &Arc<Backlog>) -> bool {
         Arc::ptr_eq(&self.backlog, backlog)
     }
 
     /// The file, and where it comes from, to be a segment from now on.
-    pub(super) fn into_segment(mut self) -> Option<(Box<dyn FileHandle>, Origin)> {
+    pub(crate) fn into_segment(mut self) -> Option<(Box<dyn FileHandle>, Origin)> {
         let file = self.file.take()?;
         let origin = Origin {
             path: self.path.take()?,
@@ -381,7 +382,7 @@ impl<F: FileSystem> Prepared<F> {
 impl<F: FileSystem> Drop for Prepared<F> {
     fn drop(&mut self) {
         if let Some(path) = self.path.take() {
-            self.backlog.push(Chore::Discard(path));
+            self.backlog.push(MaintenanceJob::Discard(path));
         }
     }
 }

@@ -2,9 +2,9 @@
 
 use sq_sim::FileSystem;
 
-use super::super::maintenance::Chore;
-use super::super::sidecar::{MAX_CONTENT_BYTES, Sidecar};
 use super::WalWriter;
+use crate::wal::format::snapshot::{MAX_CONTENT_BYTES, StateSnapshot};
+use crate::wal::maintenance::MaintenanceJob;
 
 /// A close leaves at most so much to be read behind a recovery point, in bytes: about what opening reads at a
 /// time. For less, a file or two more would save nothing.
@@ -43,20 +43,20 @@ impl<F: FileSystem> WalWriter<F> {
         // Without a mark behind the last record, which may not be synced.
         let extent = segment.extent();
         let sidecar = self.sidecar(extent.end_offset);
-        if self.sidecar_source.is_some() && sidecar.is_none() {
+        if self.snapshot_source.is_some() && sidecar.is_none() {
             return;
         }
         if segment.reached(extent, sidecar) {
-            self.backlog.push(Chore::WritePoint(segment));
+            self.backlog.push(MaintenanceJob::WritePoint(segment));
         }
-        self.has_chores = true;
+        self.has_jobs = true;
         self.point_due = self.next_point(extent.bytes);
     }
 
     /// What the layer above knows of all records below an offset, if it stands there.
-    pub(super) fn sidecar(&mut self, end_offset: u64) -> Option<Sidecar> {
-        let content = self.sidecar_source.as_mut()?(end_offset)?;
-        (content.len() <= MAX_CONTENT_BYTES).then_some(Sidecar {
+    pub(super) fn sidecar(&mut self, end_offset: u64) -> Option<StateSnapshot> {
+        let content = self.snapshot_source.as_mut()?(end_offset)?;
+        (content.len() <= MAX_CONTENT_BYTES).then_some(StateSnapshot {
             end_offset,
             content,
         })
@@ -65,7 +65,7 @@ impl<F: FileSystem> WalWriter<F> {
     /// Whether all records of the active segment are.
     fn is_durable(&self) -> bool {
         #[cfg(feature = "mutants")]
-        if super::super::mutants::lacks(super::super::mutants::Guard::PointsSync) {
+        if crate::wal::mutants::lacks(crate::wal::mutants::Guard::PointsSync) {
             return true;
         }
         self.unsynced.is_empty()

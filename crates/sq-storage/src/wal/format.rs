@@ -1,0 +1,8 @@
+//! Codecs and scanners for segment files and their companion files.
+
+pub(super) mod checkpoint;
+pub(super) mod companion;
+pub(super) mod index;
+pub(super) mod payload;
+pub(super) mod scan;
+pub(super) mod snapshot;
