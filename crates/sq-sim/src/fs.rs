@@ -31,6 +31,18 @@ pub struct DirEntry {
     pub len: u64,
 }
 
+/// The links and identity of a path, from [`FileSystem::path_info`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PathInfo {
+    /// Whether the path is a symbolic link.
+    pub is_symlink: bool,
+    /// Whether the data has another name: the path is a symbolic link, or a file with several hard links.
+    pub is_shared: bool,
+    /// An identifier that survives renames and differs in a copy, if the file system has one.
+    pub id: Option<u128>,
+}
+
 /// How [`FileHandle::write_and_sync_at`] failed: the two failures leave a file in different states.
 #[derive(Debug)]
 pub enum DurableWriteError {
@@ -115,6 +127,12 @@ pub trait FileSystem: Debug + Send + Sync + 'static {
     ///
     /// The lock is released when the guard is dropped, and when the process dies.
     async fn lock(&self, path: &Path) -> io::Result<Box<dyn FileLock>>;
+
+    /// Describes a path without following a final symbolic link. The default reports no links and no id.
+    async fn path_info(&self, path: &Path) -> io::Result<PathInfo> {
+        let _ = path;
+        Ok(PathInfo::default())
+    }
 }
 
 /// An exclusive lock on a file, held until dropped. See [`FileSystem::lock`].
@@ -183,6 +201,11 @@ pub trait FileHandle: Debug + Send + Sync {
 
     /// The file's length in bytes.
     async fn len(&self) -> io::Result<u64>;
+
+    /// Returns the disk space that the file occupies, if known. A sparse file occupies less than its length.
+    async fn allocated_bytes(&self) -> io::Result<Option<u64>> {
+        Ok(None)
+    }
 
     /// Cuts the file, or grows it with zeros.
     async fn set_len(&self, len: u64) -> io::Result<()>;

@@ -133,12 +133,14 @@ mod virtual_clock;
 pub use clock::{Clock, Instant, SystemClock};
 pub use durable_dir::create_dir_durably;
 pub use error::{PathError, is_out_of_handles, os_error_number};
-pub use fs::{DirEntry, DurableWriteError, EntryKind, FileHandle, FileLock, FileSystem, ReadAhead};
+pub use fs::{
+    DirEntry, DurableWriteError, EntryKind, FileHandle, FileLock, FileSystem, PathInfo, ReadAhead,
+};
 pub use memory::{
     ContentFate, Crashed, Effect, EntryFate, Errno, Fault, FileFate, InMemoryFileSystem, Keep,
     LengthFate, Op, OpKind, Outcome, PathPattern, PowerLoss, SectorFate, Stop, SyncFailure,
 };
-pub use os::OsFileSystem;
+pub use os::{DescriptorCache, OsFileSystem};
 pub use step::poll_n_then_drop;
 pub use test_depth::{test_sample, test_scale};
 pub use virtual_clock::VirtualClock;

@@ -11,7 +11,7 @@ use rustix::fs::{self, AtFlags, FallocateFlags, FileType, FlockOperation, Mode, 
 use rustix::io::{Errno, ReadWriteFlags, retry_on_intr};
 
 use super::buffers::{self, Buffer};
-use crate::fs::{DirEntry, EntryKind};
+use crate::fs::{DirEntry, EntryKind, PathInfo};
 
 /// The most buffers that one call takes: `IOV_MAX` of Linux, see writev(2).
 const MAX_BUFFERS: usize = 1024;
@@ -99,6 +99,30 @@ pub(super) fn list(path: &Path) -> io::Result<Vec<DirEntry>> {
     }
     entries.sort();
     Ok(entries)
+}
+
+pub(super) fn path_info(path: &Path) -> io::Result<PathInfo> {
+    let stat = retry_on_intr(|| fs::lstat(path))?;
+    let is_symlink = FileType::from_raw_mode(stat.st_mode) == FileType::Symlink;
+    // Inode numbers are reused, so the id includes the creation time where there is one.
+    let created = fs::statx(
+        fs::CWD,
+        path,
+        AtFlags::SYMLINK_NOFOLLOW,
+        fs::StatxFlags::BTIME,
+    )
+    .map_or(0, |s| {
+        s.stx_btime.tv_sec.cast_unsigned() << 30 | u64::from(s.stx_btime.tv_nsec)
+    });
+    Ok(PathInfo {
+        is_symlink,
+        is_shared: is_symlink || kind_of(&stat) == EntryKind::File && stat.st_nlink > 1,
+        id: Some(u128::from(created) << 64 | u128::from(stat.st_ino)),
+    })
+}
+
+pub(super) fn allocated_bytes(fd: impl AsFd) -> io::Result<u64> {
+    Ok(u64::try_from(fs::fstat(fd)?.st_blocks).unwrap_or(0) * 512)
 }
 
 fn kind_of(stat: &fs::Stat) -> EntryKind {

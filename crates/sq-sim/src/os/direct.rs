@@ -10,28 +10,27 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use rustix::io::{Errno, retry_on_intr};
 
 use super::calls;
 use super::pages::Room;
+use crate::error::is_out_of_handles;
 
 /// What direct access is aligned to, in memory and in the file: no device asks for more.
 pub(super) const PAGE: usize = 4096;
 
 /// How many descriptors are kept for direct access: that many files at least are written to without opening
 /// one first, and a process with tens of thousands of idle ones keeps no more.
-const MAX_OPEN: usize = 512;
-
-/// The descriptors that are open.
-static OPEN: Mutex<Ring> = Mutex::new(Ring::new(MAX_OPEN));
+pub(super) const MAX_OPEN: usize = 512;
 
 /// A file's second descriptor, for direct access, and what its last page holds.
-#[derive(Debug, Default)]
-pub(super) struct Direct(Arc<Slot>);
+#[derive(Debug)]
+pub(super) struct Direct(Arc<Slot>, &'static Mutex<Ring>);
 
 #[derive(Debug, Default)]
 struct Slot {
@@ -57,7 +56,8 @@ enum Descriptor {
 }
 
 /// Files with an open descriptor. Where there are too many, one goes that was not used lately.
-struct Ring {
+#[derive(Debug)]
+pub(super) struct Ring {
     slots: VecDeque<Weak<Slot>>,
     most: usize,
 }
@@ -71,7 +71,7 @@ struct LastPage {
 }
 
 impl Ring {
-    const fn new(most: usize) -> Self {
+    pub(super) const fn new(most: usize) -> Self {
         Self {
             slots: VecDeque::new(),
             most,
@@ -106,7 +106,7 @@ impl Slot {
             return false;
         }
         // One that is held is in use.
-        let Ok(mut access) = self.access.try_lock() else {
+        let Some(mut access) = self.access.try_lock() else {
             return false;
         };
         *access = Access::default();
@@ -116,7 +116,7 @@ impl Slot {
 
 impl Access {
     /// The descriptor. Opened through the first, not by path: the file may have been renamed.
-    fn descriptor(&mut self, slot: &Arc<Slot>, file: impl AsFd) -> Option<Arc<OwnedFd>> {
+    fn descriptor(&mut self, Direct(slot, ring): &Direct, file: impl AsFd) -> Option<Arc<OwnedFd>> {
         slot.is_used.store(true, Ordering::Relaxed);
         if matches!(self.descriptor, Descriptor::Closed) {
             let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()));
@@ -125,7 +125,7 @@ impl Access {
             let mode = mode.unwrap_or(OFlags::RDONLY);
             self.descriptor = match calls::open(&path, mode | OFlags::DIRECT) {
                 Ok(fd) => {
-                    lock(&OPEN).admit(slot);
+                    ring.lock().admit(slot);
                     Descriptor::Open(Arc::new(fd))
                 }
                 // There may be one for the next write.
@@ -141,32 +141,25 @@ impl Access {
     }
 }
 
-fn is_out_of_handles(error: &io::Error) -> bool {
-    matches!(
-        Errno::from_io_error(error),
-        Some(Errno::MFILE | Errno::NFILE)
-    )
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Direct {
+    pub(super) fn new(ring: &'static Mutex<Ring>) -> Self {
+        Self(Arc::default(), ring)
+    }
+
     /// The descriptor, as long as it is held.
     pub(super) fn fd(&self, file: impl AsFd) -> Option<Arc<OwnedFd>> {
-        lock(&self.0.access).descriptor(&self.0, file)
+        self.0.access.lock().descriptor(self, file)
     }
 
     /// Something else writes to the file.
     pub(super) fn forget(&self) {
-        lock(&self.0.access).last.bytes = Vec::new();
+        self.0.access.lock().last.bytes = Vec::new();
     }
 
     /// Opens the descriptor for a write at `offset`, in a page that holds `before` in front of that.
     pub(super) fn expect(&self, file: impl AsFd, offset: u64, before: &[u8]) {
-        let mut access = lock(&self.0.access);
-        if access.descriptor(&self.0, file).is_some()
+        let mut access = self.0.access.lock();
+        if access.descriptor(self, file).is_some()
             && let Some(start) = offset.checked_sub(before.len() as u64)
         {
             let bytes = before.to_vec();
@@ -182,8 +175,8 @@ impl Direct {
         if len == 0 || !(before + len).is_multiple_of(PAGE) {
             return Ok(false);
         }
-        let mut access = lock(&self.0.access);
-        let Some(fd) = access.descriptor(&self.0, &file) else {
+        let mut access = self.0.access.lock();
+        let Some(fd) = access.descriptor(self, &file) else {
             return Ok(false);
         };
         let last = &mut access.last;
@@ -292,6 +285,12 @@ fn write_pages(fd: &OwnedFd, mut start: u64, mut pages: &[u8]) -> io::Result<boo
 mod tests {
     use super::*;
 
+    impl Default for Direct {
+        fn default() -> Self {
+            Self::new(&crate::os::DEFAULT_CACHE.direct)
+        }
+    }
+
     fn of(byte: u8, len: usize) -> [Bytes; 1] {
         [Bytes::from(vec![byte; len])]
     }
@@ -352,7 +351,7 @@ mod tests {
         let file = calls::open(&path, OFlags::RDWR | OFlags::CREATE).unwrap();
         let refuses = calls::open(&path, OFlags::RDONLY).unwrap();
         let direct = Direct::default();
-        *lock(&direct.0.access) = Access {
+        *direct.0.access.lock() = Access {
             descriptor: Descriptor::Open(Arc::new(refuses)),
             last: LastPage {
                 start: 0,
@@ -361,7 +360,7 @@ mod tests {
         };
         let failed = direct.write(&file, 100, &of(2, PAGE - 100));
         assert!(failed.is_err());
-        assert!(lock(&direct.0.access).last.bytes.is_empty());
+        assert!(direct.0.access.lock().last.bytes.is_empty());
     }
 
     /// The first write to a file that others had made ready opened it anew and read its first page back:
@@ -398,14 +397,14 @@ mod tests {
     }
 
     fn is_open(direct: &Direct) -> bool {
-        matches!(lock(&direct.0.access).descriptor, Descriptor::Open(_))
+        matches!(direct.0.access.lock().descriptor, Descriptor::Open(_))
     }
 
     /// A file's, with a descriptor that was not used yet.
     fn open() -> Direct {
         let null = calls::open(std::path::Path::new("/dev/null"), OFlags::RDWR).unwrap();
         let direct = Direct::default();
-        lock(&direct.0.access).descriptor = Descriptor::Open(Arc::new(null));
+        direct.0.access.lock().descriptor = Descriptor::Open(Arc::new(null));
         direct
     }
 
@@ -432,7 +431,7 @@ mod tests {
         // Nothing is closed that is being written through.
         let held: Vec<_> = [&busy, &next, &idle[8]]
             .into_iter()
-            .map(|direct| direct.0.access.lock().unwrap())
+            .map(|direct| direct.0.access.lock())
             .collect();
         ring.admit(&open().0);
         drop(held);
@@ -465,7 +464,12 @@ mod tests {
         let direct = Direct::default();
         let takes_it = direct.fd(&file).is_some();
         let slot = Arc::downgrade(&direct.0);
-        let is_counted = lock(&OPEN).slots.iter().any(|known| known.ptr_eq(&slot));
+        let is_counted = direct
+            .1
+            .lock()
+            .slots
+            .iter()
+            .any(|known| known.ptr_eq(&slot));
         assert_eq!(is_counted, takes_it);
     }
 

@@ -2,22 +2,22 @@
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 
+use super::descriptors::CachedFile;
 use super::direct::Direct;
-use super::{Executor, ahead, buffers, calls, on_pool, zero};
+use super::{Executor, OsFileSystem, ahead, buffers, calls, on_pool, zero};
 use crate::error::name_path;
 use crate::fs::{DurableWriteError, FileHandle, ReadAhead};
 
 /// An open file and the path it was opened with.
 #[derive(Debug)]
 pub(super) struct OsFile {
-    fd: OwnedFd,
+    file: Arc<CachedFile>,
     direct: Direct,
     /// Whether durable writes go past the page cache.
     writes_directly: bool,
@@ -25,21 +25,24 @@ pub(super) struct OsFile {
 }
 
 impl OsFile {
-    pub(super) fn new(fd: OwnedFd, path: PathBuf, writes_directly: bool) -> Self {
+    pub(super) fn new(file: Arc<CachedFile>, path: PathBuf, fs: OsFileSystem) -> Self {
         Self {
-            fd,
-            direct: Direct::default(),
-            writes_directly,
+            file,
+            direct: Direct::new(&fs.descriptors.direct),
+            writes_directly: fs.writes_directly,
             path,
         }
     }
 
     pub(super) fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        calls::read(&self.fd, offset, len).map_err(self.named("read"))
+        self.file
+            .fd()
+            .and_then(|fd| calls::read(fd, offset, len))
+            .map_err(self.named("read"))
     }
 
     fn read_cached(&self, offset: u64, len: usize) -> Option<Bytes> {
-        calls::read_cached(&self.fd, offset, len)
+        calls::read_cached(self.file.fd_if_open()?, offset, len)
     }
 
     fn named(&self, operation: &'static str) -> impl FnOnce(io::Error) -> io::Error + '_ {
@@ -48,17 +51,26 @@ impl OsFile {
 
     fn write(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
         self.direct.forget();
-        calls::write(&self.fd, offset, data).map_err(self.named("write"))
+        self.file
+            .fd_for_write()
+            .and_then(|fd| calls::write(fd, offset, data))
+            .map_err(self.named("write"))
     }
 
     fn write_directly(&self, offset: u64, data: &[Bytes]) -> Result<bool, DurableWriteError> {
-        let written = self.direct.write(&self.fd, offset, data);
+        let written = self
+            .file
+            .fd_for_write()
+            .and_then(|fd| self.direct.write(fd, offset, data));
         let error = |e| DurableWriteError::Write(self.named("write")(e));
         written.map_err(error)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        calls::fdatasync(&self.fd).map_err(self.named("sync"))
+        self.file
+            .fd_for_sync()
+            .and_then(calls::fdatasync)
+            .map_err(self.named("sync"))
     }
 
     fn write_and_sync(&self, offset: u64, data: &[Bytes]) -> Result<(), DurableWriteError> {
@@ -153,7 +165,7 @@ impl FileHandle for OsHandle {
         // What can't be made ready is met by the write.
         let _ = self
             .run(move |f| {
-                f.direct.expect(&f.fd, offset, &before);
+                f.direct.expect(f.file.fd()?, offset, &before);
                 Ok(())
             })
             .await;
@@ -164,32 +176,59 @@ impl FileHandle for OsHandle {
     }
 
     async fn sync_all(&self) -> io::Result<()> {
-        self.run(|f| calls::fsync(&f.fd).map_err(f.named("sync")))
-            .await
+        self.run(|f| {
+            f.file
+                .fd_for_sync()
+                .and_then(calls::fsync)
+                .map_err(f.named("sync"))
+        })
+        .await
     }
 
     async fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.run(move |f| calls::allocate(&f.fd, offset, len).map_err(f.named("allocate")))
-            .await
+        self.run(move |f| {
+            f.file
+                .fd_for_write()
+                .and_then(|fd| calls::allocate(fd, offset, len))
+                .map_err(f.named("allocate"))
+        })
+        .await
     }
 
     async fn zero_range(&self, offset: u64, len: u64) -> io::Result<()> {
         self.run(move |f| {
             f.direct.forget();
-            zero::zero_range(&f.fd, &f.direct, offset, len).map_err(f.named("zero"))
+            f.file
+                .fd_for_write()
+                .and_then(|fd| zero::zero_range(fd, &f.direct, offset, len))
+                .map_err(f.named("zero"))
         })
         .await
     }
 
     async fn len(&self) -> io::Result<u64> {
-        self.run(|f| calls::len(&f.fd).map_err(f.named("measure")))
+        self.run(|f| f.file.fd().and_then(calls::len).map_err(f.named("measure")))
             .await
+    }
+
+    async fn allocated_bytes(&self) -> io::Result<Option<u64>> {
+        self.run(|f| {
+            f.file
+                .fd()
+                .and_then(calls::allocated_bytes)
+                .map_err(f.named("stat"))
+        })
+        .await
+        .map(Some)
     }
 
     async fn set_len(&self, len: u64) -> io::Result<()> {
         self.run(move |f| {
             f.direct.forget();
-            calls::set_len(&f.fd, len).map_err(f.named("set length of"))
+            f.file
+                .fd_for_write()
+                .and_then(|fd| calls::set_len(fd, len))
+                .map_err(f.named("set length of"))
         })
         .await
     }

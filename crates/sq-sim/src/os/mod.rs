@@ -3,6 +3,7 @@
 mod ahead;
 mod buffers;
 mod calls;
+mod descriptors;
 mod direct;
 mod file;
 mod pages;
@@ -11,13 +12,19 @@ mod zero;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use async_trait::async_trait;
 use rustix::fs::{FlockOperation, OFlags};
 
+pub use self::descriptors::DescriptorCache;
 use self::file::{OsFile, OsHandle};
 use crate::error::name_path;
-use crate::fs::{DirEntry, FileHandle, FileLock, FileSystem};
+use crate::fs::{DirEntry, FileHandle, FileLock, FileSystem, PathInfo};
+
+/// The cache of file systems that were given none. It bounds only the descriptors for direct I/O.
+static DEFAULT_CACHE: LazyLock<DescriptorCache> =
+    LazyLock::new(|| DescriptorCache::with_limits(None, direct::MAX_OPEN));
 
 /// The machine's own file system. Written for Linux.
 ///
@@ -26,6 +33,7 @@ use crate::fs::{DirEntry, FileHandle, FileLock, FileSystem};
 pub struct OsFileSystem {
     executor: Executor,
     writes_directly: bool,
+    descriptors: &'static DescriptorCache,
 }
 
 impl OsFileSystem {
@@ -35,6 +43,7 @@ impl OsFileSystem {
         Self {
             executor: Executor::Inline,
             writes_directly: false,
+            descriptors: &DEFAULT_CACHE,
         }
     }
 
@@ -45,6 +54,7 @@ impl OsFileSystem {
         Self {
             executor: Executor::BlockingPool,
             writes_directly: false,
+            descriptors: &DEFAULT_CACHE,
         }
     }
 
@@ -65,8 +75,18 @@ impl OsFileSystem {
         }
     }
 
+    /// Bounds the descriptors that handles keep open. File systems that work on the same files must
+    /// share one cache. The reference is `'static` because this type is `Copy`.
+    #[must_use]
+    pub fn with_descriptor_cache(self, descriptors: &'static DescriptorCache) -> Self {
+        Self {
+            descriptors,
+            ..self
+        }
+    }
+
     async fn open_with(&self, path: &Path, flags: OFlags) -> io::Result<Box<dyn FileHandle>> {
-        let writes_directly = self.writes_directly;
+        let fs = *self;
         let file = self
             .at_path(path, move |path| {
                 let operation = if flags.contains(OFlags::CREATE) {
@@ -74,8 +94,11 @@ impl OsFileSystem {
                 } else {
                     "open"
                 };
-                let fd = calls::open(path, flags).map_err(|e| name_path(operation, path, e))?;
-                Ok(OsFile::new(fd, path.to_owned(), writes_directly))
+                let file = fs
+                    .descriptors
+                    .open(path, flags)
+                    .map_err(|e| name_path(operation, path, e))?;
+                Ok(OsFile::new(file, path.to_owned(), fs))
             })
             .await?;
         Ok(Box::new(OsHandle::new(file, self.executor)))
@@ -131,16 +154,21 @@ impl FileSystem for OsFileSystem {
     }
 
     async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let to = to.to_owned();
+        let (to, descriptors) = (to.to_owned(), self.descriptors);
         self.at_path(from, move |from| {
-            calls::rename(from, &to).map_err(|e| name_path("rename", from, e))
+            descriptors
+                .rename(from, &to)
+                .map_err(|e| name_path("rename", from, e))
         })
         .await
     }
 
     async fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.at_path(path, |path| {
-            calls::unlink(path).map_err(|e| name_path("remove", path, e))
+        let descriptors = self.descriptors;
+        self.at_path(path, move |path| {
+            descriptors
+                .unlink(path)
+                .map_err(|e| name_path("remove", path, e))
         })
         .await
     }
@@ -169,6 +197,13 @@ impl FileSystem for OsFileSystem {
     async fn sync_dir(&self, path: &Path) -> io::Result<()> {
         self.at_path(path, |path| {
             calls::sync_dir(path).map_err(|e| name_path("sync directory", path, e))
+        })
+        .await
+    }
+
+    async fn path_info(&self, path: &Path) -> io::Result<PathInfo> {
+        self.at_path(path, |path| {
+            calls::path_info(path).map_err(|e| name_path("stat", path, e))
         })
         .await
     }
