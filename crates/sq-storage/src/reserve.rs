@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use sq_sim::{Clock, FileSystem, Instant};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use sq_sim::{Clock, FileHandle, FileSystem, Instant};
 use tokio::sync::Mutex;
 
 use crate::error::{Error, Result};
@@ -180,7 +182,7 @@ impl Reserve {
         };
         self.0.is_filling.store(true, Ordering::Release);
         // Not synced: what a power loss takes of it is taken again by the next start.
-        let filled = file.allocate(0, room).await;
+        let filled = occupy(&*file, self.0.bytes, room).await;
         // What it holds beyond its size would be missing elsewhere.
         let kept = filled.as_ref().map_or(0, |()| self.0.bytes);
         let cut = file.set_len(kept).await;
@@ -215,4 +217,52 @@ pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
         error.kind(),
         StorageFull | QuotaExceeded | FileTooLarge | WriteZero
     )
+}
+
+/// Grows a file of up to `held` bytes to `len` bytes of real disk space.
+async fn occupy(file: &dyn FileHandle, held: u64, len: u64) -> io::Result<()> {
+    file.allocate(0, len).await?;
+    fill_if_sparse(file, held, len).await
+}
+
+/// Without a real `fallocate` (ext3, NFS 3, ZFS) only written data takes space, and it must neither
+/// compress nor deduplicate.
+async fn fill_if_sparse(file: &dyn FileHandle, held: u64, len: u64) -> io::Result<()> {
+    const CHUNK: usize = 256 << 10;
+    let Some(allocated) = file.allocated_bytes().await?.filter(|bytes| *bytes < len) else {
+        return Ok(());
+    };
+    let start = if allocated >= held { held } else { 0 };
+    for position in (start..len).step_by(CHUNK) {
+        let mut chunk =
+            vec![0; usize::try_from(len - position).map_or(CHUNK, |left| left.min(CHUNK))];
+        StdRng::seed_from_u64(position).fill_bytes(&mut chunk);
+        file.write_at(position, &[chunk.into()]).await?;
+    }
+    // Some file systems report a full disk only at write-back.
+    file.sync_data().await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_sparse_reserve_is_filled_with_incompressible_bytes() {
+        let (fs, dir) = (sq_sim::OsFileSystem::inline(), tempfile::tempdir().unwrap());
+        let file = fs.create_new(&dir.path().join("reserve")).await.unwrap();
+        for len in [600_000, 800_000] {
+            // What `allocate` does without `fallocate`.
+            file.set_len(len).await.unwrap();
+            fill_if_sparse(&*file, 600_000, len).await.unwrap();
+            assert!(file.allocated_bytes().await.unwrap() >= Some(len));
+            let bytes = file.read_at(0, usize::MAX).await.unwrap();
+            assert_eq!(
+                bytes.chunks(100).collect::<HashSet<_>>().len() as u64,
+                len / 100
+            );
+        }
+    }
 }

@@ -21,7 +21,7 @@ use sq_sim::{Clock, FileHandle, FileSystem};
 use tokio::sync::{MutexGuard, Notify};
 use tokio::time::Instant;
 
-use self::removal::remove_file_unthrottled;
+use self::removal::{is_shared, remove_file_unthrottled};
 use super::cache::SegmentCache;
 use super::format::companion::{Companion, dir};
 use super::format::index;
@@ -206,6 +206,9 @@ async fn trim<F: FileSystem>(fs: &F, segment: &Segment, length: Option<u64>) -> 
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         opened => opened.map_err(Error::io("open", path))?,
     };
+    if is_shared(fs, path).await {
+        return Ok(());
+    }
     let length = match length {
         None => end_of_file(&*file, segment.id, segment.extent()).await,
         known => Ok(known),

@@ -41,7 +41,7 @@ use std::{fmt, io};
 use bytes::{BufMut, Bytes, BytesMut};
 use sq_sim::FileSystem;
 
-use super::maintenance::removal::DeleteQueue;
+use super::maintenance::removal::{DeleteQueue, is_shared};
 
 pub use content::{MANIFEST_VERSION, ManifestContent};
 pub use line::{
@@ -286,7 +286,8 @@ async fn append<F: FileSystem>(
     lines: Bytes,
 ) -> io::Result<Option<u64>> {
     let file = fs.open(&dir.join(MANIFEST_NAME)).await?;
-    if file.len().await? != len {
+    // A hard-linked backup must keep the manifest that matches its segments.
+    if file.len().await? != len || is_shared(fs, &dir.join(MANIFEST_NAME)).await {
         return Ok(None);
     }
     let end = len + lines.len() as u64;

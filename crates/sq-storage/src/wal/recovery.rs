@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_sim::{Clock, FileHandle, FileSystem};
+use sq_sim::{Clock, EntryKind, FileHandle, FileSystem};
 
 use self::chain::{Chain, Damage, build_chain};
 use self::replay::Replay;
@@ -322,7 +322,16 @@ pub(super) async fn recover<F: FileSystem>(
 async fn list<F: FileSystem>(fs: &F, dir: &Path) -> Result<Vec<(OsString, u64)>> {
     match fs.list_dir(dir).await {
         Ok(entries) => {
-            let mut names: Vec<_> = entries.into_iter().map(|e| (e.name, e.len)).collect();
+            let mut names = Vec::with_capacity(entries.len());
+            for mut entry in entries {
+                // A listing does not give the length of a symbolic link's target.
+                if entry.kind == EntryKind::Other && SegmentName::parse(&entry.name).is_some() {
+                    let path = dir.join(&entry.name);
+                    let len = async { fs.open_read_only(&path).await?.len().await };
+                    entry.len = len.await.map_err(Error::io("open", &path))?;
+                }
+                names.push((entry.name, entry.len));
+            }
             names.sort_unstable();
             Ok(names)
         }

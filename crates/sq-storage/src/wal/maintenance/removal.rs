@@ -62,7 +62,7 @@ pub async fn remove_file_in_steps<F: FileSystem>(
 pub(crate) async fn remove_file_unthrottled<F: FileSystem>(fs: &F, path: &Path) -> io::Result<()> {
     if let Ok(file) = fs.open(path).await {
         let mut left = file.len().await.unwrap_or(0);
-        while let Some(next) = cut(&*file, left).await {
+        while let Some(next) = cut(fs, path, &*file, left).await {
             left = next;
         }
     }
@@ -82,7 +82,7 @@ async fn free<F: FileSystem>(
     };
     let mut left = file.len().await.unwrap_or(0);
     while let Some(pause) = pause()
-        && let Some(next) = cut(&*file, left).await
+        && let Some(next) = cut(fs, path, &*file, left).await
     {
         left = next;
         clock.sleep(pause).await;
@@ -91,9 +91,15 @@ async fn free<F: FileSystem>(
 
 /// Cuts a file of `left` bytes down by a step, and says how many are left then. `None` where the rest goes with the
 /// name, or it can't be cut.
-async fn cut(file: &dyn FileHandle, left: u64) -> Option<u64> {
+async fn cut<F: FileSystem>(fs: &F, path: &Path, file: &dyn FileHandle, left: u64) -> Option<u64> {
     let next = left.saturating_sub(1) / STEP_BYTES * STEP_BYTES;
-    (next > 0 && file.set_len(next).await.is_ok()).then_some(next)
+    (next > 0 && !is_shared(fs, path).await && file.set_len(next).await.is_ok()).then_some(next)
+}
+
+/// Whether a file may have another name, such as a backup's hard link. Such a file is never
+/// truncated or recycled.
+pub(crate) async fn is_shared<F: FileSystem>(fs: &F, path: &Path) -> bool {
+    fs.path_info(path).await.map_or(true, |info| info.is_shared)
 }
 
 async fn unlink<F: FileSystem>(fs: &F, path: &Path) -> io::Result<()> {
@@ -354,7 +360,7 @@ impl DeleteQueue {
         let spare_path = path.with_file_name(recycle::file_name(id));
         let len = fs.open_read_only(path).await.ok()?.len().await.ok()?;
         let spare = self.pool.accept(offer, len, &spare_path, now)?;
-        if self.has_ended() {
+        if is_shared(fs, path).await || self.has_ended() {
             return None;
         }
         self.discard(spare_path);

@@ -13,7 +13,7 @@ use crate::error::{DamageReason, Error, Result};
 use crate::reserve::is_out_of_space;
 use crate::wal::config::WalConfig;
 use crate::wal::maintenance::checkpoints::Checkpoints;
-use crate::wal::maintenance::removal::DeleteQueue;
+use crate::wal::maintenance::removal::{DeleteQueue, is_shared};
 use crate::wal::maintenance::write_index;
 use crate::wal::manifest::{Manifest, ManifestContent, ManifestEntry, Seal};
 use crate::wal::prealloc::recycle::RecyclePool;
@@ -75,7 +75,8 @@ pub(super) async fn settle<F: FileSystem>(
     }
     let (mut active, mut retired) = (None, None);
     if let (Some((scan, is_open)), Some(segment)) = (newest, segments.last()) {
-        if is_open {
+        // Appending to a hard-linked segment would change the backup that shares it.
+        if is_open && !is_shared(fs, &segment.path).await {
             active = continue_segment(place, clock, scan, segment).await?;
         }
         if active.is_none() {

@@ -21,7 +21,9 @@ use crate::error::{Error, Result};
 use crate::reserve::Reserve;
 use crate::wal::budget::{BudgetPermit, Zeroing};
 use crate::wal::config::SegmentIds;
-use crate::wal::maintenance::removal::{DeleteQueue, TakenSpare, remove_file_unthrottled};
+use crate::wal::maintenance::removal::{
+    DeleteQueue, TakenSpare, is_shared, remove_file_unthrottled,
+};
 use crate::wal::maintenance::{Backlog, MaintenanceJob};
 use crate::wal::prealloc::zero_fill::{PAGE_LEN, whole_pages};
 use crate::wal::segment::SegmentHeader;
@@ -267,6 +269,9 @@ impl<F: FileSystem> Preparation<F> {
     /// A failure costs nothing but that file.
     async fn recycle(&self, path: &Path) -> Option<u64> {
         let spare = self.deletes.take_spare()?;
+        if is_shared(&*self.fs, spare.path()).await {
+            return None;
+        }
         match self.begin_again(&spare, path).await {
             Ok(written) => {
                 spare.used();

@@ -130,6 +130,49 @@ impl<F: FileSystem> WalWriter<F> {
         self.let_go_before(offset.min(self.next_offset), true).await
     }
 
+    /// Durably moves the end of the log forward to `offset`, so that the offsets of lost records are
+    /// not assigned again. Does nothing if the log has reached `offset`.
+    ///
+    /// Existing records stay. Reading a skipped offset fails with
+    /// [`ReadError::Damaged`](crate::ReadError::Damaged). A log without records starts at `offset`.
+    ///
+    /// # Errors
+    /// As for [`purge_to`](Self::purge_to).
+    pub async fn skip_to(&mut self, offset: u64) -> Result<()> {
+        if offset <= self.next_offset {
+            return self.commit().await;
+        }
+        let start = self.state.start();
+        if start == self.next_offset {
+            return self.purge_to(offset).await;
+        }
+        self.retire_if_abandoned();
+        self.sync().await?;
+        self.retire();
+        self.do_all_chores().await?;
+        let mut left = self.state.segments().to_vec();
+        let Some(last) = left.last_mut() else {
+            return self.purge_to(offset).await;
+        };
+        *last = Arc::new(last.cut(Extent {
+            end_offset: offset,
+            ..last.extent()
+        }));
+        let entry = last.entry(Some(last.seal()));
+        let change = Change {
+            left,
+            removed: Vec::new(),
+            purged: Vec::new(),
+            start,
+            end: offset,
+        };
+        self.apply(change, |known| {
+            known.set(entry);
+        })
+        .await;
+        self.commit().await
+    }
+
     async fn let_go_before(&mut self, offset: u64, keeps_active: bool) -> Result<()> {
         self.retire_if_abandoned();
         self.commit().await?;
