@@ -322,3 +322,19 @@ pub enum ReadError {
         source: io::Error,
     },
 }
+
+/// Acknowledged records that can't be read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Damage {
+    /// The segment file.
+    pub path: PathBuf,
+    /// Where the damage begins, in bytes from the file's start.
+    pub position: u64,
+    /// The offsets that are lost, as far as opening can tell: none where a header is damaged, or nothing but a mark
+    /// is missing.
+    pub offsets: Range<u64>,
+    /// What is wrong.
+    pub reason: DamageReason,
+    /// What says that the records were acknowledged.
+    pub evidence: Evidence,
+}

@@ -104,6 +104,52 @@ impl Drop for BudgetPermit {
     }
 }
 
+/// A bound on the bytes of files that are kept to be written again. A configuration that is cloned shares it,
+/// and so do all partitions that are opened with clones.
+///
+/// A log of which segments are purged ([`WalWriter::purge_to`](crate::wal::WalWriter::purge_to), retention) and
+/// prepared ([`WalWriter::preparation`](crate::wal::WalWriter::preparation)) keeps purged segments' files for the
+/// next preparations, on top of what it was asked to keep: as many as were prepared in the last ten minutes,
+/// for ten minutes, and not while the disk is full. Appends to them cost less than to a fresh file, and so
+/// does preparing them. A log whose segments are not prepared, or that is idle, keeps none.
+///
+/// A file is written again in place: who keeps hard links to segments, as some backups do, has to
+/// have [`none`](Self::none).
+#[derive(Clone, Debug)]
+pub struct Spares(Zeroing);
+
+impl Spares {
+    /// A bound in bytes. A file of which not all fits is removed instead.
+    pub fn new(limit_bytes: u64) -> Self {
+        Self(Zeroing::new(limit_bytes))
+    }
+
+    /// No file is kept.
+    pub fn none() -> Self {
+        Self::new(0)
+    }
+
+    /// The bytes of the files that are kept.
+    pub fn used_bytes(&self) -> u64 {
+        self.0.used_bytes()
+    }
+
+    pub(super) fn take(&self, len: u64) -> Option<BudgetPermit> {
+        let held = self.0.take(len, len, false);
+        (held.bytes() == len).then_some(held)
+    }
+}
+
+impl Default for Spares {
+    /// 2 GiB: two segments of the default size.
+    ///
+    /// It is on by default since who prepares successors does so for the sake of appends, and gets nothing
+    /// out of an unlink but the space, which is soon taken again.
+    fn default() -> Self {
+        Self::new(2 << 30)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,10 +9,10 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::budget::Zeroing;
+use super::budget::{Spares, Zeroing};
 use super::cache::SegmentCache;
 use super::cache::tail::TailCache;
-use super::prealloc::recycle::Spares;
+use super::segment::DEFAULT_MAX_FRAME_BYTES;
 use crate::reserve::Reserve;
 
 /// Who decides when a segment is full.
@@ -63,9 +63,6 @@ pub enum SyncPolicy {
 /// How much is acknowledged and not synced at most, in bytes of frames. The write that would pass it is
 /// synced.
 pub(super) const MAX_UNSYNCED_BYTES: u64 = 8 << 20;
-
-/// The largest frame by default, in bytes.
-pub(super) const DEFAULT_MAX_FRAME_BYTES: usize = 64 << 20;
 
 /// How a partition's log is kept. Cheap to clone; one serves many partitions.
 #[derive(Clone, Debug)]

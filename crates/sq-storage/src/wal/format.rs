@@ -6,3 +6,4 @@ pub(super) mod index;
 pub(super) mod payload;
 pub(super) mod scan;
 pub(super) mod snapshot;
+pub(super) mod stored_frame;

@@ -6,7 +6,8 @@
 //! were put there. Each may be done again, and a crash between any two leaves a directory that opens
 //! to the same log.
 
-pub(super) mod checkpoints;
+mod checkpoints;
+pub(super) mod manifest;
 pub(super) mod removal;
 pub(super) mod scrub;
 
@@ -21,16 +22,16 @@ use sq_sim::{Clock, FileHandle, FileSystem};
 use tokio::sync::{MutexGuard, Notify};
 use tokio::time::Instant;
 
+use self::manifest::Manifest;
 use self::removal::{is_shared, remove_file_unthrottled};
 use super::cache::SegmentCache;
-use super::format::companion::{Companion, dir};
-use super::format::index;
+use super::format::companion::Companion;
 use super::format::scan::end_of_file;
-use super::format::snapshot;
 use super::format::snapshot::StateSnapshot;
-use super::manifest::{MANIFEST_NAME, Manifest, ManifestEntry};
+use super::format::{index, snapshot};
+use super::manifest::{MANIFEST_NAME, ManifestEntry};
 use super::prealloc::zero_fill::ZeroFiller;
-use super::state::{Segment, lock};
+use super::state::{Segment, dir, lock};
 use crate::error::{Error, Result};
 
 /// With so many chores waiting, a writer does them itself, whoever else should have.

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use sq_sim::FileSystem;
 use tokio::sync::watch;
 
-use super::format::companion::dir;
 use super::format::index::Index;
-use super::format::payload::Payload;
 use super::format::scan::{Walk, Window};
+use super::format::stored_frame::StoredFrame;
 use super::manifest::{SegmentTimes, read_manifest};
-use super::state::{Extent, LogState, Segment};
+use super::segment::Extent;
+use super::state::{LogState, Segment, dir};
 use crate::error::{Error, Evidence, ReadError};
-use crate::frame::{FRAME_HEADER_LEN, Frame, FrameHeader, FrameKind};
+use crate::frame::{FRAME_HEADER_LEN, Frame, FrameHeader};
 
 /// How much more than asked for is read at once, in bytes, to reach the first frame wanted from the
 /// nearest one whose place is known.
@@ -31,53 +31,6 @@ const MAX_RESERVED: usize = 2048;
 
 /// The same before any was found.
 const FIRST_RESERVED: usize = 64;
-
-/// A frame as it is stored, with its checksum verified.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoredFrame {
-    /// The offset of its first record.
-    pub base_offset: u64,
-    /// How many offsets it takes.
-    pub record_count: u32,
-    /// The greatest timestamp of its records in milliseconds since the epoch, -1 for none.
-    pub max_timestamp_ms: i64,
-    /// The wall clock at its append, milliseconds since the epoch.
-    pub append_time_ms: u64,
-    /// The epoch of the leader that appended it.
-    pub leader_epoch: u32,
-    /// Whether the payload is a record of [`crate::record`] or an opaque batch.
-    pub kind: FrameKind,
-    /// What was appended, byte for byte.
-    pub payload: Payload,
-}
-
-impl StoredFrame {
-    /// The offset behind its last record.
-    pub fn end_offset(&self) -> u64 {
-        self.base_offset
-            .saturating_add(u64::from(self.record_count))
-    }
-}
-
-impl StoredFrame {
-    pub(super) fn new(header: &FrameHeader, payload: Payload) -> Self {
-        Self {
-            base_offset: header.base_offset,
-            record_count: header.record_count,
-            max_timestamp_ms: header.max_timestamp_ms,
-            append_time_ms: header.append_time_ms,
-            leader_epoch: header.leader_epoch,
-            kind: header.kind,
-            payload,
-        }
-    }
-}
-
-impl From<Frame> for StoredFrame {
-    fn from(frame: Frame) -> Self {
-        Self::new(&frame.header, frame.body.into())
-    }
-}
 
 /// A segment as [`LogReader::segments`] lists it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@
 //! any point leaves a directory that gives the same log again.
 
 mod adoption;
-pub(super) mod chain;
+mod chain;
 mod leftovers;
 mod replay;
 mod resumed;
@@ -25,19 +25,18 @@ use std::time::Duration;
 
 use sq_sim::{Clock, EntryKind, FileHandle, FileSystem};
 
-use self::chain::{Chain, Damage, build_chain};
+use self::chain::{Chain, build_chain};
 use self::replay::Replay;
 use self::rewrite::rewrite;
 use super::config::{MAX_UNSYNCED_BYTES, WalConfig};
 use super::format::scan::{Scope, walk_runs};
 use super::format::snapshot::RecoveryVisitor;
-use super::manifest::{
-    self, MANIFEST_NAME, Manifest, ManifestContent, ManifestEntry, read_manifest,
-};
+use super::maintenance::manifest::Manifest;
+use super::manifest::{self, MANIFEST_NAME, ManifestContent, ManifestEntry, read_manifest};
 use super::prealloc::recycle;
-use super::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentName};
-use super::state::{Extent, Segment};
-use crate::error::{DamageReason, Error, Result};
+use super::segment::{Extent, SEGMENT_HEADER_LEN, SegmentHeader, SegmentName};
+use super::state::Segment;
+use crate::error::{Damage, DamageReason, Error, Result};
 use crate::frame::FRAME_HEADER_LEN;
 use crate::reserve::is_out_of_space;
 

@@ -234,6 +234,45 @@ impl SegmentName {
     }
 }
 
+/// How much of a segment may be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Extent {
+    /// The offset behind its last readable record.
+    pub(crate) end_offset: u64,
+    /// The bytes up to there.
+    pub(crate) bytes: u64,
+}
+
+/// A write ends with a page.
+const PAGE_LEN: u64 = 4096;
+
+/// The zeros that tell where a log ends whatever stands behind them: a frame's length.
+const END_LEN: u64 = 4;
+
+/// Where the zeros end that follow a write which ends at `end`, in a file that was another segment's.
+pub(crate) fn end_of_zeros(end: u64) -> u64 {
+    end.saturating_add(END_LEN)
+        .checked_next_multiple_of(PAGE_LEN)
+        .unwrap_or(u64::MAX)
+}
+
+/// The largest frame by default, in bytes.
+pub(crate) const DEFAULT_MAX_FRAME_BYTES: usize = 64 << 20;
+
+/// The name of the prepared file of segment `id`.
+pub(crate) fn prepared_name(id: u64) -> String {
+    format!("{id:016x}.prepared")
+}
+
+/// The segment id in the name of a successor's file, `{id}.prepared`; `None` if it is not exactly such a name.
+///
+/// Such a file holds no record, but for a moment after the switch, and where a crash came before it was renamed.
+pub fn prepared_id(name: &OsStr) -> Option<u64> {
+    let id = name.to_str()?.strip_suffix(".prepared")?;
+    let id = u64::from_str_radix(id, 16).ok()?;
+    (name == OsStr::new(&prepared_name(id))).then_some(id)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

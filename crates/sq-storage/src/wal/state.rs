@@ -1,21 +1,24 @@
 //! What the writer and the readers of a partition share.
 
+pub(super) mod checkpoints;
+pub(super) mod reuse;
+
 use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use sq_sim::{FileHandle, FileSystem, Instant};
 use tokio::sync::watch;
 
+use self::checkpoints::Checkpoints;
+use self::reuse::ReuseFlag;
 use super::cache::tail::{Tail, TailCache};
 use super::cache::{SealedIndex, SegmentCache, Slot};
 use super::format::index::{Index, Subject};
-use super::maintenance::checkpoints::Checkpoints;
 use super::manifest::{ManifestEntry, Seal, SegmentTimes};
-use super::prealloc::recycle::ReuseFlag;
-use super::segment::SegmentName;
+use super::segment::{Extent, SegmentName};
 use crate::frame::FrameHeader;
 
 /// One segment as readers see it.
@@ -45,15 +48,6 @@ pub(super) struct Segment {
     pub(super) reuse: Arc<ReuseFlag>,
     /// How much of its file was written when it was an earlier segment's, if it was.
     pub(super) recycled: Option<u64>,
-}
-
-/// How much of a segment may be read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Extent {
-    /// The offset behind its last readable record.
-    pub(super) end_offset: u64,
-    /// The bytes up to there.
-    pub(super) bytes: u64,
 }
 
 impl Segment {
@@ -418,6 +412,11 @@ impl LogState {
 /// Locks a mutex whose data is whole at every unlock, so that a panic elsewhere spoils nothing.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The directory that a segment's files are in.
+pub(crate) fn dir(segment: &Segment) -> &Path {
+    segment.path.parent().unwrap_or(Path::new(""))
 }
 
 #[cfg(test)]

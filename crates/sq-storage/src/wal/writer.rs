@@ -8,9 +8,10 @@ mod interval;
 mod layout;
 mod open;
 pub(super) mod prepared;
+mod retention;
 mod roll;
 mod switch;
-pub(super) mod truncate;
+mod truncate;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -34,7 +35,8 @@ use super::maintenance::removal::DeleteQueue;
 use super::maintenance::{Backlog, Maintenance, MaintenanceJob};
 use super::reader::LogReader;
 use super::recovery::{LogLocation, RecoveryReport};
-use super::state::{Extent, LogState, Segment};
+use super::segment::Extent;
+use super::state::{LogState, Segment};
 use crate::error::{Error, Result};
 use crate::frame::FRAME_HEADER_LEN;
 use crate::record::{Header, Record, encode_record};
@@ -54,22 +56,22 @@ const ROLL_PAUSE: Duration = Duration::from_secs(1);
 /// For the same reason, open a partition again within a process only once no dropped call's operation
 /// can still be under way: where a file system has threads of its own, such an operation goes on.
 pub struct WalWriter<F: FileSystem> {
-    pub(super) fs: Arc<F>,
-    pub(super) config: WalConfig,
+    fs: Arc<F>,
+    config: WalConfig,
     topic: TopicName,
     partition: u32,
-    pub(super) clock: Arc<dyn Clock>,
-    pub(super) place: LogLocation,
+    clock: Arc<dyn Clock>,
+    place: LogLocation,
     active_segment: Option<Box<dyn FileHandle>>,
-    pub(super) segment_base_offset: u64,
+    segment_base_offset: u64,
     /// Where the next frame starts, in bytes.
     segment_position: u64,
-    pub(super) next_offset: u64,
+    next_offset: u64,
     segment_opened_at: Instant,
     /// How old the segment already was then, from before a restart.
     segment_age_when_opened: Duration,
     /// What the readers see of the active segment.
-    pub(super) segment: Option<Arc<Segment>>,
+    segment: Option<Arc<Segment>>,
     /// The highest `committed_before` that a frame of the active segment says.
     recorded_commit: u64,
     /// Something was written that no sync covers yet.
@@ -78,7 +80,7 @@ pub struct WalWriter<F: FileSystem> {
     unsynced: Unsynced,
     /// A write is under way; still set at the next call, it was dropped and its fate is unknown.
     write_under_way: bool,
-    pub(super) closed: Vec<ClosedSegment>,
+    closed: Vec<ClosedSegment>,
     /// The successor that is ready.
     armed: Option<Prepared<F>>,
     opens: Opens,
@@ -94,17 +96,17 @@ pub struct WalWriter<F: FileSystem> {
     deferred_jobs: Vec<MaintenanceJob>,
     /// Once so much of the active segment is durable, a recovery point is wanted.
     point_due: u64,
-    pub(super) next_ordinal: u32,
+    next_ordinal: u32,
     poisoned_in_a_row: u32,
     /// When the log was opened, by either clock.
-    pub(super) opened_at: Instant,
-    pub(super) opened_ms: u64,
+    opened_at: Instant,
+    opened_ms: u64,
     /// The last append that was there then, by the wall clock.
-    pub(super) appended_before_ms: u64,
-    pub(super) backlog: Arc<Backlog>,
-    pub(super) deletes: Arc<DeleteQueue>,
-    pub(super) uncommitted: Uncommitted,
-    pub(super) state: Arc<LogState>,
+    appended_before_ms: u64,
+    backlog: Arc<Backlog>,
+    deletes: Arc<DeleteQueue>,
+    uncommitted: Uncommitted,
+    state: Arc<LogState>,
     /// Where the sidecars of segments that end come from.
     snapshot_source: Option<SnapshotSource>,
     report: RecoveryReport,

@@ -11,7 +11,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 
 use super::write_buffer::WriteBuffer;
-use crate::wal::reader::StoredFrame;
+use crate::wal::format::stored_frame::StoredFrame;
 use crate::wal::state::lock;
 
 /// What was appended last, kept in memory for readers, under a bound that all partitions share.

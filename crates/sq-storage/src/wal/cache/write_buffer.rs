@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::frame::{FRAME_HEADER_LEN, FrameHeader};
 use crate::wal::format::payload::Payload;
-use crate::wal::reader::StoredFrame;
+use crate::wal::format::stored_frame::StoredFrame;
 
 /// The frames of one write, in the buffers that were written. What a reader gets is a slice of them.
 #[derive(Debug)]

@@ -31,8 +31,7 @@ use sq_sim::FileHandle;
 
 use super::index::{Index, Subject};
 use crate::frame::{Frame, FrameHeader, stored_crc};
-use crate::wal::segment::SEGMENT_HEADER_LEN;
-use crate::wal::state::Extent;
+use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN};
 
 /// What a recovery point starts with: magic, version, zero.
 const POINT_HEADER: [u8; 8] = *b"SQRP\x00\x01\x00\x00";

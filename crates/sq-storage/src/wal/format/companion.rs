@@ -9,7 +9,6 @@ use sq_sim::FileSystem;
 
 use super::snapshot;
 use crate::wal::segment::SegmentName;
-use crate::wal::state::Segment;
 
 /// What lies beside a segment's file and goes with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,11 +129,6 @@ fn stem(name: &SegmentName) -> String {
     let mut file_name = name.file_name();
     file_name.truncate(file_name.len() - ".wal".len());
     file_name
-}
-
-/// The directory that a segment's files are in.
-pub(crate) fn dir(segment: &Segment) -> &Path {
-    segment.path.parent().unwrap_or(Path::new(""))
 }
 
 #[cfg(test)]

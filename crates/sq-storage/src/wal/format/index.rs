@@ -29,7 +29,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::frame::FrameHeader;
 use crate::wal::manifest::SegmentTimes;
-use crate::wal::state::Extent;
+use crate::wal::segment::Extent;
 
 /// What an index file starts with: magic, version, zero.
 const INDEX_HEADER: [u8; 8] = *b"SQIX\x00\x01\x00\x00";

@@ -11,10 +11,10 @@ use crate::frame::{
     FRAME_HEADER_LEN, FRAME_PREFIX_LEN, Frame, FrameError, FrameHeader, SEGMENT_ID_POSITION,
     length_and_id, stored_crc,
 };
-use crate::wal::config::DEFAULT_MAX_FRAME_BYTES;
-use crate::wal::prealloc::recycle::end_of_zeros;
-use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
-use crate::wal::state::Extent;
+use crate::wal::segment::{
+    DEFAULT_MAX_FRAME_BYTES, Extent, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError,
+    end_of_zeros,
+};
 
 /// How much is read at a time, in bytes; a larger frame is read in one piece of its own size.
 const WINDOW_LEN: usize = 1 << 20;

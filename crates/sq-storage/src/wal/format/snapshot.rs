@@ -30,7 +30,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use sq_sim::FileSystem;
 
 use super::companion::Companion;
-use crate::wal::reader::StoredFrame;
+use super::stored_frame::StoredFrame;
 use crate::wal::segment::SegmentName;
 
 /// What a sidecar starts with: magic, version, zero.

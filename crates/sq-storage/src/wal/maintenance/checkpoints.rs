@@ -1,65 +1,19 @@
 //! What becomes of a segment's recovery points while it takes records.
 
 use std::io;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use sq_sim::{FileHandle, FileSystem};
 
 use crate::frame::{FRAME_HEADER_LEN, stored_crc};
 use crate::wal::format::checkpoint::{Checkpoint, LastFrame};
-use crate::wal::format::companion::{Companion, dir};
+use crate::wal::format::companion::Companion;
 use crate::wal::format::index::{Index, Subject};
 use crate::wal::format::scan::{Expected, Found, Walk, Window, frame_at};
 use crate::wal::format::snapshot::{self, StateSnapshot};
-use crate::wal::manifest::SegmentTimes;
-use crate::wal::segment::SEGMENT_HEADER_LEN;
-use crate::wal::state::{Extent, Segment, lock};
-
-/// How much of a segment is durable, when that is from, and what the layer above made of it.
-#[derive(Clone, Debug)]
-struct Reached {
-    extent: Extent,
-    times: SegmentTimes,
-    sidecar: Option<StateSnapshot>,
-}
-
-/// What there is to know of a segment's recovery points.
-#[derive(Debug, Default)]
-pub(crate) struct Checkpoints {
-    /// Where there is to be one.
-    due: Mutex<Option<Reached>>,
-    /// Whether there may be a file.
-    is_there: AtomicBool,
-    /// Below this position the segment's index is what a recovery point said, which may lie.
-    told_below: AtomicU64,
-}
-
-impl Checkpoints {
-    /// Those of a segment that opening found one of, or a file that could not be used.
-    pub(crate) fn found(is_there: bool, told_below: u64) -> Self {
-        Self {
-            due: Mutex::default(),
-            is_there: is_there.into(),
-            told_below: told_below.into(),
-        }
-    }
-
-    /// Whether there may be a file.
-    pub(crate) fn may_be_there(&self) -> bool {
-        self.is_there.load(Ordering::Acquire)
-    }
-
-    /// Below this position, the segment's index is as a recovery point told it.
-    pub(crate) fn told_below(&self) -> u64 {
-        self.told_below.load(Ordering::Acquire)
-    }
-
-    /// The index was made of what the segment holds.
-    pub(crate) fn confirmed(&self) {
-        self.told_below.store(0, Ordering::Release);
-    }
-}
+use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN};
+use crate::wal::state::checkpoints::Reached;
+use crate::wal::state::{Segment, dir, lock};
 
 impl Segment {
     /// It is durable up to `extent`, where a recovery point is wanted. Whether that has to be said to

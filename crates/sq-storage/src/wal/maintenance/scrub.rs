@@ -12,14 +12,13 @@ use bytes::Bytes;
 use sq_sim::{Clock, DurableWriteError, FileHandle, FileSystem, Instant};
 
 use crate::TopicName;
-use crate::error::{DamageReason, Evidence};
-use crate::wal::format::companion::{Companion, dir};
+use crate::error::{Damage, DamageReason, Evidence};
+use crate::wal::format::companion::Companion;
 use crate::wal::format::index::{Index, checksum};
 use crate::wal::format::scan::{Run, Runs, Scope, walk_runs};
 use crate::wal::reader::LogReader;
-use crate::wal::recovery::chain::Damage;
-use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
-use crate::wal::state::{Extent, Segment, lock};
+use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
+use crate::wal::state::{Segment, dir, lock};
 
 /// Something that a check found. Nothing was changed by it, and what is around it can be read.
 #[derive(Debug)]

@@ -177,7 +177,7 @@ impl ManifestContent {
 
     /// Drops the truncations that say nothing any more: of segments that are gone, or no more than a
     /// later one says.
-    pub(super) fn drop_what_is_settled(&mut self) {
+    pub(crate) fn drop_what_is_settled(&mut self) {
         let segments = self.entries.iter().chain(&self.removed);
         let oldest = segments.map(|e| e.ordinal).min();
         let cuts = std::mem::take(&mut self.truncations);
@@ -193,7 +193,7 @@ impl ManifestContent {
     }
 
     /// Whether it says the same as another, in whatever order.
-    pub(super) fn says_the_same_as(&self, other: &Self) -> bool {
+    pub(crate) fn says_the_same_as(&self, other: &Self) -> bool {
         let sorted = |content: &Self| {
             let mut content = content.clone();
             content.entries.sort_by_key(|e| e.id);
@@ -204,7 +204,7 @@ impl ManifestContent {
     }
 
     /// The lines that it takes to say all of it, at most.
-    pub(super) fn line_count(&self) -> usize {
+    pub(crate) fn line_count(&self) -> usize {
         self.entries.len() + self.removed.len() + self.truncations.len() + 1
     }
 

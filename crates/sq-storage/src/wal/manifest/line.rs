@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BufMut};
 
-use crate::wal::segment::SegmentName;
+use crate::wal::segment::{Extent, SegmentName};
 
 /// The bytes of one line.
 pub const MANIFEST_LINE_LEN: usize = 64;
@@ -286,6 +286,12 @@ pub(super) fn decode_v1(line: &[u8]) -> Option<ManifestEntry> {
         index_checksum: rest.get_u32(),
     };
     fields.entry(kind == SEALED)
+}
+
+impl From<Extent> for Seal {
+    fn from(extent: Extent) -> Self {
+        Self::new(extent.end_offset, extent.bytes)
+    }
 }
 
 #[cfg(test)]

@@ -14,7 +14,6 @@ use std::collections::{HashMap, VecDeque};
 use std::ffi::OsStr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -22,8 +21,9 @@ use sq_sim::Instant;
 
 use crate::frame::FRAME_HEADER_LEN;
 use crate::reserve::Reserve;
-use crate::wal::budget::{BudgetPermit, Zeroing};
+use crate::wal::budget::{BudgetPermit, Spares};
 use crate::wal::config::WalConfig;
+use crate::wal::state::reuse::ReuseFlag;
 use crate::wal::state::{Segment, lock};
 
 /// How long a spare is kept, and how long after a preparation another one is expected. A log that takes
@@ -32,19 +32,6 @@ const MAX_AGE: Duration = Duration::from_mins(10);
 
 /// How many are kept for a partition at most.
 const MAX_SPARES: usize = 64;
-
-/// A write ends with a page.
-const PAGE_LEN: u64 = 4096;
-
-/// The zeros that tell where a log ends whatever stands behind them: a frame's length.
-const END_LEN: u64 = 4;
-
-/// Where the zeros end that follow a write which ends at `end`, in a file that was another segment's.
-pub(crate) fn end_of_zeros(end: u64) -> u64 {
-    end.saturating_add(END_LEN)
-        .checked_next_multiple_of(PAGE_LEN)
-        .unwrap_or(u64::MAX)
-}
 
 /// The name of a spare file that was the file of segment `id`.
 pub(crate) fn file_name(id: u64) -> String {
@@ -56,91 +43,6 @@ pub(crate) fn is_spare(name: &OsStr) -> bool {
     let id = name.to_str().and_then(|name| name.strip_suffix(".spare"));
     let id = id.and_then(|id| u64::from_str_radix(id, 16).ok());
     id.is_some_and(|id| name == OsStr::new(&file_name(id)))
-}
-
-/// A bound on the bytes of files that are kept to be written again. A configuration that is cloned shares it,
-/// and so do all partitions that are opened with clones.
-///
-/// A log of which segments are purged ([`WalWriter::purge_to`](crate::wal::WalWriter::purge_to), retention) and
-/// prepared ([`WalWriter::preparation`](crate::wal::WalWriter::preparation)) keeps purged segments' files for the
-/// next preparations, on top of what it was asked to keep: as many as were prepared in the last ten minutes,
-/// for ten minutes, and not while the disk is full. Appends to them cost less than to a fresh file, and so
-/// does preparing them. A log whose segments are not prepared, or that is idle, keeps none.
-///
-/// A file is written again in place: who keeps hard links to segments, as some backups do, has to
-/// have [`none`](Self::none).
-#[derive(Clone, Debug)]
-pub struct Spares(Zeroing);
-
-impl Spares {
-    /// A bound in bytes. A file of which not all fits is removed instead.
-    pub fn new(limit_bytes: u64) -> Self {
-        Self(Zeroing::new(limit_bytes))
-    }
-
-    /// No file is kept.
-    pub fn none() -> Self {
-        Self::new(0)
-    }
-
-    /// The bytes of the files that are kept.
-    pub fn used_bytes(&self) -> u64 {
-        self.0.used_bytes()
-    }
-
-    fn take(&self, len: u64) -> Option<BudgetPermit> {
-        let held = self.0.take(len, len, false);
-        (held.bytes() == len).then_some(held)
-    }
-}
-
-impl Default for Spares {
-    /// 2 GiB: two segments of the default size.
-    ///
-    /// It is on by default since who prepares successors does so for the sake of appends, and gets nothing
-    /// out of an unlink but the space, which is soon taken again.
-    fn default() -> Self {
-        Self::new(2 << 30)
-    }
-}
-
-/// Whether a segment's file can become another's once the segment is gone.
-#[derive(Debug, Default)]
-pub(crate) struct ReuseFlag(AtomicBool);
-
-impl ReuseFlag {
-    /// It can't: something may still be done to it, or what it holds is not known.
-    pub(crate) fn taint(&self) {
-        self.0.store(true, Ordering::Release);
-    }
-
-    fn is_tainted(&self) -> bool {
-        self.0.load(Ordering::Acquire)
-    }
-
-    /// An operation on the file begins. It spoils the file unless it is [done](Operation::done): one that
-    /// was dropped may take place at any time from then on.
-    pub(crate) fn begin(&self) -> Operation<'_> {
-        Operation(Some(self))
-    }
-}
-
-/// An operation on a file, under way.
-pub(crate) struct Operation<'a>(Option<&'a ReuseFlag>);
-
-impl Operation<'_> {
-    /// It took place, and did not fail.
-    pub(crate) fn done(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for Operation<'_> {
-    fn drop(&mut self) {
-        if let Some(reuse) = self.0 {
-            reuse.taint();
-        }
-    }
 }
 
 /// A purged segment, as far as its file may be kept.
@@ -278,6 +180,7 @@ fn is_old(then: Instant, now: Instant) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wal::segment::end_of_zeros;
 
     #[test]
     fn a_length_of_zero_follows_every_write_and_ends_with_a_page() {

@@ -8,12 +8,12 @@ use sq_sim::FileSystem;
 use super::{LogReader, read_error};
 use crate::error::{Error, ReadError};
 use crate::wal::cache::{OpenFile, SealedIndex};
-use crate::wal::format::companion::{Companion, dir};
+use crate::wal::format::companion::Companion;
 use crate::wal::format::index::{Index, checksum};
 use crate::wal::format::scan::{self, Scope, Seen, Walk, Window, walk_runs};
 use crate::wal::manifest::SegmentTimes;
 use crate::wal::segment::SEGMENT_HEADER_LEN;
-use crate::wal::state::Segment;
+use crate::wal::state::{Segment, dir};
 
 /// A frame's offset and position.
 type Place = (u64, u64);

@@ -11,8 +11,7 @@ use crate::frame::{FRAME_HEADER_LEN, FrameHeader};
 use crate::wal::format::scan::{Window, first_frame};
 use crate::wal::manifest::{MANIFEST_NAME, ManifestContent};
 use crate::wal::recovery::{Candidate, LogLocation};
-use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
-use crate::wal::writer::prepared;
+use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentName, prepared_id};
 
 /// What the prepared files of a partition are.
 #[derive(Default)]
@@ -89,7 +88,7 @@ pub(crate) async fn look<F: FileSystem>(
     let mut files = PreparedFiles::default();
     let mut switched = Vec::new();
     for (name, _) in names {
-        let Some(id) = prepared::prepared_id(name) else {
+        let Some(id) = prepared_id(name) else {
             continue;
         };
         let path = place.dir.join(name);

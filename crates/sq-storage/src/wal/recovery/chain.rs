@@ -1,28 +1,11 @@
 //! From segment files to one chain of offsets: which of them count, and up to where. Pure.
 
 use std::ops::Range;
-use std::path::PathBuf;
 
-use crate::error::{DamageReason, Error, Evidence, Result};
+use crate::error::{Damage, DamageReason, Error, Evidence, Result};
 use crate::wal::manifest::{ManifestContent, ManifestEntry, Seal};
 use crate::wal::recovery::{Candidate, UnacknowledgedTail};
-use crate::wal::state::Extent;
-
-/// Acknowledged records that can't be read.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
-    /// The segment file.
-    pub path: PathBuf,
-    /// Where the damage begins, in bytes from the file's start.
-    pub position: u64,
-    /// The offsets that are lost, as far as opening can tell: none where a header is damaged, or nothing but a mark
-    /// is missing.
-    pub offsets: Range<u64>,
-    /// What is wrong.
-    pub reason: DamageReason,
-    /// What says that the records were acknowledged.
-    pub evidence: Evidence,
-}
+use crate::wal::segment::Extent;
 
 /// A segment of the chain, and how much of it counts.
 pub(crate) struct Link {
@@ -55,12 +38,6 @@ pub(crate) struct Chain {
     pub(crate) gone: Vec<ManifestEntry>,
     /// Below this the log has let go of everything.
     purged_to: u64,
-}
-
-impl From<Extent> for Seal {
-    fn from(extent: Extent) -> Self {
-        Self::new(extent.end_offset, extent.bytes)
-    }
 }
 
 impl Link {

@@ -16,9 +16,9 @@ use crate::wal::config::WalConfig;
 use crate::wal::format::index::Index;
 use crate::wal::format::scan::{Run, Runs, Scope, Stop, read_header, walk_runs};
 use crate::wal::manifest::ManifestContent;
-use crate::wal::prealloc::recycle::end_of_zeros;
-use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
-use crate::wal::state::Extent;
+use crate::wal::segment::{
+    Extent, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError, end_of_zeros,
+};
 
 /// The frame that a segment begins with, as far as that matters.
 #[derive(Clone, Copy, Debug)]

@@ -12,13 +12,14 @@ use super::{Candidate, LogLocation, Recovered, RecoveredActive, RecoveryReport, 
 use crate::error::{DamageReason, Error, Result};
 use crate::reserve::is_out_of_space;
 use crate::wal::config::WalConfig;
-use crate::wal::maintenance::checkpoints::Checkpoints;
+use crate::wal::maintenance::manifest::Manifest;
 use crate::wal::maintenance::removal::{DeleteQueue, is_shared};
 use crate::wal::maintenance::write_index;
-use crate::wal::manifest::{Manifest, ManifestContent, ManifestEntry, Seal};
+use crate::wal::manifest::{ManifestContent, ManifestEntry, Seal};
 use crate::wal::prealloc::recycle::RecyclePool;
 use crate::wal::segment::SEGMENT_HEADER_LEN;
 use crate::wal::state::Segment;
+use crate::wal::state::checkpoints::Checkpoints;
 
 /// Turns the chain into what the writer works with.
 pub(super) async fn settle<F: FileSystem>(

@@ -7,7 +7,7 @@ use super::WalWriter;
 use crate::error::{Error, Result};
 use crate::frame::{FRAME_HEADER_LEN, FrameHeader, FrameKind};
 use crate::reserve::is_out_of_space;
-use crate::wal::prealloc::recycle;
+use crate::wal::segment::end_of_zeros;
 
 /// Each write ends at a multiple of this, padded with zeros: a partial page that is not in the cache
 /// would first be read back.
@@ -33,7 +33,7 @@ impl<F: FileSystem> WalWriter<F> {
         let count = buffers.len();
         let padded = match segment.recycled {
             // What an earlier segment left follows right behind.
-            Some(_) => recycle::end_of_zeros(end),
+            Some(_) => end_of_zeros(end),
             None => end.next_multiple_of(PAGE_LEN as u64),
         };
         if let Some(zeros) = usize::try_from(padded - end)

@@ -8,7 +8,8 @@ use super::WalWriter;
 use super::framed::{FrameContent, Framed};
 use crate::error::Result;
 use crate::wal::config::{MAX_UNSYNCED_BYTES, SyncPolicy};
-use crate::wal::state::{Extent, LogState, Segment};
+use crate::wal::segment::Extent;
+use crate::wal::state::{LogState, Segment};
 
 /// Frames that are acknowledged and not known to be durable, in the order of their offsets.
 #[derive(Default)]

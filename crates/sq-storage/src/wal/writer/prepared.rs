@@ -7,7 +7,6 @@
 //! It has an id and no base yet. The first frame that is written there binds its base, and only then
 //! does the file get a segment's name.
 
-use std::ffi::OsStr;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,26 +25,12 @@ use crate::wal::maintenance::removal::{
 };
 use crate::wal::maintenance::{Backlog, MaintenanceJob};
 use crate::wal::prealloc::zero_fill::{PAGE_LEN, whole_pages};
-use crate::wal::segment::SegmentHeader;
+use crate::wal::segment::{SegmentHeader, prepared_id, prepared_name};
 use crate::wal::state::LogState;
 
 /// A whole page is written, so that the first frame, which shares it, need not read it back: it is in the
 /// cache then, or, where writes go past that, not in there, from where it would have to be removed.
 const FIRST_PAGE_LEN: usize = 4096;
-
-/// The name of the prepared file of segment `id`.
-pub(crate) fn file_name(id: u64) -> String {
-    format!("{id:016x}.prepared")
-}
-
-/// The segment id in the name of a successor's file, `{id}.prepared`; `None` if it is not exactly such a name.
-///
-/// Such a file holds no record, but for a moment after the switch, and where a crash came before it was renamed.
-pub fn prepared_id(name: &OsStr) -> Option<u64> {
-    let id = name.to_str()?.strip_suffix(".prepared")?;
-    let id = u64::from_str_radix(id, 16).ok()?;
-    (name == OsStr::new(&file_name(id))).then_some(id)
-}
 
 /// How much of a successor is zeroed before it counts as ready, in bytes.
 const ZEROED_WHEN_READY: u64 = 4 << 20;
@@ -186,7 +171,7 @@ impl<F: FileSystem> Preparation<F> {
     /// [`Error::Io`]: the file system's, and `AlreadyExists` where the id is another's, or may be, as the
     /// writer is gone. [`Error::DiskFull`] while the reserve is given back.
     pub async fn run(mut self) -> Result<Prepared<F>> {
-        let path = self.dir.join(file_name(self.id));
+        let path = self.dir.join(prepared_name(self.id));
         if self.is_taken {
             return Err(taken(&path));
         }
@@ -394,13 +379,15 @@ impl<F: FileSystem> Drop for Prepared<F> {
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsStr;
+
     use super::*;
     use proptest::prelude::*;
 
     proptest! {
         #[test]
         fn name_round_trip(id in any::<u64>()) {
-            prop_assert_eq!(prepared_id(OsStr::new(&file_name(id))), Some(id));
+            prop_assert_eq!(prepared_id(OsStr::new(&prepared_name(id))), Some(id));
         }
     }
 

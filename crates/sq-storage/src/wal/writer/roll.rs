@@ -16,8 +16,8 @@ use crate::wal::config::MaintenanceMode;
 use crate::wal::format::index::Index;
 use crate::wal::maintenance::{MAX_HANDED, MaintenanceJob};
 use crate::wal::prealloc::zero_fill::Zone;
-use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
-use crate::wal::state::{Extent, Segment};
+use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN, SegmentName};
+use crate::wal::state::Segment;
 
 impl<F: FileSystem> WalWriter<F> {
     /// Ends the active file after a failure: nothing is ever written to it again.

@@ -13,8 +13,8 @@ use crate::error::{Error, Evidence, Result};
 use crate::wal::format::scan::{Walk, Window, stands_at};
 use crate::wal::maintenance::removal::Removal;
 use crate::wal::manifest::{LogStart, MANIFEST_NAME, ManifestContent, ManifestEntry, Truncation};
-use crate::wal::segment::SEGMENT_HEADER_LEN;
-use crate::wal::state::{Extent, Segment};
+use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN};
+use crate::wal::state::Segment;
 
 /// What the manifest may not say yet of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

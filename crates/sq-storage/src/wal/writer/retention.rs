@@ -1,0 +1,98 @@
+//! Applies a retention policy to the log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sq_sim::{FileSystem, Instant};
+
+use super::WalWriter;
+use super::truncate::Uncommitted;
+use crate::error::Result;
+use crate::wal::retention::{Candidate, Expiry, Moments, Retention};
+use crate::wal::state::Segment;
+
+impl<F: FileSystem> WalWriter<F> {
+    /// Takes whole segments out of the log that are more, or older, than what is to be kept, or of which
+    /// [`advance_start`](Self::advance_start) has left nothing; whether there were any. The files are
+    /// left to [`removal`](Self::removal).
+    ///
+    /// The active segment stays, unless all of its records are too old: then it is closed and goes
+    /// too, without waiting for an append. Where the log starts, and which offset is next, stays known
+    /// when nothing is left.
+    ///
+    /// # Errors
+    /// As for [`purge_to`](Self::purge_to) and
+    /// [`close_active_segment`](Self::close_active_segment); the next call goes on with it.
+    pub async fn apply_retention(&mut self, retention: &Retention) -> Result<bool> {
+        let expiry = self.expiry(retention).await;
+        self.expire(expiry).await
+    }
+
+    /// What [`apply_retention`](Self::apply_retention) would take out of the log now, for whoever has to
+    /// see to the active segment first.
+    pub async fn expiry(&mut self, retention: &Retention) -> Option<Expiry> {
+        self.retire_if_abandoned();
+        let segments = self.state.segments();
+        let mut candidates = Vec::with_capacity(segments.len());
+        // Behind the first that is young enough, none is looked at: its age may be unknown.
+        let mut by_age = retention.max_age.is_some();
+        for segment in segments.iter() {
+            let extent = segment.extent();
+            let is_empty = extent.end_offset == segment.name.base_offset;
+            let age = if by_age && !is_empty {
+                self.age_of(segment).await
+            } else {
+                None
+            };
+            by_age &= age.is_none_or(|age| Some(age) > retention.max_age);
+            candidates.push(Candidate {
+                end_offset: extent.end_offset,
+                bytes: extent.bytes,
+                age,
+                is_active: self.segment.as_ref().is_some_and(|s| s.id == segment.id),
+                is_empty,
+            });
+        }
+        retention.expiry(&candidates)
+    }
+
+    /// [`apply_retention`](Self::apply_retention) that was told what is to go.
+    ///
+    /// # Errors
+    /// As there.
+    pub async fn expire(&mut self, expiry: Option<Expiry>) -> Result<bool> {
+        if expiry.is_none() && !self.has_leftovers() {
+            // What an earlier call took out is not listed any more, also if that could not be written. Only then, as
+            // this waits for a roll's chores.
+            if self.uncommitted != Uncommitted::Nothing {
+                self.commit().await?;
+            }
+            return Ok(false);
+        }
+        if expiry.is_some_and(|expiry| expiry.closes_active) {
+            self.close_active_segment().await?;
+        }
+        // A purge lets go of what was left of earlier ones, wherever it ends itself.
+        self.purge_to(expiry.map_or(0, |expiry| expiry.purge_to))
+            .await?;
+        Ok(true)
+    }
+
+    /// The age of a segment's newest record; `None` where its file does not tell.
+    async fn age_of(&self, segment: &Arc<Segment>) -> Option<Duration> {
+        let times = match segment.times() {
+            Some(times) => times,
+            None => self.reader().times_of(segment).await?,
+        };
+        let now = self.clock.now();
+        let since = |then: Instant| now.saturating_duration_since(then);
+        let moments = Moments {
+            opened_ms: self.opened_ms,
+            appended_before_ms: self.appended_before_ms,
+            since_opened: since(self.opened_at),
+            since_append: segment.appended_at().map(since),
+            now_ms: self.clock.wall_ms(),
+        };
+        Some(moments.age_of(times))
+    }
+}
