@@ -120,6 +120,7 @@
 //! [trace]: InMemoryFileSystem::trace
 
 mod clock;
+mod compat;
 mod draws;
 mod durable_dir;
 mod error;

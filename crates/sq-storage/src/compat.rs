@@ -1,10 +1,12 @@
 //! Aliases that keep the public paths of version 0.1.0 working.
 
+use std::panic::{RefUnwindSafe, UnwindSafe};
+
 use bytes::Bytes;
 use sq_sim::FileSystem;
 
-use crate::log::{AppendHook, Log, LogConfig, LogWriter};
-use crate::wal::WalWriter;
+use crate::log::{AppendHook, AppendThreads, Log, LogConfig, LogWriter};
+use crate::wal::{LogReader, SegmentCache, SegmentIds, TailCache, WalWriter};
 
 pub(crate) mod log {
     pub use crate::log::{AppendHook as Intake, ChecksummedBytes as Summed, LogWriter as Head};
@@ -33,3 +35,15 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
         Self::with_hook(head, hook, config)
     }
 }
+
+// These types were unwind safe when they held the standard library's mutex.
+impl UnwindSafe for AppendThreads {}
+impl RefUnwindSafe for AppendThreads {}
+impl UnwindSafe for SegmentCache {}
+impl RefUnwindSafe for SegmentCache {}
+impl UnwindSafe for SegmentIds {}
+impl RefUnwindSafe for SegmentIds {}
+impl UnwindSafe for TailCache {}
+impl RefUnwindSafe for TailCache {}
+impl<F: FileSystem + RefUnwindSafe> UnwindSafe for LogReader<F> {}
+impl<F: FileSystem + RefUnwindSafe> RefUnwindSafe for LogReader<F> {}

@@ -18,10 +18,11 @@ mod transfer;
 use std::fmt;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 
 pub use self::fate::{ContentFate, EntryFate, FileFate, Keep, LengthFate, PowerLoss, SectorFate};
 pub use self::fault::{Effect, Errno, Fault, PathPattern, SyncFailure};
@@ -73,7 +74,7 @@ impl fmt::Debug for InMemoryFileSystem {
 impl Shared {
     /// A panic in a test that holds the lock must not hide its message behind a poisoned mutex.
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Carries out an operation; what its fault asks for beyond that is left to `finish`.

@@ -6,9 +6,9 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 /// Reads below this have memory of their own; an allocator has that at hand.
 pub(super) const LEAST_LEN: usize = 128 << 10;
@@ -43,7 +43,7 @@ pub(super) struct Buffer {
 impl Buffer {
     /// A buffer with room for `len` bytes.
     pub(super) fn with_room(len: usize) -> io::Result<Self> {
-        let kept = lock(&KEPT).take(len);
+        let kept = KEPT.lock().take(len);
         let bytes = match kept {
             Some(bytes) => bytes,
             None => zeros(len)?,
@@ -71,7 +71,9 @@ impl AsRef<[u8]> for Buffer {
 impl Drop for Buffer {
     fn drop(&mut self) {
         // What had to make room is freed once the lock is.
-        let _freed = lock(&KEPT).keep(std::mem::take(&mut self.bytes), MAX_KEPT_LEN);
+        let _freed = KEPT
+            .lock()
+            .keep(std::mem::take(&mut self.bytes), MAX_KEPT_LEN);
     }
 }
 
@@ -109,10 +111,6 @@ fn zeros(len: usize) -> io::Result<Vec<u8>> {
     bytes.try_reserve_exact(len)?;
     bytes.resize(len, 0);
     Ok(bytes)
-}
-
-fn lock(kept: &Mutex<Kept>) -> std::sync::MutexGuard<'_, Kept> {
-    kept.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -5,9 +5,9 @@
 //! is written faster by as much as the disk takes for each of them (madvise(2), `MADV_HUGEPAGE`).
 
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use memmap2::{Advice, MmapMut};
+use parking_lot::Mutex;
 
 use super::buffers::Buffer;
 use super::direct::PAGE;
@@ -67,7 +67,7 @@ impl Room {
 
 impl HugePage {
     fn take() -> Option<Self> {
-        let mut pool = lock(&POOL);
+        let mut pool = POOL.lock();
         if let Some(page) = pool.free.pop() {
             return Some(Self(Some(page)));
         }
@@ -84,12 +84,8 @@ impl HugePage {
 
 impl Drop for HugePage {
     fn drop(&mut self) {
-        lock(&POOL).free.extend(self.0.take());
+        POOL.lock().free.extend(self.0.take());
     }
-}
-
-fn lock(pool: &Mutex<Pool>) -> MutexGuard<'_, Pool> {
-    pool.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

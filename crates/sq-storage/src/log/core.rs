@@ -1,10 +1,11 @@
 //! Taking turns: who writes next, and who is woken when.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 
+use parking_lot::Mutex;
 use sq_sim::{Clock, FileSystem};
 use tokio::sync::{Semaphore, watch};
 
@@ -15,7 +16,6 @@ use super::hook::AppendHook;
 use super::queue::{Phase, Queued, SubmissionQueue, Work};
 use super::slots::{Answered, SlotId};
 use super::writer::LogWriter;
-use crate::wal::lock;
 
 /// Half-way through a turn, or between two.
 enum Driver<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
@@ -73,7 +73,7 @@ struct PoisonGuard<'a, F: FileSystem, I: AppendHook<F>, H: LogWriter<F>>(&'a Cor
 
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Drop for PoisonGuard<'_, F, I, H> {
     fn drop(&mut self) {
-        let wakers = lock(&self.0.front).wreck(I::closed);
+        let wakers = self.0.front.lock().wreck(I::closed);
         self.0.refuse_more();
         wakers.into_iter().for_each(Waker::wake);
     }
@@ -88,7 +88,7 @@ struct RoomWaiter<'a, F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Drop for RoomWaiter<'_, F, I, H> {
     fn drop(&mut self) {
         // Dropped behind the lock, as in `abandon`.
-        let _waker = lock(&self.core.front).leave_room(self.id);
+        let _waker = self.core.front.lock().leave_room(self.id);
     }
 }
 
@@ -135,7 +135,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
 
     /// Queues work; whether the executor is to be told.
     fn push_only(self: &Arc<Self>, size: Size, work: Work<I::Entry, Job<I, H>>) -> (SlotId, bool) {
-        let mut front = lock(&self.front);
+        let mut front = self.front.lock();
         let (slot, schedule) = self.queue(&mut front, size, work, false);
         // There may have been nothing yet by which those could make room who wait for it.
         let idle = front.phase == Phase::Idle;
@@ -153,7 +153,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         work: Work<I::Entry, Job<I, H>>,
         waker: &Waker,
     ) -> (SlotId, bool) {
-        let mut front = lock(&self.front);
+        let mut front = self.front.lock();
         let (slot, schedule) = self.queue(&mut front, size, work, true);
         front.slots.wait(slot, waker);
         let waits = front.slots.waker(slot).is_some();
@@ -226,7 +226,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         let mut acquire = std::pin::pin!(self.room.acquire_many(weight));
         let waiter = RoomWaiter {
             core: self,
-            id: lock(&self.front).room_waiter(),
+            id: self.front.lock().room_waiter(),
         };
         std::future::poll_fn(|context| {
             loop {
@@ -237,7 +237,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
                     return Poll::Ready(());
                 }
                 if self.executor.is_inline() {
-                    let mut front = lock(&self.front);
+                    let mut front = self.front.lock();
                     front.wait_for_room(waiter.id, context.waker());
                     let lead = front.lead();
                     drop(front);
@@ -259,7 +259,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         may_wait: bool,
     ) -> Poll<Answered<I::Answer>> {
         loop {
-            let mut front = lock(&self.front);
+            let mut front = self.front.lock();
             if let Some(answer) = front.slots.fetch(slot) {
                 return Poll::Ready(answer);
             }
@@ -275,7 +275,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
     /// Nobody waits for this answer any more. If a turn was offered to its task, it was to others too.
     pub(super) fn abandon(&self, slot: SlotId) {
         // Dropped behind the lock: with a waker may go a task that waits for other answers.
-        let _waker = lock(&self.front).slots.abandon(slot);
+        let _waker = self.front.lock().slots.abandon(slot);
     }
 
     pub(super) fn clock(&self) -> &dyn Clock {
@@ -284,7 +284,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
 
     /// Refuses appends from now on, also those that wait for room.
     pub(super) fn refuse_more(&self) {
-        lock(&self.front).closed = true;
+        self.front.lock().closed = true;
         self.room.close();
         self.closed.send_replace(true);
     }
@@ -299,9 +299,9 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         let wreck = PoisonGuard(self);
         let mut afterwards = Afterwards::default();
         let (polled, successors) = {
-            let mut driver = lock(&self.driver);
+            let mut driver = self.driver.lock();
             let polled = self.poll_driver(&mut driver, may_wait, &mut afterwards);
-            let mut front = lock(&self.front);
+            let mut front = self.front.lock();
             let woken = front.phase == (Phase::Running { again: true });
             let pending = polled.is_pending();
             front.phase = if pending || is_under_way(&driver) {
@@ -337,7 +337,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
                     if may_wait {
                         self.wait_to_fill(&mut flusher);
                     }
-                    let mut front = lock(&self.front);
+                    let mut front = self.front.lock();
                     let some = flusher.take(&mut front);
                     self.queued.store(front.queue.len(), Ordering::Relaxed);
                     drop(front);
@@ -359,7 +359,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
             }
         };
         afterwards.garbage = flusher.settle();
-        let mut front = lock(&self.front);
+        let mut front = self.front.lock();
         for (slot, answer) in flusher.answers.drain(..) {
             let waker = front.slots.answer(slot, answer);
             afterwards.wakers.extend(waker);
@@ -394,7 +394,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Wake for Core<F, I, H> {
     /// The file system has something for the turn that is under way.
     fn wake(self: Arc<Self>) {
-        let mut front = lock(&self.front);
+        let mut front = self.front.lock();
         let wakers = match front.phase {
             Phase::Running { .. } => {
                 front.phase = Phase::Running { again: true };
@@ -418,13 +418,13 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Wake for Core<F, I, H> {
 
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Turns for Core<F, I, H> {
     fn take_one(self: Arc<Self>) -> bool {
-        lock(&self.front).phase = Phase::Running { again: false };
+        self.front.lock().phase = Phase::Running { again: false };
         let wreck = PoisonGuard(&*self);
         let mut afterwards = Afterwards::default();
         let again = {
-            let mut driver = lock(&self.driver);
+            let mut driver = self.driver.lock();
             let polled = self.poll_driver(&mut driver, false, &mut afterwards);
-            let mut front = lock(&self.front);
+            let mut front = self.front.lock();
             let woken = front.phase == (Phase::Running { again: true });
             let more = is_under_way(&driver) || !front.queue.is_empty();
             let more = polled.is_ready() && more;

@@ -5,13 +5,12 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::Waker;
 use std::thread::Thread;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
-
-use crate::wal::lock;
 
 /// Who takes the turns of a [`Log`](super::Log): who writes and syncs.
 #[derive(Clone, Debug, Default)]
@@ -152,7 +151,7 @@ impl fmt::Debug for AppendThreads {
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        let mut line = lock(&self.ready.line);
+        let mut line = self.ready.line.lock();
         line.over = true;
         line.idle.drain(..).for_each(|thread| thread.unpark());
     }
@@ -160,7 +159,7 @@ impl Drop for Owner {
 
 impl Ready {
     fn push(&self, turns: Arc<dyn Turns>) {
-        let mut line = lock(&self.line);
+        let mut line = self.line.lock();
         line.turns.push_back(turns);
         let wake = line.idle.pop();
         drop(line);
@@ -173,7 +172,7 @@ impl Ready {
     /// before, and this thread is no less there.
     fn next(&self, again: Option<Arc<dyn Turns>>) -> Option<Arc<dyn Turns>> {
         let me = std::thread::current();
-        let mut line = lock(&self.line);
+        let mut line = self.line.lock();
         line.turns.extend(again);
         loop {
             // A thread may wake for no reason, and stand here still.
@@ -188,7 +187,7 @@ impl Ready {
             line.idle.push(me.clone());
             drop(line);
             std::thread::park();
-            line = lock(&self.line);
+            line = self.line.lock();
         }
     }
 
@@ -232,7 +231,7 @@ mod tests {
             ready.push(Arc::new(Busy { name, left, told }));
         }
         drop(told);
-        lock(&ready.line).over = true;
+        ready.line.lock().over = true;
         ready.serve();
         let order: Vec<_> = turns.iter().collect();
         assert_eq!(order, [0, 1, 2, 3, 4, 1, 2, 3, 4, 2, 3, 4, 3, 4, 4]);
@@ -250,14 +249,14 @@ mod tests {
             left,
             told,
         });
-        *lock(&ready.line) = Line {
+        *ready.line.lock() = Line {
             turns: VecDeque::from([busy as Arc<dyn Turns>]),
             idle: vec![idle.thread().clone()],
             over: true,
         };
         ready.serve();
         assert_eq!(turns.iter().count(), 3);
-        assert_eq!(lock(&ready.line).idle.len(), 1);
+        assert_eq!(ready.line.lock().idle.len(), 1);
     }
 
     #[test]

@@ -78,10 +78,11 @@ mod writer;
 
 use std::fmt;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sq_sim::FileSystem;
 
 pub use crate::compat::log::*;
@@ -94,7 +95,7 @@ pub use writer::LogWriter;
 use self::core::{Core, Size};
 use crate::error::{Error, Result};
 use crate::record::Header;
-use crate::wal::{Batch, LogReader, SyncPolicy, WalWriter, lock};
+use crate::wal::{Batch, LogReader, SyncPolicy, WalWriter};
 use fill::FillWait;
 use flusher::{Flusher, Job, TurnLimits};
 use park::{block_on, block_on_begun};
@@ -325,7 +326,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
         let finished = Finished(self.pending(self.core.push(Size::default(), job)));
         async move {
             finished.await;
-            lock(&output).take().ok_or(AppendError::Closed)
+            output.lock().take().ok_or(AppendError::Closed)
         }
     }
 
@@ -437,7 +438,7 @@ fn job<I, H, T: Send + 'static>(
         let work = work(writer, hook);
         Box::pin(async move {
             let done = work.await;
-            *lock(&output) = Some(done);
+            *output.lock() = Some(done);
         })
     })
 }

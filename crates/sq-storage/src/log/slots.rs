@@ -2,6 +2,8 @@
 
 use std::task::Waker;
 
+use slab::Slab;
+
 /// The place of one answer in [`Slots`].
 pub(super) type SlotId = usize;
 
@@ -9,13 +11,11 @@ pub(super) type SlotId = usize;
 /// append that waits for one allocates nothing.
 #[derive(Debug)]
 pub(super) struct Slots<A> {
-    slots: Vec<Slot<A>>,
-    free: Vec<SlotId>,
+    slots: Slab<Slot<A>>,
 }
 
 #[derive(Debug)]
 enum Slot<A> {
-    Free,
     Waiting(Option<Waker>),
     /// Nobody waits any more; the place is free once the answer is there.
     Abandoned,
@@ -35,44 +35,26 @@ pub(super) enum Answered<A> {
 
 impl<A> Slots<A> {
     pub(super) fn new() -> Self {
-        Self {
-            slots: Vec::new(),
-            free: Vec::new(),
-        }
+        Self { slots: Slab::new() }
     }
 
     pub(super) fn take_place(&mut self) -> SlotId {
-        if let Some(id) = self.free.pop() {
-            self.set(id, Slot::Waiting(None));
-            return id;
-        }
-        self.slots.push(Slot::Waiting(None));
-        self.slots.len() - 1
+        self.slots.insert(Slot::Waiting(None))
     }
 
     /// Answers, and returns whom to wake.
     pub(super) fn answer(&mut self, id: SlotId, answer: Answered<A>) -> Option<Waker> {
-        match self.set(id, Slot::Answered(answer)) {
-            Slot::Waiting(waker) => waker,
-            Slot::Abandoned => {
-                self.set(id, Slot::Free);
-                self.free.push(id);
-                None
-            }
-            Slot::Free | Slot::Answered(_) => None,
-        }
+        self.resolve(id, Slot::Answered(answer))
     }
 
     /// The answer, if it is there. Its place is free then.
     pub(super) fn fetch(&mut self, id: SlotId) -> Option<Answered<A>> {
-        let slot = self.slots.get_mut(id)?;
-        if !matches!(slot, Slot::Answered(_)) {
+        if !matches!(self.slots.get(id)?, Slot::Answered(_)) {
             return None;
         }
-        let Slot::Answered(answer) = std::mem::replace(slot, Slot::Free) else {
+        let Slot::Answered(answer) = self.slots.remove(id) else {
             return None;
         };
-        self.free.push(id);
         Some(answer)
     }
 
@@ -87,18 +69,20 @@ impl<A> Slots<A> {
 
     /// Gives up waiting, and returns who would have been woken.
     pub(super) fn abandon(&mut self, id: SlotId) -> Option<Waker> {
-        match self.set(id, Slot::Abandoned) {
-            Slot::Waiting(waker) => waker,
-            Slot::Answered(_) => {
-                self.set(id, Slot::Free);
-                self.free.push(id);
-                None
+        self.resolve(id, Slot::Abandoned)
+    }
+
+    /// Records that the writer or the caller is done with a slot. The second of them frees it.
+    fn resolve(&mut self, id: SlotId, next: Slot<A>) -> Option<Waker> {
+        let slot = self.slots.get_mut(id)?;
+        match (std::mem::replace(slot, next), &*slot) {
+            (Slot::Waiting(waker), _) => return waker,
+            (Slot::Abandoned, Slot::Answered(_)) | (Slot::Answered(_), Slot::Abandoned) => {
+                drop(self.slots.remove(id))
             }
-            other => {
-                self.set(id, other);
-                None
-            }
+            _ => {}
         }
+        None
     }
 
     /// Who waits for this one.
@@ -111,21 +95,14 @@ impl<A> Slots<A> {
 
     /// All who wait.
     pub(super) fn wakers(&self) -> impl Iterator<Item = &Waker> {
-        (0..self.slots.len()).filter_map(|id| self.waker(id))
+        self.slots.iter().filter_map(|(id, _)| self.waker(id))
     }
 
     /// The places of answers that are still to come.
     pub(super) fn unanswered(&self) -> Vec<SlotId> {
         let open = |slot: &Slot<A>| matches!(slot, Slot::Waiting(_) | Slot::Abandoned);
-        let slots = self.slots.iter().enumerate();
+        let slots = self.slots.iter();
         slots.filter(|(_, s)| open(s)).map(|(id, _)| id).collect()
-    }
-
-    fn set(&mut self, id: SlotId, slot: Slot<A>) -> Slot<A> {
-        match self.slots.get_mut(id) {
-            Some(place) => std::mem::replace(place, slot),
-            None => Slot::Free,
-        }
     }
 }
 

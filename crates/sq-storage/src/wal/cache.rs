@@ -6,14 +6,14 @@ pub(super) mod write_buffer;
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use sq_sim::FileHandle;
 use tokio::sync::OnceCell;
 
 use self::lru::Lru;
 use super::format::index::Index;
-use super::state::lock;
 
 /// What readers keep of the segments that they read: open files, and the indexes of those that take no
 /// more records. What was used longest ago goes first, and comes back with the next read that needs it.
@@ -55,13 +55,13 @@ struct Places {
 impl OpenFile {
     /// Where the frame that begins with `offset` stands, if a read ended there.
     pub(super) fn place(&self, offset: u64) -> Option<u64> {
-        let places = lock(&self.places);
+        let places = self.places.lock();
         let mut known = places.known.iter().flatten();
         known.find(|(o, _)| *o == offset).map(|(_, p)| *p)
     }
 
     pub(super) fn ended_at(&self, offset: u64, position: u64) {
-        let mut places = lock(&self.places);
+        let mut places = self.places.lock();
         let next = places.next;
         if let Some(slot) = places.known.get_mut(next) {
             *slot = Some((offset, position));
@@ -82,23 +82,23 @@ impl SegmentCache {
 
     /// How many files it holds open.
     pub fn open_files(&self) -> usize {
-        lock(&self.0.files).weight()
+        self.0.files.lock().weight()
     }
 
     /// The bytes of indexes that it holds.
     pub fn index_bytes(&self) -> usize {
-        lock(&self.0.indexes).weight()
+        self.0.indexes.lock().weight()
     }
 
     pub(super) fn file(&self, slot: &Slot) -> Option<Arc<OpenFile>> {
-        lock(&self.0.files).get(slot.key)
+        self.0.files.lock().get(slot.key)
     }
 
     pub(super) fn keep_file(&self, slot: &Slot, file: Arc<dyn FileHandle>) -> Arc<OpenFile> {
         slot.use_cache(self);
         let places = Mutex::default();
         let file = Arc::new(OpenFile { file, places });
-        let gone = lock(&self.0.files).put(slot.key, Arc::clone(&file), 1);
+        let gone = self.0.files.lock().put(slot.key, Arc::clone(&file), 1);
         drop(gone);
         file
     }
@@ -106,7 +106,7 @@ impl SegmentCache {
     /// The place of a segment's index, empty where it has to be found yet.
     pub(super) fn index(&self, slot: &Slot) -> IndexCell {
         slot.use_cache(self);
-        let mut indexes = lock(&self.0.indexes);
+        let mut indexes = self.0.indexes.lock();
         if let Some(cell) = indexes.get(slot.key) {
             return cell;
         }
@@ -122,13 +122,13 @@ impl SegmentCache {
     pub(super) fn keep_index(&self, slot: &Slot, index: Arc<SealedIndex>) {
         let weight = index.index.memory_bytes();
         let cell = Arc::new(OnceCell::new_with(Some(index)));
-        let gone = lock(&self.0.indexes).put(slot.key, cell, weight);
+        let gone = self.0.indexes.lock().put(slot.key, cell, weight);
         drop(gone);
     }
 
     /// Lets go of a segment's index.
     pub(super) fn forget_index(&self, slot: &Slot) {
-        let gone = lock(&self.0.indexes).remove(slot.key);
+        let gone = self.0.indexes.lock().remove(slot.key);
         drop(gone);
     }
 }
@@ -176,8 +176,8 @@ impl Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         if let Some(SegmentCache(shared)) = self.cache.get() {
-            let file = lock(&shared.files).remove(self.key);
-            let index = lock(&shared.indexes).remove(self.key);
+            let file = shared.files.lock().remove(self.key);
+            let index = shared.indexes.lock().remove(self.key);
             drop((file, index));
         }
     }

@@ -3,9 +3,10 @@
 use std::fmt;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -174,7 +175,7 @@ impl SegmentIds {
 
     /// The next id. Never 0 and never all ones, which stand for themselves too often in a file.
     pub fn draw(&self) -> u64 {
-        let mut rng = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rng = self.0.lock();
         loop {
             let id = rng.next_u64();
             if id != 0 && id != u64::MAX {

@@ -14,10 +14,11 @@ pub(super) mod scrub;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sq_sim::{Clock, FileHandle, FileSystem};
 use tokio::sync::{MutexGuard, Notify};
 use tokio::time::Instant;
@@ -31,7 +32,7 @@ use super::format::snapshot::StateSnapshot;
 use super::format::{index, snapshot};
 use super::manifest::{MANIFEST_NAME, ManifestEntry};
 use super::prealloc::zero_fill::ZeroFiller;
-use super::state::{Segment, dir, lock};
+use super::state::{Segment, dir};
 use crate::error::{Error, Result};
 
 /// With so many chores waiting, a writer does them itself, whoever else should have.
@@ -98,7 +99,7 @@ impl MaintenanceJob {
                 length,
                 written_through,
             } => {
-                let file = lock(written_through).take();
+                let file = written_through.lock().take();
                 drop(file);
                 trim(fs, segment, *length).await
             }
@@ -280,7 +281,7 @@ impl Backlog {
     }
 
     pub(super) fn push(&self, job: MaintenanceJob) {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         if !pending.has_ended {
             pending.tasks.push_back(Task { job, attempts: 0 });
             let attempts = MAX_ATTEMPTS - 1;
@@ -293,29 +294,29 @@ impl Backlog {
 
     /// Takes an id for a preparation; whether it was free.
     pub(super) fn claim(&self, id: u64) -> bool {
-        lock(&self.pending).claimed_ids.insert(id)
+        self.pending.lock().claimed_ids.insert(id)
     }
 
     /// Frees the id of a preparation of which nothing is left.
     pub(super) fn release(&self, id: u64) {
-        lock(&self.pending).claimed_ids.remove(&id);
+        self.pending.lock().claimed_ids.remove(&id);
     }
 
     /// What it takes to create or remove the file of a preparation. `None` once the writer is gone: by then
     /// its name may be that of another, in which the next writer appends.
     pub(super) async fn turn(&self) -> Option<MutexGuard<'_, ()>> {
         let turn = self.turn.lock().await;
-        let has_ended = lock(&self.pending).has_ended;
+        let has_ended = self.pending.lock().has_ended;
         (!has_ended).then_some(turn)
     }
 
     pub(super) fn len(&self) -> usize {
-        lock(&self.pending).tasks.len()
+        self.pending.lock().tasks.len()
     }
 
     /// Nothing is done from now on, but what is under way.
     pub(super) fn end(&self) {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         pending.has_ended = true;
         pending.tasks.clear();
         pending.put_off.clear();
@@ -326,7 +327,7 @@ impl Backlog {
     /// [`end`](Self::end) for a writer that is dropped. What is under way goes no further either.
     pub(super) fn abandon(&self) {
         self.end();
-        lock(&self.pending).is_abandoned = true;
+        self.pending.lock().is_abandoned = true;
     }
 
     /// Does some work as long as there is a writer. A chore that went on would be done to what the next writer of the
@@ -334,7 +335,7 @@ impl Backlog {
     async fn unless_abandoned<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = std::pin::pin!(work);
         std::future::poll_fn(|context| {
-            if lock(&self.pending).is_abandoned {
+            if self.pending.lock().is_abandoned {
                 return Poll::Ready(None);
             }
             work.as_mut().poll(context).map(Some)
@@ -349,7 +350,7 @@ impl Backlog {
 
     /// Whether what failed last is given up after some more attempts, and no reason to leave the rest.
     pub(super) fn may_go_on(&self) -> bool {
-        let pending = lock(&self.pending);
+        let pending = self.pending.lock();
         let first = pending.tasks.front();
         first.is_some_and(|task| task.job.is_tidying())
     }
@@ -413,7 +414,7 @@ impl Backlog {
 
     async fn sweep<F: FileSystem>(&self, fs: &F, id: u64, path: &Path) -> Result<()> {
         let turn = self.turn().await;
-        let is_wanted = lock(&self.pending).claimed_ids.contains(&id);
+        let is_wanted = self.pending.lock().claimed_ids.contains(&id);
         if turn.is_none() || is_wanted {
             return Ok(());
         }
@@ -423,7 +424,7 @@ impl Backlog {
 
     /// The first chore, with those behind it that are done in one go.
     fn next(&self) -> Option<Next> {
-        let pending = lock(&self.pending);
+        let pending = self.pending.lock();
         let mut jobs = pending.tasks.iter().map(|task| &task.job);
         let lines: Vec<_> = jobs.clone().map_while(MaintenanceJob::line).collect();
         if !lines.is_empty() {
@@ -436,7 +437,7 @@ impl Backlog {
 
     /// Strikes off what was done, or counts a failure.
     fn settle(&self, count: usize, done: Result<()>) -> Result<()> {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         if let Err(error) = done {
             let Some(first) = pending.tasks.front_mut() else {
                 return Err(error);
@@ -556,7 +557,7 @@ impl<F: FileSystem> Maintenance<F> {
     pub async fn wait(&self) -> bool {
         loop {
             let news = self.backlog.news.notified();
-            if lock(&self.backlog.pending).has_ended {
+            if self.backlog.pending.lock().has_ended {
                 return false;
             }
             if self.backlog.len() > 0 {

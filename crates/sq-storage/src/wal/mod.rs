@@ -33,7 +33,7 @@ pub use reader::{LogReader, SegmentInfo};
 pub use recovery::{RecoveryPoint, RecoveryReport, UnacknowledgedTail};
 pub use retention::{Expiry, Retention};
 pub use segment::prepared_id;
-pub(crate) use state::lock;
+
 pub use writer::WalWriter;
 pub use writer::batch::{ActiveSegment, Batch, ClosedSegment};
 pub(crate) use writer::framed::{FrameContent, Framed, Summary};

@@ -7,8 +7,9 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::{Mutex, RwLock};
 use sq_sim::{FileHandle, FileSystem, Instant};
 use tokio::sync::watch;
 
@@ -94,12 +95,12 @@ impl Segment {
 
     /// Where its file is while it does not have its name.
     pub(super) fn prepared(&self) -> Option<PathBuf> {
-        lock(&self.prepared).clone()
+        self.prepared.lock().clone()
     }
 
     /// Its file has its name.
     pub(super) fn named(&self) {
-        *lock(&self.prepared) = None;
+        *self.prepared.lock() = None;
     }
 
     /// Opens its file for reading, wherever it is.
@@ -147,12 +148,12 @@ impl Segment {
 
     /// Looks into the index while the segment has it in memory.
     pub(super) fn in_live_index<T>(&self, look: impl FnOnce(&Index) -> T) -> Option<T> {
-        lock(&self.live_index).as_ref().map(look)
+        self.live_index.lock().as_ref().map(look)
     }
 
     /// Notes frames that were appended: position and header.
     pub(super) fn note(&self, frames: &[(u64, FrameHeader)]) {
-        if let Some(index) = &mut *lock(&self.live_index) {
+        if let Some(index) = &mut *self.live_index.lock() {
             for (position, header) in frames {
                 index.note(*position, header, false);
             }
@@ -161,7 +162,7 @@ impl Segment {
 
     /// Takes over an index that was made of what the segment holds in front of `position`.
     pub(super) fn mend_index(&self, position: u64, front: Index) {
-        if let Some(index) = &mut *lock(&self.live_index) {
+        if let Some(index) = &mut *self.live_index.lock() {
             index.mend(position, front);
             self.points.confirmed();
         }
@@ -171,13 +172,13 @@ impl Segment {
     pub(super) fn cut_back(&self, extent: Extent) {
         self.extend(extent);
         // It would go on telling the time of what is behind the cut: one is made of what is left, when needed.
-        *lock(&self.live_index) = None;
+        *self.live_index.lock() = None;
     }
 
     /// Hands the index on to the readers' cache: the segment takes no more records.
     pub(super) fn hand_on_index(&self, cache: &SegmentCache) {
         self.set_times(self.times());
-        if let Some(index) = lock(&self.live_index).take() {
+        if let Some(index) = self.live_index.lock().take() {
             let is_certain = self.points.told_below() == 0;
             cache.keep_index(&self.slot, Arc::new(SealedIndex { index, is_certain }));
         }
@@ -247,27 +248,27 @@ impl Segment {
         cut.reuse.taint();
         // Its records may be older than that: then it is kept for longer.
         cut.set_times(self.times());
-        *lock(&cut.appended_at) = self.appended_at();
+        *cut.appended_at.lock() = self.appended_at();
         cut
     }
 
     pub(super) fn extent(&self) -> Extent {
-        *lock(&self.extent)
+        *self.extent.lock()
     }
 
     /// When its last record was appended, if that was in this life of the process.
     pub(super) fn appended_at(&self) -> Option<Instant> {
-        *lock(&self.appended_at)
+        *self.appended_at.lock()
     }
 
     /// Takes in what was appended at a time.
     pub(super) fn append(&self, extent: Extent, at: Instant) {
-        *lock(&self.appended_at) = Some(at);
+        *self.appended_at.lock() = Some(at);
         self.extend(extent);
     }
 
     pub(super) fn extend(&self, extent: Extent) {
-        *lock(&self.extent) = extent;
+        *self.extent.lock() = extent;
     }
 }
 
@@ -319,10 +320,7 @@ impl LogState {
     fn keep(&self, segments: Vec<Arc<Segment>>, offsets: Range<u64>) {
         // First: who finds a segment gone can tell by it that it was purged.
         self.start.store(offsets.start, Ordering::Release);
-        *self
-            .segments
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = Arc::new(segments);
+        *self.segments.write() = Arc::new(segments);
         self.tail.forget_before(offsets.start);
         self.tail.forget_from(offsets.end);
         self.end.send_if_modified(|end| {
@@ -355,7 +353,7 @@ impl LogState {
 
     /// The segments, oldest first.
     pub(super) fn segments(&self) -> Arc<Vec<Arc<Segment>>> {
-        Arc::clone(&self.segments.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.segments.read())
     }
 
     /// Whether a segment is part of the log still.
@@ -364,10 +362,7 @@ impl LogState {
     }
 
     pub(super) fn push(&self, segment: Arc<Segment>) {
-        let mut slot = self
-            .segments
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.segments.write();
         Arc::make_mut(&mut slot).push(segment);
     }
 
@@ -407,11 +402,6 @@ impl LogState {
             forward
         });
     }
-}
-
-/// Locks a mutex whose data is whole at every unlock, so that a panic elsewhere spoils nothing.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The directory that a segment's files are in.

@@ -1,81 +1,50 @@
-//! A bounded map that lets go of what was used longest ago.
+//! A least-recently-used map bounded by the total weight of its values.
 
-use std::collections::{BTreeMap, HashMap};
+use lru::LruCache;
 
-/// Values under a bound on their weights. Every operation takes time that grows with the logarithm of
-/// how many there are.
 #[derive(Debug)]
-pub(crate) struct Lru<V> {
+pub(super) struct Lru<V> {
     max_weight: usize,
     weight: usize,
-    next_turn: u64,
-    entries: HashMap<u64, Entry<V>>,
-    /// The keys by the turn of their last use.
-    order: BTreeMap<u64, u64>,
-}
-
-#[derive(Debug)]
-struct Entry<V> {
-    turn: u64,
-    weight: usize,
-    value: V,
+    entries: LruCache<u64, (V, usize)>,
 }
 
 impl<V: Clone> Lru<V> {
-    pub(crate) fn new(max_weight: usize) -> Self {
+    pub(super) fn new(max_weight: usize) -> Self {
         Self {
             max_weight,
             weight: 0,
-            next_turn: 0,
-            entries: HashMap::new(),
-            order: BTreeMap::new(),
+            entries: LruCache::unbounded(),
         }
     }
 
-    /// What all values weigh. Never more than the bound.
-    pub(crate) fn weight(&self) -> usize {
+    pub(super) fn weight(&self) -> usize {
         self.weight
     }
 
-    /// The value of a key, which counts as a use.
-    pub(crate) fn get(&mut self, key: u64) -> Option<V> {
-        let entry = self.entries.get_mut(&key)?;
-        self.order.remove(&entry.turn);
-        entry.turn = self.next_turn;
-        self.order.insert(entry.turn, key);
-        self.next_turn += 1;
-        Some(entry.value.clone())
+    pub(super) fn get(&mut self, key: u64) -> Option<V> {
+        self.entries.get(&key).map(|(value, _)| value.clone())
     }
 
-    /// Sets a key's value, and returns what has to go for it, so that the caller drops it where it
-    /// likes. One that is heavier than the bound is among that.
+    /// Returns the evicted values, so that the caller can drop them outside its lock.
     #[must_use]
-    pub(crate) fn put(&mut self, key: u64, value: V, weight: usize) -> Vec<V> {
-        let mut gone: Vec<V> = self.remove(key).into_iter().collect();
-        let turn = self.next_turn;
-        self.next_turn += 1;
+    pub(super) fn put(&mut self, key: u64, value: V, weight: usize) -> Vec<V> {
+        let mut evicted = Vec::from_iter(self.remove(key));
         self.weight += weight;
-        self.order.insert(turn, key);
-        let entry = Entry {
-            turn,
-            weight,
-            value,
-        };
-        self.entries.insert(key, entry);
+        self.entries.put(key, (value, weight));
         while self.weight > self.max_weight
-            && let Some((_, oldest)) = self.order.first_key_value()
+            && let Some((_, (value, weight))) = self.entries.pop_lru()
         {
-            let oldest = *oldest;
-            gone.extend(self.remove(oldest));
+            self.weight -= weight;
+            evicted.push(value);
         }
-        gone
+        evicted
     }
 
-    pub(crate) fn remove(&mut self, key: u64) -> Option<V> {
-        let entry = self.entries.remove(&key)?;
-        self.order.remove(&entry.turn);
-        self.weight -= entry.weight;
-        Some(entry.value)
+    pub(super) fn remove(&mut self, key: u64) -> Option<V> {
+        let (value, weight) = self.entries.pop(&key)?;
+        self.weight -= weight;
+        Some(value)
     }
 }
 
@@ -112,7 +81,6 @@ mod tests {
                 }
                 prop_assert_eq!(lru.weight(), expected.iter().map(|(_, w)| w).sum::<usize>());
                 prop_assert_eq!(lru.entries.len(), expected.len());
-                prop_assert_eq!(lru.order.len(), expected.len());
             }
         }
     }

@@ -8,11 +8,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use super::write_buffer::WriteBuffer;
 use crate::wal::format::stored_frame::StoredFrame;
-use crate::wal::state::lock;
 
 /// What was appended last, kept in memory for readers, under a bound that all partitions share.
 ///
@@ -68,7 +69,7 @@ impl TailCache {
 
     /// The bytes that it holds.
     pub fn held_bytes(&self) -> usize {
-        lock(&self.0.order).bytes
+        self.0.order.lock().bytes
     }
 }
 
@@ -163,7 +164,7 @@ impl Tail {
         };
         let shared = &*self.cache.0;
         written.shrink_to(shared.max_partition_bytes);
-        let mut order = lock(&shared.order);
+        let mut order = shared.order.lock();
         self.change(&mut order, |held, next_turn| {
             let (added, start) = (written.cost(), written.start_offset());
             let mut freed = 0;
@@ -200,7 +201,7 @@ impl Tail {
     /// Lets go of what lies at or behind `offset`: it is not in the log any more.
     pub(crate) fn forget_from(self: &Arc<Self>, offset: u64) {
         let mut dropped = Vec::new();
-        let mut order = lock(&self.cache.0.order);
+        let mut order = self.cache.0.order.lock();
         self.change(&mut order, |held, _| {
             let mut freed = 0;
             while held.end() > Some(offset) {
@@ -220,7 +221,7 @@ impl Tail {
     /// Lets go of what lies before `offset`: nobody reads it any more.
     pub(crate) fn forget_before(self: &Arc<Self>, offset: u64) {
         let mut dropped = Vec::new();
-        let mut order = lock(&self.cache.0.order);
+        let mut order = self.cache.0.order.lock();
         self.change(&mut order, |held, _| {
             let mut freed = 0;
             while let Some((_, oldest)) = held.appends.front_mut() {
@@ -242,7 +243,7 @@ impl Tail {
         order: &mut Order,
         change: impl FnOnce(&mut Held, u64) -> (usize, usize),
     ) {
-        let mut held = lock(&self.held);
+        let mut held = self.held.lock();
         if let Some(turn) = held.turn() {
             order.oldest.remove(&turn);
         }
@@ -256,7 +257,7 @@ impl Tail {
 
     /// The first offset that is held; `None` if nothing is.
     pub(crate) fn start(&self) -> Option<u64> {
-        lock(&self.held).start()
+        self.held.lock().start()
     }
 
     /// Adds the frames from the one that holds `offset` on that begin below `end`, as far as there is
@@ -268,7 +269,7 @@ impl Tail {
         left: &mut usize,
         frames: &mut Vec<StoredFrame>,
     ) -> bool {
-        let held = lock(&self.held);
+        let held = self.held.lock();
         let covers = held.start().is_some_and(|start| start <= offset)
             && held.end().is_some_and(|end| end > offset);
         if !covers {
@@ -299,8 +300,8 @@ impl Tail {
 
 impl Drop for Tail {
     fn drop(&mut self) {
-        let held = std::mem::take(&mut *lock(&self.held));
-        let mut order = lock(&self.cache.0.order);
+        let held = std::mem::take(&mut *self.held.lock());
+        let mut order = self.cache.0.order.lock();
         order.bytes -= held.bytes;
         if let Some(turn) = held.turn() {
             order.oldest.remove(&turn);
@@ -355,7 +356,7 @@ mod tests {
         let mut bytes = 0;
         let mut turns = Vec::new();
         for (tail, end) in tails.iter().zip(ends) {
-            let held = lock(&tail.held);
+            let held = tail.held.lock();
             let mut next = held.start().unwrap_or(*end);
             for (_, written) in &held.appends {
                 assert_eq!(written.start_offset(), Some(next));
@@ -369,7 +370,7 @@ mod tests {
             bytes += own;
         }
         turns.sort_unstable();
-        let order = lock(&cache.0.order);
+        let order = cache.0.order.lock();
         assert_eq!(order.bytes, bytes);
         assert!(bytes <= cache.max_bytes());
         let listed: Vec<_> = order.oldest.keys().copied().collect();
@@ -398,7 +399,7 @@ mod tests {
                     Step::ForgetBefore(t, back) => {
                         let start = ends[t].saturating_sub(back);
                         tails[t].forget_before(start);
-                        let held = lock(&tails[t].held);
+                        let held = tails[t].held.lock();
                         prop_assert!(held.appends.iter().all(|(_, written)| written.end_offset() > Some(start)));
                     }
                     Step::Reopen(t) => tails[t] = Tail::new(cache.clone()),

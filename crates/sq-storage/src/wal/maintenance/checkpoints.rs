@@ -13,7 +13,7 @@ use crate::wal::format::scan::{Expected, Found, Walk, Window, frame_at};
 use crate::wal::format::snapshot::{self, StateSnapshot};
 use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN};
 use crate::wal::state::checkpoints::Reached;
-use crate::wal::state::{Segment, dir, lock};
+use crate::wal::state::{Segment, dir};
 
 impl Segment {
     /// It is durable up to `extent`, where a recovery point is wanted. Whether that has to be said to
@@ -27,13 +27,13 @@ impl Segment {
             times,
             sidecar,
         };
-        lock(&self.points.due).replace(reached).is_none()
+        self.points.due.lock().replace(reached).is_none()
     }
 }
 
 /// Writes the recovery point that a segment waits for. The next one makes good for one that fails.
 pub(crate) async fn write<F: FileSystem>(fs: &F, segment: &Segment) {
-    let due = lock(&segment.points.due).take();
+    let due = segment.points.due.lock().take();
     let Some(reached) = due else { return };
     let written = async {
         let file = segment.open_read_only(fs).await?;

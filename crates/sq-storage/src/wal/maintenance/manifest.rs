@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use parking_lot::Mutex;
 use sq_sim::FileSystem;
 
 use super::removal::{DeleteQueue, is_shared};
@@ -170,7 +171,7 @@ impl Rewrite {
     }
 
     async fn finish(&mut self) -> Written {
-        let work = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let work = self.0.get_mut();
         work.as_mut().await
     }
 }

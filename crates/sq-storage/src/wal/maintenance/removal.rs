@@ -7,9 +7,10 @@
 use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sq_sim::{Clock, FileHandle, FileSystem, Instant};
 
 use crate::error::{Error, Result};
@@ -18,7 +19,7 @@ use crate::wal::format::snapshot;
 use crate::wal::manifest::{ManifestContent, ManifestEntry};
 use crate::wal::prealloc::recycle::{self, Offer, RecyclePool, Spare};
 use crate::wal::segment::SegmentName;
-use crate::wal::state::{Segment, lock};
+use crate::wal::state::Segment;
 
 /// How much of a file is freed at a time, in bytes.
 const STEP_BYTES: u64 = 1 << 20;
@@ -159,7 +160,7 @@ impl DeleteQueue {
             pool,
         };
         {
-            let mut state = lock(&deletes.state);
+            let mut state = deletes.state.lock();
             state.names = removed.iter().map(|e| e.name).collect();
             state.ids = removed.iter().map(|e| e.id).collect();
             let pending = |(path, id): &(PathBuf, Option<u64>)| PendingDelete {
@@ -181,24 +182,24 @@ impl DeleteQueue {
 
     /// Whether the log ever gave this name away.
     pub(crate) fn knows(&self, name: SegmentName) -> bool {
-        lock(&self.state).names.contains(&name)
+        self.state.lock().names.contains(&name)
     }
 
     /// Whether a segment had this id whose file may still be there.
     pub(crate) fn knows_id(&self, id: u64) -> bool {
-        lock(&self.state).ids.contains(&id)
+        self.state.lock().ids.contains(&id)
     }
 
     /// Whether the manifest has a segment with this id as removed, or will have.
     pub(crate) fn has_removed(&self, id: u64) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let is_waiting = || state.waiting.iter().any(|c| c.id == Some(id));
         state.gone.contains(&id) || state.leaving.contains(&id) || is_waiting()
     }
 
     /// Notes names and ids that are not to be used again.
     pub(crate) fn reserve(&self, removed: &[ManifestEntry]) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.names.extend(removed.iter().map(|e| e.name));
         state.ids.extend(removed.iter().map(|e| e.id));
     }
@@ -207,24 +208,24 @@ impl DeleteQueue {
     pub(crate) fn mark_removed(&self, removed: &[ManifestEntry]) {
         self.reserve(removed);
         let ids = removed.iter().map(|e| e.id);
-        lock(&self.state).leaving.extend(ids);
+        self.state.lock().leaving.extend(ids);
     }
 
     /// Notes ids that are not to be used again.
     pub(crate) fn reserve_ids(&self, ids: impl Iterator<Item = u64>) {
-        lock(&self.state).ids.extend(ids);
+        self.state.lock().ids.extend(ids);
     }
 
     /// Takes out of a list the segments whose files are gone.
     pub(crate) fn retain_undeleted(&self, removed: &mut Vec<ManifestEntry>) {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         removed.retain(|e| !state.gone.contains(&e.id));
     }
 
     /// The manifest durably says that these are removed: their files may go.
     pub(crate) fn schedule_deletes(&self, dir: &Path, manifest: &ManifestContent) {
         let (removed, last) = (&manifest.removed, manifest.last_purged());
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let waiting: HashSet<_> = state.waiting.iter().filter_map(|c| c.id).collect();
         for entry in removed {
             if !waiting.contains(&entry.id) && !state.gone.contains(&entry.id) {
@@ -248,7 +249,7 @@ impl DeleteQueue {
 
     /// Nothing more is removed from now on. The next opening finds what is left.
     pub(crate) fn end(&self) {
-        lock(&self.state).has_ended = true;
+        self.state.lock().has_ended = true;
         while let Some(spare) = self.pool.take() {
             drop(spare);
         }
@@ -262,7 +263,7 @@ impl DeleteQueue {
 
     /// How long to pause where so many of those that wait are removed already; `None` to stop.
     fn pause(&self, removed: usize) -> Option<Duration> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let left = state.waiting.len().saturating_sub(removed);
         let pause = if state.is_urgent {
             LEAST_PAUSE
@@ -273,11 +274,11 @@ impl DeleteQueue {
     }
 
     fn has_ended(&self) -> bool {
-        lock(&self.state).has_ended
+        self.state.lock().has_ended
     }
 
     fn is_pending(&self, now: Instant) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         !state.has_ended && (!state.waiting.is_empty() || self.pool.is_overdue(now))
     }
 
@@ -303,7 +304,7 @@ impl DeleteQueue {
 
     /// The disk is full: there is to be no spare for now, and what can be removed is wanted soon.
     pub(crate) fn give_up_spares(&self) {
-        lock(&self.state).is_urgent = true;
+        self.state.lock().is_urgent = true;
         self.pool.give_up();
         while let Some(spare) = self.take_spare() {
             drop(spare);
@@ -321,11 +322,11 @@ impl DeleteQueue {
     fn discard(&self, path: PathBuf) {
         let (id, keeps) = (None, None);
         let pending = PendingDelete { path, id, keeps };
-        lock(&self.state).waiting.push_back(pending);
+        self.state.lock().waiting.push_back(pending);
     }
 
     fn nth(&self, n: usize) -> Option<PendingDelete> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let waiting = (!state.has_ended).then_some(&state.waiting)?;
         waiting.get(n).cloned()
     }
@@ -333,7 +334,7 @@ impl DeleteQueue {
     /// Notes that files are durably gone.
     fn settle(&self, removed: &[PendingDelete]) {
         let settled: HashSet<_> = removed.iter().map(|c| (&c.path, c.id)).collect();
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state
             .waiting
             .retain(|c| !settled.contains(&(&c.path, c.id)));
@@ -371,7 +372,7 @@ impl DeleteQueue {
 
     /// The name of a file that was put aside is durable: it can be used.
     fn add_to_pool(&self, spare: Spare) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if !state.has_ended {
             state.waiting.retain(|c| c.path != spare.path);
             self.pool.put(spare);

@@ -4,11 +4,12 @@ use std::io;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sq_sim::{Clock, DurableWriteError, FileHandle, FileSystem, Instant};
 
 use crate::TopicName;
@@ -18,7 +19,7 @@ use crate::wal::format::index::{Index, checksum};
 use crate::wal::format::scan::{Run, Runs, Scope, walk_runs};
 use crate::wal::reader::LogReader;
 use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
-use crate::wal::state::{Segment, dir, lock};
+use crate::wal::state::{Segment, dir};
 
 /// Something that a check found. Nothing was changed by it, and what is around it can be read.
 #[derive(Debug)]
@@ -259,7 +260,10 @@ struct Pace {
 
 impl Pace {
     async fn wait(&self) {
-        let left = lock(&self.ready_at).saturating_duration_since(self.clock.now());
+        let left = self
+            .ready_at
+            .lock()
+            .saturating_duration_since(self.clock.now());
         if !left.is_zero() {
             self.clock.sleep(left).await;
         }
@@ -268,7 +272,7 @@ impl Pace {
     fn took(&self, bytes: usize) {
         let nanos = bytes as u128 * 1_000_000_000 / u128::from(self.bytes_per_second.get());
         let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        let mut ready_at = lock(&self.ready_at);
+        let mut ready_at = self.ready_at.lock();
         *ready_at = (*ready_at).max(self.clock.now()) + cost;
     }
 }

@@ -14,17 +14,18 @@ use std::collections::{HashMap, VecDeque};
 use std::ffi::OsStr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sq_sim::Instant;
 
 use crate::frame::FRAME_HEADER_LEN;
 use crate::reserve::Reserve;
 use crate::wal::budget::{BudgetPermit, Spares};
 use crate::wal::config::WalConfig;
+use crate::wal::state::Segment;
 use crate::wal::state::reuse::ReuseFlag;
-use crate::wal::state::{Segment, lock};
 
 /// How long a spare is kept, and how long after a preparation another one is expected. A log that takes
 /// longer over a segment gains little by a spare, and an idle one nothing.
@@ -102,12 +103,12 @@ impl RecyclePool {
             reuse: Arc::clone(&segment.reuse),
             bytes: segment.extent().bytes,
         };
-        lock(&self.state).offers.insert(segment.id, offer);
+        self.state.lock().offers.insert(segment.id, offer);
     }
 
     /// A successor is prepared: before long, another will be.
     pub(crate) fn want(&self, now: Instant) {
-        let wanted_at = &mut lock(&self.state).wanted_at;
+        let wanted_at = &mut self.state.lock().wanted_at;
         if wanted_at.len() == MAX_SPARES {
             wanted_at.pop_front();
         }
@@ -117,7 +118,7 @@ impl RecyclePool {
     /// Whether the file of a purged segment is to be kept, beside `more` than there are. Asked once: whoever
     /// goes on with a file, and is dropped, leaves it worn.
     pub(crate) fn claim(&self, id: u64, more: usize, now: Instant) -> Option<Offer> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let offer = state.offers.remove(&id)?;
         state.wanted_at.retain(|at| !is_old(*at, now));
         let is_wanted =
@@ -146,24 +147,24 @@ impl RecyclePool {
 
     /// A file is a spare from now on.
     pub(crate) fn put(&self, spare: Spare) {
-        lock(&self.state).spares.push_back(spare);
+        self.state.lock().spares.push_back(spare);
     }
 
     /// Takes a spare, if there is one.
     pub(crate) fn take(&self) -> Option<Spare> {
-        lock(&self.state).spares.pop_front()
+        self.state.lock().spares.pop_front()
     }
 
     /// Whether there is a spare that is better removed.
     pub(crate) fn is_overdue(&self, now: Instant) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let oldest = state.spares.front();
         oldest.is_some_and(|spare| is_old(spare.since, now) || self.is_out_of_space())
     }
 
     /// Expects no preparation for now, and forgets what was purged.
     pub(crate) fn give_up(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.wanted_at.clear();
         state.offers.clear();
     }

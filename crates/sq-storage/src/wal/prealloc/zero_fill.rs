@@ -12,15 +12,16 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sq_sim::{Clock, FileHandle, FileSystem, Instant};
 use tokio::sync::Notify;
 
 use super::tuner::ZeroFillTuner;
 use crate::wal::budget::{BudgetPermit, Zeroing};
-use crate::wal::state::{Segment, lock};
+use crate::wal::state::Segment;
 
 /// Zeros are written and counted in whole pages.
 pub(crate) const PAGE_LEN: u64 = 4096;
@@ -320,14 +321,14 @@ impl ZeroFiller {
     /// A segment is active from now on.
     pub(crate) fn begin(&self, zone: Zone) {
         self.end();
-        let writes = *lock(&self.writes);
-        *lock(&self.zone) = Some(Zone { writes, ..zone });
+        let writes = *self.writes.lock();
+        *self.zone.lock() = Some(Zone { writes, ..zone });
     }
 
     /// No segment is active any more, or none that should be zeroed.
     pub(crate) fn end(&self) {
-        if let Some(zone) = lock(&self.zone).take() {
-            *lock(&self.writes) = zone.writes;
+        if let Some(zone) = self.zone.lock().take() {
+            *self.writes.lock() = zone.writes;
         }
     }
 
@@ -338,7 +339,7 @@ impl ZeroFiller {
 
     /// The file was cut to this length.
     pub(crate) fn cut(&self, length: u64) {
-        if let Some(zone) = &mut *lock(&self.zone) {
+        if let Some(zone) = &mut *self.zone.lock() {
             let length = length - length % PAGE_LEN;
             zone.zeros.end = zone.zeros.end.min(length);
             zone.written = zone.written.min(length);
@@ -351,7 +352,7 @@ impl ZeroFiller {
     pub(crate) async fn make_way(&self, end: u64) -> (bool, bool) {
         loop {
             let settled = self.settled.notified();
-            let (way, is_news) = match &mut *lock(&self.zone) {
+            let (way, is_news) = match &mut *self.zone.lock() {
                 Some(zone) => (zone.reserve(end), zone.is_news()),
                 None => (Way::Free, false),
             };
@@ -365,7 +366,7 @@ impl ZeroFiller {
 
     /// A write took so long, with its sync and what it waited for.
     pub(crate) fn note_write(&self, took: Duration) {
-        if let Some(zone) = &mut *lock(&self.zone)
+        if let Some(zone) = &mut *self.zone.lock()
             && zone.has_large_writes()
             && let Some((len, found_zeros)) = zone.writes.under_way.take()
         {
@@ -375,12 +376,12 @@ impl ZeroFiller {
 
     /// When the next piece is due, if one is wanted.
     pub(crate) fn due_in(&self, now: Instant) -> Option<Duration> {
-        lock(&self.zone).as_ref()?.due_in(now)
+        self.zone.lock().as_ref()?.due_in(now)
     }
 
     /// [`due_in`](Self::due_in) for somebody who is going to wait that long, or for news.
     pub(crate) fn wait_for(&self, now: Instant) -> Option<Duration> {
-        let mut slot = lock(&self.zone);
+        let mut slot = self.zone.lock();
         let zone = slot.as_mut()?;
         zone.told = zone.wanted();
         zone.due_in(now)
@@ -404,7 +405,7 @@ impl ZeroFiller {
     }
 
     fn claim(&self, now: Option<Instant>) -> Option<Piece<'_>> {
-        let mut slot = lock(&self.zone);
+        let mut slot = self.zone.lock();
         let zone = slot.as_mut()?;
         if now.is_some_and(|now| zone.due_in(now).is_none_or(|d| !d.is_zero())) {
             return None;
@@ -430,7 +431,7 @@ impl ZeroFiller {
 
     /// Ends the claim of a segment's piece.
     fn unclaim(&self, segment: &Segment, outcome: impl FnOnce(&mut Zone)) {
-        if let Some(zone) = &mut *lock(&self.zone)
+        if let Some(zone) = &mut *self.zone.lock()
             && zone.segment.id == segment.id
         {
             zone.claimed = None;

@@ -1,7 +1,8 @@
 //! The recovery checkpoint state of an active segment.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
 
 use crate::wal::format::snapshot::StateSnapshot;
 use crate::wal::manifest::SegmentTimes;

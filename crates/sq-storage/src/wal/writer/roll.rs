@@ -1,10 +1,11 @@
 //! From one segment to the next: opening, ending, sealing.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sq_sim::{FileHandle, FileSystem, create_dir_durably};
 
 use super::framed::Framed;
