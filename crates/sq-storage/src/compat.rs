@@ -1,12 +1,16 @@
 //! Aliases that keep the public paths of version 0.1.0 working.
 
 use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use sq_sim::FileSystem;
 
 use crate::log::{AppendHook, AppendThreads, Log, LogConfig, LogWriter};
-use crate::wal::{LogReader, SegmentCache, SegmentIds, TailCache, WalWriter};
+use crate::wal::{
+    LogReader, Maintenance, Preparation, Preparer, Removal, SegmentCache, SegmentIds, TailCache,
+    WalWriter,
+};
 
 pub(crate) mod log {
     pub use crate::log::{AppendHook as Intake, ChecksummedBytes as Summed, LogWriter as Head};
@@ -15,6 +19,39 @@ pub(crate) mod log {
 pub use crate::wal::StateSnapshot as Sidecar;
 
 impl<F: FileSystem> WalWriter<F> {
+    /// Like [`reader`](Self::reader), on `fs`. See [`set_background_fs`](Self::set_background_fs).
+    pub fn reader_through(&self, fs: Arc<F>) -> LogReader<F> {
+        let mut reader = self.reader();
+        reader.fs = fs;
+        reader
+    }
+
+    /// Like [`maintenance`](Self::maintenance), on `fs`. See [`set_background_fs`](Self::set_background_fs).
+    pub fn maintenance_through(&self, fs: Arc<F>) -> Maintenance<F> {
+        let mut maintenance = self.maintenance();
+        maintenance.fs = fs;
+        maintenance
+    }
+
+    /// Like [`removal`](Self::removal), on `fs`. See [`set_background_fs`](Self::set_background_fs).
+    pub fn removal_through(&self, fs: Arc<F>) -> Removal<F> {
+        let mut removal = self.removal();
+        removal.fs = fs;
+        removal
+    }
+
+    /// Like [`preparer`](Self::preparer), on `fs`. See [`set_background_fs`](Self::set_background_fs).
+    pub fn preparer_through(&self, fs: Arc<F>) -> Preparer<F> {
+        let mut preparer = self.preparer();
+        preparer.fs = fs;
+        preparer
+    }
+
+    /// Like [`preparation`](Self::preparation), on `fs`.
+    pub fn preparation_through(&self, id: Option<u64>, fs: Arc<F>) -> Preparation<F> {
+        self.preparer_through(fs).preparation(id)
+    }
+
     /// Former name of [`disable_auto_roll`](Self::disable_auto_roll).
     pub fn take_no_step_alone(&mut self) {
         self.disable_auto_roll();

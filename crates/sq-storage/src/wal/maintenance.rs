@@ -503,7 +503,7 @@ async fn record<F: FileSystem>(
 /// [`is_pending`](Self::is_pending) says so after an append.
 #[derive(Debug)]
 pub struct Maintenance<F: FileSystem> {
-    fs: Arc<F>,
+    pub(crate) fs: Arc<F>,
     backlog: Arc<Backlog>,
     clock: Arc<dyn Clock>,
 }

@@ -53,7 +53,7 @@ pub struct SegmentInfo {
 /// knows the log as that left it.
 #[derive(Debug)]
 pub struct LogReader<F: FileSystem> {
-    fs: Arc<F>,
+    pub(crate) fs: Arc<F>,
     state: Arc<LogState>,
 }
 

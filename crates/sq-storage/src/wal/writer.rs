@@ -57,6 +57,7 @@ const ROLL_PAUSE: Duration = Duration::from_secs(1);
 /// can still be under way: where a file system has threads of its own, such an operation goes on.
 pub struct WalWriter<F: FileSystem> {
     fs: Arc<F>,
+    background_fs: Arc<F>,
     config: WalConfig,
     topic: TopicName,
     partition: u32,
@@ -167,26 +168,24 @@ impl<F: FileSystem> WalWriter<F> {
         &self.report
     }
 
-    /// A reader of this log, which follows what the writer appends.
-    pub fn reader(&self) -> LogReader<F> {
-        LogReader::new(Arc::clone(&self.fs), Arc::clone(&self.state))
+    /// Sets the file system for the readers, maintenance, removal and preparation handles created from
+    /// now on. Use it when the writer's own file system blocks the calling thread.
+    pub fn set_background_fs(&mut self, fs: Arc<F>) {
+        self.background_fs = fs;
     }
 
-    /// [`reader`](Self::reader) that reads through another file system: where the writer's blocks the
-    /// thread it is called on, a reader may need one that does not.
-    pub fn reader_through(&self, fs: Arc<F>) -> LogReader<F> {
-        LogReader::new(fs, Arc::clone(&self.state))
+    /// A reader of this log, which follows what the writer appends.
+    pub fn reader(&self) -> LogReader<F> {
+        LogReader::new(Arc::clone(&self.background_fs), Arc::clone(&self.state))
     }
 
     /// What this writer leaves to be done behind its appends.
     pub fn maintenance(&self) -> Maintenance<F> {
-        self.maintenance_through(Arc::clone(&self.fs))
-    }
-
-    /// [`maintenance`](Self::maintenance) through another file system, as with
-    /// [`reader_through`](Self::reader_through).
-    pub fn maintenance_through(&self, fs: Arc<F>) -> Maintenance<F> {
-        Maintenance::new(fs, Arc::clone(&self.backlog), Arc::clone(&self.clock))
+        Maintenance::new(
+            Arc::clone(&self.background_fs),
+            Arc::clone(&self.backlog),
+            self.clock(),
+        )
     }
 
     /// Has a sidecar written behind the end of each segment from now on, and with each recovery point

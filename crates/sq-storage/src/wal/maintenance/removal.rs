@@ -471,7 +471,7 @@ impl PendingDelete {
 /// has nothing to do from then on: what is left is found when the log is opened next.
 #[derive(Debug)]
 pub struct Removal<F: FileSystem> {
-    fs: Arc<F>,
+    pub(crate) fs: Arc<F>,
     clock: Arc<dyn Clock>,
     dir: PathBuf,
     deletes: Arc<DeleteQueue>,

@@ -111,6 +111,7 @@ impl<F: FileSystem> WalWriter<F> {
             opened_at: clock.now(),
             opened_ms: clock.wall_ms(),
             appended_before_ms,
+            background_fs: Arc::clone(&fs),
             fs,
             config,
             topic,

@@ -8,6 +8,7 @@ use sq_sim::{FileSystem, Instant};
 use super::WalWriter;
 use super::truncate::Uncommitted;
 use crate::error::Result;
+use crate::wal::reader::LogReader;
 use crate::wal::retention::{Candidate, Expiry, Moments, Retention};
 use crate::wal::state::Segment;
 
@@ -82,7 +83,11 @@ impl<F: FileSystem> WalWriter<F> {
     async fn age_of(&self, segment: &Arc<Segment>) -> Option<Duration> {
         let times = match segment.times() {
             Some(times) => times,
-            None => self.reader().times_of(segment).await?,
+            // The writer must not wait for the background thread pool.
+            None => {
+                let reader = LogReader::new(Arc::clone(&self.fs), Arc::clone(&self.state));
+                reader.times_of(segment).await?
+            }
         };
         let now = self.clock.now();
         let since = |then: Instant| now.saturating_duration_since(then);

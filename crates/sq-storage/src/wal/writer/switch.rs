@@ -15,17 +15,11 @@ impl<F: FileSystem> WalWriter<F> {
     /// What it takes to prepare a successor, whose id is drawn unless it is given. An id is used for
     /// one segment only, ever.
     pub fn preparation(&self, id: Option<u64>) -> Preparation<F> {
-        self.preparation_through(id, Arc::clone(&self.fs))
-    }
-
-    /// [`preparation`](Self::preparation) that does its work through another file system, as with
-    /// [`reader_through`](Self::reader_through).
-    pub fn preparation_through(&self, id: Option<u64>, fs: Arc<F>) -> Preparation<F> {
-        self.preparer_through(fs).preparation(id)
+        self.preparer().preparation(id)
     }
 
     /// What prepares successors without the writer, through another file system.
-    pub fn preparer_through(&self, fs: Arc<F>) -> Preparer<F> {
+    pub fn preparer(&self) -> Preparer<F> {
         Preparer {
             dir: self.place.dir.clone(),
             header: self.place.header,
@@ -33,7 +27,7 @@ impl<F: FileSystem> WalWriter<F> {
             zero_ahead_bytes: self.config.zero_ahead_bytes,
             zeroing: self.config.zeroing.clone(),
             segment_ids: self.config.segment_ids.clone(),
-            fs,
+            fs: Arc::clone(&self.background_fs),
             append_fs: Arc::clone(&self.fs),
             backlog: Arc::clone(&self.backlog),
             state: Arc::clone(&self.state),

@@ -237,14 +237,8 @@ impl<F: FileSystem> WalWriter<F> {
     /// What removes the files that a purge or a truncation left. Files that are still there when the
     /// log is opened next are found again.
     pub fn removal(&self) -> Removal<F> {
-        self.removal_through(Arc::clone(&self.fs))
-    }
-
-    /// [`removal`](Self::removal) through another file system, as with
-    /// [`reader_through`](Self::reader_through).
-    pub fn removal_through(&self, fs: Arc<F>) -> Removal<F> {
-        let (clock, dir) = (Arc::clone(&self.clock), self.place.dir.clone());
-        Removal::new(fs, clock, dir, Arc::clone(&self.deletes))
+        let (fs, dir) = (Arc::clone(&self.background_fs), self.place.dir.clone());
+        Removal::new(fs, self.clock(), dir, Arc::clone(&self.deletes))
     }
 
     /// Changes the log, all at once, and what the manifest will say of it.
