@@ -335,7 +335,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
             Driver::Idle(mut flusher) => {
                 if !flusher.is_under_way() {
                     if may_wait {
-                        self.wait_to_fill(&mut flusher);
+                        self.wait_to_fill(&flusher);
                     }
                     let mut front = self.front.lock();
                     let some = flusher.take(&mut front);
@@ -368,21 +368,20 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         drop(front);
         self.room.add_permits(std::mem::take(&mut flusher.freed));
         if is_noted {
-            flusher.fill.note(flusher.entries, queued, self.clock.now());
+            flusher.callers = flusher.entries + queued;
         }
         *driver = Driver::Idle(flusher);
         Poll::Ready(())
     }
 
-    /// Waits a moment for more entries, if that pays.
-    fn wait_to_fill(&self, flusher: &mut Flusher<F, I, H>) {
-        let queued = || self.queued.load(Ordering::Relaxed);
-        let Some(target) = flusher.fill.target(queued()) else {
-            return;
-        };
+    /// Waits up to `fill_wait` for the previous callers to return, so that they share one sync.
+    /// A lone caller never waits.
+    fn wait_to_fill(&self, flusher: &Flusher<F, I, H>) {
         let began = self.clock.now();
         for _ in 0..MOST_LOOKS {
-            if queued() >= target || self.clock.now() - began >= flusher.fill.most() {
+            if self.queued.load(Ordering::Relaxed) >= flusher.callers
+                || self.clock.now() - began >= flusher.fill_wait
+            {
                 break;
             }
             // Others need the processor in order to come.

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sq_sim::FileSystem;
 
 use super::append::Append;
-use super::fill::FillWait;
 use super::hook::{AppendHook, Outcome, Stage};
 use super::queue::{Queued, SubmissionQueue, Work};
 use super::slots::{Answered, SlotId};
@@ -59,11 +59,13 @@ pub(super) struct Flusher<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     pub(super) answers: Vec<(SlotId, Answered<I::Answer>)>,
     /// Permits of the queue's room to give back.
     pub(super) freed: usize,
-    pub(super) fill: FillWait,
+    pub(super) fill_wait: Duration,
+    /// The callers that the last group commit answered or left queued.
+    pub(super) callers: usize,
 }
 
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
-    pub(super) fn new(head: H, hook: I, limits: TurnLimits, fill: FillWait) -> Self {
+    pub(super) fn new(head: H, hook: I, limits: TurnLimits, fill_wait: Duration) -> Self {
         Self {
             head: Some(head),
             hook,
@@ -76,7 +78,8 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
             entries: 0,
             answers: Vec::new(),
             freed: 0,
-            fill,
+            fill_wait,
+            callers: 0,
         }
     }
 

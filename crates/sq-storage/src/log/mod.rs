@@ -68,7 +68,6 @@ mod append;
 mod core;
 mod error;
 mod executor;
-mod fill;
 mod flusher;
 mod hook;
 mod park;
@@ -96,7 +95,6 @@ use self::core::{Core, Size};
 use crate::error::{Error, Result};
 use crate::record::Header;
 use crate::wal::{Batch, LogReader, SyncPolicy, WalWriter};
-use fill::FillWait;
 use flusher::{Flusher, Job, TurnLimits};
 use park::{block_on, block_on_begun};
 use queue::Work;
@@ -257,8 +255,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
             entries: entries as usize,
         };
         let clock = writer.clock();
-        let fill = FillWait::new(config.fill_wait);
-        let flusher = Flusher::new(head, hook, turn, fill);
+        let flusher = Flusher::new(head, hook, turn, config.fill_wait);
         let room = limits.queue_bytes as usize;
         let core = Core::new(flusher, room, config.executor, clock);
         Self {
