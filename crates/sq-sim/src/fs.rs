@@ -133,6 +133,12 @@ pub trait FileSystem: Debug + Send + Sync + 'static {
         let _ = path;
         Ok(PathInfo::default())
     }
+
+    /// Returns the total and the available bytes of the volume that holds `path`, if known.
+    async fn disk_space(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
+        let _ = path;
+        Ok(None)
+    }
 }
 
 /// An exclusive lock on a file, held until dropped. See [`FileSystem::lock`].

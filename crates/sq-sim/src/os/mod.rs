@@ -201,6 +201,16 @@ impl FileSystem for OsFileSystem {
         .await
     }
 
+    async fn disk_space(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
+        self.at_path(path, |path| {
+            let volume =
+                rustix::fs::statvfs(path).map_err(|e| name_path("stat", path, e.into()))?;
+            let bytes = |blocks| volume.f_frsize.saturating_mul(blocks);
+            Ok(Some((bytes(volume.f_blocks), bytes(volume.f_bavail))))
+        })
+        .await
+    }
+
     async fn path_info(&self, path: &Path) -> io::Result<PathInfo> {
         self.at_path(path, |path| {
             calls::path_info(path).map_err(|e| name_path("stat", path, e))
