@@ -78,7 +78,7 @@ impl<A> Slots<A> {
         match (std::mem::replace(slot, next), &*slot) {
             (Slot::Waiting(waker), _) => return waker,
             (Slot::Abandoned, Slot::Answered(_)) | (Slot::Answered(_), Slot::Abandoned) => {
-                drop(self.slots.remove(id))
+                self.slots.remove(id);
             }
             _ => {}
         }

@@ -24,7 +24,7 @@ use crate::frame::FrameHeader;
 
 /// One segment as readers see it.
 #[derive(Debug)]
-pub(super) struct Segment {
+pub(crate) struct Segment {
     pub(super) id: u64,
     pub(super) ordinal: u32,
     pub(super) name: SegmentName,

@@ -17,6 +17,7 @@ use crate::wal::format::companion::Companion;
 use crate::wal::format::index::Subject;
 use crate::wal::format::scan::{Seen, Walk, Window};
 use crate::wal::format::snapshot::{self, RecoveryVisitor, StateSnapshot};
+use crate::wal::format::stored_frame::StoredFrame;
 use crate::wal::manifest::{ManifestContent, ManifestEntry};
 use crate::wal::recovery::{Candidate, LogLocation, Resumed};
 use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
@@ -183,7 +184,7 @@ impl<'v> Replay<'v> {
         live.last = Some((name, seen.header.segment_id));
         live.end = seen.header.end_offset();
         if is_wanted(seen.header, live.from, log_start) {
-            let frame = crate::wal::StoredFrame::new(seen.header, seen.body().into());
+            let frame = StoredFrame::new(seen.header, seen.body().into());
             self.visitor.frame(&frame);
         }
     }

@@ -25,7 +25,7 @@ use crate::wal::maintenance::removal::{
 };
 use crate::wal::maintenance::{Backlog, MaintenanceJob};
 use crate::wal::prealloc::zero_fill::{PAGE_LEN, whole_pages};
-use crate::wal::segment::{SegmentHeader, prepared_id, prepared_name};
+use crate::wal::segment::{SegmentHeader, prepared_name};
 use crate::wal::state::LogState;
 
 /// A whole page is written, so that the first frame, which shares it, need not read it back: it is in the
@@ -41,19 +41,19 @@ const PIECE_LEN: u64 = 256 << 10;
 /// What prepares the successors of one log's segments, for somebody who does not have the writer.
 #[derive(Debug)]
 pub struct Preparer<F: FileSystem> {
-    pub(crate) dir: PathBuf,
-    pub(crate) header: SegmentHeader,
-    pub(crate) length: u64,
-    pub(crate) zero_ahead_bytes: u64,
-    pub(crate) zeroing: Zeroing,
-    pub(crate) segment_ids: SegmentIds,
+    pub(super) dir: PathBuf,
+    pub(super) header: SegmentHeader,
+    pub(super) length: u64,
+    pub(super) zero_ahead_bytes: u64,
+    pub(super) zeroing: Zeroing,
+    pub(super) segment_ids: SegmentIds,
     pub(crate) fs: Arc<F>,
-    pub(crate) append_fs: Arc<F>,
-    pub(crate) backlog: Arc<Backlog>,
-    pub(crate) state: Arc<LogState>,
-    pub(crate) reserve: Option<Reserve>,
-    pub(crate) deletes: Arc<DeleteQueue>,
-    pub(crate) clock: Arc<dyn Clock>,
+    pub(super) append_fs: Arc<F>,
+    pub(super) backlog: Arc<Backlog>,
+    pub(super) state: Arc<LogState>,
+    pub(super) reserve: Option<Reserve>,
+    pub(super) deletes: Arc<DeleteQueue>,
+    pub(super) clock: Arc<dyn Clock>,
 }
 
 impl<F: FileSystem> Preparer<F> {
@@ -98,34 +98,34 @@ pub trait Pace: fmt::Debug + Send + Sync {
 #[derive(Debug)]
 #[must_use = "nothing is prepared until it is run"]
 pub struct Preparation<F: FileSystem> {
-    pub(crate) id: u64,
-    pub(crate) dir: PathBuf,
-    pub(crate) header: SegmentHeader,
+    pub(super) id: u64,
+    pub(super) dir: PathBuf,
+    pub(super) header: SegmentHeader,
     /// The bytes to allocate.
-    pub(crate) length: u64,
+    pub(super) length: u64,
     /// What to zero of it, on the budget.
-    pub(crate) zeroed: BudgetPermit,
+    pub(super) zeroed: BudgetPermit,
     /// Through which the work is done.
-    pub(crate) fs: Arc<F>,
+    pub(super) fs: Arc<F>,
     /// Through which the writer writes.
-    pub(crate) append_fs: Arc<F>,
-    pub(crate) backlog: Arc<Backlog>,
+    pub(super) append_fs: Arc<F>,
+    pub(super) backlog: Arc<Backlog>,
     /// Room that is no successor's.
-    pub(crate) reserve: Option<Reserve>,
+    pub(super) reserve: Option<Reserve>,
     /// Whether a segment has the id, or had it, or another preparation.
-    pub(crate) is_taken: bool,
+    pub(super) is_taken: bool,
     /// Where there may be a file to use again.
-    pub(crate) deletes: Arc<DeleteQueue>,
+    pub(super) deletes: Arc<DeleteQueue>,
     /// `None`: all of it in one go.
-    pub(crate) pace: Option<Arc<dyn Pace>>,
+    pub(super) pace: Option<Arc<dyn Pace>>,
 }
 
 /// What a segment has to know of the file that was prepared for it.
-pub(crate) struct Origin {
-    pub(crate) path: PathBuf,
-    pub(crate) zeroed: BudgetPermit,
+pub(super) struct Origin {
+    pub(super) path: PathBuf,
+    pub(super) zeroed: BudgetPermit,
     /// How much of the file was written when it was another segment's, if it was.
-    pub(crate) recycled: Option<u64>,
+    pub(super) recycled: Option<u64>,
 }
 
 /// A prepared file, and how much of it was written when it was another segment's.
@@ -137,8 +137,8 @@ type Made = (Box<dyn FileHandle>, Option<u64>);
 /// next opening.
 #[derive(Debug)]
 pub struct Prepared<F: FileSystem> {
-    pub(crate) id: u64,
-    pub(crate) file: Option<Box<dyn FileHandle>>,
+    pub(super) id: u64,
+    pub(super) file: Option<Box<dyn FileHandle>>,
     zeroed: BudgetPermit,
     /// How much of the file was written when it was another segment's, if it was.
     recycled: Option<u64>,
@@ -353,12 +353,12 @@ impl<F: FileSystem> Prepared<F> {
     }
 
     /// Whether it was prepared for the writer that has this backlog.
-    pub(crate) fn is_for(&self, backlog: &Arc<Backlog>) -> bool {
+    pub(super) fn is_for(&self, backlog: &Arc<Backlog>) -> bool {
         Arc::ptr_eq(&self.backlog, backlog)
     }
 
     /// The file, and where it comes from, to be a segment from now on.
-    pub(crate) fn into_segment(mut self) -> Option<(Box<dyn FileHandle>, Origin)> {
+    pub(super) fn into_segment(mut self) -> Option<(Box<dyn FileHandle>, Origin)> {
         let file = self.file.take()?;
         let origin = Origin {
             path: self.path.take()?,

@@ -81,13 +81,13 @@ impl<F: FileSystem> WalWriter<F> {
 
     /// The age of a segment's newest record; `None` where its file does not tell.
     async fn age_of(&self, segment: &Arc<Segment>) -> Option<Duration> {
-        let times = match segment.times() {
-            Some(times) => times,
+        let times = if let Some(times) = segment.times() {
+            times
+        } else {
             // The writer must not wait for the background thread pool.
-            None => {
-                let reader = LogReader::new(Arc::clone(&self.fs), Arc::clone(&self.state));
-                reader.times_of(segment).await?
-            }
+
+            let reader = LogReader::new(Arc::clone(&self.fs), Arc::clone(&self.state));
+            reader.times_of(segment).await?
         };
         let now = self.clock.now();
         let since = |then: Instant| now.saturating_duration_since(then);

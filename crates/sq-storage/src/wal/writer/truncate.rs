@@ -18,7 +18,7 @@ use crate::wal::state::Segment;
 
 /// What the manifest may not say yet of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Uncommitted {
+pub(super) enum Uncommitted {
     Nothing,
     /// Segments that are gone.
     Removals,
@@ -222,7 +222,7 @@ impl<F: FileSystem> WalWriter<F> {
     }
 
     /// Whether segments are listed that took appends when all of them was let go of, and take none now.
-    pub(crate) fn has_leftovers(&self) -> bool {
+    pub(super) fn has_leftovers(&self) -> bool {
         let start = self.state.start();
         let segments = self.state.segments();
         segments
@@ -282,7 +282,7 @@ impl<F: FileSystem> WalWriter<F> {
     }
 
     /// Does what is left to be done, so that nothing of it is about a segment that goes.
-    pub(crate) async fn do_all_chores(&self) -> Result<()> {
+    pub(super) async fn do_all_chores(&self) -> Result<()> {
         let done = self.backlog.run(&self.fs).await;
         match (done, &self.config.reserve) {
             (Err(Error::Io { source, .. }), Some(reserve))
@@ -295,7 +295,7 @@ impl<F: FileSystem> WalWriter<F> {
     }
 
     /// Makes durable what [`apply`](Self::apply) did, if that has not been done yet.
-    pub(crate) async fn commit(&mut self) -> Result<()> {
+    pub(super) async fn commit(&mut self) -> Result<()> {
         let mut manifest = self.backlog.manifest().await;
         let mut committed = manifest.commit(&self.fs).await;
         if let (Err(e), Some(reserve)) = (&committed, &self.config.reserve)
