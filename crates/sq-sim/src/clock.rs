@@ -1,4 +1,4 @@
-//! Time as a trait.
+//! The clock trait and the system clock.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 pub use tokio::time::Instant;
 
-/// Where a component takes its time from.
+/// A source of time.
 ///
-/// Durations are measured on [`Clock::now`], which never runs backwards; [`Clock::wall_ms`] is for
-/// what is stored or shown, and may jump in both directions.
+/// Measure durations with the monotonic [`Clock::now`]. [`Clock::wall_ms`] is for stored or displayed
+/// times, and may jump in either direction.
 #[async_trait]
 pub trait Clock: Debug + Send + Sync + 'static {
     /// The monotonic clock.
@@ -22,9 +22,7 @@ pub trait Clock: Debug + Send + Sync + 'static {
     async fn sleep(&self, duration: Duration);
 }
 
-/// The machine's own clocks.
-///
-/// The monotonic one is tokio's, so that a test under `tokio::time::pause` advances it too.
+/// The system clock. Its monotonic time is tokio's, so it follows `tokio::time::pause`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 

@@ -1,18 +1,16 @@
-//! Making a directory that is still there after a power loss.
+//! Durable directory creation.
 
 use std::io;
 use std::path::Path;
 
 use crate::fs::FileSystem;
 
-/// Creates a directory and its missing parents so that the names that lead to it are durable.
+/// Durably creates a directory and its missing parents.
 ///
-/// Each level is synced into the one above it before the next is created, so that a directory that
-/// exists has durable names above its own, however often creating it was cut short.
+/// Each level is synced before the next is created, so an interrupted call is safe to repeat.
 ///
 /// # Errors
-/// The file system's. A directory above an existing one that may not be opened is left alone: who
-/// made it had to sync it.
+/// Any I/O error, except a lack of permission to sync the parent of an existing directory.
 pub async fn create_dir_durably<F: FileSystem + ?Sized>(fs: &F, dir: &Path) -> io::Result<()> {
     let mut missing = Vec::new();
     let mut level = dir;

@@ -1,14 +1,14 @@
-//! Errors that name the path they are about.
+//! I/O errors with their operation and path.
 
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// What an operation on a path failed with. It is the inner error of the `io::Error` that both file
-/// systems return, whose kind is the operating system's.
+/// The inner error of the `io::Error`s that both file systems return. The outer error keeps the original
+/// kind.
 #[derive(Debug)]
 pub struct PathError {
-    /// What was tried, such as `write`.
+    /// The operation, such as `write`.
     pub operation: &'static str,
     /// The path that was given, or the one the handle was opened with.
     pub path: PathBuf,
@@ -47,9 +47,7 @@ pub(crate) fn name_path(operation: &'static str, path: &Path, source: io::Error)
     )
 }
 
-/// The operating system's number of an error, also of one that names its path.
-///
-/// `io::Error::raw_os_error` gives none for an error that wraps another.
+/// Returns the OS error number. Unlike `io::Error::raw_os_error`, it looks inside a [`PathError`].
 pub fn os_error_number(error: &io::Error) -> Option<i32> {
     error.raw_os_error().or_else(|| {
         let inner = error.get_ref()?.downcast_ref::<PathError>()?;
@@ -57,8 +55,7 @@ pub fn os_error_number(error: &io::Error) -> Option<i32> {
     })
 }
 
-/// Whether an operation failed because the process (EMFILE) or the system (ENFILE) has as many files open
-/// as it may have: open(2). Nothing was done then, and it works again once others are closed.
+/// Whether the process (EMFILE) or system (ENFILE) open file limit was reached.
 pub fn is_out_of_handles(error: &io::Error) -> bool {
     let number = os_error_number(error);
     [rustix::io::Errno::MFILE, rustix::io::Errno::NFILE]

@@ -1,4 +1,4 @@
-//! The file system as a trait: positional, asynchronous, and explicit about what is durable.
+//! Async, positional file system traits with explicit durability.
 
 use std::ffi::OsString;
 use std::fmt::Debug;
@@ -9,7 +9,7 @@ use std::path::Path;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-/// What an entry of a directory is.
+/// The type of a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EntryKind {
     /// A regular file.
@@ -25,7 +25,7 @@ pub enum EntryKind {
 pub struct DirEntry {
     /// The entry's name, without its directory.
     pub name: OsString,
-    /// What it is.
+    /// The type of a directory entry.
     pub kind: EntryKind,
     /// A file's length in bytes; 0 for anything else.
     pub len: u64,
@@ -147,8 +147,7 @@ pub trait FileLock: Debug + Send + Sync {}
 /// A range of a file that is read ahead. See [`FileHandle::read_ahead`].
 #[async_trait]
 pub trait ReadAhead: Debug + Send {
-    /// The next piece: as long as was asked for but at the end of the range or of the file, and empty
-    /// behind it. After an error there is no more.
+    /// Returns the next chunk. The last one may be short; after it, or after an error, chunks are empty.
     async fn next(&mut self) -> io::Result<Bytes>;
 }
 
@@ -162,30 +161,27 @@ pub trait ReadAhead: Debug + Send {
     reason = "a length that can fail; nobody asks for emptiness"
 )]
 pub trait FileHandle: Debug + Send + Sync {
-    /// Reads up to `len` bytes; fewer only at the end of the file, none beyond it.
-    ///
-    /// What it allocates is bounded by what the file holds behind `offset`.
+    /// Reads `len` bytes, or fewer at the end of the file. Allocates no more than the file holds after
+    /// `offset`.
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes>;
 
-    /// Reads a range from its start to its end in pieces of `piece_len`, the next ones while the caller
-    /// looks at the one before. `None` where that would gain nothing.
+    /// Reads a range in chunks of `piece_len`, prefetching the next ones. Returns `None` if that would
+    /// not help.
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {
         let _ = (range, piece_len);
         None
     }
 
-    /// Writes all of `data`, one buffer behind the other, growing the file where needed.
-    ///
-    /// On an error a prefix of the data may have been written.
+    /// Writes all buffers consecutively, extending the file if needed. On an error, a prefix may have
+    /// been written.
     async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()>;
 
     /// [`write_at`](Self::write_at) and then [`sync_data`](Self::sync_data), as one call.
     async fn write_and_sync_at(&self, offset: u64, data: &[Bytes])
     -> Result<(), DurableWriteError>;
 
-    /// Says that the next [`write_and_sync_at`](Self::write_and_sync_at) is going to be at `offset`, and
-    /// what its page of the file holds in front of that, so that it finds done what a first write would
-    /// have to do. A hint: nothing is written, and whoever gives none gets the same bytes.
+    /// Hints that the next [`write_and_sync_at`](Self::write_and_sync_at) starts at `offset`, in a page
+    /// that begins with `before`. Writes nothing, but lets the handle do its setup early.
     async fn expect_write_at(&self, offset: u64, before: Bytes) {
         let _ = (offset, before);
     }
@@ -196,13 +192,12 @@ pub trait FileHandle: Debug + Send + Sync {
     /// Makes the file's bytes and all its metadata durable (`fsync`).
     async fn sync_all(&self) -> io::Result<()>;
 
-    /// Reserves space for a range, growing the file with zeros where it is shorter.
-    ///
-    /// On an error a part may have been reserved, and the file be as long as that (ext4).
+    /// Allocates space for a range, extending the file with zeros. On an error, the file may be partly
+    /// extended (ext4). Without `fallocate`, the range may stay sparse.
     async fn allocate(&self, offset: u64, len: u64) -> io::Result<()>;
 
-    /// Overwrites a range with zeros that are really written, past the page cache where the system
-    /// can, growing the file where needed. Not durable until synced.
+    /// Writes zeros over a range, with direct I/O if possible, extending the file if needed. Does not
+    /// sync.
     async fn zero_range(&self, offset: u64, len: u64) -> io::Result<()>;
 
     /// The file's length in bytes.
@@ -213,6 +208,6 @@ pub trait FileHandle: Debug + Send + Sync {
         Ok(None)
     }
 
-    /// Cuts the file, or grows it with zeros.
+    /// Truncates the file, or extends it with zeros.
     async fn set_len(&self, len: u64) -> io::Result<()>;
 }

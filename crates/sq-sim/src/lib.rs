@@ -1,20 +1,16 @@
-//! The file system and the clock as traits, with twins that tests rule.
+//! File system and clock traits, with real and simulated implementations.
 //!
-//! A log that promises that nothing acknowledged is lost has to be tested against what loses data:
-//! power cuts, full disks, syncs that fail, directories that forget. Here are the traits through
-//! which it meets the machine ([`FileSystem`], [`FileHandle`], [`Clock`]), what implements them on a
-//! real one ([`OsFileSystem`], [`SystemClock`]), and what implements them in a test:
-//! [`InMemoryFileSystem`] does to its user what disks and kernels do, by schedule and by seed, and a
-//! [`VirtualClock`] stands still until it is moved.
+//! Code written against [`FileSystem`], [`FileHandle`] and [`Clock`] runs on [`OsFileSystem`] and
+//! [`SystemClock`] in production. In tests, [`InMemoryFileSystem`] injects seeded power losses, full
+//! disks and failed syncs, and a [`VirtualClock`] advances only on request.
 //!
-//! It knows nothing of logs or of Kafka. It is not a simulator of networks or of scheduling (run the
-//! code under test on one thread for that, under turmoil for a cluster), not a model of any one file
-//! system (it takes from each what hurts), and not a measure of speed.
+//! The simulation combines the worst behaviors of several file systems. It does not model networks,
+//! scheduling or performance: run the code on one thread, and under turmoil for a cluster.
 //!
 //! # Example
 //!
-//! A program writes a file beside the old one and renames it. It syncs the bytes but not the
-//! directory, so a power loss may bring the old file back; never half of one.
+//! This example replaces a file but does not sync the directory. A power loss may restore the old file,
+//! but never a partial one.
 //!
 //! ```
 //! use bytes::Bytes;
@@ -40,75 +36,64 @@
 //! # });
 //! ```
 //!
-//! # What is durable
+//! # Durability
 //!
-//! | | in the page cache | on the disk |
+//! | Change | Visible | Durable |
 //! |---|---|---|
-//! | bytes and length of a file | once written | once the file is synced |
-//! | a name: created, renamed, removed | at once | once `sync_dir` of its directory (of a rename: the new name's) |
+//! | File data and length | when written | after the file is synced |
+//! | Create, rename, remove | at once | after `sync_dir` (for a rename, of the target directory) |
 //!
-//! `close` makes nothing durable, and a sync of a file doesn't make its name durable. Real file
-//! systems are often kinder (ext4 logs a new file's name with its `fsync`); a program that relies on
-//! it is not portable, and POSIX promises none of it. A rename is one change: after a power loss the
-//! file has its old name or its new one. Changes of different names are independent, and a change
-//! that builds on a lost one is lost.
+//! Closing a file syncs nothing, and syncing a file does not sync its name. Some file systems do more,
+//! but POSIX does not require it. A rename is atomic. Changes to different names are independent, and a
+//! change that depends on a lost one is lost too.
 //!
-//! **Power-safe overwrite is assumed**, as `SQLite` names it ([psow]): writing some bytes of a sector
-//! puts no other byte of it at risk: drives finish the sector that they are writing. The
-//! model goes a little further: at risk are only the bytes to which an un-synced write gave a *new*
-//! value, as a sector that is overwritten with what it holds is the same whether the write took
-//! place or not. Frames share sectors, and opening a log rewrites frames in place; on a drive that
-//! breaks this, both could harm what was acknowledged long ago. The same holds for a sync that
-//! fails.
-//!
-//! [psow]: https://www.sqlite.org/psow.html
+//! The model assumes [power-safe overwrite](https://www.sqlite.org/psow.html): a power loss or failed
+//! sync affects only bytes that an unsynced write *changed*. Frames share sectors and recovery rewrites
+//! them in place, so a drive that violates this could damage acknowledged records.
 //!
 //! # Faults
 //!
-//! *Survivable* says whether a log on one disk can keep what it acknowledged and go on. Where it
-//! can't, it can notice: *detectable*.
+//! A fault is *survivable* if a log on one disk can keep its acknowledged records and continue.
 //!
-//! | fault | stands for | survivable |
+//! | Fault | Models | Survivable |
 //! |---|---|---|
-//! | [`power_loss`] with [`Keep::None`] | a power cut before any write-back | yes |
-//! | [`Keep::All`] | one after the kernel's own write-back: un-acknowledged data that is there | yes |
-//! | [`Keep::Prefix`] | ordered write-back, cut anywhere | yes |
-//! | [`Keep::Sectors`], [`SectorFate`] | unordered write-back: sectors old, new, from between, zeroed (unwritten extents), garbage (blocks allocated and not written) or torn | yes |
-//! | [`LengthFate`] | delayed allocation: a length without its data, data without its length | yes |
-//! | [`EntryFate`] | directory changes that no sync covered | yes |
-//! | [`process_crash`] | kill -9, a panic: what the cache shows may be on no disk | yes |
-//! | [`crash_after`], [`Effect::Crash`] | either of them, at any operation or in the middle of a write | yes |
-//! | [`SyncFailure::Lost`] | a failed write-back: the pages are clean and the next sync succeeds (ext4, XFS) | yes, in a fresh file |
-//! | [`SyncFailure::Reverted`] | the same on btrfs: the old bytes and length are back | yes |
-//! | [`SyncFailure::Kept`] | an error on the way back: what failed is on the disk and returns | yes |
-//! | [`SyncFailure::Torn`] | a write-back that failed half-way | yes |
-//! | [`SyncFailure::StillDirty`] | an error after which the kernel tries again later | yes |
-//! | [`Effect::Fail`] on [`OpKind::SyncDir`] | a journal that was aborted | yes, retried or elsewhere |
-//! | [`Effect::Fail`], on any operation | EIO, ENOSPC, EDQUOT, EROFS, EACCES, EMFILE, ENFILE | yes; a read of lost data is detectable |
-//! | [`Effect::FailAfterwards`] | an interrupted or remote call whose answer was lost | yes |
-//! | [`Effect::ShortWrite`] | a disk that fills up, a signal | yes |
-//! | [`set_free_space`] | a full disk; space that comes back | yes |
+//! | [`power_loss`] with [`Keep::None`] | power loss before any write-back | yes |
+//! | [`Keep::All`] | power loss after write-back | yes |
+//! | [`Keep::Prefix`] | interrupted ordered write-back | yes |
+//! | [`Keep::Sectors`], [`SectorFate`] | unordered write-back: old, new, intermediate, zeroed, garbage or torn sectors | yes |
+//! | [`LengthFate`] | delayed allocation: length and data disagree | yes |
+//! | [`EntryFate`] | unsynced directory changes | yes |
+//! | [`process_crash`] | kill -9: cached data may not be on disk | yes |
+//! | [`crash_after`], [`Effect::Crash`] | a crash at any operation or within a write | yes |
+//! | [`SyncFailure::Lost`] | failed write-back that marks pages clean (ext4, XFS) | yes, in a new file |
+//! | [`SyncFailure::Reverted`] | failed write-back that restores old data (btrfs) | yes |
+//! | [`SyncFailure::Kept`] | an error reported for durable data | yes |
+//! | [`SyncFailure::Torn`] | partial write-back | yes |
+//! | [`SyncFailure::StillDirty`] | write-back that the kernel retries | yes |
+//! | [`Effect::Fail`] on [`OpKind::SyncDir`] | an aborted journal | yes |
+//! | [`Effect::Fail`] | EIO, ENOSPC, EDQUOT, EROFS, EACCES, EMFILE, ENFILE | yes; lost data is detectable |
+//! | [`Effect::FailAfterwards`] | a completed call whose reply was lost | yes |
+//! | [`Effect::ShortWrite`] | a filling disk or a signal | yes |
+//! | [`set_free_space`] | a full disk | yes |
 //! | [`set_max_open_files`] | `ulimit -n` | yes |
 //! | [`Fault::bytes`] with [`Errno::Io`] | a bad sector | detectable |
-//! | [`flip_bit`] | rot on the disk or in memory | detectable |
-//! | [`Effect::FlipBitOfRead`] | a bit lost on the bus: the next read is right | yes |
-//! | [`Effect::Misdirect`] | firmware that writes a sector in the wrong place: whole and well-formed | detectable |
-//! | [`Effect::DropWrite`] | firmware that loses a write and reports success | not on one disk |
-//! | [`Effect::IgnoreSync`] | a drive that ignores flushes: the negative control of a test of durability | not on one disk |
-//! | [`Fault::delay`] | a slow disk, on the file system's clock | yes |
+//! | [`flip_bit`] | bit rot | detectable |
+//! | [`Effect::FlipBitOfRead`] | a transient read error | yes |
+//! | [`Effect::Misdirect`] | a misdirected write | detectable |
+//! | [`Effect::DropWrite`] | a silently lost write | no |
+//! | [`Effect::IgnoreSync`] | a drive that ignores flushes | no |
+//! | [`Fault::delay`] | a slow disk | yes |
 //!
-//! Not modelled: hard links, symbolic links, permissions, sparse files (a hole takes memory, though
-//! no [`set_free_space`]), a directory sync that fails and leaves its changes clean, a rename after
-//! which both names exist, and background write-back before a crash other than as its outcome.
+//! Not modelled: links, permissions, sparse memory use (holes take memory but no disk space), a failed
+//! directory sync that marks its changes clean, a rename that leaves both names, and write-back other
+//! than at a crash.
 //!
 //! # Determinism
 //!
-//! The same seed and the same calls in the same order give the same results and the same [trace],
-//! byte for byte. Every operation gives way once before its effect and once after it, so that a test
-//! can stop it on either side ([`poll_n_then_drop`]); a `write_and_sync_at` also gives way between
-//! its write and its sync, which count as two operations and take the longer of their two delays.
-//! [`for_this_process`] binds a file system to the process that runs now, so that a task that
-//! outlives a crash can't touch the files of the next one.
+//! The same seed and calls give the same results and [trace]. Every operation yields before and after
+//! its effect, so a test can cancel it on either side ([`poll_n_then_drop`]). `write_and_sync_at` counts
+//! as two operations, yields between them and takes the longer of their delays. [`for_this_process`]
+//! keeps a task that outlives a crash away from the next process's files.
 //!
 //! [`power_loss`]: InMemoryFileSystem::power_loss
 //! [`process_crash`]: InMemoryFileSystem::process_crash

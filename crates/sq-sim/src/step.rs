@@ -1,4 +1,4 @@
-//! Single steps of a future: giving way once, and stopping it half-way.
+//! Helpers that yield once and cancel futures at a chosen await.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -21,11 +21,9 @@ pub(crate) async fn yield_once() {
     Yield(false).await;
 }
 
-/// Polls a future up to `polls` times, whenever it asks to be polled, and drops it if it is still
-/// not done; then the answer is `None`.
+/// Polls a future up to `polls` times. Drops it and returns `None` if it is still pending.
 ///
-/// With `polls` counting up from 0 until the answer is `Some`, a test drops the future at every
-/// await at which it gave way:
+/// Increase `polls` from 0 until the result is `Some` to test cancellation at every await:
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {

@@ -1,4 +1,4 @@
-//! A clock that stands still until a test moves it.
+//! A manually advanced clock.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::clock::{Clock, Instant};
 
-/// A clock that stands still until a test moves it. Clones are the same clock.
+/// A clock that advances only on request. Clones share it.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
@@ -82,10 +82,10 @@ impl Default for VirtualClock {
 }
 
 impl VirtualClock {
-    /// What the wall clock of a new one shows: 2025-01-01T00:00:00Z, in milliseconds.
+    /// The initial wall clock time, 2025-01-01T00:00:00Z, in milliseconds.
     pub const INITIAL_WALL_MS: u64 = 1_735_689_600_000;
 
-    /// A clock that no time has passed on.
+    /// Creates a clock at its initial time.
     #[expect(
         clippy::disallowed_methods,
         reason = "an instant can't be made from nothing; only differences to this one are used"
@@ -108,18 +108,16 @@ impl VirtualClock {
         self.state.lock()
     }
 
-    /// Moves both clocks on, and wakes whose sleep is over in the order of their deadlines.
-    ///
-    /// All of them then find the clock at its new time. See [`advance_to_next`](Self::advance_to_next)
-    /// for a clock that stops at each deadline.
+    /// Advances both clocks and wakes expired sleepers in deadline order. They all see the final time;
+    /// [`advance_to_next`](Self::advance_to_next) stops at each deadline.
     pub fn advance(&self, duration: Duration) {
         let mut state = self.lock();
         let target = state.elapsed.saturating_add(duration);
         state.move_to(target);
     }
 
-    /// Moves both clocks to the next deadline and wakes whoever waits for it; says how far that was,
-    /// or nothing if nobody sleeps.
+    /// Advances to the next deadline and wakes its sleepers. Returns the step, or `None` without
+    /// sleepers.
     pub fn advance_to_next(&self) -> Option<Duration> {
         let mut state = self.lock();
         // A sleeper that was dropped is no reason to stop.
@@ -130,7 +128,7 @@ impl VirtualClock {
         Some(passed)
     }
 
-    /// Sets the wall clock alone, forwards or backwards; from there it goes on with `advance`.
+    /// Sets only the wall clock, forwards or backwards.
     pub fn set_wall_ms(&self, wall_ms: u64) {
         let mut state = self.lock();
         state.wall_ms = wall_ms;

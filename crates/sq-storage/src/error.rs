@@ -1,4 +1,4 @@
-//! What can go wrong, and what a caller should do about it.
+//! Storage errors and the action that each one calls for.
 
 use std::io;
 use std::ops::Range;
@@ -18,35 +18,35 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// What a caller should do about an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// Nothing was appended; the same call may succeed later (a full disk, too many open files, a next
-    /// segment that is not ready).
+    /// Nothing was appended. Retry later: the disk is full, too many files are open, or the next segment
+    /// is not ready.
     Retry,
-    /// Drop the writer and open the partition again; after [`Error::Stopped`] only if this is still its
-    /// leader. After [`Error::ReadOnly`], [`allow_writes`](crate::wal::WalWriter::allow_writes) will do.
+    /// Drop the writer and reopen the partition. After [`Error::Stopped`], do so only if this node still
+    /// leads it. After [`Error::ReadOnly`], [`allow_writes`](crate::wal::WalWriter::allow_writes) is
+    /// enough.
     Reopen,
-    /// Files are damaged, missing, another's, or of a later version: an operator has to look. Nothing was
-    /// changed.
+    /// Files are damaged, missing, misplaced or too new, and need an operator. Nothing was changed.
     Repair,
-    /// The call can never succeed as it is.
+    /// The call is invalid; retrying cannot succeed.
     GiveUp,
 }
 
-/// An error of the log. Each names the file it is about, and the position where there is one.
+/// A storage error, with the file and position where known.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// An operation on a file or directory failed; the log is as it was.
+    /// A file or directory operation failed. The log is unchanged.
     #[error("{op} {path}: {source}")]
     Io {
-        /// What was being done.
+        /// The operation.
         op: &'static str,
-        /// To which file or directory.
+        /// The file or directory.
         path: PathBuf,
         /// The operating system's error.
         source: io::Error,
     },
-    /// A write failed or was cut short. Nothing was appended, and nothing can land behind the part
-    /// that was written.
+    /// A write failed or was partial. Nothing was appended, and no later append follows the partial
+    /// data.
     #[error("write {path} at byte {position}: {source}")]
     Write {
         /// The segment file.
@@ -56,8 +56,7 @@ pub enum Error {
         /// The operating system's error.
         source: io::Error,
     },
-    /// A sync failed. Nothing was appended as far as the log is concerned, the file takes no further
-    /// write, and the next append goes to a fresh one.
+    /// A sync failed. Nothing was appended, and the next append goes to a new file.
     #[error("sync {path}: {source}")]
     Sync {
         /// The segment file.
@@ -65,13 +64,13 @@ pub enum Error {
         /// The operating system's error.
         source: io::Error,
     },
-    /// The disk was found full, and there is no room yet. Nothing was written.
-    #[error("the disk is full: there is no room for {path}")]
+    /// The disk is full. Nothing was written.
+    #[error("the disk is full: free enough space for the reserve file {path}")]
     DiskFull {
-        /// The file of the [`Reserve`](crate::Reserve) that was given back.
+        /// The released [`Reserve`](crate::Reserve) file.
         path: PathBuf,
     },
-    /// Several files in a row had a failed write or sync: the partition takes no append until
+    /// Writes or syncs failed on several files in a row. Appends are rejected until
     /// [`allow_writes`](crate::wal::WalWriter::allow_writes) is called.
     #[error("{path} is read-only: {poisoned_in_a_row} files in a row failed")]
     ReadOnly {
@@ -80,40 +79,38 @@ pub enum Error {
         /// How many files failed without a good append between them.
         poisoned_in_a_row: u32,
     },
-    /// The segment before is full or takes no further write, and the next one is not ready yet. Nothing
-    /// was written.
+    /// The active segment is full or failed, and its successor is not ready. Nothing was written.
     #[error("{path}: the next segment is not ready yet")]
     NoSuccessor {
         /// The partition's directory.
         path: PathBuf,
     },
-    /// Whoever decided where the log's segments end has stopped: another leads, the log is deleted, or its end
-    /// was moved meanwhile.
-    #[error("{path} is not written any more: {reason}")]
+    /// Rolling has stopped: leadership moved, or the log was deleted or truncated.
+    #[error("{path} no longer accepts writes: {reason}")]
     Stopped {
         /// The partition's directory.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// An append larger than a frame may be.
-    #[error("{bytes} bytes are more than a frame may have ({limit})")]
+    /// The append exceeds the maximum frame size.
+    #[error("a frame of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
         /// The frame's size in bytes.
         bytes: usize,
         /// The largest allowed, in bytes.
         limit: usize,
     },
-    /// A batch that says it holds no record.
+    /// The batch has a record count of zero.
     #[error("a batch needs at least one record")]
     EmptyBatch,
     /// A timestamp beyond `i64::MAX` milliseconds.
     #[error("the timestamp {0} does not fit 63 bits")]
     Timestamp(u64),
-    /// The partition has given out every offset.
+    /// The partition has run out of offsets.
     #[error("no offset is left after {0}")]
     OffsetsExhausted(u64),
-    /// A record that has no encoding.
+    /// The record cannot be encoded.
     #[error(transparent)]
     Record(#[from] RecordError),
     /// Acknowledged data is damaged. The file was not changed.
@@ -121,16 +118,16 @@ pub enum Error {
     Damaged {
         /// The segment file.
         path: PathBuf,
-        /// The first damaged byte's frame, in bytes from the file's start.
+        /// The byte position of the first damaged frame.
         position: u64,
         /// The first offset that can't be read.
         offset: u64,
-        /// What is wrong there.
+        /// The cause.
         reason: DamageReason,
-        /// What says that the data was acknowledged.
+        /// The proof that the records were acknowledged.
         evidence: Evidence,
     },
-    /// A segment that the manifest lists is not there.
+    /// A segment listed in the manifest is missing.
     #[error("{path} is missing; it held the offsets from {base_offset} on")]
     MissingSegment {
         /// The segment file.
@@ -138,30 +135,29 @@ pub enum Error {
         /// Its first offset.
         base_offset: u64,
     },
-    /// A log that should end within a batch, which is stored as a whole.
+    /// The truncation offset lies inside a batch.
     #[error("offset {offset} is within the batch of the offsets {batch:?}")]
     InsideBatch {
-        /// Where the log should end.
+        /// The requested offset.
         offset: u64,
         /// The offsets of the batch.
         batch: Range<u64>,
     },
-    /// A log that should end before it starts.
+    /// The truncation offset lies below the log start offset.
     #[error("offset {offset} is below the log's start, {start}")]
     BelowStart {
-        /// Where the log should end.
+        /// The requested offset.
         offset: u64,
-        /// Where it starts.
+        /// The log start offset.
         start: u64,
     },
-    /// The manifest is damaged, and no segment is there to say where the log was.
-    #[error("{path} is damaged, and nothing else says which offsets the log has given out")]
+    /// The manifest is damaged and no segment remains, so the log start offset is unknown.
+    #[error("{path} is damaged and no segment remains, so the log's offsets are unknown")]
     UnknownStart {
         /// The manifest.
         path: PathBuf,
     },
-    /// A manifest of a later version of its format. Nobody but code that knows it can tell what was taken
-    /// out of the log.
+    /// The manifest has a newer format version. Ignoring it could bring back deleted records.
     #[error(
         "{path}: manifest format version {version} is not supported, only those up to {MANIFEST_VERSION}"
     )]
@@ -171,21 +167,21 @@ pub enum Error {
         /// Its version.
         version: u16,
     },
-    /// A segment file that is another partition's.
+    /// The segment belongs to another topic or partition.
     #[error("{path}: {source}")]
     SegmentHeader {
         /// The segment file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The cause.
         source: SegmentHeaderError,
     },
 }
 
-/// What is wrong with a damaged place.
+/// The kind of damage.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DamageReason {
-    /// The bytes are no frame.
+    /// The bytes are not a valid frame.
     #[error("{0}")]
     Frame(FrameError),
     /// A valid frame of another segment.
@@ -193,16 +189,16 @@ pub enum DamageReason {
     OtherSegment {
         /// The id in the frame.
         found: u64,
-        /// The segment's own.
+        /// The segment id.
         expected: u64,
     },
     /// A valid frame that does not continue the one before it.
     #[error("the frame starts at offset {0}")]
     Discontinuous(u64),
-    /// The log should go on, and the file ends here or holds zeros.
-    #[error("nothing was written here")]
+    /// The file ends or holds zeros where records are expected.
+    #[error("unexpected end of data")]
     EndOfFile,
-    /// The file's header is not what was written.
+    /// The segment header is damaged.
     #[error("the segment's header is damaged: {0}")]
     Header(SegmentHeaderError),
     /// The file is shorter than when it was sealed.
@@ -210,33 +206,33 @@ pub enum DamageReason {
     Length {
         /// Its length in bytes.
         actual: u64,
-        /// The least it can be.
+        /// The sealed length in bytes.
         expected: u64,
     },
-    /// The file is not there.
+    /// The file is missing.
     #[error("the file is missing")]
     Missing,
-    /// The index is not the one that was written for the segment.
-    #[error("the index is not what was written")]
+    /// The index does not match the segment.
+    #[error("the index does not match the segment")]
     Index,
 }
 
-/// What says that a record was acknowledged.
+/// The proof that the records were acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Evidence {
-    /// A later frame says that everything below this offset was committed.
-    #[error("a later frame says all below {0} was committed")]
+    /// A later frame records that all lower offsets were committed.
+    #[error("a later frame shows that offsets below {0} were committed")]
     LaterFrame(u64),
-    /// The manifest says that the log reached this offset.
+    /// The manifest records that the log reached this offset.
     #[error("the manifest says the log reached {0}")]
     Manifest(u64),
-    /// It is below the end that the log has told its readers.
+    /// This log end offset was published to readers.
     #[error("the log was readable up to {0}")]
     Readable(u64),
 }
 
 impl Error {
-    /// What a caller should do.
+    /// Returns the action that the caller should take.
     pub fn action(&self) -> Action {
         match self {
             Self::Io { .. }
@@ -260,7 +256,7 @@ impl Error {
         }
     }
 
-    /// Whether there was no room for it on the disk.
+    /// Whether the operation failed for lack of disk space.
     pub fn is_out_of_space(&self) -> bool {
         match self {
             Self::Io { source, .. } | Self::Write { source, .. } | Self::Sync { source, .. } => {
@@ -271,8 +267,8 @@ impl Error {
         }
     }
 
-    /// Whether the process or the system had as many files open as it may have (EMFILE, ENFILE). Nothing
-    /// was done, and the same call succeeds once others are closed.
+    /// Whether the open file limit was reached (EMFILE, ENFILE). Nothing was changed; retry after
+    /// closing files.
     pub fn is_out_of_handles(&self) -> bool {
         match self {
             Self::Io { source, .. } | Self::Write { source, .. } | Self::Sync { source, .. } => {
@@ -295,19 +291,18 @@ pub enum ReadError {
     /// The offset is below the log's start or above its end.
     #[error("offset {offset} is outside of {start}..={end}")]
     OutOfRange {
-        /// The offset asked for.
+        /// The requested offset.
         offset: u64,
-        /// The log's first offset.
+        /// The log start offset.
         start: u64,
         /// The offset that the next record will get.
         end: u64,
     },
-    /// The record was acknowledged before it was synced, and the sync failed
-    /// ([`SyncPolicy::Every`](crate::SyncPolicy::Every)). It is kept in memory until another file takes it, and
-    /// can be read from then on.
-    #[error("offset {offset} is in memory only, as its sync failed")]
+    /// The record was acknowledged under [`SyncPolicy::Every`](crate::SyncPolicy::Every) and its sync
+    /// failed. It is held in memory and becomes readable once rewritten to a new file.
+    #[error("offset {offset} is unreadable until it is rewritten after a failed sync")]
     Unwritten {
-        /// The offset asked for.
+        /// The requested offset.
         offset: u64,
     },
     /// A record that was acknowledged can't be read back.
@@ -330,11 +325,10 @@ pub struct Damage {
     pub path: PathBuf,
     /// Where the damage begins, in bytes from the file's start.
     pub position: u64,
-    /// The offsets that are lost, as far as opening can tell: none where a header is damaged, or nothing but a mark
-    /// is missing.
+    /// The lost offsets. Empty if only a header or a sync marker is damaged.
     pub offsets: Range<u64>,
-    /// What is wrong.
+    /// The cause.
     pub reason: DamageReason,
-    /// What says that the records were acknowledged.
+    /// The proof that the records were acknowledged.
     pub evidence: Evidence,
 }

@@ -10,27 +10,27 @@
 //!  32              40              48      52      56      60 61   64
 //! ```
 //!
-//! `length` counts the bytes behind the CRC, `crc` is the CRC-32 (IEEE, as in zlib) of them. A
-//! length of zero is the end of the log: preallocated and padded files end in zeros.
+//! `length` counts the bytes after the CRC, and `crc` is their CRC-32 (IEEE, as in zlib). A zero length
+//! ends the log, since preallocated and padded files end in zeros.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// The bytes of a frame in front of its body.
+/// The length of a frame header in bytes.
 pub const FRAME_HEADER_LEN: usize = 64;
 
-/// The bytes of a frame that neither its length counts nor its CRC covers.
+/// The size of the length and CRC fields, which neither of them covers.
 pub const FRAME_PREFIX_LEN: usize = 8;
 
 /// Where in a frame its CRC stands.
 const CRC_POSITION: usize = 4;
 
-/// Where in a frame its segment id stands.
+/// The byte position of the segment id in a frame.
 pub const SEGMENT_ID_POSITION: usize = 8;
 
 /// The smallest `length` a frame can have: a header without a body.
 const MIN_LENGTH: usize = FRAME_HEADER_LEN - FRAME_PREFIX_LEN;
 
-/// What a frame carries.
+/// The type of a frame's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum FrameKind {
@@ -38,7 +38,7 @@ pub enum FrameKind {
     Record = 1,
     /// Opaque bytes that carry `record_count` records.
     Batch = 2,
-    /// No record and no body: says `committed_before` when no other frame will.
+    /// A sync marker: an empty frame that only records `committed_before`.
     Mark = 3,
 }
 
@@ -55,12 +55,12 @@ impl TryFrom<u8> for FrameKind {
     }
 }
 
-/// What the header of a frame says.
+/// The frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
     /// The segment that the frame was written for.
     pub segment_id: u64,
-    /// The offset of its first record; of a mark, the offset that the next record will get.
+    /// The first record's offset. For a sync marker, the next offset to be assigned.
     pub base_offset: u64,
     /// The writer knew every offset below this one to be committed when it wrote the frame.
     pub committed_before: u64,
@@ -68,35 +68,34 @@ pub struct FrameHeader {
     pub max_timestamp_ms: i64,
     /// The wall clock when the frame was written, milliseconds since the epoch.
     pub append_time_ms: u64,
-    /// How many offsets it takes; 0 for a mark only.
+    /// The number of records; 0 only for a sync marker.
     pub record_count: u32,
     /// The epoch of the leader that wrote it.
     pub leader_epoch: u32,
-    /// The segment's place among those ever made for the partition, so that two with the same base
-    /// offset can be told apart by age.
+    /// The segment's creation sequence number, which orders segments with the same base offset.
     pub ordinal: u32,
-    /// What the body is.
+    /// The type of a frame's body.
     pub kind: FrameKind,
 }
 
-/// Why bytes are not a frame.
+/// A frame decoding error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// A length of zero: nothing was written here.
     #[error("end of log")]
     End,
-    /// Fewer bytes than the frame says it has.
+    /// The input is shorter than the frame.
     #[error("a frame of {needed} bytes has only {available}")]
     Truncated {
-        /// How many bytes the frame takes as a whole.
+        /// The encoded frame length in bytes.
         needed: usize,
-        /// How many there are.
+        /// The bytes available.
         available: usize,
     },
     /// A length below that of the header.
     #[error("the length {0} is below that of a frame's header")]
     Length(u32),
-    /// The checksum does not fit the bytes.
+    /// The checksum does not match.
     #[error("the checksum is {stored:08x} in the frame, {computed:08x} over its bytes")]
     Crc {
         /// The checksum that the frame carries.
@@ -110,28 +109,27 @@ pub enum FrameError {
     /// Reserved bytes that are not zero.
     #[error("the reserved bytes are not zero")]
     Reserved,
-    /// A number of records that the kind can't have, or offsets past the last one.
+    /// The record count is invalid for this kind of frame, or the offsets overflow.
     #[error("{record_count} records at offset {base_offset} can't be in a frame of this kind")]
     Offsets {
-        /// Where it starts.
+        /// The base offset.
         base_offset: u64,
-        /// How many offsets it says it takes.
+        /// The number of records.
         record_count: u32,
     },
 }
 
 impl FrameHeader {
-    /// The offset behind the frame's last record.
+    /// The offset after the last record.
     pub fn end_offset(&self) -> u64 {
         self.base_offset
             .saturating_add(u64::from(self.record_count))
     }
 
-    /// Encodes the header of a frame whose body is `body`, the parts one behind the other, and
-    /// appends it to `out`. The body itself is not copied.
+    /// Appends to `out` the header for a body made of the given parts. Does not copy the body.
     ///
     /// # Errors
-    /// The body's length in bytes if the frame would pass 4 GiB.
+    /// The frame would exceed 4 GiB.
     pub fn encode(&self, body: &[Bytes], out: &mut BytesMut) -> Result<(), BodyTooLong> {
         let body_len: usize = body.iter().map(Bytes::len).sum();
         self.encode_with(body_len, out, |crc| {
@@ -141,7 +139,7 @@ impl FrameHeader {
         })
     }
 
-    /// [`encode`](Self::encode) for a body of which only the length and the CRC-32 are at hand.
+    /// Like [`encode`](Self::encode), given only the body's length and CRC-32.
     ///
     /// # Errors
     /// As for [`encode`](Self::encode).
@@ -155,8 +153,8 @@ impl FrameHeader {
         self.encode_with(body_len, out, |crc| crc.combine(&body))
     }
 
-    /// Encodes a whole frame, its body copied behind the header, and appends it to `out`. The checksum
-    /// is taken where all of it lies: the copy has just brought it into the processor's cache.
+    /// Appends the header and a copy of the body to `out`. Checksums the copy while it is in the CPU
+    /// cache.
     ///
     /// # Errors
     /// As for [`encode`](Self::encode).
@@ -213,8 +211,7 @@ impl FrameHeader {
         Ok(bytes)
     }
 
-    /// Decodes the fields of a header without checking the CRC, which needs the body. Returns the
-    /// frame's whole length beside it.
+    /// Decodes a header without checking the CRC. Also returns the total frame length.
     ///
     /// # Errors
     /// [`FrameError`], [`FrameError::End`] for a length of zero.
@@ -275,7 +272,7 @@ impl FrameHeader {
     }
 }
 
-/// A body that no frame can hold; its length in bytes.
+/// The length in bytes of a body that is too large for a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a body of {0} bytes does not fit a frame")]
 pub struct BodyTooLong(pub usize);
@@ -283,9 +280,9 @@ pub struct BodyTooLong(pub usize);
 /// A frame, its checksum verified. The body is a slice of the bytes it was decoded from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// What its header says.
+    /// The frame header.
     pub header: FrameHeader,
-    /// What it carries.
+    /// The frame body.
     pub body: Bytes,
 }
 
@@ -293,8 +290,7 @@ impl Frame {
     /// Decodes the frame at the start of `bytes` and verifies its checksum; allocates nothing.
     ///
     /// # Errors
-    /// [`FrameError`]. [`FrameError::Truncated`] says how many bytes the frame would need, as far as
-    /// its unverified length can be trusted.
+    /// The frame is invalid. The length in [`FrameError::Truncated`] is unverified.
     pub fn decode(bytes: &Bytes) -> Result<Self, FrameError> {
         let (header, frame_len) = Self::check(bytes)?;
         Ok(Self {
@@ -330,7 +326,7 @@ impl Frame {
         decoded
     }
 
-    /// The bytes that the frame takes in a file.
+    /// The encoded frame length in bytes.
     pub fn encoded_len(&self) -> usize {
         FRAME_HEADER_LEN + self.body.len()
     }

@@ -1,4 +1,4 @@
-//! Records: a key, a value, headers; and how they are laid out in a frame of kind *record*.
+//! The encoding of a record's key, value and headers.
 //!
 //! ```text
 //! key:     i32 length (-1: null), bytes
@@ -39,7 +39,7 @@ impl Header {
     }
 }
 
-/// A record as it is appended and read back. Its offset and timestamp stand in its frame.
+/// A record. Its frame holds the offset and timestamp.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Record {
     /// The key; `None` is null, which is not the same as empty.
@@ -50,7 +50,7 @@ pub struct Record {
     pub headers: Vec<Header>,
 }
 
-/// Why bytes are not a record, or a record has no encoding.
+/// A record encoding or decoding error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The bytes end before the field does.
@@ -58,25 +58,25 @@ pub enum RecordError {
     Truncated {
         /// The field that was being read.
         field: &'static str,
-        /// How many bytes it says it has.
+        /// The declared length in bytes.
         needed: usize,
-        /// How many there are.
+        /// The bytes available.
         left: usize,
     },
     /// A length below -1.
-    #[error("{field} has the length {length}")]
+    #[error("{field} has the invalid length {length}")]
     NegativeLength {
         /// The field that was being read.
         field: &'static str,
         /// Its length.
         length: i32,
     },
-    /// More headers than the bytes that are left could hold.
-    #[error("{count} headers can't be in {left} bytes")]
+    /// The header count is too large for the remaining bytes.
+    #[error("{count} headers do not fit in {left} bytes")]
     HeaderCount {
-        /// How many headers the record says it has.
+        /// The declared header count.
         count: u32,
-        /// How many bytes there are.
+        /// The bytes available.
         left: usize,
     },
     /// A header's name is not UTF-8.
@@ -85,7 +85,7 @@ pub enum RecordError {
         /// Which header, counted from 0.
         index: u32,
     },
-    /// Bytes behind the last header.
+    /// Unexpected bytes after the last header.
     #[error("{0} bytes follow the record")]
     Trailing(usize),
     /// A field too long for its length prefix.

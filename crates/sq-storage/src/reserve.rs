@@ -1,4 +1,4 @@
-//! Room on the disk for what must still work when it is full.
+//! Disk space reserved for operations that must work on a full disk.
 
 use std::fmt;
 use std::io;
@@ -25,13 +25,11 @@ const SHARE_BESIDE: u64 = 8;
 /// they did before.
 const SHARE_AT_START: u64 = 256;
 
-/// Room on the disk for what must still work when it is full: closing, sealing, deleting, and what is
-/// written to say so.
+/// A file that reserves disk space for closing, sealing and deleting.
 ///
-/// It is a file that holds space and nothing else. When an append finds the disk full the file is
-/// emptied, and appends are refused from then on ([`Error::DiskFull`]), so that they don't use up what
-/// others need in order to make room. Once the file can have its size again, and there is an eighth of
-/// that beside it, appends are taken again. One reserve serves all the logs of a disk: clones are the same.
+/// When an append finds the disk full, the file is truncated. Appends then fail with [`Error::DiskFull`]
+/// so that they do not consume the released space. They resume once the reserve plus one eighth of its
+/// size fits again. Clones share one reserve; use one per disk.
 #[derive(Clone)]
 pub struct Reserve(Arc<Shared>);
 
@@ -50,11 +48,10 @@ struct Shared {
 }
 
 impl Reserve {
-    /// Takes `bytes` of room into the file at `path`. Where there is not that much and a little beside it, the reserve
-    /// begins as given back; so a program can start on a full disk.
+    /// Reserves `bytes` in the file at `path`. On a full disk the reserve starts released.
     ///
     /// # Errors
-    /// The file system's, but for a lack of room.
+    /// Any I/O error other than a full disk.
     pub async fn take(
         fs: Arc<dyn FileSystem>,
         clock: Arc<dyn Clock>,
@@ -82,7 +79,7 @@ impl Reserve {
         &self.0.path
     }
 
-    /// Whether the room was given back, because the disk is full.
+    /// Whether the reserve is released because the disk is full.
     pub fn is_given_back(&self) -> bool {
         self.0.given_back.load(Ordering::Acquire)
     }
@@ -93,11 +90,11 @@ impl Reserve {
         self.0.is_short.store(is_short, Ordering::Release);
     }
 
-    /// For whoever can't go on without what was to be made ahead: gives the room back if it is the disk
-    /// that had none for it, and has none for anything else.
+    /// Releases the reserve if preparing a successor ran out of space and ordinary appends would too.
+    /// Call it when an append is blocked on a successor.
     ///
     /// # Errors
-    /// [`Error::DiskFull`] if that is so.
+    /// [`Error::DiskFull`] if the last preparation ran out of space.
     pub async fn give_back_if_short(&self) -> Result<()> {
         if !self.0.is_short.load(Ordering::Acquire) {
             return Ok(());
@@ -122,7 +119,7 @@ impl Reserve {
         self.fill(SHARE_BESIDE).await.is_ok()
     }
 
-    /// Gives the room back. For whoever finds the disk full.
+    /// Releases the reserved space.
     pub async fn give_back(&self) {
         let mut next_try = self.0.next_try.lock().await;
         let is_empty = self.0.given_back.swap(true, Ordering::AcqRel);
@@ -132,13 +129,16 @@ impl Reserve {
         let (path, bytes) = (self.0.path.display(), self.0.bytes);
         *next_try = Some(self.0.clock.now() + TRY_EVERY);
         match self.empty().await {
-            Ok(()) => tracing::warn!(%path, bytes, "the disk is full: the reserve is given back"),
-            Err(error) => tracing::error!(%path, %error, "the reserve could not be given back"),
+            Ok(()) => {
+                tracing::warn!(%path, bytes, "the disk is full; released the reserve and rejecting appends until space is freed");
+            }
+            Err(error) => {
+                tracing::error!(%path, %error, "failed to release the disk reserve; free disk space manually");
+            }
         }
     }
 
-    /// The same for what must work on a full disk, if `error` says that it found it full. Whether it did: then it can be
-    /// tried again.
+    /// Releases the reserve if `error` means a full disk. Returns whether to retry the operation.
     pub async fn give_back_for(&self, error: &io::Error) -> bool {
         let is_full = is_out_of_space(error);
         if is_full {
@@ -147,10 +147,10 @@ impl Reserve {
         is_full
     }
 
-    /// Takes the room again, if there is some and it was not tried a moment ago.
+    /// Reacquires a released reserve, trying at most once a second.
     ///
     /// # Errors
-    /// [`Error::DiskFull`] if there is none.
+    /// [`Error::DiskFull`] if the disk is still full.
     pub async fn restore(&self) -> Result<()> {
         if !self.is_given_back() {
             return Ok(());
@@ -168,7 +168,7 @@ impl Reserve {
         }
         *next_try = Some(now + TRY_EVERY);
         self.fill(SHARE_BESIDE).await.map_err(|_| full())?;
-        tracing::info!(path = %self.0.path.display(), "there is room again: the reserve is taken");
+        tracing::info!(path = %self.0.path.display(), "disk space is available again; accepting appends");
         Ok(())
     }
 

@@ -4,8 +4,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// The longest topic name, in bytes. Kafka's limit; with `.wal` and a suffix behind it a name still
-/// fits the 255 bytes that file systems take.
+/// The longest topic name in bytes, as in Kafka. It leaves room for a suffix within a 255-byte file
+/// name.
 pub const MAX_TOPIC_NAME_LEN: usize = 249;
 
 /// A topic's name: 1 to 249 characters of `[a-zA-Z0-9._-]`, neither `.` nor `..`.
@@ -32,7 +32,7 @@ pub enum InvalidTopicName {
     Character {
         /// The first such character.
         character: char,
-        /// Where it stands, in bytes.
+        /// Its byte position.
         position: usize,
     },
 }
@@ -41,7 +41,7 @@ impl TopicName {
     /// Checks a name.
     ///
     /// # Errors
-    /// [`InvalidTopicName`] says what is wrong with it.
+    /// The name is invalid.
     pub fn new(name: &str) -> Result<Self, InvalidTopicName> {
         match name {
             "" => return Err(InvalidTopicName::Empty),

@@ -1,4 +1,4 @@
-//! Changes of names that no directory sync has made durable.
+//! Unsynced directory changes.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;

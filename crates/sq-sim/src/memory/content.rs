@@ -1,4 +1,4 @@
-//! A file's bytes: what the page cache holds, what the disk holds, and what lies between.
+//! A file's cached content, durable content and unsynced writes.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! What a failed sync leaves behind.
+//! The state of a file after a failed sync.
 
 use super::content::{Content, Unsynced, at, copy_range, length};
 use super::fate::{ContentFate, FileFate, SectorFate};

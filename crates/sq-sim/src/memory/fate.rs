@@ -1,4 +1,4 @@
-//! What may become of what was not synced.
+//! The possible outcomes for unsynced data in a power loss.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -6,18 +6,18 @@ use std::path::PathBuf;
 use super::fault::PathPattern;
 use crate::draws::Draws;
 
-/// What survives, for tests that need no more say than this. See [`PowerLoss`].
+/// Presets for the unsynced data that survives a [`PowerLoss`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Keep {
     /// Nothing un-synced.
     None,
     /// Everything.
     All,
-    /// Of each file, what was written up to some moment, drawn for each; of names, any.
+    /// A random prefix of each file's writes, and random directory changes.
     Prefix,
-    /// Of each file, any sectors, in any state; any length; of names, any.
+    /// Random sector states, lengths and directory changes.
     Sectors,
-    /// One of these, drawn for each file; of names, any.
+    /// A random mode per file, and random directory changes.
     Mixed,
 }
 
@@ -32,7 +32,7 @@ impl Keep {
     ];
 }
 
-/// What becomes of a sector that holds bytes at risk. Its other bytes stay as they are.
+/// The outcome for a sector's unsynced bytes. Its other bytes are unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SectorFate {
     /// As before the un-synced writes.
@@ -61,16 +61,16 @@ impl SectorFate {
     ];
 }
 
-/// What becomes of a file's bytes at risk.
+/// The outcome for a file's unsynced bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ContentFate {
     /// All are lost.
     Old,
     /// All survive.
     New,
-    /// Those written before a moment, down to the byte, survive.
+    /// A random prefix of the written bytes survives.
     Prefix,
-    /// Each sector, or run of sectors, meets one of these fates, drawn evenly.
+    /// Each sector or run of sectors gets one of these outcomes at random.
     Sectors(Vec<SectorFate>),
     /// Those in these ranges survive, the others are lost.
     NewIn(Vec<Range<u64>>),
@@ -78,7 +78,7 @@ pub enum ContentFate {
     Mixed,
 }
 
-/// What becomes of a file's un-synced length.
+/// The outcome for a file's unsynced length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LengthFate {
     /// As at the last sync.
@@ -89,37 +89,36 @@ pub enum LengthFate {
     Between,
     /// One of the three.
     Any,
-    /// What goes with the content: old with `Old`, new with `New` and `NewIn`, that of the moment
-    /// with `Prefix`, any with `Sectors`.
+    /// Follows the content: old for `Old`, new for `New` and `NewIn`, the matching length for `Prefix`,
+    /// and any for `Sectors`.
     AsContent,
 }
 
-/// What becomes of un-synced names: created, renamed, removed.
+/// The outcome for unsynced creates, renames and removals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EntryFate {
     /// The directory is as at its last sync.
     Lost,
     /// The directory is as a process saw it last.
     Kept,
-    /// Each change reaches the disk or not, unless it builds on one that does not.
+    /// Each change survives at random, unless it depends on a lost one.
     Any,
-    /// The changes whose bit is set reach the disk (the first un-synced one's is the lowest, from
-    /// the 65th on they are lost), unless they build on one that does not: for a test that goes
-    /// through all combinations.
+    /// A bit mask of the first 64 changes, lowest bit first, for exhaustive tests. A change survives if
+    /// its bit is set and it depends on no lost change.
     These(u64),
 }
 
-/// What becomes of one file.
+/// The outcome for one file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileFate {
-    /// Its bytes at risk.
+    /// The outcome for a file's unsynced bytes.
     pub content: ContentFate,
-    /// Its un-synced length.
+    /// The outcome for a file's unsynced length.
     pub length: LengthFate,
 }
 
 impl FileFate {
-    /// A fate whose length goes with the content.
+    /// Creates an outcome whose length follows the content.
     pub fn new(content: ContentFate) -> Self {
         Self {
             content,
@@ -127,7 +126,7 @@ impl FileFate {
         }
     }
 
-    /// The same content with another fate of the length.
+    /// Sets the outcome for the length.
     #[must_use]
     pub fn with_length(mut self, length: LengthFate) -> Self {
         self.length = length;
@@ -135,8 +134,7 @@ impl FileFate {
     }
 }
 
-/// What a power loss does to what was not synced: the same for every file, but for those that have
-/// a fate of their own.
+/// The effect of a power loss on unsynced data, with optional per-file overrides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PowerLoss {
     file: FileFate,
@@ -145,7 +143,7 @@ pub struct PowerLoss {
 }
 
 impl PowerLoss {
-    /// The fate of every file, and of names.
+    /// Sets the default outcomes for files and directory entries.
     pub fn new(file: FileFate, entries: EntryFate) -> Self {
         Self {
             file,
@@ -154,14 +152,14 @@ impl PowerLoss {
         }
     }
 
-    /// A file that has, or durably had, such a path meets this fate. The first match counts.
+    /// Overrides the outcome for files whose current or durable path matches. The first match wins.
     #[must_use]
     pub fn with_file(mut self, path: PathPattern, fate: FileFate) -> Self {
         self.of_paths.push((path, fate));
         self
     }
 
-    /// Another fate of names.
+    /// Sets the outcome for directory entries.
     #[must_use]
     pub fn with_entries(mut self, entries: EntryFate) -> Self {
         self.entries = entries;

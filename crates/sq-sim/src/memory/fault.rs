@@ -1,4 +1,4 @@
-//! Faults: what goes wrong, with which operations, and when.
+//! Fault injection rules.
 
 use std::io;
 use std::ops::{Range, RangeInclusive};
@@ -44,24 +44,22 @@ impl Errno {
     }
 }
 
-/// What a failed sync leaves behind. It reports EIO in each case.
+/// The state after a sync fails with EIO.
 ///
-/// The first three are what Rebello et al. found Linux file systems to do ("Can Applications Recover
-/// from fsync Failures?", USENIX ATC 2020): the pages are marked clean, so that the next sync
-/// reports success and writes none of them.
+/// The first three follow Rebello et al., "Can Applications Recover from fsync Failures?" (USENIX ATC
+/// 2020): pages are marked clean, so the next sync succeeds without writing them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SyncFailure {
-    /// The cache goes on showing the new bytes (until they are evicted), the disk has the old ones.
+    /// The cache shows the new bytes until eviction; the disk has the old ones.
     Lost,
-    /// The disk has the new bytes all the same; only the report is wrong.
+    /// The new bytes are durable despite the error.
     Kept,
     /// The cache shows the old bytes, and the old length, again (btrfs).
     Reverted,
     /// As `Lost`, but each sector of the disk has the old bytes, the new ones, zeros, garbage or a
     /// mixture.
     Torn,
-    /// Nothing was written and the pages stay dirty: the next sync can make them durable. Kernels do
-    /// this less often than programs believe.
+    /// Nothing was written and the pages stay dirty, so the next sync can write them.
     StillDirty,
 }
 
@@ -76,47 +74,43 @@ impl SyncFailure {
     ];
 }
 
-/// What happens to an operation.
+/// The effect of a fault on an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// It does nothing and fails.
     Fail(Errno),
-    /// It is carried out, and fails all the same.
+    /// It takes effect but reports an error.
     FailAfterwards(Errno),
-    /// A write (or zeroing) stops after so many bytes and fails.
+    /// A write or zero-fill fails after a prefix.
     ShortWrite {
-        /// How many bytes get into the file.
+        /// The number of bytes written.
         bytes: u64,
-        /// What it reports.
+        /// The reported error.
         errno: Errno,
     },
     /// A sync of a file fails.
     FailSync(SyncFailure),
-    /// A write succeeds, but the disk puts its bytes elsewhere: at `offset` of `path`, or of the same
-    /// file, as far as that reaches. The cache shows nothing of it until the pages are evicted or the
-    /// power fails; then the right place holds what it held before.
+    /// A write succeeds, but lands on disk at `offset` of `path` or of the same file, within that file's
+    /// length. The cache hides this until eviction or power loss.
     Misdirect {
         /// Another file, if it exists.
         path: Option<PathBuf>,
-        /// Where, in bytes.
+        /// The byte position.
         offset: u64,
     },
-    /// A write succeeds, and the disk never puts its bytes anywhere; as with `Misdirect` the cache
-    /// hides it.
+    /// A write succeeds but never reaches the disk. The cache hides this until eviction or power loss.
     DropWrite,
-    /// A read succeeds with one bit flipped, drawn from its bytes; the file is as it was.
+    /// A read returns one random bit flipped. The file is unchanged.
     FlipBitOfRead,
-    /// The process dies in the middle: of a write, so many bytes got into the page cache; any other
-    /// operation was not carried out.
+    /// The process crashes. A write leaves a prefix in the page cache; other operations have no effect.
     Crash {
-        /// How many bytes get into the file.
+        /// The number of bytes written.
         bytes: u64,
     },
-    /// A sync of a file or directory reports success and does nothing: a drive that ignores flushes.
-    /// Nothing survives that, so it is a test's negative control: with it, a test of what is durable
-    /// has to fail.
+    /// A sync reports success and does nothing. Use it as a negative control: a durability test must
+    /// fail with it.
     IgnoreSync,
-    /// It takes this long on the file system's clock, drawn evenly. Every matching delay counts.
+    /// Adds a uniformly random delay on the file system's clock. Matching delays add up.
     Delay(RangeInclusive<Duration>),
 }
 
@@ -135,7 +129,7 @@ impl Effect {
     }
 }
 
-/// Which paths a fault is for.
+/// Selects the paths that a fault applies to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum PathPattern {
     /// Every path.
@@ -145,7 +139,7 @@ pub enum PathPattern {
     Exactly(PathBuf),
     /// Everything in or below this directory.
     Under(PathBuf),
-    /// Paths whose text ends so, such as `.wal`.
+    /// Paths with this suffix, such as `.wal`.
     EndsWith(String),
     /// Paths whose text contains this.
     Contains(String),
@@ -163,7 +157,7 @@ impl PathPattern {
     }
 }
 
-/// An effect, and the operations that meet it: by default the next one, of any kind, on any path.
+/// An effect and the operations it applies to. By default, the next operation of any kind.
 ///
 /// ```
 /// use sq_sim::{Effect, Errno, Fault, OpKind};
@@ -185,7 +179,7 @@ pub struct Fault {
 }
 
 impl Fault {
-    /// A fault that the next operation meets.
+    /// Creates a fault for the next operation.
     pub fn new(effect: Effect) -> Self {
         Self {
             effect,
@@ -199,7 +193,7 @@ impl Fault {
         }
     }
 
-    /// Every operation takes so long, until the fault is narrowed or taken away.
+    /// Creates a fault that delays every matching operation.
     pub fn delay(duration: Duration) -> Self {
         Self::new(Effect::Delay(duration..=duration)).always()
     }
@@ -211,34 +205,34 @@ impl Fault {
         self
     }
 
-    /// Only operations on such paths.
+    /// Only operations on matching paths.
     #[must_use]
     pub fn path(mut self, pattern: PathPattern) -> Self {
         self.path = pattern;
         self
     }
 
-    /// Only operations on paths that end so.
+    /// Only operations on paths with this suffix.
     #[must_use]
     pub fn path_ends_with(self, end: &str) -> Self {
         self.path(PathPattern::EndsWith(end.to_owned()))
     }
 
-    /// Lets so many matching operations pass first.
+    /// Skips this many matching operations first.
     #[must_use]
     pub fn skip(mut self, operations: u64) -> Self {
         self.skip = operations;
         self
     }
 
-    /// Happens so often; once if not said.
+    /// Triggers this many times. The default is once.
     #[must_use]
     pub fn times(mut self, times: u64) -> Self {
         self.times = times;
         self
     }
 
-    /// Happens until taken away.
+    /// Triggers until faults are cleared.
     #[must_use]
     pub fn always(self) -> Self {
         self.times(u64::MAX)
@@ -251,7 +245,7 @@ impl Fault {
         self
     }
 
-    /// Only the operation of this number, as the trace counts.
+    /// Only the operation with this trace number.
     #[must_use]
     pub fn at_op(mut self, number: u64) -> Self {
         self.at_op = Some(number);

@@ -1,4 +1,4 @@
-//! What a test does to a simulated file system from outside, past the model.
+//! Test controls that crash, damage and inspect the simulated file system.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -33,24 +33,22 @@ impl State {
 
 /// Crashes.
 impl InMemoryFileSystem {
-    /// The power fails and comes back: what was not synced meets the fate that `loss` draws for it,
-    /// handles are dead, locks are free, and what is left is durable.
+    /// Simulates a power loss. Applies `loss` to unsynced data, invalidates handles and releases locks.
     pub fn power_loss(&self, loss: impl Into<PowerLoss>) {
         let mut state = self.shared.lock();
         state.power_loss(&loss.into());
         state.record_event(OpKind::PowerLoss);
     }
 
-    /// The process dies and another starts: handles are dead, locks are free, and what the page
-    /// cache held is still there to read, also what no disk has.
+    /// Simulates a process restart. Invalidates handles and releases locks, but keeps the page cache.
     pub fn process_crash(&self) {
         let mut state = self.shared.lock();
         state.next_process();
         state.record_event(OpKind::ProcessCrash);
     }
 
-    /// After so many more operations every one fails with [`Crashed`](super::Crashed), until
-    /// [`process_crash`](Self::process_crash) or [`power_loss`](Self::power_loss) is called.
+    /// After this many operations, fails all others with [`Crashed`](super::Crashed) until
+    /// [`process_crash`](Self::process_crash) or [`power_loss`](Self::power_loss).
     pub fn crash_after(&self, operations: u64) {
         let mut state = self.shared.lock();
         state.crash_in = Some(operations);
@@ -62,7 +60,7 @@ impl InMemoryFileSystem {
         self.shared.lock().dead
     }
 
-    /// The kernel drops its clean pages: where a sync has failed before, a read sees the disk again.
+    /// Drops clean pages, which exposes data lost by a failed sync.
     pub fn evict_clean_pages(&self) {
         for file in self.shared.lock().files.values_mut() {
             file.content.evict();
@@ -82,29 +80,29 @@ impl InMemoryFileSystem {
         self.inject(Fault::new(Effect::Fail(errno)).on(&[kind]));
     }
 
-    /// Takes every fault away, delays too.
+    /// Removes all faults, including delays.
     pub fn clear_faults(&self) {
         self.shared.lock().faults.clear();
     }
 
-    /// How many faults have not happened as often as they are to.
+    /// The number of faults that have triggers left.
     pub fn faults_left(&self) -> usize {
         self.shared.lock().faults.count()
     }
 
-    /// How many bytes can still be allocated before `StorageFull`; `None` for no limit. Writing over
-    /// bytes that a file has takes none, removing and cutting files gives theirs back.
+    /// Sets the bytes available before `StorageFull`, or `None` for no limit. Overwrites need no space;
+    /// deleting and truncating free it.
     pub fn set_free_space(&self, bytes: Option<u64>) {
         self.shared.lock().free_space = bytes;
     }
 
-    /// What is left of the free space.
+    /// The remaining free space.
     pub fn free_space(&self) -> Option<u64> {
         self.shared.lock().free_space
     }
 
-    /// How many handles and locks may be open at once before EMFILE; `None` for no limit. To list or sync a
-    /// directory takes a free one, too.
+    /// Sets the limit on open handles and locks, or `None` for no limit. Listing or syncing a directory
+    /// also needs a free handle.
     pub fn set_max_open_files(&self, most: Option<usize>) {
         self.shared.lock().max_open_files = most;
     }
@@ -117,7 +115,7 @@ impl InMemoryFileSystem {
     /// Flips a bit (0 is the lowest) of a byte, in the cache and on the disk.
     ///
     /// # Errors
-    /// `NotFound` for a file that is not there, `UnexpectedEof` for an offset beyond its end.
+    /// `NotFound` for a missing file, or `UnexpectedEof` for an offset beyond its end.
     pub fn flip_bit(&self, path: impl AsRef<Path>, offset: u64, bit: u8) -> io::Result<()> {
         let mut state = self.shared.lock();
         let content = state.at_path_mut(path.as_ref())?;
@@ -136,10 +134,10 @@ impl InMemoryFileSystem {
 
 /// Looking and touching past the model: none of these counts as an operation.
 impl InMemoryFileSystem {
-    /// A file as a process sees it.
+    /// Returns a file's cached content.
     ///
     /// # Errors
-    /// `NotFound` for a file that is not there.
+    /// `NotFound` for a missing file.
     pub fn read_file(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
         Ok(self
             .shared
@@ -149,10 +147,10 @@ impl InMemoryFileSystem {
             .clone())
     }
 
-    /// A file as it would be if the power failed and nothing un-synced survived.
+    /// Returns a file's durable content.
     ///
     /// # Errors
-    /// `NotFound` for a file that would not be there.
+    /// `NotFound` if the file's name is not durable.
     pub fn read_durable(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
         Ok(self
             .shared
@@ -162,7 +160,7 @@ impl InMemoryFileSystem {
             .clone())
     }
 
-    /// Puts a file there, durably, with its directories, whatever was there before.
+    /// Durably creates or replaces a file, creating its directories.
     ///
     /// # Errors
     /// `NotADirectory` or `IsADirectory` where the path leads through a file or to a directory.
@@ -195,10 +193,10 @@ impl InMemoryFileSystem {
         Ok(())
     }
 
-    /// Takes a file away, durably. Handles that are open on it keep working.
+    /// Durably deletes a file. Open handles keep working.
     ///
     /// # Errors
-    /// `NotFound` for a file that is not there.
+    /// `NotFound` for a missing file.
     pub fn delete_file(&self, path: impl AsRef<Path>) -> io::Result<()> {
         let mut state = self.shared.lock();
         let ino = state
@@ -211,7 +209,7 @@ impl InMemoryFileSystem {
     /// Overwrites bytes in the cache and on the disk, growing both where needed.
     ///
     /// # Errors
-    /// `NotFound` for a file that is not there.
+    /// `NotFound` for a missing file.
     pub fn overwrite(&self, path: impl AsRef<Path>, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.shared.lock();
         let content = state.at_path_mut(path.as_ref())?;
@@ -220,11 +218,10 @@ impl InMemoryFileSystem {
         Ok(())
     }
 
-    /// Overwrites bytes on the disk only, growing it where needed; what the cache shows is then
-    /// lost when it is evicted or the power fails.
+    /// Overwrites or extends the durable content only. The change shows after eviction or power loss.
     ///
     /// # Errors
-    /// `NotFound` for a file that is not there.
+    /// `NotFound` for a missing file.
     pub fn overwrite_durable(
         &self,
         path: impl AsRef<Path>,
@@ -248,7 +245,7 @@ impl InMemoryFileSystem {
             .collect()
     }
 
-    /// The paths of all files as they would be if the power failed and nothing un-synced survived.
+    /// The paths of all files with durable names.
     pub fn durable_files(&self) -> Vec<PathBuf> {
         self.shared
             .lock()
@@ -258,7 +255,7 @@ impl InMemoryFileSystem {
             .collect()
     }
 
-    /// How many changes of names no directory sync has made durable; see `EntryFate::These`.
+    /// The number of unsynced directory changes; see `EntryFate::These`.
     pub fn unsynced_names(&self) -> usize {
         self.shared.lock().names.unsynced()
     }
@@ -266,7 +263,7 @@ impl InMemoryFileSystem {
     /// How many bytes of a file occupy space: what was written or allocated, without holes.
     ///
     /// # Errors
-    /// `NotFound` for a file that is not there.
+    /// `NotFound` for a missing file.
     pub fn allocated_bytes(&self, path: impl AsRef<Path>) -> io::Result<u64> {
         Ok(self
             .shared
@@ -287,17 +284,17 @@ fn put(target: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
 
 /// The trace.
 impl InMemoryFileSystem {
-    /// How many operations there were.
+    /// The number of operations so far.
     pub fn operations(&self) -> u64 {
         self.shared.lock().operations
     }
 
-    /// What was done since the trace was last taken.
+    /// The operations since the trace was last taken.
     pub fn trace(&self) -> Vec<Op> {
         self.shared.lock().trace.clone()
     }
 
-    /// The trace, which then begins anew; numbers go on.
+    /// Returns and clears the trace. Numbering continues.
     pub fn take_trace(&self) -> Vec<Op> {
         std::mem::take(&mut self.shared.lock().trace)
     }
@@ -314,7 +311,7 @@ impl InMemoryFileSystem {
             })
     }
 
-    /// Every path that an operation was ever given, also in vain.
+    /// Every path passed to an operation, including failed ones.
     pub fn paths_touched(&self) -> BTreeSet<PathBuf> {
         self.shared
             .lock()

@@ -1,4 +1,4 @@
-//! A file system in memory that does to its user what disks and kernels do.
+//! An in-memory file system with fault injection.
 
 mod changes;
 mod content;
@@ -38,11 +38,9 @@ use crate::error::name_path;
 use crate::fs::{DirEntry, EntryKind, FileHandle, FileLock, FileSystem};
 use crate::step::yield_once;
 
-/// A disk, its page cache, and the process that uses them.
+/// A simulated disk and page cache. Clones share them.
 ///
-/// Cloning gives another handle on the same one. Every operation gives way once before its effect
-/// and once after it, so that a test can stop it on either side. The same seed and the same calls in
-/// the same order give the same trace, byte for byte.
+/// Every operation yields before and after its effect. The same seed and calls give the same trace.
 #[derive(Clone)]
 pub struct InMemoryFileSystem {
     shared: Arc<Shared>,
@@ -134,10 +132,10 @@ impl InMemoryFileSystem {
         }
     }
 
-    /// The same disk for the process that runs now: when that dies, this is dead for ever.
+    /// Returns a view that fails permanently once the current process crashes.
     ///
-    /// Given to what is tested, it keeps a task that outlives a crash from touching the files of the
-    /// next process. Without it every operation belongs to the process that runs when it starts.
+    /// Pass it to the code under test, so that a task that outlives a crash cannot touch the next
+    /// process's files.
     #[must_use]
     pub fn for_this_process(&self) -> Self {
         Self {

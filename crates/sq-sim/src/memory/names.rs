@@ -1,4 +1,4 @@
-//! Directories: the names a process sees, the names the disk holds, and the changes between.
+//! Cached and durable directory entries.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

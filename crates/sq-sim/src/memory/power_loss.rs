@@ -1,4 +1,4 @@
-//! How the bytes at risk meet their fate.
+//! Applies a power loss to unsynced bytes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

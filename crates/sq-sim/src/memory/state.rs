@@ -1,4 +1,4 @@
-//! The simulated machine behind all handles: files, names, faults and the trace.
+//! The state shared by all handles: files, directories, faults and the trace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

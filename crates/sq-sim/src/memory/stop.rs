@@ -1,4 +1,4 @@
-//! How what runs on a simulated file system comes to an end.
+//! Crash modes for tests.
 
 use super::{InMemoryFileSystem, Keep};
 
@@ -7,14 +7,14 @@ use super::{InMemoryFileSystem, Keep};
 pub enum Stop {
     /// The process dies; what the page cache holds stays readable.
     Process,
-    /// The power goes, and of what was not synced this is kept.
+    /// The power fails, and this unsynced data survives.
     Power(Keep),
-    /// The process first, and later the power, before anything else was done.
+    /// The process crashes, and then the power fails.
     ProcessThenPower(Keep),
 }
 
 impl Stop {
-    /// Each of them, with every way of keeping.
+    /// Every crash mode, with every [`Keep`] preset.
     pub const ALL: [Self; 8] = [
         Self::Process,
         Self::Power(Keep::None),
@@ -26,7 +26,7 @@ impl Stop {
         Self::ProcessThenPower(Keep::Mixed),
     ];
 
-    /// Stops what runs on `fs`. Its handles are dead from now on; open files anew.
+    /// Applies the crash to `fs`, invalidating its handles.
     pub fn strike(self, fs: &InMemoryFileSystem) {
         match self {
             Self::Process => fs.process_crash(),

@@ -1,4 +1,4 @@
-//! What was done to a file system, operation by operation.
+//! The trace of file system operations.
 
 use std::fmt;
 use std::io;
@@ -74,15 +74,15 @@ pub enum Outcome {
 pub struct Op {
     /// Its number, from 1; a crash has that of the operation before it.
     pub number: u64,
-    /// What it did.
+    /// The kind of operation.
     pub kind: OpKind,
     /// The path it was given, or the one its handle was opened with.
     pub path: Arc<Path>,
     /// A rename's new path.
     pub to: Option<Arc<Path>>,
-    /// Where in the file, in bytes; 0 where that has no meaning. The new length of `set_len`.
+    /// The byte position, the new length for `set_len`, or 0.
     pub offset: u64,
-    /// How many bytes were asked for; 0 where that has no meaning.
+    /// The requested length in bytes, or 0.
     pub len: u64,
     /// How it ended.
     pub outcome: Outcome,

@@ -1,4 +1,4 @@
-//! Reads, writes and syncs of a file, with the faults they meet and the space they take.
+//! Simulated reads, writes and syncs, with faults and space accounting.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Reading ahead: what one thread looks at, others copy from the page cache.
+//! Read-ahead on helper threads.
 
 use std::collections::VecDeque;
 use std::io;

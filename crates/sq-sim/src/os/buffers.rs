@@ -1,8 +1,7 @@
-//! Memory for large reads and for direct writes, used again.
+//! A buffer pool for large reads and direct writes.
 //!
-//! A new buffer of megabytes is memory that the system gives page by page as it is written, cleared
-//! before, and takes back when it is freed. For a reader of the page cache that came to as much as all
-//! the rest: a catching-up consumer took a third more of the broker's time per byte.
+//! A new large buffer costs a page fault and zeroing per page, which added a third to the CPU time of a
+//! catch-up read.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,4 +1,4 @@
-//! System calls, repeated where a signal interrupts them.
+//! System call wrappers that retry on `EINTR`.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, IoSlice, IoSliceMut};

@@ -1,9 +1,7 @@
-//! Durable writes past the page cache.
+//! Direct I/O (`O_DIRECT`) for synced writes.
 //!
-//! A buffered write copies into the cache, and the sync then looks for what it put there. A direct one
-//! hands the disk the caller's memory (open(2), `O_DIRECT`). It takes whole pages of the file only, so
-//! the page that a write begins in is written again with what it held: bytes that are durable get the
-//! value that they have.
+//! Direct writes avoid the page cache but must cover whole pages. The first page of a write is therefore
+//! rewritten with its existing prefix.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,4 +1,4 @@
-//! Handles of the machine's files.
+//! File handles of the real file system.
 
 use std::io;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! The machine's own file system, through plain system calls.
+//! The real file system.
 
 mod ahead;
 mod buffers;
@@ -26,9 +26,9 @@ use crate::fs::{DirEntry, FileHandle, FileLock, FileSystem, PathInfo};
 static DEFAULT_CACHE: LazyLock<DescriptorCache> =
     LazyLock::new(|| DescriptorCache::with_limits(None, direct::MAX_OPEN));
 
-/// The machine's own file system. Written for Linux.
+/// The operating system's file system, for Linux.
 ///
-/// Every error names its path; [`os_error_number`](crate::os_error_number) gives its number.
+/// Errors include their path. Use [`os_error_number`](crate::os_error_number) for the error number.
 #[derive(Clone, Copy, Debug)]
 pub struct OsFileSystem {
     executor: Executor,
@@ -37,8 +37,8 @@ pub struct OsFileSystem {
 }
 
 impl OsFileSystem {
-    /// System calls on the caller's thread, which they block: for tools, embedders and threads of
-    /// their own.
+    /// Runs system calls on the calling thread, which blocks. For tools, embedders and dedicated
+    /// threads.
     pub fn inline() -> Self {
         Self {
             executor: Executor::Inline,
@@ -47,9 +47,8 @@ impl OsFileSystem {
         }
     }
 
-    /// System calls on the blocking pool of the tokio runtime that polls the future; without one,
-    /// the call panics. A call whose future is dropped still takes place. Reads of what the page cache has are made
-    /// by the caller's thread.
+    /// Runs system calls on tokio's blocking pool, and panics outside a runtime. A cancelled call still
+    /// completes. Reads that hit the page cache run on the calling thread.
     pub fn blocking_pool() -> Self {
         Self {
             executor: Executor::BlockingPool,
@@ -58,15 +57,12 @@ impl OsFileSystem {
         }
     }
 
-    /// Has [`write_and_sync_at`](FileHandle::write_and_sync_at) go past the page cache where the data
-    /// ends with a page of the file and the file system takes that (open(2), `O_DIRECT`): durable sooner,
-    /// the more so the more there is to write, and without crowding out what the cache holds. What was
-    /// written so is not in the cache: who reads it for the first time waits for the disk.
+    /// Uses `O_DIRECT` for a [`write_and_sync_at`](FileHandle::write_and_sync_at) that ends on a page
+    /// boundary, if the file system supports it. Such writes are durable sooner and do not evict cached
+    /// data, but their first read goes to the disk.
     ///
-    /// A descriptor more for each file that is written so, and one page of memory, in which the handle
-    /// keeps the page that its last write ended with: while a log goes on in it, nothing else may write
-    /// to that page through another handle. The process keeps both for 512 such files; of more, those
-    /// that were not written to lately do without until they are again.
+    /// Up to 512 recently written files keep a second descriptor and a copy of their last page. Do not
+    /// write to that page through another handle.
     #[must_use]
     pub fn with_direct_writes(self) -> Self {
         Self {

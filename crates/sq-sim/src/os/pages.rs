@@ -1,8 +1,7 @@
-//! Memory that direct writes are made from.
+//! Huge-page buffers for direct writes.
 //!
-//! The disk is told where in the machine's memory a write's bytes are, stretch by stretch. Pages that were
-//! asked for one by one lie anywhere, and each is a stretch of its own; a huge page is one altogether, and
-//! is written faster by as much as the disk takes for each of them (madvise(2), `MADV_HUGEPAGE`).
+//! A huge page (`MADV_HUGEPAGE`) is physically contiguous, so the device needs fewer scatter-gather
+//! entries and writes it faster.
 
 use std::io;
 

@@ -1,7 +1,6 @@
-//! Zeroing a range past the page cache.
+//! Zero-filling with direct I/O.
 //!
-//! A buffered fill of a large file lets dirty pages pile up, and the flush that writes them holds
-//! up every other sync of the disk; direct writes do not (open(2), `O_DIRECT`).
+//! A buffered fill would accumulate dirty pages, and flushing them would stall every other sync.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};

@@ -1,4 +1,4 @@
-//! What becomes one frame.
+//! The content of one frame, before it has an offset.
 
 use std::cell::RefCell;
 
@@ -25,12 +25,11 @@ thread_local! {
     static SHARED: RefCell<BytesMut> = RefCell::new(BytesMut::new());
 }
 
-/// What becomes one frame of the log.
+/// The content of one frame, before it has an offset.
 #[derive(Debug)]
 pub struct Append(FrameContent);
 
-/// Bytes that are to be appended, with their checksum taken: by whoever has them at hand, so that whoever
-/// writes them need not look at them.
+/// Bytes with a precomputed checksum, which spares the writer thread a pass over them.
 #[derive(Clone, Debug)]
 pub struct ChecksummedBytes {
     bytes: Bytes,
@@ -39,7 +38,7 @@ pub struct ChecksummedBytes {
 }
 
 impl ChecksummedBytes {
-    /// Sums `bytes`.
+    /// Computes the checksum of `bytes`.
     pub fn new(bytes: Bytes) -> Self {
         let crc = sum_early(&bytes);
         Self { bytes, crc }
@@ -64,7 +63,7 @@ impl Append {
         Ok(Self(FrameContent::record(payload, max_timestamp_ms, crc)))
     }
 
-    /// The frame of a batch that goes on behind its payload with `rest`, which is not looked at.
+    /// Creates the frame of a batch whose payload continues with `rest`.
     pub fn batch_with(mut batch: Batch, rest: ChecksummedBytes) -> Self {
         let ChecksummedBytes { bytes, crc } = rest;
         let crc = crc.map(|crc| {
@@ -77,17 +76,17 @@ impl Append {
         Self(FrameContent::batch(batch, crc))
     }
 
-    /// The payload, in parts that follow each other.
+    /// The parts of the payload, in order.
     pub fn payload(&self) -> &[Bytes] {
         self.0.parts()
     }
 
-    /// How many offsets it takes.
+    /// The number of records.
     pub fn record_count(&self) -> u32 {
         self.0.summary().record_count
     }
 
-    /// The bytes that it takes in a segment.
+    /// The encoded frame length in bytes.
     pub fn frame_len(&self) -> usize {
         self.0.frame_len()
     }

@@ -1,4 +1,4 @@
-//! Taking turns: who writes next, and who is woken when.
+//! Group commit scheduling: picks the next writer and wakes callers.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ struct PoisonGuard<'a, F: FileSystem, I: AppendHook<F>, H: LogWriter<F>>(&'a Cor
 
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Drop for PoisonGuard<'_, F, I, H> {
     fn drop(&mut self) {
-        let wakers = self.0.front.lock().wreck(I::closed);
+        let wakers = self.0.front.lock().poison(I::closed);
         self.0.refuse_more();
         wakers.into_iter().for_each(Waker::wake);
     }
@@ -177,11 +177,11 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         work: Work<I::Entry, Job<I, H>>,
         blocks: bool,
     ) -> (SlotId, bool) {
-        let slot = front.slots.take_place();
+        let slot = front.slots.allocate();
         let refusal = match work {
             Work::Append(_) if front.closed => Some(Answered::Append(I::closed())),
             // Behind a close there may be need of somebody to go on with it.
-            Work::Job(_) if front.wrecked => Some(Answered::Closed),
+            Work::Job(_) if front.poisoned => Some(Answered::Closed),
             _ => None,
         };
         if let Some(refusal) = refusal {
@@ -296,7 +296,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
 
     /// Goes on with the turn under way, or takes one. The caller leads; it does no more afterwards.
     fn take_turn(self: &Arc<Self>, own: Option<SlotId>, may_wait: bool) -> Poll<()> {
-        let wreck = PoisonGuard(self);
+        let poison = PoisonGuard(self);
         let mut afterwards = Afterwards::default();
         let (polled, successors) = {
             let mut driver = self.driver.lock();
@@ -319,7 +319,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         };
         successors.into_iter().for_each(Waker::wake);
         afterwards.wakers.into_iter().for_each(Waker::wake);
-        std::mem::forget(wreck);
+        std::mem::forget(poison);
         polled
     }
 
@@ -418,7 +418,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Wake for Core<F, I, H> {
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Turns for Core<F, I, H> {
     fn take_one(self: Arc<Self>) -> bool {
         self.front.lock().phase = Phase::Running { again: false };
-        let wreck = PoisonGuard(&*self);
+        let poison = PoisonGuard(&*self);
         let mut afterwards = Afterwards::default();
         let again = {
             let mut driver = self.driver.lock();
@@ -442,7 +442,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Turns for Core<F, I, H> {
                 .chain(last)
                 .for_each(Waker::wake),
         }
-        std::mem::forget(wreck);
+        std::mem::forget(poison);
         again
     }
 }

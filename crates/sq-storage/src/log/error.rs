@@ -1,31 +1,30 @@
-//! Why an append through a [`Log`](super::Log) failed.
+//! The error of an append through a [`Log`](super::Log).
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use crate::error::{Action, Error};
 
-/// Why an append through a [`Log`](super::Log) failed.
+/// The error of an append through a [`Log`](super::Log).
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AppendError {
-    /// It was refused, or its write or sync failed. All that were gathered with it get the same error.
+    /// The append was rejected, or its write or sync failed. A whole group commit shares one error.
     #[error("{error}")]
     Failed {
-        /// What of it was stored before: nothing, unless the call appended several frames and a
-        /// segment ended between two of them.
+        /// The part stored before the failure. Empty unless the call's frames spanned a segment roll.
         stored: Range<u64>,
         /// The log's error.
         error: Arc<Error>,
     },
-    /// The log was closed first, or a turn of it panicked. Nothing was appended as far as the caller
-    /// knows; a panic is like a crash.
+    /// The log was closed, or a group commit panicked. After a panic, as after a crash, the record may
+    /// or may not be stored.
     #[error("the log is closed")]
     Closed,
 }
 
 impl AppendError {
-    /// What to do about it.
+    /// Returns the action that the caller should take.
     pub fn action(&self) -> Action {
         match self {
             Self::Failed { error, .. } => error.action(),

@@ -1,4 +1,4 @@
-//! Who takes the turns of a log.
+//! Executors that run group commits.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -12,19 +12,17 @@ use std::thread::Thread;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-/// Who takes the turns of a [`Log`](super::Log): who writes and syncs.
+/// Selects the thread that writes and syncs.
 #[derive(Clone, Debug, Default)]
 pub enum Executor {
-    /// Those who wait for an answer: the first takes a turn for all that wait, on its own thread. For
-    /// embedders and tools. The quickest where the file system works on the thread it is called on
-    /// ([`OsFileSystem::inline`](sq_sim::OsFileSystem::inline)); a caller must be ready to block then.
+    /// The first waiting caller commits for all, on its own thread. With
+    /// [`OsFileSystem::inline`](sq_sim::OsFileSystem::inline) this is the fastest choice, but it blocks
+    /// that caller.
     #[default]
     Inline,
-    /// Threads of their own. For a program of many partitions and asynchronous callers, which must
-    /// not be blocked.
+    /// A dedicated thread pool, for many partitions and async callers that must not block.
     Threads(AppendThreads),
-    /// Tasks of a tokio runtime, one for each log that has something to do: for tests and
-    /// simulations, and where the file system does not block.
+    /// One tokio task per busy log, for simulations and non-blocking file systems.
     Runtime(Handle),
 }
 
@@ -47,7 +45,7 @@ pub(super) fn take_turn_of<T: Turns + ?Sized>(turns: &Arc<T>) -> bool {
     let turn = || Arc::clone(turns).take_one();
     catch_unwind(AssertUnwindSafe(turn)).unwrap_or_else(|_| {
         // It has ended its log and told everybody; the others go on.
-        tracing::error!("a turn of a log panicked; the log is closed");
+        tracing::error!("a group commit panicked; the log is closed and must be reopened");
         false
     })
 }
@@ -80,13 +78,10 @@ impl Executor {
     }
 }
 
-/// A group of threads that take the turns of any number of logs.
+/// A thread pool that runs the group commits of any number of logs.
 ///
-/// Logs that have something to do stand in a line. A thread takes the first, takes one turn of it (one
-/// write and one sync) and puts it at the line's end if it has more; so each log that is ready gets
-/// the disk once before any gets it twice. A log has no more than one turn under way.
-///
-/// The threads end when the last clone and the last log that uses it are gone.
+/// Busy logs are served round-robin, one commit at a time. The threads exit when the last clone and the
+/// last log that uses the pool are dropped.
 #[derive(Clone)]
 pub struct AppendThreads {
     owner: Arc<Owner>,
@@ -112,11 +107,11 @@ struct Line {
 }
 
 impl AppendThreads {
-    /// Starts `count` threads (at least one), named `sq-append-0` and so on. Where it is called within a tokio
-    /// runtime, they are in it too: what a turn has to do may want its pool or its timer.
+    /// Starts `count` threads (at least one), named `sq-append-N`. They enter the current tokio runtime,
+    /// if any, so that commits can use its timer and blocking pool.
     ///
     /// # Errors
-    /// The system starts no more threads. Those that were started end.
+    /// A thread could not be spawned. Those already started exit.
     pub fn start(count: usize) -> io::Result<Self> {
         let ready = Arc::new(Ready::default());
         let owner = Arc::new(Owner {
@@ -135,9 +130,8 @@ impl AppendThreads {
         Ok(Self { owner })
     }
 
-    /// Whether the caller is a [`Waker`] that one of these threads wakes, and the thread has nothing to do
-    /// afterwards. Then the waker may do some microseconds of its work at once, such as sending an answer:
-    /// to wake another thread for it takes longer than that, and about as long as a fast disk's sync.
+    /// Whether the caller is a [`Waker`] running on an otherwise idle append thread. Such a waker may do
+    /// a few microseconds of work directly, which is cheaper than waking another thread.
     pub fn has_time() -> bool {
         HAS_TIME.get()
     }

@@ -1,4 +1,4 @@
-//! A turn: what is gathered, written and settled together.
+//! One group commit: collects entries, writes them and produces their results.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -112,7 +112,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
         !self.taken.is_empty()
     }
 
-    /// Has the intake decide about what was taken.
+    /// Has the hook decide about what was taken.
     pub(super) fn stage(&mut self) {
         let is_job = matches!(self.taken.front(), Some(q) if matches!(q.work, Work::Job(_)));
         if is_job {

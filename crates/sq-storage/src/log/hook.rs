@@ -1,4 +1,4 @@
-//! What stands between those who append and the log: decisions that need the offset.
+//! A hook for decisions that depend on an entry's offset, such as deduplication.
 
 use std::sync::Arc;
 
@@ -9,34 +9,32 @@ use super::error::AppendError;
 use crate::error::Error;
 use crate::wal::WalWriter;
 
-/// Decides about entries at the moment at which they are gathered for a write, when the offset is
-/// known that each would get, and about nothing else being in flight.
+/// Inspects each entry just before it is written, when its offset is known and no other write is in
+/// flight.
 ///
-/// One turn of a log: [`begin`](Self::begin), then [`stage`](Self::stage) for each entry in the order
-/// of the queue, one write and one sync, [`settle`](Self::settle) for each entry that is decided by
-/// it, in the same order, and [`end`](Self::end). What did not fit the segment is written in turns of
-/// its own, before anything else is staged.
+/// A group commit calls [`begin`](Self::begin), then [`stage`](Self::stage) for each entry in queue
+/// order. After the write and sync it calls [`settle`](Self::settle) in the same order, then
+/// [`end`](Self::end). Frames that did not fit the segment are committed before anything else is staged.
 ///
-/// None of these calls may block: the disk waits for them.
+/// None of these methods may block.
 pub trait AppendHook<F: FileSystem>: Send + 'static {
-    /// What is submitted.
+    /// A submitted entry.
     type Entry: Send + 'static;
-    /// What is kept of an entry while it is being written.
+    /// The state kept for an entry while it is written.
     type Staged: Send + 'static;
-    /// What the one who submitted it gets.
+    /// The result returned to the caller.
     type Answer: Send + 'static;
 
-    /// What an entry counts against [`LogConfig::queue_bytes`](super::LogConfig::queue_bytes) and
+    /// The entry's size for [`LogConfig::queue_bytes`](super::LogConfig::queue_bytes) and
     /// [`LogConfig::turn_bytes`](super::LogConfig::turn_bytes).
     fn bytes(entry: &Self::Entry) -> usize;
 
-    /// A turn begins.
+    /// Called at the start of a group commit.
     fn begin(&mut self, writer: &mut WalWriter<F>) {
         let _ = writer;
     }
 
-    /// Decides about an entry, whose first record would get `offset`. What is to be written is pushed
-    /// to `frames`.
+    /// Decides on an entry whose first record would get `offset`, and pushes any frames to write.
     fn stage(
         &mut self,
         entry: Self::Entry,
@@ -44,47 +42,46 @@ pub trait AppendHook<F: FileSystem>: Send + 'static {
         frames: &mut Vec<Append>,
     ) -> Stage<Self::Staged, Self::Answer>;
 
-    /// Says what became of an entry that was staged.
+    /// Produces the result of a staged entry.
     fn settle(&mut self, staged: Self::Staged, outcome: Outcome<'_>) -> Self::Answer;
 
-    /// A turn ends; everything that it decided is settled.
+    /// Called at the end of a group commit.
     fn end(&mut self, writer: &mut WalWriter<F>, outcome: Outcome<'_>) {
         let _ = (writer, outcome);
     }
 
-    /// The answer to what was still queued when the log was closed, or when a turn panicked.
+    /// The result for entries still queued when the log closes or a commit panics.
     fn closed() -> Self::Answer;
 }
 
-/// What is done with an entry.
+/// The decision of [`AppendHook::stage`].
 #[derive(Debug)]
 pub enum Stage<S, A> {
-    /// It is settled once every frame is durable, or failed, that was pushed for it or for an entry
-    /// before it.
+    /// Settle the entry once its frames and all earlier ones are durable or have failed.
     Settle(S),
-    /// It needs no write. The answer is given at the end of the turn.
+    /// Write nothing, and return this result at the end of the group commit.
     Answer(A),
 }
 
-/// What a turn has come to.
+/// The result of a group commit.
 #[derive(Clone, Copy, Debug)]
 pub struct Outcome<'a> {
     /// Everything below this offset is durable.
     pub end_offset: u64,
-    /// Why nothing at or above it is, where a write failed.
+    /// The error, if the write failed.
     pub failure: Option<&'a Arc<Error>>,
 }
 
-/// The intake of a log whose entries need no decision.
+/// The default hook, which appends every entry unchanged.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Direct;
 
-/// An entry of a [`Direct`] log: what one call appends.
+/// The frames of one call to a [`Direct`] log.
 #[derive(Debug)]
 pub enum DirectEntry {
     /// One frame.
     One(Append),
-    /// Several, one behind the other.
+    /// Consecutive frames.
     Many(Vec<Append>),
 }
 

@@ -1,9 +1,7 @@
-//! A partition's log for many callers at once.
+//! Group commit: one partition's log, shared by concurrent callers.
 //!
-//! A [`Log`] is a handle that any number of callers clone and append through. What they append while
-//! a write is under way waits in a queue, and goes out together with the next one: one write, one
-//! sync, never two at a time. Each caller is answered when what it appended is as durable as the writer's
-//! [`SyncPolicy`] says, in the order of the offsets.
+//! Appends that arrive during a write are queued and share the next write and sync. Callers get their
+//! results in offset order, once the writer's [`SyncPolicy`] is satisfied.
 //!
 //! ```
 //! # use std::sync::Arc;
@@ -48,21 +46,19 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # Who writes
-//! That is the [`Executor`]'s choice. [`Executor::Inline`] has the first of those who wait take a turn
-//! for all: it hands that on before it wakes anyone, so that the disk is never idle for the time that
-//! waking takes. [`Executor::Threads`] has a group of threads take the turns of many partitions.
+//! # Executors
+//! With [`Executor::Inline`], the first waiting caller commits for all. It starts the next commit before
+//! waking the others, which keeps the disk busy. With [`Executor::Threads`], a thread pool commits for
+//! many partitions.
 //!
-//! # What can be relied on
-//! - Appends are stored in the order in which `submit` returned, and so are those of one thread.
-//! - A failed write or sync fails those appends that were gathered with it, and no others: also those that
-//!   were to follow in the next segment, because their offsets are decided by then. Everything before stays
-//!   acknowledged, and the next append gets the offset of the first that failed.
-//! - Dropping a [`Pending`], or the future of any call here, takes nothing back and holds nobody up.
-//!   What was submitted is stored with the next turn.
-//! - A panic in a turn closes the log, as a crash would, and everybody is told.
-//! - The queue is bounded ([`LogConfig`]); where it is full, calls wait, and get room in their order. One that
-//!   was begun and is neither polled nor dropped holds up those behind it.
+//! # Guarantees
+//! - Appends are stored in the order in which `submit` returned, and in program order within a thread.
+//! - A failed write or sync fails only its own group, including any part bound for the next segment. The
+//!   next append gets the first failed offset.
+//! - Dropping a [`Pending`] or any other future neither cancels a submitted append nor blocks others.
+//! - A panic in a commit closes the log like a crash, and fails all waiting callers.
+//! - The queue is bounded ([`LogConfig`]) and admits callers in order. A waiting call that is neither
+//!   polled nor dropped blocks later ones.
 
 mod append;
 mod core;
@@ -100,20 +96,19 @@ use park::{block_on, block_on_begun};
 use queue::Work;
 use slots::{Answered, SlotId};
 
-/// How a log's appends are queued and gathered.
+/// Queue and group commit settings.
 #[derive(Clone, Debug)]
 pub struct LogConfig {
-    /// How many entries may wait. Further ones wait for room.
+    /// The maximum number of queued entries. Further callers wait.
     pub queue_entries: u32,
-    /// How many bytes may wait or be on their way to the disk. A larger entry waits until it is
-    /// alone.
+    /// The maximum bytes queued or being written. A larger entry waits for an empty queue.
     pub queue_bytes: u32,
-    /// A write takes no further entry once it has this many bytes.
+    /// The target size of one group commit in bytes.
     pub turn_bytes: usize,
-    /// How long a blocking caller that is about to write may wait for others. It does so only while
-    /// that makes more of them durable in the same time.
+    /// The longest that a blocking caller delays its write so that the previous commit's callers can
+    /// join it. A lone caller never waits. Zero disables the delay.
     pub fill_wait: Duration,
-    /// Who writes.
+    /// Selects the thread that writes and syncs.
     pub executor: Executor,
 }
 
@@ -130,10 +125,9 @@ impl Default for LogConfig {
     }
 }
 
-/// A handle of a partition's log, to be cloned for everyone who appends.
+/// A cloneable handle for appending to a partition; see the [module documentation](self).
 ///
-/// See the [module](self) for what it does. An [`AppendHook`] other than [`Direct`] decides about entries
-/// when their offset is known, and a [`LogWriter`] other than a [`WalWriter`] about where segments end.
+/// A custom [`AppendHook`] inspects entries, and a custom [`LogWriter`] controls rolling.
 pub struct Log<F: FileSystem, I: AppendHook<F> = Direct, H: LogWriter<F> = WalWriter<F>> {
     core: Arc<Core<F, I, H>>,
     reader: LogReader<F>,
@@ -150,14 +144,12 @@ struct Limits {
 }
 
 impl<F: FileSystem, H: LogWriter<F>> Log<F, Direct, H> {
-    /// A log whose entries need no decision.
+    /// Creates a log without a hook.
     pub fn new(head: H, config: LogConfig) -> Self {
         Self::with_hook(head, Direct, config)
     }
 
-    /// Appends one record and returns its offset once it is as durable as the writer's [`SyncPolicy`] says.
-    /// Blocks the thread.
-    ///
+    /// Appends one record, blocks until the [`SyncPolicy`] is satisfied, and returns the offset.
     /// `timestamp_ms` counts from the Unix epoch.
     ///
     /// # Errors
@@ -173,20 +165,20 @@ impl<F: FileSystem, H: LogWriter<F>> Log<F, Direct, H> {
         self.enter_blocking(DirectEntry::One(self.checked(append)?))
     }
 
-    /// Appends batches, one behind the other with nothing between them, and returns the offset of the
-    /// first once all are as durable as the writer's [`SyncPolicy`] says. Blocks the thread.
+    /// Appends batches at consecutive offsets, blocks until the [`SyncPolicy`] is satisfied, and returns
+    /// the first offset.
     ///
     /// # Errors
-    /// [`AppendError::Failed`] says what was stored of them.
+    /// [`AppendError::Failed`] reports how much was stored.
     pub fn append_batches_blocking(&self, batches: Vec<Batch>) -> Result<u64, AppendError> {
         let entry = self.batches(batches)?;
         self.enter_blocking(entry)
     }
 
-    /// [`append_blocking`](Self::append_blocking), asynchronous.
+    /// The async form of [`append_blocking`](Self::append_blocking).
     ///
     /// # Errors
-    /// As there.
+    /// Nothing was appended; see [`AppendError::action`].
     pub async fn append(
         &self,
         key: Option<&[u8]>,
@@ -198,20 +190,20 @@ impl<F: FileSystem, H: LogWriter<F>> Log<F, Direct, H> {
         self.submit(append).await?.await
     }
 
-    /// [`append_batches_blocking`](Self::append_batches_blocking), asynchronous.
+    /// The async form of [`append_batches_blocking`](Self::append_batches_blocking).
     ///
     /// # Errors
-    /// As there.
+    /// [`AppendError::Failed`] reports how much was stored.
     pub async fn append_batches(&self, batches: Vec<Batch>) -> Result<u64, AppendError> {
         let entry = self.batches(batches)?;
         self.enter(entry).await.await
     }
 
-    /// Queues an append, waiting for room if there is none. What is submitted one after the other is
-    /// stored in that order. The answer is the offset of its first record.
+    /// Queues an append, waiting if the queue is full. Appends are stored in submission order. The
+    /// returned future resolves to the first record's offset.
     ///
     /// # Errors
-    /// [`AppendError::Failed`] for what can't be appended at all; anything else is the answer's.
+    /// [`AppendError::Failed`] if the append is invalid. The returned future reports other errors.
     pub async fn submit(
         &self,
         append: impl Into<Append>,
@@ -239,7 +231,7 @@ impl<F: FileSystem, H: LogWriter<F>> Log<F, Direct, H> {
 }
 
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
-    /// A log whose entries go through an intake.
+    /// Creates a log whose entries pass through `hook`.
     pub fn with_hook(head: H, hook: I, config: LogConfig) -> Self {
         let writer = head.writer();
         let reader = writer.reader();
@@ -265,28 +257,27 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
         }
     }
 
-    /// A reader of this log, which follows what is appended.
+    /// Returns a reader that follows this log.
     pub fn reader(&self) -> LogReader<F> {
         self.reader.clone()
     }
 
-    /// Queues an entry, waiting for room if there is none.
+    /// Queues an entry, waiting if the queue is full.
     pub async fn enter(&self, entry: I::Entry) -> Pending<F, I, H> {
         let size = self.size(&entry);
         self.core.room(size.weight).await;
         self.pending(self.core.push(size, Work::Append(entry)))
     }
 
-    /// [`enter`](Self::enter) for one whose thread may be blocked for a write and a sync: where the log has nothing
-    /// else to do, they are made here and now, whoever the [`Executor`] has for it. To hand them to another thread,
-    /// and to be woken by it, can take as long as a fast disk does.
+    /// Like [`enter`](Self::enter), but commits on the calling thread if the log is idle. This may
+    /// block, and saves a thread handoff that can cost as much as a fast sync.
     pub async fn enter_here(&self, entry: I::Entry) -> Pending<F, I, H> {
         let size = self.size(&entry);
         self.core.room(size.weight).await;
         self.pending(self.core.push_here(size, Work::Append(entry)))
     }
 
-    /// Queues an entry and waits for the answer. Blocks the thread.
+    /// Queues an entry and blocks until its result is ready.
     pub fn enter_blocking(&self, entry: I::Entry) -> I::Answer {
         let size = self.size(&entry);
         if !self.core.try_room(size.weight) {
@@ -301,14 +292,14 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
         })
     }
 
-    /// Runs `work` on the writer, or whatever else is its [`LogWriter`], behind everything that is queued and
-    /// before anything that is queued later, where appends are made. It is gone once the log is closed.
+    /// Runs `work` on the [`LogWriter`], in queue order with appends. The writer is `None` once the log
+    /// is closed.
     ///
-    /// The call queues it, whatever becomes of the future, and it takes no room in the queue: whoever drops such
-    /// futures and calls again has to see to it that they do not become too many.
+    /// The job runs even if the future is dropped. Jobs do not count against the queue limits, so the
+    /// caller must bound them.
     ///
     /// # Errors
-    /// [`AppendError::Closed`] if a turn panicked before it came to that.
+    /// [`AppendError::Closed`] if a commit panicked first.
     pub fn with_writer<T: Send + 'static>(
         &self,
         work: impl for<'a> FnOnce(
@@ -327,10 +318,8 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
         }
     }
 
-    /// Makes durable what was acknowledged, again and again, in the time that
-    /// [`SyncPolicy::Every`] allows, until the log is closed. To be polled
-    /// beside the log where appends may pause; it returns at once under
-    /// [`SyncPolicy::Always`].
+    /// Syncs at the [`SyncPolicy::Every`] interval until the log is closed. Run it if appends may pause.
+    /// Returns at once under [`SyncPolicy::Always`].
     pub async fn keep_synced(&self) {
         let SyncPolicy::Every(interval) = self.limits.sync else {
             return;
@@ -357,17 +346,17 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
                 Ok(()) => true,
                 Err(AppendError::Closed) => return,
                 Err(error) => {
-                    tracing::error!(%error, "acknowledged records are not durable yet");
+                    tracing::error!(%error, "sync failed; acknowledged records are not durable yet, retrying");
                     false
                 }
             };
         }
     }
 
-    /// Makes everything durable that was acknowledged before: [`WalWriter::sync`].
+    /// Makes all acknowledged records durable.
     ///
     /// # Errors
-    /// As there.
+    /// As for [`WalWriter::sync`].
     pub async fn sync(&self) -> Result<(), AppendError> {
         let synced = self.with_writer(|head, _| {
             Box::pin(async move {
@@ -380,15 +369,13 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
         synced.await?
     }
 
-    /// Closes the log behind everything that is queued; further appends are refused from now on. The
-    /// next opening has nothing to find out.
+    /// Rejects further appends, writes the queued ones and closes the log cleanly.
     ///
-    /// A call that is dropped may leave that half-done with [`Executor::Inline`], until somebody closes it
-    /// again or polls [`keep_synced`](Self::keep_synced).
+    /// With [`Executor::Inline`], a cancelled close is completed by the next `close` or by
+    /// [`keep_synced`](Self::keep_synced).
     ///
     /// # Errors
-    /// As for [`WalWriter::close`]; every append that was answered is as durable as before.
-    /// [`AppendError::Closed`] if it was closed before.
+    /// As for [`WalWriter::close`], or [`AppendError::Closed`] if the log is already closed.
     pub async fn close(&self) -> Result<(), AppendError> {
         let closed = self.with_writer(|head, _| {
             let head = head.take();
@@ -458,8 +445,8 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> fmt::Debug for Log<F, I, 
     }
 }
 
-/// An append on its way: a future of its answer. Dropping it does not take the append back.
-#[must_use = "the answer says whether it was stored"]
+/// The future result of a queued append. Dropping it does not cancel the append.
+#[must_use = "await it to learn whether the append succeeded"]
 pub struct Pending<F: FileSystem, I: AppendHook<F> = Direct, H: LogWriter<F> = WalWriter<F>> {
     core: Arc<Core<F, I, H>>,
     /// Gone once the answer was fetched.

@@ -1,4 +1,4 @@
-//! Polling a future on a thread of its own.
+//! Blocks the current thread on a future.
 
 use std::cell::OnceCell;
 use std::future::Future;

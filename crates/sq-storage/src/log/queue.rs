@@ -1,4 +1,4 @@
-//! What those who append and the one who writes share: the queue, and the places of answers.
+//! The submission queue between callers and the writer.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::task::Waker;
@@ -55,7 +55,7 @@ pub(super) struct SubmissionQueue<E, A, J> {
     /// No append is taken any more.
     pub(super) closed: bool,
     /// Nor is anything else: a turn panicked.
-    pub(super) wrecked: bool,
+    pub(super) poisoned: bool,
 }
 
 impl<E, A, J> SubmissionQueue<E, A, J> {
@@ -69,7 +69,7 @@ impl<E, A, J> SubmissionQueue<E, A, J> {
             room_waiters: BTreeMap::new(),
             next_room_waiter: 0,
             closed: false,
-            wrecked: false,
+            poisoned: false,
         }
     }
 
@@ -156,8 +156,8 @@ impl<E, A, J> SubmissionQueue<E, A, J> {
     }
 
     /// Ends everything that is still to be answered, and returns whom to wake.
-    pub(super) fn wreck(&mut self, mut closed: impl FnMut() -> A) -> Vec<Waker> {
-        (self.closed, self.wrecked) = (true, true);
+    pub(super) fn poison(&mut self, mut closed: impl FnMut() -> A) -> Vec<Waker> {
+        (self.closed, self.poisoned) = (true, true);
         self.phase = Phase::Idle;
         let mut wakers: Vec<_> = self.take_room_waiters().collect();
         while let Some(queued) = self.pop() {

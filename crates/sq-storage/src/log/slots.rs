@@ -1,4 +1,4 @@
-//! Where answers wait for whoever asked.
+//! Result slots for queued entries.
 
 use std::task::Waker;
 
@@ -38,7 +38,7 @@ impl<A> Slots<A> {
         Self { slots: Slab::new() }
     }
 
-    pub(super) fn take_place(&mut self) -> SlotId {
+    pub(super) fn allocate(&mut self) -> SlotId {
         self.slots.insert(Slot::Waiting(None))
     }
 
@@ -113,18 +113,18 @@ mod tests {
     #[test]
     fn places_are_used_again() {
         let mut slots = Slots::new();
-        let (a, b) = (slots.take_place(), slots.take_place());
+        let (a, b) = (slots.allocate(), slots.allocate());
         assert!(slots.answer(a, Answered::Append(1)).is_none());
         assert_eq!(slots.fetch(b), None);
         assert_eq!(slots.fetch(a), Some(Answered::Append(1)));
-        assert_eq!(slots.take_place(), a);
+        assert_eq!(slots.allocate(), a);
         assert!(slots.abandon(a).is_none());
         assert_eq!(slots.unanswered(), [a, b]);
         assert!(slots.answer(a, Answered::Append(2)).is_none());
-        assert_eq!(slots.take_place(), a);
+        assert_eq!(slots.allocate(), a);
         assert!(slots.answer(b, Answered::Append(3)).is_none());
         assert!(slots.abandon(b).is_none());
-        assert_eq!(slots.take_place(), b);
-        assert_eq!(slots.take_place(), 2);
+        assert_eq!(slots.allocate(), b);
+        assert_eq!(slots.allocate(), 2);
     }
 }

@@ -1,4 +1,4 @@
-//! What a log's appends go through.
+//! The writer interface underneath group commit.
 
 use sq_sim::FileSystem;
 
@@ -6,37 +6,34 @@ use super::append::Append;
 use crate::error::Result;
 use crate::wal::WalWriter;
 
-/// What a [`Log`](super::Log) writes through: a [`WalWriter`], or something on top of one that
-/// decides where its segments end.
+/// The writer of a [`Log`](super::Log): a [`WalWriter`], or a wrapper that controls rolling.
 ///
-/// All calls come from whoever takes the log's turn, one at a time. A call may wait; the turn is
-/// suspended then, and its thread is free for other logs. A call may be dropped at any await, when the
-/// log is: nothing that was acknowledged depends on the rest of it.
+/// Calls never overlap. A pending call frees its thread for other logs. A call may be cancelled at any
+/// await when the log is dropped, which must not affect acknowledged records.
 pub trait LogWriter<F: FileSystem>: Send + 'static {
-    /// The writer at the bottom.
+    /// The underlying writer.
     fn writer(&self) -> &WalWriter<F>;
 
-    /// The writer at the bottom, for what neither appends nor ends a segment.
+    /// The underlying writer. Do not append or roll through it.
     fn writer_mut(&mut self) -> &mut WalWriter<F>;
 
-    /// Appends as many of `frames`, from the first on, as go into one segment with one write, and
-    /// returns how many that were: at least one, unless `frames` is empty. They are as durable then as
-    /// the writer's [`SyncPolicy`](crate::SyncPolicy) says.
+    /// Appends the prefix of `frames` that fits one segment and one write, under the writer's
+    /// [`SyncPolicy`](crate::SyncPolicy). Returns its length: at least one, unless `frames` is empty.
     ///
     /// # Errors
     /// Nothing was appended; [`Error::action`](crate::Error::action) says what to do.
     fn append(&mut self, frames: &[Append]) -> impl Future<Output = Result<usize>> + Send;
 
-    /// Makes everything durable that was acknowledged: [`WalWriter::sync`].
+    /// Makes all acknowledged records durable.
     ///
     /// # Errors
-    /// As there.
+    /// As for [`WalWriter::sync`].
     fn sync(&mut self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Closes the log: [`WalWriter::close`].
+    /// Closes the log.
     ///
     /// # Errors
-    /// As there.
+    /// As for [`WalWriter::close`].
     fn close(self) -> impl Future<Output = Result<()>> + Send;
 }
 

@@ -1,4 +1,4 @@
-//! How much may be zeroed ahead of what is written, over all partitions.
+//! Shared byte budgets for zero-filled and recycled space.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// never keep one waiting that is filled fast.
 const SHARE_OF_SMALL: u64 = 2;
 
-/// A bound on the bytes that are zeroed and not written yet, prepared successors included. A
-/// configuration that is cloned shares it, and so do all partitions that are opened with clones.
+/// A budget for bytes that are zero-filled but not yet written, including prepared successors. Clones
+/// share it.
 #[derive(Clone, Debug)]
 pub struct Zeroing(Arc<Budget>);
 
@@ -19,7 +19,7 @@ struct Budget {
 }
 
 impl Zeroing {
-    /// A bound in bytes.
+    /// Creates a budget of `limit_bytes`.
     pub fn new(limit_bytes: u64) -> Self {
         Self(Arc::new(Budget {
             limit: limit_bytes,
@@ -104,27 +104,22 @@ impl Drop for BudgetPermit {
     }
 }
 
-/// A bound on the bytes of files that are kept to be written again. A configuration that is cloned shares it,
-/// and so do all partitions that are opened with clones.
+/// A budget for deleted segment files that are kept for recycling. Clones share it.
 ///
-/// A log of which segments are purged ([`WalWriter::purge_to`](crate::wal::WalWriter::purge_to), retention) and
-/// prepared ([`WalWriter::preparation`](crate::wal::WalWriter::preparation)) keeps purged segments' files for the
-/// next preparations, on top of what it was asked to keep: as many as were prepared in the last ten minutes,
-/// for ten minutes, and not while the disk is full. Appends to them cost less than to a fresh file, and so
-/// does preparing them. A log whose segments are not prepared, or that is idle, keeps none.
-///
-/// A file is written again in place: who keeps hard links to segments, as some backups do, has to
-/// have [`none`](Self::none).
+/// Recycled files are cheaper to prepare and to append to. A log keeps as many as it
+/// [prepared](crate::wal::WalWriter::preparation) in the last ten minutes, for up to ten minutes, in
+/// addition to its retained data. Nothing is kept on a full disk, and a file with another hard link is
+/// never recycled.
 #[derive(Clone, Debug)]
 pub struct Spares(Zeroing);
 
 impl Spares {
-    /// A bound in bytes. A file of which not all fits is removed instead.
+    /// Creates a budget of `limit_bytes`. Files that do not fit are deleted.
     pub fn new(limit_bytes: u64) -> Self {
         Self(Zeroing::new(limit_bytes))
     }
 
-    /// No file is kept.
+    /// Disables recycling.
     pub fn none() -> Self {
         Self::new(0)
     }
@@ -142,9 +137,6 @@ impl Spares {
 
 impl Default for Spares {
     /// 2 GiB: two segments of the default size.
-    ///
-    /// It is on by default since who prepares successors does so for the sake of appends, and gets nothing
-    /// out of an unlink but the space, which is soon taken again.
     fn default() -> Self {
         Self::new(2 << 30)
     }

@@ -1,4 +1,4 @@
-//! What readers keep of segments: open files and indexes, under bounds of the node.
+//! Read caches: open files, indexes and recent appends.
 
 mod lru;
 pub(super) mod tail;
@@ -15,10 +15,7 @@ use tokio::sync::OnceCell;
 use self::lru::Lru;
 use super::format::index::Index;
 
-/// What readers keep of the segments that they read: open files, and the indexes of those that take no
-/// more records. What was used longest ago goes first, and comes back with the next read that needs it.
-///
-/// Cheap to clone: clones are the same cache.
+/// An LRU cache of open segment files and sealed segments' indexes. Clones share it.
 #[derive(Clone)]
 pub struct SegmentCache(Arc<Shared>);
 
@@ -71,8 +68,7 @@ impl OpenFile {
 }
 
 impl SegmentCache {
-    /// A cache of at most so many open files, and so many bytes of indexes. Reads that are under way
-    /// keep what they use, whatever the bounds.
+    /// Creates a cache with these limits. Reads in progress may exceed them.
     pub fn new(max_open_files: usize, max_index_bytes: usize) -> Self {
         Self(Arc::new(Shared {
             files: Mutex::new(Lru::new(max_open_files)),

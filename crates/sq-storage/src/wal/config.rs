@@ -1,4 +1,4 @@
-//! How a partition's log is kept.
+//! The log configuration.
 
 use std::fmt;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -16,48 +16,43 @@ use super::cache::tail::TailCache;
 use super::segment::DEFAULT_MAX_FRAME_BYTES;
 use crate::reserve::Reserve;
 
-/// Who decides when a segment is full.
+/// Selects who rolls segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Rotation {
-    /// The writer: by size and by age, at the append that would pass the limit.
+    /// The writer rolls by size and age, on the append that would exceed the limit.
     #[default]
     Internal,
-    /// Whoever holds the writer, through
-    /// [`close_active_segment`](super::WalWriter::close_active_segment); a segment may then pass
-    /// `max_segment_bytes`.
+    /// The caller rolls with [`close_active_segment`](super::WalWriter::close_active_segment). Segments
+    /// may exceed `max_segment_bytes`.
     External,
 }
 
-/// Who does what a segment's end leaves to be done: cutting its file, telling the manifest; and who writes
-/// recovery points. No acknowledged record depends on it.
+/// Selects who trims sealed segments, updates the manifest and writes recovery points. Durability does
+/// not depend on this work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MaintenanceMode {
-    /// The writer, before the append that went on to the next segment returns, and at the close. A recovery
-    /// point ([`WalConfig::recovery_point_bytes`]) before the append behind it.
+    /// The writer, during the append that follows a roll or a recovery point, and on close.
     #[default]
     Inline,
-    /// Whoever holds the writer's [`Maintenance`](super::Maintenance), behind the appends. If nobody
-    /// does it, the writer does after all once several segments' work has piled up, and at the close.
+    /// The caller runs [`Maintenance`](super::Maintenance) in the background. The writer takes over on
+    /// close, or if a backlog builds up.
     Handed,
 }
 
-/// When what was appended is synced.
+/// When appends are synced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SyncPolicy {
-    /// Before it is acknowledged.
+    /// Before they are acknowledged.
     #[default]
     Always,
-    /// At most so long after it was acknowledged.
+    /// Within this interval after they are acknowledged, plus the time for one write and sync.
     ///
-    /// What was acknowledged longer ago than this, and than a write and a sync take, is durable. What
-    /// is younger can be lost when the machine loses power or crashes, from the end of the log and
-    /// with nothing in between; a process that dies loses none of it. A sync that fails loses nothing
-    /// either: what it was to make durable is kept in memory until then, and goes to a fresh file. Where
-    /// none can be made yet, it goes with the process as well.
+    /// A power loss or kernel crash can lose a suffix of newer records; a process crash cannot. If a
+    /// sync fails, its records are rewritten from memory to a new file, and until then a process crash
+    /// can lose them.
     ///
-    /// The time is looked at by each append. Where appends may stop, someone has to call
-    /// [`sync`](super::WalWriter::sync) in time; [`Log::keep_synced`](crate::log::Log::keep_synced)
-    /// does so.
+    /// Appends check the interval. If they may pause, call [`sync`](super::WalWriter::sync) or run
+    /// [`Log::keep_synced`](crate::log::Log::keep_synced).
     Every(Duration),
 }
 
@@ -65,56 +60,49 @@ pub enum SyncPolicy {
 /// synced.
 pub(super) const MAX_UNSYNCED_BYTES: u64 = 8 << 20;
 
-/// How a partition's log is kept. Cheap to clone; one serves many partitions.
+/// The log configuration. Clones are cheap and share their caches and budgets.
 #[derive(Clone, Debug)]
 pub struct WalConfig {
     /// The directory that holds a directory for each topic.
     pub data_dir: PathBuf,
-    /// The size that a segment does not pass, in bytes of frames and header; a single larger append
-    /// gets a segment of its own.
+    /// The maximum segment size in bytes. A larger append gets a segment of its own.
     pub max_segment_bytes: u64,
-    /// The age at which a segment takes no further append, but for those that come while no other can be opened.
+    /// The age at which a segment rolls. It stays active while no new one can be created.
     pub max_segment_age: Duration,
-    /// Who decides to rotate.
+    /// Selects who rolls segments.
     pub rotation: Rotation,
-    /// The largest frame, in bytes with its header. It bounds an append, and, with 8 MiB more, how far
-    /// recovery looks through zeros for what a tear may have left behind them. Behind a frame that can't be read,
-    /// which may be from a time when larger ones were allowed, it looks through 64 MiB at least.
+    /// The maximum frame size in bytes, including the header. Recovery searches this far plus 8 MiB
+    /// through zeros for a torn write, and at least 64 MiB after an unreadable frame.
     pub max_frame_bytes: usize,
-    /// After how many files in a row with a failed write or sync the partition becomes read-only.
+    /// The number of consecutive files with a failed write or sync that makes the partition read-only.
     pub max_poisoned_in_a_row: u32,
-    /// Whether a partition opens although a segment that its manifest lists is not there. Its offsets
-    /// then answer with an error; without this the partition does not open.
+    /// Whether to open the log even if a segment in the manifest is missing. Reads of its offsets fail.
     pub serve_around_missing: bool,
-    /// Keeps what was appended last in memory, for readers. A configuration that is cloned shares it, and
-    /// so do all partitions that are opened with clones.
+    /// The cache of recent appends.
     pub tail_cache: TailCache,
-    /// Bounds what readers keep of segments: open files and indexes. Shared like the tail cache.
+    /// The cache of open files and indexes.
     pub segment_cache: SegmentCache,
-    /// Where segment ids come from.
+    /// The segment id generator.
     pub segment_ids: SegmentIds,
-    /// When what was appended is synced.
+    /// When appends are synced.
     pub sync: SyncPolicy,
-    /// Room that is given back when the disk is full.
+    /// Space that is released when the disk is full.
     pub reserve: Option<Reserve>,
-    /// Who does what no append has to wait for.
+    /// Selects inline or background maintenance.
     pub maintenance: MaintenanceMode,
-    /// How far ahead of the last record a segment is zeroed at most, in bytes; 0 to leave that out. An
-    /// append to zeros that are on the disk needs no change of the file's metadata.
+    /// The maximum bytes zero-filled ahead of the last record; 0 disables it. Overwriting zeros avoids a
+    /// file metadata update on each sync.
     pub zero_ahead_bytes: u64,
-    /// Bounds what is zeroed and not written yet. A configuration that is cloned shares it, and so do all
-    /// partitions that are opened with clones.
+    /// The budget for zero-filled bytes.
     pub zeroing: Zeroing,
-    /// After how many bytes of the active segment that are durable a recovery point is written, behind the
-    /// appends: opening begins to read the segment there, so that what it reads is about so much at most,
-    /// however large segments are. 0, and `u64::MAX`, for none: then all of the active segment is read. A point
-    /// that is there counts in any case. A close makes one too, if more than 1 MiB would be left to read.
+    /// The bytes between recovery points, which roughly bounds what recovery scans. 0 and `u64::MAX`
+    /// disable writing them; existing ones are still used. Closing writes one if more than 1 MiB would
+    /// remain to scan.
     ///
-    /// A [`RecoveryVisitor`](super::RecoveryVisitor) goes on there from what the log's source of sidecars
-    /// ([`set_snapshot_source`](super::WalWriter::set_snapshot_source)) knew; without that, it is shown all of
-    /// the segment.
+    /// A [`RecoveryVisitor`](super::RecoveryVisitor) resumes at a recovery point only if the log has a
+    /// [snapshot source](super::WalWriter::set_snapshot_source).
     pub recovery_point_bytes: u64,
-    /// Bounds the files of purged segments that are kept to be written again. Shared like the budget of zeros.
+    /// The budget for recycled segment files.
     pub spares: Spares,
 }
 
@@ -150,8 +138,7 @@ impl Default for WalConfig {
     }
 }
 
-/// Where segment ids come from: random, so that no client can guess one and forge a frame of a
-/// segment inside a record's value.
+/// Generates random segment ids, so that a client cannot forge a frame inside a record value.
 #[derive(Clone)]
 pub struct SegmentIds(Arc<Mutex<StdRng>>);
 
@@ -167,13 +154,12 @@ impl SegmentIds {
         Self(Arc::new(Mutex::new(StdRng::from_seed(seed))))
     }
 
-    /// Ids that are the same in every run, for tests and simulations. A log that is opened anew with the same seed
-    /// passes over those that its manifest lists.
+    /// Deterministic ids for tests and simulations. A reopened log skips the ids in its manifest.
     pub fn seeded(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(StdRng::seed_from_u64(seed))))
     }
 
-    /// The next id. Never 0 and never all ones, which stand for themselves too often in a file.
+    /// Returns the next id. Never all zeros or all ones, which are common byte patterns.
     pub fn draw(&self) -> u64 {
         let mut rng = self.0.lock();
         loop {

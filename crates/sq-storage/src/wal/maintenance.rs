@@ -1,10 +1,7 @@
-//! What no append waits for: chores, and who does them.
+//! Background maintenance: renames, trims, indexes and manifest updates.
 //!
-//! A writer that goes on to the next segment leaves work behind: a file to be cut, lines for the
-//! manifest. None of it is needed for what was acknowledged to be safe, so it is put on a [`Backlog`]
-//! and done behind the append. Chores are done one at a time, strictly in the order in which they
-//! were put there. Each may be done again, and a crash between any two leaves a directory that opens
-//! to the same log.
+//! Durability does not depend on these jobs, so the writer queues them on a [`Backlog`]. They run one at
+//! a time, in order. Each is idempotent, and a crash between any two recovers to the same log.
 
 mod checkpoints;
 pub(super) mod manifest;
@@ -35,19 +32,19 @@ use super::prealloc::zero_fill::ZeroFiller;
 use super::state::{Segment, dir};
 use crate::error::{Error, Result};
 
-/// With so many chores waiting, a writer does them itself, whoever else should have.
-pub(super) const MAX_HANDED: usize = 128;
+/// With so many jobs waiting, a writer does them itself, whoever else should have.
+pub(super) const MAX_BACKLOG: usize = 128;
 
-/// How often a chore is tried in a row whose outcome is only tidiness.
+/// How often a job is tried in a row whose outcome is only tidiness.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// How many of those that failed so often are kept, each to be tried once more with the next chore.
-const MAX_PUT_OFF: usize = 64;
+/// How many of those that failed so often are kept, each to be tried once more with the next job.
+const MAX_POSTPONED: usize = 64;
 
 /// Something to do for a partition behind its appends. To add one: a variant here, what it does in
 /// [`MaintenanceJob::run`], and the place in the writer that puts it on the backlog.
 ///
-/// A chore may be run again after it failed, after it was dropped half-way, and beside the late rest
+/// A job may be run again after it failed, after it was dropped half-way, and beside the late rest
 /// of a run that was dropped. It opens files by their paths, through the file system of whoever runs it.
 #[derive(Clone, Debug)]
 pub(super) enum MaintenanceJob {
@@ -123,7 +120,7 @@ impl MaintenanceJob {
         }
     }
 
-    /// The manifest's line, if that is what the chore is about.
+    /// The manifest's line, if that is what the job is about.
     fn line(&self) -> Option<ManifestEntry> {
         match self {
             Self::ListCreated(segment) => Some(segment.entry(None)),
@@ -139,7 +136,7 @@ impl MaintenanceJob {
         }
     }
 
-    /// The recovery point that is of no use any more once the chore is done.
+    /// The recovery point that is of no use any more once the job is done.
     fn outdated_point(&self) -> Option<PathBuf> {
         match self {
             Self::ListSealed(segment) if segment.points.may_be_there() => {
@@ -170,7 +167,7 @@ impl MaintenanceJob {
     }
 }
 
-/// A chore that is to be done.
+/// A job that is to be done.
 #[derive(Debug)]
 struct Task {
     job: MaintenanceJob,
@@ -230,25 +227,31 @@ async fn trim<F: FileSystem>(fs: &F, segment: &Segment, length: Option<u64>) -> 
 pub(super) async fn write_index<F: FileSystem>(fs: &F, segment: &Segment, cache: &SegmentCache) {
     let subject = segment.subject();
     // Whether it is as a recovery point told it, and may be wrong: a reader may mend it before it is written.
-    let encoded =
-        segment.in_live_index(|index| (index.encode(&subject), segment.points.told_below() > 0));
+    let encoded = segment.in_live_index(|index| {
+        (
+            index.encode(&subject),
+            segment.points.unverified_below() > 0,
+        )
+    });
     if let Some((file, is_told)) = encoded {
         let checksum = index::checksum(&file);
         let written = Companion::Index.write(fs, dir(segment), &segment.name, file, true);
         match written.await {
             Ok(()) if is_told => {}
             Ok(()) => segment.set_index_checksum(checksum),
-            Err(error) => tracing::warn!(%error, "index not written"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to write the segment index; it is rebuilt on demand");
+            }
         }
     }
-    segment.hand_on_index(cache);
+    segment.move_index_to_cache(cache);
 }
 
-/// The chores of one partition, shared by its writer and whoever does them.
+/// The jobs of one partition, shared by its writer and whoever does them.
 #[derive(Debug)]
 pub(super) struct Backlog {
     pending: Mutex<Pending>,
-    /// Held by whoever does chores.
+    /// Held by whoever does jobs.
     manifest: tokio::sync::Mutex<Manifest>,
     /// Held by a preparation that creates or removes its file.
     turn: tokio::sync::Mutex<()>,
@@ -260,7 +263,7 @@ pub(super) struct Backlog {
 struct Pending {
     tasks: VecDeque<Task>,
     /// What failed too often to hold up others, and is worth another attempt.
-    put_off: Vec<MaintenanceJob>,
+    postponed: Vec<MaintenanceJob>,
     /// The writer is gone, or about to go: nothing more is done.
     has_ended: bool,
     /// The writer is gone, and did not wait for what was under way.
@@ -285,8 +288,8 @@ impl Backlog {
         if !pending.has_ended {
             pending.tasks.push_back(Task { job, attempts: 0 });
             let attempts = MAX_ATTEMPTS - 1;
-            let put_off = std::mem::take(&mut pending.put_off).into_iter();
-            let again = put_off.map(|job| Task { job, attempts });
+            let postponed = std::mem::take(&mut pending.postponed).into_iter();
+            let again = postponed.map(|job| Task { job, attempts });
             pending.tasks.extend(again);
             self.news.notify_waiters();
         }
@@ -319,7 +322,7 @@ impl Backlog {
         let mut pending = self.pending.lock();
         pending.has_ended = true;
         pending.tasks.clear();
-        pending.put_off.clear();
+        pending.postponed.clear();
         self.ahead.end();
         self.news.notify_waiters();
     }
@@ -330,7 +333,7 @@ impl Backlog {
         self.pending.lock().is_abandoned = true;
     }
 
-    /// Does some work as long as there is a writer. A chore that went on would be done to what the next writer of the
+    /// Does some work as long as there is a writer. A job that went on would be done to what the next writer of the
     /// log has made of its files.
     async fn unless_abandoned<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = std::pin::pin!(work);
@@ -381,12 +384,12 @@ impl Backlog {
         let _ = self.manifest.lock().await;
     }
 
-    /// The manifest, once whoever does chores has let go of it.
+    /// The manifest, once whoever does jobs has let go of it.
     pub(super) async fn manifest(&self) -> MutexGuard<'_, Manifest> {
         self.manifest.lock().await
     }
 
-    /// Does what is pending, in order, up to the first chore that fails: that one is tried again with
+    /// Does what is pending, in order, up to the first job that fails: that one is tried again with
     /// the next call.
     pub(super) async fn run<F: FileSystem>(&self, fs: &Arc<F>) -> Result<()> {
         let mut manifest = self.manifest.lock().await;
@@ -422,7 +425,7 @@ impl Backlog {
         removed.map_err(Error::io("remove", path))
     }
 
-    /// The first chore, with those behind it that are done in one go.
+    /// The first job, with those behind it that are done in one go.
     fn next(&self) -> Option<Next> {
         let pending = self.pending.lock();
         let mut jobs = pending.tasks.iter().map(|task| &task.job);
@@ -449,8 +452,8 @@ impl Backlog {
                 return Err(error);
             }
             let job = job.clone();
-            if job.frees_room() && pending.put_off.len() < MAX_PUT_OFF {
-                pending.put_off.push(job);
+            if job.frees_room() && pending.postponed.len() < MAX_POSTPONED {
+                pending.postponed.push(job);
             }
         }
         // Fewer are left if the backlog ended meanwhile.
@@ -470,7 +473,7 @@ enum Next {
 }
 
 impl Next {
-    /// How many chores it stands for.
+    /// How many jobs it stands for.
     fn len(&self) -> usize {
         match self {
             Self::Lines { lines, .. } => lines.len(),
@@ -495,12 +498,10 @@ async fn record<F: FileSystem>(
     recorded.map_err(Error::io("write", manifest.dir().join(MANIFEST_NAME)))
 }
 
-/// What a writer leaves to be done behind its appends. Cheap to clone; outlives the writer, and has
-/// nothing to do from then on.
+/// A cloneable handle that runs a writer's background jobs. It does nothing once the writer is dropped.
 ///
-/// With [`MaintenanceMode::Handed`](super::MaintenanceMode::Handed) somebody has to run it: a task or a
-/// thread that waits for something to do, or that is started whenever
-/// [`is_pending`](Self::is_pending) says so after an append.
+/// Under [`MaintenanceMode::Handed`](super::MaintenanceMode::Handed), call [`run`](Self::run) whenever
+/// [`wait`](Self::wait) returns or [`is_pending`](Self::is_pending) is true.
 #[derive(Debug)]
 pub struct Maintenance<F: FileSystem> {
     pub(crate) fs: Arc<F>,
@@ -523,23 +524,21 @@ impl<F: FileSystem> Maintenance<F> {
         Self { fs, backlog, clock }
     }
 
-    /// Whether there is something to do, now or after a pause.
+    /// Whether any work is due now or later.
     pub fn is_pending(&self) -> bool {
         self.due_in().is_some()
     }
 
-    /// How long what there is to do can wait; `None` if there is nothing. Some of it is best done bit by
-    /// bit, at a pace that leaves the disk to the appends.
+    /// The time until work is due, or `None` if there is none. Zero-filling is paced to favor appends.
     pub fn due_in(&self) -> Option<Duration> {
         self.backlog.due_in(self.clock.now())
     }
 
-    /// Does what is due, without a pause. Any number of calls may be made at once; they take turns. One
-    /// that is dropped leaves the rest to the next.
+    /// Runs all due jobs. Concurrent calls are serialized, and cancelling is safe.
     ///
     /// # Errors
-    /// What went wrong with the first thing that could not be done. It stays pending, and so does
-    /// what is behind it: call again after a while. Nothing that was acknowledged depends on it.
+    /// The first job that failed. It and later jobs stay queued, so retry after a delay. Acknowledged
+    /// records are not affected.
     pub async fn run(&self) -> Result<()> {
         let run = async {
             loop {
@@ -553,7 +552,7 @@ impl<F: FileSystem> Maintenance<F> {
         self.backlog.unless_abandoned(run).await.unwrap_or(Ok(()))
     }
 
-    /// Waits until something is due. `false` once nothing ever will be: the writer is gone.
+    /// Waits until work is due. Returns `false` once the writer is gone.
     pub async fn wait(&self) -> bool {
         loop {
             let news = self.backlog.news.notified();

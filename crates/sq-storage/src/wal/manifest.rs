@@ -1,4 +1,4 @@
-//! The manifest: what a partition's directory is known to hold, as an appended list of lines.
+//! The manifest: an append-only list of a partition's segments.
 //!
 //! ```text
 //! file:   "SQMF", u16 version (2), u16 zero, then lines of 64 bytes
@@ -12,23 +12,22 @@
 //!  32              40              48              56      60      64
 //! ```
 //!
-//! | `k` | line | its fields |
+//! | `k` | Line | Fields |
 //! |---|---|---|
-//! | 1 | created | ordinal, id, base offset; end offset: where the log ended when it was closed since, or 0 |
-//! | 2 | sealed | also end offset, length, the times if they are known, the checksum of its index or 0 |
-//! | 3 | removed | as sealed; the segment is no part of the log, its file is or will be removed |
-//! | 4 | log start | base offset: all below it is gone; ordinal: that of the next segment |
-//! | 5 | truncated | base offset: what segments below the ordinal hold from it on is void |
+//! | 1 | created | ordinal, id, base offset; end offset at the last clean close, or 0 |
+//! | 2 | sealed | also end offset, length, times if known, index checksum or 0 |
+//! | 3 | removed | as sealed; the file is deleted or awaits deletion |
+//! | 4 | log start | base offset: the log start offset; ordinal: the next segment's |
+//! | 5 | truncated | segments below the ordinal are invalid from the base offset on |
 //!
-//! In `f`, bit 0 says that the file's name carries the id, bit 1 that the times are known. Fields that
-//! a line does not have are 0. `crc` is the CRC-32 of the 60 bytes before it. All integers are
-//! big-endian. Manifests of version 1, with lines of 48 bytes, are read and written anew.
+//! In `f`, bit 0 means that the file name includes the id, and bit 1 that the times are known. Unused
+//! fields are 0. `crc` is the CRC-32 of the preceding 60 bytes. Integers are big-endian. Version 1, with
+//! 48-byte lines, is read and upgraded.
 //!
-//! The manifest is evidence: what it does not say of a segment, recovery finds by scanning. So a
-//! *created* or *sealed* line that fails to be written holds nothing up; the file is written anew,
-//! whole and atomically, the next time. A damaged line costs a scan, not its neighbours, and a damaged
-//! header costs nothing. What it alone knows, where the log starts and what was cut off it, is only ever
-//! written that way. So a manifest of a later version is refused: to pass it over would undo that.
+//! Recovery scans any segment whose line is missing or damaged, so a failed *created* or *sealed* line
+//! blocks nothing; the next update replaces the whole file atomically. Only the manifest records the log
+//! start and truncations. They are always written by atomic replacement, and a newer version is rejected
+//! because ignoring it would undo them.
 
 mod content;
 mod line;
@@ -52,7 +51,7 @@ pub(super) const TEMPORARY_SUFFIX: &str = ".manifest-tmp";
 /// Reads a partition's manifest.
 ///
 /// # Errors
-/// The file system's, but for a manifest that does not exist.
+/// Any I/O error other than a missing manifest.
 pub async fn read_manifest<F: FileSystem>(fs: &F, dir: &Path) -> io::Result<ManifestContent> {
     let file = match fs.open_read_only(&dir.join(MANIFEST_NAME)).await {
         Ok(file) => file,

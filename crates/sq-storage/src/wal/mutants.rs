@@ -1,23 +1,23 @@
-//! Recovery, and what it relies on, without one of its guards: for tests that show that they would notice.
+//! Disables individual safety checks, to prove that the tests catch their absence.
 
 use std::cell::Cell;
 
-/// A guard of recovery, or of the writer for it.
+/// A safety check in recovery or the writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Guard {
     /// A segment begins where the one before it ends.
     Continuity,
     /// A segment ends where its last good frame does, however long the file is.
     LastFrame,
-    /// A file with something behind its last good frame takes no further append.
+    /// A file with data after its last valid frame is not appended to.
     Tail,
     /// A frame that is found by search carries the segment's id.
     SegmentId,
-    /// A recovery point counts for the segment that it is of.
+    /// A recovery point applies only to its own segment.
     PointsSegment,
-    /// A recovery point says only what is durable.
+    /// A recovery point covers only durable data.
     PointsSync,
-    /// No segment is gone on from while something in it is acknowledged and not durable.
+    /// A segment is synced before the log rolls.
     SwitchSync,
     /// The write that follows a refused one is synced.
     RefusalSync,
@@ -27,7 +27,7 @@ thread_local! {
     static LACKING: Cell<Option<Guard>> = const { Cell::new(None) };
 }
 
-/// Does something on this thread while recovery lacks a guard.
+/// Runs a closure on this thread with a check disabled.
 pub fn without<T>(guard: Guard, work: impl FnOnce() -> T) -> T {
     struct Restore;
     impl Drop for Restore {

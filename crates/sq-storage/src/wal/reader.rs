@@ -1,4 +1,4 @@
-//! Reading a partition's log, beside its writer.
+//! Reads a log concurrently with its writer.
 
 mod seek;
 
@@ -37,20 +37,20 @@ const FIRST_RESERVED: usize = 64;
 pub struct SegmentInfo {
     /// Its file.
     pub path: PathBuf,
-    /// Its id.
+    /// The segment id.
     pub id: u64,
     /// The offset of its first record.
     pub base_offset: u64,
-    /// The offset behind its last readable record.
+    /// The offset after the last readable record.
     pub end_offset: u64,
-    /// The bytes up to there.
+    /// The readable length in bytes.
     pub bytes: u64,
 }
 
-/// A reader of a partition's log. It sees what is acknowledged, as soon as it is: durable, but under
-/// [`SyncPolicy::Every`](super::SyncPolicy::Every), where a power loss may still take it back
-/// ([`WalWriter::durable_offset`](super::WalWriter::durable_offset)). Cheap to clone. It outlives its writer, and
-/// knows the log as that left it.
+/// A cloneable reader that sees records as soon as they are acknowledged. Under
+/// [`SyncPolicy::Every`](super::SyncPolicy::Every) they may not be
+/// [durable](super::WalWriter::durable_offset) yet. After the writer is dropped, it keeps its last view
+/// of the log.
 #[derive(Debug)]
 pub struct LogReader<F: FileSystem> {
     pub(crate) fs: Arc<F>,
@@ -86,26 +86,25 @@ impl<F: FileSystem> LogReader<F> {
         &self.state
     }
 
-    /// The first offset that the log still holds, or would hold.
+    /// The log start offset.
     pub fn start_offset(&self) -> u64 {
         self.state.start()
     }
 
-    /// The offset behind the last acknowledged record.
+    /// The offset after the last acknowledged record.
     pub fn end_offset(&self) -> u64 {
         self.state.end()
     }
 
-    /// Follows [`end_offset`](Self::end_offset). The channel closes with the last handle of the log.
+    /// Watches [`end_offset`](Self::end_offset). The channel closes with the log's last handle.
     ///
-    /// The end moves back where the log is truncated. A value that was overtaken is not seen, so whoever
-    /// has to know of every truncation is told by whoever truncates.
+    /// Truncation lowers the value. Intermediate values may be skipped, so this cannot detect every
+    /// truncation.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.state.subscribe()
     }
 
-    /// Waits until the log holds the record at `offset`, or is truncated below it: then a read there
-    /// answers [`ReadError::OutOfRange`].
+    /// Waits until the log holds `offset` or is truncated below it.
     pub async fn wait_for(&self, offset: u64) {
         let mut watch = self.watch();
         loop {
@@ -189,13 +188,13 @@ impl<F: FileSystem> LogReader<F> {
         segments.iter().map(info).collect()
     }
 
-    /// The frames from the one that holds `offset` on, as many whole ones as fit `max_bytes` of
-    /// payload, an empty one counting as one, but always the first. At the log's end there are none.
+    /// Reads whole frames, starting with the one that holds `offset`, up to `max_bytes` of payload. An
+    /// empty payload counts as one byte. Returns at least one frame, or none at the end of the log.
     ///
     /// # Errors
-    /// [`ReadError::OutOfRange`] below the start and above the end, [`ReadError::Damaged`] if the
-    /// frame that holds `offset` can't be read back (damage behind it ends the answer before it),
-    /// [`ReadError::Unwritten`] while no file has it, [`ReadError::Io`] if the file system fails.
+    /// - [`ReadError::OutOfRange`] outside the log.
+    /// - [`ReadError::Damaged`] if the first frame is damaged. Later damage only shortens the result.
+    /// - [`ReadError::Unwritten`] or [`ReadError::Io`] if the file system fails.
     pub async fn read(&self, offset: u64, max_bytes: usize) -> Result<Vec<StoredFrame>, ReadError> {
         let is_outside = |read: &Result<_, _>| matches!(read, Err(ReadError::OutOfRange { .. }));
         let attempt = || self.read_once(offset, max_bytes);
@@ -258,11 +257,10 @@ impl<F: FileSystem> LogReader<F> {
         Ok(frames)
     }
 
-    /// The first offset at or behind `offset` that can be read, past what is damaged; the log's end if
-    /// there is none.
+    /// Returns the first readable offset at or after `offset`, or the end of the log.
     ///
     /// # Errors
-    /// As for [`read`](Self::read), but for damage.
+    /// As for [`read`](Self::read), except that damage is skipped.
     pub async fn skip_damage(&self, mut offset: u64) -> Result<u64, ReadError> {
         while offset < self.end_offset() {
             match self.read(offset, 0).await {
@@ -400,7 +398,7 @@ impl<F: FileSystem> LogReader<F> {
         self.find_max_timestamp_from(0).await
     }
 
-    /// The same of the frames that hold `offset` or anything behind it.
+    /// Like [`find_max_timestamp`](Self::find_max_timestamp), starting at the frame that holds `offset`.
     ///
     /// # Errors
     /// As for [`read`](Self::read).

@@ -1,11 +1,8 @@
-//! Opening a partition: what its directory holds becomes a chain of segments, or an error that says
-//! which acknowledged data is damaged.
+//! Recovery: rebuilds a partition's segment chain from its directory.
 //!
-//! Segments that the manifest lists as sealed are taken by their word; the others are scanned. A
-//! segment ends where the next one begins. Where the last one stops in the middle of something, it
-//! is left as it is and takes no further write: the next append goes to a fresh file, whose base
-//! bounds what may be read of it. So nothing is cut away here, nothing needs space, and a crash at
-//! any point leaves a directory that gives the same log again.
+//! Sealed segments in the manifest are trusted, and the others are scanned. Each segment ends where the
+//! next begins. A torn tail is left in place and the next append goes to a new file. Recovery therefore
+//! destroys no data, needs no disk space and can be interrupted at any point.
 
 mod adoption;
 mod chain;
@@ -51,59 +48,57 @@ use settle::settle;
 /// whether it can be cut.
 const MAX_EXCESS_BYTES: u64 = 64 << 10;
 
-/// What opening a partition found and did.
+/// The findings and actions of recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
-    /// How many segments were read, from their beginning or a recovery point to their end; sealed ones are
-    /// not.
+    /// The number of segments scanned. Sealed segments are not.
     pub segments_scanned: usize,
-    /// How many valid frames were read of them.
+    /// The number of valid frames scanned.
     pub frames_scanned: u64,
-    /// How many bytes these segments have from where reading began to their last frame's end.
+    /// The number of bytes scanned.
     pub bytes_scanned: u64,
-    /// Where reading began that did not begin at a segment's first frame.
+    /// The recovery points at which scans started.
     pub recovery_points: Vec<RecoveryPoint>,
-    /// How many bytes were written again in place, because nothing proved them durable.
+    /// The bytes rewritten in place because they were not known to be durable.
     pub bytes_rewritten: u64,
-    /// Bytes behind the last record that no one was told about, left where they are.
+    /// Unacknowledged bytes after the last valid record, left in place.
     pub unacknowledged_tail: Option<UnacknowledgedTail>,
-    /// Segments that nothing says were acknowledged and that continue nothing: renamed, kept.
+    /// Unacknowledged segments that do not continue the log. They were renamed and kept.
     pub set_aside: Vec<PathBuf>,
-    /// Prepared successors that had become segments and were given their names.
+    /// Prepared successors that held records and were renamed to segments.
     pub adopted: Vec<PathBuf>,
-    /// Segments, and prepared successors, without a single byte of data that were removed.
+    /// Empty segments and successors that were deleted.
     pub removed_empty: Vec<PathBuf>,
-    /// Files of segments that a purge or a truncation took out of the log, or that were to be written
-    /// again, still to be removed ([`WalWriter::removal`](super::WalWriter::removal)).
+    /// Purged, truncated and spare files left for [`WalWriter::removal`](super::WalWriter::removal).
     pub to_remove: Vec<PathBuf>,
-    /// Acknowledged records that are lost; what is around them can be read.
+    /// Acknowledged records that are lost. The others remain readable.
     pub damage: Vec<Damage>,
-    /// Lines of the manifest that could not be read, its header among them.
+    /// The number of unreadable manifest lines, counting a damaged header as one.
     pub damaged_manifest_lines: usize,
 }
 
-/// A place in a segment in front of which nothing was read
-/// ([`WalConfig::recovery_point_bytes`](super::WalConfig::recovery_point_bytes)).
+/// The point at which recovery started to scan a segment; see
+/// [`WalConfig::recovery_point_bytes`](super::WalConfig::recovery_point_bytes).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveryPoint {
     /// The segment file.
     pub path: PathBuf,
-    /// Where it is, in bytes from the file's start.
+    /// The byte position in the file.
     pub position: u64,
-    /// The offset of the first record behind it.
+    /// The offset of the next record.
     pub offset: u64,
 }
 
-/// What stands behind the last good record of the newest segment.
+/// Unacknowledged bytes after the last valid record, left in place.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnacknowledgedTail {
     /// The segment file.
     pub path: PathBuf,
-    /// Where it begins, in bytes from the file's start.
+    /// The byte position in the file.
     pub position: u64,
     /// The offset that the first record there would have.
     pub offset: u64,
-    /// How many valid frames are in it all the same, behind what is missing.
+    /// The number of valid frames after the gap.
     pub frames: usize,
 }
 
@@ -381,7 +376,7 @@ async fn keep_cuts<F: FileSystem>(
 ) -> Result<()> {
     match manifest.make_durable(fs).await {
         Err(error) if is_out_of_space(&error) => {
-            tracing::warn!(dir = %place.dir.display(), %error, "not noted where segments end");
+            tracing::warn!(dir = %place.dir.display(), %error, "the disk is full; segment ends are not yet recorded in the manifest");
             Ok(())
         }
         written => written.map_err(Error::io("write", place.dir.join(MANIFEST_NAME))),

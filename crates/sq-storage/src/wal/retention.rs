@@ -1,9 +1,8 @@
-//! What a log keeps: how much, and for how long. Whole segments go, oldest first.
+//! Retention by size and age. Whole segments are deleted, oldest first.
 //!
-//! A segment is as old as its newest record, by that record's own timestamp, or by when it was
-//! appended where it has none. While the process runs, time is measured on the monotonic clock from
-//! the append on: a wall clock that jumps makes nothing old that was just appended. Only across a
-//! restart does the wall clock tell how much time has passed; it never runs backwards there.
+//! A segment's age comes from its largest timestamp, or its last append time if it has none. While the
+//! process runs, age advances on the monotonic clock, so a wall clock jump expires nothing. The wall
+//! clock measures only the time across restarts.
 
 use std::time::Duration;
 
@@ -12,57 +11,53 @@ use super::manifest::SegmentTimes;
 /// How much of a log is kept, and for how long. [`Default`] keeps everything.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
-    /// Bytes of segments to keep: of those that are closed, the oldest go while so many are left
-    /// without them.
+    /// The oldest sealed segments are deleted as long as at least this many bytes remain.
     pub max_bytes: Option<u64>,
-    /// The age beyond which a segment goes. The active one is closed and goes as well once all of its
-    /// records are older.
+    /// Segments older than this are deleted, including the active one.
     pub max_age: Option<Duration>,
 }
 
-/// A segment, as far as that decides on whether it is kept.
+/// The properties of a segment that retention considers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// The offset behind its last record.
+    /// The offset after the last record.
     pub end_offset: u64,
-    /// Its bytes.
+    /// The size in bytes.
     pub bytes: u64,
     /// The age of its newest record, where that is known.
     pub age: Option<Duration>,
-    /// Whether appends go to it.
+    /// Whether it is the active segment.
     pub is_active: bool,
     /// Whether it holds no record.
     pub is_empty: bool,
 }
 
-/// What is to be taken out of a log.
+/// The result of a retention check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expiry {
-    /// Everything below this offset.
+    /// The new log start offset.
     pub purge_to: u64,
-    /// The active segment is closed before, as all of it goes.
+    /// Whether the active segment has expired and must be closed first.
     pub closes_active: bool,
 }
 
-/// When a record was appended, and what the clocks said.
+/// The clock readings that determine a segment's age.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moments {
     /// The wall clock when the log was opened, milliseconds since the epoch.
     pub opened_ms: u64,
-    /// The last append that was there when the log was opened, by the wall clock of then.
+    /// The wall clock time of the last append before the log was opened.
     pub appended_before_ms: u64,
     /// How long ago the log was opened.
     pub since_opened: Duration,
-    /// How long ago the last record was appended, if that was since then.
+    /// The time since the segment's last append, if that happened after the log was opened.
     pub since_append: Option<Duration>,
     /// The wall clock, milliseconds since the epoch.
     pub now_ms: u64,
 }
 
 impl Retention {
-    /// Decides what goes, of a log's segments in their order.
-    ///
-    /// A segment of unknown age goes with an older one behind it, never by itself.
+    /// Selects the expired prefix of `segments`. A segment of unknown age expires only with a later one.
     pub fn expiry(&self, segments: &[Candidate]) -> Option<Expiry> {
         let by_age = self.expired_by_age(segments);
         let by_size = self.expired_by_size(segments);
@@ -113,7 +108,7 @@ impl Retention {
 }
 
 impl Moments {
-    /// The age of a segment whose records are from `times`. Never below zero.
+    /// Returns the age of a segment with these `times`.
     pub fn age_of(&self, times: SegmentTimes) -> Duration {
         let appended_ms = times.last_append_ms;
         let newest_ms = u64::try_from(times.max_timestamp_ms).unwrap_or(appended_ms);

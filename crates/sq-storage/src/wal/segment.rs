@@ -7,13 +7,12 @@
 //!  +-------+-----+-----+-----------------------------------+-------+
 //! ```
 //!
-//! All integers are big-endian. The header holds no offset, so that it can be written before the
-//! segment's base is known; frames and the file's name hold it.
+//! Integers are big-endian. The header has no offset, so it can be written before the base offset is
+//! known.
 //!
-//! `ver` is 1, or 2 of a file that was a purged segment's before. Of version 1, nothing but zeros stands
-//! behind the last write, which is padded with zeros to its page's end (4096 bytes). Of version 2, what the
-//! earlier segment left may stand there, valid frames with another id among it: there each write ends with
-//! at least four zeros, a frame's length of zero, and they go on to a page's end.
+//! `ver` is 1, or 2 for a recycled file. Writes are zero-padded to a 4096-byte page. In version 1 only
+//! zeros follow the last write. In version 2 stale frames with another segment id may follow, so the
+//! padding is at least four bytes: a frame length of zero.
 
 use std::ffi::OsStr;
 
@@ -21,16 +20,16 @@ use bytes::{Buf, BufMut};
 
 use crate::TopicName;
 
-/// The bytes of a segment file in front of its first frame.
+/// The length of a segment header in bytes.
 pub const SEGMENT_HEADER_LEN: usize = 32;
 
-/// What a segment file starts with.
+/// The magic bytes of a segment file.
 pub const SEGMENT_MAGIC: [u8; 4] = *b"SQWL";
 
-/// The version of a segment in a file of its own.
+/// The format version of a new segment file.
 pub const SEGMENT_VERSION: u16 = 1;
 
-/// The version of a segment in a file that was another segment's before.
+/// The format version of a recycled segment file.
 pub const RECYCLED_SEGMENT_VERSION: u16 = 2;
 
 /// How much of a topic's name fits the header, in bytes.
@@ -39,17 +38,17 @@ pub const HEADER_TOPIC_LEN: usize = 20;
 /// A segment file's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// The full length of the topic's name in bytes, also where it was cut.
+    /// The untruncated length of the topic name in bytes.
     pub topic_len: u16,
     /// The name's first 20 bytes, padded with zeros.
     pub topic: [u8; HEADER_TOPIC_LEN],
     /// The partition.
     pub partition: u32,
-    /// Whether the file was another segment's before, which may have left something behind this one's end.
+    /// Whether the file is recycled and may hold stale data after the segment's end.
     pub is_recycled: bool,
 }
 
-/// Why bytes are not the header of a segment.
+/// A segment header decoding error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SegmentHeaderError {
     /// Not 32 bytes.
@@ -63,15 +62,15 @@ pub enum SegmentHeaderError {
         "segment format version {0} is not supported, only {SEGMENT_VERSION} and {RECYCLED_SEGMENT_VERSION}"
     )]
     Version(u16),
-    /// The padding behind a short name is not zero.
+    /// The topic name's padding is not zero.
     #[error("the padding behind the topic's name is not zero")]
     Padding,
-    /// Another topic or partition than the file's place says.
+    /// The segment belongs to another topic or partition.
     #[error("the header is that of {found}, not of {expected}")]
     Place {
-        /// What the header says.
+        /// The partition in the header.
         found: String,
-        /// What the place says.
+        /// The partition that the directory belongs to.
         expected: String,
     },
 }
@@ -159,7 +158,7 @@ impl SegmentHeader {
         Ok(header)
     }
 
-    /// Checks that the header is that of the partition that `expected` is of.
+    /// Checks that this header names the same partition as `expected`.
     ///
     /// # Errors
     /// [`SegmentHeaderError::Place`] if not.
@@ -201,7 +200,7 @@ impl SegmentHeader {
     }
 }
 
-/// The name of a segment's file. It is for people, and for recovery where the manifest is gone.
+/// A segment's file name. Recovery relies on it if the manifest is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentName {
     /// The segment's first offset.
@@ -264,9 +263,9 @@ pub(crate) fn prepared_name(id: u64) -> String {
     format!("{id:016x}.prepared")
 }
 
-/// The segment id in the name of a successor's file, `{id}.prepared`; `None` if it is not exactly such a name.
+/// Parses the segment id from a successor's file name, `{id}.prepared`.
 ///
-/// Such a file holds no record, but for a moment after the switch, and where a crash came before it was renamed.
+/// Such a file holds records only between a switch and its rename, which a crash can interrupt.
 pub fn prepared_id(name: &OsStr) -> Option<u64> {
     let id = name.to_str()?.strip_suffix(".prepared")?;
     let id = u64::from_str_radix(id, 16).ok()?;

@@ -1,4 +1,4 @@
-//! What the writer and the readers of a partition share.
+//! State shared between a partition's writer and readers.
 
 pub(super) mod checkpoints;
 pub(super) mod reuse;
@@ -176,10 +176,10 @@ impl Segment {
     }
 
     /// Hands the index on to the readers' cache: the segment takes no more records.
-    pub(super) fn hand_on_index(&self, cache: &SegmentCache) {
+    pub(super) fn move_index_to_cache(&self, cache: &SegmentCache) {
         self.set_times(self.times());
         if let Some(index) = self.live_index.lock().take() {
-            let is_certain = self.points.told_below() == 0;
+            let is_certain = self.points.unverified_below() == 0;
             cache.keep_index(&self.slot, Arc::new(SealedIndex { index, is_certain }));
         }
     }

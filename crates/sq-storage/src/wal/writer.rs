@@ -45,16 +45,14 @@ use crate::topic::TopicName;
 /// How long a segment that is too old goes on where the next one could not be opened, before that is tried again.
 const ROLL_PAUSE: Duration = Duration::from_secs(1);
 
-/// The one writer of a partition's log.
+/// The single writer of a partition's log.
 ///
-/// An offset is handed out only once its record is durable; under
-/// [`SyncPolicy::Every`](super::SyncPolicy::Every) once it is written, and durable when that policy says.
-/// An append that fails has appended nothing: the next one gets the same offset. A failed sync, and a call
-/// whose future was dropped while a write was under way, end the file; the next append goes to a fresh one.
+/// An append returns its offset once the record is durable, or once it is written under
+/// [`SyncPolicy::Every`](super::SyncPolicy::Every). After a failed append, the next one gets the same
+/// offset. After a failed sync or a cancelled write, it goes to a new file.
 ///
-/// Two writers on one partition at a time would destroy each other's work: lock the data directory.
-/// For the same reason, open a partition again within a process only once no dropped call's operation
-/// can still be under way: where a file system has threads of its own, such an operation goes on.
+/// Two writers would corrupt the log, so lock the data directory. A cancelled operation may still be
+/// running on a thread pool; let it finish before reopening the partition.
 pub struct WalWriter<F: FileSystem> {
     fs: Arc<F>,
     background_fs: Arc<F>,
@@ -91,7 +89,7 @@ pub struct WalWriter<F: FileSystem> {
     outlived_at: Option<Instant>,
     /// The bases of files that opening left and that are no part of the log.
     leftover_bases: BTreeSet<u64>,
-    /// Chores were left that were not looked at yet.
+    /// Jobs were left that were not looked at yet.
     has_jobs: bool,
     /// What ends segments, held back while one of them may alone have records that are acknowledged.
     deferred_jobs: Vec<MaintenanceJob>,
@@ -134,12 +132,12 @@ impl<F: FileSystem> WalWriter<F> {
         self.next_offset
     }
 
-    /// How the log is kept.
+    /// The log configuration.
     pub fn config(&self) -> &WalConfig {
         &self.config
     }
 
-    /// The segment that the next append goes to, if it is there already.
+    /// The active segment, if there is one.
     pub fn active_segment(&self) -> Option<ActiveSegment> {
         // A write that was dropped half-way has ended it.
         let segment = self.segment.as_ref().filter(|_| !self.write_under_way)?;
@@ -158,12 +156,12 @@ impl<F: FileSystem> WalWriter<F> {
         open_for.saturating_add(self.segment_age_when_opened)
     }
 
-    /// The clock that the log goes by.
+    /// The log's clock.
     pub fn clock(&self) -> Arc<dyn Clock> {
         Arc::clone(&self.clock)
     }
 
-    /// What opening the partition found and did.
+    /// The findings and actions of recovery.
     pub fn recovery_report(&self) -> &RecoveryReport {
         &self.report
     }
@@ -174,12 +172,12 @@ impl<F: FileSystem> WalWriter<F> {
         self.background_fs = fs;
     }
 
-    /// A reader of this log, which follows what the writer appends.
+    /// Returns a reader that follows this log.
     pub fn reader(&self) -> LogReader<F> {
         LogReader::new(Arc::clone(&self.background_fs), Arc::clone(&self.state))
     }
 
-    /// What this writer leaves to be done behind its appends.
+    /// Returns the handle that runs this writer's background jobs.
     pub fn maintenance(&self) -> Maintenance<F> {
         Maintenance::new(
             Arc::clone(&self.background_fs),
@@ -188,12 +186,11 @@ impl<F: FileSystem> WalWriter<F> {
         )
     }
 
-    /// Has a sidecar written behind the end of each segment from now on, and with each recovery point
-    /// ([`WalConfig::recovery_point_bytes`]). `source` is called with the offset there, before anything behind
-    /// that is acknowledged, and gives what the layer above knows of all records below it:
-    /// [`StateSnapshot`](super::StateSnapshot). `None` where it stands elsewhere, or has nothing to say: then there is none,
-    /// and a recovery point waits for the next append. The append behind that offset waits for the call, and
-    /// not for what is done with its result. More than 256 MiB are not kept.
+    /// Stores a [`StateSnapshot`](super::StateSnapshot) at every later seal and recovery point.
+    ///
+    /// `source` receives an offset before any later record is acknowledged, and returns the state for
+    /// all lower offsets. `None` skips the snapshot and defers a recovery point to the next append.
+    /// Appends wait for `source` but not for the write. Snapshots over 256 MiB are discarded.
     pub fn set_snapshot_source(
         &mut self,
         source: impl FnMut(u64) -> Option<Bytes> + Send + Sync + 'static,
@@ -201,20 +198,18 @@ impl<F: FileSystem> WalWriter<F> {
         self.snapshot_source = Some(Box::new(source));
     }
 
-    /// The segments that were closed since the last call, by rotation or by a failure. They are kept
-    /// until they are taken.
+    /// Returns the segments closed since the last call. They accumulate until taken.
     pub fn take_closed(&mut self) -> Vec<ClosedSegment> {
         std::mem::take(&mut self.closed)
     }
 
-    /// Lifts the read-only state that several failed files in a row bring about.
+    /// Clears the read-only state caused by repeated file failures.
     pub fn allow_writes(&mut self) {
         self.poisoned_in_a_row = 0;
     }
 
-    /// Appends one record and returns its offset once it is as durable as [`WalConfig::sync`] says.
-    ///
-    /// `timestamp_ms` counts from the Unix epoch.
+    /// Appends one record and returns its offset once [`WalConfig::sync`] is satisfied. `timestamp_ms`
+    /// counts from the Unix epoch.
     ///
     /// # Errors
     /// Nothing was appended; [`Error::action`] says what to do.
@@ -229,8 +224,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.append_encoded(body, timestamp_ms).await
     }
 
-    /// Appends one record, whose value may be null, and returns its offset once it is as durable as
-    /// [`WalConfig::sync`] says.
+    /// Like [`append`](Self::append), for a record whose value may be null.
     ///
     /// # Errors
     /// As for [`append`](Self::append).
@@ -247,10 +241,8 @@ impl<F: FileSystem> WalWriter<F> {
         Ok(offset)
     }
 
-    /// Appends as many of `batches`, from the first on, as go into one segment with one write and
-    /// one sync, and returns how many that were: at least one, unless `batches` is empty.
-    ///
-    /// Their offsets are consecutive from [`next_offset`](Self::next_offset) on.
+    /// Appends the prefix of `batches` that fits one segment and one write, starting at
+    /// [`next_offset`](Self::next_offset). Returns its length: at least one, unless `batches` is empty.
     ///
     /// # Errors
     /// Nothing was appended; [`Error::action`] says what to do.
@@ -292,7 +284,7 @@ impl<F: FileSystem> WalWriter<F> {
         // The segment may have reached its age since: what is not synced yet has to be, before it is left.
         let may_go_on = self.unsynced.is_empty();
         if self.active_segment.is_none() || may_go_on && self.is_full_for(first) {
-            self.go_on_for(first).await?;
+            self.roll_for(first).await?;
         }
         self.reach_point();
         if std::mem::take(&mut self.has_jobs) {
@@ -397,12 +389,11 @@ impl<F: FileSystem> WalWriter<F> {
         position.saturating_add(len) <= self.config.max_segment_bytes
     }
 
-    /// Closes the log: everything acknowledged is marked as committed, durably, and what is lost of it from now on
-    /// is reported as damage. The segment goes on as the active one when the partition is opened again.
+    /// Closes the log and durably records its end, so that any later loss is reported as damage.
+    /// Reopening continues in the same segment.
     ///
     /// # Errors
-    /// [`Error::Sync`], [`Error::Write`] or [`Error::Io`]: opening will recover as after a crash. Every
-    /// acknowledged record is as durable as before.
+    /// [`Error::Sync`], [`Error::Write`] or [`Error::Io`]. The next open recovers as after a crash.
     pub async fn close(mut self) -> Result<()> {
         let finished = self.finish().await;
         // Whoever opens the log next must not meet what is under way: zeros would be written to what it appends, and
@@ -422,7 +413,7 @@ impl<F: FileSystem> WalWriter<F> {
             self.backlog
                 .push(MaintenanceJob::ListClosed(Arc::clone(segment)));
         }
-        // An armed successor is removed as a chore.
+        // An armed successor is removed as a job.
         self.armed = None;
         while let Some(spare) = self.deletes.take_spare() {
             self.backlog
@@ -431,21 +422,19 @@ impl<F: FileSystem> WalWriter<F> {
         }
         // Of those that are only tidying up one may fail; where the log ended has to be told.
         loop {
-            let done = self.do_all_chores().await;
+            let done = self.run_all_jobs().await;
             if done.is_ok() || !self.backlog.may_go_on() {
                 return done;
             }
         }
     }
 
-    /// Lets go of a log that nobody will open again: makes nothing durable, and returns when
-    /// [`Maintenance`] has nothing more under way in its directory.
+    /// Drops a log that is about to be deleted. Syncs nothing, and waits for running [`Maintenance`].
     pub async fn abandon(mut self) {
         self.let_go().await;
     }
 
-    /// [`abandon`](Self::abandon) for whoever writes through something that has the writer. Nothing but
-    /// dropping it may follow.
+    /// Like [`abandon`](Self::abandon), by reference. The writer may only be dropped afterwards.
     pub async fn let_go(&mut self) {
         self.backlog.end_and_settle().await;
         self.deletes.end_and_settle().await;
@@ -479,5 +468,5 @@ enum Opens {
     /// The writer, where it finds no armed successor.
     Itself,
     /// Whoever holds it.
-    OnlyTold,
+    Caller,
 }

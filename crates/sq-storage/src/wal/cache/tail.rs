@@ -1,10 +1,8 @@
-//! The tail cache: what was appended last, in memory, for readers that have caught up.
+//! The tail cache, which serves recent appends from memory.
 //!
-//! One [`TailCache`] serves all partitions of a node and bounds what they hold together; what was
-//! appended longest ago goes first, whichever partition it belongs to. Each partition has a [`Tail`]:
-//! frames without a gap up to the end of what is durable, put there when they are published and never
-//! before, so that a failed append is not in it. What was written together is kept together, in the
-//! buffers that it was written from, and goes together: so a frame costs nothing of its own.
+//! One [`TailCache`] bounds all partitions and evicts the oldest write first. Each partition's [`Tail`]
+//! holds contiguous, published frames, so a failed append never appears. Frames are stored and evicted
+//! per write, in the original buffers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -15,12 +13,10 @@ use parking_lot::Mutex;
 use super::write_buffer::WriteBuffer;
 use crate::wal::format::stored_frame::StoredFrame;
 
-/// What was appended last, kept in memory for readers, under a bound that all partitions share.
+/// An in-memory cache of recent appends, shared by all partitions. Clones share it.
 ///
-/// Cheap to clone: clones are the same cache. It keeps the buffers that were written, without a copy:
-/// those that were appended, but for small ones, which are written from one buffer together. So a buffer
-/// of more than 4 KiB that is a slice of a larger one keeps all of that alive: whoever appends such slices
-/// bounds what they pin.
+/// Buffers over 4 KiB are kept without copying. A slice keeps its whole parent allocation alive, so
+/// callers that append slices must bound that memory.
 #[derive(Clone)]
 pub struct TailCache(Arc<Shared>);
 
@@ -42,13 +38,13 @@ struct Order {
 }
 
 impl TailCache {
-    /// A cache of so many bytes, of which one partition takes at most half. A frame counts with its
-    /// payload and what it costs to keep track of it. With 0 it is off.
+    /// Creates a cache of this many bytes, including overhead. One partition may use half. 0 disables
+    /// it.
     pub fn new(max_bytes: usize) -> Self {
         Self::with_share(max_bytes, max_bytes / 2)
     }
 
-    /// A cache of so many bytes, of which one partition takes at most `max_partition_bytes`.
+    /// Creates a cache in which one partition may use `max_partition_bytes`.
     pub fn with_share(max_bytes: usize, max_partition_bytes: usize) -> Self {
         Self(Arc::new(Shared {
             max_bytes,
@@ -62,12 +58,12 @@ impl TailCache {
         Self::new(0)
     }
 
-    /// The bytes that it holds at most.
+    /// The capacity in bytes.
     pub fn max_bytes(&self) -> usize {
         self.0.max_bytes
     }
 
-    /// The bytes that it holds.
+    /// The current size in bytes.
     pub fn held_bytes(&self) -> usize {
         self.0.order.lock().bytes
     }

@@ -1,4 +1,4 @@
-//! A recovery point of a segment that takes records: from where on opening has to read it.
+//! The recovery point file, which tells recovery where to start scanning the active segment.
 //!
 //! ```text
 //! file:   {segment's name without .wal}.point
@@ -12,17 +12,14 @@
 //!  24              32              40      44
 //! ```
 //!
-//! The index is that of [`super::index`], made as if the segment ended at the point: it says which segment
-//! that is, the point's position (`length`) and the offset of the next record there (`end offset`). `last
-//! frame` is the one that ends there, `first append` the wall clock at the segment's first frame, and
-//! `interval` how far apart, in bytes, places in the index are. The CRC-32 covers all before it. All integers
-//! are big-endian.
+//! The [index](super::index) is built as if the segment ended at the point, so it gives the segment id,
+//! position and next offset. `last frame` ends at the point, `first append` is the wall clock time of
+//! the first frame, and `interval` is the index spacing in bytes. The CRC-32 covers all preceding bytes.
+//! Integers are big-endian.
 //!
-//! A point is made of what was durable before, so it needs no sync: one that is lost, torn, or older than
-//! another costs reading more. One that comes with a [sidecar](super::snapshot) is synced all the same: without
-//! it, a layer above has to see the whole segment. The last frame has to stand where the point says, for the
-//! file to be taken for the one it speaks of. What is in front of it is not read: damage there is found as in
-//! a sealed segment, when it is read, or by a [`Scrub`](crate::wal::Scrub).
+//! A point covers only durable data, so losing it only lengthens recovery. It is synced only if it comes
+//! with a [snapshot](super::snapshot). Recovery checks that the last frame matches and reads nothing
+//! earlier.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! The files beside a segment's: companions that may be missing at any time.
+//! Optional files beside a segment: its index, state snapshot and recovery point.
 
 use std::ffi::OsStr;
 use std::io;

@@ -1,4 +1,4 @@
-//! The index of a segment: where some of its frames stand, by offset and by timestamp.
+//! A segment's sparse index by offset and timestamp.
 //!
 //! ```text
 //! file:   {segment's name without .wal}.index
@@ -17,13 +17,11 @@
 //!         +---------------+---------------+---------------+
 //! ```
 //!
-//! `end offset` and `length` are those of the segment that it was made for: of one that was cut since,
-//! it says nothing. `max ts before` is the greatest timestamp of all frames in front of the entry's, the
-//! least `i64` where there is none. The CRC-32 covers all before it, and the file ends with it. All
-//! integers are big-endian.
+//! `end offset` and `length` must match the segment, so a truncation invalidates the index. `max ts
+//! before` is the largest timestamp of all earlier frames, or `i64::MIN`. The final CRC-32 covers all
+//! preceding bytes. Integers are big-endian.
 //!
-//! An index holds nothing that its segment does not say. It is written behind the seal, and made anew
-//! from the segment where it is missing or wrong in any way.
+//! The index is written after the seal, and rebuilt from the segment if it is missing or invalid.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 

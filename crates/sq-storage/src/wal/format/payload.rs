@@ -1,15 +1,13 @@
-//! What a frame carries, as it is handed out.
+//! Frame payloads as returned to readers.
 
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-/// The bytes that a frame carries: one buffer, or several that follow each other.
+/// A frame's payload, in one or more buffers. Cheap to clone.
 ///
-/// What was appended in parts stays in parts while it is in memory, so that it is handed out without a
-/// copy; what was read from a file is one part. Two payloads are equal if their bytes are, however they
-/// are parted. Cheap to clone.
+/// Cached appends keep their original parts to avoid a copy. Equality compares only the bytes.
 #[derive(Clone)]
 pub struct Payload(Parts);
 
@@ -21,7 +19,7 @@ enum Parts {
 }
 
 impl Payload {
-    /// The parts in order; a single empty one where there are no bytes, else none of them empty.
+    /// The non-empty parts in order, or one empty part for an empty payload.
     pub fn parts(&self) -> &[Bytes] {
         match &self.0 {
             Parts::One(bytes) => std::slice::from_ref(bytes),
@@ -29,7 +27,7 @@ impl Payload {
         }
     }
 
-    /// Bytes in all.
+    /// The total length in bytes.
     pub fn len(&self) -> usize {
         self.parts().iter().map(Bytes::len).sum()
     }
@@ -39,12 +37,12 @@ impl Payload {
         self.len() == 0
     }
 
-    /// The bytes as one buffer. A copy only where there are several parts.
+    /// Returns one buffer, copying only if there are several parts.
     pub fn to_bytes(&self) -> Bytes {
         self.head(usize::MAX)
     }
 
-    /// The first `len` bytes, or all that there are. A copy only where they are in several parts.
+    /// Returns up to `len` leading bytes, copying only if they span parts.
     pub fn head(&self, len: usize) -> Bytes {
         if let [first, ..] = self.parts()
             && (first.len() >= len || self.parts().len() == 1)

@@ -1,4 +1,4 @@
-//! Walking the frames of a segment file, and searching what lies behind the last good one.
+//! Scans a segment's frames, and searches for valid frames after a damaged one.
 
 use std::io;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! What the layer above knew at a segment's end, or at its recovery point, kept beside the segment.
+//! The state snapshot file (`.sidecar`): application state at a seal or a recovery point.
 //!
 //! ```text
 //! file:   {segment's name without .wal}.sidecar
@@ -9,18 +9,14 @@
 //!  +-------+---+---+---------------+---------------+---------+-------+
 //! ```
 //!
-//! The CRC-32 covers all before it. All integers are big-endian. A segment never changes below an
-//! offset up to which it was durable, so id and end offset say of which records the content speaks: of a
-//! segment that was cut since, or of another that had the name, it says nothing.
+//! The CRC-32 covers all preceding bytes. Integers are big-endian. The segment id and end offset
+//! identify the records covered, so a truncation invalidates the snapshot.
 //!
-//! While the segment takes records, it is durable before the [recovery point](super::checkpoint) that it comes
-//! with, so it never ends in front of that. The last one is written behind the seal, in its place, and durable
-//! before the manifest calls the segment sealed. One that is missing or wrong in any way costs reading the
-//! segment.
+//! A snapshot is durable before its [recovery point](super::checkpoint) is written, and the final one
+//! before the manifest records the seal. If it is missing or invalid, the segment is replayed.
 //!
-//! What only a purged segment knew is not forgotten with it: the sidecar of the last one becomes
-//! `start.sidecar` once it is durable that the log begins behind it. From then on nothing below its end
-//! offset can change, so it stays right for ever; it is of use while the log begins just there.
+//! When a segment's deletion is durable, its snapshot becomes `start.sidecar`. That file is used while
+//! the log starts at its end offset.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -50,12 +46,12 @@ pub(crate) const MAX_CONTENT_BYTES: usize = 256 << 20;
 /// The largest file that is read, in bytes.
 pub(crate) const MAX_FILE_LEN: usize = CONTENT_POSITION + MAX_CONTENT_BYTES + CRC_LEN;
 
-/// What the layer above knew of all records below an offset. Opaque to the log.
+/// Opaque application state derived from all records below an offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateSnapshot {
-    /// The offset behind the last record that it takes in.
+    /// The offset after the last record covered.
     pub end_offset: u64,
-    /// What the layer above made of them.
+    /// The encoded state.
     pub content: Bytes,
 }
 
@@ -171,8 +167,7 @@ pub(crate) async fn write<F: FileSystem>(
     fs.sync_dir(dir).await
 }
 
-/// A layer above the log that comes back together with it: from what it left in a sidecar, and the
-/// frames behind that, which opening reads anyway.
+/// Rebuilds application state during recovery, from a snapshot and the frames after it.
 ///
 /// ```
 /// # use std::sync::Arc;
@@ -216,7 +211,7 @@ pub(crate) async fn write<F: FileSystem>(
 /// let mut log = WalWriter::visited(fs, config, orders, 0, clock, &mut total).await?;
 /// let total = Arc::new(std::sync::Mutex::new(total));
 /// let shared = Arc::clone(&total);
-/// log.set_sidecar_source(move |end_offset| shared.lock().ok()?.sidecar(end_offset));
+/// log.set_snapshot_source(move |end_offset| shared.lock().ok()?.sidecar(end_offset));
 ///
 /// let start = log.next_offset();
 /// log.append(None, b"two of them", &[], 0).await?;
@@ -230,19 +225,16 @@ pub(crate) async fn write<F: FileSystem>(
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub trait RecoveryVisitor: Send {
-    /// Starts over, from what a sidecar says or, where there is none, from nothing. Returns the offset
-    /// from which on it wants to see frames, usually [`StateSnapshot::end_offset`]; `None` if it can make
-    /// nothing of the sidecar, whereupon an older one is tried.
+    /// Resets the state to a snapshot, or to empty. Returns the offset to replay from, usually
+    /// [`StateSnapshot::end_offset`], or `None` to reject the snapshot and try an older one.
     ///
-    /// It may be called again at any time before opening is done: what was seen so far does not count.
+    /// Recovery may call this again at any time, which discards all frames seen so far.
     fn begin(&mut self, sidecar: Option<&StateSnapshot>) -> Option<u64>;
 
-    /// Takes in the next frame of the log, in the order of the offsets. Marks are left out, and so is
-    /// what a damaged part held: the offsets tell.
+    /// Applies the next frame in offset order. Sync markers and damaged frames are skipped.
     fn frame(&mut self, frame: &StoredFrame);
 
-    /// What it knows of all records below `end_offset`, at which a segment ends that has no sidecar and
-    /// up to which it has seen the log. `None`, which is the default, to leave that one without.
+    /// Returns a snapshot at `end_offset` for a replayed segment that lacks one. The default is `None`.
     fn sidecar(&mut self, end_offset: u64) -> Option<Bytes> {
         let _ = end_offset;
         None

@@ -8,7 +8,7 @@ use crate::frame::{Frame, FrameHeader, FrameKind};
 pub struct StoredFrame {
     /// The offset of its first record.
     pub base_offset: u64,
-    /// How many offsets it takes.
+    /// The number of records.
     pub record_count: u32,
     /// The greatest timestamp of its records in milliseconds since the epoch, -1 for none.
     pub max_timestamp_ms: i64,
@@ -18,12 +18,12 @@ pub struct StoredFrame {
     pub leader_epoch: u32,
     /// Whether the payload is a record of [`crate::record`] or an opaque batch.
     pub kind: FrameKind,
-    /// What was appended, byte for byte.
+    /// The appended bytes, unchanged.
     pub payload: Payload,
 }
 
 impl StoredFrame {
-    /// The offset behind its last record.
+    /// The offset after the last record.
     pub fn end_offset(&self) -> u64 {
         self.base_offset
             .saturating_add(u64::from(self.record_count))

@@ -1,4 +1,4 @@
-//! What becomes of a segment's recovery points while it takes records.
+//! Writes the recovery points of the active segment.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -53,7 +53,7 @@ pub(crate) async fn write<F: FileSystem>(fs: &F, segment: &Segment) {
             .await
     };
     if let Err::<(), io::Error>(error) = written.await {
-        tracing::debug!(segment = %segment.path.display(), %error, "recovery point not written");
+        tracing::debug!(segment = %segment.path.display(), %error, "failed to write the recovery point");
     }
 }
 

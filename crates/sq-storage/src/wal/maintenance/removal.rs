@@ -1,8 +1,8 @@
-//! Removing files without anyone noticing: a large one is freed in small steps.
+//! Rate-limited deletion of segment files.
 //!
-//! To unlink a file of 1 GiB holds up every sync of the file system for as long as its blocks are being
-//! freed (measured: 47 ms). Cut down a piece at a time, with pauses, it holds up nobody. A file that can
-//! be written again is not freed at all: it becomes a [`spare`].
+//! Unlinking a large file stalls every sync on the file system while its blocks are freed (47 ms for 1
+//! GiB). Files are therefore truncated in small steps first, unless they are [recycled](recycle) or have
+//! another link.
 
 use std::collections::{HashSet, VecDeque};
 use std::io;
@@ -37,17 +37,16 @@ fn pause(files: usize) -> Duration {
     (PAUSE / files).max(LEAST_PAUSE)
 }
 
-/// Removes a file in steps of 1 MiB with pauses between them. One that is not there is fine.
+/// Truncates a file in steps of 1 MiB, then unlinks it. A file with another link is only unlinked, and a
+/// missing file is not an error.
 ///
-/// `waiting` is asked before each step how many files are to be removed, this one among them: the pause is 40 ms
-/// where it is alone, and shorter the more there are, but 1 ms at least. On a full disk, say `usize::MAX`.
+/// `waiting` returns the number of files left to delete, including this one. The pause between steps is
+/// 40 ms divided by that number, and at least 1 ms. Return `usize::MAX` on a full disk.
 ///
-/// Its name is as durably gone as a name ever is: once the directory was synced. Cut short, it leaves a
-/// file that may be shorter, of which the next call removes the rest. Whoever has the file open reads
-/// what is left of it.
+/// The caller syncs the directory. Cancelling leaves a shorter file, and open handles see it shrink.
 ///
 /// # Errors
-/// The file system's, if the file could not be unlinked.
+/// The file could not be unlinked.
 pub async fn remove_file_in_steps<F: FileSystem>(
     fs: &F,
     clock: &dyn Clock,
@@ -467,8 +466,8 @@ impl PendingDelete {
     }
 }
 
-/// The files that a purge or a truncation left to be removed. Cheap to clone; outlives the writer, and
-/// has nothing to do from then on: what is left is found when the log is opened next.
+/// A cloneable handle that deletes purged and truncated segment files. It does nothing once the writer
+/// is dropped; recovery finds the remaining files.
 #[derive(Debug)]
 pub struct Removal<F: FileSystem> {
     pub(crate) fs: Arc<F>,
@@ -503,19 +502,18 @@ impl<F: FileSystem> Removal<F> {
         }
     }
 
-    /// Whether there is a file to remove, one that was kept for too long among them.
+    /// Whether any file awaits deletion, including an expired spare.
     pub fn is_pending(&self) -> bool {
         self.deletes.is_pending(self.clock.now())
     }
 
-    /// Removes the files, oldest first, in steps of 1 MiB with pauses. Some may be kept to be written
-    /// again ([`Spares`](crate::wal::Spares)). Readers that have one of them open get its bytes or
-    /// [`ReadError::OutOfRange`](crate::ReadError::OutOfRange). Any number of calls may be made at once; they
-    /// take turns. One that is dropped leaves the rest to the next.
+    /// Deletes the files gradually, oldest first, or keeps them as [`Spares`](crate::wal::Spares).
+    /// Concurrent readers get either the original bytes or
+    /// [`ReadError::OutOfRange`](crate::ReadError::OutOfRange). Concurrent calls are serialized, and
+    /// cancelling is safe.
     ///
     /// # Errors
-    /// What went wrong with the first file that could not be removed. It stays pending: call again
-    /// after a while. No other file waits for it.
+    /// The first file that could not be deleted. It stays queued and does not block the others.
     pub async fn run(&self) -> Result<()> {
         self.deletes.run(&*self.fs, &*self.clock, &self.dir).await
     }

@@ -1,4 +1,4 @@
-//! A slow check of what nobody reads: rot is found while there is still another copy to mend it from.
+//! Background checksum verification, which finds corruption while another copy still exists.
 
 use std::io;
 use std::num::NonZeroU64;
@@ -21,11 +21,10 @@ use crate::wal::reader::LogReader;
 use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
 use crate::wal::state::{Segment, dir};
 
-/// Something that a check found. Nothing was changed by it, and what is around it can be read.
+/// A problem found by a scrub. The scrub changes nothing.
 #[derive(Debug)]
 pub enum ScrubFinding {
-    /// Bytes that are not what was written. `offsets` is empty where no record is lost: in a header, in
-    /// a mark, or in an index, which is made anew when it is needed.
+    /// Corrupt bytes. `offsets` is empty if only a header, sync marker or index is affected.
     Damage(Damage),
     /// A file that could not be read to its end.
     Unreadable {
@@ -36,28 +35,27 @@ pub enum ScrubFinding {
     },
 }
 
-/// What a check looked at.
+/// Statistics of a scrub.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubTotals {
     /// Segments read from end to end.
     pub segments: u64,
     /// Bytes of header and frames in them.
     pub bytes: u64,
-    /// Segments that retention or a truncation took while they were being read.
+    /// Segments deleted or truncated during the scrub.
     pub skipped: u64,
-    /// What was found in the others.
+    /// The number of findings.
     pub findings: u64,
 }
 
-/// Checks logs at a pace that leaves the disk to those who wait for it. Any number of logs may be
-/// checked with one, at once or one after the other: they share the pace.
+/// A rate-limited log verifier. All logs that it checks share the rate.
 #[derive(Clone, Debug)]
 pub struct Scrub {
     pace: Arc<Pace>,
 }
 
 impl Scrub {
-    /// One that reads so many bytes a second, on `clock`.
+    /// Creates a scrub that reads at the given rate in bytes per second.
     pub fn new(clock: Arc<dyn Clock>, bytes_per_second: NonZeroU64) -> Self {
         let ready_at = Mutex::new(clock.now());
         Self {
@@ -69,9 +67,8 @@ impl Scrub {
         }
     }
 
-    /// Checks every frame of every segment of a log, oldest first, up to what was readable when it
-    /// came to the segment. It opens one file at a time. `report` is told what a segment holds when
-    /// all of it was read.
+    /// Verifies every readable frame, one segment at a time, oldest first. Calls `report` with the
+    /// findings after each segment.
     pub async fn check<F: FileSystem>(
         &self,
         reader: &LogReader<F>,

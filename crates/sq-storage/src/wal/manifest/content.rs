@@ -1,4 +1,4 @@
-//! What a manifest says, from its lines.
+//! The decoded content of a manifest.
 
 use std::collections::{HashMap, HashSet};
 
@@ -18,30 +18,29 @@ const MANIFEST_HEADER: [u8; 8] = *b"SQMF\x00\x02\x00\x00";
 /// The same of a manifest of version 1, which is read, and written anew as this one.
 const MANIFEST_HEADER_V1: [u8; 8] = *b"SQMF\x00\x01\x00\x00";
 
-/// A manifest as it was read.
+/// The decoded content of a manifest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ManifestContent {
     /// One entry for each segment of the log, in the order in which they were first listed.
     pub entries: Vec<ManifestEntry>,
-    /// Segments that are no part of the log any more; their files may still be there.
+    /// Removed segments, whose files may still exist.
     pub removed: Vec<ManifestEntry>,
-    /// Where the log begins, if it was ever purged.
+    /// The log start, if the log was ever purged.
     pub log_start: Option<LogStart>,
-    /// The ends that were cut off the log.
+    /// The truncations of the log.
     pub truncations: Vec<Truncation>,
-    /// How many lines could not be read, a torn last one included; a damaged header is one as well.
+    /// The number of unreadable manifest lines, counting a damaged header as one.
     pub damaged_lines: usize,
-    /// Whether the file as a whole is not what a manifest should be: missing, short, or of a later
-    /// version.
+    /// Whether the file is missing, too short or too new.
     pub unreadable: bool,
-    /// The version that the file says it has, if that is a later one.
+    /// The file's version, if it is newer than this code supports.
     pub later_version: Option<u16>,
-    /// Whether it is of an older version, to which nothing is appended.
+    /// Whether the file has an older version and must be replaced before it is appended to.
     pub is_older: bool,
 }
 
 impl ManifestContent {
-    /// Reads a manifest's bytes. Never fails: what can't be read is counted.
+    /// Decodes a manifest. Unreadable lines are counted instead of failing.
     pub fn decode(bytes: &[u8]) -> Self {
         if let Some(lines) = bytes.strip_prefix(&MANIFEST_HEADER) {
             Self::of_lines(lines)
@@ -99,12 +98,12 @@ impl ManifestContent {
         has_segments || self.log_start.is_some() || !self.truncations.is_empty()
     }
 
-    /// The entries by their files' names. Where a name was used again, its last one.
+    /// The latest entry for each file name.
     pub fn by_name(&self) -> HashMap<SegmentName, ManifestEntry> {
         self.entries.iter().map(|e| (e.name, *e)).collect()
     }
 
-    /// Whether it could be read from its first byte to its last.
+    /// Whether the whole file was readable.
     pub fn is_intact(&self) -> bool {
         !self.unreadable && self.damaged_lines == 0
     }
@@ -114,20 +113,19 @@ impl ManifestContent {
         self.is_intact() && !self.is_older
     }
 
-    /// Everything below this offset was durable, and has not been cut off since, as far as the manifest says it: a
-    /// segment is listed, and sealed, only when everything before its base, or its end, is.
+    /// The offset below which the manifest proves all records durable, allowing for truncations.
     pub fn committed_before(&self) -> u64 {
         let of_entry = |e: &ManifestEntry| e.committed_before().min(self.limit_of(e.ordinal));
         let listed = self.entries.iter().map(of_entry).max().unwrap_or(0);
         listed.max(self.start_offset())
     }
 
-    /// The offset below which the log holds nothing, as far as the manifest says it.
+    /// The recorded log start offset.
     pub fn start_offset(&self) -> u64 {
         self.log_start.map_or(0, |start| start.offset)
     }
 
-    /// The offset from which on it is void what a segment of this ordinal holds and says.
+    /// The offset from which a truncation invalidates the segment with this ordinal.
     pub fn limit_of(&self, ordinal: u32) -> u64 {
         let cuts = self.truncations.iter();
         let cuts = cuts.filter(|cut| ordinal < cut.before_ordinal);
@@ -208,7 +206,7 @@ impl ManifestContent {
         self.entries.len() + self.removed.len() + self.truncations.len() + 1
     }
 
-    /// A whole manifest, of which nothing is written that another line makes void.
+    /// Encodes the manifest without obsolete lines.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(8 + self.line_count() * MANIFEST_LINE_LEN);
         out.put_slice(&MANIFEST_HEADER);

@@ -23,7 +23,7 @@ const NAMED: u8 = 1;
 /// The two times of a seal are known.
 const TIMED: u8 = 2;
 
-/// When the records of a segment are from.
+/// The latest timestamps of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentTimes {
     /// The greatest timestamp of any record, in milliseconds since the epoch; below 0 for none.
@@ -32,21 +32,21 @@ pub struct SegmentTimes {
     pub last_append_ms: u64,
 }
 
-/// What sealing a segment fixed.
+/// The final properties of a sealed segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seal {
-    /// The offset behind its last record.
+    /// The offset after the last record.
     pub end_offset: u64,
     /// The bytes of header and frames.
     pub length: u64,
-    /// When its records are from, where that is known: manifests of version 1 did not say it.
+    /// The segment's timestamps. Version 1 manifests lack them.
     pub times: Option<SegmentTimes>,
     /// The checksum of its index, 0 while there is none.
     pub index_checksum: u32,
 }
 
 impl Seal {
-    /// A seal that says nothing of times or index.
+    /// Creates a seal without times or an index checksum.
     pub fn new(end_offset: u64, length: u64) -> Self {
         Self {
             end_offset,
@@ -57,18 +57,18 @@ impl Seal {
     }
 }
 
-/// What the manifest says of one segment.
+/// The manifest entry of one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ManifestEntry {
-    /// The segment's id.
+    /// The segment id.
     pub id: u64,
-    /// Its place among all segments ever made for the partition.
+    /// The segment's creation sequence number, which orders segments with the same base offset.
     pub ordinal: u32,
     /// Its file's name.
     pub name: SegmentName,
     /// Its end, once it is sealed.
     pub seal: Option<Seal>,
-    /// Where the log ended when it was closed, if this segment took its appends and is not sealed.
+    /// The log end offset at the last clean close, if this segment is not sealed.
     pub closed_at: Option<u64>,
 }
 
@@ -86,21 +86,21 @@ impl ManifestEntry {
     }
 }
 
-/// Where the log begins, whatever segments there are.
+/// The log start, recorded independently of the segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogStart {
-    /// Everything below this offset is gone, and was committed before it went.
+    /// All lower offsets were committed and then deleted.
     pub offset: u64,
-    /// The ordinal that the next segment would have got. Ordinals never start again.
+    /// The next segment's ordinal. Ordinals are never reused.
     pub next_ordinal: u32,
 }
 
-/// An end that was cut off the log.
+/// A truncation of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Truncation {
-    /// The first offset that was cut off.
+    /// The first truncated offset.
     pub offset: u64,
-    /// What segments of a lower ordinal hold, or say, of offsets from `offset` on is void.
+    /// The truncation applies to segments with a lower ordinal.
     pub before_ordinal: u32,
 }
 
@@ -109,11 +109,11 @@ pub struct Truncation {
 pub enum ManifestLine {
     /// A segment that is created or sealed.
     Segment(ManifestEntry),
-    /// A segment that is no part of the log any more, as it was last; its file may still be there.
+    /// A removed segment, whose file may still exist.
     Removed(ManifestEntry),
-    /// Where the log begins.
+    /// The log start offset.
     LogStart(LogStart),
-    /// An end that was cut off.
+    /// A truncation of the log.
     Truncated(Truncation),
 }
 
@@ -221,8 +221,7 @@ impl ManifestLine {
         line
     }
 
-    /// Reads a line; `None` if it is not whole and valid, or not as [`encode`](Self::encode) would
-    /// write it.
+    /// Decodes a line. Returns `None` unless it is complete, valid and canonical.
     pub fn decode(line: &[u8]) -> Option<Self> {
         let mut rest = covered(line, MANIFEST_LINE_LEN)?;
         let (kind, flags, _) = (rest.get_u8(), rest.get_u8(), rest.get_u16());

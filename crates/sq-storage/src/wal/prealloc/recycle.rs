@@ -1,14 +1,10 @@
-//! The file of a purged segment, kept to be written again as the next successor.
+//! Recycles deleted segment files as successors.
 //!
-//! An append to blocks that were written before changes nothing of its file's metadata, and no zeros have to
-//! be written in front of it. Only a file that was full once offers that from its first byte to its last. So
-//! what retention takes out of a log whose segments are prepared is not freed: it is put aside as
-//! `{id}.spare`, as many as successors were prepared of late, and the next preparation makes one of it.
+//! Overwriting written blocks needs neither a metadata update nor zero-filling. A purged segment is
+//! therefore renamed to `{id}.spare` for the next preparation.
 //!
-//! What the earlier segment left there must never pass for the later one's. It has another id, which no
-//! other segment ever has. It lies below every offset that is still to come, as only what was purged is kept,
-//! of files that hold nothing behind their segment's end. And no operation on it may be under way any more:
-//! a file on which one was dropped, or failed, is [worn](ReuseFlag) and is never kept.
+//! Stale frames cannot be mistaken for new ones: they carry another segment id and lower offsets. A file
+//! with a failed or cancelled operation is [tainted](ReuseFlag) and never recycled.
 
 use std::collections::{HashMap, VecDeque};
 use std::ffi::OsStr;

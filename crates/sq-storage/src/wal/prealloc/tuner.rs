@@ -1,8 +1,7 @@
-//! Whether zeros in front of large writes pay.
+//! Measures whether zero-filling speeds up large writes.
 //!
-//! They spare each write a change of the file's metadata, and have the disk write everything twice. What that comes to
-//! shows in the writes and syncs that meet a piece, and not in how long the piece itself takes. So writes go on with
-//! zeros and without, in turn, and then for long in the way that took less.
+//! Zero-filling saves metadata updates but doubles the bytes written. The tuner times appends with and
+//! without it, then keeps the faster mode for a long period.
 
 use std::time::Duration;
 

@@ -1,14 +1,10 @@
-//! The zeros in front of a segment's write head.
+//! Zero-fills the active segment ahead of appends, so that syncs need no metadata update.
 //!
-//! An append to a file that grows has to bring the file's metadata to the disk as well; one to zeros
-//! that were written before does not. So the active segment is zeroed ahead of its head, a piece at a
-//! time, behind the appends. The lead grows with what the segment has taken, so that one that takes
-//! little costs little, and the pace with how little of the lead is left. Large writes are zeroed for where that
-//! is seen to pay.
+//! The lead grows with the segment, so quiet partitions cost little, and the pace rises as the lead
+//! shrinks.
 //!
-//! No piece ever touches a page that holds a frame or is about to: pieces are claimed ahead of the
-//! head, and a write that reaches a claimed one waits for it. A piece whose run was dropped may be
-//! written at any time from then on, so the segment ends in front of it.
+//! Ranges are claimed ahead of the write position, and an append that reaches one waits for it. A
+//! cancelled fill may still complete at any time, so the segment ends before its range.
 
 use std::io;
 use std::ops::Range;
@@ -482,7 +478,7 @@ impl Piece<'_> {
             Err(error) => {
                 zone.failures += 1;
                 zone.segment.reuse.taint();
-                tracing::warn!(path = %path.display(), %error, "not zeroed ahead");
+                tracing::warn!(path = %path.display(), %error, "failed to zero-fill the segment; appends may be slower");
             }
         });
     }

@@ -1,4 +1,4 @@
-//! Where a read begins: a segment's open file, and the place in it.
+//! Finds the file and position at which a read starts.
 
 use std::io;
 use std::sync::Arc;
@@ -65,12 +65,12 @@ impl<F: FileSystem> LogReader<F> {
         opened: &OpenFile,
         look: impl Fn(&Index) -> Option<Place> + Send,
     ) -> Result<Option<Place>, ReadError> {
-        let told_below = segment.points.told_below();
+        let unverified_below = segment.points.unverified_below();
         let live = match segment.in_live_index(&look) {
             Some(Some(place))
-                if place.1 < told_below && !stands_at(segment, opened, place).await? =>
+                if place.1 < unverified_below && !stands_at(segment, opened, place).await? =>
             {
-                mend_index(segment, opened, told_below).await?;
+                mend_index(segment, opened, unverified_below).await?;
                 segment.in_live_index(&look)
             }
             live => live,
@@ -168,7 +168,7 @@ impl<F: FileSystem> LogReader<F> {
         segment: &Segment,
         opened: &OpenFile,
     ) -> Result<Arc<SealedIndex>, ReadError> {
-        tracing::warn!(segment = %segment.path.display(), "a segment's index was wrong and is made anew");
+        tracing::warn!(segment = %segment.path.display(), "invalid segment index; rebuilding it");
         let built = Arc::new(self.build_index(segment, opened).await?);
         let cache = self.state.segment_cache();
         cache.keep_index(&segment.slot, Arc::clone(&built));
@@ -192,7 +192,7 @@ impl<F: FileSystem> LogReader<F> {
             let written =
                 Companion::Index.write(&*self.fs, dir(segment), &segment.name, file, true);
             if let Err(error) = written.await {
-                tracing::debug!(segment = %segment.path.display(), %error, "index not written");
+                tracing::debug!(segment = %segment.path.display(), %error, "failed to write the segment index; it is rebuilt on demand");
             }
         }
         Ok(SealedIndex {
@@ -206,12 +206,12 @@ impl<F: FileSystem> LogReader<F> {
 async fn mend_index(
     segment: &Segment,
     opened: &OpenFile,
-    told_below: u64,
+    unverified_below: u64,
 ) -> Result<(), ReadError> {
     tracing::warn!(segment = %segment.path.display(),
-        "no frame stands where a recovery point said, and all in front of it is read");
-    let front = read_index(segment, opened, told_below).await?;
-    segment.mend_index(told_below, front);
+        "invalid index in the recovery point; rescanning the segment");
+    let front = read_index(segment, opened, unverified_below).await?;
+    segment.mend_index(unverified_below, front);
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! What opening makes of prepared files: a segment, nothing, or something to be looked at.
+//! Classifies prepared files found during recovery as used, empty or unexplained.
 
 use std::collections::HashSet;
 use std::ffi::OsString;

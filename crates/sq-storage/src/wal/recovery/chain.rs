@@ -1,4 +1,4 @@
-//! From segment files to one chain of offsets: which of them count, and up to where. Pure.
+//! Orders segments into a contiguous chain and finds where each one ends. Does no I/O.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! What opening sets aside, keeps, or removes.
+//! Sets aside or deletes leftover files after recovery.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -32,7 +32,7 @@ pub(super) async fn set_aside<F: FileSystem>(
         .await
         .map_err(Error::io("rename", path))?;
     tracing::warn!(segment = %path.display(), aside = %aside.display(),
-        "a segment continues nothing and nothing says that it was acknowledged; it was set aside");
+        "set aside an unacknowledged segment that does not continue the log");
     Ok(aside)
 }
 
@@ -53,7 +53,7 @@ pub(super) async fn keep_last_sidecar<F: FileSystem>(
     let kept = snapshot::keep(fs, &path, entry.id, end_offset).await;
     // Before the manifest can forget the segment.
     if let Err(error) = kept.and(fs.sync_dir(&place.dir).await) {
-        tracing::warn!(%error, "sidecar not kept");
+        tracing::warn!(%error, "failed to keep the state snapshot of a deleted segment");
     }
 }
 

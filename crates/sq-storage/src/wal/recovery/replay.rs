@@ -1,8 +1,7 @@
-//! Bringing the layer above back while a partition opens.
+//! Replays snapshots and frames to a recovery visitor.
 //!
-//! What opening reads anyway is shown to the visitor as it is read, in the hope that all of it will
-//! count and that the sidecar before it is there. Once the chain is known, that hope is checked; where
-//! it was wrong the visitor starts over, and sees the log as it turned out to be.
+//! Frames are passed on optimistically during the scan. If the final chain differs or a snapshot is
+//! missing, the visitor is reset and the log is replayed.
 
 use std::ffi::OsString;
 use std::io;
@@ -216,7 +215,7 @@ impl<'v> Replay<'v> {
         if let Some(Missing { name, id, sidecar }) = missing {
             let written = snapshot::write(fs, &place.dir, &name, id, &sidecar).await;
             if let Err(error) = written {
-                tracing::warn!(%error, "sidecar not written");
+                tracing::warn!(%error, "failed to write the state snapshot");
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Beginning to read a segment at its recovery point.
+//! Resumes a segment scan at its recovery point.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -47,7 +47,7 @@ pub(super) async fn resumed<F: FileSystem>(
         None => None,
     };
     if resumed.is_none() {
-        tracing::debug!(segment = %candidate.path.display(), "a recovery point that does not fit");
+        tracing::debug!(segment = %candidate.path.display(), "ignoring a recovery point that does not match its segment");
     }
     resumed
 }

@@ -1,4 +1,4 @@
-//! Writing frames again in place, so that the next sync means something for them.
+//! Rewrites frames in place, because a failed sync may have left their pages clean but not durable.
 
 use std::io;
 use std::ops::Range;

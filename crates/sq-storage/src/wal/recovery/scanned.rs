@@ -1,4 +1,4 @@
-//! Reading a segment from its beginning or a recovery point to its end, as far as a truncation leaves it.
+//! Scans an unsealed segment, honoring recovery points and truncations.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,4 +1,4 @@
-//! From a chain of segments to what a writer works with.
+//! Builds the writer's initial state from the recovered chain.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
@@ -213,7 +213,7 @@ async fn continue_segment(
         let path = &segment.path;
         match begin_again(&*scan.file, place).await {
             Err(error) if is_out_of_space(&error) => {
-                tracing::warn!(segment = %path.display(), %error, "no room to go on in an empty segment");
+                tracing::warn!(segment = %path.display(), %error, "the disk is full; cannot reuse the empty active segment");
                 return Ok(None);
             }
             begun => begun.map_err(Error::io("write", path))?,

@@ -24,16 +24,16 @@ pub(crate) struct Checkpoints {
     /// Whether there may be a file.
     pub(crate) is_there: AtomicBool,
     /// Below this position the segment's index is what a recovery point said, which may lie.
-    told_below: AtomicU64,
+    unverified_below: AtomicU64,
 }
 
 impl Checkpoints {
     /// Those of a segment that opening found one of, or a file that could not be used.
-    pub(crate) fn found(is_there: bool, told_below: u64) -> Self {
+    pub(crate) fn found(is_there: bool, unverified_below: u64) -> Self {
         Self {
             due: Mutex::default(),
             is_there: is_there.into(),
-            told_below: told_below.into(),
+            unverified_below: unverified_below.into(),
         }
     }
 
@@ -43,12 +43,12 @@ impl Checkpoints {
     }
 
     /// Below this position, the segment's index is as a recovery point told it.
-    pub(crate) fn told_below(&self) -> u64 {
-        self.told_below.load(Ordering::Acquire)
+    pub(crate) fn unverified_below(&self) -> u64 {
+        self.unverified_below.load(Ordering::Acquire)
     }
 
     /// The index was made of what the segment holds.
     pub(crate) fn confirmed(&self) {
-        self.told_below.store(0, Ordering::Release);
+        self.unverified_below.store(0, Ordering::Release);
     }
 }

@@ -1,4 +1,4 @@
-//! What is appended together, and what a segment holds once it takes no more.
+//! Batches and segment descriptions in the writer's API.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -11,9 +11,9 @@ use crate::frame::FRAME_HEADER_LEN;
 /// Opaque bytes that carry some records: stored and read back byte for byte.
 #[derive(Clone, Debug)]
 pub struct Batch {
-    /// The bytes, in parts that are written one behind the other without being copied together.
+    /// The payload, in parts that are written consecutively.
     pub payload: Vec<Bytes>,
-    /// How many offsets the batch takes; at least 1.
+    /// The number of records; at least 1.
     pub record_count: u32,
     /// The greatest timestamp of its records in milliseconds since the epoch, -1 for none.
     pub max_timestamp_ms: i64,
@@ -22,16 +22,16 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// The bytes that the batch takes in a segment.
+    /// The encoded frame length in bytes.
     pub fn frame_len(&self) -> usize {
         FRAME_HEADER_LEN + self.payload.iter().map(Bytes::len).sum::<usize>()
     }
 }
 
-/// The segment that appends go to.
+/// The segment that receives appends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ActiveSegment {
-    /// Its id.
+    /// The segment id.
     pub id: u64,
     /// Its first offset.
     pub base_offset: u64,
@@ -41,14 +41,14 @@ pub struct ActiveSegment {
     pub age: Duration,
 }
 
-/// A segment that takes no further append.
+/// A segment that no longer receives appends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClosedSegment {
     /// Its file.
     pub path: PathBuf,
     /// The offsets of its records.
     pub offsets: Range<u64>,
-    /// Its id.
+    /// The segment id.
     pub id: u64,
     /// The bytes of its header and frames.
     pub bytes: u64,

@@ -1,4 +1,4 @@
-//! When a recovery point of the active segment is wanted, and what the layer above knows there.
+//! Schedules recovery points and captures their state snapshots.
 
 use sq_sim::FileSystem;
 

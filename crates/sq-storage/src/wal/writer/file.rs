@@ -1,4 +1,4 @@
-//! Writing to the active segment's file, and what a failure there means for it.
+//! Writes and syncs the active segment, and handles failures.
 
 use bytes::{Bytes, BytesMut};
 use sq_sim::{DurableWriteError, FileSystem};
@@ -87,9 +87,8 @@ impl<F: FileSystem> WalWriter<F> {
         }
     }
 
-    /// Writes a mark where no frame says yet that the last records are committed. Call it when the
-    /// partition was idle for a moment, so that damage can be told from a tear after a crash. The
-    /// mark is not synced: losing it loses no record.
+    /// Writes a sync marker if no frame records the last commit yet. Call it when the partition goes
+    /// idle, so that recovery can tell damage from a torn write. The marker itself is not synced.
     ///
     /// # Errors
     /// As for [`append`](Self::append), and with the same consequences for the file.

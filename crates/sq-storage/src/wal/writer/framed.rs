@@ -1,4 +1,4 @@
-//! What becomes a frame, before its place is known.
+//! The content of one frame, before it has an offset.
 
 use bytes::Bytes;
 

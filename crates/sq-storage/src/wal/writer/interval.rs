@@ -1,4 +1,4 @@
-//! Acknowledged first, synced a moment later: what is kept in between.
+//! Interval syncing: keeps acknowledged frames in memory until they are durable.
 
 use std::sync::Arc;
 
@@ -88,8 +88,7 @@ impl<F: FileSystem> WalWriter<F> {
         }
     }
 
-    /// Since when something has been acknowledged without being durable
-    /// ([`SyncPolicy::Every`]); `None` if everything is durable.
+    /// When the oldest unsynced record was acknowledged under [`SyncPolicy::Every`], if there is one.
     pub fn unsynced_since(&self) -> Option<Instant> {
         self.unsynced.since
     }
@@ -105,14 +104,13 @@ impl<F: FileSystem> WalWriter<F> {
             || self.unsynced.bytes + bytes > MAX_UNSYNCED_BYTES
     }
 
-    /// Makes everything durable that was acknowledged. Does nothing under [`SyncPolicy::Always`].
+    /// Makes all acknowledged records durable. Does nothing under [`SyncPolicy::Always`].
     ///
-    /// If the sync fails, that file takes no further write, and what it may have lost is written to a
-    /// fresh one; so a sync that returns an error has lost nothing, and is to be called again.
+    /// If the sync fails, the records are rewritten to a new file.
     ///
     /// # Errors
-    /// What was acknowledged is in memory only, in part; [`Error::action`](crate::Error::action) says
-    /// what to do.
+    /// Some acknowledged records are only in memory. Call it again; see
+    /// [`Error::action`](crate::Error::action).
     pub async fn sync(&mut self) -> Result<()> {
         self.retire_if_abandoned();
         let settled = self.settle_unsynced(true).await;
@@ -140,7 +138,7 @@ impl<F: FileSystem> WalWriter<F> {
     pub(super) async fn rescue_unsynced(&mut self) {
         if let Err(error) = self.rescue().await {
             let (dir, from) = (self.place.dir.display(), self.durable_offset());
-            tracing::error!(%dir, from, %error, "acknowledged records are in memory only");
+            tracing::error!(%dir, from, %error, "failed to rewrite unsynced records; they are only in memory until a sync succeeds");
         }
     }
 
@@ -181,7 +179,7 @@ impl<F: FileSystem> WalWriter<F> {
             self.unsynced.durable = Some(extent);
             if self.unsynced.is_empty() {
                 self.unsynced.clear();
-                self.leave_chores();
+                self.queue_deferred_jobs();
                 self.has_jobs = true;
             }
         }

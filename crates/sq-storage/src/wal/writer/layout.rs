@@ -1,4 +1,4 @@
-//! How frames are laid out in one write.
+//! Lays out the frames of one write.
 
 use bytes::{Bytes, BytesMut};
 use sq_sim::FileSystem;

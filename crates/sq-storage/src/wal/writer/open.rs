@@ -1,4 +1,4 @@
-//! How a writer comes to a log: from what recovery makes of the disk.
+//! Opens a writer on a recovered log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,14 +17,13 @@ use crate::wal::segment::SegmentHeader;
 use crate::wal::state::LogState;
 
 impl<F: FileSystem> WalWriter<F> {
-    /// Recovers what is on disk, on the system's clock, and continues it. Creates nothing.
+    /// Recovers and opens a log, using the system clock. Files are created on the first append.
     ///
     /// # Errors
-    /// [`MissingSegment`], [`SegmentHeader`](crate::Error::SegmentHeader) and [`Damaged`] where files are
-    /// missing, another's, or contradict each other, and [`ManifestVersion`](crate::Error::ManifestVersion)
-    /// where later code wrote them; nothing is changed then. Other damage is reported
-    /// ([`recovery_report`](Self::recovery_report)) and served around.
-    /// [`Io`] where the file system fails.
+    /// [`MissingSegment`], [`SegmentHeader`](crate::Error::SegmentHeader), [`Damaged`] or
+    /// [`ManifestVersion`](crate::Error::ManifestVersion) if files are missing, misplaced, inconsistent
+    /// or too new; nothing is changed. [`Io`] if the file system fails. Other damage is listed in
+    /// [`recovery_report`](Self::recovery_report).
     ///
     /// [`MissingSegment`]: crate::Error::MissingSegment
     /// [`Damaged`]: crate::Error::Damaged
@@ -38,7 +37,7 @@ impl<F: FileSystem> WalWriter<F> {
         Self::with_clock(fs, config, topic, partition, Arc::new(SystemClock)).await
     }
 
-    /// [`new`](Self::new) on another clock.
+    /// Like [`new`](Self::new), with a custom clock.
     ///
     /// # Errors
     /// As for [`new`](Self::new).
@@ -52,7 +51,7 @@ impl<F: FileSystem> WalWriter<F> {
         Self::open(fs, config, topic, partition, clock, None).await
     }
 
-    /// [`with_clock`](Self::with_clock) that brings a layer above back together with the log.
+    /// Like [`with_clock`](Self::with_clock), and rebuilds application state through `visitor`.
     ///
     /// # Errors
     /// As for [`new`](Self::new).

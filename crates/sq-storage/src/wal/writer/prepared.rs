@@ -1,11 +1,7 @@
-//! A successor that is there before it is needed: `{id}.prepared`, an empty segment whose file is
-//! created, allocated, zeroed as far as the first appends reach, and durable with its name.
+//! Prepares successors: `{id}.prepared` files that are allocated, partly zero-filled and synced.
 //!
-//! Where a purged segment left its file ([`spare`](crate::wal::prealloc::recycle)), that is renamed, and all of it counts as
-//! zeroed; only its first page is written.
-//!
-//! It has an id and no base yet. The first frame that is written there binds its base, and only then
-//! does the file get a segment's name.
+//! A [recycled](crate::wal::prealloc::recycle) file only has its first page rewritten. A successor gets
+//! its base offset from its first frame, and is renamed after that.
 
 use std::fmt;
 use std::io;
@@ -38,7 +34,7 @@ const ZEROED_WHEN_READY: u64 = 4 << 20;
 /// How much of it is zeroed at a time where that is paced, in bytes.
 const PIECE_LEN: u64 = 256 << 10;
 
-/// What prepares the successors of one log's segments, for somebody who does not have the writer.
+/// Creates [`Preparation`]s without access to the writer.
 #[derive(Debug)]
 pub struct Preparer<F: FileSystem> {
     pub(super) dir: PathBuf,
@@ -57,8 +53,7 @@ pub struct Preparer<F: FileSystem> {
 }
 
 impl<F: FileSystem> Preparer<F> {
-    /// What it takes to prepare a successor, whose id is drawn unless it is given. An id is used for
-    /// one segment only, ever.
+    /// Plans a successor with the given id, or a random one. An id must never be reused.
     pub fn preparation(&self, id: Option<u64>) -> Preparation<F> {
         let is_known = |id| self.state.holds(id) || self.deletes.knows_id(id);
         let id = id.unwrap_or_else(|| self.segment_ids.draw_free(is_known));
@@ -84,17 +79,15 @@ impl<F: FileSystem> Preparer<F> {
     }
 }
 
-/// When a preparation lets appends have the disk.
+/// Paces the zero-filling of a successor.
 #[async_trait]
 pub trait Pace: fmt::Debug + Send + Sync {
-    /// Awaited between two pieces of what is zeroed, of which there are so many. An append that meets one takes
-    /// longer: the pauses decide how many do. With 40 ms it is fewer than one in a hundred of those that take
-    /// 100 µs; none is right where somebody waits for the successor.
+    /// Awaited between chunks, of which there are `pieces`. Longer pauses delay fewer appends: 40 ms
+    /// affects under 1% of 100 µs appends. Return at once if an append is waiting for the successor.
     async fn pause(&self, pieces: u64);
 }
 
-/// What a successor is to be. [`run`](Self::run) makes it; it borrows nothing of the writer, so that
-/// appends go on meanwhile.
+/// A planned successor. [`run`](Self::run) creates it without borrowing the writer.
 #[derive(Debug)]
 #[must_use = "nothing is prepared until it is run"]
 pub struct Preparation<F: FileSystem> {
@@ -131,10 +124,8 @@ pub(super) struct Origin {
 /// A prepared file, and how much of it was written when it was another segment's.
 type Made = (Box<dyn FileHandle>, Option<u64>);
 
-/// A successor that is ready. [`WalWriter::arm`](crate::wal::WalWriter::arm) gives it to the writer.
-///
-/// Dropped, it is removed with the next maintenance; what a crash leaves of it is removed by the
-/// next opening.
+/// A successor that is ready for [`WalWriter::arm`](crate::wal::WalWriter::arm). If it is dropped,
+/// maintenance or the next recovery deletes its file.
 #[derive(Debug)]
 pub struct Prepared<F: FileSystem> {
     pub(super) id: u64,
@@ -149,27 +140,25 @@ pub struct Prepared<F: FileSystem> {
 }
 
 impl<F: FileSystem> Preparation<F> {
-    /// The id of the segment to be.
+    /// The successor's segment id.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// Zeroes in pieces of 256 KiB, with pauses. In one go, the 4 MiB that are zeroed hold up whatever is
-    /// appended meanwhile for as long as the disk takes for them.
+    /// Zero-fills in paced chunks of 256 KiB. Otherwise one 4 MiB write may delay appends.
     pub fn paced_by(self, pace: Arc<dyn Pace>) -> Self {
         let pace = Some(pace);
         Self { pace, ..self }
     }
 
-    /// Creates the file, allocates a segment's size, zeroes its beginning, and syncs file and name. Where a
-    /// purged segment left its file, that is used again, and nothing of it is zeroed.
+    /// Creates, allocates, partly zero-fills and syncs the file, or recycles a spare one.
     ///
-    /// After a failure nothing is left, or a file that maintenance removes, and another preparation may have the
-    /// same id. If the future is dropped, what is left is removed by maintenance, and the id is spent.
+    /// The id can be reused after a failure, but not after a cancellation. Maintenance deletes any
+    /// leftover file.
     ///
     /// # Errors
-    /// [`Error::Io`]: the file system's, and `AlreadyExists` where the id is another's, or may be, as the
-    /// writer is gone. [`Error::DiskFull`] while the reserve is given back.
+    /// [`Error::Io`], with `AlreadyExists` if the id is taken or the writer is gone. [`Error::DiskFull`]
+    /// while the reserve is released.
     pub async fn run(mut self) -> Result<Prepared<F>> {
         let path = self.dir.join(prepared_name(self.id));
         if self.is_taken {
@@ -264,7 +253,7 @@ impl<F: FileSystem> Preparation<F> {
             }
             Err(error) => {
                 let spare = spare.path().display();
-                tracing::warn!(%spare, %error, "a file was not used again");
+                tracing::warn!(%spare, %error, "failed to recycle a segment file; creating a new one");
                 None
             }
         }
@@ -326,15 +315,15 @@ fn taken(path: &Path) -> Error {
 }
 
 impl<F: FileSystem> Prepared<F> {
-    /// The id of the segment to be.
+    /// The successor's segment id.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// Removes the file. Once the writer is gone, it is left to the next opening.
+    /// Deletes the file, or leaves it to recovery if the writer is gone.
     ///
     /// # Errors
-    /// [`Error::Io`]. What is left is removed by maintenance, or the next opening.
+    /// [`Error::Io`]. Maintenance or recovery deletes the file later.
     pub async fn discard(mut self) -> Result<()> {
         let Some(path) = self.path.clone() else {
             return Ok(());
@@ -382,6 +371,7 @@ mod tests {
     use std::ffi::OsStr;
 
     use super::*;
+    use crate::wal::segment::prepared_id;
     use proptest::prelude::*;
 
     proptest! {

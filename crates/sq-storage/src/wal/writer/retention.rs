@@ -13,24 +13,22 @@ use crate::wal::retention::{Candidate, Expiry, Moments, Retention};
 use crate::wal::state::Segment;
 
 impl<F: FileSystem> WalWriter<F> {
-    /// Takes whole segments out of the log that are more, or older, than what is to be kept, or of which
-    /// [`advance_start`](Self::advance_start) has left nothing; whether there were any. The files are
-    /// left to [`removal`](Self::removal).
+    /// Removes expired segments and those below the log start offset. Returns whether there were any.
+    /// [`removal`](Self::removal) deletes their files.
     ///
-    /// The active segment stays, unless all of its records are too old: then it is closed and goes
-    /// too, without waiting for an append. Where the log starts, and which offset is next, stays known
-    /// when nothing is left.
+    /// The active segment is closed and removed if all its records are too old. The log keeps its
+    /// offsets even when it becomes empty.
     ///
     /// # Errors
-    /// As for [`purge_to`](Self::purge_to) and
-    /// [`close_active_segment`](Self::close_active_segment); the next call goes on with it.
+    /// As for [`purge_to`](Self::purge_to) and [`close_active_segment`](Self::close_active_segment). The
+    /// next call resumes the work.
     pub async fn apply_retention(&mut self, retention: &Retention) -> Result<bool> {
         let expiry = self.expiry(retention).await;
         self.expire(expiry).await
     }
 
-    /// What [`apply_retention`](Self::apply_retention) would take out of the log now, for whoever has to
-    /// see to the active segment first.
+    /// Returns what [`apply_retention`](Self::apply_retention) would remove now, so that the caller can
+    /// roll first.
     pub async fn expiry(&mut self, retention: &Retention) -> Option<Expiry> {
         self.retire_if_abandoned();
         let segments = self.state.segments();
@@ -57,14 +55,14 @@ impl<F: FileSystem> WalWriter<F> {
         retention.expiry(&candidates)
     }
 
-    /// [`apply_retention`](Self::apply_retention) that was told what is to go.
+    /// Applies the result of [`expiry`](Self::expiry).
     ///
     /// # Errors
-    /// As there.
+    /// As for [`apply_retention`](Self::apply_retention).
     pub async fn expire(&mut self, expiry: Option<Expiry>) -> Result<bool> {
         if expiry.is_none() && !self.has_leftovers() {
             // What an earlier call took out is not listed any more, also if that could not be written. Only then, as
-            // this waits for a roll's chores.
+            // this waits for a roll's jobs.
             if self.uncommitted != Uncommitted::Nothing {
                 self.commit().await?;
             }

@@ -1,4 +1,4 @@
-//! From one segment to the next: opening, ending, sealing.
+//! Creates, rolls and seals segments.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::wal::budget::BudgetPermit;
 use crate::wal::config::MaintenanceMode;
 use crate::wal::format::index::Index;
-use crate::wal::maintenance::{MAX_HANDED, MaintenanceJob};
+use crate::wal::maintenance::{MAX_BACKLOG, MaintenanceJob};
 use crate::wal::prealloc::zero_fill::Zone;
 use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN, SegmentName};
 use crate::wal::state::Segment;
@@ -24,7 +24,7 @@ impl<F: FileSystem> WalWriter<F> {
     /// Ends the active file after a failure: nothing is ever written to it again.
     pub(super) fn poison(&mut self) {
         self.poisoned_in_a_row = self.poisoned_in_a_row.saturating_add(1);
-        self.reuse();
+        self.taint_active();
         self.retire();
     }
 
@@ -32,13 +32,13 @@ impl<F: FileSystem> WalWriter<F> {
     pub(crate) fn retire_if_abandoned(&mut self) {
         if std::mem::take(&mut self.write_under_way) {
             self.unsynced.leave_remains();
-            self.reuse();
+            self.taint_active();
             self.retire();
         }
     }
 
     /// What the active file holds is not known, or may change: it is never another segment's.
-    fn reuse(&self) {
+    fn taint_active(&self) {
         if let Some(segment) = &self.segment {
             segment.reuse.taint();
         }
@@ -64,7 +64,7 @@ impl<F: FileSystem> WalWriter<F> {
         }
         let seal = MaintenanceJob::ListSealed(Arc::clone(&segment));
         self.deferred_jobs.push(seal);
-        self.leave_chores();
+        self.queue_deferred_jobs();
         self.closed.push(ClosedSegment {
             path: segment.path.clone(),
             offsets: segment.name.base_offset..extent.end_offset,
@@ -75,7 +75,7 @@ impl<F: FileSystem> WalWriter<F> {
 
     /// Leaves to be done what ends segments, unless one of them may alone have records that are acknowledged: once it is
     /// said to end in front of them, a process that dies has lost them.
-    pub(super) fn leave_chores(&mut self) {
+    pub(super) fn queue_deferred_jobs(&mut self) {
         if self.unsynced.is_stranded() {
             return;
         }
@@ -100,7 +100,7 @@ impl<F: FileSystem> WalWriter<F> {
     }
 
     /// Goes on in the next segment for `frame`. Where there is none, a segment that is merely too old takes it.
-    pub(super) async fn go_on_for<B: Framed>(&mut self, frame: &B) -> Result<()> {
+    pub(super) async fn roll_for<B: Framed>(&mut self, frame: &B) -> Result<()> {
         let Err(error) = self.roll().await else {
             return Ok(());
         };
@@ -108,7 +108,7 @@ impl<F: FileSystem> WalWriter<F> {
         {
             return Err(error);
         }
-        tracing::warn!(dir = %self.place.dir.display(), %error, "a segment outlives its age");
+        tracing::warn!(dir = %self.place.dir.display(), %error, "failed to roll by age; continuing in the active segment");
         self.outlived_at = Some(self.clock.now());
         Ok(())
     }
@@ -303,25 +303,24 @@ impl<F: FileSystem> WalWriter<F> {
     /// Does what is left to be done, if that is up to the writer.
     pub(super) async fn keep_up(&mut self) {
         match self.config.maintenance {
-            MaintenanceMode::Handed if self.backlog.len() <= MAX_HANDED => {}
-            MaintenanceMode::Inline | MaintenanceMode::Handed => self.do_chores().await,
+            MaintenanceMode::Handed if self.backlog.len() <= MAX_BACKLOG => {}
+            MaintenanceMode::Inline | MaintenanceMode::Handed => self.run_jobs().await,
         }
     }
 
     /// Does what is left to be done. Nothing waits for it, so a failure is logged and made good with
     /// the next attempt.
-    pub(super) async fn do_chores(&mut self) {
+    pub(super) async fn run_jobs(&mut self) {
         // What failed is logged where it did.
         let _ = self.backlog.run(&self.fs).await;
     }
 
-    /// Seals the active segment and returns what it holds; `None` if there is none, or no record in
-    /// it. The next append opens another.
+    /// Seals and returns the active segment, or `None` if there is none or it is empty. The next append
+    /// opens a new one.
     ///
     /// # Errors
-    /// [`Error::Sync`] or [`Error::Write`] if the seal could not be made durable: every acknowledged
-    /// record is as durable as before, and the segment takes no further append, unless the disk was full: then it may
-    /// stay the active one.
+    /// [`Error::Sync`] or [`Error::Write`]. Acknowledged records are not affected. The segment is closed
+    /// anyway, except that it may stay active on a full disk.
     pub async fn close_active_segment(&mut self) -> Result<Option<ClosedSegment>> {
         self.write_mark(true).await?;
         self.sync_file().await?;

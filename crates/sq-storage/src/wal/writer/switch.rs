@@ -1,4 +1,4 @@
-//! From one segment to a successor that was prepared for it.
+//! Switches to a prepared successor.
 
 use std::sync::Arc;
 
@@ -12,13 +12,12 @@ use crate::wal::segment::SegmentName;
 use crate::wal::state::Segment;
 
 impl<F: FileSystem> WalWriter<F> {
-    /// What it takes to prepare a successor, whose id is drawn unless it is given. An id is used for
-    /// one segment only, ever.
+    /// Plans a successor with the given id, or a random one. An id must never be reused.
     pub fn preparation(&self, id: Option<u64>) -> Preparation<F> {
         self.preparer().preparation(id)
     }
 
-    /// What prepares successors without the writer, through another file system.
+    /// Returns a handle that prepares successors without borrowing the writer.
     pub fn preparer(&self) -> Preparer<F> {
         Preparer {
             dir: self.place.dir.clone(),
@@ -37,22 +36,19 @@ impl<F: FileSystem> WalWriter<F> {
         }
     }
 
-    /// From now on the writer ends no segment by itself, as with
-    /// [`Rotation::External`](crate::wal::Rotation::External), and opens none either: it goes on in an
-    /// armed successor only, or in what [`begin`](Self::begin) opens. Where it has neither, an append fails
-    /// with [`Error::NoSuccessor`].
+    /// Stops the writer from rolling or creating segments itself. It then uses only armed successors and
+    /// segments from [`begin`](Self::begin). Without either, appends fail with [`Error::NoSuccessor`].
     pub fn disable_auto_roll(&mut self) {
         self.config.rotation = Rotation::External;
-        self.opens = Opens::OnlyTold;
+        self.opens = Opens::Caller;
     }
 
-    /// Creates a segment under an id that is given, and goes on there. What opening such a segment costs
-    /// is paid here and now: it is for the first segment of a log, and for one of which a restart left
-    /// nothing.
+    /// Creates a segment with this id and makes it active. The caller waits for the file, so use it only
+    /// when the log has no active segment.
     ///
     /// # Errors
-    /// [`Error::Io`]; the segment before stays as it is, and the same call may be made again. With
-    /// `AlreadyExists` it is for an id that was [taken out of the log](Self::has_removed).
+    /// [`Error::Io`]; the previous segment is unchanged and the call can be retried. `AlreadyExists`
+    /// means that the id was [removed](Self::has_removed).
     pub async fn begin(&mut self, id: u64) -> Result<()> {
         if self.has_removed(id) {
             let taken = std::io::ErrorKind::AlreadyExists.into();
@@ -71,17 +67,15 @@ impl<F: FileSystem> WalWriter<F> {
         opened
     }
 
-    /// Whether a segment with this id was taken out of the log, by a truncation or a purge: the manifest could not
-    /// tell another with the same id from it.
+    /// Whether a truncated or purged segment had this id, which therefore cannot be reused.
     pub fn has_removed(&self, id: u64) -> bool {
         self.deletes.has_removed(id)
     }
 
-    /// Gives the writer the successor that it goes on in when the active segment is full, or at the
-    /// next [`switch`](Self::switch). In memory only.
+    /// Sets the successor for the next roll or [`switch`](Self::switch). Does no I/O.
     ///
     /// # Errors
-    /// The successor, where the writer has one already or it was prepared for another writer.
+    /// Returns the successor if one is already armed or it belongs to another writer.
     pub fn arm(&mut self, prepared: Prepared<F>) -> Result<(), Prepared<F>> {
         if self.armed.is_some() || !prepared.is_for(&self.backlog) {
             return Err(prepared);
@@ -100,13 +94,11 @@ impl<F: FileSystem> WalWriter<F> {
         self.armed.as_ref().map(Prepared::id)
     }
 
-    /// Makes the armed successor the active segment: the one before it ends here, and the next append
-    /// goes there, with one write and one sync like any other. In memory only; what is left to be done
-    /// for both is [`Maintenance`](crate::wal::Maintenance).
+    /// Makes the armed successor the active segment. Does no I/O;
+    /// [`Maintenance`](crate::wal::Maintenance) finishes the roll.
     ///
-    /// Returns whether it took place. Not without an armed successor, nor while the active segment
-    /// has no record: that would leave an empty one behind. Nor while something is acknowledged and not
-    /// synced ([`SyncPolicy::Every`](crate::wal::SyncPolicy::Every)): call [`sync`](Self::sync) first.
+    /// Returns `false` if no successor is armed, the active segment is empty, or records are unsynced.
+    /// In the last case, call [`sync`](Self::sync) first.
     pub fn switch(&mut self) -> bool {
         self.retire_if_abandoned();
         if self.segment.is_some() && self.segment_is_empty() || self.waits_for_sync() {

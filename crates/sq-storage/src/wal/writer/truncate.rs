@@ -1,8 +1,7 @@
-//! Taking records out of a log, at its end and at its start.
+//! Moves the start and the end of a log.
 //!
-//! Both change the log in memory first and the manifest then, in one step that either took place or
-//! did not; no file is touched before. A segment of which a part is left is not written to again: the
-//! next append goes to a fresh file. Files of which nothing is left go last ([`Removal`]).
+//! Each change is applied in memory and then committed atomically to the manifest. Only then does
+//! [`Removal`] delete files. A truncated segment is never appended to again.
 
 use std::sync::Arc;
 
@@ -38,22 +37,17 @@ struct Change {
 }
 
 impl<F: FileSystem> WalWriter<F> {
-    /// Takes every record from `offset` on out of the log: the next one gets that offset. From the
-    /// log's end on, there is nothing to do.
+    /// Durably removes all records from `offset` on, as a replica or a Raft log must. Does nothing at or
+    /// beyond the end of the log.
     ///
-    /// For a log that may have to take back what it holds: that of a Raft group, or a replica's.
-    ///
-    /// Readers see it at once: the end moves back ([`LogReader::watch`](crate::wal::LogReader::watch) shows it), and a read across
-    /// the change is made again. When the call returns, it is durable. The files that hold nothing any
-    /// more are left to [`removal`](Self::removal).
+    /// Readers see the new end at once, and overlapping reads are retried. [`removal`](Self::removal)
+    /// deletes the files.
     ///
     /// # Errors
-    /// [`Error::InsideBatch`] and [`Error::BelowStart`] where the log can't end there, and
-    /// [`Error::Damaged`] where damage hides whether it can; nothing was changed.
-    /// [`Error::Io`] while `next_offset` is as before: nothing was changed; the active segment may have
-    /// been closed. [`Error::Io`] once it is `offset`, also if the call was dropped by then: what was
-    /// cut off comes back if the process ends now. It does not once this or any other call that changes
-    /// the log has succeeded.
+    /// - [`Error::InsideBatch`], [`Error::BelowStart`] or [`Error::Damaged`]: nothing was changed.
+    /// - [`Error::Io`] with `next_offset` unchanged: at most the active segment was closed.
+    /// - [`Error::Io`] or cancellation with `next_offset` at `offset`: a crash restores the records,
+    ///   until this or another change succeeds.
     pub async fn truncate_from(&mut self, offset: u64) -> Result<()> {
         self.retire_if_abandoned();
         self.commit().await?;
@@ -67,7 +61,7 @@ impl<F: FileSystem> WalWriter<F> {
         }
         let cut = self.cut_at(offset).await?;
         self.retire();
-        self.do_all_chores().await?;
+        self.run_all_jobs().await?;
         let mut change = Change {
             left: Vec::new(),
             removed: Vec::new(),
@@ -101,33 +95,30 @@ impl<F: FileSystem> WalWriter<F> {
         self.commit().await
     }
 
-    /// Takes every record below `offset` out of the log, which begins there from now on, also when
-    /// nothing is left in it. Below the log's start there is nothing to do. Beyond its end, the log is
-    /// empty then and the next record gets `offset`.
+    /// Durably moves the log start offset forward to `offset`. Beyond the end, the log becomes empty and
+    /// the next record gets `offset`.
     ///
-    /// Readers see it at once: they get [`ReadError::OutOfRange`](crate::ReadError::OutOfRange) for what is gone. When the call
-    /// returns, it is durable. Whole segments are left to [`removal`](Self::removal), the active one as
-    /// well if all of it is gone; where `offset` lies within one, that stays as it is.
+    /// Reads of lower offsets fail at once with [`ReadError::OutOfRange`](crate::ReadError::OutOfRange).
+    /// [`removal`](Self::removal) deletes the segments that lie wholly below it, including the active
+    /// one.
     ///
     /// # Errors
-    /// [`Error::Io`]: while the log's start is as before, nothing was changed; the active segment may
-    /// have been closed. Once it has moved, also if the call was dropped by then, it may be back if the
-    /// process ends now. It is not once this or another purge or truncation has succeeded. Where the disk is full
-    /// ([`Error::is_out_of_space`]) and has no room for acknowledged records that are to go, those before them are gone,
-    /// which makes room: call it again.
+    /// [`Error::Io`]. If the start has not moved, at most the active segment was closed. If it has
+    /// moved, even in a cancelled call, a crash may undo that until a purge or truncation succeeds. On a
+    /// [full disk](Error::is_out_of_space), only the durable records may have been purged; call it
+    /// again.
     pub async fn purge_to(&mut self, offset: u64) -> Result<()> {
-        self.let_go_before(offset, false).await
+        self.purge_before(offset, false).await
     }
 
-    /// [`purge_to`](Self::purge_to) that leaves the active segment where it is, also if all of it is
-    /// gone: appends go on in it, and wait for no other. Once it is closed it goes with the next purge, or
-    /// with [`apply_retention`](Self::apply_retention), whatever that keeps. Beyond the log's end, the log
-    /// begins at its end.
+    /// Like [`purge_to`](Self::purge_to), but keeps the active segment so that appends need not wait for
+    /// a new one. The next purge or [`apply_retention`](Self::apply_retention) after its roll removes
+    /// it. `offset` is capped at the end of the log.
     ///
     /// # Errors
     /// As for [`purge_to`](Self::purge_to).
     pub async fn advance_start(&mut self, offset: u64) -> Result<()> {
-        self.let_go_before(offset.min(self.next_offset), true).await
+        self.purge_before(offset.min(self.next_offset), true).await
     }
 
     /// Durably moves the end of the log forward to `offset`, so that the offsets of lost records are
@@ -149,7 +140,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.retire_if_abandoned();
         self.sync().await?;
         self.retire();
-        self.do_all_chores().await?;
+        self.run_all_jobs().await?;
         let mut left = self.state.segments().to_vec();
         let Some(last) = left.last_mut() else {
             return self.purge_to(offset).await;
@@ -173,7 +164,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.commit().await
     }
 
-    async fn let_go_before(&mut self, offset: u64, keeps_active: bool) -> Result<()> {
+    async fn purge_before(&mut self, offset: u64, keeps_active: bool) -> Result<()> {
         self.retire_if_abandoned();
         self.commit().await?;
         // On a full disk this may be what makes room for records that could not be synced.
@@ -183,7 +174,7 @@ impl<F: FileSystem> WalWriter<F> {
             if error.is_out_of_space() {
                 // The rest of what is to go makes room for them.
                 let durable = self.durable_offset();
-                Box::pin(self.let_go_before(durable, keeps_active)).await?;
+                Box::pin(self.purge_before(durable, keeps_active)).await?;
             }
             return Err(error);
         }
@@ -201,7 +192,7 @@ impl<F: FileSystem> WalWriter<F> {
             let made = create_dir_durably(&*self.fs, dir).await;
             made.map_err(Error::io("create", dir))?;
         }
-        self.do_all_chores().await?;
+        self.run_all_jobs().await?;
         let mut change = Change {
             left: Vec::new(),
             removed: Vec::new(),
@@ -234,8 +225,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.segment.as_ref().is_some_and(|s| s.id == segment.id)
     }
 
-    /// What removes the files that a purge or a truncation left. Files that are still there when the
-    /// log is opened next are found again.
+    /// Returns the handle that deletes purged and truncated files.
     pub fn removal(&self) -> Removal<F> {
         let (fs, dir) = (Arc::clone(&self.background_fs), self.place.dir.clone());
         Removal::new(fs, self.clock(), dir, Arc::clone(&self.deletes))
@@ -282,7 +272,7 @@ impl<F: FileSystem> WalWriter<F> {
     }
 
     /// Does what is left to be done, so that nothing of it is about a segment that goes.
-    pub(super) async fn do_all_chores(&self) -> Result<()> {
+    pub(super) async fn run_all_jobs(&self) -> Result<()> {
         let done = self.backlog.run(&self.fs).await;
         match (done, &self.config.reserve) {
             (Err(Error::Io { source, .. }), Some(reserve))
@@ -347,7 +337,7 @@ async fn end_of<F: FileSystem>(fs: &F, segment: &Segment, offset: u64) -> Result
     let extent = segment.extent();
     let (first, position) = match known.flatten() {
         // What a recovery point said may be wrong.
-        Some(place) if place.1 < segment.points.told_below() => {
+        Some(place) if place.1 < segment.points.unverified_below() => {
             let is_there = stands_at(&*file, extent.bytes, segment.id, place).await;
             let is_there = is_there.map_err(Error::io("read", path))?;
             if is_there { place } else { start }
