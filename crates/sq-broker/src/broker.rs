@@ -203,7 +203,7 @@ impl<F: FileSystem> Broker<F> {
             meta.close().await;
         }
         let topics = topics?;
-        let background = BackgroundTasks::begin(&topics, &clock, &config);
+        let background = BackgroundTasks::start(&topics, &clock, &settings);
         Ok(Arc::new(Self {
             background,
             identity: Identity {

@@ -1,0 +1,100 @@
+//! Periodically applies each topic's retention settings.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use sq_sim::{Clock, FileSystem, Instant};
+
+use crate::cluster::metadata::TopicId;
+use crate::partition::Partition;
+use crate::topics::Topics;
+
+/// How long one step is waited for, so that a hung log does not block the others.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) async fn run<F: FileSystem>(
+    topics: Weak<Topics<F>>,
+    clock: Arc<dyn Clock>,
+    interval: Duration,
+) {
+    let mut took = Duration::ZERO;
+    loop {
+        clock.sleep(interval.saturating_sub(took)).await;
+        let started = clock.now();
+        let Some(current) = topics.upgrade().map(|topics| topics.current()) else {
+            return;
+        };
+        let partitions = current
+            .iter()
+            .flat_map(|t| t.partitions().iter().map(|p| (t.record.id, p)));
+        let mut check = Check {
+            topics: &topics,
+            clock: &*clock,
+            partitions: partitions.collect(),
+            next: AtomicUsize::new(0),
+        };
+        // Only two at a time: each costs several syncs on a shared append thread.
+        tokio::join!(check.trim(), check.trim());
+        check.partitions.retain(|(_, p)| p.is_emptied());
+        check.next = AtomicUsize::new(0);
+        let until = clock.now() + interval / 2;
+        tokio::join!(check.roll(until), check.roll(until));
+        took = clock.now().saturating_duration_since(started);
+    }
+}
+
+/// The work queue of one retention check.
+struct Check<'a, F: FileSystem> {
+    topics: &'a Weak<Topics<F>>,
+    clock: &'a dyn Clock,
+    partitions: Vec<(TopicId, &'a Partition<F>)>,
+    next: AtomicUsize,
+}
+
+impl<F: FileSystem> Check<'_, F> {
+    fn take(&self) -> Option<(TopicId, &Partition<F>)> {
+        let index = self.next.fetch_add(1, Ordering::Relaxed);
+        self.partitions.get(index).copied()
+    }
+
+    async fn trim(&self) {
+        while let Some((topic, partition)) = self.take() {
+            self.step(self.retain(topic, partition, false)).await;
+        }
+    }
+
+    /// Rolls emptied segments one by one, because their metadata commits delay all others.
+    async fn roll(&self, until: Instant) {
+        while self.clock.now() < until
+            && let Some((topic, partition)) = self.take()
+        {
+            if !self.step(self.retain(topic, partition, true)).await {
+                continue;
+            }
+            if self.step(partition.wait_for_roll()).await {
+                self.step(self.retain(topic, partition, false)).await;
+            } else {
+                // The metadata log is slow: leave the rest to the next check.
+                self.next.store(self.partitions.len(), Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Looks the settings up again, since they may have changed during the check.
+    async fn retain(&self, id: TopicId, partition: &Partition<F>, may_roll: bool) {
+        let current = self.topics.upgrade().map(|topics| topics.current());
+        if let Some(topic) = current.as_ref().and_then(|current| current.by_id(id)) {
+            partition.retain(topic.config.retention(), may_roll).await;
+        }
+    }
+
+    /// Returns whether `work` finished in time.
+    async fn step(&self, work: impl Future<Output = ()>) -> bool {
+        tokio::select! {
+            biased;
+            () = work => true,
+            () = self.clock.sleep(STEP_TIMEOUT) => false,
+        }
+    }
+}

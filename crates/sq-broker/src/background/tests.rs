@@ -1,0 +1,150 @@
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sq_sim::{Fault, FileSystem, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
+
+use crate::batch::BatchHeader;
+use crate::partition::{NewBatch, Partition};
+use crate::testing::{self, DIR, TestBroker, batch, block_on, disk, in_time, new_topic, pass};
+use crate::topics::{NewTopic, Topic};
+
+async fn append(partition: &Partition<InMemoryFileSystem>) {
+    let bytes = batch(None, 1, 100);
+    let header = BatchHeader::parse(&bytes).unwrap();
+    let pending = partition.enqueue(NewBatch::new(bytes, &header)).await;
+    pending.unwrap().outcome().await.unwrap();
+}
+
+/// A broker that keeps records for a second, and a topic with a record in each partition.
+async fn expiring(
+    fs: &InMemoryFileSystem,
+    clock: &VirtualClock,
+    partitions: u32,
+) -> (TestBroker, Arc<Topic<InMemoryFileSystem>>) {
+    fs.create_dir_all(Path::new(DIR)).await.unwrap();
+    let expires = Some(1_000);
+    let broker = testing::broker(fs, clock, |c| c.topic.retention_ms = expires).await;
+    let topic = NewTopic {
+        partitions,
+        ..new_topic("t")
+    };
+    let topic = in_time(clock, broker.topics.create(topic)).await.unwrap();
+    for partition in topic.partitions() {
+        append(partition).await;
+    }
+    pass(clock, Duration::from_secs(5)).await;
+    (broker, topic)
+}
+
+#[test]
+fn what_was_found_is_told_once() {
+    block_on(async {
+        let (fs, clock) = (disk(1).await, VirtualClock::new());
+        let broker = testing::broker(&fs, &clock, |_| {}).await;
+        let topic = NewTopic {
+            partitions: 2,
+            ..new_topic("t")
+        };
+        let topic = broker.topics.create(topic).await.unwrap();
+        for partition in topic.partitions() {
+            for _ in 0..3 {
+                append(partition).await;
+            }
+        }
+        let minutes = |n| Duration::from_mins(n);
+        pass(&clock, minutes(11)).await;
+        assert_eq!(broker.damage_found(), 0);
+        let segment = format!("{DIR}/t/1/{:020}.wal", 0);
+        fs.flip_bit(&segment, 32 + 70, 0).unwrap();
+        // A week later, and once more a week after that.
+        let week = Duration::from_hours(7 * 24);
+        for found in [1, 1] {
+            clock.advance(week);
+            pass(&clock, minutes(1)).await;
+            assert_eq!(broker.damage_found(), found);
+        }
+        // What is new is told, and a topic that goes meanwhile is no damage.
+        let segment = format!("{DIR}/t/0/{:020}.wal", 0);
+        fs.flip_bit(&segment, 32 + 70, 0).unwrap();
+        clock.advance(week);
+        pass(&clock, minutes(1)).await;
+        assert_eq!(broker.damage_found(), 2);
+        clock.advance(week);
+        broker.topics.delete(topic.record.id).await.unwrap();
+        pass(&clock, minutes(1)).await;
+        assert_eq!(broker.damage_found(), 2);
+    });
+}
+
+#[test]
+fn retention_is_at_two_logs_at_a_time_and_comes_to_all() {
+    // Every five minutes all logs were put in front of the threads that append, at once, and what a client
+    // sent then waited behind the syncs of each.
+    block_on(async {
+        let clock = VirtualClock::new();
+        let fs = InMemoryFileSystem::with_clock(1, Arc::new(clock.clone()));
+        let (_broker, topic) = expiring(&fs, &clock, 20).await;
+        let slow = |time| Fault::delay(time).on(&[OpKind::SyncAll]);
+        // The manifest is written when the log has let go.
+        fs.inject(slow(Duration::from_secs(1)).path_ends_with(".manifest-tmp"));
+        let stuck = PathPattern::Under("/data/t/3".into());
+        fs.inject(slow(Duration::from_hours(1)).path(stuck));
+        let emptied = || {
+            let logs = topic.partitions().iter().map(|p| p.reader_now().unwrap());
+            logs.filter(|log| log.start_offset() > 0).count()
+        };
+        clock.advance(Duration::from_mins(5));
+        for seconds in 1..=60 {
+            pass(&clock, Duration::from_secs(1)).await;
+            assert!(emptied() <= 2 * seconds, "{} at {seconds} s", emptied());
+        }
+        assert!(emptied() >= 19, "{}: only one is stuck", emptied());
+    });
+}
+
+#[test]
+fn what_a_check_lets_go_of_is_free_with_it() {
+    // A segment that took appends was left within one check, and its room was free with the next, five minutes later.
+    block_on(async {
+        let (fs, clock) = (disk(1).await, VirtualClock::new());
+        let (_broker, topic) = expiring(&fs, &clock, 3).await;
+        clock.advance(Duration::from_mins(5));
+        pass(&clock, Duration::from_mins(1)).await;
+        for partition in topic.partitions() {
+            let segments = partition.reader_now().unwrap().segments();
+            assert!(segments.is_empty(), "{segments:?}");
+        }
+    });
+}
+
+#[test]
+fn logs_that_expire_together_leave_the_metadata_to_others() {
+    // Each that was emptied asked for a successor at once, and again when none came in time. They asked for more
+    // than the metadata's disk could take, so nobody was answered any more: no topic was created, no log rolled.
+    block_on(async {
+        let clock = VirtualClock::new();
+        let fs = InMemoryFileSystem::with_clock(1, Arc::new(clock.clone()));
+        let (broker, topic) = expiring(&fs, &clock, 200).await;
+        let tenth = Duration::from_millis(100);
+        let slow = Fault::delay(tenth).on(&[OpKind::SyncData]);
+        fs.inject(slow.path(PathPattern::Under("/data/@raft".into())));
+        clock.advance(Duration::from_mins(5));
+        let seconds = async |n| {
+            for _ in 0..10 * n {
+                pass(&clock, tenth).await;
+            }
+        };
+        seconds(5).await;
+        // Nor does a log's retention wait for the ends of others.
+        let is_emptied = |p: &Partition<_>| p.reader_now().unwrap().start_offset() == 1;
+        assert!(topic.partitions().iter().all(is_emptied));
+        seconds(15).await;
+        tokio::select! {
+            biased;
+            created = broker.topics.create(new_topic("other")) => drop(created.unwrap()),
+            () = seconds(10) => panic!("not created"),
+        }
+    });
+}
