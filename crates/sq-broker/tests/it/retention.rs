@@ -236,3 +236,44 @@ fn a_deleted_topic_goes_in_small_steps_also_across_a_restart() {
         broker.stop().await;
     });
 }
+
+#[test]
+fn a_timestamp_in_microseconds_expires_by_its_append_time() {
+    block_on(async {
+        for restart in [false, true] {
+            let clock = VirtualClock::new();
+            clock.set_wall_ms(1_700_000_000_000);
+            let mut broker = TestBroker::on(Arc::new(clock.clone()), |_| {}).await;
+            let mut client = broker.client().await;
+            let now = clock.wall_ms().cast_signed();
+            let times = [
+                ("ahead", now * 2),
+                ("max", i64::MAX),
+                ("micros", now * 1_000),
+            ];
+            for (topic, time) in times {
+                assert_eq!(
+                    client.create(topic, 1, &[("retention.ms", "600000")]).await,
+                    0
+                );
+                client.append(topic, Batch::of(0).at(&[time]).bytes()).await;
+            }
+            if restart {
+                broker = broker.restart().await;
+                client = broker.client().await;
+            }
+            for (topic, time) in times {
+                assert_eq!(
+                    client.list_offsets(LIST_OFFSETS, topic, 0).await.timestamp,
+                    time
+                );
+            }
+            clock.advance(Duration::from_mins(11));
+            for topic in ["max", "micros"] {
+                until(&clock, async || earliest(&mut client, topic).await == 1).await;
+            }
+            assert_eq!(earliest(&mut client, "ahead").await, 0);
+            broker.stop().await;
+        }
+    });
+}

@@ -8,6 +8,10 @@ use std::time::Duration;
 
 use super::manifest::SegmentTimes;
 
+/// 100 years. A segment whose max timestamp is further ahead of its last append ages from that
+/// append instead, so that one timestamp in the wrong unit cannot stop retention.
+pub const MAX_TIMESTAMP_AHEAD_MS: u64 = 36_525 * 24 * 60 * 60 * 1000;
+
 /// How much of a log is kept, and for how long. [`Default`] keeps everything.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
@@ -111,7 +115,10 @@ impl Moments {
     /// Returns the age of a segment with these `times`.
     pub fn age_of(&self, times: SegmentTimes) -> Duration {
         let appended_ms = times.last_append_ms;
-        let newest_ms = u64::try_from(times.max_timestamp_ms).unwrap_or(appended_ms);
+        let newest_ms = match u64::try_from(times.max_timestamp_ms) {
+            Ok(ms) if !is_far_ahead(times) => ms,
+            _ => appended_ms,
+        };
         let Some(since_append) = self.since_append else {
             // The opening came behind all that was there, whatever the wall clock said. No more has gone by since than
             // the monotonic clock says.
@@ -130,6 +137,11 @@ impl Moments {
         let age_ms = millis(since_append).saturating_add(late_ms);
         Duration::from_millis(age_ms.saturating_sub(early_ms))
     }
+}
+
+pub(super) fn is_far_ahead(times: SegmentTimes) -> bool {
+    let limit_ms = times.last_append_ms.saturating_add(MAX_TIMESTAMP_AHEAD_MS);
+    u64::try_from(times.max_timestamp_ms).is_ok_and(|ms| ms > limit_ms)
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -35,6 +35,8 @@ pub(crate) struct Segment {
     extent: Mutex<Extent>,
     /// When the last record was appended, if that was in this life of the process.
     appended_at: Mutex<Option<Instant>>,
+    /// Set once retention has logged an implausible timestamp.
+    pub(super) timestamp_warning: OnceLock<()>,
     /// When the records of a segment are from that takes no more of them.
     times: OnceLock<SegmentTimes>,
     /// What is known of the frames' places while the segment takes records, and until that is in a file.
@@ -67,6 +69,7 @@ impl Segment {
             prepared: Mutex::new(None),
             extent: Mutex::new(extent),
             appended_at: Mutex::new(None),
+            timestamp_warning: OnceLock::new(),
             times: OnceLock::new(),
             live_index: Mutex::default(),
             index_checksum: AtomicU32::new(0),

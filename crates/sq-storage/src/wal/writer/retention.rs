@@ -9,7 +9,7 @@ use super::WalWriter;
 use super::truncate::Uncommitted;
 use crate::error::Result;
 use crate::wal::reader::LogReader;
-use crate::wal::retention::{Candidate, Expiry, Moments, Retention};
+use crate::wal::retention::{Candidate, Expiry, Moments, Retention, is_far_ahead};
 use crate::wal::state::Segment;
 
 impl<F: FileSystem> WalWriter<F> {
@@ -87,6 +87,10 @@ impl<F: FileSystem> WalWriter<F> {
             let reader = LogReader::new(Arc::clone(&self.fs), Arc::clone(&self.state));
             reader.times_of(segment).await?
         };
+        if is_far_ahead(times) && segment.timestamp_warning.set(()).is_ok() {
+            tracing::warn!(path = %segment.path.display(), timestamp = times.max_timestamp_ms,
+                "segment has a timestamp over 100 years ahead; retention uses its append time");
+        }
         let now = self.clock.now();
         let since = |then: Instant| now.saturating_duration_since(then);
         let moments = Moments {
