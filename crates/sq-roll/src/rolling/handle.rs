@@ -6,7 +6,7 @@ use sq_sim::FileSystem;
 
 use super::record::RollRecord;
 use super::shared::{DriverState, Shared};
-use crate::{Epoch, Event, SegmentId, State};
+use crate::{Epoch, Event, Limits, SegmentId, State};
 
 /// Inspects and controls a log's rolls. Cheap to clone.
 pub struct RollHandle<F: FileSystem> {
@@ -45,6 +45,11 @@ impl<F: FileSystem> RollHandle<F> {
     /// The records of the last rolls, the oldest first.
     pub fn records(&self) -> Vec<Arc<RollRecord>> {
         self.shared.core.lock().history.records()
+    }
+
+    /// Changes the segment size and age limits, starting with the next append.
+    pub fn set_limits(&self, limits: Limits) {
+        self.shared.core.lock().slack.set_configured(limits);
     }
 
     /// Rolls the active segment unless it is empty, without blocking appends. Returns when the next

@@ -58,6 +58,11 @@ impl Slack {
         self.largest_frame /= 2;
     }
 
+    /// Replaces the configured hard caps, starting with the active segment.
+    pub fn set_configured(&mut self, configured: Limits) {
+        self.configured = configured;
+    }
+
     /// The active segment's limits from current measurements. Only the soft marks vary.
     pub fn limits(&self, latencies: &Latencies) -> Limits {
         let configured = self.configured;

@@ -116,7 +116,7 @@ pub(crate) struct DeleteQueue {
     /// Held by whoever removes files.
     turn: tokio::sync::Mutex<()>,
     /// The files that are kept to be written again.
-    pool: RecyclePool,
+    pub(crate) pool: RecyclePool,
 }
 
 #[derive(Debug, Default)]

@@ -8,8 +8,8 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::ffi::OsStr;
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -65,8 +65,8 @@ pub(crate) struct Spare {
 #[derive(Debug)]
 pub(crate) struct RecyclePool {
     spares: Spares,
-    /// How long a file has to be that is kept, in bytes.
-    lengths: RangeInclusive<u64>,
+    /// The current segment size. Files from half to twice this size are kept.
+    pub(crate) segment_bytes: AtomicU64,
     reserve: Option<Reserve>,
     state: Mutex<PoolState>,
 }
@@ -83,10 +83,9 @@ struct PoolState {
 
 impl RecyclePool {
     pub(crate) fn new(config: &WalConfig) -> Self {
-        let segment = config.max_segment_bytes;
         Self {
             spares: config.spares.clone(),
-            lengths: segment / 2..=segment.saturating_mul(2),
+            segment_bytes: AtomicU64::new(config.max_segment_bytes),
             reserve: config.reserve.clone(),
             state: Mutex::default(),
         }
@@ -133,7 +132,9 @@ impl RecyclePool {
     ) -> Option<Spare> {
         // A mark is all that may stand behind the last record.
         let is_whole = len <= offer.bytes.saturating_add(FRAME_HEADER_LEN as u64);
-        let held = (is_whole && self.lengths.contains(&len)).then(|| self.spares.take(len))??;
+        let segment = self.segment_bytes.load(Ordering::Relaxed);
+        let fits = (segment / 2..=segment.saturating_mul(2)).contains(&len);
+        let held = (is_whole && fits).then(|| self.spares.take(len))??;
         Some(Spare {
             path: path.to_owned(),
             since: now,

@@ -7,6 +7,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -39,7 +40,6 @@ const PIECE_LEN: u64 = 256 << 10;
 pub struct Preparer<F: FileSystem> {
     pub(super) dir: PathBuf,
     pub(super) header: SegmentHeader,
-    pub(super) length: u64,
     pub(super) zero_ahead_bytes: u64,
     pub(super) zeroing: Zeroing,
     pub(super) segment_ids: SegmentIds,
@@ -58,7 +58,7 @@ impl<F: FileSystem> Preparer<F> {
         let is_known = |id| self.state.holds(id) || self.deletes.knows_id(id);
         let id = id.unwrap_or_else(|| self.segment_ids.draw_free(is_known));
         let wanted = ZEROED_WHEN_READY.min(self.zero_ahead_bytes);
-        let length = whole_pages(self.length);
+        let length = whole_pages(self.deletes.pool.segment_bytes.load(Ordering::Relaxed));
         self.deletes.want_spare(self.clock.now());
         Preparation {
             id,

@@ -1,13 +1,14 @@
 //! Switches to a prepared successor.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use sq_sim::FileSystem;
 
 use super::prepared::{Preparation, Prepared, Preparer};
 use super::{Opens, WalWriter};
 use crate::error::{Error, Result};
-use crate::wal::config::Rotation;
+use crate::wal::config::{Rotation, WalConfig};
 use crate::wal::segment::SegmentName;
 use crate::wal::state::Segment;
 
@@ -22,7 +23,6 @@ impl<F: FileSystem> WalWriter<F> {
         Preparer {
             dir: self.place.dir.clone(),
             header: self.place.header,
-            length: self.config.max_segment_bytes,
             zero_ahead_bytes: self.config.zero_ahead_bytes,
             zeroing: self.config.zeroing.clone(),
             segment_ids: self.config.segment_ids.clone(),
@@ -34,6 +34,16 @@ impl<F: FileSystem> WalWriter<F> {
             deletes: Arc::clone(&self.deletes),
             clock: Arc::clone(&self.clock),
         }
+    }
+
+    /// Adopts the segment size, segment age and maximum frame size of `config`. Existing
+    /// [`Preparer`]s use the new size for their next file.
+    pub fn reconfigure(&mut self, config: &WalConfig) {
+        self.config.max_segment_bytes = config.max_segment_bytes;
+        self.config.max_segment_age = config.max_segment_age;
+        self.config.max_frame_bytes = config.max_frame_bytes;
+        let shared = &self.deletes.pool.segment_bytes;
+        shared.store(config.max_segment_bytes, Ordering::Relaxed);
     }
 
     /// Stops the writer from rolling or creating segments itself. It then uses only armed successors and
