@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
-use crate::background::BackgroundTasks;
+use crate::background::{self, BackgroundTasks};
 use crate::batch::decoding::Decoding;
 use crate::cluster::metadata::{self, Metadata, OpenError};
 use crate::cluster::producer_ids::ProducerIds;
@@ -67,6 +67,7 @@ pub struct Broker<F: FileSystem> {
     pub fetch_memory: Budget,
     /// Where batches are taken apart.
     pub decoding: Decoding,
+    pub(crate) future_timestamps: LogThrottle,
     /// Which batches are written by the thread that read them.
     pub in_place: InlineFlushPolicy,
     /// That a client waits for a consumer group.
@@ -186,7 +187,7 @@ impl<F: FileSystem> Broker<F> {
             fs,
             appends,
             clock: Arc::clone(&clock),
-            limits: partition_limits(&config),
+            limits: partition_limits(&settings),
             wal,
             metadata: Some(meta.clone()),
             roll: config.roll.clone(),
@@ -220,7 +221,12 @@ impl<F: FileSystem> Broker<F> {
                 config.limits.max_frame_bytes,
             ),
             fetch_memory: Budget::new(config.limits.fetch_memory_bytes),
-            decoding: Decoding::default(),
+            decoding: if settings.inline_decoding {
+                Decoding::inline()
+            } else {
+                Decoding::default()
+            },
+            future_timestamps: LogThrottle::default(),
             in_place,
             groups: LogThrottle::default(),
             nonsense: LogThrottle::default(),
@@ -277,12 +283,13 @@ fn time_a_commit<F: FileSystem>(meta: &Metadata<F>, env: &PartitionEnv<F>) {
     });
 }
 
-fn partition_limits(config: &Config) -> PartitionLimits {
+fn partition_limits(settings: &Settings) -> PartitionLimits {
+    let config = &settings.config;
     PartitionLimits {
         mark_after: config.idle_mark,
         producers: ProducerLimits {
             expiry: config.producer_id_expiry,
-            ..ProducerLimits::default()
+            max_producers: background::producers::max_per_partition(settings.producer_state_bytes),
         },
         ..PartitionLimits::default()
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 pub(crate) use sq_sim::Stop;
@@ -182,26 +182,15 @@ pub(crate) async fn in_time<T>(clock: &VirtualClock, future: impl Future<Output 
     }
 }
 
-/// A record batch whose header is right and whose records are `padding` bytes of nothing in
-/// particular: the broker looks at no record.
+/// A valid batch whose first record has a value of `padding` bytes.
 pub(crate) fn batch(producer: Option<(i64, i16, i32)>, records: i32, padding: usize) -> Bytes {
-    let (id, epoch, sequence) = producer.unwrap_or((-1, -1, -1));
-    let mut covered = BytesMut::new();
-    covered.put_i16(0); // attributes
-    covered.put_i32(records - 1);
-    covered.put_i64(1_000); // base timestamp
-    covered.put_i64(1_000); // max timestamp
-    covered.put_i64(id);
-    covered.put_i16(epoch);
-    covered.put_i32(sequence);
-    covered.put_i32(records);
-    covered.put_bytes(7, padding);
-    let mut batch = BytesMut::new();
-    batch.put_i64(0); // base offset
-    batch.put_i32(i32::try_from(covered.len() + 9).unwrap());
-    batch.put_i32(-1); // leader epoch
-    batch.put_i8(2);
-    batch.put_u32(crc32c::crc32c(&covered));
-    batch.put_slice(&covered);
-    batch.freeze()
+    let mut batch = crate::batch::BatchBuilder::new();
+    if let Some((id, epoch, sequence)) = producer {
+        batch.set_producer(id, epoch, sequence);
+    }
+    let value = vec![7; padding];
+    for n in 0..records {
+        batch.push(1_000, None, (n == 0).then_some(&value[..]), &[]);
+    }
+    batch.finish()
 }

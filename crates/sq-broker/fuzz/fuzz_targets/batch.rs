@@ -1,10 +1,12 @@
-//! A partition's records from anything, as they are and with their checksum made right, through the
-//! validator, the assignment of offsets and a lookup by timestamp.
+//! Fuzzes batch validation, record decoding, recompression and timestamp lookups. Each input runs
+//! as it is, with its checksum fixed, and as the records behind a valid header.
 #![no_main]
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use sq_broker::batch::{BatchHeader, assign, lookup_timestamp, validate_produced};
+use sq_broker::batch::{
+    self, BatchBuilder, BatchHeader, Compression, assign, lookup_timestamp, validate_produced,
+};
 
 const MAX: usize = 1 << 20;
 
@@ -16,9 +18,44 @@ fuzz_target!(|input: &[u8]| {
         mended[17..21].copy_from_slice(&crc.to_be_bytes());
         check(mended.into());
     }
+    if let [codec, count, body @ ..] = input {
+        let mut builder = BatchBuilder::new();
+        for _ in 0..=count % 4 {
+            builder.push(0, None, None, &[]);
+        }
+        let mut framed = [&builder.finish()[..batch::HEADER_LEN], body].concat();
+        framed[8..12].copy_from_slice(&(49 + body.len() as u32).to_be_bytes());
+        framed[22] = codec % 5;
+        check_records(&framed.into());
+    }
 });
 
+/// An accepted batch decodes, and keeps its records when it is recompressed.
+fn check_records(bytes: &Bytes) {
+    let decode = |bytes: &Bytes| batch::records(bytes, MAX)?.collect::<Result<Vec<_>, _>>();
+    let decoded = decode(bytes);
+    if matches!(decoded, Err(batch::RecordError::TooLarge { .. })) {
+        return;
+    }
+    let Ok(summary) = batch::validate_records(bytes, MAX) else {
+        return;
+    };
+    // Validation allows a larger zstd window than decoding within `MAX`.
+    if matches!(decoded, Err(batch::RecordError::Compression(_))) && bytes[22] & 7 == 4 {
+        return;
+    }
+    let records = decoded.expect("a valid batch decodes");
+    let max = records.iter().map(|r| r.timestamp).fold(-1, i64::max);
+    assert_eq!(summary.max_timestamp, max);
+    for codec in [Compression::None, Compression::Snappy, Compression::Lz4] {
+        let other = batch::recompress(bytes, codec, MAX).expect("a valid batch recompresses");
+        assert_eq!(batch::validate_records(&other, MAX), Ok(summary));
+        assert_eq!(decode(&other).as_ref(), Ok(&records));
+    }
+}
+
 fn check(records: Bytes) {
+    check_records(&records);
     let base = 1 << 40;
     let [front, rest] = assign(&records, base, 3);
     let stored = Bytes::from([front, rest].concat());

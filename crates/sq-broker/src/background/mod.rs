@@ -1,5 +1,6 @@
 //! Background tasks that visit every partition.
 
+pub(crate) mod producers;
 mod retention;
 mod scrub;
 
@@ -28,6 +29,11 @@ impl BackgroundTasks {
         let (topics, clock) = (|| Arc::downgrade(topics), || Arc::clone(clock));
         let (config, damage_found) = (&settings.config, Arc::default());
         let mut tasks = JoinSet::new();
+        tasks.spawn(producers::run(
+            topics(),
+            clock(),
+            settings.producer_state_bytes,
+        ));
         tasks.spawn(retention::run(
             topics(),
             clock(),

@@ -64,6 +64,8 @@ impl Decoding {
             _ => INLINE_COMPRESSED_BYTES,
         };
         if batch.len() <= inline_bytes && header.record_count <= INLINE_RECORDS {
+            // One request can hold thousands of small batches.
+            tokio::task::coop::consume_budget().await;
             let max = INLINE_DECOMPRESSED_BYTES;
             // A failure may be due to the tighter limit, so the full pass decides.
             if let Ok(summary) = validate_within(batch, max.min(max_block_bytes), max) {

@@ -107,7 +107,7 @@ pub enum BatchError {
     #[error("a record batch from a producer is a control batch")]
     Control,
     /// Part of a transaction.
-    #[error("transactions are not supported")]
+    #[error("transactions are not supported; remove transactional.id from the producer")]
     Transactional,
     /// A producer id without a sequence or an epoch.
     #[error("producer {producer_id} sends sequence {sequence} in epoch {epoch}")]

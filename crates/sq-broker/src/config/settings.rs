@@ -8,6 +8,9 @@ use super::{Config, ConfigError, file};
 pub struct Settings {
     /// Listener, storage, topic and memory settings.
     pub config: Config,
+    /// Validates and decompresses batches on the calling thread, for deterministic simulation. Not
+    /// an `sq.toml` key.
+    pub inline_decoding: bool,
     /// Whether `sq serve` derives the connection limit from the open-file limit. True unless
     /// `limits.max_connections` is set.
     pub derive_max_connections: bool,
@@ -19,6 +22,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             config: Config::default(),
+            inline_decoding: false,
             derive_max_connections: true,
             producer_state_bytes: 256 << 20,
         }

@@ -141,7 +141,8 @@ async fn answer_by<F: FileSystem>(
     asked: &ListOffsetsPartition,
 ) -> Result<Found, ResponseError> {
     let left = deadline.saturating_duration_since(broker.clock.now());
-    if left.is_zero() {
+    // Only searches take time, so a slow one does not fail the other kinds of query.
+    if left.is_zero() && matches!(asked.timestamp, GREATEST_TIMESTAMP | 0..) {
         return Err(ResponseError::RequestTimedOut);
     }
     tokio::select! {
@@ -303,6 +304,11 @@ async fn decoded<F: FileSystem>(
     let look = move || look(&stored.to_bytes(), start, most);
     match broker.decoding.run(look).await? {
         Ok(hit) => hit.map(|(offset, timestamp)| Found { offset, timestamp }),
+        // The start of the batch may be early, but it skips no matching record.
+        Err(LookupError::TooLarge { .. }) => Some(Found {
+            offset: start.max(wire_offset(batch.base_offset)),
+            timestamp: batch.max_timestamp_ms,
+        }),
         Err(error) => {
             tracing::warn!(offset = batch.base_offset, %error, "a batch's records can't be read");
             None

@@ -71,6 +71,8 @@ pub(crate) enum WriteError {
     Append(#[from] AppendError),
     #[error("not a record batch with at least one record")]
     InvalidBatch,
+    #[error("the batch was not committed within the request timeout; it may still be stored")]
+    TimedOut,
 }
 
 impl WriteError {
@@ -79,6 +81,7 @@ impl WriteError {
         use AppendError as E;
         match self {
             Self::InvalidBatch => ResponseError::InvalidRecord,
+            Self::TimedOut => ResponseError::RequestTimedOut,
             Self::Append(E::OutOfOrder { .. }) => ResponseError::OutOfOrderSequenceNumber,
             Self::Append(E::StaleEpoch { .. }) => ResponseError::InvalidProducerEpoch,
             // Clients retry this code without refreshing metadata, which may be what is slow.
@@ -92,7 +95,7 @@ impl WriteError {
     pub(super) fn into_public(self) -> AppendError {
         match self {
             Self::Append(error) => error,
-            Self::InvalidBatch => AppendError::Storage(self.to_string().into()),
+            other => AppendError::Storage(other.to_string().into()),
         }
     }
 }

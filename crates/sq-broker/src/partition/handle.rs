@@ -10,7 +10,8 @@ use tokio::sync::{Notify, watch};
 
 use super::local::{LifecycleState, LocalAppend, LocalPartition};
 use super::state::leader_epochs::EpochEnd;
-use super::state::producers::ProducerStamp;
+use super::state::producers::{ProducerStamp, ProducerTable};
+use super::state::snapshot::lock;
 use super::{
     AppendError, Appended, Committed, DeleteError, DeleteTo, Leadership, NewBatch, PartitionEnv,
     PartitionId, PartitionReader, Unavailable, WaitGuard, WriteError,
@@ -46,6 +47,17 @@ impl<F: FileSystem> Partition<F> {
     ) -> Self {
         let local = LocalPartition::start(env, id, config, leader_epoch);
         Self { local }
+    }
+
+    /// Applies the segment size, segment age and maximum frame size of `config`, starting with the
+    /// next append.
+    pub fn reconfigure(&self, config: &WalConfig) {
+        self.local.config.send_modify(|current| {
+            current.max_segment_bytes = config.max_segment_bytes;
+            current.max_segment_age = config.max_segment_age;
+            // Queued batches were accepted under the old limit.
+            current.max_frame_bytes = current.max_frame_bytes.max(config.max_frame_bytes);
+        });
     }
 
     /// The topic name and partition index.
@@ -131,6 +143,15 @@ impl<F: FileSystem> Partition<F> {
         let header = BatchHeader::parse(&batch).filter(|header| header.record_count > 0);
         let batch = NewBatch::new(batch, &header.ok_or(WriteError::InvalidBatch)?);
         self.submit(batch).await?.committed().await
+    }
+
+    /// Runs `action` on the committed producer state, if the log is open.
+    pub(crate) fn with_producers<T>(
+        &self,
+        action: impl FnOnce(&mut ProducerTable) -> T,
+    ) -> Option<T> {
+        let open = self.local.log_now().ok()?;
+        Some(action(&mut lock(&open.producers).table))
     }
 
     /// Records a rejected batch that will be retried, so that a new producer's later batches

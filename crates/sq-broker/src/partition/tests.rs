@@ -1044,3 +1044,66 @@ fn a_retry_is_known_after_retention_took_its_original_and_a_restart_of_any_kind(
         }
     });
 }
+
+#[test]
+fn reconfigure_changes_the_segment_size_and_age_of_an_open_log() {
+    block_on(async {
+        let machine = Machine::new(1);
+        let partition = machine.start();
+        let segments = || partition.reader_now().map_or(0, |r| r.segments().len());
+        for (max_segment_bytes, seconds, added) in [
+            (1 << 20, 1_000, 1..=1),
+            (4_096, 1_000, 6..=10),
+            (4 << 20, u64::MAX / 2_000, 0..=1),
+            (1 << 20, 5, 3..=5),
+        ] {
+            partition.reconfigure(&WalConfig {
+                max_segment_bytes,
+                max_segment_age: Duration::from_secs(seconds),
+                ..WalConfig::new(DIR)
+            });
+            let before = segments();
+            for _ in 0..20 {
+                in_time(&machine.clock, partition.append(batch(None, 1, 1_000)))
+                    .await
+                    .unwrap();
+                pass(&machine.clock, Duration::from_secs(1)).await;
+            }
+            let found = segments() - before;
+            assert!(added.contains(&found), "{found} not in {added:?}");
+        }
+    });
+}
+
+#[test]
+fn reconfigure_raises_the_frame_limit_of_an_open_log() {
+    block_on(async {
+        let machine = Machine::new(1);
+        let first = machine.start();
+        let (env, id) = (Arc::clone(&first.local.env), first.id().clone());
+        first.begin_close(false).closed().await;
+        let small = WalConfig {
+            max_frame_bytes: 1_000,
+            ..env.wal.clone()
+        };
+        let partition = Partition::start(Arc::clone(&env), id, small, 5);
+        let append = || in_time(&machine.clock, partition.append(batch(None, 1, 2_000)));
+        assert!(append().await.is_err());
+        partition.reconfigure(&env.wal);
+        assert_eq!(append().await.unwrap().base_offset, 0);
+    });
+}
+
+#[test]
+fn the_leadership_watch_follows_open_and_close() {
+    block_on(async {
+        let partition = Machine::new(1).start_in(7);
+        let mut watch = partition.clone().watch_leadership();
+        assert!(!watch.borrow().is_serving);
+        let serving = *watch.wait_for(|l| l.is_serving).await.unwrap();
+        assert_eq!((serving.leader, serving.epoch), (Some(1), 7));
+        assert!(partition.try_readable().is_ok());
+        partition.begin_close(false);
+        assert!(watch.has_changed().unwrap() && !watch.borrow().is_serving);
+    });
+}

@@ -24,4 +24,5 @@ mod retention;
 mod support;
 mod topics;
 mod upgrade;
+mod validation;
 mod wire;

@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::ahead::Place;
 use crate::broker::Broker;
 use crate::cluster::metadata::TopicId;
+use crate::config::CompressionType;
 use crate::handlers::{check_leader_epoch, text};
 use crate::partition::Partition;
 use crate::protocol::ResponseError;
@@ -19,6 +20,9 @@ use crate::topics::Topic;
 
 /// The first version that names topics by id (KIP-516).
 const BY_ID: i16 = 13;
+
+/// The first version that can read zstd (KIP-110). Like Kafka, sq checks only the topic setting.
+const ZSTD_SINCE: i16 = 10;
 
 /// Where a connection's next fetch begins: at the partition for which the one before had no room.
 /// Else the first partitions of a long list would be served for ever, and the last ones never.
@@ -71,7 +75,12 @@ impl<F: FileSystem> Fetch<F> {
                     .by_name(&topic.topic)
                     .ok_or(ResponseError::UnknownTopicOrPartition)
             };
-            let found = found.map(Arc::clone);
+            let found = found.and_then(|topic| {
+                if version < ZSTD_SINCE && topic.compression == CompressionType::Zstd {
+                    return Err(ResponseError::UnsupportedCompressionType);
+                }
+                Ok(Arc::clone(topic))
+            });
             // A partition that is named again is read once, as by Kafka: else a request could have the
             // same bytes read a hundred thousand times.
             let key = (topic.topic.clone(), topic.topic_id);

@@ -3,13 +3,16 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use sq_roll::RollHandle;
 use sq_sim::FileSystem;
-use sq_storage::log::{Append, Intake, Outcome, Stage};
-use sq_storage::{Action, Error, LogReader, WalWriter};
+use sq_storage::log::{Append, Head as _, Intake, Outcome, Stage};
+use sq_storage::{Action, Error, LogReader, WalConfig, WalWriter};
+use tokio::sync::watch;
 
 use super::backoff::WriteBackoff;
 use super::flush::FlushTimers;
 use super::maintenance::MaintenanceTasks;
+use super::writer::{PartitionHead, roll_limits};
 use super::{LocalAppend, LocalPartition, OpenLog};
 use crate::partition::append::Placement;
 use crate::partition::state::producers::{Admission, ProducerLimits, ProducerStamp, ProducerTable};
@@ -86,6 +89,8 @@ pub(crate) struct Appender<F: FileSystem> {
     leader_epoch: i32,
     write_errors: LogThrottle,
     group: GroupCommit,
+    config: watch::Receiver<WalConfig>,
+    rolls: RollHandle<F>,
 }
 
 #[derive(Default)]
@@ -99,12 +104,18 @@ struct GroupCommit {
 impl<F: FileSystem> Appender<F> {
     pub(super) fn new(
         partition: &Arc<LocalPartition<F>>,
-        writer: &WalWriter<F>,
+        head: &PartitionHead<F>,
         producers: SharedProducers,
         leader_epoch: i32,
     ) -> Self {
         let (id, env) = (partition.id.clone(), Arc::clone(&partition.env));
+        let writer = head.writer();
+        let mut config = partition.config.subscribe();
+        // It may have changed while the log was opening.
+        config.mark_changed();
         Self {
+            config,
+            rolls: head.rolls(),
             reader: writer.reader_through(Arc::clone(&env.fs)),
             backoff: WriteBackoff::default(),
             timers: FlushTimers::default(),
@@ -180,6 +191,11 @@ impl<F: FileSystem> Intake<F> for Appender<F> {
     }
 
     fn begin(&mut self, writer: &mut WalWriter<F>) {
+        if self.config.has_changed().unwrap_or(false) {
+            let config = self.config.borrow_and_update();
+            writer.reconfigure(&config);
+            self.rolls.set_limits(roll_limits(&config));
+        }
         self.group.now_ms = self.env.clock.wall_ms();
         self.group.log_start_offset = self.reader.start_offset();
         self.in_flight.begin(self.group.now_ms);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sq_sim::FileSystem;
 use sq_storage::WalConfig;
-use sq_storage::log::{Head as _, Log, LogConfig};
+use sq_storage::log::{Log, LogConfig};
 use tokio::sync::watch;
 
 use super::append::Appender;
@@ -75,7 +75,7 @@ impl<F: FileSystem> LocalPartition<F> {
             leadership_watch: watch::Sender::new(state.leadership(&env, leader_epoch)),
             waiters: Waiters::default(),
             read_errors: LogThrottle::default(),
-            config: Mutex::new(config),
+            config: watch::Sender::new(config),
             state: watch::Sender::new(state),
             leader_epoch: AtomicI32::new(leader_epoch),
             open_deadline: env.clock.now() + OPEN_WAIT,
@@ -173,7 +173,7 @@ impl<F: FileSystem> LocalPartition<F> {
             executor: self.env.appends.executor.clone(),
             ..LogConfig::default()
         };
-        let appender = Appender::new(&self, head.writer(), Arc::clone(&producers), leader_epoch);
+        let appender = Appender::new(&self, &head, Arc::clone(&producers), leader_epoch);
         let open = Arc::new(OpenLog {
             reader: appender.reader.clone(),
             rolls: head.rolls(),
@@ -268,7 +268,7 @@ impl<F: FileSystem> Opener<F> {
         epoch: i32,
     ) -> Option<Result<Opened<F>, NotOpened>> {
         let partition = self.partition.upgrade()?;
-        let (id, config) = (partition.id.clone(), partition.config.lock().clone());
+        let (id, config) = (partition.id.clone(), partition.config.borrow().clone());
         drop(partition);
         Some(open::open(env, &id, config, epoch).await)
     }

@@ -43,7 +43,7 @@ pub(super) struct LocalPartition<F: FileSystem> {
     pub(super) leadership_watch: watch::Sender<Leadership>,
     pub(super) waiters: Waiters,
     pub(super) read_errors: LogThrottle,
-    config: Mutex<WalConfig>,
+    pub(super) config: watch::Sender<WalConfig>,
     state: watch::Sender<LifecycleState<F>>,
     /// Changes only under the lock of `state`.
     leader_epoch: AtomicI32,

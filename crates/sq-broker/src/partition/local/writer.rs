@@ -63,8 +63,11 @@ impl<F: FileSystem> PartitionHead<F> {
     }
 }
 
+pub(super) fn roll_limits(wal: &WalConfig) -> Limits {
+    Limits::bytes(wal.max_segment_bytes).with_age(wal.max_segment_age)
+}
+
 fn settings(config: &RollConfig, wal: &WalConfig) -> RollSettings {
-    let limits = Limits::bytes(wal.max_segment_bytes).with_age(wal.max_segment_age);
     RollSettings {
         mode: config.mode,
         slack: SlackSettings {
@@ -73,7 +76,7 @@ fn settings(config: &RollConfig, wal: &WalConfig) -> RollSettings {
         },
         longest_wait: config.longest_wait,
         kept_records: config.kept_records,
-        ..RollSettings::new(limits)
+        ..RollSettings::new(roll_limits(wal))
     }
 }
 

@@ -55,6 +55,17 @@ impl Admission {
         self.staged.clear();
     }
 
+    /// Replaces [`begin`](Self::begin) for a writer with several groups in flight. Call it once the
+    /// table has recorded every batch below `committed_offset`; later batches stay in flight.
+    pub fn advance(&mut self, committed_offset: u64, now_ms: u64) {
+        self.now_ms = now_ms;
+        self.staged.retain(|_, staged| {
+            staged.group_starts_at = staged.group_starts_at.max(committed_offset);
+            let last = staged.producer.batches.back();
+            last.is_some_and(|last| last.base_offset >= committed_offset)
+        });
+    }
+
     /// Decides about the next batch, which will get `next_offset` if it is to be stored. `table` is what
     /// the log holds.
     pub fn admit(

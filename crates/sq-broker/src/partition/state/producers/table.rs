@@ -65,6 +65,7 @@ pub struct ProducerTable {
     /// Who wrote when, the longest ago first.
     order: BTreeMap<u64, i64>,
     next_tick: u64,
+    evicted: u64,
 }
 
 impl ProducerTable {
@@ -75,6 +76,7 @@ impl ProducerTable {
             producers: HashMap::new(),
             order: BTreeMap::new(),
             next_tick: 0,
+            evicted: 0,
         }
     }
 
@@ -143,6 +145,26 @@ impl ProducerTable {
         }
     }
 
+    /// Evicts the least recently active producers until at most `max` remain.
+    pub(crate) fn evict_to(&mut self, max: usize) {
+        while self.len() > max
+            && let Some((_, oldest)) = self.order.pop_first()
+        {
+            self.producers.remove(&oldest);
+            self.evicted += 1;
+        }
+    }
+
+    /// Returns and resets the number of producers evicted before they expired.
+    pub(crate) fn take_evicted(&mut self) -> u64 {
+        std::mem::take(&mut self.evicted)
+    }
+
+    /// Releases the memory of removed producers.
+    pub(crate) fn shrink(&mut self) {
+        self.producers.shrink_to(self.len() + self.len() / 4);
+    }
+
     pub(super) fn get(&self, producer_id: i64, now_ms: u64) -> Option<&Producer> {
         self.producers
             .get(&producer_id)
@@ -159,12 +181,7 @@ impl ProducerTable {
 
     pub(super) fn put(&mut self, producer_id: i64, mut producer: Producer) {
         self.forget(producer_id);
-        while self.producers.len() >= self.limits.max_producers.max(1) {
-            let Some((_, oldest)) = self.order.pop_first() else {
-                break;
-            };
-            self.producers.remove(&oldest);
-        }
+        self.evict_to(self.limits.max_producers.saturating_sub(1));
         producer.tick = self.next_tick;
         self.next_tick += 1;
         self.order.insert(producer.tick, producer_id);

@@ -353,3 +353,30 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_pipelined_duplicate_stays_in_flight_until_its_original_commits() {
+    let stamp = |first_sequence| ProducerStamp {
+        producer_id: 1,
+        epoch: 0,
+        first_sequence,
+        record_count: 1,
+    };
+    let mut table = ProducerTable::new(ProducerLimits::default());
+    let mut admission = Admission::default();
+    assert_eq!(admission.admit(&table, &stamp(0), 0), Verdict::Append);
+    assert_eq!(admission.admit(&table, &stamp(1), 1), Verdict::Append);
+    for (sequence, base_offset) in [(0, 0), (1, 1)] {
+        let retry = stamp(sequence);
+        assert_eq!(
+            admission.admit(&table, &retry, 2),
+            Verdict::DuplicateInGroup { base_offset }
+        );
+        table.record(&retry, base_offset, 0);
+        admission.advance(base_offset + 1, 0);
+        assert_eq!(
+            admission.admit(&table, &retry, 2),
+            Verdict::Duplicate { base_offset }
+        );
+    }
+}

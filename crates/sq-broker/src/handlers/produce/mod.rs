@@ -1,26 +1,30 @@
-//! `Produce`: batches in.
+//! `Produce`: validates and appends record batches.
 //!
-//! It has two halves. [`begin`] validates and queues every batch, and is called in the order in
-//! which requests arrive: so batches of one connection are stored in the order in which they were
-//! sent. [`Produced::finish`] waits for what became of them.
+//! [`begin`] validates and queues the batches. It runs in request order, which preserves the order
+//! of a connection's batches. [`Produced::finish`] waits for the results.
 
+mod validate;
+
+use std::fmt::Display;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
+use kafka_protocol::messages::produce_response::{
+    BatchIndexAndErrorMessage, PartitionProduceResponse, TopicProduceResponse,
+};
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse, TopicName as WireName};
-use sq_sim::FileSystem;
+use sq_sim::{Clock, FileSystem, Instant};
 use tokio::sync::watch;
 
 use super::{text, wire_offset};
-use crate::batch::{
-    BatchError, BatchHeader, check_timestamp, greatest_timestamp, validate_produced,
-};
+use crate::batch::{BatchError, BatchHeader};
 use crate::broker::Broker;
+use crate::config::TimestampType;
 use crate::partition::local::inline_flush::InlineFlushPermit;
 use crate::partition::state::producers::ProducerStamp;
-use crate::partition::{AppendError, Appended, NewBatch, PendingAppend};
+use crate::partition::{AppendError, Committed, NewBatch, Partition, PendingAppend, WriteError};
 use crate::protocol::ResponseError;
 use crate::protocol::frame::READ_CHUNK;
 use crate::topics::Topic;
@@ -29,6 +33,11 @@ use crate::util::quote::quote;
 
 /// No acknowledgement: the response is left out.
 const ACKS_NONE: i16 = 0;
+const ACKS_ALL: i16 = -1;
+
+/// The shortest timeout applied. Kafka's timeout excludes the leader's own write, so a very short
+/// one must not fail on a healthy disk.
+const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How many times its own size a batch may keep in memory for as long as the log's tail is kept.
 const MOST_PINNED: usize = 4;
@@ -44,12 +53,63 @@ const NONE: i64 = -1;
 pub struct Produced<F: FileSystem> {
     topics: Vec<(WireName, Partitions<F>)>,
     silent: bool,
+    clock: Arc<dyn Clock>,
+    deadline: Option<Instant>,
 }
 
-type Refusal = (ResponseError, String);
-type Queued<F> = Result<PendingAppend<F>, Refusal>;
-/// Partitions' numbers, and what became of their batches.
-type Partitions<F> = Vec<(i32, Queued<F>)>;
+/// Results by partition index.
+type Partitions<F> = Vec<(i32, Result<Queued<F>, Rejection>)>;
+
+#[derive(Debug)]
+struct Queued<F: FileSystem> {
+    pending: PendingAppend<F>,
+    /// The partition, if its topic uses log append time.
+    stamped_by: Option<Partition<F>>,
+}
+
+impl<F: FileSystem> Queued<F> {
+    /// Waits for the commit. Also returns the log append time to report.
+    async fn committed(self) -> Result<(Committed, i64), Rejection> {
+        let committed = self.pending.committed().await?;
+        let time = match (&self.stamped_by, committed.append_time_ms) {
+            (None, _) => None,
+            (Some(_), Some(ms)) => i64::try_from(ms).ok(),
+            (Some(partition), None) => stored_time(partition, committed.base_offset).await,
+        };
+        Ok((committed, time.unwrap_or(NONE)))
+    }
+}
+
+/// The time of the batch at `offset`, which is what a retry of it is answered with.
+async fn stored_time<F: FileSystem>(partition: &Partition<F>, offset: u64) -> Option<i64> {
+    let batches = partition.try_readable().ok()?.read(offset, 1).await.ok()?;
+    Some(batches.first()?.max_timestamp_ms)
+}
+
+/// A partition's error in the response.
+#[derive(Clone, Debug)]
+struct Rejection {
+    code: ResponseError,
+    message: String,
+    /// The index of the offending record (KIP-467).
+    record: Option<i32>,
+}
+
+impl Rejection {
+    fn new(code: ResponseError, message: impl Display) -> Self {
+        Self {
+            code,
+            message: message.to_string(),
+            record: None,
+        }
+    }
+}
+
+impl From<WriteError> for Rejection {
+    fn from(error: WriteError) -> Self {
+        Self::new(error.code(), error)
+    }
+}
 
 /// What became of a produce request.
 #[derive(Debug)]
@@ -87,7 +147,11 @@ pub(super) async fn begin<F: FileSystem>(
     stop: &mut watch::Receiver<bool>,
 ) -> Produced<F> {
     let memory = Arc::new(memory);
-    let refusal = refusal_of_all(&request);
+    let rejection = check_request(&request).err();
+    let timeout_ms = u64::try_from(request.timeout_ms).ok();
+    let timeout_ms = timeout_ms.filter(|ms| *ms > 0 && request.acks == ACKS_ALL);
+    let deadline =
+        timeout_ms.map(|ms| broker.clock.now() + Duration::from_millis(ms).max(MIN_TIMEOUT));
     let current = broker.topics.current();
     let mut topics = Vec::with_capacity(request.topic_data.len());
     for TopicProduceData {
@@ -100,8 +164,8 @@ pub(super) async fn begin<F: FileSystem>(
         let mut partitions = Vec::with_capacity(partition_data.len());
         for data in partition_data {
             let index = data.index;
-            let queued = if let Some(refusal) = &refusal {
-                Err(refusal.clone())
+            let queued = if let Some(rejection) = &rejection {
+                Err(rejection.clone())
             } else {
                 let topic = topic.map(|topic| &**topic);
                 let queue = queue(broker, topic, version, data, &memory, here.is_some());
@@ -109,7 +173,7 @@ pub(super) async fn begin<F: FileSystem>(
                     biased;
                     queued = queue => queued,
                     // An error means that nobody is left who could say stop.
-                    _ = stop.wait_for(|stop| *stop) => Err(refused(&AppendError::Closed)),
+                    _ = stop.wait_for(|stop| *stop) => Err(WriteError::from(AppendError::Closed).into()),
                 }
             };
             partitions.push((index, queued));
@@ -120,20 +184,25 @@ pub(super) async fn begin<F: FileSystem>(
     Produced {
         topics,
         silent: request.acks == ACKS_NONE,
+        clock: Arc::clone(&broker.clock),
+        deadline,
     }
 }
 
-/// What refuses a request as a whole.
-fn refusal_of_all(request: &ProduceRequest) -> Option<Refusal> {
-    if request.transactional_id.is_some() {
-        let message = "transactions are not supported".to_owned();
-        return Some((ResponseError::TransactionalIdAuthorizationFailed, message));
+fn check_request(request: &ProduceRequest) -> Result<(), Rejection> {
+    if request
+        .transactional_id
+        .as_ref()
+        .is_some_and(|id| !id.is_empty())
+    {
+        let code = ResponseError::TransactionalIdAuthorizationFailed;
+        return Err(Rejection::new(code, BatchError::Transactional));
     }
-    // One broker is the leader and all of its replicas: 1 and "all" ask for the same.
-    (!matches!(request.acks, -1..=1)).then(|| {
-        let message = format!("acks {}: there are 0, 1 and -1 for all", request.acks);
-        (ResponseError::InvalidRequiredAcks, message)
-    })
+    if !matches!(request.acks, -1..=1) {
+        let message = format!("acks must be 0, 1 or -1 (all), found {}", request.acks);
+        return Err(Rejection::new(ResponseError::InvalidRequiredAcks, message));
+    }
+    Ok(())
 }
 
 async fn queue<F: FileSystem>(
@@ -142,67 +211,46 @@ async fn queue<F: FileSystem>(
     version: i16,
     data: PartitionProduceData,
     memory: &Arc<MemoryPermit>,
-    here: bool,
-) -> Queued<F> {
+    inline: bool,
+) -> Result<Queued<F>, Rejection> {
     let unknown = || {
-        (
+        Rejection::new(
             ResponseError::UnknownTopicOrPartition,
-            "no such topic or partition".to_owned(),
+            "no such topic or partition",
         )
     };
     let topic = topic.ok_or_else(unknown)?;
     let partition = topic.partition(data.index).ok_or_else(unknown)?;
     let records = data.records.unwrap_or_default();
-    let most = topic.config.max_message_bytes as usize;
-    let mut header = match validate_produced(&records, most, version) {
-        Ok(header) => header,
-        Err(error) => {
-            if let Some(producer) = to_come_again(&error, &records) {
+    let (records, header) = match validate::validate(broker, topic, version, &records).await {
+        Ok(valid) => valid,
+        Err(rejection) => {
+            if let Some(producer) = will_split(&rejection, &records) {
                 partition.refuse(producer).await;
             }
-            return Err((error.response(), error.to_string()));
+            return Err(rejection);
         }
     };
-    if !header.tells_max_timestamp() {
-        header.max_timestamp = max_timestamp(broker, &header, &records).await;
-    }
-    let most_ms = topic.config.timestamp_after_max_ms;
-    check_timestamp(&header, broker.clock.wall_ms(), most_ms)
-        .map_err(|error| (error.response(), error.to_string()))?;
     let records = detached(records, memory.bytes());
-    let batch = NewBatch::new(records, &header).holding(memory);
-    let queued = if here {
-        partition.append_here(batch).await
+    let log_append_time = topic.timestamp_type == TimestampType::LogAppendTime;
+    let batch = NewBatch::with_timestamp_type(records, &header, log_append_time).holding(memory);
+    let pending = if inline {
+        partition.submit_inline(batch).await?
     } else {
-        partition.enqueue(batch).await
+        partition.submit(batch).await?
     };
-    queued.map_err(|e| refused(&e))
+    let stamped_by = log_append_time.then(|| partition.clone());
+    Ok(Queued {
+        pending,
+        stamped_by,
+    })
 }
 
-/// Who sent a batch that is refused and comes again: an idempotent producer divides one that is too large. A single
-/// record it has to give up.
-fn to_come_again(error: &BatchError, records: &[u8]) -> Option<ProducerStamp> {
-    let is_too_large = matches!(error, BatchError::TooLarge { .. });
+/// The idempotent producer that will split and resend an oversized batch of several records.
+fn will_split(rejection: &Rejection, records: &[u8]) -> Option<ProducerStamp> {
+    let is_too_large = rejection.code == ResponseError::MessageTooLarge;
     let header = BatchHeader::parse(records).filter(|h| is_too_large && h.record_count > 1)?;
     ProducerStamp::of(&header)
-}
-
-/// The greatest timestamp (ms) of a batch whose header does not tell it. What the log is told is what its
-/// records are found by, and how old it takes its segments for.
-async fn max_timestamp<F: FileSystem>(
-    broker: &Broker<F>,
-    header: &BatchHeader,
-    records: &Bytes,
-) -> i64 {
-    if header.record_count == 1 {
-        return header.base_timestamp;
-    }
-    let most = broker.config.limits.max_decompressed_bytes;
-    let records = records.clone();
-    let look = move || greatest_timestamp(&records, most);
-    // Records that can't be read are stored like any others, and are as old as the first of them.
-    let found = broker.decoding.run(look).await;
-    found.and_then(Result::ok).unwrap_or(header.base_timestamp)
 }
 
 /// A batch, in a buffer of its own where it is a small part of its request's: the log's tail is kept in
@@ -234,14 +282,19 @@ impl<F: FileSystem> Produced<F> {
             let mut partition_responses = Vec::with_capacity(partitions.len());
             for (index, queued) in partitions {
                 let outcome = match queued {
-                    Ok(pending) => pending.outcome().await.map_err(|e| refused(&e)),
-                    Err(refusal) => Err(refusal),
+                    Ok(queued) => tokio::select! {
+                        biased;
+                        // A cooperative yield must not be mistaken for a pending commit.
+                        committed = tokio::task::unconstrained(queued.committed()) => committed,
+                        () = expired(&*self.clock, self.deadline) => Err(WriteError::TimedOut.into()),
+                    },
+                    Err(rejection) => Err(rejection),
                 };
-                if let (true, Err((_, reason))) = (self.silent, &outcome) {
+                if let (true, Err(rejection)) = (self.silent, &outcome) {
                     silent_failure.get_or_insert_with(|| ProduceFailed {
                         topic: quote(&name),
                         partition: index,
-                        reason: reason.clone(),
+                        reason: rejection.message.clone(),
                     });
                 }
                 partition_responses.push(response(index, outcome));
@@ -260,45 +313,41 @@ impl<F: FileSystem> Produced<F> {
     }
 }
 
-fn response(index: i32, outcome: Result<Appended, Refusal>) -> PartitionProduceResponse {
-    let response = PartitionProduceResponse::default()
-        .with_index(index)
-        .with_log_append_time_ms(NONE);
-    match outcome {
-        Ok(Appended {
-            base_offset,
-            log_start_offset,
-        }) => response
-            .with_base_offset(wire_offset(base_offset))
-            .with_log_start_offset(wire_offset(log_start_offset)),
-        Err((error, message)) => response
-            .with_error_code(error.code())
-            .with_error_message(Some(text(message)))
-            .with_base_offset(NONE)
-            .with_log_start_offset(NONE),
+async fn expired(clock: &dyn Clock, deadline: Option<Instant>) {
+    match deadline.map(|deadline| deadline.saturating_duration_since(clock.now())) {
+        Some(Duration::ZERO) => {}
+        Some(left) => clock.sleep(left).await,
+        None => std::future::pending().await,
     }
 }
 
-fn refused(error: &AppendError) -> Refusal {
-    let code = match error {
-        AppendError::OutOfOrder { .. } => ResponseError::OutOfOrderSequenceNumber,
-        AppendError::StaleEpoch { .. } => ResponseError::InvalidProducerEpoch,
-        // Of Kafka's retriable errors the one that says that nothing was stored, and neither that a disk is
-        // broken nor that another may lead the partition by now: clients try again after their pause, and
-        // ask for no metadata, which is what may be slow.
-        AppendError::NoSegment(_) => ResponseError::NotEnoughReplicas,
-        AppendError::Storage(_) | AppendError::Unavailable(_) => ResponseError::KafkaStorageError,
-        // The topic was deleted, or the broker stops, or has only begun: the client has to ask again who
-        // leads the partition.
-        AppendError::Closed | AppendError::Opening => ResponseError::NotLeaderOrFollower,
-    };
-    (code, error.to_string())
+fn response(index: i32, outcome: Result<(Committed, i64), Rejection>) -> PartitionProduceResponse {
+    let response = PartitionProduceResponse::default().with_index(index);
+    match outcome {
+        Ok((committed, log_append_time_ms)) => response
+            .with_base_offset(wire_offset(committed.base_offset))
+            .with_log_append_time_ms(log_append_time_ms)
+            .with_log_start_offset(wire_offset(committed.log_start_offset)),
+        Err(rejection) => {
+            let message = Some(text(rejection.message));
+            let record = rejection.record.map(|index| {
+                BatchIndexAndErrorMessage::default()
+                    .with_batch_index(index)
+                    .with_batch_index_error_message(message.clone())
+            });
+            response
+                .with_error_code(rejection.code.code())
+                .with_error_message(message)
+                .with_record_errors(record.into_iter().collect())
+                .with_base_offset(NONE)
+                .with_log_append_time_ms(NONE)
+                .with_log_start_offset(NONE)
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
 
     use super::*;
@@ -322,6 +371,10 @@ mod tests {
         sequence: i32,
         bytes: usize,
     ) -> PartitionProduceResponse {
+        send(broker, clock, request(sequence, bytes)).await
+    }
+
+    fn request(sequence: i32, bytes: usize) -> ProduceRequest {
         let data = PartitionProduceData::default().with_records(Some(batch(
             Some((7, 0, sequence)),
             1,
@@ -330,9 +383,16 @@ mod tests {
         let topic = TopicProduceData::default()
             .with_name(WireName(text("t")))
             .with_partition_data(vec![data]);
-        let request = ProduceRequest::default()
+        ProduceRequest::default()
             .with_acks(-1)
-            .with_topic_data(vec![topic]);
+            .with_topic_data(vec![topic])
+    }
+
+    async fn send(
+        broker: &Broker<InMemoryFileSystem>,
+        clock: &VirtualClock,
+        request: ProduceRequest,
+    ) -> PartitionProduceResponse {
         let (_going_on, mut stop) = watch::channel(false);
         let produced = begin(broker, 9, request, MemoryPermit::nothing(), None, &mut stop).await;
         let outcome = in_time(clock, produced.finish()).await;
@@ -393,6 +453,23 @@ mod tests {
                 (response.error_code, response.base_offset),
                 (0, i64::from(stored))
             );
+        });
+    }
+
+    #[test]
+    fn a_stalled_sync_times_out_and_the_retry_is_deduplicated() {
+        block_on(async {
+            let clock = VirtualClock::new();
+            let fs = InMemoryFileSystem::with_clock(1, Arc::new(clock.clone()));
+            let broker = testing::broker(&fs, &clock, |_| {}).await;
+            broker.topics.create(testing::new_topic("t")).await.unwrap();
+            assert_eq!(produce(&broker, &clock, 0).await.error_code, 0);
+            fs.inject(Fault::delay(Duration::from_secs(20)).on(&[OpKind::SyncData]));
+            let late = send(&broker, &clock, request(1, 400).with_timeout_ms(3_000)).await;
+            assert_eq!(late.error_code, ResponseError::RequestTimedOut.code());
+            fs.clear_faults();
+            assert_eq!(produce(&broker, &clock, 1).await.base_offset, 1);
+            assert_eq!(produce(&broker, &clock, 2).await.base_offset, 2);
         });
     }
 

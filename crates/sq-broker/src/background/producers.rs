@@ -1,0 +1,158 @@
+//! Expires idempotent producer state and keeps it within the node-wide memory limit.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use sq_sim::{Clock, FileSystem};
+
+use crate::partition::Partition;
+use crate::topics::Topics;
+use crate::util::log_throttle::LogThrottle;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Estimated memory of one producer on one partition, including map and allocator overhead.
+const ENTRY_BYTES: usize = 320;
+
+/// At up to 100 bytes each, this many producers fit the 256 MiB limit of a state snapshot.
+const MAX_PER_PARTITION: usize = 2_500_000;
+
+/// The most producers of one partition, given `limits.producer_state_bytes`.
+pub(crate) fn max_per_partition(limit_bytes: usize) -> usize {
+    (limit_bytes / ENTRY_BYTES).min(MAX_PER_PARTITION)
+}
+
+pub(super) async fn run<F: FileSystem>(
+    topics: Weak<Topics<F>>,
+    clock: Arc<dyn Clock>,
+    limit_bytes: usize,
+) {
+    let (throttle, mut evicted, mut last) = (LogThrottle::default(), 0, None);
+    loop {
+        clock.sleep(CHECK_INTERVAL).await;
+        let Some(current) = topics.upgrade().map(|topics| topics.current()) else {
+            return;
+        };
+        let now_ms = clock.wall_ms();
+        let expire = |partition: &Partition<F>| {
+            partition.with_producers(|table| {
+                table.expire(now_ms);
+                table.shrink();
+                table.len()
+            })
+        };
+        let partitions = current.iter().flat_map(|topic| topic.partitions());
+        let (partitions, sizes): (Vec<_>, Vec<_>) = partitions
+            .filter_map(|p| Some((p, expire(p).filter(|size| *size > 0)?)))
+            .unzip();
+        let cap = fair_cap(sizes, limit_bytes / ENTRY_BYTES);
+        for partition in partitions {
+            partition.with_producers(|table| {
+                table.evict_to(cap);
+                if let count @ 1.. = table.take_evicted() {
+                    evicted += count;
+                    last = Some(partition.id().clone());
+                }
+            });
+        }
+        if let Some(id) = last.take_if(|_| throttle.should_log(clock.now()).is_some()) {
+            tracing::warn!(evicted, last_partition = %id, limit_bytes,
+                "evicted idempotent producers, whose retries may now be stored twice; \
+                 raise limits.producer_state_bytes or reuse producer instances");
+            evicted = 0;
+        }
+    }
+}
+
+/// The largest per-partition size that keeps the total within `budget`. Only the largest tables
+/// shrink, so producer churn on one partition does not evict the producers of another.
+fn fair_cap(mut sizes: Vec<usize>, mut budget: usize) -> usize {
+    sizes.sort_unstable();
+    for (index, size) in sizes.iter().enumerate() {
+        let share = budget / (sizes.len() - index);
+        if *size > share {
+            return share.max(1);
+        }
+        budget -= size;
+    }
+    usize::MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use sq_sim::{InMemoryFileSystem, VirtualClock};
+
+    use super::*;
+    use crate::batch::BatchHeader;
+    use crate::partition::NewBatch;
+    use crate::testing::{self, Logged, batch, block_on, disk, new_topic, pass};
+    use crate::topics::NewTopic;
+
+    /// Sends the first batch of each producer and returns the last offset.
+    async fn send(partition: &Partition<InMemoryFileSystem>, ids: std::ops::Range<i64>) -> u64 {
+        let mut last = None;
+        for id in ids {
+            let bytes = batch(Some((id, 0, 0)), 1, 1);
+            let header = BatchHeader::parse(&bytes).unwrap();
+            last = partition.enqueue(NewBatch::new(bytes, &header)).await.ok();
+        }
+        last.unwrap().outcome().await.unwrap().base_offset
+    }
+
+    #[test]
+    fn a_large_table_deduplicates_and_survives_in_a_snapshot() {
+        block_on(async {
+            let (fs, clock) = (disk(1).await, VirtualClock::new());
+            let broker = testing::broker(&fs, &clock, |_| {}).await;
+            let topic = broker.topics.create(new_topic("t")).await.unwrap();
+            let partition = topic.partition(0).unwrap();
+            assert_eq!(send(partition, 0..20_000).await, 19_999);
+            assert_eq!(send(partition, 0..1).await, 0);
+            // With the segments gone, only a snapshot can restore the table.
+            partition
+                .delete_records(crate::partition::DeleteTo::End)
+                .await
+                .unwrap();
+            pass(&clock, Duration::from_mins(6)).await;
+            assert!(partition.reader_now().unwrap().segments().is_empty());
+            broker.close().await;
+            drop((topic, broker));
+            fs.process_crash();
+            let broker = testing::broker(&fs, &clock, |_| {}).await;
+            let current = broker.topics.current();
+            let partition = current.by_name("t").unwrap().partition(0).unwrap();
+            assert_eq!(send(partition, 0..1).await, 0);
+            assert_eq!(send(partition, 0..20_001).await, 20_000);
+        });
+    }
+
+    #[test]
+    fn the_node_limit_evicts_from_the_largest_tables_and_logs_it() {
+        block_on(async {
+            let logged = Logged::begin();
+            let (fs, clock) = (disk(1).await, VirtualClock::new());
+            let broker = testing::broker(&fs, &clock, |_| {}).await;
+            let topic = NewTopic {
+                partitions: 3,
+                ..new_topic("t")
+            };
+            let topic = broker.topics.create(topic).await.unwrap();
+            for (partition, producers) in topic.partitions().iter().zip([4, 60, 90]) {
+                send(partition, 0..producers).await;
+            }
+            tokio::spawn(run(
+                Arc::downgrade(&broker.topics),
+                Arc::new(clock.clone()),
+                100 * ENTRY_BYTES,
+            ));
+            pass(&clock, Duration::from_secs(3)).await;
+            let sizes = topic
+                .partitions()
+                .iter()
+                .filter_map(|p| p.with_producers(|table| table.len()));
+            assert_eq!(sizes.collect::<Vec<_>>(), [4, 48, 48]);
+            assert_eq!(send(topic.partition(2).unwrap(), 42..43).await, 42);
+            assert_eq!(logged.lines_with("evicted=54").len(), 1);
+        });
+    }
+}

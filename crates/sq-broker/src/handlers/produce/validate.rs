@@ -1,0 +1,113 @@
+//! Validates a produced batch and applies the topic's timestamp and compression settings.
+
+use bytes::Bytes;
+use sq_sim::FileSystem;
+use sq_storage::wal::retention::MAX_TIMESTAMP_AHEAD_MS;
+
+use super::Rejection;
+use crate::batch::{
+    BatchError, BatchHeader, Compression, RecordError, check_timestamp, recompress,
+    validate_produced,
+};
+use crate::broker::Broker;
+use crate::config::{CompressionType, TimestampType};
+use crate::protocol::ResponseError;
+use crate::topics::Topic;
+
+/// Returns the bytes to store, and a header whose max timestamp comes from the records.
+pub(super) async fn validate<F: FileSystem>(
+    broker: &Broker<F>,
+    topic: &Topic<F>,
+    version: i16,
+    batch: &Bytes,
+) -> Result<(Bytes, BatchHeader), Rejection> {
+    let max = topic.config.max_message_bytes as usize;
+    let max_decompressed = broker.config.limits.max_decompressed_bytes;
+    let panicked = || Rejection::new(ResponseError::UnknownServerError, "batch validation failed");
+
+    let mut header = validate_produced(batch, max, version)?;
+    let summary = broker
+        .decoding
+        .validate(batch, &header, max_decompressed)
+        .await;
+    let summary = summary.ok_or_else(panicked)??;
+    header.max_timestamp = summary.max_timestamp;
+    if topic.timestamp_type == TimestampType::CreateTime {
+        check_create_time(broker, topic, &header, summary.min_timestamp)?;
+    }
+
+    let mut batch = batch.clone();
+    if let Some(codec) = codec(topic.compression)
+        && header.attributes.compression() != Some(codec)
+    {
+        let job = broker
+            .decoding
+            .run(move || recompress(&batch, codec, max_decompressed));
+        batch = job.await.ok_or_else(panicked)??;
+        let length = batch.len();
+        if length > max {
+            return Err(BatchError::TooLarge { length, max }.into());
+        }
+    }
+    Ok((batch, header))
+}
+
+fn check_create_time<F: FileSystem>(
+    broker: &Broker<F>,
+    topic: &Topic<F>,
+    header: &BatchHeader,
+    min_timestamp: i64,
+) -> Result<(), Rejection> {
+    let now_ms = broker.clock.wall_ms();
+    check_timestamp(header, now_ms, topic.config.timestamp_after_max_ms)?;
+    let age_ms = i128::from(now_ms) - i128::from(min_timestamp);
+    if let Some(max_ms) = topic.timestamp_before_max_ms
+        && min_timestamp != -1
+        && age_ms > max_ms.into()
+    {
+        let message = format!(
+            "a record timestamp is {age_ms} ms before the broker's clock; \
+             message.timestamp.before.max.ms is {max_ms}"
+        );
+        return Err(Rejection::new(ResponseError::InvalidTimestamp, message));
+    }
+    if check_timestamp(header, now_ms, MAX_TIMESTAMP_AHEAD_MS).is_err()
+        && let Some(suppressed) = broker.future_timestamps.should_log(broker.clock.now())
+    {
+        tracing::warn!(topic = %topic.record.name, timestamp = header.max_timestamp, suppressed,
+            "record timestamp is over 100 years ahead, so retention will use the append time; \
+             producers must send milliseconds");
+    }
+    Ok(())
+}
+
+fn codec(setting: CompressionType) -> Option<Compression> {
+    match setting {
+        CompressionType::Producer => None,
+        CompressionType::Uncompressed => Some(Compression::None),
+        CompressionType::Gzip => Some(Compression::Gzip),
+        CompressionType::Snappy => Some(Compression::Snappy),
+        CompressionType::Lz4 => Some(Compression::Lz4),
+        CompressionType::Zstd => Some(Compression::Zstd),
+    }
+}
+
+impl From<BatchError> for Rejection {
+    fn from(error: BatchError) -> Self {
+        Self::new(error.response(), error)
+    }
+}
+
+impl From<RecordError> for Rejection {
+    /// The checksum matched, so a retry cannot help: never the retriable `CORRUPT_MESSAGE`.
+    fn from(error: RecordError) -> Self {
+        match error {
+            RecordError::TooLarge { .. } => Self::new(ResponseError::MessageTooLarge, error),
+            RecordError::Record { index, .. } => Self {
+                record: Some(index),
+                ..Self::new(ResponseError::InvalidRecord, error)
+            },
+            _ => Self::new(ResponseError::InvalidRecord, error),
+        }
+    }
+}
