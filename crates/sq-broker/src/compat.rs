@@ -49,6 +49,37 @@ impl<F: sq_sim::FileSystem> crate::partition::Partition<F> {
     }
 }
 
+mod partition {
+    use std::net::SocketAddr;
+    use std::panic::{RefUnwindSafe, UnwindSafe};
+
+    use crate::partition::WaitGuard;
+    use crate::partition::local::inline_flush::{InlineFlushPermit, InlineFlushPolicy};
+
+    impl InlineFlushPolicy {
+        /// Former name of [`try_acquire`](Self::try_acquire).
+        pub fn leave(
+            &self,
+            client: SocketAddr,
+            now: sq_sim::Instant,
+            waits: bool,
+        ) -> Option<InlineFlushPermit<'_>> {
+            self.try_acquire(client, now, waits)
+        }
+    }
+
+    // Version 0.1.0 had these auto traits, which `parking_lot::Mutex` lacks.
+    impl RefUnwindSafe for crate::util::log_throttle::LogThrottle {}
+    impl UnwindSafe for crate::handlers::ReadAhead {}
+    impl RefUnwindSafe for crate::handlers::ReadAhead {}
+    impl UnwindSafe for InlineFlushPolicy {}
+    impl RefUnwindSafe for InlineFlushPolicy {}
+    impl UnwindSafe for InlineFlushPermit<'_> {}
+    impl RefUnwindSafe for InlineFlushPermit<'_> {}
+    impl UnwindSafe for WaitGuard<'_> {}
+    impl RefUnwindSafe for WaitGuard<'_> {}
+}
+
 impl crate::util::log_throttle::LogThrottle {
     /// Former name of [`should_log`](Self::should_log).
     pub fn say(&self, now: sq_sim::Instant) -> Option<u64> {

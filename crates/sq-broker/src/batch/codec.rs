@@ -12,7 +12,7 @@ pub(super) type Decoder = BufReader<Box<dyn Read + Send>>;
 /// How a batch's records are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
-    /// Not at all.
+    /// Uncompressed.
     None,
     /// gzip.
     Gzip,
@@ -36,7 +36,7 @@ impl std::fmt::Display for Compression {
     }
 }
 
-/// What the Java library's Snappy streams begin with; two version numbers follow.
+/// The magic of snappy-java streams. Two version numbers follow.
 const SNAPPY_FRAMING: &[u8] = b"\x82SNAPPY\0";
 
 /// Bytes of those two numbers.
@@ -45,8 +45,7 @@ const SNAPPY_VERSIONS: usize = 8;
 /// The most that Snappy can expand its input: its densest element is three bytes for 64.
 const SNAPPY_EXPANSION: usize = 22;
 
-/// The largest zstd window that is allowed, whatever may be decompressed, and the largest that is
-/// allowed at all, as powers of two: what levels up to 19 ask for, and what any level does.
+/// Bounds of the zstd window limit, as powers of two: enough for level 19 and for any level.
 const ZSTD_WINDOW_LOG: (u32, u32) = (23, 27);
 
 /// Uncompressed bytes per Snappy block, as in the Java library.
@@ -59,7 +58,7 @@ impl Compression {
     /// The attributes' bits that name the codec.
     pub const BITS: i16 = 0x07;
 
-    /// The codec that a batch's attributes name; `None` for a number that stands for none.
+    /// The codec in a batch's attributes, or `None` if it is unknown.
     pub fn from_bits(attributes: i16) -> Option<Self> {
         match attributes & Self::BITS {
             0 => Some(Self::None),
@@ -169,7 +168,7 @@ impl Read for Lz4Input {
     }
 }
 
-/// The blocks of the Java library's Snappy framing, each behind its length.
+/// The length-prefixed blocks of a snappy-java stream.
 struct SnappyBlocks {
     rest: Bytes,
     block: Bytes,

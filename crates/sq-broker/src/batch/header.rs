@@ -1,19 +1,19 @@
-//! The batch header, and the two fields of it that the broker writes.
+//! The record batch header.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codec::Compression;
 
-/// Bytes of the header: what comes before the first record.
+/// The header size in bytes.
 pub const HEADER_LEN: usize = 61;
 
-/// Bytes before those that the batch length counts.
+/// Bytes that the batch length does not count.
 pub(super) const LENGTH_OVERHEAD: usize = 12;
 
-/// Where the magic is.
+/// Position of the magic byte.
 pub(super) const MAGIC_AT: usize = 16;
 
-/// Where what the checksum covers begins.
+/// Position of the first checksummed byte.
 const CRC_FROM: usize = 21;
 
 /// The timestamp type bit of the attributes.
@@ -24,7 +24,7 @@ const LOG_APPEND_TIME: i16 = 0x08;
 pub struct BatchHeader {
     /// The first record's offset; 0 from a producer.
     pub base_offset: i64,
-    /// Bytes behind this field: the batch's size less 12.
+    /// The number of bytes after this field.
     pub batch_length: i32,
     /// The leader's epoch when it appended the batch; any from a producer.
     pub leader_epoch: i32,
@@ -55,12 +55,12 @@ pub struct BatchHeader {
 pub struct Attributes(pub i16);
 
 impl Attributes {
-    /// The codec; `None` for a number that stands for none.
+    /// The codec, or `None` if it is unknown.
     pub fn compression(self) -> Option<Compression> {
         Compression::from_bits(self.0)
     }
 
-    /// Whether the timestamps are the broker's and not the producer's: then each is the greatest.
+    /// Whether every record has the broker's append time, stored as the max timestamp.
     pub fn is_log_append_time(self) -> bool {
         self.0 & LOG_APPEND_TIME != 0
     }
@@ -70,7 +70,7 @@ impl Attributes {
         self.0 & 0x10 != 0
     }
 
-    /// Whether the batch is a broker's own mark and not data.
+    /// Whether this is a control batch.
     pub fn is_control(self) -> bool {
         self.0 & 0x20 != 0
     }
@@ -120,24 +120,24 @@ impl BatchHeader {
         out
     }
 
-    /// The batch's size in bytes, as its header tells it; `None` if it tells a negative one.
+    /// The declared size in bytes, or `None` if it is negative.
     pub fn size(&self) -> Option<usize> {
         usize::try_from(self.batch_length)
             .ok()?
             .checked_add(LENGTH_OVERHEAD)
     }
 
-    /// Whether the greatest timestamp can be that. Sarama leaves −1 there up to 1.45.0.
+    /// Whether the max timestamp is plausible. Sarama up to 1.45.0 sends -1.
     pub fn tells_max_timestamp(&self) -> bool {
         self.max_timestamp >= self.base_timestamp
     }
 
-    /// Whether the batch is from a producer with an id, so that a retry can be told.
+    /// Whether the batch has a producer id.
     pub fn is_idempotent(&self) -> bool {
         self.producer_id >= 0
     }
 
-    /// The last record's sequence number. They wrap around to 0 behind the greatest `i32`.
+    /// The last record's sequence number, wrapping to 0 after `i32::MAX`.
     pub fn last_sequence(&self) -> i32 {
         let last = i64::from(self.base_sequence) + i64::from(self.last_offset_delta);
         let wrapped = last.rem_euclid(i64::from(i32::MAX) + 1);
@@ -156,11 +156,8 @@ pub(crate) fn checksum(batch: &[u8]) -> u32 {
     crc32c::crc32c(batch.get(CRC_FROM..).unwrap_or_default())
 }
 
-/// The batch with its base offset and leader epoch set, as two buffers: the first few bytes anew,
-/// and the rest as it is. The checksum covers neither field and stays valid.
-///
-/// `batch` is one that [`validate_produced`](super::validate_produced) let through; anything shorter
-/// than a header comes back unchanged.
+/// Sets the base offset and leader epoch. Returns a new prefix and the unchanged rest, without
+/// copying. The checksum stays valid. Input too short to hold the fields is returned unchanged.
 pub fn assign(batch: &Bytes, base_offset: i64, leader_epoch: i32) -> [Bytes; 2] {
     let Some((&length, _)) = batch.get(8..).and_then(<[u8]>::split_first_chunk::<4>) else {
         return [Bytes::new(), batch.clone()];

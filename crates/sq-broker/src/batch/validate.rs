@@ -1,47 +1,47 @@
-//! What a producer may send.
+//! Header checks for produced batches.
 
 use bytes::Bytes;
+use kafka_protocol::ResponseError;
 
 use super::codec::Compression;
 use super::header::{BatchHeader, HEADER_LEN, MAGIC_AT, checksum};
-use crate::protocol::ResponseError;
 
 /// The first Produce version in which zstd may be used (KIP-110).
 const ZSTD_SINCE: i16 = 7;
 
-/// Why a partition's records are refused. Each has the error code that Apache Kafka answers.
+/// Why a produced batch is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
     /// No records at all.
-    #[error("there is no record batch")]
+    #[error("the request has no record batch for this partition")]
     Missing,
-    /// The format of Kafka before 0.11, or one that there isn't.
-    #[error("record batches of format {magic} are not taken, only those of format 2")]
+    /// A message format other than version 2.
+    #[error("message format {magic} is not supported; use format 2 (Kafka 0.11 or later)")]
     Magic {
-        /// What the batch says.
+        /// The value in the header.
         magic: i8,
     },
     /// Fewer bytes than a header.
-    #[error("{length} bytes are no record batch")]
+    #[error("{length} bytes are too short for a record batch header")]
     NoHeader {
-        /// Bytes there are.
+        /// The number of bytes received.
         length: usize,
     },
     /// A batch that is longer than its bytes, or has a negative length.
-    #[error("a record batch announces {announced} bytes behind its length, there are {held}")]
+    #[error("batch length {announced} does not match the {held} bytes received")]
     Length {
-        /// What the batch says.
+        /// The value in the header.
         announced: i32,
-        /// Bytes there are.
+        /// The number of bytes received.
         held: usize,
     },
-    /// Something behind the batch.
-    #[error("{left} bytes follow the one record batch a partition is sent")]
+    /// Extra bytes after the batch.
+    #[error("{left} bytes follow the record batch; send one batch per partition")]
     Trailing {
-        /// Bytes behind the batch.
+        /// The number of extra bytes.
         left: usize,
     },
-    /// More than the topic takes.
+    /// The batch exceeds `max.message.bytes`.
     #[error("a record batch of {length} bytes is larger than max.message.bytes, {max}")]
     TooLarge {
         /// The batch's size in bytes.
@@ -50,35 +50,35 @@ pub enum BatchError {
         max: usize,
     },
     /// The checksum is wrong.
-    #[error("a record batch says that its CRC is {stored:#010x}, it is {computed:#010x}")]
+    #[error("record batch CRC mismatch: stored {stored:#010x}, computed {computed:#010x}")]
     Checksum {
-        /// What the batch says.
+        /// The value in the header.
         stored: u32,
-        /// What its bytes give.
+        /// The computed checksum.
         computed: u32,
     },
-    /// A base offset from a producer.
-    #[error("a record batch from a producer starts at offset {base_offset} and not at 0")]
+    /// The base offset is not zero.
+    #[error("the base offset of a produced batch must be 0, found {base_offset}")]
     BaseOffset {
-        /// What the batch says.
+        /// The value in the header.
         base_offset: i64,
     },
     /// No records, or a negative number of them.
-    #[error("a record batch says that it holds {count} records")]
+    #[error("the record count must be positive, found {count}")]
     Count {
-        /// What the batch says.
+        /// The value in the header.
         count: i32,
     },
-    /// Offsets that are not those of the records.
-    #[error("a record batch of {count} records ends {delta} offsets behind its start")]
+    /// The last offset delta does not match the record count.
+    #[error("last offset delta {delta} does not match the record count {count}")]
     OffsetDelta {
         /// How many records the batch says it holds.
         count: i32,
         /// The last offset, less the first.
         delta: i32,
     },
-    /// A codec that there isn't.
-    #[error("a record batch names compression codec {codec}, which there is not")]
+    /// An unknown codec.
+    #[error("unknown compression codec {codec}")]
     Codec {
         /// The codec's number.
         codec: i16,
@@ -89,28 +89,28 @@ pub enum BatchError {
         /// The request's version.
         version: i16,
     },
-    /// Timestamps that claim to be the broker's.
-    #[error("a record batch from a producer has log append time")]
+    /// The producer set the log append time flag.
+    #[error("producers must not set the LogAppendTime timestamp type")]
     LogAppendTime,
-    /// A timestamp that is too far in front of the broker's clock.
+    /// A timestamp is too far ahead of the broker's clock.
     #[error(
-        "a record's timestamp is {ahead_ms} ms in front of the broker's clock, more than \
+        "a record's timestamp is {ahead_ms} ms ahead of the broker's clock, more than \
          message.timestamp.after.max.ms, {max_ms}"
     )]
     TooLate {
-        /// How far it is in front, in ms.
+        /// How far ahead it is, in ms.
         ahead_ms: u64,
         /// The topic's bound, in ms.
         max_ms: u64,
     },
-    /// A mark that only a broker writes.
-    #[error("a record batch from a producer is a control batch")]
+    /// A control batch, which only a broker may write.
+    #[error("producers must not write control batches")]
     Control,
     /// Part of a transaction.
     #[error("transactions are not supported; remove transactional.id from the producer")]
     Transactional,
     /// A producer id without a sequence or an epoch.
-    #[error("producer {producer_id} sends sequence {sequence} in epoch {epoch}")]
+    #[error("producer {producer_id} sent a negative sequence ({sequence}) or epoch ({epoch})")]
     Sequence {
         /// The producer's id.
         producer_id: i64,
@@ -122,7 +122,7 @@ pub enum BatchError {
 }
 
 impl BatchError {
-    /// The error to answer.
+    /// The error code for the response.
     pub fn response(&self) -> ResponseError {
         match self {
             Self::Missing
@@ -146,15 +146,13 @@ impl BatchError {
     }
 }
 
-/// Checks the records that a produce request of version `produce_version` has for a partition whose
-/// topic takes batches of up to `max_message_bytes`.
+/// Checks that `records` is exactly one version 2 batch with a valid header and checksum.
 ///
-/// They must be exactly one batch of format 2, whole, unharmed, and one that a client may write. No
-/// record is looked at: that there are as many as the header says is not checked. Their size is checked
-/// last: what the header of a batch says that is only too large is true.
+/// The size is checked last, so the header of a [`BatchError::TooLarge`] batch can be trusted.
+/// [`validate_records`](super::validate_records) checks the records.
 ///
 /// # Errors
-/// [`BatchError`], with the error code to answer.
+/// The first check that fails.
 pub fn validate_produced(
     records: &Bytes,
     max_message_bytes: usize,
@@ -178,8 +176,7 @@ pub fn validate_produced(
     Ok(header)
 }
 
-/// Checks that no record's timestamp is more than `max_ms` in front of `now_ms`, the broker's clock. The header has to
-/// tell the greatest one.
+/// Checks that the header's max timestamp is at most `max_ms` ahead of `now_ms`.
 ///
 /// # Errors
 /// [`BatchError::TooLate`].

@@ -1,4 +1,4 @@
-//! `DeleteRecords`: a partition begins where the client says (KIP-107).
+//! `DeleteRecords`: advances the log start offset (KIP-107).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,9 +26,8 @@ const HIGH_WATERMARK: i64 = -1;
 /// The low watermark where there is an error.
 const NO_WATERMARK: i64 = -1;
 
-/// How long it may take if the request says 0 or less: Kafka does then wait for no replica, and for its
-/// own log all the same.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Used for a timeout of zero or less, with which Kafka still waits for the leader's own log.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Kafka's own topics, as its `Topic.isInternal` has them: nobody's records are deleted there.
 const INTERNAL: [&str; 3] = [
@@ -44,10 +43,10 @@ pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: DeleteRecordsRequest,
 ) -> DeleteRecordsResponse {
-    let patience = u64::try_from(request.timeout_ms)
+    let timeout = u64::try_from(request.timeout_ms)
         .ok()
         .filter(|ms| *ms > 0)
-        .map_or(PATIENCE, Duration::from_millis);
+        .map_or(DEFAULT_TIMEOUT, Duration::from_millis);
     // Of a partition that is there twice the last offset counts, as in Kafka.
     let mut asked = BTreeMap::new();
     for DeleteRecordsTopic {
@@ -58,15 +57,15 @@ pub(super) async fn handle<F: FileSystem>(
             asked.insert((name.clone(), partition.partition_index), partition.offset);
         }
     }
-    let outcomes = delete_all(broker, &asked, patience).await;
+    let outcomes = delete_all(broker, &asked, timeout).await;
     response(asked.into_keys().zip(outcomes))
 }
 
-/// Deletes from all partitions at once. What takes longer than `patience` may still take place.
+/// Deletes from all partitions at once. What takes longer than `timeout` may still take place.
 async fn delete_all<F: FileSystem>(
     broker: &Broker<F>,
     asked: &BTreeMap<(WireName, i32), i64>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Vec<Outcome> {
     let mut outcomes = vec![Err(ResponseError::RequestTimedOut); asked.len()];
     let mut deleting = JoinSet::new();
@@ -94,7 +93,7 @@ async fn delete_all<F: FileSystem>(
     tokio::select! {
         biased;
         () = collected => {}
-        () = broker.clock.sleep(patience) => {}
+        () = broker.clock.sleep(timeout) => {}
     }
     outcomes
 }

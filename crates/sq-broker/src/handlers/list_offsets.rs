@@ -1,4 +1,4 @@
-//! `ListOffsets`: the first and the last offset, and the first at or after a time (KIP-79).
+//! `ListOffsets`: earliest and latest offsets, and lookups by timestamp (KIP-79).
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::broker::Broker;
 use crate::partition::{Partition, PartitionReader, ReadError, StoredBatch};
 use crate::protocol::ResponseError;
 
-/// Times that stand for something else.
+/// Special timestamp values.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const GREATEST_TIMESTAMP: i64 = -3;
@@ -28,10 +28,9 @@ const LATEST_TIERED: i64 = -5;
 const NO_EPOCH: i32 = -1;
 
 /// How long the answer may take if the request does not say.
-const PATIENCE: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How much of the log is read at a time past a batch whose header promised a time that none of its
-/// records has, in bytes.
+/// Read size when the search continues past a batch with no matching record.
 const SEARCH_BYTES: usize = 1 << 20;
 
 /// An answer: an offset, and the time of its record if it was asked for by time.
@@ -61,11 +60,11 @@ pub(super) async fn handle<F: FileSystem>(
     version: i16,
     request: ListOffsetsRequest,
 ) -> ListOffsetsResponse {
-    let patience = u64::try_from(request.timeout_ms)
+    let timeout = u64::try_from(request.timeout_ms)
         .ok()
         .filter(|ms| *ms > 0)
-        .map_or(PATIENCE, Duration::from_millis);
-    let deadline = broker.clock.now() + patience;
+        .map_or(DEFAULT_TIMEOUT, Duration::from_millis);
+    let deadline = broker.clock.now() + timeout;
     let twice = named_twice(&request.topics);
     let current = broker.topics.current();
     let mut topics = Vec::with_capacity(request.topics.len());
@@ -132,7 +131,7 @@ fn response(
         .with_leader_epoch(leader_epoch)
 }
 
-/// What is found until the request's time is over.
+/// Runs a query within the request's deadline.
 async fn answer_by<F: FileSystem>(
     deadline: Instant,
     broker: &Broker<F>,
@@ -172,7 +171,7 @@ async fn answer<F: FileSystem>(
     }
 }
 
-/// What a partition's log holds of a time.
+/// Runs a timestamp or max timestamp search.
 async fn by_time<F: FileSystem>(
     broker: &Broker<F>,
     partition: &Partition<F>,
@@ -290,8 +289,7 @@ async fn look_into<F: FileSystem>(
     decoded(broker, reader, batch, look).await
 }
 
-/// What is found in a batch, of which the log may hold only what begins at an offset, within a bound on the bytes
-/// that it is decompressed to.
+/// Runs `look` off the network thread, on the records at or after the log start offset.
 async fn decoded<F: FileSystem>(
     broker: &Broker<F>,
     reader: &PartitionReader<F>,
@@ -310,7 +308,7 @@ async fn decoded<F: FileSystem>(
             timestamp: batch.max_timestamp_ms,
         }),
         Err(error) => {
-            tracing::warn!(offset = batch.base_offset, %error, "a batch's records can't be read");
+            tracing::warn!(offset = batch.base_offset, %error, "timestamp lookup skipped a malformed batch; run sq segment verify");
             None
         }
     }

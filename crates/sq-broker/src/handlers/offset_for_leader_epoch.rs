@@ -1,4 +1,4 @@
-//! `OffsetForLeaderEpoch`: up to where what a client read is what is there (KIP-320).
+//! `OffsetForLeaderEpoch`: the end offset of a leader epoch, for truncation detection (KIP-320).
 
 use kafka_protocol::messages::offset_for_leader_epoch_request::{
     OffsetForLeaderPartition, OffsetForLeaderTopic,
@@ -15,7 +15,7 @@ use crate::partition::Partition;
 use crate::partition::state::leader_epochs::EpochEnd;
 use crate::protocol::ResponseError;
 
-/// What stands for an epoch, and for an offset, that there isn't.
+/// The undefined epoch and offset.
 const UNDEFINED: (i32, i64) = (-1, -1);
 
 pub(super) async fn handle<F: FileSystem>(

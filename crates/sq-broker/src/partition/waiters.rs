@@ -1,12 +1,12 @@
-//! Who wants to hear of appends.
+//! Wakes waiting fetches after an append.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Waiters of one partition. A fetch of a thousand partitions registers one [`Notify`] with each:
-/// it is then woken by the first that has something, and polls nothing until then.
+/// The waiters of one partition. A fetch registers the same [`Notify`] with all its partitions.
 #[derive(Debug, Default)]
 pub(super) struct Waiters(Mutex<Registered>);
 
@@ -25,7 +25,7 @@ pub struct WaitGuard<'a> {
 
 impl Waiters {
     pub(super) fn register(&self, waiter: &Arc<Notify>) -> WaitGuard<'_> {
-        let mut registered = self.lock();
+        let mut registered = self.0.lock();
         let key = registered.next;
         registered.next += 1;
         registered.waiters.insert(key, Arc::clone(waiter));
@@ -33,18 +33,14 @@ impl Waiters {
     }
 
     pub(super) fn wake(&self) {
-        for waiter in self.lock().waiters.values() {
+        for waiter in self.0.lock().waiters.values() {
             waiter.notify_one();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Registered> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        self.waiters.lock().waiters.remove(&self.key);
+        self.waiters.0.lock().waiters.remove(&self.key);
     }
 }

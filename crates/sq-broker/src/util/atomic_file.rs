@@ -1,4 +1,4 @@
-//! Replacing a small file so that a crash leaves the old one or the new one, whole.
+//! Crash-safe reading and replacement of small files.
 
 use std::ffi::OsString;
 use std::io;
@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use sq_sim::FileSystem;
 
-/// What a file that is still being written ends in. It holds a character that no topic name can.
+/// The suffix of a file being written. No topic name can contain `@`.
 pub const TEMPORARY_SUFFIX: &str = "@tmp";
 
 /// Reads a whole file, or `None` if there is none.
 ///
 /// # Errors
-/// The file system's own; `FileTooLarge` for one that is longer than `limit` bytes, of which
+/// An I/O error; `FileTooLarge` for one that is longer than `limit` bytes, of which
 /// nothing is read.
 pub async fn read_whole<F: FileSystem>(
     fs: &F,
@@ -38,14 +38,10 @@ pub async fn read_whole<F: FileSystem>(
     file.read_at(0, len).await.map(Some)
 }
 
-/// Reads a whole file as [`read_whole`] does, and makes sure that the disk holds what was read.
-///
-/// After a process crash the page cache may hold a file, or a name, that no disk has. Whoever acts on
-/// it would be left without it by a later power loss. The bytes are written over themselves, which
-/// needs no space and harms nothing at any moment, and synced with the name.
+/// Like [`read_whole`], followed by [`make_durable`].
 ///
 /// # Errors
-/// As for [`read_whole`], and the file system's own.
+/// As for those two.
 pub async fn read_durably<F: FileSystem>(
     fs: &F,
     path: &Path,
@@ -58,11 +54,11 @@ pub async fn read_durably<F: FileSystem>(
     Ok(content)
 }
 
-/// Makes sure that the disk holds what was read of a whole file, as [`read_durably`] does, and all that its directory
-/// says.
+/// Rewrites `content` in place and syncs the file and its directory. After a process crash the page
+/// cache can hold data that a power loss would still discard. Needs no free space.
 ///
 /// # Errors
-/// The file system's own.
+/// An I/O error.
 pub async fn make_durable<F: FileSystem>(fs: &F, path: &Path, content: &Bytes) -> io::Result<()> {
     if !content.is_empty() {
         let file = fs.open(path).await?;
@@ -72,13 +68,13 @@ pub async fn make_durable<F: FileSystem>(fs: &F, path: &Path, content: &Bytes) -
     fs.sync_dir(directory_of(path)?).await
 }
 
-/// Why a file was not replaced, and what is known of it.
+/// Why a file was not replaced.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplaceError {
-    /// It is as it was.
+    /// The old file is intact.
     #[error(transparent)]
     Unchanged(io::Error),
-    /// It is the old one or the new one, and which of them a crash would leave is not known.
+    /// A crash may leave either the old or the new file.
     #[error(transparent)]
     Unknown(io::Error),
 }
@@ -127,7 +123,7 @@ async fn write_temporary<F: FileSystem>(
 /// Unlinks a file; one that is not there is fine.
 ///
 /// # Errors
-/// The file system's own.
+/// An I/O error.
 pub async fn remove_if_there<F: FileSystem>(fs: &F, path: &Path) -> io::Result<()> {
     match fs.remove_file(path).await {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -148,6 +144,6 @@ fn directory_of(path: &Path) -> io::Result<&Path> {
 fn no_name() -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidInput,
-        "a path of a file in a directory is needed",
+        "the path must name a file in a directory",
     )
 }

@@ -1,11 +1,11 @@
-//! Bytes that may be held at a time.
+//! Shared memory budgets.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A number of bytes that many share. Whoever waits is served in the order of asking.
+/// A shared byte budget. Waiters are served in order.
 #[derive(Clone, Debug)]
 pub struct Budget {
     free: Arc<Semaphore>,
@@ -13,7 +13,7 @@ pub struct Budget {
     waiting: Arc<AtomicUsize>,
 }
 
-/// A part of a [`Budget`], given back when dropped.
+/// Bytes taken from a [`Budget`], released on drop.
 #[derive(Debug)]
 pub struct MemoryPermit(Option<OwnedSemaphorePermit>);
 
@@ -31,7 +31,7 @@ impl Budget {
         }
     }
 
-    /// Takes `bytes`, waiting until they are free. More than there is in all takes all there is.
+    /// Takes `bytes`, capped at the total, waiting until they are free.
     pub async fn take(&self, bytes: usize) -> MemoryPermit {
         if let Some(held) = self.try_take(bytes) {
             return held;
@@ -63,17 +63,17 @@ impl Budget {
             .flatten()
     }
 
-    /// How many bytes this is in all.
+    /// The total size.
     pub fn total_bytes(&self) -> usize {
         usize::try_from(self.total).unwrap_or(usize::MAX)
     }
 
-    /// How many bytes are free. None are while somebody waits for more than there are.
+    /// The free bytes; zero while there are waiters.
     pub fn free_bytes(&self) -> usize {
         self.free.available_permits()
     }
 
-    /// Whether somebody waits for a part of it.
+    /// Whether there are waiters.
     pub fn is_wanted(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }
@@ -83,7 +83,7 @@ impl Budget {
     }
 }
 
-/// Counts as one who waits until it is dropped.
+/// Counts one waiter until dropped.
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl<'a> Waiting<'a> {
@@ -100,12 +100,12 @@ impl Drop for Waiting<'_> {
 }
 
 impl MemoryPermit {
-    /// Nothing.
+    /// An empty permit.
     pub const fn nothing() -> Self {
         Self(None)
     }
 
-    /// How many bytes this is.
+    /// The size of the permit.
     pub fn bytes(&self) -> usize {
         self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }
@@ -118,13 +118,13 @@ impl MemoryPermit {
         }
     }
 
-    /// Whether it is a part of this budget.
+    /// Whether the permit belongs to `budget`.
     pub fn is_of(&self, budget: &Budget) -> bool {
         let of = |permit: &OwnedSemaphorePermit| Arc::ptr_eq(permit.semaphore(), &budget.free);
         self.0.as_ref().is_some_and(of)
     }
 
-    /// Joins another part of the same budget to this one.
+    /// Merges a permit of the same budget into this one.
     pub fn merge(&mut self, other: Self) {
         match (&mut self.0, other.0) {
             (Some(mine), Some(theirs)) => mine.merge(theirs),

@@ -1,41 +1,26 @@
-//! What would be logged again and again.
+//! Rate limiting for repeated log messages.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sq_sim::Instant;
 
-/// The pause between two lines about the same thing.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// Has something be said once in a while, however often it happens.
+/// Allows one message every ten seconds and counts the suppressed ones.
 #[derive(Debug, Default)]
-pub struct LogThrottle(Mutex<Option<Said>>);
-
-#[derive(Debug)]
-struct Said {
-    at: Instant,
-    /// How often it was not said since.
-    left_out: u64,
-}
+pub struct LogThrottle(Mutex<(Option<Instant>, u64)>);
 
 impl LogThrottle {
-    /// Takes in that it happened at `now`. If it is to be said: how often it was not since the last time.
+    /// Records an event. Returns the suppressed count if it should be logged.
     pub fn should_log(&self, now: Instant) -> Option<u64> {
-        let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match &mut *said {
-            Some(said) if now.saturating_duration_since(said.at) < PAUSE => {
-                said.left_out += 1;
-                None
-            }
-            said => {
-                let before = said.replace(Said {
-                    at: now,
-                    left_out: 0,
-                });
-                Some(before.map_or(0, |said| said.left_out))
-            }
+        let (logged_at, suppressed) = &mut *self.0.lock();
+        if logged_at.is_some_and(|at| now.saturating_duration_since(at) < PAUSE) {
+            *suppressed += 1;
+            return None;
         }
+        *logged_at = Some(now);
+        Some(std::mem::take(suppressed))
     }
 }
 

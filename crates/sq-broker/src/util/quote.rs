@@ -1,12 +1,11 @@
-//! What a client sent, where an error or a line of the log repeats it.
+//! Truncates client text for error and log messages.
 
-/// The most that is repeated, in bytes. The name of every topic there can be has room.
-const MOST_BYTES: usize = 250;
+/// Long enough for any valid topic name.
+const MAX_BYTES: usize = 250;
 
-/// A client's text for a message; of a long one, its beginning. It may be as long as a request, and a message is copied
-/// several times on its way.
+/// Truncates `text`, which may be as large as a whole request.
 pub(crate) fn quote(text: &str) -> String {
-    let end = text.floor_char_boundary(MOST_BYTES);
+    let end = text.floor_char_boundary(MAX_BYTES);
     match text.get(..end) {
         Some(beginning) if end < text.len() => format!("{beginning}..."),
         _ => text.to_owned(),
@@ -19,11 +18,11 @@ mod tests {
 
     #[test]
     fn of_a_long_text_the_beginning_is_repeated() {
-        let name = "x".repeat(MOST_BYTES);
+        let name = "x".repeat(MAX_BYTES);
         assert_eq!(quote(&name), name);
         assert_eq!(quote(&format!("{name}y")), format!("{name}..."));
-        let wide = "ü".repeat(MOST_BYTES);
-        assert_eq!(quote(&wide), format!("{}...", "ü".repeat(MOST_BYTES / 2)));
+        let wide = "ü".repeat(MAX_BYTES);
+        assert_eq!(quote(&wide), format!("{}...", "ü".repeat(MAX_BYTES / 2)));
         assert_eq!(quote(""), "");
     }
 }

@@ -1,11 +1,10 @@
-//! Memory for requests, which the connections of a node share.
+//! The node-wide memory budget for requests, in three pools.
 //!
-//! It has three parts:
-//! - the common one, for the bytes of requests, until they are executed. Large requests take of it as they
-//!   arrive, and not for what they announce, and leave some to small ones;
-//! - the last one, for large requests that find no more room there. They hold some and need more, and would
-//!   wait for each other; so this one gives all that a request will ever need, to one after the other;
-//! - that for elements, until a request is answered.
+//! - The common pool holds request bytes until execution. Large requests are charged as their bytes
+//!   arrive, and leave a share to small ones.
+//! - The reserve pool grants a large request its full size at once when the common pool is full.
+//!   Otherwise partly read requests could deadlock.
+//! - The element pool holds decoded elements until the response is sent.
 
 use std::time::Duration;
 
@@ -13,8 +12,7 @@ use sq_sim::Clock;
 
 use crate::util::budget::{Budget, MemoryPermit};
 
-/// Requests up to this size take no memory before they have arrived, in bytes: a connection has a
-/// buffer of about as many.
+/// Requests up to this size fit the connection's buffer and are charged only once complete.
 pub const SMALL_BYTES: usize = 64 * 1024;
 
 /// The share of the memory that the elements of requests have: one part in so many.
@@ -23,7 +21,7 @@ const SHARE_OF_ELEMENTS: usize = 4;
 /// What large requests leave to small ones: one part in so many.
 const SHARE_OF_SMALL: usize = 8;
 
-/// How often who waits for the last part looks for room in the common one.
+/// How often a request waiting for the reserve pool retries the common pool.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// The node's memory for requests.
@@ -31,7 +29,7 @@ const RETRY: Duration = Duration::from_millis(100);
 pub struct RequestMemory {
     common: Budget,
     /// For large requests that find no room in the common part.
-    last: Budget,
+    reserve: Budget,
     elements: Budget,
 }
 
@@ -39,16 +37,15 @@ impl RequestMemory {
     /// `total` bytes, for requests of up to `largest` bytes.
     pub fn new(total: usize, largest: usize) -> Self {
         let elements = total / SHARE_OF_ELEMENTS;
-        let last = largest.min(total / 2);
+        let reserve = largest.min(total / 2);
         Self {
-            common: Budget::new(total - elements - last),
-            last: Budget::new(last),
+            common: Budget::new(total - elements - reserve),
+            reserve: Budget::new(reserve),
             elements: Budget::new(elements),
         }
     }
 
-    /// Has a request of `length` bytes hold memory for the first `bytes` of them, waiting until there is
-    /// some.
+    /// Grows `held` to cover the first `bytes` of a request of `length` bytes, waiting if needed.
     pub async fn grow(
         &self,
         clock: &dyn Clock,
@@ -57,8 +54,8 @@ impl RequestMemory {
         length: usize,
     ) {
         let missing = bytes.saturating_sub(held.bytes());
-        // In the last part it has taken all it needs, or all there is.
-        if missing == 0 || held.is_of(&self.last) {
+        // In the reserve pool it has taken all it needs, or all there is.
+        if missing == 0 || held.is_of(&self.reserve) {
             return;
         }
         if length <= SMALL_BYTES {
@@ -66,7 +63,7 @@ impl RequestMemory {
             return;
         }
         let rest = self.common.total_bytes() / SHARE_OF_SMALL;
-        let mut last = std::pin::pin!(self.last.take(length));
+        let mut reserve = std::pin::pin!(self.reserve.take(length));
         loop {
             if let Some(more) = self.common.try_take_leaving(missing, rest) {
                 held.merge(more);
@@ -74,7 +71,7 @@ impl RequestMemory {
             }
             tokio::select! {
                 biased;
-                all = &mut last => {
+                all = &mut reserve => {
                     *held = all;
                     return;
                 }
@@ -83,7 +80,7 @@ impl RequestMemory {
         }
     }
 
-    /// Takes memory for the elements of a request that has arrived. Who holds it takes no more of the node's.
+    /// Takes memory for decoded elements. The holder must take no further request memory.
     pub async fn take_for_elements(&self, bytes: usize) -> MemoryPermit {
         match bytes {
             0 => MemoryPermit::nothing(),
@@ -91,13 +88,13 @@ impl RequestMemory {
         }
     }
 
-    /// Whether somebody waits for a part of it.
+    /// Whether any pool has waiters.
     pub fn is_wanted(&self) -> bool {
         self.parts().iter().any(|part| part.is_wanted())
     }
 
     const fn parts(&self) -> [&Budget; 3] {
-        [&self.common, &self.last, &self.elements]
+        [&self.common, &self.reserve, &self.elements]
     }
 }
 

@@ -1,13 +1,12 @@
-//! Reading ahead for a consumer that catches up.
+//! Read-ahead for consumers that are catching up.
 //!
-//! Such a consumer asks for the next batches once it has taken apart the last ones, and in between the
-//! broker would do nothing for it. So where an answer was filled from one partition, the broker reads
-//! on from its end once the answer is sent, and the next fetch finds its batches read. Not before: on a
-//! processor that the client needs, it would hold up the client that takes the answer.
+//! When one partition fills a response, the next batches are read while the client processes it. The
+//! read starts after the response is sent, so that it does not compete with the send.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sq_sim::{Clock, FileSystem};
 use tokio::sync::oneshot;
 
@@ -16,15 +15,14 @@ use crate::partition::{PartitionReader, StoredBatch};
 use crate::util::budget::{Budget, MemoryPermit};
 
 /// How long memory is held for an answer that is still being sent, and then for a fetch that does not come.
-const PATIENCE: Duration = Duration::from_secs(1);
+const HOLD_TIME: Duration = Duration::from_secs(1);
 
 /// An answer below this is not worth the effort, in bytes.
-const LEAST_BYTES: usize = 128 << 10;
+const MIN_BYTES: usize = 128 << 10;
 
-/// What is read ahead, and with which limit. A topic that takes the name of a deleted one has an id of
-/// its own.
+/// The position and size of a read. The topic id tells a recreated topic from the deleted one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct ReadPosition {
     pub(super) topic: TopicId,
     pub(super) partition: i32,
     pub(super) offset: u64,
@@ -35,14 +33,14 @@ pub(super) struct Place {
 /// Frames, and the part of the fetch memory that they take.
 type Ready = (Vec<StoredBatch>, MemoryPermit);
 
-/// What is read ahead for a connection: one place at most.
+/// A connection's read-ahead, for at most one position.
 #[derive(Debug, Default)]
 pub struct ReadAhead(Mutex<Option<Planned>>);
 
 /// Dropped, nothing is read, or what was read is forgotten.
 #[derive(Debug)]
 struct Planned {
-    place: Place,
+    place: ReadPosition,
     /// Has it begin; `None` once it did.
     go: Option<oneshot::Sender<()>>,
     /// Asks for what was read.
@@ -52,14 +50,13 @@ struct Planned {
 impl ReadAhead {
     /// Whether a fetch that had `bytes` of its `room` filled will want more of the same at once.
     pub(super) fn is_worth_it(bytes: usize, room: usize) -> bool {
-        bytes >= LEAST_BYTES && bytes >= room / 2
+        bytes >= MIN_BYTES && bytes >= room / 2
     }
 
-    /// Is going to read at a place [in time](Self::go), and forgets what was read at another. Does nothing where
-    /// memory is short.
+    /// Plans a read that starts with [`go`](Self::go), replacing any other. Skipped if memory is short.
     pub(super) fn plan<F: FileSystem>(
         &self,
-        place: Place,
+        place: ReadPosition,
         reader: PartitionReader<F>,
         memory: &Budget,
         clock: Arc<dyn Clock>,
@@ -72,7 +69,7 @@ impl ReadAhead {
         };
         let (call, called) = oneshot::channel();
         let (go, begins) = oneshot::channel();
-        *self.lock() = Some(Planned {
+        *self.0.lock() = Some(Planned {
             place,
             go: Some(go),
             call,
@@ -82,7 +79,7 @@ impl ReadAhead {
                 biased;
                 // An error means that the connection is gone, or reads elsewhere.
                 begins = begins => begins.is_ok(),
-                () = clock.sleep(PATIENCE) => false,
+                () = clock.sleep(HOLD_TIME) => false,
             };
             if !begins {
                 return;
@@ -109,42 +106,38 @@ impl ReadAhead {
             tokio::select! {
                 biased;
                 () = called => {}
-                () = clock.sleep(PATIENCE) => {}
+                () = clock.sleep(HOLD_TIME) => {}
             }
         });
     }
 
-    /// The answer is sent: has what is planned begin.
+    /// Starts the planned read. Call once the response is sent.
     pub fn go(&self) {
-        if let Some(go) = self.lock().as_mut().and_then(|planned| planned.go.take()) {
+        if let Some(go) = self.0.lock().as_mut().and_then(|planned| planned.go.take()) {
             // An error means that the runtime ends.
             let _ = go.send(());
         }
     }
 
     /// What was read ahead at this place, if anything was.
-    pub(super) async fn take(&self, place: Place) -> Option<Ready> {
+    pub(super) async fn take(&self, place: ReadPosition) -> Option<Ready> {
         // The fetch was sent before the last answer had arrived.
         self.go();
-        let planned = self.lock().take_if(|planned| planned.place == place)?;
+        let planned = self.0.lock().take_if(|planned| planned.place == place)?;
         let call = planned.call;
         let (answer, answered) = oneshot::channel();
         call.send(answer).ok()?;
         answered.await.ok()
     }
 
-    /// Forgets what none of these places is about.
-    pub(super) fn forget_unless(&self, wanted: impl FnOnce(&Place) -> bool) {
-        let mut ahead = self.lock();
+    /// Discards the read-ahead unless its position is `wanted`.
+    pub(super) fn forget_unless(&self, wanted: impl FnOnce(&ReadPosition) -> bool) {
+        let mut ahead = self.0.lock();
         if ahead
             .as_ref()
             .is_some_and(|planned| !wanted(&planned.place))
         {
             *ahead = None;
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Planned>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

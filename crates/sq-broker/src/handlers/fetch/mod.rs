@@ -1,9 +1,7 @@
-//! `Fetch`: batches out, as they were stored.
+//! `Fetch`: returns stored batches unchanged.
 //!
-//! A fetch reads what there is. If that is less than the client asked for at least, it gives the
-//! bytes back, waits for appends to the partitions it names, and reads again once there is enough
-//! or its time is over: while it waits it holds no memory. A partition that is still being opened is
-//! one that has nothing yet.
+//! A fetch that finds less than `min_bytes` releases its memory, waits for appends or its deadline,
+//! and reads again. A partition that is still opening counts as empty while it waits.
 
 mod ahead;
 mod read;
@@ -24,7 +22,7 @@ use crate::util::budget::MemoryPermit;
 use crate::util::request_memory::SMALL_BYTES;
 
 use read::Pass;
-use request::{Fetch, Wanted};
+use request::{Fetch, FetchTarget};
 
 pub use ahead::ReadAhead;
 pub use request::FetchCursor;
@@ -34,7 +32,7 @@ const NEW_SESSION: i32 = 0;
 const NO_SESSION: i32 = -1;
 
 /// How long partitions that are being opened are waited for at least where there is nothing else.
-const OPENING_PATIENCE: Duration = Duration::from_secs(1);
+const MIN_OPEN_WAIT: Duration = Duration::from_secs(1);
 
 /// How often a fetch that waits looks whether memory for requests is short.
 const MEMORY_CHECK: Duration = Duration::from_secs(1);
@@ -97,11 +95,11 @@ async fn serve<F: FileSystem>(
     drop(first.outcomes);
 
     let waiter = Arc::new(Notify::new());
-    let partitions = || fetch.wanted.iter().filter_map(Wanted::partition);
+    let partitions = || fetch.wanted.iter().filter_map(FetchTarget::partition);
     let _guards: Vec<_> = partitions().map(|p| p.wake_on_append(&waiter)).collect();
     let mut hurry = caller.hurry.clone();
     let deadline = match (opening, first.bytes) {
-        (1.., 0) => deadline.max(broker.clock.now() + OPENING_PATIENCE),
+        (1.., 0) => deadline.max(broker.clock.now() + MIN_OPEN_WAIT),
         _ => deadline,
     };
     let mut timer = std::pin::pin!(wait_out(broker, deadline));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use sq_sim::{FileSystem, Instant};
 
 use super::ahead::ReadAhead;
-use super::request::{Fetch, Wanted};
+use super::request::{Fetch, FetchTarget};
 use super::sleep_until;
 use crate::broker::Broker;
 use crate::handlers::{unavailable, wire_offset};
@@ -15,26 +15,25 @@ use crate::partition::{Partition, ReadError, StoredBatch, Unavailable};
 use crate::protocol::ResponseError;
 use crate::util::budget::{Budget, MemoryPermit};
 
-/// What one partition gave.
+/// The result for one partition.
 #[derive(Debug)]
 pub(super) struct Read {
     pub(super) start: i64,
     pub(super) end: i64,
-    /// Where that ends which the client read and is still there, if there is less.
+    /// Set if the client has read records that the log no longer has.
     pub(super) diverging: Option<EpochEnd>,
     pub(super) records: Vec<Bytes>,
 }
 
-/// What a pass gave.
+/// The result of a pass.
 #[derive(Debug)]
 pub(super) struct Pass {
     /// For each partition of the request, in its order.
     pub(super) outcomes: Vec<Result<Read, ResponseError>>,
     /// Bytes of batches.
     pub(super) bytes: usize,
-    /// What counts towards the bytes that a client wants at least: of a partition that has more than was read, as
-    /// much as the client takes of it at a time. Kafka sends a part of the batch that has no room, and counts that;
-    /// whole ones may never come to as much, however long they are waited for.
+    /// Bytes that count towards `min_bytes`. A partition with more data counts its full limit, as
+    /// in Kafka, because whole batches might never add up to it.
     pub(super) readable: usize,
     /// Whether a partition gave an error, or has lost what its client read, which is not waited with.
     pub(super) failed: bool,
@@ -60,7 +59,7 @@ impl Pass {
         deadline: Instant,
     ) -> Self {
         ahead.forget_unless(|place| fetch.wanted.iter().any(|wanted| wanted.is_at(place)));
-        let partitions = fetch.wanted.iter().filter_map(Wanted::partition);
+        let partitions = fetch.wanted.iter().filter_map(FetchTarget::partition);
         let seen = partitions
             .map(Partition::appended_bytes)
             .fold(0, u64::wrapping_add);
@@ -105,10 +104,10 @@ impl Pass {
         &mut self,
         broker: &Broker<F>,
         ahead: &ReadAhead,
-        (fetch, wanted, at): (&Fetch<F>, &Wanted<F>, usize),
+        (fetch, wanted, at): (&Fetch<F>, &FetchTarget<F>, usize),
         deadline: Instant,
     ) -> Result<Read, ResponseError> {
-        let partition = wanted.partition().ok_or_else(|| wanted.refusal())?;
+        let partition = wanted.partition().ok_or_else(|| wanted.error_code())?;
         let reader = partition.try_readable().map_err(|why| {
             self.opening += usize::from(why == Unavailable::Opening);
             unavailable(&why)
@@ -161,7 +160,7 @@ impl Pass {
                 return Ok(nothing);
             };
             let read = reader.read(offset, room).await;
-            let batches = read.map_err(|error| refusal(partition, &error))?;
+            let batches = read.map_err(|error| error_code(partition, &error))?;
             (batches, held)
         };
         let bytes: usize = batches.iter().map(StoredBatch::size_bytes).sum();
@@ -178,7 +177,7 @@ impl Pass {
             };
             held = found;
             let again = reader.read(offset, room).await;
-            batches = again.map_err(|error| refusal(partition, &error))?;
+            batches = again.map_err(|error| error_code(partition, &error))?;
         }
         held.shrink_to(bytes);
         self.memory.merge(held);
@@ -208,7 +207,7 @@ impl Pass {
     }
 
     /// Counts a partition that has something and found no room for it.
-    fn had_no_room<F: FileSystem>(&mut self, wanted: &Wanted<F>, at: usize) {
+    fn had_no_room<F: FileSystem>(&mut self, wanted: &FetchTarget<F>, at: usize) {
         self.no_room_at.get_or_insert(at);
         self.add_readable(wanted.max_bytes);
     }
@@ -240,12 +239,10 @@ impl Pass {
     }
 }
 
-/// Where that ends which a client read and is still there, if it says what it read and has read further. One that
-/// knows the present epoch from newer metadata, and has not asked yet what became of the last one, would else go
-/// on behind what it lacks.
+/// Detects truncation from the client's last fetched epoch, and returns where that epoch ends.
 fn diverging<F: FileSystem>(
     partition: &Partition<F>,
-    wanted: &Wanted<F>,
+    wanted: &FetchTarget<F>,
     log_start: u64,
 ) -> Result<Option<EpochEnd>, ResponseError> {
     // A version without epochs stamps 0, whenever it writes: that tells no records apart.
@@ -261,8 +258,7 @@ fn diverging<F: FileSystem>(
     Ok((!is_there && !is_deleted).then_some(end))
 }
 
-/// The most that one fetch takes of a memory, in bytes. Where most of it is taken, by clients that are slow
-/// perhaps, a part of the rest: so there is always some left for the next one.
+/// Limits a fetch to a quarter of the free memory once half is in use, so that none starves.
 fn fair_share(memory: &Budget) -> usize {
     match memory.free_bytes() {
         free if free >= memory.total_bytes() / 2 => usize::MAX,
@@ -270,7 +266,7 @@ fn fair_share(memory: &Budget) -> usize {
     }
 }
 
-/// Has it hold `bytes`, if they are free.
+/// Grows `held` to `bytes` if they are free.
 fn top_up(held: &mut MemoryPermit, bytes: usize, memory: &Budget) -> bool {
     let missing = bytes.saturating_sub(held.bytes());
     if missing > 0 {
@@ -282,12 +278,12 @@ fn top_up(held: &mut MemoryPermit, bytes: usize, memory: &Budget) -> bool {
     true
 }
 
-fn refusal<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> ResponseError {
+fn error_code<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> ResponseError {
     // The files of a topic that was deleted meanwhile went with it, and that is no damage.
     if let Err(why) = partition.try_readable() {
         return unavailable(&why);
     }
-    let (refusal, what) = match error {
+    let (error_code, what) = match error {
         // Deleted since the offset was compared with the log's start.
         ReadError::OutOfRange(_) => return ResponseError::OffsetOutOfRange,
         ReadError::Damaged(_) => (ResponseError::CorruptMessage, "damage found by a fetch"),
@@ -297,7 +293,7 @@ fn refusal<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> Respon
     if let Some(suppressed) = partition.should_log_read_error() {
         tracing::error!(id = %partition.id(), %error, suppressed, "{what}");
     }
-    refusal
+    error_code
 }
 
 #[cfg(test)]
@@ -311,7 +307,7 @@ mod tests {
     use super::*;
     use crate::batch::BatchHeader;
     use crate::config::Config;
-    use crate::handlers::fetch::ahead::Place;
+    use crate::handlers::fetch::ahead::ReadPosition;
     use crate::handlers::text;
     use crate::partition::NewBatch;
     use crate::testing::{self, TestBroker, batch, block_on, disk, in_time, new_topic, pass};
@@ -365,7 +361,7 @@ mod tests {
             let set = |config: &mut Config| config.limits.tail_cache_bytes = 0;
             let (broker, _) = broker_with(&fs, &records, &clock, set).await;
             let topic = Arc::clone(broker.topics.current().by_name("t").unwrap());
-            let place = Place {
+            let place = ReadPosition {
                 topic: topic.record.id,
                 partition: 0,
                 offset: 0,

@@ -1,4 +1,4 @@
-//! A fetch request, resolved against the topics there are.
+//! A fetch request resolved against the current topics.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
 use sq_sim::FileSystem;
 use uuid::Uuid;
 
-use super::ahead::Place;
+use super::ahead::ReadPosition;
 use crate::broker::Broker;
 use crate::cluster::metadata::TopicId;
 use crate::config::CompressionType;
@@ -24,13 +24,12 @@ const BY_ID: i16 = 13;
 /// The first version that can read zstd (KIP-110). Like Kafka, sq checks only the topic setting.
 const ZSTD_SINCE: i16 = 10;
 
-/// Where a connection's next fetch begins: at the partition for which the one before had no room.
-/// Else the first partitions of a long list would be served for ever, and the last ones never.
+/// The partition at which a connection's next fetch starts: the first that did not fit the last
+/// response. This keeps partitions at the end of a long list from starving.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FetchCursor(Option<(Uuid, String, i32)>);
 
-/// The longest that a fetch waits for data. One that is answered with nothing asks again, and what
-/// a connection holds while its client has gone away unnoticed is held no longer than this.
+/// Caps `max_wait_ms`, which bounds how long a vanished client holds resources.
 const MAX_WAIT: Duration = Duration::from_mins(5);
 
 /// A fetch.
@@ -43,11 +42,11 @@ pub(super) struct Fetch<F: FileSystem> {
     /// The topics in the request's order, as they are named there.
     pub(super) topics: Vec<(WireName, Uuid)>,
     /// The partitions in the request's order.
-    pub(super) wanted: Vec<Wanted<F>>,
+    pub(super) wanted: Vec<FetchTarget<F>>,
 }
 
 /// A partition of a fetch.
-pub(super) struct Wanted<F: FileSystem> {
+pub(super) struct FetchTarget<F: FileSystem> {
     /// The index of its topic in the request.
     pub(super) topic: usize,
     pub(super) partition_index: i32,
@@ -89,7 +88,7 @@ impl<F: FileSystem> Fetch<F> {
                 .partitions
                 .iter()
                 .filter(|p| seen.insert((first, p.partition)));
-            wanted.extend(new.map(|p| Wanted::new(index, p, found.clone())));
+            wanted.extend(new.map(|p| FetchTarget::new(index, p, found.clone())));
             // The name is a part of the request's buffer, and would keep all of it.
             topics.push((WireName(text(topic.topic.as_str())), topic.topic_id));
         }
@@ -135,7 +134,7 @@ impl<F: FileSystem> Fetch<F> {
     }
 }
 
-impl<F: FileSystem> Wanted<F> {
+impl<F: FileSystem> FetchTarget<F> {
     fn new(
         topic: usize,
         asked: &FetchPartition,
@@ -169,8 +168,8 @@ impl<F: FileSystem> Wanted<F> {
     }
 
     /// Where a read of the partition begins.
-    pub(super) fn place(&self, offset: u64, room: usize) -> Option<Place> {
-        Some(Place {
+    pub(super) fn place(&self, offset: u64, room: usize) -> Option<ReadPosition> {
+        Some(ReadPosition {
             topic: self.topic_id()?,
             partition: self.partition_index,
             offset,
@@ -179,14 +178,14 @@ impl<F: FileSystem> Wanted<F> {
     }
 
     /// Whether that is the place from which the partition is wanted, with whatever limit.
-    pub(super) fn is_at(&self, place: &Place) -> bool {
+    pub(super) fn is_at(&self, place: &ReadPosition) -> bool {
         self.partition_index == place.partition
             && u64::try_from(self.offset) == Ok(place.offset)
             && self.topic_id() == Some(place.topic)
     }
 
     /// Why there is none.
-    pub(super) fn refusal(&self) -> ResponseError {
+    pub(super) fn error_code(&self) -> ResponseError {
         self.source
             .as_ref()
             .err()

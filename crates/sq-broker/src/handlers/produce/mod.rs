@@ -39,13 +39,13 @@ const ACKS_ALL: i16 = -1;
 /// one must not fail on a healthy disk.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How many times its own size a batch may keep in memory for as long as the log's tail is kept.
-const MOST_PINNED: usize = 4;
+/// A batch in the tail cache may pin a buffer of at most this many times its size.
+const MAX_PINNED: usize = 4;
 
 /// Batches up to this size are copied by the log, in bytes, and keep nothing.
 const COPIED_BY_LOG: usize = 4 * 1024;
 
-/// An offset or a time that there is not.
+/// An unknown offset or time.
 const NONE: i64 = -1;
 
 /// A produce request whose batches are queued.
@@ -111,13 +111,12 @@ impl From<WriteError> for Rejection {
     }
 }
 
-/// What became of a produce request.
+/// The result of a produce request.
 #[derive(Debug)]
 pub struct Outcome {
     /// The response, to be sent unless the client wants none.
     pub response: ProduceResponse,
-    /// Set if the client wants no response and not all is well: the connection is to be closed, as
-    /// the only way to tell.
+    /// Set if an `acks=0` request failed. Closing the connection is the only way to report it.
     pub silent_failure: Option<ProduceFailed>,
 }
 
@@ -129,7 +128,7 @@ pub struct ProduceFailed {
     pub topic: String,
     /// The partition that was named.
     pub partition: i32,
-    /// Why.
+    /// The error message.
     pub reason: String,
 }
 
@@ -253,15 +252,14 @@ fn will_split(rejection: &Rejection, records: &[u8]) -> Option<ProducerStamp> {
     ProducerStamp::of(&header)
 }
 
-/// A batch, in a buffer of its own where it is a small part of its request's: the log's tail is kept in
-/// memory, and would keep all of that with it. Small requests share a buffer with others.
+/// Copies a batch that is a small part of its read buffer, which the tail cache would otherwise pin.
 fn detached(records: Bytes, request_bytes: usize) -> Bytes {
     let pinned = if records.len() > COPIED_BY_LOG {
         request_bytes.max(READ_CHUNK)
     } else {
         request_bytes
     };
-    if records.len() < pinned / MOST_PINNED {
+    if records.len() < pinned / MAX_PINNED {
         Bytes::copy_from_slice(&records)
     } else {
         records

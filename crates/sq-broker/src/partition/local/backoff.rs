@@ -1,20 +1,17 @@
-//! When a log that has become read-only is written to again.
+//! Retry backoff for a log that became read-only.
 
 use std::time::Duration;
 
 use sq_sim::Instant;
 
-/// How long it is left alone at first.
+/// The first pause.
 pub(crate) const FIRST: Duration = Duration::from_secs(1);
 
-/// The longest that it is left alone.
+/// The longest pause.
 pub(crate) const LONGEST: Duration = Duration::from_mins(5);
 
-/// The pauses of a log that becomes read-only after several failed writes in a row.
-///
-/// Each is twice as long as the one before, until an append succeeds. So a disk that was full, or a
-/// device that came back, is written to again without a restart, and one that keeps failing is not
-/// made to fill with abandoned files.
+/// Doubles the pause until a write succeeds. A recovered disk is used again without a restart, and
+/// a failing one does not fill with abandoned files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WriteBackoff {
     until: Option<Instant>,

@@ -1,29 +1,28 @@
-//! Which batches are written and synced by the thread that read them.
+//! Decides when a network thread writes and syncs a batch itself.
 //!
-//! To hand a batch to an append thread, and to go on when it has synced, takes as long as a fast disk's sync. But a
-//! worker of the runtime that syncs serves nobody else meanwhile, and where it was the one that waited for the sockets,
-//! nobody does. So it syncs only what comes alone: from a client that waits for each answer, at a time when no other
-//! sends batches. A thread looks every few milliseconds whether a sync takes long, and has another worker wait for the
-//! sockets then.
+//! The round trip to an append thread costs as much as a sync on a fast disk, but a syncing worker
+//! serves no sockets. So only a lone, non-pipelining producer is flushed inline, and a watchdog
+//! thread wakes another worker to poll the sockets when a sync is slow.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sq_sim::Instant;
 use tokio::runtime::Handle;
 
-/// Two clients that send batches within this time are not alone: some syncs of a fast disk.
-const APART: Duration = Duration::from_micros(250);
+/// Producers that send within this time of each other count as concurrent.
+const CONCURRENT_WITHIN: Duration = Duration::from_micros(250);
 
-/// How often it is looked whether a sync takes long.
-const LOOK: Duration = Duration::from_millis(2);
+/// The watchdog's polling interval.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// After so many looks at which nothing was new there is none until there is something.
-const IDLE_LOOKS: u32 = 50;
+/// The watchdog parks after this many polls without activity.
+const IDLE_POLLS: u32 = 50;
 
 /// Decides where batches are written and synced.
 #[derive(Debug, Default)]
@@ -33,28 +32,27 @@ pub struct InlineFlushPolicy(Option<Arc<Shared>>);
 struct Shared {
     /// Who sent the last batch, and when.
     last: Mutex<Option<(SocketAddr, Instant)>>,
-    /// How often leave was taken or given back: odd while somebody has it.
+    /// Counts permit acquisitions and releases: odd while the permit is held.
     turns: AtomicU64,
-    /// The thread that looks, once it runs, and whether it has stopped until it is woken.
     watchdog: OnceLock<Thread>,
-    rests: AtomicBool,
-    is_over: AtomicBool,
+    is_parked: AtomicBool,
+    is_stopped: AtomicBool,
 }
 
-/// Leave to write and sync in place, until it is dropped.
+/// Permission to flush inline, released on drop.
 #[derive(Debug)]
 pub struct InlineFlushPermit<'a>(&'a Shared);
 
 impl InlineFlushPolicy {
-    /// Nothing is written in place.
+    /// Disables inline flushes.
     pub fn never() -> Self {
         Self::default()
     }
 
-    /// For the workers of `runtime`. Where there is only one, nothing is written in place.
+    /// Starts the watchdog. Inline flushes stay disabled if `runtime` has a single worker.
     ///
     /// # Errors
-    /// The system starts no more threads.
+    /// The thread cannot be spawned.
     pub fn start(runtime: &Handle) -> io::Result<Self> {
         if runtime.metrics().num_workers() < 2 {
             return Ok(Self::never());
@@ -62,48 +60,48 @@ impl InlineFlushPolicy {
         let shared = Arc::<Shared>::default();
         let (runtime, watchdog) = (runtime.clone(), Arc::clone(&shared));
         thread::Builder::new()
-            .name("sq-look".to_owned())
-            .spawn(move || watchdog.look(&runtime))?;
+            .name("sq-watchdog".to_owned())
+            .spawn(move || watchdog.watch(&runtime))?;
         Ok(Self(Some(shared)))
     }
 
-    /// Takes in that a batch of `client` came at `now`. Leave to write it in place, if it came alone; `waits` says
-    /// whether the client waits for each answer before it sends more.
-    pub fn leave(
+    /// Records a batch from `client`. Grants a permit if no other producer is active and the client
+    /// `waits` for each response.
+    pub fn try_acquire(
         &self,
         client: SocketAddr,
         now: Instant,
         waits: bool,
     ) -> Option<InlineFlushPermit<'_>> {
         let shared = self.0.as_deref()?;
-        let mut last = shared.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_alone = last
-            .replace((client, now))
-            .is_none_or(|(other, at)| other == client || now.saturating_duration_since(at) > APART);
+        let mut last = shared.last.lock();
+        let is_alone = last.replace((client, now)).is_none_or(|(other, at)| {
+            other == client || now.saturating_duration_since(at) > CONCURRENT_WITHIN
+        });
         drop(last);
-        (waits && is_alone).then(|| shared.leave()).flatten()
+        (waits && is_alone).then(|| shared.try_acquire()).flatten()
     }
 }
 
 impl Drop for InlineFlushPolicy {
     fn drop(&mut self) {
         if let Some(shared) = &self.0 {
-            shared.is_over.store(true, SeqCst);
+            shared.is_stopped.store(true, SeqCst);
             shared.wake();
         }
     }
 }
 
 impl Shared {
-    /// Leave, unless somebody has it: one worker at least is to be free.
-    fn leave(&self) -> Option<InlineFlushPermit<'_>> {
+    /// There is one permit, so that at least one worker stays free.
+    fn try_acquire(&self) -> Option<InlineFlushPermit<'_>> {
         let turns = self.turns.load(SeqCst);
         let is_free = turns.is_multiple_of(2)
             && self
                 .turns
                 .compare_exchange(turns, turns + 1, SeqCst, SeqCst)
                 .is_ok();
-        if is_free && self.rests.load(SeqCst) {
+        if is_free && self.is_parked.load(SeqCst) {
             self.wake();
         }
         // Made only then: one that is dropped gives leave back.
@@ -116,11 +114,11 @@ impl Shared {
         }
     }
 
-    /// Has a worker that has nothing to do wait for the sockets, where another has had leave for two looks.
-    fn look(&self, runtime: &Handle) {
+    /// Wakes an idle worker when the permit has been held for two polls.
+    fn watch(&self, runtime: &Handle) {
         let _ = self.watchdog.set(thread::current());
         let (mut seen, mut looks) = (0, 0);
-        while !self.is_over.load(SeqCst) {
+        while !self.is_stopped.load(SeqCst) {
             let turns = self.turns.load(SeqCst);
             looks = if turns == seen { looks + 1 } else { 0 };
             seen = turns;
@@ -129,16 +127,16 @@ impl Shared {
                 // A worker that has done this waits for news, and for that of the sockets if nobody else does.
                 drop(runtime.spawn(async {}));
             }
-            if looks < IDLE_LOOKS {
-                thread::park_timeout(LOOK);
+            if looks < IDLE_POLLS {
+                thread::park_timeout(POLL_INTERVAL);
                 continue;
             }
-            self.rests.store(true, SeqCst);
+            self.is_parked.store(true, SeqCst);
             // Whoever took leave before that did not wake anybody.
-            if self.turns.load(SeqCst) == seen && !self.is_over.load(SeqCst) {
+            if self.turns.load(SeqCst) == seen && !self.is_stopped.load(SeqCst) {
                 thread::park();
             }
-            self.rests.store(false, SeqCst);
+            self.is_parked.store(false, SeqCst);
             looks = 0;
         }
     }
@@ -176,7 +174,7 @@ mod tests {
         let runtime = workers(2);
         let in_place = InlineFlushPolicy::start(runtime.handle()).unwrap();
         let clock = VirtualClock::new();
-        let leave = |port, waits| in_place.leave(client(port), clock.now(), waits);
+        let leave = |port, waits| in_place.try_acquire(client(port), clock.now(), waits);
         assert!(leave(1, false).is_none());
         let first = leave(1, true);
         assert!(first.is_some());
@@ -185,11 +183,11 @@ mod tests {
         assert!(leave(1, true).is_some());
         assert!(leave(2, true).is_none());
         assert!(leave(1, true).is_none());
-        clock.advance(2 * APART);
+        clock.advance(2 * CONCURRENT_WITHIN);
         assert!(leave(2, true).is_some());
 
         let one = InlineFlushPolicy::start(workers(1).handle()).unwrap();
-        assert!(one.leave(client(1), clock.now(), true).is_none());
+        assert!(one.try_acquire(client(1), clock.now(), true).is_none());
     }
 
     /// While the worker synced that had waited for the sockets, nobody did: a disk that hung took every client with it.
@@ -214,7 +212,7 @@ mod tests {
             let (in_place, now) = (Arc::clone(&in_place), clock.now());
             let syncing = runtime.spawn(async move {
                 first.read_u8().await.unwrap();
-                let _leave = in_place.leave(client(1), now, true).unwrap();
+                let _leave = in_place.try_acquire(client(1), now, true).unwrap();
                 began.send(()).unwrap();
                 hangs.recv().unwrap();
             });

@@ -1,4 +1,4 @@
-//! What a log leaves to be done behind its appends.
+//! Runs a log's maintenance and file deletion in the background.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,25 +37,25 @@ impl<F: FileSystem> MaintenanceTasks<F> {
     pub(super) fn schedule_maintenance(&self, writer: &mut WalWriter<F>) {
         // The list of closed segments grows unless it is drained.
         drop(writer.take_closed());
-        self.maintenance.begin_if_due();
+        self.maintenance.schedule();
     }
 
     pub(super) fn schedule_removal(&self) {
-        self.removal.begin_if_due();
+        self.removal.schedule();
     }
 }
 
-/// Something that piles up, and is done by whoever comes.
+/// A queue of background jobs.
 #[async_trait]
 trait Work: Clone + Send + Sync + 'static {
-    /// What it is, for the log.
+    /// The name in log messages.
     const NAME: &str;
 
     fn is_pending(&self) -> bool;
 
     async fn run(&self) -> Result<(), Error>;
 
-    /// How long to wait before what is pending goes on.
+    /// The delay before pending jobs may run.
     fn due_in(&self) -> Option<Duration> {
         None
     }
@@ -91,7 +91,7 @@ impl<F: FileSystem> Work for Removal<F> {
     }
 }
 
-/// Lets another task begin where this one panics, as it does where the system has no thread for it.
+/// Clears the running flag if the task panics, so that another can start.
 struct Running(Arc<AtomicBool>);
 
 impl Drop for Running {
@@ -102,15 +102,13 @@ impl Drop for Running {
     }
 }
 
-/// Has a partition's work done by a task that is there only while there is something to do: ten
-/// thousand idle partitions cost nothing.
+/// Spawns a task only while work is pending, so that idle partitions cost nothing.
 struct MaintenanceTask<W> {
     id: PartitionId,
     work: W,
     clock: Arc<dyn Clock>,
     /// Where the task runs: appends have threads of their own.
     runtime: Handle,
-    /// Whether a task is at it.
     is_running: Arc<AtomicBool>,
 }
 
@@ -126,13 +124,13 @@ impl<W: Work> MaintenanceTask<W> {
     }
 
     /// Starts on what is pending, unless that is being done already.
-    fn begin_if_due(&self) {
+    fn schedule(&self) {
         if !self.work.is_pending() || self.is_running.swap(true, Ordering::AcqRel) {
             return;
         }
         let (id, work) = (self.id.clone(), self.work.clone());
         let (clock, is_running) = (Arc::clone(&self.clock), Arc::clone(&self.is_running));
-        let upkeep = async move {
+        let task = async move {
             let _until_it_panics = Running(Arc::clone(&is_running));
             // Answers to what was appended just now go first.
             tokio::task::yield_now().await;
@@ -140,7 +138,7 @@ impl<W: Work> MaintenanceTask<W> {
                 let pause = match work.run().await {
                     Ok(()) => work.due_in().unwrap_or_default(),
                     Err(error) => {
-                        tracing::warn!(%id, %error, "{} failed, to be tried again", W::NAME);
+                        tracing::warn!(%id, %error, "{} failed; retrying", W::NAME);
                         RETRY_AFTER
                     }
                 };
@@ -155,7 +153,7 @@ impl<W: Work> MaintenanceTask<W> {
             }
         };
         // It ends by itself.
-        drop(self.runtime.spawn(upkeep));
+        drop(self.runtime.spawn(task));
     }
 }
 
@@ -198,10 +196,10 @@ mod tests {
                 partition: 0,
             };
             let (work, clock) = (Panics::default(), VirtualClock::new());
-            let upkeep =
+            let task =
                 MaintenanceTask::new(id, work.clone(), Arc::new(clock.clone()), Handle::current());
             for runs in 1..3 {
-                upkeep.begin_if_due();
+                task.schedule();
                 pass(&clock, Duration::from_secs(1)).await;
                 assert_eq!(work.runs.load(Ordering::Relaxed), runs);
             }

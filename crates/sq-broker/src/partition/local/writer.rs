@@ -1,4 +1,4 @@
-//! What a partition's log writes through, and who is at work beside it.
+//! A partition's rolling writer and its roll driver task.
 
 use std::sync::Arc;
 
@@ -38,12 +38,12 @@ impl<F: FileSystem> PartitionHead<F> {
         Self { writer, driver }
     }
 
-    /// What others see of its rolls.
+    /// A handle for observing and requesting rolls.
     pub(crate) fn rolls(&self) -> RollHandle<F> {
         self.writer.handle()
     }
 
-    /// Lets go of what is not to be kept any longer.
+    /// Removes expired segments from the log.
     pub(crate) async fn apply_retention(
         &mut self,
         retention: &Retention,
@@ -52,7 +52,7 @@ impl<F: FileSystem> PartitionHead<F> {
         self.writer.apply_retention(retention, may_end).await
     }
 
-    /// Lets go of a log that will be deleted: nothing is under way in its directory any more.
+    /// Stops all I/O on a log that will be deleted.
     pub(crate) async fn abandon(self) {
         let Self { mut writer, driver } = self;
         writer.handle().delete();

@@ -1,7 +1,6 @@
-//! In which epoch of its leader each record of a log was written (KIP-101, KIP-320).
+//! The leader epoch cache of a log (KIP-101, KIP-320).
 //!
-//! Within an epoch no log loses what was read of it. Between two it may: so a client that read in one goes back
-//! to where that ended, if it is further.
+//! A log can lose its tail only between epochs. Clients detect that by asking where their epoch ended.
 
 use std::ops::Range;
 
@@ -19,11 +18,11 @@ pub struct EpochStart {
 pub struct EpochEnd {
     /// Its number.
     pub epoch: i32,
-    /// The offset behind its last record.
+    /// The offset after its last record.
     pub offset: u64,
 }
 
-/// How many epochs a client may have heard of in which nothing was written.
+/// Margin for epochs that clients may have seen but that have no records.
 const UNWRITTEN: i32 = 1_000;
 
 /// The epochs of a log, the oldest first. Numbers and offsets rise.
@@ -31,7 +30,7 @@ const UNWRITTEN: i32 = 1_000;
 pub struct LeaderEpochs(Vec<EpochStart>);
 
 impl LeaderEpochs {
-    /// Those of a log that a version without epochs wrote: it stamped everything with 0.
+    /// The cache of a log written before sq had epochs: every record is in epoch 0.
     pub fn before_any() -> Self {
         let first = EpochStart {
             epoch: 0,
@@ -40,7 +39,7 @@ impl LeaderEpochs {
         Self(vec![first])
     }
 
-    /// These, if they are in order.
+    /// Builds a cache, or returns `None` unless epochs and offsets strictly increase.
     pub fn from_starts(starts: Vec<EpochStart>) -> Option<Self> {
         let rises = |a: &EpochStart, b: &EpochStart| a.epoch < b.epoch && a.offset < b.offset;
         starts.is_sorted_by(rises).then_some(Self(starts))
@@ -51,16 +50,15 @@ impl LeaderEpochs {
         self.0.iter()
     }
 
-    /// From this offset on, where the log ends, it is written in this epoch.
+    /// Starts `epoch` at `offset`, the log end offset.
     pub fn begin(&mut self, epoch: i32, offset: u64) {
         let is_over = |last: &mut EpochStart| last.epoch >= epoch || last.offset >= offset;
         while self.0.pop_if(is_over).is_some() {}
         self.0.push(EpochStart { epoch, offset });
     }
 
-    /// The epoch to write in from now on: `given`, if that is greater than all that the log has records of. It is
-    /// not where the file that says the broker's last epoch was lost, or the log comes from another broker. Clients
-    /// take no leader of an earlier epoch than they know.
+    /// Returns `given`, or a larger epoch if the log already has records at or above it, as after the
+    /// loss of the epoch file. Clients reject a leader epoch that goes backwards.
     pub fn above_all(&self, given: i32) -> i32 {
         match self.0.last() {
             Some(last) if last.epoch >= given.max(1) => last.epoch.saturating_add(UNWRITTEN),
@@ -68,15 +66,14 @@ impl LeaderEpochs {
         }
     }
 
-    /// Takes in a record of the log, in the order of the offsets. A version without epochs may have written it
-    /// since, and what it stamped with 0 belongs to the epoch before.
+    /// Replays a record in offset order. A lower epoch, as older versions wrote, is ignored.
     pub fn see(&mut self, epoch: i32, offset: u64) {
         if self.0.last().is_none_or(|last| last.epoch < epoch) {
             self.begin(epoch, offset);
         }
     }
 
-    /// Forgets those that ended before the log begins.
+    /// Removes epochs that ended before the log start offset.
     pub fn forget_below(&mut self, log_start: u64) {
         let gone = self.gone(log_start);
         self.0.drain(..gone);
@@ -98,9 +95,8 @@ impl LeaderEpochs {
         self.0.get(last).map(|start| start.epoch)
     }
 
-    /// Where the epoch ends, or else the last one before it that the log has records of. The log holds the
-    /// offsets `log`. Of an epoch before all that it knows the answer is where those begin, and `None` of one
-    /// that is yet to come; all as by Kafka's `LeaderEpochFileCache.endOffsetFor`.
+    /// The end of the largest known epoch up to `epoch`, in a log holding the offsets `log`. Like
+    /// Kafka, returns the first known offset for an older epoch and `None` for a future one.
     pub fn end_of(&self, epoch: i32, log: &Range<u64>) -> Option<EpochEnd> {
         if epoch < 0 {
             return None;

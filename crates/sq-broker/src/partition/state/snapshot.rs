@@ -1,4 +1,4 @@
-//! What the log says about its producers and its leaders' epochs, gathered while it is opened and kept from then on.
+//! Recovers producer state and leader epochs from snapshots and log replay.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -10,7 +10,7 @@ use crate::batch::{BatchHeader, HEADER_LEN};
 use crate::partition::state::leader_epochs::LeaderEpochs;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp, ProducerTable};
 
-/// The producers of a log, and its epochs, as all batches below an offset show them.
+/// Producer state and leader epochs as of `end_offset`.
 #[derive(Clone, Debug)]
 pub(crate) struct Producers {
     pub(crate) table: ProducerTable,
@@ -18,7 +18,7 @@ pub(crate) struct Producers {
     pub(crate) end_offset: u64,
 }
 
-/// The same, for whoever appends and for the segments' sidecars.
+/// Shared by the append path and the snapshot source.
 pub(crate) type SharedProducers = Arc<Mutex<Producers>>;
 
 /// Nobody ever waits for them for long: a sidecar is made of them between two turns' decisions.
@@ -35,7 +35,7 @@ impl Producers {
         }
     }
 
-    fn take_in(&mut self, frame: &StoredFrame) {
+    fn replay(&mut self, frame: &StoredFrame) {
         if frame.base_offset < self.end_offset {
             return;
         }
@@ -52,14 +52,14 @@ impl Producers {
         }
     }
 
-    /// What a sidecar keeps of them, if they are those of the log below this offset.
+    /// Encodes a snapshot if the state is exactly at `end_offset`.
     fn sidecar(&self, end_offset: u64) -> Option<Bytes> {
         let is_there = self.end_offset == end_offset;
         is_there.then(|| self.table.encode_snapshot(&self.epochs, end_offset))
     }
 }
 
-/// What gives a log its sidecars.
+/// The snapshot source for a log writer.
 pub(crate) fn sidecars(
     producers: &SharedProducers,
 ) -> impl FnMut(u64) -> Option<Bytes> + Send + Sync + 'static {
@@ -67,15 +67,15 @@ pub(crate) fn sidecars(
     move |end_offset| lock(&producers).sidecar(end_offset)
 }
 
-/// Gathers producers while a log is opened.
+/// Rebuilds the state during log recovery.
 #[derive(Debug)]
 pub(crate) struct ProducerStateLoader {
     limits: ProducerLimits,
-    /// What an earlier version left, where the log has no sidecar.
+    /// A legacy snapshot, used if the log has none.
     earlier: Option<(ProducerTable, u64)>,
-    /// From a sidecar, or else from nothing.
+    /// State replayed from the log's snapshot, or from its start.
     found: Producers,
-    /// From what an earlier version left.
+    /// State replayed from the legacy snapshot.
     continued: Option<Producers>,
     /// Whether the log has a sidecar that was of use.
     pub(crate) has_sidecar: bool,
@@ -134,9 +134,9 @@ impl RecoveryVisitor for ProducerStateLoader {
     }
 
     fn frame(&mut self, frame: &StoredFrame) {
-        self.found.take_in(frame);
+        self.found.replay(frame);
         if let Some(continued) = &mut self.continued {
-            continued.take_in(frame);
+            continued.replay(frame);
         }
     }
 

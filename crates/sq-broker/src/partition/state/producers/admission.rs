@@ -1,23 +1,23 @@
-//! Deciding about batches that will be written together.
+//! Sequence checks against committed and in-flight batches.
 
 use std::collections::HashMap;
 
 use super::table::{BatchEntry, Producer};
 use super::{ProducerStamp, ProducerTable};
 
-/// What is to be done with a batch.
+/// The result of a sequence check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Store it, at the offset that was named.
+    /// The batch is new.
     Append,
-    /// It is in the log already.
+    /// A duplicate of a committed batch.
     Duplicate {
-        /// Where.
+        /// The offset of the original.
         base_offset: u64,
     },
-    /// It is a copy of a batch of this very group. What becomes of that becomes of this.
+    /// A duplicate of an in-flight batch, whose outcome it shares.
     DuplicateInGroup {
-        /// Where that batch will be if it can be stored.
+        /// The offset assigned to the original.
         base_offset: u64,
     },
     /// It is neither the next batch nor a remembered one: `OUT_OF_ORDER_SEQUENCE_NUMBER`.
@@ -32,8 +32,7 @@ pub enum Verdict {
     },
 }
 
-/// One group's decisions, on top of what the log holds. They leave no trace there; what was stored in
-/// the end is told to the table by [`ProducerTable::record`].
+/// Producer state of uncommitted batches. Report commits with [`ProducerTable::record`].
 #[derive(Debug, Default)]
 pub struct Admission {
     now_ms: u64,
@@ -49,7 +48,7 @@ struct Staged {
 }
 
 impl Admission {
-    /// Begins a group; the one before is over.
+    /// Starts a group commit and discards the state of the previous one.
     pub fn begin(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
         self.staged.clear();
@@ -66,8 +65,7 @@ impl Admission {
         });
     }
 
-    /// Decides about the next batch, which will get `next_offset` if it is to be stored. `table` is what
-    /// the log holds.
+    /// Checks a batch against `table` and the batches in flight. A new one takes `next_offset`.
     pub fn admit(
         &mut self,
         table: &ProducerTable,

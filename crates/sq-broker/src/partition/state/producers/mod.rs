@@ -1,9 +1,7 @@
-//! What a partition remembers of its idempotent producers, so that a retry is not stored twice
-//! (KIP-98, KIP-360).
+//! Deduplication for idempotent producers (KIP-98, KIP-360).
 //!
-//! [`ProducerTable`] is what the log says: the last batches of every producer that is remembered.
-//! [`Admission`] decides about a group of batches that will be written together, before any of them
-//! is durable. Neither has a clock or does I/O.
+//! [`ProducerTable`] holds each producer's last committed batches. [`Admission`] overlays the
+//! batches in flight. Neither has a clock or does I/O.
 
 mod admission;
 mod sequence;
@@ -16,7 +14,7 @@ pub use table::{BatchEntry, ProducerLimits, ProducerTable};
 
 use crate::batch::BatchHeader;
 
-/// What a batch says about who sent it. Only batches of idempotent producers have it.
+/// The producer fields of an idempotent batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProducerStamp {
     /// The producer's id, not negative.
@@ -30,7 +28,7 @@ pub struct ProducerStamp {
 }
 
 impl ProducerStamp {
-    /// What a batch's header says, if an idempotent producer sent it.
+    /// Reads the fields, or returns `None` if the batch has no producer id.
     pub fn of(header: &BatchHeader) -> Option<Self> {
         header.is_idempotent().then_some(Self {
             producer_id: header.producer_id,

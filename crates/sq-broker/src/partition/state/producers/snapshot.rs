@@ -1,5 +1,4 @@
-//! The bytes of a snapshot of producers and leader epochs, version 2: the content of a segment's sidecar. Integers
-//! are big-endian.
+//! The snapshot format for producers and leader epochs, version 2. Integers are big-endian.
 //!
 //! ```text
 //!   0  magic "SQPR"        4
@@ -19,11 +18,11 @@
 //!      then for each, the oldest first:
 //!        epoch             4
 //!        first offset      8
-//!   …  CRC-32              4   of all before, and nothing behind it
+//!   …  CRC-32              4   of all preceding bytes
 //! ```
 //!
-//! Version 1, also that of the `{offset:020}.producers` of earlier versions, has no leader epochs: all that it
-//! speaks of is of epoch 0. What a later version wrote is not read; the segments say the same.
+//! Version 1, also used by legacy `{offset:020}.producers` files, has no leader epochs and implies
+//! epoch 0. Snapshots of a newer version are ignored, and the segments are replayed.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -40,20 +39,20 @@ const EPOCHS_LEN: usize = 4;
 const EPOCH_LEN: usize = 12;
 const CRC_LEN: usize = 4;
 
-/// Why a snapshot cannot be read. An older one, or the log itself, then has to do.
+/// Why a snapshot is unusable. Recovery then uses an older one or replays the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotDamage {
-    /// It does not begin as a snapshot does, or is too short for one.
-    #[error("it does not begin as a producer snapshot does")]
+    /// The header is missing or invalid.
+    #[error("invalid producer snapshot header")]
     Header,
     /// A later version wrote it.
-    #[error("format version {0} is not known here (this is version {VERSION})")]
+    #[error("unsupported snapshot version {0}; the newest supported is {VERSION}")]
     Version(u16),
     /// The checksum does not match.
     #[error("the checksum does not match")]
     Checksum,
     /// The checksum matches, but the content makes no sense.
-    #[error("its entries do not fill it")]
+    #[error("malformed snapshot entries")]
     Content,
 }
 

@@ -1,4 +1,4 @@
-//! The producers of one partition, as its log shows them.
+//! Committed producer state of one partition.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -9,9 +9,8 @@ use super::{ProducerStamp, sequence};
 /// flight (KIP-98).
 pub(super) const BATCHES_PER_PRODUCER: usize = 5;
 
-/// How long a batch that could not be stored is waited for. Java's `delivery.timeout.ms`: who has not sent it again by
-/// then never will, and may have gone on behind it.
-const PATIENCE: Duration = Duration::from_mins(2);
+/// How long the retry of a failed batch is awaited: Java's default `delivery.timeout.ms`.
+const RETRY_WINDOW: Duration = Duration::from_mins(2);
 
 /// One batch that is in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,17 +23,17 @@ pub struct BatchEntry {
     pub base_offset: u64,
 }
 
-/// How much is remembered.
+/// Limits of a producer table.
 #[derive(Clone, Copy, Debug)]
 pub struct ProducerLimits {
-    /// A producer that wrote nothing for this long is forgotten.
+    /// Idle time after which a producer expires.
     pub expiry: Duration,
-    /// At most so many producers; beyond it, the one that wrote least recently is forgotten.
+    /// Beyond this many producers the least recently active one is evicted.
     pub max_producers: usize,
 }
 
 impl Default for ProducerLimits {
-    /// A day, as Kafka's `producer.id.expiration.ms`, and ten thousand producers (two megabytes).
+    /// One day and 10,000 producers. A broker derives both from its settings instead.
     fn default() -> Self {
         Self {
             expiry: Duration::from_hours(24),
@@ -62,14 +61,14 @@ pub(super) struct Producer {
 pub struct ProducerTable {
     limits: ProducerLimits,
     producers: HashMap<i64, Producer>,
-    /// Who wrote when, the longest ago first.
+    /// Producer ids, least recently active first.
     order: BTreeMap<u64, i64>,
     next_tick: u64,
     evicted: u64,
 }
 
 impl ProducerTable {
-    /// A table that knows nobody.
+    /// Creates an empty table.
     pub fn new(limits: ProducerLimits) -> Self {
         Self {
             limits,
@@ -80,17 +79,17 @@ impl ProducerTable {
         }
     }
 
-    /// How many producers are remembered.
+    /// The number of producers.
     pub fn len(&self) -> usize {
         self.producers.len()
     }
 
-    /// Whether nobody is remembered.
+    /// Whether the table is empty.
     pub fn is_empty(&self) -> bool {
         self.producers.is_empty()
     }
 
-    /// Takes in a batch that is in the log at `base_offset`. Batches come in the log's order.
+    /// Records a committed batch. Call in offset order.
     pub fn record(&mut self, batch: &ProducerStamp, base_offset: u64, append_ms: u64) {
         let entry = BatchEntry {
             first_sequence: batch.first_sequence,
@@ -105,9 +104,8 @@ impl ProducerTable {
         self.put(batch.producer_id, producer);
     }
 
-    /// Notes that a batch could not be stored. A producer that is otherwise unknown has to send it
-    /// again before a later one: its pipeline would else leave a gap where the failed batch was. Two
-    /// minutes after it failed last any sequence will do again.
+    /// Records a failed batch. For two minutes an otherwise unknown producer must retry it before
+    /// sending a later one, since its pipeline would leave a gap.
     pub fn record_failure(&mut self, batch: &ProducerStamp, now_ms: u64) {
         let mut producer = match self.get(batch.producer_id, now_ms) {
             Some(known) if known.awaited != Some(batch.first_sequence) => return,
@@ -121,7 +119,7 @@ impl ProducerTable {
         self.put(batch.producer_id, producer);
     }
 
-    /// Takes over the failures of another table, of producers that are unknown here.
+    /// Copies the failures in `other` for producers unknown to this table.
     pub fn take_over_failures(&mut self, other: &Self) {
         for (id, producer) in other.iter() {
             if !self.producers.contains_key(&id) {
@@ -130,7 +128,7 @@ impl ProducerTable {
         }
     }
 
-    /// Forgets who wrote nothing for too long. Costs nothing while there is nobody to forget.
+    /// Removes expired producers, in time proportional to their number.
     pub fn expire(&mut self, now_ms: u64) {
         while let Some((_, id)) = self.order.first_key_value() {
             let id = *id;
@@ -202,7 +200,7 @@ impl ProducerTable {
         // A clock that was set back makes nobody older.
         let idle_ms = now_ms.saturating_sub(producer.last_append_ms);
         let expiry = match producer.awaited {
-            Some(_) => self.limits.expiry.min(PATIENCE),
+            Some(_) => self.limits.expiry.min(RETRY_WINDOW),
             None => self.limits.expiry,
         };
         u128::from(idle_ms) >= expiry.as_millis()
@@ -220,7 +218,7 @@ impl Producer {
         }
     }
 
-    /// Takes in a batch. Another epoch begins anew; a gap is taken as it is, since the log is right.
+    /// Adds a batch without checks. A new epoch clears the history.
     pub(super) fn push(&mut self, epoch: i16, entry: BatchEntry) {
         if epoch != self.epoch {
             self.epoch = epoch;
