@@ -41,7 +41,7 @@ pub(super) async fn run<F: FileSystem>(
                 table.len()
             })
         };
-        let partitions = current.iter().flat_map(|topic| topic.partitions());
+        let partitions = current.all().flat_map(|topic| topic.partitions());
         let (partitions, sizes): (Vec<_>, Vec<_>) = partitions
             .filter_map(|p| Some((p, expire(p).filter(|size| *size > 0)?)))
             .unzip();

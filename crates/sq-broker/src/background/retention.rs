@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use sq_sim::{Clock, FileSystem, Instant};
 
-use crate::cluster::metadata::TopicId;
 use crate::partition::Partition;
-use crate::topics::Topics;
+use crate::topics::{Topic, Topics};
 
 /// How long one step is waited for, so that a hung log does not block the others.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,8 +25,8 @@ pub(super) async fn run<F: FileSystem>(
             return;
         };
         let partitions = current
-            .iter()
-            .flat_map(|t| t.partitions().iter().map(|p| (t.record.id, p)));
+            .all()
+            .flat_map(|t| t.partitions().iter().map(|p| (&**t, p)));
         let mut check = Check {
             topics: &topics,
             clock: &*clock,
@@ -48,12 +47,12 @@ pub(super) async fn run<F: FileSystem>(
 struct Check<'a, F: FileSystem> {
     topics: &'a Weak<Topics<F>>,
     clock: &'a dyn Clock,
-    partitions: Vec<(TopicId, &'a Partition<F>)>,
+    partitions: Vec<(&'a Topic<F>, &'a Partition<F>)>,
     next: AtomicUsize,
 }
 
 impl<F: FileSystem> Check<'_, F> {
-    fn take(&self) -> Option<(TopicId, &Partition<F>)> {
+    fn take(&self) -> Option<(&Topic<F>, &Partition<F>)> {
         let index = self.next.fetch_add(1, Ordering::Relaxed);
         self.partitions.get(index).copied()
     }
@@ -82,11 +81,11 @@ impl<F: FileSystem> Check<'_, F> {
     }
 
     /// Looks the settings up again, since they may have changed during the check.
-    async fn retain(&self, id: TopicId, partition: &Partition<F>, may_roll: bool) {
+    async fn retain(&self, topic: &Topic<F>, partition: &Partition<F>, may_roll: bool) {
         let current = self.topics.upgrade().map(|topics| topics.current());
-        if let Some(topic) = current.as_ref().and_then(|current| current.by_id(id)) {
-            partition.retain(topic.config.retention(), may_roll).await;
-        }
+        let latest = current.as_ref().and_then(|c| c.by_id(topic.record.id));
+        let retention = latest.map_or(topic, |t| &**t).config.retention();
+        partition.retain(retention, may_roll).await;
     }
 
     /// Returns whether `work` finished in time.

@@ -39,7 +39,7 @@ pub(super) async fn run<F: FileSystem>(
         let Some(current) = topics.upgrade().map(|topics| topics.current()) else {
             return;
         };
-        for topic in current.iter() {
+        for topic in current.all() {
             for partition in topic.partitions() {
                 let Ok(reader) = partition.reader_now() else {
                     continue;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sq_storage::Batch;
-use sq_storage::log::{Append, Summed};
+use sq_storage::log::{Append, ChecksummedBytes};
 
 use super::AppendError;
 use super::state::producers::{Admission, ProducerStamp, ProducerTable, Verdict};
@@ -17,7 +17,7 @@ pub struct NewBatch {
     /// The encoded batch.
     pub bytes: Bytes,
     /// The part that is stored unchanged, checksummed here to keep that work off the writer.
-    rest: Summed,
+    rest: ChecksummedBytes,
     log_append_time: bool,
     /// The number of records.
     pub record_count: u32,
@@ -79,7 +79,7 @@ impl NewBatch {
         };
         Self {
             bytes,
-            rest: Summed::new(rest),
+            rest: ChecksummedBytes::new(rest),
             log_append_time,
             record_count: u32::try_from(header.record_count).unwrap_or(0),
             max_timestamp_ms: header.max_timestamp,

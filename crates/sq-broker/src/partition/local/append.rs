@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use sq_roll::RollHandle;
 use sq_sim::FileSystem;
-use sq_storage::log::{Append, Head as _, Intake, Outcome, Stage};
+use sq_storage::log::{Append, AppendHook, LogWriter as _, Outcome, Stage};
 use sq_storage::{Action, Error, LogReader, WalConfig, WalWriter};
 use tokio::sync::watch;
 
@@ -181,7 +181,7 @@ impl<F: FileSystem> Appender<F> {
     }
 }
 
-impl<F: FileSystem> Intake<F> for Appender<F> {
+impl<F: FileSystem> AppendHook<F> for Appender<F> {
     type Entry = NewBatch;
     type Staged = Staged;
     type Answer = Result<Committed, AppendError>;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sq_sim::{Clock, FileSystem};
-use sq_storage::log::Head as _;
+use sq_storage::log::LogWriter as _;
 use sq_storage::{Error, SyncPolicy, WalWriter};
 
 use super::LocalPartition;

@@ -177,7 +177,7 @@ impl<F: FileSystem> LocalPartition<F> {
         let open = Arc::new(OpenLog {
             reader: appender.reader.clone(),
             rolls: head.rolls(),
-            log: Log::with_intake(head, appender, config),
+            log: Log::with_hook(head, appender, config),
             producers,
         });
         let mut closing = None;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use sq_sim::FileSystem;
 use sq_storage::Retention;
-use sq_storage::log::Head as _;
+use sq_storage::log::LogWriter as _;
 
 use super::LocalPartition;
 use super::append::Appender;

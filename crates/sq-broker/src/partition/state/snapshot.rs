@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use sq_storage::frame::FrameKind;
-use sq_storage::{RecoveryVisitor, Sidecar, StoredFrame};
+use sq_storage::{RecoveryVisitor, StateSnapshot, StoredFrame};
 
 use crate::batch::{BatchHeader, HEADER_LEN};
 use crate::partition::state::leader_epochs::LeaderEpochs;
@@ -105,11 +105,11 @@ impl ProducerStateLoader {
 }
 
 impl RecoveryVisitor for ProducerStateLoader {
-    fn begin(&mut self, sidecar: Option<&Sidecar>) -> Option<u64> {
+    fn begin(&mut self, sidecar: Option<&StateSnapshot>) -> Option<u64> {
         self.found = Producers::none(self.limits);
         self.continued = None;
         self.has_sidecar = false;
-        let Some(Sidecar {
+        let Some(StateSnapshot {
             end_offset,
             content,
         }) = sidecar
