@@ -118,7 +118,10 @@ mod ids;
 mod log;
 mod operation;
 pub mod placement;
+mod quorum;
 mod raft;
+#[cfg(any(test, feature = "simulation"))]
+pub mod simulation;
 mod state;
 
 #[cfg(fuzzing)]
@@ -136,6 +139,7 @@ pub use log::{
     SubmitError,
 };
 pub use operation::{MAX_BATCH_DEPTH, Operation, Outcome, ProposalId, Rejection};
+pub use quorum::{QuorumChange, QuorumStatus};
 pub use raft::{JournalError, OpenError, StoreConfig, Transport, VoteFileError};
 pub use state::{
     ActiveSegment, Broker, Deleted, Link, LinkState, Load, MAX_PARTITIONS_PER_TOPIC, Member,

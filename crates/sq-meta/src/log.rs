@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sq_sim::FileSystem;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, oneshot, watch};
 
 use crate::command::{Applied, Command, Refusal};
 use crate::ids::BrokerId;
-use crate::operation::{MAX_BATCH_DEPTH, Operation, Outcome, Rejection};
+use crate::operation::{MAX_BATCH_DEPTH, Operation, Outcome, Proposal, ProposalId, Rejection};
+use crate::quorum::{QuorumChange, QuorumStatus};
 use crate::raft::{
-    self, LogStore, Machine, Node, NodeConfig, NodeError, OpenError, Peers, ReceiveError,
-    StoreConfig, Transport, WriteError,
+    self, LogStore, Machine, Node, NodeConfig, NodeError, OpenError, Peers, ReceiveError, Signals,
+    StoreConfig, Transport, WriteError, broker_id,
 };
 use crate::state::MetaState;
 
@@ -142,6 +143,7 @@ struct Inner<F: FileSystem> {
     fs: Arc<F>,
     config: MetaLogConfig,
     machine: Machine,
+    signals: Arc<Signals>,
     node: Mutex<Slot<F>>,
 }
 
@@ -228,12 +230,25 @@ impl<F: FileSystem> MetaLog<F> {
                 return Err(OpenError::LogLost(config.store.dir).into());
             }
             machine.apply_all(store.journal());
+            // Durable entries are known to be committed only if there is no other node.
+            if machine.node_count() > 1 {
+                let dir = config.store.dir.display();
+                return Err(StartError::Failed(format!(
+                    "{dir} belongs to a cluster and cannot be opened standalone"
+                )));
+            }
         }
+        let heartbeat = config
+            .peers
+            .as_ref()
+            .map_or(Duration::ZERO, |peers| peers.heartbeat);
+        let signals = Arc::new(Signals::new(config.broker.0.into(), heartbeat));
         Ok(Self {
             inner: Arc::new(Inner {
                 fs,
                 config,
                 machine,
+                signals,
                 node: Mutex::new(Slot::Read(store)),
             }),
         })
@@ -258,11 +273,7 @@ impl<F: FileSystem> MetaLog<F> {
     /// # Errors
     /// [`ProposeError`] says whether the operation may still be applied.
     pub async fn propose(&self, operation: Operation) -> Result<Outcome, ProposeError> {
-        if !operation.fits_depth(MAX_BATCH_DEPTH)
-            || crate::codec::operation::encode(&operation).len() > MAX_OPERATION_BYTES
-        {
-            return Err(Rejection::TooLarge.into());
-        }
+        check_size(&operation)?;
         Ok(self.commit(operation).await??)
     }
 
@@ -275,15 +286,78 @@ impl<F: FileSystem> MetaLog<F> {
             self.inner.config.store.clock.sleep(delay).await;
         }
         let node = self.inner.running().await?;
-        match node.write(operation.into()).await {
-            Ok(response) => {
-                response.ok_or_else(|| SubmitError::Unknown("the entry was skipped".to_owned()))
-            }
-            Err(WriteError::NotLeader { leader }) => Err(SubmitError::NotLeader {
-                leader: leader.and_then(broker_id),
-            }),
-            Err(WriteError::Stopped(reason)) => Err(SubmitError::Unknown(reason)),
-        }
+        let response = node.write(operation.into()).await.map_err(write_error)?;
+        response.ok_or_else(|| SubmitError::Unknown("the entry was skipped".to_owned()))
+    }
+
+    /// Commits a proposal forwarded to this leader, without `commit_delay`. The proposer gets the
+    /// result from [`outcome_of`](Self::outcome_of) on its own log.
+    ///
+    /// # Errors
+    /// [`ProposeError`]. Sending the proposal again with the same id is always safe.
+    pub async fn append(&self, id: ProposalId, operation: Operation) -> Result<(), ProposeError> {
+        check_size(&operation)?;
+        let node = self.inner.running().await?;
+        node.write(Proposal {
+            id: Some(id),
+            operation,
+        })
+        .await
+        .map_err(write_error)?;
+        Ok(())
+    }
+
+    /// Subscribes to the result of a proposal, before it is forwarded. No result arrives if the entry
+    /// reaches this node inside a snapshot; [`MetaState::has_applied`] detects that.
+    pub fn outcome_of(&self, id: ProposalId) -> oneshot::Receiver<Result<Outcome, Rejection>> {
+        self.inner.machine.outcome_of(id)
+    }
+
+    /// Commits a change to the Raft group.
+    ///
+    /// # Errors
+    /// This node is not the leader, or the change did not complete.
+    pub async fn reconfigure(&self, change: QuorumChange) -> Result<(), SubmitError> {
+        let node = self.inner.running().await?;
+        node.reconfigure(change).await.map_err(write_error)
+    }
+
+    /// Describes the Raft group. Reopens the log first if its storage failed.
+    ///
+    /// # Errors
+    /// The log is not running.
+    pub async fn quorum(&self) -> Result<QuorumStatus, SubmitError> {
+        Ok(self.inner.running().await?.quorum())
+    }
+
+    /// Subscribes to the known leader. A leader that has lost its quorum reports `None`.
+    pub fn watch_leader(&self) -> watch::Receiver<Option<BrokerId>> {
+        self.inner.signals.leader.subscribe()
+    }
+
+    /// Reports that the leader's process is gone, so that an election starts without a timeout.
+    pub fn report_down(&self, leader: BrokerId) {
+        self.inner.signals.report_down(leader.0.into());
+    }
+
+    /// While set, this node hands leadership to another voter and campaigns only as a last resort.
+    pub fn set_resigning(&self, resigning: bool) {
+        self.inner.signals.set_resigning(resigning);
+    }
+
+    /// Reads a log that is not open and applies every entry, committed or not. `None` if it is empty.
+    ///
+    /// # Errors
+    /// [`StartError::Open`].
+    pub async fn inspect(
+        fs: Arc<F>,
+        store: &StoreConfig,
+    ) -> Result<Option<Arc<MetaState>>, StartError> {
+        let machine = Machine::default();
+        let store = raft::read(fs, store, &machine).await?;
+        machine.apply_all(store.journal());
+        store.journal().let_go().await;
+        Ok((!store.is_empty()).then(|| Arc::clone(&machine.watch().borrow())))
     }
 
     /// Answers what the log of another broker asks through its [`Transport`].
@@ -380,6 +454,7 @@ impl<F: FileSystem> Inner<F> {
         let config = &self.config;
         NodeConfig {
             id: config.broker.0.into(),
+            signals: Arc::clone(&self.signals),
             snapshot_every: config.snapshot_every,
             peers: config.peers.as_ref().map(|peers| Peers {
                 voters: peers.voters.iter().map(|b| b.0.into()).collect(),
@@ -390,6 +465,17 @@ impl<F: FileSystem> Inner<F> {
     }
 }
 
-fn broker_id(node: u64) -> Option<BrokerId> {
-    u32::try_from(node).ok().map(BrokerId)
+fn check_size(operation: &Operation) -> Result<(), Rejection> {
+    let fits = operation.fits_depth(MAX_BATCH_DEPTH)
+        && crate::codec::operation::encode(operation).len() <= MAX_OPERATION_BYTES;
+    fits.then_some(()).ok_or(Rejection::TooLarge)
+}
+
+fn write_error(error: WriteError) -> SubmitError {
+    match error {
+        WriteError::NotLeader { leader } => SubmitError::NotLeader {
+            leader: leader.and_then(broker_id),
+        },
+        WriteError::Unknown(reason) => SubmitError::Unknown(reason),
+    }
 }

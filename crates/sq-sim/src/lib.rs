@@ -111,6 +111,8 @@ mod durable_dir;
 mod error;
 mod fs;
 mod memory;
+#[cfg(feature = "net")]
+mod net;
 mod os;
 mod step;
 mod test_depth;
@@ -126,6 +128,8 @@ pub use memory::{
     ContentFate, Crashed, Effect, EntryFate, Errno, Fault, FileFate, InMemoryFileSystem, Keep,
     LengthFate, Op, OpKind, Outcome, PathPattern, PowerLoss, SectorFate, Stop, SyncFailure,
 };
+#[cfg(feature = "net")]
+pub use net::{Listener, Network, Stream, TcpNetwork};
 pub use os::{DescriptorCache, OsFileSystem};
 pub use step::poll_n_then_drop;
 pub use test_depth::{test_sample, test_scale};

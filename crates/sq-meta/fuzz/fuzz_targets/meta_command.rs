@@ -1,9 +1,9 @@
-//! Commands from anything: what is read encodes to what was read, and applying it to any state leaves
-//! a valid one. The input is a list of commands, each behind its length in two bytes.
+//! Decoded operations re-encode to the same bytes and keep the state valid.
+//! The input is a list of operations, each with a 2-byte length prefix.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use sq_meta::codec::command;
+use sq_meta::codec::operation;
 use sq_meta::{Broker, BrokerId, Command, MetaState};
 
 fuzz_target!(|input: &[u8]| {
@@ -23,12 +23,12 @@ fuzz_target!(|input: &[u8]| {
         let len = usize::from(u16::from_be_bytes(*len)).min(behind.len());
         let (bytes, behind) = behind.split_at(len);
         rest = behind;
-        let Ok(read) = command::decode(bytes) else {
+        let Ok(read) = operation::decode(bytes) else {
             continue;
         };
-        assert_eq!(command::encode(&read), bytes);
+        assert_eq!(operation::encode(&read), bytes);
         let before = state.clone();
-        if state.apply(&read).is_err() {
+        if state.execute(&read).is_err() {
             assert_eq!(state, before);
         }
         state.validate().unwrap();

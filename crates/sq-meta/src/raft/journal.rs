@@ -193,6 +193,8 @@ impl<F: FileSystem> Journal<F> {
                 purged: purged.index,
             });
         }
+        let checked = self.view().check_append(&entries);
+        checked.map_err(|damage| self.damaged(damage))?;
         self.write(entries.into_iter().map(Body::Entry).collect())
             .await
     }

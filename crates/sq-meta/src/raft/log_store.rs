@@ -11,6 +11,9 @@ use tokio::sync::Mutex;
 
 use super::{Entry, Journal, LogId, StorageError, Types, Vote, VoteFile, VoteFileError, fatal};
 
+/// An append request takes no more entries once it has this size: heartbeats wait behind it.
+const REQUEST_BYTES: usize = 32 << 10;
+
 /// The log of a node. Cheap to clone: clones share it.
 #[derive(Debug)]
 pub(crate) struct LogStore<F: FileSystem> {
@@ -38,8 +41,11 @@ impl<F: FileSystem> LogStore<F> {
     /// Whether the node has voted, and there is no log of anything.
     pub(crate) async fn has_only_a_vote(&self) -> bool {
         let voted = self.vote.lock().await.vote().is_some();
-        let nothing = self.journal.last_log_id().is_none() && self.journal.snapshot().is_none();
-        voted && nothing
+        voted && self.is_empty()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.journal.last_log_id().is_none() && self.journal.snapshot().is_none()
     }
 
     /// Makes the node's directory, and the vote that was read, durable. Entries and votes can be taken
@@ -66,6 +72,24 @@ impl<F: FileSystem> LogStore<F> {
 }
 
 impl<F: FileSystem> RaftLogReader<Types> for LogStore<F> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, StorageError> {
+        let mut encoded = ::bytes::BytesMut::new();
+        let entries = self
+            .journal
+            .entries(start, Some(end))
+            .into_iter()
+            .take_while(|entry| {
+                let has_room = encoded.len() < REQUEST_BYTES;
+                super::bytes::put_entry(&mut encoded, entry);
+                has_room
+            });
+        Ok(entries.collect())
+    }
+
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: R,

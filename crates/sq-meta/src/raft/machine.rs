@@ -1,19 +1,21 @@
 //! openraft's state machine: the metadata in memory, and its snapshots in the journal.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use ::bytes::Bytes;
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, RaftSnapshotBuilder, Snapshot, StorageIOError};
+use parking_lot::{Mutex, MutexGuard};
 use sq_sim::FileSystem;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::{
     Entry, Journal, JournalError, LogId, Response, SnapshotMeta, StorageError, StoredMembership,
     Types, fatal,
 };
 use crate::codec::{Damage, snapshot};
-use crate::operation::Proposal;
+use crate::operation::{Outcome, Proposal, ProposalId, Rejection};
 use crate::state::MetaState;
 
 /// What was applied. Cheap to clone: clones share it.
@@ -25,25 +27,17 @@ pub(crate) struct Machine {
     inner: Arc<Inner>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Inner {
     state: watch::Sender<Arc<MetaState>>,
     position: Mutex<Position>,
+    waiters: Mutex<BTreeMap<ProposalId, oneshot::Sender<Result<Outcome, Rejection>>>>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Position {
     applied: Option<LogId>,
     membership: StoredMembership,
-}
-
-impl Default for Inner {
-    fn default() -> Self {
-        Self {
-            state: watch::Sender::new(Arc::default()),
-            position: Mutex::default(),
-        }
-    }
 }
 
 impl Machine {
@@ -59,8 +53,38 @@ impl Machine {
     }
 
     fn position(&self) -> MutexGuard<'_, Position> {
-        let position = self.inner.position.lock();
-        position.unwrap_or_else(PoisonError::into_inner)
+        self.inner.position.lock()
+    }
+
+    /// The number of voters and learners in the applied membership.
+    pub(crate) fn node_count(&self) -> usize {
+        self.position().membership.nodes().count()
+    }
+
+    pub(crate) fn outcome_of(
+        &self,
+        id: ProposalId,
+    ) -> oneshot::Receiver<Result<Outcome, Rejection>> {
+        let (waiter, outcome) = oneshot::channel();
+        let mut waiters = self.inner.waiters.lock();
+        waiters.retain(|_, waiter| !waiter.is_closed());
+        waiters.insert(id, waiter);
+        outcome
+    }
+
+    fn execute(&self, state: &mut MetaState, proposal: &Proposal) -> Response {
+        let Some(id) = proposal.id else {
+            return Some(state.execute(&proposal.operation));
+        };
+        if !state.has_applied(id) {
+            state.last_proposals.insert(id.broker, id);
+            let result = state.execute(&proposal.operation);
+            // The waiter cannot read the old state: the caller holds the watch's write lock.
+            if let Some(waiter) = self.inner.waiters.lock().remove(&id) {
+                let _ = waiter.send(result);
+            }
+        }
+        None
     }
 
     /// Takes the journal's snapshot, if it is ahead of what was applied.
@@ -101,7 +125,7 @@ impl Machine {
                 position.applied = Some(entry.log_id);
                 outcomes.push(match entry.payload {
                     EntryPayload::Blank => None,
-                    EntryPayload::Normal(proposal) => execute(Arc::make_mut(state), &proposal),
+                    EntryPayload::Normal(proposal) => self.execute(Arc::make_mut(state), &proposal),
                     EntryPayload::Membership(membership) => {
                         position.membership = StoredMembership::new(Some(entry.log_id), membership);
                         None
@@ -120,16 +144,6 @@ impl Machine {
             journal: journal.clone(),
         }
     }
-}
-
-fn execute(state: &mut MetaState, proposal: &Proposal) -> Response {
-    if let Some(id) = proposal.id {
-        if state.has_applied(id) {
-            return None;
-        }
-        state.last_proposals.insert(id.broker, id);
-    }
-    Some(state.execute(&proposal.operation))
 }
 
 /// The state machine with where its snapshots go.

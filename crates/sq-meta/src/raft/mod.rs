@@ -15,13 +15,16 @@
 //! is answered, too, and comes behind that.
 
 mod bytes;
+mod driver;
 mod journal;
+mod leadership;
 mod log_store;
 mod machine;
 mod network;
 mod node;
 mod record;
 mod rpc;
+mod runtime;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -38,6 +41,7 @@ pub use journal::JournalError;
 pub use network::Transport;
 pub use vote_file::VoteFileError;
 
+pub(crate) use leadership::Signals;
 pub(crate) use log_store::LogStore;
 pub(crate) use machine::Machine;
 pub(crate) use node::{Node, NodeConfig, NodeError, Peers, ReceiveError, WriteError};
@@ -45,14 +49,8 @@ pub(crate) use node::{Node, NodeConfig, NodeError, Peers, ReceiveError, WriteErr
 use journal::Journal;
 use vote_file::VoteFile;
 
+use crate::ids::BrokerId;
 use crate::operation::{Outcome, Proposal, Rejection};
-
-#[cfg(not(test))]
-type Runtime = openraft::TokioRuntime;
-
-/// The same; under a seed where a test gives one.
-#[cfg(test)]
-type Runtime = tests::runtime::SeededRuntime;
 
 openraft::declare_raft_types!(
     /// What openraft is told to work with.
@@ -62,10 +60,10 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = openraft::BasicNode,
         SnapshotData = ::bytes::Bytes,
-        AsyncRuntime = Runtime,
+        AsyncRuntime = runtime::Runtime,
 );
 
-/// The result of a log entry; `None` for Raft's own entries and for skipped duplicates.
+/// The result of a log entry; `None` for Raft's own entries and for forwarded proposals.
 pub(crate) type Response = Option<Result<Outcome, Rejection>>;
 
 type LogId = openraft::LogId<u64>;
@@ -155,11 +153,16 @@ pub(crate) async fn read<F: FileSystem>(
     Ok(LogStore::new(journal, vote))
 }
 
+pub(crate) fn broker_id(node: u64) -> Option<BrokerId> {
+    u32::try_from(node).ok().map(BrokerId)
+}
+
 /// An error of ours as one of openraft's, which stops the node.
 fn fatal<E: std::error::Error + Send + Sync + 'static>(
     kind: impl FnOnce(openraft::AnyError) -> StorageIOError<u64>,
     error: &E,
 ) -> StorageError {
+    tracing::error!(%error, "metadata log storage failed; the log will be reopened");
     kind(openraft::AnyError::new(error)).into()
 }
 

@@ -3,18 +3,22 @@
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ::bytes::Bytes;
 use async_trait::async_trait;
-use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::error::{
+    Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError,
+};
 use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{BasicNode, Snapshot};
+use openraft::{AsyncRuntime, BasicNode, Snapshot};
 
 use super::rpc::{Answer, Request};
-use super::{Types, Vote};
+use super::runtime::{Runtime, now};
+use super::{LogId, Signals, Types, Vote, broker_id};
 use crate::ids::BrokerId;
 
 /// What carries requests between the metadata logs of brokers.
@@ -28,14 +32,34 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     async fn call(&self, to: BrokerId, request: Bytes) -> io::Result<Bytes>;
 }
 
-/// The network of a node; without a transport it is alone.
-#[derive(Clone, Debug)]
-pub(super) struct Network(pub(super) Option<Arc<dyn Transport>>);
+/// Heartbeats that a request may take, plus [`TIME_PER_BYTE`] for its size.
+const REQUEST_TIMEOUT: u32 = 4;
+/// A lost append is simply resent, but a vote that times out costs an election.
+const VOTE_TIMEOUT: u32 = 30;
+/// The slowest supported link: 100 kB/s.
+const TIME_PER_BYTE: Duration = Duration::from_micros(10);
 
-/// The way to one other node.
+#[derive(Clone, Debug)]
+pub(super) struct Network {
+    /// `None` for a standalone node.
+    pub(super) transport: Option<Arc<dyn Transport>>,
+    pub(super) heartbeat: Duration,
+    pub(super) signals: Arc<Signals>,
+}
+
+impl Network {
+    pub(super) fn peer(&self, id: u64) -> Peer {
+        Peer {
+            network: self.clone(),
+            id,
+        }
+    }
+}
+
+/// The client for one other node.
 #[derive(Debug)]
 pub(super) struct Peer {
-    transport: Option<Arc<dyn Transport>>,
+    network: Network,
     id: u64,
 }
 
@@ -43,32 +67,63 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, _node: &BasicNode) -> Peer {
-        Peer {
-            transport: self.0.clone(),
-            id: target,
-        }
+        self.peer(target)
     }
 }
 
 impl Peer {
-    async fn call(&self, request: &Request) -> Result<Answer, Unreachable> {
-        self.try_call(request)
-            .await
-            .map_err(|e| Unreachable::new(&e))
+    /// Asks a few times, because voters notice a lost leader at slightly different moments.
+    pub(super) async fn pre_vote(&self, last_log_id: Option<LogId>) -> bool {
+        for _ in 0..4 {
+            match self.try_call(&Request::PreVote(last_log_id)).await {
+                Ok(Answer::PreVote(true)) => return true,
+                Ok(_) => Runtime::sleep(self.network.heartbeat / 4).await,
+                Err(_) => break,
+            }
+        }
+        false
+    }
+
+    async fn call(&self, request: &Request) -> Result<Answer, NetworkError> {
+        let answer = self.try_call(request).await;
+        match &answer {
+            Ok(
+                Answer::Append(AppendEntriesResponse::HigherVote(_))
+                | Answer::Vote(VoteResponse {
+                    vote_granted: false,
+                    ..
+                }),
+            ) => {}
+            Ok(_) => self
+                .network
+                .signals
+                .leadership
+                .lock()
+                .accepted_by(self.id, now()),
+            // openraft's own backoff uses an unbiased `select!`, which a seed cannot reproduce.
+            Err(_) => Runtime::sleep(self.network.heartbeat / 2).await,
+        }
+        answer.map_err(|error| NetworkError::new(&error))
     }
 
     async fn try_call(&self, request: &Request) -> io::Result<Answer> {
-        let nobody = || io::Error::new(io::ErrorKind::NotFound, format!("no broker {}", self.id));
-        let transport = self.transport.as_ref().ok_or_else(nobody)?;
-        let to = BrokerId(u32::try_from(self.id).map_err(|_| nobody())?);
-        let answer = transport.call(to, request.encode()).await?;
+        let route = self.network.transport.as_ref().zip(broker_id(self.id));
+        let (transport, to) = route.ok_or(io::ErrorKind::NotFound)?;
+        let heartbeats = if matches!(request, Request::Vote(_)) {
+            VOTE_TIMEOUT
+        } else {
+            REQUEST_TIMEOUT
+        };
+        let request = request.encode();
+        let limit = self.network.heartbeat * heartbeats
+            + TIME_PER_BYTE * u32::try_from(request.len()).unwrap_or(u32::MAX);
+        let answer = tokio::time::timeout(limit, transport.call(to, request)).await??;
         Answer::decode(&answer).map_err(io::Error::other)
     }
 }
 
-/// An answer to another question.
-fn confused() -> Unreachable {
-    Unreachable::new(&io::Error::other("the answer is to another request"))
+fn mismatched() -> NetworkError {
+    NetworkError::new(&io::Error::other("the response does not match the request"))
 }
 
 type Failed = RPCError<u64, BasicNode, RaftError<u64>>;
@@ -79,9 +134,14 @@ impl RaftNetwork<Types> for Peer {
         request: AppendEntriesRequest<Types>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, Failed> {
-        match self.call(&Request::Append(request)).await? {
+        let request = if self.network.signals.leadership.lock().is_yielding {
+            Request::YieldingAppend(request)
+        } else {
+            Request::Append(request)
+        };
+        match self.call(&request).await? {
             Answer::Append(answer) => Ok(answer),
-            _ => Err(confused().into()),
+            _ => Err(mismatched().into()),
         }
     }
 
@@ -90,9 +150,17 @@ impl RaftNetwork<Types> for Peer {
         request: VoteRequest<u64>,
         _option: RPCOption,
     ) -> Result<VoteResponse<u64>, Failed> {
-        match self.call(&Request::Vote(request)).await? {
-            Answer::Vote(answer) => Ok(answer),
-            _ => Err(confused().into()),
+        let mut retries = 0..3;
+        loop {
+            let Answer::Vote(answer) = self.call(&Request::Vote(request.clone())).await? else {
+                return Err(mismatched().into());
+            };
+            // During a handoff the request can land inside the old leader's 1 ms lease.
+            let is_leased = answer.vote < request.vote && answer.last_log_id <= request.last_log_id;
+            if !is_leased || retries.next().is_none() {
+                return Ok(answer);
+            }
+            Runtime::sleep(Duration::from_millis(2)).await;
         }
     }
 
@@ -109,7 +177,7 @@ impl RaftNetwork<Types> for Peer {
             closed = cancel => Err(closed.into()),
             answer = self.call(&request) => match answer? {
                 Answer::Snapshot(answer) => Ok(answer),
-                _ => Err(confused().into()),
+                _ => Err(mismatched().into()),
             },
         }
     }

@@ -5,16 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::bytes::Bytes;
-use openraft::error::{ClientWriteError, InitializeError, RaftError};
-use openraft::{BasicNode, Config, Raft, ServerState, Snapshot, SnapshotPolicy};
+use openraft::error::{InitializeError, RaftError};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::{
+    AsyncRuntime, BasicNode, ChangeMembers, Config, Raft, ServerState, Snapshot, SnapshotPolicy,
+};
 use sq_sim::FileSystem;
 
+use super::driver::Driver;
 use super::network::{Network, Transport};
 use super::rpc::{Answer, Request};
-use super::{Journal, LogStore, Machine, OpenError, Response, Types};
+use super::runtime::{Runtime, now};
+use super::{Journal, LogStore, Machine, OpenError, Response, Signals, Types, broker_id};
 use crate::codec::{Damage, snapshot};
 use crate::command::Command;
+use crate::ids::BrokerId;
 use crate::operation::Proposal;
+use crate::quorum::{QuorumChange, QuorumStatus};
 
 /// How many entries that a snapshot holds are kept all the same, for a follower that is a little behind.
 const ENTRIES_BEHIND_SNAPSHOT: u64 = 256;
@@ -22,8 +29,11 @@ const ENTRIES_BEHIND_SNAPSHOT: u64 = 256;
 /// How many entries go into one request.
 const ENTRIES_PER_REQUEST: u64 = 64;
 
-/// The heartbeat of who is alone and waits for nobody. openraft's timer runs even where it is to tell nothing.
-const ALONE: Duration = Duration::from_hours(24);
+/// Heartbeats after which a write's outcome is reported as unknown.
+const WRITE_TIMEOUT: u32 = 40;
+
+/// An interval for timers that must not fire. openraft's tick runs even when disabled.
+const NEVER: Duration = Duration::from_hours(24);
 
 #[derive(Clone, Debug)]
 pub(crate) struct NodeConfig {
@@ -32,6 +42,7 @@ pub(crate) struct NodeConfig {
     pub(crate) snapshot_every: u64,
     /// None for the only voter there is.
     pub(crate) peers: Option<Peers>,
+    pub(crate) signals: Arc<Signals>,
 }
 
 /// The others.
@@ -64,9 +75,9 @@ pub(crate) enum WriteError {
     /// Another node leads, or none. The command was not taken.
     #[error("this node does not lead")]
     NotLeader { leader: Option<u64> },
-    /// The node stopped. The command may be in the log or not.
+    /// The entry may or may not commit.
     #[error("{0}")]
-    Stopped(String),
+    Unknown(String),
 }
 
 /// Why another node's request has no answer.
@@ -81,6 +92,16 @@ pub(crate) enum ReceiveError {
 pub(crate) struct Node<F: FileSystem> {
     raft: Raft<Types>,
     journal: Journal<F>,
+    config: NodeConfig,
+    driver: Option<tokio::task::JoinHandle<()>>,
+}
+
+impl<F: FileSystem> Drop for Node<F> {
+    fn drop(&mut self) {
+        if let Some(driver) = &self.driver {
+            driver.abort();
+        }
+    }
 }
 
 impl<F: FileSystem> Node<F> {
@@ -109,17 +130,23 @@ impl<F: FileSystem> Node<F> {
     ) -> Result<Self, NodeError> {
         store.settle().await.map_err(OpenError::from)?;
         let journal = store.journal().clone();
-        let transport = config.peers.as_ref().map(|p| Arc::clone(&p.transport));
+        let network = Network {
+            transport: config.peers.as_ref().map(|p| Arc::clone(&p.transport)),
+            heartbeat: config.peers.as_ref().map_or(NEVER, |p| p.heartbeat),
+            signals: Arc::clone(&config.signals),
+        };
         let raft = Raft::new(
             config.id,
-            Arc::new(raft_config(config)?),
-            Network(transport),
+            Arc::new(raft_config(config)),
+            network.clone(),
             store,
             machine.on(&journal),
         );
-        let node = Self {
+        let mut node = Self {
             raft: raft.await.map_err(NodeError::failed)?,
             journal,
+            config: config.clone(),
+            driver: None,
         };
         let begun = match &config.peers {
             None => node.lead(config.id).await,
@@ -127,6 +154,16 @@ impl<F: FileSystem> Node<F> {
         };
         if begun.is_err() {
             node.stop().await;
+        } else if config.peers.is_some() {
+            let driver = Driver {
+                id: config.id,
+                raft: node.raft.clone(),
+                journal: node.journal.clone(),
+                network,
+            };
+            node.driver = Some(Runtime::spawn(driver.run()));
+        } else {
+            config.signals.publish(Some(config.id));
         }
         begun.map(|()| node)
     }
@@ -134,7 +171,17 @@ impl<F: FileSystem> Node<F> {
     /// Every voter may begin the same log: the first to be elected does.
     async fn join(&self, peers: &Peers) -> Result<(), NodeError> {
         let initialized = self.raft.is_initialized().await;
-        if !initialized.map_err(NodeError::failed)? {
+        if initialized.map_err(NodeError::failed)? {
+            let stored = self
+                .raft
+                .with_raft_state(|state| state.membership_state.effective().nodes().count());
+            // The empty peers would form a group of their own and overwrite this log.
+            if peers.voters.len() > 1 && stored.await.map_err(NodeError::failed)? == 1 {
+                return Err(NodeError::failed(
+                    "an existing single-voter log cannot take initial voters; add them as learners",
+                ));
+            }
+        } else if !peers.voters.is_empty() {
             let voters = peers.voters.iter().map(|id| (*id, BasicNode::default()));
             let begun = self
                 .raft
@@ -178,27 +225,137 @@ impl<F: FileSystem> Node<F> {
     }
 
     pub(crate) async fn write(&self, proposal: Proposal) -> Result<Response, WriteError> {
-        match self.raft.client_write(proposal).await {
-            Ok(response) => Ok(response.data),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                Err(WriteError::NotLeader {
-                    leader: forward.leader_id,
-                })
+        let response = self.as_leader(self.raft.client_write(proposal)).await?;
+        Ok(response.data)
+    }
+
+    pub(crate) async fn reconfigure(&self, change: QuorumChange) -> Result<(), WriteError> {
+        let nodes = |ids: BTreeSet<BrokerId>| ids.into_iter().map(|id| u64::from(id.0));
+        let change = match change {
+            QuorumChange::AddLearners(ids) => {
+                ChangeMembers::AddNodes(nodes(ids).map(|id| (id, BasicNode::default())).collect())
             }
-            Err(other) => Err(WriteError::Stopped(other.to_string())),
+            QuorumChange::RemoveLearners(ids) => ChangeMembers::RemoveNodes(nodes(ids).collect()),
+            QuorumChange::SetVoters(ids) => ChangeMembers::ReplaceAllVoters(nodes(ids).collect()),
+        };
+        self.as_leader(self.raft.change_membership(change, true))
+            .await
+            .map(drop)
+    }
+
+    /// Runs a write if this node leads. Any later failure leaves the outcome unknown: openraft also
+    /// answers "forward to leader" for entries that the next leader goes on to commit.
+    async fn as_leader<T, E: std::fmt::Display>(
+        &self,
+        write: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, WriteError> {
+        let unknown = |error: E| WriteError::Unknown(error.to_string());
+        let Some(peers) = &self.config.peers else {
+            return write.await.map_err(unknown);
+        };
+        let metrics = self.raft.server_metrics().borrow().clone();
+        let (id, leader) = (self.config.id, metrics.current_leader);
+        let membership = metrics.membership_config.membership();
+        if leader != Some(id)
+            || !self
+                .config
+                .signals
+                .leadership
+                .lock()
+                .accepts_writes(membership, now())
+        {
+            return Err(WriteError::NotLeader {
+                leader: leader.filter(|leader| *leader != id),
+            });
         }
+        let limit = peers.heartbeat * WRITE_TIMEOUT;
+        match tokio::time::timeout(limit, write).await {
+            Ok(written) => written.map_err(unknown),
+            Err(_) => Err(WriteError::Unknown(format!("no quorum within {limit:?}"))),
+        }
+    }
+
+    pub(crate) fn quorum(&self) -> QuorumStatus {
+        let metrics = self.raft.metrics().borrow().clone();
+        let membership = metrics.membership_config.membership();
+        let configs = membership.get_joint_config();
+        let log_end = |id| Some(metrics.replication.as_ref()?.get(id)?.as_ref()?.index + 1);
+        QuorumStatus {
+            term: metrics.current_term,
+            applied: metrics.last_applied.map_or(0, |id| id.index + 1),
+            voters: configs
+                .last()
+                .into_iter()
+                .flatten()
+                .filter_map(|id| broker_id(*id))
+                .collect(),
+            is_changing: configs.len() > 1,
+            nodes: membership
+                .nodes()
+                .filter_map(|(id, _)| Some((broker_id(*id)?, log_end(id))))
+                .collect(),
+        }
+    }
+
+    async fn append(
+        &self,
+        request: AppendEntriesRequest<Types>,
+        is_yielding: bool,
+    ) -> Result<Answer, ReceiveError> {
+        let ids = || {
+            request
+                .prev_log_id
+                .into_iter()
+                .chain(request.entries.iter().map(|entry| entry.log_id))
+        };
+        if ids()
+            .zip(ids().skip(1))
+            .any(|(a, b)| a.index.checked_add(1) != Some(b.index) || a > b)
+        {
+            return Err(Damage::Content("the entries are not contiguous").into());
+        }
+        let leader = request.vote.leader_id.node_id;
+        let answer = self.raft.append_entries(request).await;
+        let answer = answer.map_err(|error| ReceiveError::Stopped(error.to_string()))?;
+        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+            let signals = &self.config.signals;
+            signals
+                .leadership
+                .lock()
+                .accepted(leader, is_yielding, now());
+            if is_yielding {
+                signals.wake.notify_one();
+            }
+        }
+        Ok(Answer::Append(answer))
     }
 
     /// Answers another node.
     pub(crate) async fn receive(&self, request: &Bytes) -> Result<Bytes, ReceiveError> {
         let stopped = |e: &dyn std::fmt::Display| ReceiveError::Stopped(e.to_string());
         let answer = match Request::decode(request)? {
-            Request::Append(request) => {
-                let answer = self.raft.append_entries(request).await;
-                Answer::Append(answer.map_err(|e| stopped(&e))?)
+            Request::Append(request) => self.append(request, false).await?,
+            Request::YieldingAppend(request) => self.append(request, true).await?,
+            Request::PreVote(last_log_id) => {
+                let log = last_log_id.cmp(&self.journal.last_log_id());
+                Answer::PreVote(
+                    self.config
+                        .signals
+                        .leadership
+                        .lock()
+                        .grants_pre_vote(log, now()),
+                )
             }
             Request::Vote(request) => {
+                let candidate = request.vote.leader_id.node_id;
                 let answer = self.raft.vote(request).await;
+                if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
+                    self.config
+                        .signals
+                        .leadership
+                        .lock()
+                        .accepted(candidate, false, now());
+                }
                 Answer::Vote(answer.map_err(|e| stopped(&e))?)
             }
             Request::Snapshot(vote, meta, bytes) => {
@@ -231,28 +388,26 @@ impl<F: FileSystem> Node<F> {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "the metadata's log did not stop cleanly");
         }
+        self.config.signals.publish(None);
         if let Err(error) = self.journal.retire().await {
             tracing::warn!(%error, "the metadata's journal was not closed cleanly");
         }
     }
 }
 
-fn raft_config(config: &NodeConfig) -> Result<Config, NodeError> {
-    let peers = config.peers.as_ref();
-    let heartbeat = peers.map_or(ALONE, |peers| peers.heartbeat);
-    let heartbeat = u64::try_from(heartbeat.as_millis()).unwrap_or(u64::MAX);
-    let election_timeout_max = heartbeat.saturating_mul(10);
-    let raft = Config {
+/// Turns off openraft's timing: [`Driver`] sends heartbeats and campaigns, [`Network`] applies
+/// deadlines, and pre-vote replaces the leader lease (`election_timeout_max`). No read relies on
+/// the lease. `Config::validate` is skipped because it only orders these intervals.
+fn raft_config(config: &NodeConfig) -> Config {
+    Config {
         cluster_name: "sq".to_owned(),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every),
         max_in_snapshot_log_to_keep: ENTRIES_BEHIND_SNAPSHOT,
         max_payload_entries: ENTRIES_PER_REQUEST,
-        enable_tick: peers.is_some(),
-        heartbeat_interval: heartbeat,
-        election_timeout_min: heartbeat.saturating_mul(5),
-        election_timeout_max,
-        install_snapshot_timeout: election_timeout_max,
+        enable_tick: false,
+        heartbeat_interval: NEVER.as_secs() * 1000,
+        election_timeout_min: 0,
+        election_timeout_max: 1,
         ..Config::default()
-    };
-    raft.validate().map_err(NodeError::failed)
+    }
 }

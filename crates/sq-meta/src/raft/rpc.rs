@@ -9,7 +9,7 @@ use super::bytes::{
     put_entry, put_log_id, put_snapshot_meta, put_vote, read_entry, read_log_id,
     read_snapshot_meta, read_vote,
 };
-use super::{SnapshotMeta, Types, Vote};
+use super::{LogId, SnapshotMeta, Types, Vote};
 use crate::codec::{Damage, Reader, put_bool, put_count, put_option};
 
 const VERSION: u8 = 1;
@@ -17,11 +17,14 @@ const VERSION: u8 = 1;
 const APPEND: u8 = 1;
 const VOTE: u8 = 2;
 const SNAPSHOT: u8 = 3;
+const PRE_VOTE: u8 = 4;
+const YIELDING_APPEND: u8 = 5;
 
 /// Answers have kinds of their own, so that none is taken for a request.
 const APPENDED: u8 = 11;
 const VOTED: u8 = 12;
 const INSTALLED: u8 = 13;
+const PRE_VOTED: u8 = 14;
 
 const SUCCESS: u8 = 0;
 const PARTIAL_SUCCESS: u8 = 1;
@@ -33,6 +36,10 @@ const MIN_ENTRY_LEN: usize = 24 + 1;
 
 pub(super) enum Request {
     Append(AppendEntriesRequest<Types>),
+    /// An append from a leader that wants to be replaced.
+    YieldingAppend(AppendEntriesRequest<Types>),
+    /// Carries the sender's last log id.
+    PreVote(Option<LogId>),
     Vote(VoteRequest<u64>),
     Snapshot(Vote, SnapshotMeta, Bytes),
 }
@@ -42,8 +49,13 @@ impl Request {
         let mut out = BytesMut::with_capacity(128);
         out.put_u8(VERSION);
         match self {
-            Self::Append(request) => {
-                out.put_u8(APPEND);
+            Self::PreVote(last_log_id) => {
+                out.put_u8(PRE_VOTE);
+                put_option(&mut out, *last_log_id, put_log_id);
+            }
+            Self::Append(request) | Self::YieldingAppend(request) => {
+                let is_plain = matches!(self, Self::Append(_));
+                out.put_u8(if is_plain { APPEND } else { YIELDING_APPEND });
                 put_vote(&mut out, &request.vote);
                 put_option(&mut out, request.prev_log_id, put_log_id);
                 put_option(&mut out, request.leader_commit, put_log_id);
@@ -71,7 +83,8 @@ impl Request {
     pub(super) fn decode(bytes: &Bytes) -> Result<Self, Damage> {
         let mut reader = versioned(bytes)?;
         let request = match reader.u8()? {
-            APPEND => {
+            PRE_VOTE => Self::PreVote(reader.option(read_log_id)?),
+            kind @ (APPEND | YIELDING_APPEND) => {
                 let vote = read_vote(&mut reader)?;
                 let prev_log_id = reader.option(read_log_id)?;
                 let leader_commit = reader.option(read_log_id)?;
@@ -80,7 +93,12 @@ impl Request {
                 for _ in 0..count {
                     entries.push(read_entry(&mut reader)?);
                 }
-                Self::Append(AppendEntriesRequest {
+                let wrap = if kind == APPEND {
+                    Self::Append
+                } else {
+                    Self::YieldingAppend
+                };
+                wrap(AppendEntriesRequest {
                     vote,
                     prev_log_id,
                     entries,
@@ -107,6 +125,7 @@ impl Request {
 /// Each kind of request has its own kind of answer.
 pub(super) enum Answer {
     Append(AppendEntriesResponse<u64>),
+    PreVote(bool),
     Vote(VoteResponse<u64>),
     Snapshot(SnapshotResponse<u64>),
 }
@@ -130,6 +149,10 @@ impl Answer {
                         put_vote(&mut out, vote);
                     }
                 }
+            }
+            Self::PreVote(granted) => {
+                out.put_u8(PRE_VOTED);
+                put_bool(&mut out, *granted);
             }
             Self::Vote(answer) => {
                 out.put_u8(VOTED);
@@ -157,6 +180,7 @@ impl Answer {
                 HIGHER_VOTE => AppendEntriesResponse::HigherVote(read_vote(&mut reader)?),
                 _ => return Err(Damage::Content("an answer is of an unknown kind")),
             }),
+            PRE_VOTED => Self::PreVote(reader.bool()?),
             VOTED => Self::Vote(VoteResponse {
                 vote: read_vote(&mut reader)?,
                 vote_granted: reader.bool()?,

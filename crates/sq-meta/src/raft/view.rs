@@ -76,6 +76,29 @@ impl View {
         Ok(())
     }
 
+    /// Checks entries before they are written: a gap on disk would fail every later start.
+    pub(super) fn check_append(&self, entries: &[Entry]) -> Result<(), Damage> {
+        let purged = self.purged.map(|id| id.index);
+        let mut last = self
+            .entries
+            .back()
+            .map(|(last, _)| last.log_id.index)
+            .or(purged);
+        for index in entries
+            .iter()
+            .map(|entry| entry.log_id.index)
+            .filter(|index| Some(*index) > purged)
+        {
+            if last
+                .replace(index)
+                .is_some_and(|last| last.checked_add(1) != Some(index))
+            {
+                return Err(Damage::Content("refused to append non-contiguous entries"));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that the first entry follows what was purged, as it does after every record but in the
     /// middle of a replay.
     pub(super) fn check_begin(&self) -> Result<(), Damage> {

@@ -15,6 +15,7 @@ mod metadata;
 // sq-roll's model checker, run here against the real metadata state machine.
 #[path = "../../../sq-roll/tests/it/model/mod.rs"]
 mod model;
+mod operations;
 mod oracle;
 mod placement;
 mod quorum;

@@ -25,6 +25,10 @@ const HEARTBEAT: Duration = Duration::from_millis(100);
 struct Network {
     running: Mutex<BTreeMap<BrokerId, Log>>,
     cut_off: Mutex<Option<BrokerId>>,
+    /// Its requests arrive, but nothing reaches it.
+    deaf: Mutex<Option<BrokerId>>,
+    time_per_byte: Mutex<Duration>,
+    drop_next_snapshot_reply: AtomicBool,
 }
 
 /// The network as one process of a broker has it.
@@ -45,7 +49,28 @@ impl Transport for Link {
             return Err(unreachable());
         }
         let log = self.network.running.lock().unwrap().get(&to).cloned();
-        log.ok_or_else(unreachable)?.receive(&request).await
+        let deaf = *self.network.deaf.lock().unwrap();
+        let delay =
+            *self.network.time_per_byte.lock().unwrap() * u32::try_from(request.len()).unwrap();
+        if !delay.is_zero() {
+            SystemClock.sleep(delay).await;
+        }
+        let reply = log
+            .filter(|_| deaf != Some(to))
+            .ok_or_else(unreachable)?
+            .receive(&request)
+            .await;
+        let is_snapshot = request[1] == 3;
+        if deaf == Some(self.from)
+            || (is_snapshot
+                && self
+                    .network
+                    .drop_next_snapshot_reply
+                    .swap(false, Ordering::Relaxed))
+        {
+            std::future::pending::<()>().await;
+        }
+        reply
     }
 }
 
@@ -313,5 +338,206 @@ fn nothing_committed_is_lost_when_the_power_fails_everywhere() {
         // Drives that ignore flushes: with them the same has to show.
         let (given, next) = blackout(34, true).await;
         assert!(next < given, "the test would not notice");
+    });
+}
+
+const ONE_ID: Command = Command::AllocateProducerIds { count: 1 };
+
+#[test]
+fn a_single_voter_log_refuses_initial_voters_and_stays_intact() {
+    block_on(async {
+        let fs = Arc::new(InMemoryFileSystem::new(1));
+        let alone = MetaLogConfig::new(BrokerId(0), "/data/@raft");
+        let log = MetaLog::start(Arc::clone(&fs), alone.clone())
+            .await
+            .unwrap();
+        log.submit(ONE_ID).await.unwrap();
+        log.shut_down().await;
+        let transport = Arc::new(Link {
+            network: Arc::default(),
+            from: BrokerId(0),
+            is_dead: Arc::default(),
+        });
+        let peers = Some(MetaLogPeers {
+            voters: (0..3).map(BrokerId).collect(),
+            transport,
+            heartbeat: HEARTBEAT,
+        });
+        let error = MetaLog::start(
+            Arc::clone(&fs),
+            MetaLogConfig {
+                peers,
+                ..alone.clone()
+            },
+        )
+        .await
+        .unwrap_err();
+        assert!(
+            error.to_string().contains("add them as learners"),
+            "{error}"
+        );
+        assert_eq!(
+            MetaLog::start(fs, alone)
+                .await
+                .unwrap()
+                .state()
+                .next_producer_id(),
+            1
+        );
+    });
+}
+
+#[test]
+fn a_deposed_leader_reports_pending_writes_as_unknown() {
+    block_on(async {
+        let cluster = Cluster::new(40).await;
+        let before = cluster.allocate().await.end;
+        let old = cluster.leader().await;
+        *cluster.network.deaf.lock().unwrap() = Some(BrokerId(old));
+        let mut writes = tokio::task::JoinSet::new();
+        for _ in 0..700 {
+            let log = cluster.log(old);
+            writes.spawn(async move { log.submit(ONE_ID).await });
+        }
+        SystemClock.sleep(HEARTBEAT * 25).await;
+        assert_ne!(
+            cluster.log((old + 1) % 3).leader().await,
+            Some(BrokerId(old))
+        );
+        *cluster.network.deaf.lock().unwrap() = None;
+        for result in writes.join_all().await {
+            assert!(
+                matches!(result, Ok(_) | Err(SubmitError::Unknown(_))),
+                "{result:?}"
+            );
+        }
+        assert!(
+            cluster.allocate().await.start > before,
+            "some of the writes committed"
+        );
+    });
+}
+
+#[test]
+fn a_lost_snapshot_reply_is_retried() {
+    block_on(async {
+        let mut cluster = Cluster::new(41).await;
+        let away = (cluster.leader().await + 1) % 3;
+        cluster.crash(away, Keep::None);
+        for _ in 0..700 {
+            cluster.allocate().await;
+        }
+        SystemClock.sleep(HEARTBEAT * 2).await;
+        cluster
+            .network
+            .drop_next_snapshot_reply
+            .store(true, Ordering::Relaxed);
+        cluster.start(away).await;
+        cluster.settle(cluster.allocate().await.end).await;
+        assert!(
+            !cluster
+                .network
+                .drop_next_snapshot_reply
+                .load(Ordering::Relaxed)
+        );
+    });
+}
+
+#[test]
+fn an_isolated_leader_times_out_and_stops_serving() {
+    block_on(async {
+        let cluster = Cluster::new(42).await;
+        let old = cluster.leader().await;
+        *cluster.network.cut_off.lock().unwrap() = Some(BrokerId(old));
+        let log = cluster.log(old);
+        assert!(matches!(
+            log.submit(ONE_ID).await,
+            Err(SubmitError::Unknown(_))
+        ));
+        assert!(matches!(
+            log.submit(ONE_ID).await,
+            Err(SubmitError::NotLeader { leader: None })
+        ));
+        assert_eq!(*log.watch_leader().borrow(), None);
+    });
+}
+
+#[test]
+fn a_replicated_log_does_not_open_standalone() {
+    block_on(async {
+        let cluster = Cluster::new(43).await;
+        cluster.settle(cluster.allocate().await.end).await;
+        cluster.crash(0, Keep::All);
+        let fs = Arc::new(cluster.disk(0).for_this_process());
+        let error = MetaLog::open(fs, MetaLogConfig::new(BrokerId(0), "/data/@raft"))
+            .await
+            .unwrap_err();
+        assert!(
+            error.to_string().contains("belongs to a cluster"),
+            "{error}"
+        );
+    });
+}
+
+#[test]
+fn a_follower_catches_up_over_a_slow_link() {
+    block_on(async {
+        let cluster = Cluster::new(44).await;
+        let leader = cluster.leader().await;
+        *cluster.network.cut_off.lock().unwrap() = Some(BrokerId((leader + 1) % 3));
+        for _ in 0..70 {
+            cluster
+                .log(leader)
+                .propose(sq_meta::Operation::Batch(vec![ONE_ID.into(); 1000]))
+                .await
+                .unwrap();
+        }
+        *cluster.network.time_per_byte.lock().unwrap() = Duration::from_micros(8);
+        *cluster.network.cut_off.lock().unwrap() = None;
+        cluster.settle(70_000).await;
+        assert_eq!(cluster.leader().await, leader);
+    });
+}
+
+#[test]
+fn elections_are_prompt_and_a_returning_follower_causes_none() {
+    block_on(async {
+        let cluster = Cluster::new(45).await;
+        let leader = cluster.leader().await;
+        let term = cluster.log(leader).quorum().await.unwrap().term;
+        for cut_off in [Some(BrokerId((leader + 1) % 3)), None] {
+            *cluster.network.cut_off.lock().unwrap() = cut_off;
+            SystemClock.sleep(HEARTBEAT * 50).await;
+        }
+        assert_eq!(cluster.log(leader).quorum().await.unwrap().term, term);
+        let crashed = SystemClock.now();
+        cluster.crash(leader, Keep::None);
+        cluster.allocate().await;
+        assert!(
+            crashed.elapsed() <= HEARTBEAT * 10,
+            "{:?}",
+            crashed.elapsed()
+        );
+    });
+}
+
+#[test]
+fn a_forwarded_proposal_is_applied_once() {
+    block_on(async {
+        let cluster = Cluster::new(46).await;
+        let log = cluster.log(cluster.leader().await);
+        for sequence in [1, 1, 2, 1] {
+            log.append(
+                sq_meta::ProposalId {
+                    broker: BrokerId(1),
+                    session: 7,
+                    sequence,
+                },
+                ONE_ID.into(),
+            )
+            .await
+            .unwrap();
+        }
+        assert_eq!(log.state().next_producer_id(), 2);
     });
 }

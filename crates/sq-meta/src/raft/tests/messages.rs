@@ -39,6 +39,7 @@ fn requests() -> Vec<Bytes> {
             entries: Vec::new(),
             leader_commit: None,
         }),
+        Request::PreVote(Some(id(1, 2))),
         Request::Vote(VoteRequest::new(vote(), Some(id(1, 2)))),
         Request::Snapshot(vote(), meta, Bytes::from_static(b"a snapshot")),
     ];
@@ -51,6 +52,7 @@ fn answers() -> Vec<Bytes> {
         Answer::Append(AppendEntriesResponse::PartialSuccess(Some(id(2, 3)))),
         Answer::Append(AppendEntriesResponse::Conflict),
         Answer::Append(AppendEntriesResponse::HigherVote(vote())),
+        Answer::PreVote(true),
         Answer::Vote(VoteResponse::new(vote(), Some(id(1, 2)), true)),
         Answer::Snapshot(SnapshotResponse::new(vote())),
     ];

@@ -6,7 +6,7 @@ mod faults;
 mod lives;
 mod messages;
 mod reopening;
-pub(crate) mod runtime;
+mod runtime;
 mod suite;
 mod support;
 mod voters;

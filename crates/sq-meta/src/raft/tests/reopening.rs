@@ -524,6 +524,7 @@ fn a_leader_that_has_no_entry_of_its_term_yet_still_begins_with_all_that_was_com
         let machine = node.machine.clone();
         fs.power_loss(Keep::None);
         let config = NodeConfig {
+            signals: std::sync::Arc::new(crate::raft::Signals::new(1, std::time::Duration::ZERO)),
             id: 1,
             snapshot_every: 100,
             peers: None,
@@ -535,5 +536,23 @@ fn a_leader_that_has_no_entry_of_its_term_yet_still_begins_with_all_that_was_com
         let node = Node::start(store, &config, &machine).await.unwrap();
         assert_eq!(machine.watch().borrow().next_producer_id(), 1_000_009);
         node.stop().await;
+    });
+}
+
+#[test]
+fn non_contiguous_entries_are_refused_before_they_are_written() {
+    super::runtime::run(1, async {
+        let fs = std::sync::Arc::new(InMemoryFileSystem::new(1));
+        let open = async |seed| {
+            crate::raft::Journal::open(fs.clone(), &super::support::config(seed))
+                .await
+                .unwrap()
+        };
+        let journal = open(1).await;
+        journal.append(entries(1, 0..3)).await.unwrap();
+        journal.append(entries(1, 1..2)).await.unwrap_err();
+        journal.append(entries(1, 4..5)).await.unwrap_err();
+        journal.let_go().await;
+        assert_eq!(open(2).await.last_log_id(), Some(id(1, 2)));
     });
 }

@@ -1,0 +1,116 @@
+//! The controller's failure detector, as a pure state machine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use sq_meta::BrokerId;
+
+use super::{Liveness, TICK};
+
+/// A broker is dead after this long without a heartbeat.
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(2500);
+
+#[derive(Debug, Default)]
+struct Peer {
+    silence: Duration,
+    refuses_connections: bool,
+    stopping: bool,
+}
+
+impl Peer {
+    fn dead() -> Self {
+        Self {
+            silence: SILENCE_TIMEOUT,
+            ..Self::default()
+        }
+    }
+
+    fn is_alive(&self) -> bool {
+        self.silence < SILENCE_TIMEOUT && !self.refuses_connections
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Detector {
+    own_id: BrokerId,
+    peers: BTreeMap<BrokerId, Peer>,
+}
+
+impl Detector {
+    /// Continues from the previous controller's view, or presumes everyone alive if that is stale.
+    /// Live brokers get a full timeout to find the new controller. `previous` is the old controller
+    /// and its silence so far, of which at most half a timeout counts.
+    pub(super) fn take_over(
+        own_id: BrokerId,
+        members: &BTreeSet<BrokerId>,
+        inherited: &Liveness,
+        previous: Option<(BrokerId, Duration)>,
+    ) -> Self {
+        let peer = |id: &BrokerId| {
+            if !inherited.in_session {
+                return Peer::default();
+            }
+            if !inherited.alive.contains(id) && *id != own_id {
+                return Peer::dead();
+            }
+            let silence = previous.filter(|(old, _)| old == id);
+            Peer {
+                silence: silence.map_or(Duration::ZERO, |(_, silence)| {
+                    silence.min(SILENCE_TIMEOUT / 2)
+                }),
+                refuses_connections: false,
+                stopping: inherited.stopping.contains(id),
+            }
+        };
+        Self {
+            own_id,
+            peers: members.iter().map(|id| (*id, peer(id))).collect(),
+        }
+    }
+
+    /// A new member counts as alive from its first heartbeat.
+    pub(super) fn set_members(&mut self, members: &BTreeSet<BrokerId>) {
+        self.peers.retain(|id, _| members.contains(id));
+        for id in members {
+            self.peers.entry(*id).or_insert_with(Peer::dead);
+        }
+    }
+
+    pub(super) fn heartbeat(&mut self, from: BrokerId, stopping: bool) {
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.silence = Duration::ZERO;
+            peer.stopping = stopping;
+        }
+    }
+
+    pub(super) fn probed(&mut self, id: BrokerId, refused: bool) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            // A restarted process must send a heartbeat of its own to count as alive.
+            if refused {
+                peer.silence = peer.silence.max(SILENCE_TIMEOUT);
+            }
+            peer.refuses_connections = refused;
+        }
+    }
+
+    /// Counts one [`TICK`] however late it is: a stalled controller must not blame its peers.
+    pub(super) fn tick(&mut self) {
+        for (_, peer) in self.peers.iter_mut().filter(|(id, _)| **id != self.own_id) {
+            peer.silence += TICK;
+        }
+    }
+
+    pub(super) fn silence(&self, id: BrokerId) -> Duration {
+        self.peers
+            .get(&id)
+            .map_or(Duration::MAX, |peer| peer.silence)
+    }
+
+    /// The live brokers, each with whether it is stopping.
+    pub(super) fn alive(&self) -> impl Iterator<Item = (BrokerId, bool)> {
+        self.peers
+            .iter()
+            .filter(|(_, peer)| peer.is_alive())
+            .map(|(id, peer)| (*id, peer.stopping))
+    }
+}

@@ -1,0 +1,180 @@
+//! Control-plane messages, encoded as protobuf.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::{Message, Oneof};
+use sq_meta::{BrokerId, QuorumStatus};
+
+use crate::peer::{Channel, Endpoint, PeerError};
+
+#[derive(Message)]
+pub(super) struct RequestEnvelope {
+    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6")]
+    pub(super) request: Option<Request>,
+}
+
+#[derive(Clone, Oneof)]
+pub(super) enum Request {
+    #[prost(bytes = "bytes", tag = "1")]
+    Raft(Bytes),
+    #[prost(message, tag = "2")]
+    Forward(Forward),
+    #[prost(message, tag = "3")]
+    Heartbeat(Heartbeat),
+    /// If true the response is delayed, so that the caller notices a broken connection at once.
+    #[prost(bool, tag = "4")]
+    Probe(bool),
+    #[prost(message, tag = "5")]
+    Join(Join),
+    #[prost(message, tag = "6")]
+    DescribeQuorum(()),
+}
+
+#[derive(Clone, Message)]
+pub(super) struct Forward {
+    #[prost(fixed64, tag = "1")]
+    pub(super) session: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) sequence: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(super) operation: Bytes,
+}
+
+/// A long poll: the controller answers as soon as its view differs from `known_version`.
+#[derive(Clone, Copy, Message)]
+pub(super) struct Heartbeat {
+    #[prost(uint64, tag = "1")]
+    pub(super) known_version: u64,
+    #[prost(bool, tag = "2")]
+    pub(super) stopping: bool,
+}
+
+#[derive(Clone, Message)]
+pub(super) struct Join {
+    #[prost(bytes, tag = "1")]
+    pub(super) directory: Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub(super) address: String,
+}
+
+#[derive(Message)]
+pub(super) struct ResponseEnvelope {
+    #[prost(oneof = "Response", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    pub(super) response: Option<Response>,
+}
+
+#[derive(Oneof)]
+pub(super) enum Response {
+    #[prost(message, tag = "1")]
+    Done(()),
+    /// A failure that a retry may fix.
+    #[prost(string, tag = "2")]
+    Failed(String),
+    #[prost(string, tag = "3")]
+    Rejected(String),
+    #[prost(bytes = "bytes", tag = "4")]
+    Raft(Bytes),
+    #[prost(message, tag = "5")]
+    View(View),
+    #[prost(message, tag = "6")]
+    Joined(Joined),
+    #[prost(message, tag = "7")]
+    Quorum(Quorum),
+    /// The sender was decommissioned.
+    #[prost(message, tag = "8")]
+    Removed(()),
+}
+
+#[derive(Clone, Message)]
+pub(super) struct View {
+    #[prost(uint64, tag = "1")]
+    pub(super) version: u64,
+    #[prost(uint32, repeated, tag = "2")]
+    pub(super) alive: Vec<u32>,
+    #[prost(uint32, repeated, tag = "3")]
+    pub(super) stopping: Vec<u32>,
+}
+
+#[derive(Message)]
+pub(super) struct Joined {
+    #[prost(string, tag = "1")]
+    pub(super) cluster_id: String,
+    #[prost(uint32, tag = "2")]
+    pub(super) id: u32,
+}
+
+/// The state of the metadata Raft group, as seen by its leader.
+#[derive(Clone, PartialEq, Eq, Message)]
+#[non_exhaustive]
+pub struct Quorum {
+    /// The leader's broker id.
+    #[prost(uint32, tag = "1")]
+    pub leader: u32,
+    /// The Raft term.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// The number of committed and applied entries.
+    #[prost(uint64, tag = "3")]
+    pub high_watermark: u64,
+    /// Voters and learners, by id.
+    #[prost(message, repeated, tag = "4")]
+    pub nodes: Vec<QuorumNode>,
+}
+
+impl Quorum {
+    /// Converts the status of the leader's log.
+    pub fn new(leader: BrokerId, status: &QuorumStatus) -> Self {
+        let nodes = status.nodes.iter().map(|(id, log_end)| QuorumNode {
+            id: id.0,
+            is_voter: status.voters.contains(id),
+            log_end: *log_end,
+        });
+        Self {
+            leader: leader.0,
+            term: status.term,
+            high_watermark: status.applied,
+            nodes: nodes.collect(),
+        }
+    }
+}
+
+/// A voter or learner.
+#[derive(Clone, PartialEq, Eq, Message)]
+#[non_exhaustive]
+pub struct QuorumNode {
+    /// Its broker id.
+    #[prost(uint32, tag = "1")]
+    pub id: u32,
+    /// Whether it votes.
+    #[prost(bool, tag = "2")]
+    pub is_voter: bool,
+    /// The number of entries it has acknowledged to this leader, if any.
+    #[prost(uint64, optional, tag = "3")]
+    pub log_end: Option<u64>,
+}
+
+pub(super) fn broker_ids(ids: &[u32]) -> BTreeSet<BrokerId> {
+    ids.iter().copied().map(BrokerId).collect()
+}
+
+pub(super) async fn ask(
+    endpoint: &Arc<Endpoint>,
+    to: BrokerId,
+    request: Request,
+) -> Result<Response, PeerError> {
+    let channel = match request {
+        Request::Heartbeat(_) | Request::Probe(_) => Channel::Heartbeat,
+        _ => Channel::Raft,
+    };
+    let request = RequestEnvelope {
+        request: Some(request),
+    }
+    .encode_to_vec();
+    let response = endpoint.call(to, channel, vec![request.into()]).await?;
+    let response = ResponseEnvelope::decode(response)
+        .ok()
+        .and_then(|envelope| envelope.response);
+    Ok(response.unwrap_or_else(|| Response::Failed("malformed response".to_owned())))
+}

@@ -1,0 +1,226 @@
+//! The control plane: joining a cluster, replicated metadata and failure detection.
+//!
+//! The Raft leader of the metadata log is the controller. It tracks heartbeats, publishes the set
+//! of live brokers and chooses the Raft voters. [`Cluster`] is a broker's handle to all of this.
+
+mod controller;
+mod detector;
+mod identity;
+mod messages;
+mod proposer;
+mod service;
+mod session;
+mod start;
+#[cfg(test)]
+mod tests;
+mod voters;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use sq_meta::{BrokerId, MetaState, Operation, Outcome};
+use sq_sim::{Clock, Instant};
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
+pub use identity::{MEMBER_FILE, is_member};
+pub use messages::{Quorum, QuorumNode};
+pub use sq_meta::ProposeError;
+pub use start::{ClusterConfig, StartError, StartMode};
+
+use crate::peer::{Channel, Endpoint, timeout};
+pub use crate::peer::{Handler, Lane, PeerError};
+use messages::{Request, Response, View};
+
+/// How long a broker stays in session without hearing from a controller that has a quorum.
+pub const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long [`Cluster::propose`] retries.
+pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The period of the control plane's timers and retries.
+const TICK: Duration = Duration::from_millis(100);
+
+/// The live brokers, as last reported by the controller.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Liveness {
+    /// Brokers that are running and reachable, including those that are stopping.
+    pub alive: BTreeSet<BrokerId>,
+    /// Live brokers that have announced a shutdown.
+    pub stopping: BTreeSet<BrokerId>,
+    /// False after [`SESSION_TIMEOUT`] without a controller. The sets are stale then.
+    pub in_session: bool,
+}
+
+/// A broker's handle to its cluster. Cheap to clone. Runs until [`shut_down`](Self::shut_down).
+#[derive(Clone)]
+pub struct Cluster {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    endpoint: Arc<Endpoint>,
+    state: watch::Receiver<Arc<MetaState>>,
+    leader: watch::Receiver<Option<BrokerId>>,
+    liveness: watch::Sender<Arc<Liveness>>,
+    /// The controller that last answered a heartbeat, and when.
+    contact: Mutex<Option<(BrokerId, Instant)>>,
+    /// Both are `Some` only while this broker is the controller.
+    detector: Mutex<Option<detector::Detector>>,
+    view: watch::Sender<Option<View>>,
+    proposals: mpsc::Sender<proposer::Pending>,
+    commit_delay: Duration,
+    stopping: CancellationToken,
+    removed: CancellationToken,
+    log_closed: CancellationToken,
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cluster")
+            .field("id", &self.id())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Cluster {
+    /// This broker's id.
+    pub fn id(&self) -> BrokerId {
+        self.inner.endpoint.local.id
+    }
+
+    /// The cluster id.
+    pub fn cluster_id(&self) -> &str {
+        &self.inner.endpoint.local.cluster_id
+    }
+
+    /// The advertised address of this broker's peer listener.
+    pub fn peer_address(&self) -> &str {
+        &self.inner.endpoint.local.address
+    }
+
+    /// The locally applied metadata. Holding it makes the next change copy what it modifies.
+    pub fn state(&self) -> Arc<MetaState> {
+        Arc::clone(&self.inner.state.borrow())
+    }
+
+    /// Subscribes to metadata changes.
+    pub fn watch(&self) -> watch::Receiver<Arc<MetaState>> {
+        let mut state = self.inner.state.clone();
+        state.mark_unchanged();
+        state
+    }
+
+    /// The controller, as far as this broker knows.
+    pub fn controller(&self) -> Option<BrokerId> {
+        *self.inner.leader.borrow()
+    }
+
+    /// Whether this broker leads Raft and is in contact with a quorum.
+    pub fn is_controller(&self) -> bool {
+        self.controller() == Some(self.id())
+    }
+
+    /// The time since a controller last answered a heartbeat.
+    pub fn time_without_controller(&self) -> Duration {
+        self.inner
+            .contact
+            .lock()
+            .map_or(Duration::MAX, |(_, at)| self.clock().now() - at)
+    }
+
+    /// Subscribes to liveness changes. Also notified when a new controller takes over.
+    pub fn liveness(&self) -> watch::Receiver<Arc<Liveness>> {
+        self.inner.liveness.subscribe()
+    }
+
+    /// Commits an operation through the controller. Outcomes and rejections are returned only
+    /// after the local state has applied the operation. Concurrent proposals share a Raft entry.
+    ///
+    /// # Errors
+    /// [`ProposeError::Rejected`], or [`ProposeError::Unknown`] after [`PROPOSE_TIMEOUT`].
+    pub async fn propose(&self, operation: Operation) -> Result<Outcome, ProposeError> {
+        let (pending, outcome) = proposer::Pending::new(operation)?;
+        if !self.inner.commit_delay.is_zero() {
+            self.clock().sleep(self.inner.commit_delay).await;
+        }
+        let stopped = || PeerError::ShutDown.to_string();
+        let committing = async {
+            let queued = self.inner.proposals.send(pending).await;
+            queued.map_err(|_| ProposeError::Unavailable(stopped()))?;
+            Ok(outcome
+                .await
+                .map_err(|_| ProposeError::Unknown(stopped()))??)
+        };
+        timeout(self.clock(), PROPOSE_TIMEOUT, committing).await.unwrap_or_else(|| {
+            Err(ProposeError::Unknown(format!(
+                "not committed within {PROPOSE_TIMEOUT:?}; check that a majority of the voters is running"
+            )))
+        })
+    }
+
+    /// Sends the concatenation of `request` to a broker's [`Handler`]. The request is enqueued
+    /// before this returns, in order per peer and lane, and is sent even if the future is dropped.
+    ///
+    /// # Errors
+    /// [`PeerError`]. A slow handler causes none; the caller applies its own timeout.
+    pub fn call(
+        &self,
+        to: BrokerId,
+        lane: Lane,
+        request: Vec<Bytes>,
+    ) -> impl Future<Output = Result<Bytes, PeerError>> + Send + 'static + use<> {
+        self.inner.endpoint.call(to, Channel::Data(lane), request)
+    }
+
+    /// Sets the handler for [`call`](Self::call). Until then, requests from peers wait and calls
+    /// to this broker itself fail. The handler is dropped at shutdown.
+    pub fn set_handler(&self, handler: Arc<dyn Handler>) {
+        self.inner.endpoint.data_handler.send_replace(Some(handler));
+    }
+
+    /// Asks the controller for the state of the Raft quorum. `None` if there is no controller.
+    pub async fn quorum(&self) -> Option<Quorum> {
+        let asking = self.ask(self.controller()?, Request::DescribeQuorum(()));
+        match timeout(self.clock(), SESSION_TIMEOUT, asking).await? {
+            Ok(Response::Quorum(quorum)) => Some(quorum),
+            _ => None,
+        }
+    }
+
+    /// Adds this broker to [`Liveness::stopping`] and hands Raft leadership to another voter.
+    pub fn announce_stopping(&self) {
+        self.inner.stopping.cancel();
+    }
+
+    /// Completes once this broker has been decommissioned and has left the Raft group.
+    pub async fn removed(&self) {
+        self.inner.removed.cancelled().await;
+    }
+
+    /// Closes the peer listener, all connections and the metadata log.
+    pub async fn shut_down(&self) {
+        self.inner.endpoint.shut_down().await;
+        self.end_session();
+        self.inner.log_closed.cancelled().await;
+    }
+
+    fn clock(&self) -> &dyn Clock {
+        &*self.inner.endpoint.local.clock
+    }
+
+    async fn ask(&self, to: BrokerId, request: Request) -> Result<Response, PeerError> {
+        messages::ask(&self.inner.endpoint, to, request).await
+    }
+
+    /// Completes once the controller is no longer `known`.
+    async fn controller_changed(&self, known: Option<BrokerId>) {
+        let mut leader = self.inner.leader.clone();
+        let _ = leader.wait_for(|leader| *leader != known).await;
+    }
+}

@@ -1,0 +1,132 @@
+//! Batches this broker's proposals and forwards them to the controller, one batch at a time.
+//!
+//! Outcomes never cross the network: the local state machine reports them as it applies the entry.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use sq_meta::codec::operation::encode;
+use sq_meta::{MAX_BATCH_DEPTH, MAX_OPERATION_BYTES, Operation, Outcome, ProposalId, Rejection};
+use sq_sim::FileSystem;
+use tokio::sync::{mpsc, oneshot};
+
+use super::messages::{Forward, Request, Response};
+use super::service::Service;
+use super::{Cluster, TICK};
+
+pub(super) const MAX_QUEUED: usize = 4096;
+/// A batch takes no more operations once it has this size.
+const BATCH_BYTES: usize = 128 << 10;
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
+
+type Decision = Result<Outcome, Rejection>;
+
+pub(super) struct Pending {
+    operation: Operation,
+    bytes: usize,
+    reply: oneshot::Sender<Decision>,
+}
+
+impl Pending {
+    pub(super) fn new(
+        operation: Operation,
+    ) -> Result<(Self, oneshot::Receiver<Decision>), Rejection> {
+        // Leaves room for the enclosing batch, so that one operation cannot fail its neighbors.
+        let bytes = operation
+            .fits_depth(MAX_BATCH_DEPTH - 1)
+            .then(|| encode(&operation).len());
+        let bytes = bytes
+            .filter(|bytes| bytes + 2 * BATCH_BYTES <= MAX_OPERATION_BYTES)
+            .ok_or(Rejection::TooLarge)?;
+        let (reply, outcome) = oneshot::channel();
+        Ok((
+            Self {
+                operation,
+                bytes,
+                reply,
+            },
+            outcome,
+        ))
+    }
+}
+
+impl<F: FileSystem> Service<F> {
+    pub(super) async fn run_proposer(self, session: u64, mut queue: mpsc::Receiver<Pending>) {
+        let mut id = ProposalId {
+            broker: self.cluster.id(),
+            session,
+            sequence: 0,
+        };
+        while let Some(first) = queue.recv().await {
+            let (mut operations, mut replies, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let queued = std::iter::once(first).chain(std::iter::from_fn(|| queue.try_recv().ok()));
+            for pending in queued.filter(|pending| !pending.reply.is_closed()) {
+                operations.push(pending.operation);
+                replies.push(pending.reply);
+                bytes += pending.bytes;
+                if bytes >= BATCH_BYTES {
+                    break;
+                }
+            }
+            let abandoned = async {
+                for reply in &mut replies {
+                    reply.closed().await;
+                }
+            };
+            let decisions = tokio::select! {
+                biased;
+                () = abandoned => continue,
+                decisions = self.commit(&mut id, encode(&Operation::Batch(operations))) => decisions,
+            };
+            for (reply, decision) in replies.into_iter().zip(decisions) {
+                let _ = reply.send(decision);
+            }
+        }
+    }
+
+    async fn commit(&self, id: &mut ProposalId, batch: Bytes) -> Vec<Decision> {
+        loop {
+            id.sequence += 1;
+            let mut outcome = self.log.outcome_of(*id);
+            let outcome = tokio::select! {
+                biased;
+                outcome = &mut outcome => outcome.ok(),
+                () = self.cluster.forward(*id, &batch) => outcome.try_recv().ok(),
+            };
+            // There is no outcome if the entry arrived inside a snapshot. Proposing again is safe.
+            if let Some(Ok(Outcome::Batch(decisions))) = outcome {
+                return decisions;
+            }
+        }
+    }
+}
+
+impl Cluster {
+    /// Sends a batch until it commits, then waits for the local state to include it.
+    async fn forward(&self, id: ProposalId, batch: &Bytes) {
+        let request = Request::Forward(Forward {
+            session: id.session,
+            sequence: id.sequence,
+            operation: batch.clone(),
+        });
+        loop {
+            let controller = self.controller();
+            let sending = async {
+                let Some(to) = controller else {
+                    return std::future::pending().await;
+                };
+                while !matches!(self.ask(to, request.clone()).await, Ok(Response::Done(()))) {
+                    self.clock().sleep(RETRY_BACKOFF).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = sending => break,
+                () = self.controller_changed(controller) => {}
+            }
+        }
+        while !self.inner.state.borrow().has_applied(id) {
+            self.clock().sleep(TICK).await;
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Serves control-plane requests, and carries Raft's own over the peer connections.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use prost::Message;
+use sq_meta::{BrokerId, MetaLog, Operation, Outcome, ProposalId, ProposeError, Transport};
+use sq_sim::FileSystem;
+use uuid::Uuid;
+
+use super::Cluster;
+use super::messages::{
+    self, Forward, Join, Joined, Quorum, Request, RequestEnvelope, Response, ResponseEnvelope,
+};
+use crate::peer::{Endpoint, Handler, UNASSIGNED};
+
+const PROBE_HOLD: Duration = Duration::from_secs(1);
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+#[derive(Debug)]
+pub(super) struct RaftTransport(pub(super) Arc<Endpoint>);
+
+#[async_trait]
+impl Transport for RaftTransport {
+    async fn call(&self, to: BrokerId, request: Bytes) -> io::Result<Bytes> {
+        match messages::ask(&self.0, to, Request::Raft(request)).await {
+            Ok(Response::Raft(response)) => Ok(response),
+            Ok(other) => Err(io::Error::other(format!("{other:?}"))),
+            Err(error) => Err(io::Error::other(error)),
+        }
+    }
+}
+
+/// The cluster handle together with the metadata log, for the tasks that need both.
+pub(super) struct Service<F: FileSystem> {
+    pub(super) cluster: Cluster,
+    pub(super) log: MetaLog<F>,
+}
+
+impl<F: FileSystem> Clone for Service<F> {
+    fn clone(&self) -> Self {
+        Self {
+            cluster: self.cluster.clone(),
+            log: self.log.clone(),
+        }
+    }
+}
+
+impl<F: FileSystem> Handler for Service<F> {
+    fn handle(
+        &self,
+        from: BrokerId,
+        request: Bytes,
+    ) -> Pin<Box<dyn Future<Output = Vec<Bytes>> + Send>> {
+        let request = RequestEnvelope::decode(request)
+            .ok()
+            .and_then(|envelope| envelope.request);
+        // Recorded here because the futures may run out of order.
+        if let Some(Request::Heartbeat(heartbeat)) = &request {
+            self.cluster
+                .detect(|detector| detector.heartbeat(from, heartbeat.stopping));
+        }
+        let this = self.clone();
+        Box::pin(async move {
+            let response = this.respond(from, request).await;
+            let response =
+                Some(response.unwrap_or_else(|error| Response::Failed(error.to_string())));
+            vec![ResponseEnvelope { response }.encode_to_vec().into()]
+        })
+    }
+}
+
+impl<F: FileSystem> Service<F> {
+    async fn respond(&self, from: BrokerId, request: Option<Request>) -> Result<Response, Failure> {
+        Ok(match request.ok_or("malformed request")? {
+            Request::Join(join) => self.join(join).await?,
+            _ if from == UNASSIGNED => return Err("the sender has not joined the cluster".into()),
+            _ if self.has_left(from).await => Response::Removed(()),
+            Request::Raft(request) => Response::Raft(self.log.receive(&request).await?),
+            Request::Forward(Forward {
+                session,
+                sequence,
+                operation,
+            }) => {
+                let id = ProposalId {
+                    broker: from,
+                    session,
+                    sequence,
+                };
+                self.log
+                    .append(id, sq_meta::codec::operation::decode(&operation)?)
+                    .await?;
+                Response::Done(())
+            }
+            Request::Heartbeat(heartbeat) => {
+                let view = self.cluster.poll_view(heartbeat.known_version).await;
+                Response::View(view.ok_or("not the controller")?)
+            }
+            Request::Probe(hold) => {
+                if hold {
+                    self.cluster.clock().sleep(PROBE_HOLD).await;
+                }
+                Response::Done(())
+            }
+            Request::DescribeQuorum(()) => Response::Quorum(self.describe_quorum().await?),
+        })
+    }
+
+    /// A decommissioned voter is still needed until Raft's membership change has committed.
+    async fn has_left(&self, id: BrokerId) -> bool {
+        let is_removed = self.cluster.inner.state.borrow().is_removed(id);
+        is_removed
+            && self
+                .log
+                .quorum()
+                .await
+                .is_ok_and(|quorum| !quorum.nodes.contains_key(&id))
+    }
+
+    async fn join(&self, join: Join) -> Result<Response, Failure> {
+        // Only the founder's own registration may create the member table.
+        if self.cluster.state().members().len() == 0 {
+            return Err("the broker is still starting".into());
+        }
+        let add = Operation::AddMember {
+            directory: Uuid::from_slice(&join.directory)?,
+            peer_address: join.address,
+        };
+        match self.cluster.propose(add).await {
+            Ok(Outcome::MemberAdded(id)) => Ok(Response::Joined(Joined {
+                cluster_id: self.cluster.cluster_id().to_owned(),
+                id: id.0,
+            })),
+            Ok(other) => Err(format!("unexpected outcome {other:?}").into()),
+            Err(ProposeError::Rejected(rejection)) => Ok(Response::Rejected(rejection.to_string())),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn describe_quorum(&self) -> Result<Quorum, Failure> {
+        let status = self.log.quorum().await?;
+        if !self.cluster.is_controller() {
+            return Err("not the controller".into());
+        }
+        Ok(Quorum::new(self.cluster.id(), &status))
+    }
+}

@@ -1,0 +1,180 @@
+//! Every broker's tasks: heartbeats to the controller, session expiry and peer addresses.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sq_meta::{BrokerId, Member, MemberState};
+use sq_sim::{FileSystem, Instant};
+
+use super::controller::{HEARTBEAT_INTERVAL, backoff};
+use super::messages::{Heartbeat, Request, Response, View, broker_ids};
+use super::service::Service;
+use super::{Cluster, Liveness, PeerError, SESSION_TIMEOUT, TICK};
+use crate::peer::timeout;
+
+/// A broker that has not heard from a controller for this long contacts all members in turn.
+const SEARCH_AFTER: Duration = Duration::from_secs(1);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) type KnownMembers = BTreeMap<BrokerId, Arc<Member>>;
+
+impl<F: FileSystem> Service<F> {
+    pub(super) async fn run_heartbeats(self) {
+        let cluster = &self.cluster;
+        loop {
+            let (controller, stopping) =
+                (cluster.controller(), cluster.inner.stopping.is_cancelled());
+            tokio::select! {
+                biased;
+                () = cluster.controller_changed(controller) => {}
+                () = cluster.inner.stopping.cancelled(), if !stopping => {}
+                () = self.send_heartbeats(controller, stopping) => {}
+            }
+        }
+    }
+
+    async fn send_heartbeats(&self, controller: Option<BrokerId>, stopping: bool) {
+        let cluster = &self.cluster;
+        let Some(controller) = controller else {
+            cluster.clock().sleep(SEARCH_AFTER).await;
+            // Reopens the log after a disk error. No peer would do that for a sole voter.
+            let _ = self.log.quorum().await;
+            return;
+        };
+        let (mut known_version, mut failures) = (0, 0);
+        loop {
+            let sent = cluster.clock().now();
+            match cluster
+                .ask(
+                    controller,
+                    Request::Heartbeat(Heartbeat {
+                        known_version,
+                        stopping,
+                    }),
+                )
+                .await
+            {
+                Ok(Response::View(view)) => {
+                    (known_version, failures) = (view.version, 0);
+                    // A response that sat in a buffer during a pause must not renew the session.
+                    let at = cluster.clock().now().min(sent + HEARTBEAT_INTERVAL);
+                    cluster.renew_session(controller, at, &view);
+                    continue;
+                }
+                Ok(Response::Removed(())) => cluster.inner.removed.cancel(),
+                Err(PeerError::Refused(_)) => self.log.report_down(controller),
+                _ => {}
+            }
+            (known_version, failures) = (0, u32::saturating_add(failures, 1));
+            cluster.clock().sleep(backoff(failures)).await;
+        }
+    }
+
+    /// Tracks peer addresses, and gives up Raft leadership while stopping or draining.
+    pub(super) async fn follow_members(self, mut known: KnownMembers) {
+        let cluster = &self.cluster;
+        let mut state = cluster.watch();
+        loop {
+            cluster.update_addresses(&mut known);
+            let stopping = cluster.inner.stopping.is_cancelled();
+            let is_leaving = known
+                .get(&cluster.id())
+                .is_some_and(|own| own.state != MemberState::Active);
+            self.log.set_resigning(stopping || is_leaving);
+            tokio::select! {
+                biased;
+                () = cluster.inner.stopping.cancelled(), if !stopping => {}
+                _ = state.changed() => {}
+            }
+        }
+    }
+}
+
+impl Cluster {
+    /// Applies only changes, because an address from a handshake may be newer than the metadata.
+    pub(super) fn update_addresses(&self, known: &mut KnownMembers) {
+        for member in self.inner.state.borrow().members() {
+            let old = known.insert(member.id, Arc::clone(member));
+            if old.is_none_or(|old| old.peer_address != member.peer_address) {
+                self.inner
+                    .endpoint
+                    .set_address(member.id, &member.peer_address);
+            }
+        }
+    }
+
+    fn renew_session(&self, controller: BrokerId, at: Instant, view: &View) {
+        if self.clock().now() - at >= SESSION_TIMEOUT {
+            return;
+        }
+        let mut contact = self.inner.contact.lock();
+        let is_new = contact
+            .replace((controller, at))
+            .is_none_or(|(old, _)| old != controller);
+        let next = Liveness {
+            alive: broker_ids(&view.alive),
+            stopping: broker_ids(&view.stopping),
+            in_session: true,
+        };
+        if is_new || **self.inner.liveness.borrow() != next {
+            tracing::info!(%controller, alive = ?view.alive, stopping = ?view.stopping, "cluster view changed");
+            self.inner.liveness.send_replace(Arc::new(next));
+        }
+    }
+
+    /// Returns whether the broker was in session.
+    pub(super) fn end_session(&self) -> bool {
+        self.inner
+            .liveness
+            .send_if_modified(|liveness| std::mem::take(&mut Arc::make_mut(liveness).in_session))
+    }
+
+    pub(super) async fn expire_sessions(self) {
+        loop {
+            let remaining = {
+                let contact = self.inner.contact.lock();
+                let remaining = contact.map_or(Duration::ZERO, |(_, at)| {
+                    at + SESSION_TIMEOUT - self.clock().now()
+                });
+                if remaining.is_zero() && self.end_session() {
+                    tracing::warn!(
+                        "no contact with a controller for {SESSION_TIMEOUT:?}; session expired"
+                    );
+                }
+                remaining
+            };
+            self.clock().sleep(remaining.max(TICK)).await;
+        }
+    }
+
+    /// Contacts the members while no controller answers. The handshake gives them this broker's
+    /// address in case it moved, and the response says whether it was decommissioned meanwhile.
+    pub(super) async fn search_for_controller(self) {
+        let mut next_warning = self.clock().now();
+        loop {
+            if self.time_without_controller() >= SEARCH_AFTER {
+                let members: Vec<_> = self.state().members().map(|member| member.id).collect();
+                for id in members {
+                    match timeout(
+                        self.clock(),
+                        SEARCH_AFTER,
+                        self.ask(id, Request::Probe(false)),
+                    )
+                    .await
+                    {
+                        Some(Ok(Response::Removed(()))) => self.inner.removed.cancel(),
+                        Some(Err(error @ PeerError::Handshake(_)))
+                            if self.clock().now() >= next_warning =>
+                        {
+                            next_warning = self.clock().now() + WARNING_INTERVAL;
+                            tracing::warn!(broker = %id, %error, "cannot connect to a peer");
+                        }
+                        _ => {}
+                    }
+                }
+            }
+            self.clock().sleep(SEARCH_AFTER / 2).await;
+        }
+    }
+}

@@ -1,0 +1,444 @@
+//! Startup: bootstrapping a cluster, joining one, or resuming as a member.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sq_meta::{
+    Broker, BrokerId, MetaLog, MetaLogConfig, MetaLogPeers, Operation, ProposeError, Rejection,
+};
+use sq_sim::{FileSystem, Listener, Network};
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::identity::Identity;
+use super::messages::{self, Join, Joined, Request, Response};
+use super::service::{RaftTransport, Service};
+use super::session::KnownMembers;
+use super::{Cluster, Inner, PROPOSE_TIMEOUT, TICK, proposer};
+use crate::peer::{Endpoint, Local, PeerError, Secret, UNASSIGNED, timeout};
+
+/// Gives an election timeout of 1.2 s, so that an election fits in the session timeout.
+const RAFT_HEARTBEAT: Duration = Duration::from_millis(150);
+const JOIN_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// How a data directory becomes a member. Ignored once it is one, so a broker can always be
+/// restarted with the same arguments.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StartMode {
+    /// Only resumes an existing membership.
+    #[default]
+    Resume,
+    /// Creates a cluster with this id from the directory's metadata, which may be empty.
+    Bootstrap(String),
+    /// Joins through any of these peer addresses. The directory must hold no metadata.
+    Join(Vec<String>),
+}
+
+/// The settings for [`Cluster::start`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ClusterConfig {
+    /// The data directory. It must exist and be locked by the caller.
+    pub data_dir: PathBuf,
+    /// The metadata log, whose clock and random source the cluster shares. `broker` and `peers`
+    /// are overwritten.
+    pub log: MetaLogConfig,
+    /// The registration. `id` is used only to bootstrap, and `incarnation` must be new.
+    pub broker: Broker,
+    /// The network.
+    pub network: Arc<dyn Network>,
+    /// The network for the join request, which may redirect seed addresses. Defaults to `network`.
+    pub seed_network: Arc<dyn Network>,
+    /// How to become a member.
+    pub mode: StartMode,
+    /// The peer listener's address. Port 0 reuses the previous port if it is free.
+    pub listen: String,
+    /// The address peers connect to. Defaults to the bound address, with the broker's host in
+    /// place of a wildcard.
+    pub advertise: Option<String>,
+    /// Required unless the listener is on loopback.
+    pub secret: Option<Secret>,
+    /// The number of Raft voters to grow to: 3 or 5.
+    pub voters: usize,
+    /// Delays every frame this broker sends. For tests and benchmarks.
+    pub link_delay: Duration,
+}
+
+impl ClusterConfig {
+    /// The defaults: resume, a free loopback port, no secret, three voters.
+    pub fn new(
+        data_dir: impl Into<PathBuf>,
+        log: MetaLogConfig,
+        broker: Broker,
+        network: Arc<dyn Network>,
+    ) -> Self {
+        Self {
+            data_dir: data_dir.into(),
+            log,
+            broker,
+            seed_network: Arc::clone(&network),
+            network,
+            mode: StartMode::Resume,
+            listen: "127.0.0.1:0".to_owned(),
+            advertise: None,
+            secret: None,
+            voters: 3,
+            link_delay: Duration::ZERO,
+        }
+    }
+}
+
+/// The reason a broker could not start as a cluster member.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// The membership file could not be read or written.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The peer listener could not be bound.
+    #[error("cannot listen for peers on {0}: {1}")]
+    Listen(String, io::Error),
+    /// The listener is not on loopback and no secret is set.
+    #[error("the peer listener {0} is not on loopback, so it requires a cluster secret file")]
+    SecretRequired(SocketAddr),
+    /// There is no membership to resume.
+    #[error("the directory is not a member of a cluster; bootstrap a cluster or join one")]
+    NotMember,
+    /// The directory has its own metadata.
+    #[error("the directory was used by a standalone broker; only an empty one can join a cluster")]
+    NotEmpty,
+    /// The directory has lost part of its Raft state, so it must not vote again.
+    #[error(
+        "the metadata log or the membership file is missing; rejoin with an empty data directory"
+    )]
+    StateLost,
+    /// No seed accepted the broker.
+    #[error("cannot join the cluster through {0}: {1}")]
+    Join(String, String),
+    /// The metadata log did not open.
+    #[error(transparent)]
+    Log(#[from] sq_meta::StartError),
+    /// The cluster rejected the registration.
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+}
+
+impl Cluster {
+    /// Starts the control plane. Returns once this incarnation's registration is applied locally
+    /// and the controller counts the broker as alive, waiting for a quorum as long as necessary.
+    /// Dropping the future stops everything it started.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start<F: FileSystem>(
+        fs: Arc<F>,
+        config: ClusterConfig,
+    ) -> Result<Self, StartError> {
+        let stored = Identity::read(&*fs, &config.data_dir).await?;
+        let mut identity = stored.unwrap_or_else(|| {
+            let random = || u128::from(config.log.store.segment_ids.draw());
+            let uuid = uuid::Builder::from_random_bytes((random() << 64 | random()).to_be_bytes());
+            Identity {
+                directory: uuid.into_uuid().as_bytes().to_vec(),
+                ..Identity::default()
+            }
+        });
+        let (listener, mut local) = bind(&config, &mut identity).await?;
+        local.id = enroll(&fs, &config, &local, &mut identity).await?;
+        local.cluster_id.clone_from(&identity.cluster_id);
+        let endpoint = Endpoint::new(local);
+        let stop_on_drop = endpoint.stop.clone().drop_guard();
+        let log = open_log(&fs, &config, &endpoint, &identity).await?;
+        let cluster = Self::spawn(endpoint, log, &config);
+        cluster.inner.endpoint.listen(listener);
+        let registering = async {
+            let directory = Uuid::from_slice(&identity.directory).map_err(io::Error::other)?;
+            cluster.register(&config.broker, directory).await?;
+            identity.has_registered = true;
+            Ok(identity.store(&*fs, &config.data_dir).await?)
+        };
+        let registered: Result<(), StartError> = tokio::select! {
+            biased;
+            () = cluster.removed() => Err(Rejection::MemberRemoved(cluster.id()).into()),
+            registered = registering => registered,
+        };
+        if registered.is_err() {
+            cluster.shut_down().await;
+        }
+        stop_on_drop.disarm();
+        registered.map(|()| cluster)
+    }
+
+    fn spawn<F: FileSystem>(
+        endpoint: Arc<Endpoint>,
+        log: MetaLog<F>,
+        config: &ClusterConfig,
+    ) -> Self {
+        let (proposals, queue) = mpsc::channel(proposer::MAX_QUEUED);
+        let inner = Arc::new(Inner {
+            endpoint,
+            state: log.watch(),
+            leader: log.watch_leader(),
+            liveness: watch::Sender::default(),
+            contact: Mutex::default(),
+            detector: Mutex::default(),
+            view: watch::Sender::default(),
+            proposals,
+            commit_delay: config.log.commit_delay,
+            stopping: CancellationToken::new(),
+            removed: CancellationToken::new(),
+            log_closed: CancellationToken::new(),
+        });
+        let cluster = Self { inner };
+        let service = Service {
+            cluster: cluster.clone(),
+            log,
+        };
+        let mut known = KnownMembers::new();
+        cluster.update_addresses(&mut known);
+        let endpoint = &cluster.inner.endpoint;
+        endpoint
+            .control_handler
+            .send_replace(Some(Arc::new(service.clone())));
+        endpoint.spawn(service.clone().follow_members(known));
+        endpoint.spawn(service.clone().run_controller(config.voters));
+        endpoint.spawn(service.clone().run_heartbeats());
+        endpoint.spawn(
+            service
+                .clone()
+                .run_proposer(config.broker.incarnation, queue),
+        );
+        endpoint.spawn(cluster.clone().expire_sessions());
+        endpoint.spawn(cluster.clone().search_for_controller());
+        let closer = Closer(service);
+        tokio::spawn(async move { closer.close_on_stop().await });
+        cluster
+    }
+
+    async fn register(&self, broker: &Broker, directory: Uuid) -> Result<(), Rejection> {
+        let register = Operation::RegisterMember {
+            broker: Broker {
+                id: self.id(),
+                ..broker.clone()
+            },
+            directory,
+            peer_address: self.peer_address().to_owned(),
+        };
+        let mut liveness = self.liveness();
+        loop {
+            match self.propose(register.clone()).await {
+                Ok(_) => {
+                    let alive = async {
+                        liveness
+                            .wait_for(|view| view.alive.contains(&self.id()))
+                            .await
+                            .is_ok()
+                    };
+                    if timeout(self.clock(), PROPOSE_TIMEOUT, alive)
+                        .await
+                        .is_some()
+                    {
+                        return Ok(());
+                    }
+                }
+                Err(ProposeError::Rejected(rejection)) => return Err(rejection),
+                Err(_) => self.clock().sleep(TICK).await,
+            }
+            tracing::warn!(
+                peer_address = self.peer_address(),
+                "waiting to register: a majority of the voters must be running and able to reach this broker"
+            );
+        }
+    }
+}
+
+/// Closes the metadata log when the endpoint stops.
+struct Closer<F: FileSystem>(Service<F>);
+
+impl<F: FileSystem> Closer<F> {
+    async fn close_on_stop(&self) {
+        self.0.cluster.inner.endpoint.stop.cancelled().await;
+        self.0.log.shut_down().await;
+    }
+}
+
+impl<F: FileSystem> Drop for Closer<F> {
+    // Also runs when the runtime is dropped. Handlers hold the endpoint and would leak it.
+    fn drop(&mut self) {
+        let inner = &self.0.cluster.inner;
+        inner.endpoint.control_handler.send_replace(None);
+        inner.endpoint.data_handler.send_replace(None);
+        inner.log_closed.cancel();
+    }
+}
+
+async fn bind(
+    config: &ClusterConfig,
+    identity: &mut Identity,
+) -> Result<(Box<dyn Listener>, Local), StartError> {
+    let failed = |error| StartError::Listen(config.listen.clone(), error);
+    // If every broker came back on a new port, none could find the others.
+    let previous = match config.listen.strip_suffix(":0") {
+        Some(host) => config
+            .network
+            .listen(&format!("{host}:{}", identity.port))
+            .await
+            .ok(),
+        None => None,
+    };
+    let listener = match previous {
+        Some(listener) => listener,
+        None => config
+            .network
+            .listen(&config.listen)
+            .await
+            .map_err(failed)?,
+    };
+    let bound = listener.local_addr().map_err(failed)?;
+    if !bound.ip().is_loopback() && config.secret.is_none() {
+        return Err(StartError::SecretRequired(bound));
+    }
+    identity.port = bound.port().into();
+    let address = match (&config.advertise, &config.broker.host) {
+        (Some(address), _) => address.clone(),
+        _ if !bound.ip().is_unspecified() => bound.to_string(),
+        (_, host) if host.contains(':') => format!("[{host}]:{}", bound.port()),
+        (_, host) => format!("{host}:{}", bound.port()),
+    };
+    let local = Local {
+        id: UNASSIGNED,
+        cluster_id: String::new(),
+        address,
+        secret: config.secret.clone(),
+        link_delay: config.link_delay,
+        network: Arc::clone(&config.network),
+        clock: Arc::clone(&config.log.store.clock),
+        random: config.log.store.segment_ids.clone(),
+    };
+    Ok((listener, local))
+}
+
+/// Gives the directory a broker id and a cluster id if it has none, and stores them.
+async fn enroll<F: FileSystem>(
+    fs: &Arc<F>,
+    config: &ClusterConfig,
+    local: &Local,
+    identity: &mut Identity,
+) -> Result<BrokerId, StartError> {
+    let dir = &config.data_dir;
+    let local = &Local {
+        network: Arc::clone(&config.seed_network),
+        ..local.clone()
+    };
+    if identity.id.is_none()
+        && let Some(state) = MetaLog::inspect(Arc::clone(fs), &config.log.store).await?
+    {
+        if state.members().len() > 0 {
+            return Err(StartError::StateLost);
+        }
+        if matches!(config.mode, StartMode::Join(_)) {
+            return Err(StartError::NotEmpty);
+        }
+    }
+    match &config.mode {
+        StartMode::Bootstrap(cluster_id) if identity.id.is_none() => {
+            identity.id = Some(config.broker.id.0);
+            identity.cluster_id.clone_from(cluster_id);
+            identity.is_founder = true;
+        }
+        StartMode::Join(seeds) if identity.id.is_none() => {
+            identity.store(&**fs, dir).await?;
+            let joined = join(local, seeds, identity, JOIN_TIMEOUT).await?;
+            identity.id = Some(joined.id);
+            identity.cluster_id = joined.cluster_id;
+        }
+        // The first start was interrupted, perhaps to correct the address. Failure is not fatal:
+        // the broker may already be a voter that the quorum is waiting for.
+        StartMode::Join(seeds) if !identity.has_registered && !identity.is_founder => {
+            if let Err(error) = join(local, seeds, identity, Duration::ZERO).await {
+                tracing::warn!(%error, "could not update this broker's peer address");
+            }
+        }
+        _ => {}
+    }
+    let id = identity.id.ok_or(StartError::NotMember)?;
+    identity.store(&**fs, dir).await?;
+    Ok(BrokerId(id))
+}
+
+async fn join(
+    local: &Local,
+    seeds: &[String],
+    identity: &Identity,
+    retry_for: Duration,
+) -> Result<Joined, StartError> {
+    let request = Request::Join(Join {
+        directory: identity.directory.clone(),
+        address: local.address.clone(),
+    });
+    let started = local.clock.now();
+    let mut next_warning = started;
+    loop {
+        let mut error = StartError::Join(
+            local.address.clone(),
+            "no other broker's address was given".to_owned(),
+        );
+        for seed in seeds.iter().filter(|seed| **seed != local.address) {
+            let endpoint = Endpoint::new(local.clone());
+            let _stop_on_drop = endpoint.stop.clone().drop_guard();
+            endpoint.set_address(UNASSIGNED, seed);
+            let failed = |reason| StartError::Join(seed.clone(), reason);
+            error = match messages::ask(&endpoint, UNASSIGNED, request.clone()).await {
+                Ok(Response::Joined(joined)) => return Ok(joined),
+                Ok(Response::Rejected(reason)) | Err(PeerError::Handshake(reason)) => {
+                    return Err(failed(reason));
+                }
+                Ok(Response::Failed(reason)) => failed(reason),
+                Ok(other) => failed(format!("unexpected response {other:?}")),
+                Err(error) => failed(error.to_string()),
+            };
+        }
+        if local.clock.now() - started >= retry_for {
+            return Err(error);
+        }
+        if local.clock.now() >= next_warning {
+            next_warning += PROPOSE_TIMEOUT;
+            tracing::warn!(%error, "retrying for up to {retry_for:?}");
+        }
+        local.clock.sleep(2 * TICK).await;
+    }
+}
+
+async fn open_log<F: FileSystem>(
+    fs: &Arc<F>,
+    config: &ClusterConfig,
+    endpoint: &Arc<Endpoint>,
+    identity: &Identity,
+) -> Result<MetaLog<F>, StartError> {
+    let id = endpoint.local.id;
+    // Includes uncommitted entries: a voter may need a new peer's address to commit anything.
+    let stored = MetaLog::inspect(Arc::clone(fs), &config.log.store).await?;
+    if stored.is_none() && identity.has_registered {
+        return Err(StartError::StateLost);
+    }
+    for member in stored.iter().flat_map(|state| state.members()) {
+        endpoint.set_address(member.id, &member.peer_address);
+    }
+    let peers = MetaLogPeers {
+        voters: identity.is_founder.then_some(id).into_iter().collect(),
+        transport: Arc::new(RaftTransport(Arc::clone(endpoint))),
+        heartbeat: RAFT_HEARTBEAT,
+    };
+    let log = MetaLogConfig {
+        broker: id,
+        peers: Some(peers),
+        ..config.log.clone()
+    };
+    Ok(MetaLog::start(Arc::clone(fs), log).await?)
+}

@@ -1,0 +1,49 @@
+//! The body of the `peer` fuzz target.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sq_meta::BrokerId;
+use sq_sim::{SystemClock, TcpNetwork};
+use sq_storage::SegmentIds;
+use tokio::io::{join, sink};
+
+use super::frame::{FrameReader, Keepalive};
+use super::{Local, Secret, handshake};
+
+pub(super) fn local(id: u32) -> Local {
+    Local {
+        id: BrokerId(id),
+        cluster_id: "cluster".to_owned(),
+        address: format!("127.0.0.1:{}", id + 1),
+        secret: Some(Secret::new("secret")),
+        link_delay: Duration::ZERO,
+        network: Arc::new(TcpNetwork),
+        clock: Arc::new(SystemClock),
+        random: SegmentIds::seeded(id.into()),
+    }
+}
+
+/// Feeds bytes to both sides of the handshake and to the frame reader. Opens no socket.
+///
+/// # Panics
+/// If the input authenticates without the secret, or yields more bytes than it has.
+pub async fn check_any_bytes(input: &[u8]) {
+    let local = local(0);
+    assert!(
+        handshake::accept(&local, &mut join(input, sink()))
+            .await
+            .is_err()
+    );
+    assert!(
+        handshake::initiate(&local, &mut join(input, sink()), BrokerId(1), true)
+            .await
+            .is_err()
+    );
+    let keepalive = Keepalive::default();
+    let (mut reader, mut total) = (FrameReader::new(input, &keepalive), 0);
+    while let Ok((_, payload)) = reader.next().await {
+        total += payload.map_or(0, |payload| payload.len());
+    }
+    assert!(total <= input.len());
+}

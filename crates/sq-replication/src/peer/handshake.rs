@@ -1,0 +1,205 @@
+//! The connection handshake.
+//!
+//! ```text
+//!   client → Hello       cluster id, both broker ids, its address, a nonce
+//!   server → nonce
+//!   client → proof       HMAC-SHA256 of "client", the hello and the server's nonce
+//!   server → Verdict     a refusal if any, and the HMAC of "server", the same, and the refusal
+//! ```
+//!
+//! Each message is `SQPR`, a 2-byte protocol version, a 2-byte length and a protobuf body. Without
+//! a secret the key is empty. Frames after the handshake are neither encrypted nor signed.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::BufMut;
+use hmac::{Hmac, KeyInit, Mac};
+use prost::Message;
+use sha2::Sha256;
+use sq_meta::BrokerId;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use super::{Local, PeerError, UNASSIGNED};
+
+/// The limit for connecting and completing the handshake.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
+
+const MAGIC: u32 = u32::from_be_bytes(*b"SQPR");
+const VERSION: u16 = 1;
+const MAX_MESSAGE_BYTES: u16 = 2048;
+
+#[derive(Message)]
+pub(super) struct Hello {
+    #[prost(string, tag = "1")]
+    cluster_id: String,
+    #[prost(uint32, tag = "2")]
+    pub(super) from: u32,
+    #[prost(uint32, tag = "3")]
+    to: u32,
+    #[prost(bool, tag = "4")]
+    pub(super) is_data: bool,
+    #[prost(string, tag = "5")]
+    pub(super) address: String,
+    #[prost(bytes, tag = "6")]
+    nonce: Vec<u8>,
+}
+
+#[derive(Message)]
+struct Verdict {
+    #[prost(string, tag = "1")]
+    refusal: String,
+    #[prost(bytes, tag = "2")]
+    proof: Vec<u8>,
+}
+
+/// Runs the client side.
+pub(super) async fn initiate(
+    local: &Local,
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    to: BrokerId,
+    is_data: bool,
+) -> Result<(), PeerError> {
+    let hello = Hello {
+        cluster_id: local.cluster_id.clone(),
+        from: local.id.0,
+        to: to.0,
+        is_data,
+        address: local.address.clone(),
+        nonce: nonce(local),
+    };
+    write(stream, &hello).await?;
+    let challenge: Vec<u8> = read(stream).await?;
+    let proof = mac(local, "client", &hello, &challenge)?;
+    write(stream, &proof.finalize().into_bytes().to_vec()).await?;
+    let verdict: Verdict = read(stream).await?;
+    let expected = mac(local, "server", &hello, &challenge)?.chain_update(&verdict.refusal);
+    expected
+        .verify_slice(&verdict.proof)
+        .map_err(|_| wrong_secret())?;
+    if verdict.refusal.is_empty() {
+        Ok(())
+    } else {
+        Err(PeerError::Refused(
+            verdict.refusal.escape_debug().to_string(),
+        ))
+    }
+}
+
+/// Runs the server side and returns the authenticated hello.
+pub(super) async fn accept(
+    local: &Local,
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+) -> Result<Hello, PeerError> {
+    let hello = read::<Hello>(stream).await;
+    let challenge = nonce(local);
+    // Sent after a bad hello too, so that the client learns this broker's protocol version.
+    write(stream, &challenge).await?;
+    let hello = hello?;
+    let proof: Vec<u8> = read(stream).await?;
+    if mac(local, "client", &hello, &challenge)?
+        .verify_slice(&proof)
+        .is_err()
+    {
+        write(stream, &Verdict::default()).await?;
+        return Err(wrong_secret());
+    }
+    let refusal = refusal(local, &hello).unwrap_or_default();
+    let proof = mac(local, "server", &hello, &challenge)?.chain_update(&refusal);
+    let verdict = Verdict {
+        refusal,
+        proof: proof.finalize().into_bytes().to_vec(),
+    };
+    write(stream, &verdict).await?;
+    if verdict.refusal.is_empty() {
+        Ok(hello)
+    } else {
+        Err(PeerError::Refused(verdict.refusal))
+    }
+}
+
+fn refusal(local: &Local, hello: &Hello) -> Option<String> {
+    let Local {
+        address,
+        cluster_id,
+        id,
+        ..
+    } = local;
+    if hello.from == UNASSIGNED.0 {
+        hello
+            .is_data
+            .then(|| "the sender has not joined the cluster".to_owned())
+    } else if hello.cluster_id != *cluster_id {
+        let wanted = hello.cluster_id.escape_debug();
+        Some(format!(
+            "{address} belongs to cluster {cluster_id}, not {wanted}"
+        ))
+    } else {
+        (hello.to != id.0).then(|| format!("{address} is broker {id}, not broker {}", hello.to))
+    }
+}
+
+pub(super) fn other_protocol() -> PeerError {
+    PeerError::Handshake("the other side does not speak the sq peer protocol".to_owned())
+}
+
+fn wrong_secret() -> PeerError {
+    PeerError::Handshake(
+        "the cluster secrets differ; give every broker the same secret file".to_owned(),
+    )
+}
+
+fn nonce(local: &Local) -> Vec<u8> {
+    (0..4)
+        .flat_map(|_| local.random.draw().to_be_bytes())
+        .collect()
+}
+
+fn mac(
+    local: &Local,
+    role: &str,
+    hello: &Hello,
+    challenge: &[u8],
+) -> Result<Hmac<Sha256>, PeerError> {
+    let key = local.secret.as_ref().map_or(&[][..], |secret| &secret.0);
+    let mac = Hmac::<Sha256>::new_from_slice(key).map_err(|_| wrong_secret())?;
+    Ok(mac
+        .chain_update(role)
+        .chain_update(hello.encode_length_delimited_to_vec())
+        .chain_update((challenge.len() as u64).to_be_bytes())
+        .chain_update(challenge))
+}
+
+async fn write(
+    stream: &mut (impl AsyncWrite + Unpin),
+    message: &impl Message,
+) -> Result<(), PeerError> {
+    let mut out = Vec::new();
+    out.put_u32(MAGIC);
+    out.put_u16(VERSION);
+    out.put_u16(u16::try_from(message.encoded_len()).unwrap_or(u16::MAX));
+    out.extend(message.encode_to_vec());
+    let written = stream.write_all(&out).await;
+    written.map_err(|error| PeerError::Unreachable(error.to_string()))
+}
+
+async fn read<M: Message + Default>(stream: &mut (impl AsyncRead + Unpin)) -> Result<M, PeerError> {
+    let closed =
+        |error: io::Error| PeerError::Unreachable(format!("handshake interrupted: {error}"));
+    if stream.read_u32().await.map_err(closed)? != MAGIC {
+        return Err(other_protocol());
+    }
+    let version = stream.read_u16().await.map_err(closed)?;
+    let len = stream.read_u16().await.map_err(closed)?;
+    if len > MAX_MESSAGE_BYTES {
+        return Err(other_protocol());
+    }
+    let mut body = vec![0; len.into()];
+    stream.read_exact(&mut body).await.map_err(closed)?;
+    if version != VERSION {
+        return Err(PeerError::Handshake(format!(
+            "the peer uses protocol version {version}, this broker uses {VERSION}"
+        )));
+    }
+    M::decode(body.as_slice()).map_err(|_| other_protocol())
+}

@@ -1,0 +1,205 @@
+//! RPC between brokers: one authenticated, multiplexed connection per peer and lane.
+//!
+//! Calls on one lane reach the peer's handler in order, and responses return in any order. Lanes
+//! share nothing, so heartbeats and Raft never queue behind data.
+
+mod client;
+mod frame;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
+mod handshake;
+mod server;
+#[cfg(test)]
+pub(crate) mod test_network;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use sq_meta::BrokerId;
+use sq_sim::{Clock, Network};
+use sq_storage::SegmentIds;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// The maximum size of a request or response.
+pub const MAX_FRAME_BYTES: usize = 128 << 20;
+
+/// The maximum size of all unanswered requests to one peer on one lane.
+pub const MAX_QUEUED_BYTES: usize = 256 << 20;
+
+/// Stands for a broker whose id is not known: the sender and the receiver of a join request.
+pub(crate) const UNASSIGNED: BrokerId = BrokerId(u32::MAX);
+
+/// A class of data-plane traffic with its own connection and queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Lane {
+    /// Small, latency-sensitive requests.
+    Control,
+    /// Replicated appends.
+    Append,
+    /// Reads and segment copies.
+    Bulk,
+}
+
+/// A data-plane lane or one of the control plane's own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Channel {
+    Heartbeat,
+    Raft,
+    Data(Lane),
+}
+
+impl Channel {
+    fn is_data(self) -> bool {
+        matches!(self, Self::Data(_))
+    }
+}
+
+/// Serves requests from other brokers.
+pub trait Handler: Send + Sync + 'static {
+    /// Called in arrival order for each peer and lane. The returned futures run concurrently and
+    /// to completion, even if the caller disconnects.
+    fn handle(
+        &self,
+        from: BrokerId,
+        request: Bytes,
+    ) -> Pin<Box<dyn Future<Output = Vec<Bytes>> + Send>>;
+}
+
+/// The reason a call has no response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PeerError {
+    /// Nothing listens at the broker's address, or a different broker does. Nothing was sent.
+    #[error("connection refused: {0}")]
+    Refused(String),
+    /// No connection could be established. Nothing was sent.
+    #[error("peer is unreachable: {0}")]
+    Unreachable(String),
+    /// The protocol version or the shared secret does not match. Nothing was sent.
+    #[error("peer handshake failed: {0}")]
+    Handshake(String),
+    /// The connection broke. The request may have been handled.
+    #[error("peer connection lost: {0}")]
+    Disconnected(String),
+    /// The lane already holds [`MAX_QUEUED_BYTES`]. Nothing was sent.
+    #[error("the queue to the peer is full")]
+    Busy,
+    /// The request or its response exceeds [`MAX_FRAME_BYTES`].
+    #[error("message exceeds the peer frame limit of {MAX_FRAME_BYTES} bytes")]
+    TooLarge,
+    /// This broker has shut down.
+    #[error("the broker is shutting down")]
+    ShutDown,
+}
+
+/// The key that all brokers of a cluster share. Never sent or printed.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret(Vec<u8>);
+
+impl Secret {
+    /// Wraps a key.
+    pub fn new(key: impl Into<Vec<u8>>) -> Self {
+        Self(key.into())
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
+}
+
+/// This broker's identity and environment.
+#[derive(Clone, Debug)]
+pub(crate) struct Local {
+    pub(crate) id: BrokerId,
+    pub(crate) cluster_id: String,
+    pub(crate) address: String,
+    pub(crate) secret: Option<Secret>,
+    pub(crate) link_delay: Duration,
+    pub(crate) network: Arc<dyn Network>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) random: SegmentIds,
+}
+
+type HandlerSlot = watch::Sender<Option<Arc<dyn Handler>>>;
+
+/// One broker's connections, in both directions.
+pub(crate) struct Endpoint {
+    pub(crate) local: Local,
+    pub(crate) control_handler: HandlerSlot,
+    pub(crate) data_handler: HandlerSlot,
+    addresses: Mutex<BTreeMap<BrokerId, String>>,
+    links: Mutex<BTreeMap<(BrokerId, Channel), client::Link>>,
+    pub(crate) stop: CancellationToken,
+    tasks: TaskTracker,
+}
+
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.local.fmt(f)
+    }
+}
+
+impl Endpoint {
+    pub(crate) fn new(local: Local) -> Arc<Self> {
+        Arc::new(Self {
+            local,
+            control_handler: HandlerSlot::default(),
+            data_handler: HandlerSlot::default(),
+            addresses: Mutex::default(),
+            links: Mutex::default(),
+            stop: CancellationToken::new(),
+            tasks: TaskTracker::new(),
+        })
+    }
+
+    /// Sets the address for new connections to a broker.
+    pub(crate) fn set_address(&self, id: BrokerId, address: &str) {
+        self.addresses.lock().insert(id, address.to_owned());
+    }
+
+    /// Runs a task until it ends or the endpoint shuts down.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let task = self.stop.clone().run_until_cancelled_owned(Box::pin(task));
+        self.tasks.spawn(task);
+    }
+
+    /// Closes the listener and all connections.
+    pub(crate) async fn shut_down(&self) {
+        self.stop.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    fn handler(&self, is_data: bool) -> &HandlerSlot {
+        if is_data {
+            &self.data_handler
+        } else {
+            &self.control_handler
+        }
+    }
+}
+
+/// Runs `future` for at most `limit` on `clock`.
+pub(crate) async fn timeout<T>(
+    clock: &dyn Clock,
+    limit: Duration,
+    future: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        output = future => Some(output),
+        () = clock.sleep(limit) => None,
+    }
+}

@@ -1,0 +1,114 @@
+//! Incoming connections.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sq_meta::BrokerId;
+use sq_sim::{Instant, Listener, Stream};
+use tokio::sync::{Semaphore, mpsc};
+
+use super::frame::{self, Frame, FrameReader, Keepalive};
+use super::handshake::{self, Hello};
+use super::{Endpoint, Handler, MAX_QUEUED_BYTES, PeerError, UNASSIGNED, timeout};
+
+/// The maximum number of connections that have not yet authenticated.
+const MAX_HANDSHAKES: usize = 256;
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+const WARNING_INTERVAL: Duration = Duration::from_mins(1);
+
+impl Endpoint {
+    /// Serves connections until shutdown.
+    pub(crate) fn listen(self: &Arc<Self>, listener: Box<dyn Listener>) {
+        self.spawn(Arc::clone(self).accept_all(listener));
+    }
+
+    async fn accept_all(self: Arc<Self>, mut listener: Box<dyn Listener>) {
+        let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+        let last_warning = Arc::new(Mutex::new(None));
+        while let Ok(permit) = Arc::clone(&handshakes).acquire_owned().await {
+            let (mut stream, remote) = match listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    self.warn(&last_warning, None, &error);
+                    self.local.clock.sleep(ACCEPT_BACKOFF).await;
+                    continue;
+                }
+            };
+            let (this, last_warning) = (Arc::clone(&self), Arc::clone(&last_warning));
+            self.spawn(async move {
+                let accepting = handshake::accept(&this.local, &mut stream);
+                let hello = timeout(&*this.local.clock, handshake::TIMEOUT, accepting).await;
+                drop(permit);
+                match hello {
+                    Some(Ok(hello)) => {
+                        let ended = this.serve(stream, &hello).await;
+                        tracing::debug!(%remote, ?ended, "peer connection closed");
+                    }
+                    None | Some(Err(PeerError::Unreachable(_))) => {}
+                    // A joining broker first checks whether this is a client listener.
+                    Some(Err(error)) if error == handshake::other_protocol() => {}
+                    Some(Err(error)) => this.warn(&last_warning, Some(remote), &error),
+                }
+            });
+        }
+    }
+
+    fn warn(
+        &self,
+        last: &Mutex<Option<Instant>>,
+        remote: Option<SocketAddr>,
+        error: &dyn std::error::Error,
+    ) {
+        let (now, mut last) = (self.local.clock.now(), last.lock());
+        if last.is_none_or(|last| now - last >= WARNING_INTERVAL) {
+            *last = Some(now);
+            let remote = remote.map(tracing::field::display);
+            tracing::warn!(remote, %error, "did not accept a peer connection");
+        }
+    }
+
+    async fn serve(&self, stream: Box<dyn Stream>, hello: &Hello) -> io::Result<()> {
+        let from = BrokerId(hello.from);
+        if from != UNASSIGNED {
+            // A broker that moved must be reachable before its new address can be committed.
+            self.set_address(from, &hello.address);
+        }
+        let (reader, writer) = tokio::io::split(stream);
+        let (out, frames) = mpsc::unbounded_channel();
+        let keepalive = Keepalive::default();
+        let receive = async {
+            let local = Arc::new(self.local.clone());
+            let capacity = Arc::new(Semaphore::new(MAX_QUEUED_BYTES));
+            let mut reader = FrameReader::new(reader, &keepalive);
+            loop {
+                let (id, request) = reader.next().await?;
+                let request = request.ok_or(io::ErrorKind::InvalidData)?;
+                let permit = Arc::clone(&capacity)
+                    .acquire_many_owned(frame::cost(request.len()))
+                    .await;
+                let handler = self.wait_for_handler(hello.is_data).await;
+                let response = handler
+                    .ok_or(io::ErrorKind::NotConnected)?
+                    .handle(from, request);
+                let (out, local) = (out.clone(), Arc::clone(&local));
+                tokio::spawn(async move {
+                    let _ = out.send(Frame::new(&local, id, response.await, permit.ok()));
+                });
+            }
+        };
+        tokio::select! {
+            biased;
+            ended = keepalive.run(&self.local, &out) => ended,
+            ended = frame::write_frames(&*self.local.clock, writer, frames) => ended,
+            ended = receive => ended,
+        }
+    }
+
+    async fn wait_for_handler(&self, is_data: bool) -> Option<Arc<dyn Handler>> {
+        let mut slot = self.handler(is_data).subscribe();
+        slot.wait_for(Option::is_some).await.ok()?.clone()
+    }
+}

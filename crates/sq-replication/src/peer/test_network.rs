@@ -1,0 +1,79 @@
+//! An in-memory [`Network`] whose hosts can be cut off.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use sq_sim::{Listener, Network, Stream};
+use tokio::io::{DuplexStream, copy_bidirectional, duplex};
+use tokio::sync::{mpsc, watch};
+
+type Listeners = BTreeMap<String, (usize, mpsc::UnboundedSender<DuplexStream>)>;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TestNetwork {
+    host: usize,
+    listeners: Arc<Mutex<Listeners>>,
+    isolated: watch::Sender<BTreeSet<usize>>,
+}
+
+impl TestNetwork {
+    pub(crate) fn host(&self, host: usize) -> Arc<dyn Network> {
+        Arc::new(Self {
+            host,
+            ..self.clone()
+        })
+    }
+
+    /// Cuts off exactly these hosts. Their existing connections go silent for good.
+    pub(crate) fn isolate(&self, hosts: &[usize]) {
+        self.isolated.send_replace(hosts.iter().copied().collect());
+    }
+}
+
+#[async_trait]
+impl Network for TestNetwork {
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
+        let (sender, incoming) = mpsc::unbounded_channel();
+        self.listeners
+            .lock()
+            .insert(address.to_owned(), (self.host, sender));
+        Ok(Box::new(TestListener(address.parse().unwrap(), incoming)))
+    }
+
+    async fn connect(&self, address: &str) -> io::Result<Box<dyn Stream>> {
+        let refused = io::ErrorKind::ConnectionRefused;
+        let (to, listener) = self.listeners.lock().get(address).cloned().ok_or(refused)?;
+        let ((client, mut near), (mut far, server)) = (duplex(1 << 16), duplex(1 << 16));
+        listener.send(server).map_err(|_| refused)?;
+        let (from, mut isolated) = (self.host, self.isolated.subscribe());
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = isolated.wait_for(|hosts| hosts.contains(&from) || hosts.contains(&to)) => {}
+                _ = copy_bidirectional(&mut near, &mut far) => return,
+            }
+            std::future::pending::<()>().await;
+        });
+        Ok(Box::new(client))
+    }
+}
+
+struct TestListener(SocketAddr, mpsc::UnboundedReceiver<DuplexStream>);
+
+#[async_trait]
+impl Listener for TestListener {
+    async fn accept(&mut self) -> io::Result<(Box<dyn Stream>, SocketAddr)> {
+        Ok((
+            Box::new(self.1.recv().await.ok_or(io::ErrorKind::NotConnected)?),
+            self.0,
+        ))
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.0)
+    }
+}

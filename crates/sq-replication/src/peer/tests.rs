@@ -1,0 +1,199 @@
+//! Two endpoints on an in-memory network, in virtual time.
+
+use sq_sim::SystemClock;
+use tokio::io::{join, sink};
+
+use super::fuzz::{check_any_bytes, local};
+use super::test_network::TestNetwork;
+use super::*;
+
+const SERVER: BrokerId = BrokerId(0);
+const APPEND: Channel = Channel::Data(Lane::Append);
+
+/// Echoes a request after as many seconds as its first byte says.
+#[derive(Default)]
+struct Echo(Mutex<Vec<u8>>);
+
+impl Handler for Echo {
+    fn handle(
+        &self,
+        _: BrokerId,
+        request: Bytes,
+    ) -> Pin<Box<dyn Future<Output = Vec<Bytes>> + Send>> {
+        self.0.lock().push(request[0]);
+        Box::pin(async move {
+            SystemClock
+                .sleep(Duration::from_secs(request[0].into()))
+                .await;
+            if request == "\0huge" {
+                mebibytes(129)
+            } else {
+                vec![request, Bytes::new()]
+            }
+        })
+    }
+}
+
+fn mebibytes(count: usize) -> Vec<Bytes> {
+    vec![Bytes::from(vec![0; 1 << 20]); count]
+}
+
+fn seconds(count: u8) -> Vec<Bytes> {
+    vec![vec![count].into()]
+}
+
+async fn pair(network: &TestNetwork, client: Local) -> (Arc<Endpoint>, Arc<Endpoint>, Arc<Echo>) {
+    let server = Endpoint::new(Local {
+        network: network.host(0),
+        ..local(0)
+    });
+    let echo = Arc::new(Echo::default());
+    server.data_handler.send_replace(Some(echo.clone()));
+    server.listen(
+        server
+            .local
+            .network
+            .listen(&server.local.address)
+            .await
+            .unwrap(),
+    );
+    let client = Endpoint::new(Local {
+        network: network.host(1),
+        ..client
+    });
+    client.set_address(SERVER, &server.local.address);
+    (server, client, echo)
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_arrive_in_order_and_run_concurrently() {
+    let link_delay = Duration::from_secs(1);
+    let (server, client, echo) = pair(
+        &TestNetwork::default(),
+        Local {
+            link_delay,
+            ..local(1)
+        },
+    )
+    .await;
+    for (caller, expected) in [(&client, 31), (&server, 30)] {
+        let started = SystemClock.now();
+        let calls = [30, 10, 20].map(|n| (n, caller.call(SERVER, APPEND, seconds(n))));
+        for (n, call) in calls.into_iter().rev() {
+            assert_eq!(call.await.unwrap(), vec![n]);
+        }
+        assert_eq!(std::mem::take(&mut *echo.0.lock()), [30, 10, 20]);
+        assert_eq!(started.elapsed().as_secs(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn frames_and_queues_are_bounded_per_lane() {
+    let (_server, client, _) = pair(&TestNetwork::default(), local(1)).await;
+    assert_eq!(
+        client
+            .call(SERVER, APPEND, mebibytes(9))
+            .await
+            .unwrap()
+            .len(),
+        9 << 20
+    );
+    for request in [mebibytes(129), vec!["\0huge".into()]] {
+        assert_eq!(
+            client.call(SERVER, APPEND, request).await,
+            Err(PeerError::TooLarge)
+        );
+    }
+    let _queued = [128, 128].map(|size| client.call(SERVER, APPEND, mebibytes(size)));
+    assert_eq!(
+        client.call(SERVER, APPEND, seconds(0)).await,
+        Err(PeerError::Busy)
+    );
+    client
+        .call(SERVER, Channel::Data(Lane::Control), seconds(0))
+        .await
+        .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_broken_and_refused_connections_fail_their_calls() {
+    let network = TestNetwork::default();
+    let (server, client, _) = pair(&network, local(1)).await;
+    let call = |n| client.call(SERVER, APPEND, seconds(n));
+    call(0).await.unwrap();
+    network.isolate(&[0]);
+    assert!(matches!(call(0).await, Err(PeerError::Disconnected(_))));
+    assert!(matches!(call(0).await, Err(PeerError::Unreachable(_))));
+    network.isolate(&[]);
+    let pending = call(100);
+    call(0).await.unwrap();
+    server.shut_down().await;
+    let stopped = SystemClock.now();
+    assert!(matches!(pending.await, Err(PeerError::Disconnected(_))));
+    assert!(matches!(call(0).await, Err(PeerError::Refused(_))));
+    assert_eq!(stopped.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_handshake_checks_secret_cluster_broker_and_version() {
+    for (client, to, reason) in [
+        (
+            Local {
+                secret: None,
+                ..local(1)
+            },
+            SERVER,
+            "secrets differ",
+        ),
+        (
+            Local {
+                secret: Some(Secret::new("other")),
+                ..local(1)
+            },
+            SERVER,
+            "secrets differ",
+        ),
+        (
+            Local {
+                cluster_id: "other".into(),
+                ..local(1)
+            },
+            SERVER,
+            "belongs to cluster",
+        ),
+        (
+            Local {
+                id: UNASSIGNED,
+                ..local(1)
+            },
+            SERVER,
+            "has not joined",
+        ),
+        (local(1), BrokerId(7), "is broker 0, not broker 7"),
+    ] {
+        let (server, client, echo) = pair(&TestNetwork::default(), client).await;
+        client.set_address(to, &server.local.address);
+        let error = client.call(to, APPEND, seconds(0)).await.unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
+        assert!(echo.0.lock().is_empty());
+    }
+    let error = handshake::accept(&local(0), &mut join(&b"SQPR\0\x02\0\0"[..], sink()))
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("version 2"), "{error}");
+}
+
+#[tokio::test]
+async fn corrupt_input_is_rejected() {
+    for seed in [
+        &include_bytes!("../../fuzz/corpus/peer/handshake")[..],
+        include_bytes!("../../fuzz/corpus/peer/frame"),
+    ] {
+        for bit in 0..seed.len() * 8 {
+            let mut input = seed.to_vec();
+            input[bit / 8] ^= 1 << (bit % 8);
+            check_any_bytes(&input).await;
+            check_any_bytes(&seed[..bit / 8]).await;
+        }
+    }
+}
