@@ -1,0 +1,306 @@
+//! What all replicated logs of a broker share: calls to replicas, and the health of their brokers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+use sq_meta::{BrokerId, MemberState, ReplicaSet};
+use sq_roll::Node;
+use sq_sim::Clock;
+use sq_storage::SegmentIds;
+use tokio::sync::{Semaphore, watch};
+
+use crate::membership::Cluster;
+use crate::model::entry::Entry;
+use crate::model::health::{Condition, Health};
+use crate::model::messages::{Call, Query, Read, ReplicaError, Response};
+use crate::model::segment::{Location, SegmentKey};
+use crate::peer::Lane;
+use crate::replica::{Replicas, Reply};
+
+/// How long a broker that failed a write gets no segment at all, and how long it is avoided.
+const FAILING_FOR: Duration = Duration::from_millis(500);
+const SUSPECT_FOR: Duration = Duration::from_secs(30);
+/// The time limit of every call but appends, whose progress the leader tracks.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Uncommitted bytes over all partitions; below the bound of a peer's send queue.
+const UNCOMMITTED_BYTES: usize = 128 << 20;
+const CONCURRENT_TAIL_COPIES: usize = 64;
+
+#[derive(Debug)]
+pub(crate) struct Context {
+    pub(crate) cluster: Cluster,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) node: Node,
+    pub(crate) segment_ids: SegmentIds,
+    pub(crate) store: Arc<dyn Replicas>,
+    pub(crate) health: watch::Sender<Arc<Health>>,
+    pub(crate) uncommitted_bytes: Arc<Semaphore>,
+    pub(crate) tail_copies: Semaphore,
+    repair_delay: Duration,
+    peers: Mutex<BTreeMap<BrokerId, Peer>>,
+}
+
+/// This broker's observations of one incarnation of a peer, on [`Node::now`].
+#[derive(Debug, Default)]
+struct Peer {
+    incarnation: u64,
+    down_since: Option<Duration>,
+    failed_at: Option<Duration>,
+    acknowledged_at: Duration,
+}
+
+impl Context {
+    pub(crate) fn new(
+        cluster: Cluster,
+        clock: Arc<dyn Clock>,
+        node: Node,
+        segment_ids: SegmentIds,
+        store: Arc<dyn Replicas>,
+        repair_delay: Duration,
+    ) -> Self {
+        let context = Self {
+            cluster,
+            clock,
+            node,
+            segment_ids,
+            store,
+            health: watch::Sender::default(),
+            uncommitted_bytes: Arc::new(Semaphore::new(UNCOMMITTED_BYTES)),
+            tail_copies: Semaphore::new(CONCURRENT_TAIL_COPIES),
+            repair_delay,
+            peers: Mutex::default(),
+        };
+        context.refresh_health();
+        context
+    }
+
+    pub(crate) fn health(&self) -> Arc<Health> {
+        Arc::clone(&self.health.borrow())
+    }
+
+    /// Combines the controller's view with this broker's own observations.
+    pub(crate) fn refresh_health(&self) {
+        let mut peers = self.peers.lock();
+        let (state, now) = (self.cluster.state(), self.node.now());
+        let liveness = Arc::clone(&self.cluster.liveness().borrow());
+        let mut health = Health {
+            in_session: liveness.in_session,
+            ..Health::default()
+        };
+        #[cfg(feature = "mutants")]
+        if crate::mutants::Mutant::EndlessSession.is_planted() {
+            health.in_session = true;
+        }
+        for broker in state.brokers() {
+            let peer = peers.entry(broker.id).or_default();
+            if peer.incarnation != broker.incarnation {
+                *peer = Peer {
+                    incarnation: broker.incarnation,
+                    ..Peer::default()
+                };
+            }
+            peer.down_since =
+                (!liveness.alive.contains(&broker.id)).then(|| peer.down_since.unwrap_or(now));
+            let within =
+                |at: Option<Duration>, span| at.is_some_and(|at| now.saturating_sub(at) < span);
+            let condition = match state.member(broker.id).map(|member| member.state) {
+                Some(MemberState::Removed) => Condition::Lost,
+                _ if within(peer.down_since, self.repair_delay) => Condition::Down,
+                _ if peer.down_since.is_some() => Condition::Lost,
+                _ if liveness.stopping.contains(&broker.id) => Condition::Stopping,
+                _ if within(peer.failed_at, FAILING_FOR) => Condition::Failing,
+                _ if within(peer.failed_at, SUSPECT_FOR) => Condition::Suspect,
+                Some(MemberState::Draining) => Condition::Draining,
+                _ => Condition::Healthy,
+            };
+            health.brokers.insert(broker.id, condition);
+        }
+        if **self.health.borrow() != health {
+            self.health.send_replace(Arc::new(health));
+        }
+    }
+
+    /// Keeps new segments off a broker that failed a write.
+    pub(crate) fn report_failure(&self, broker: BrokerId, error: &ReplicaError) {
+        if matches!(error, ReplicaError::Fenced(_) | ReplicaError::Closed(())) {
+            return;
+        }
+        if self.health().of(broker) < Condition::Suspect {
+            tracing::warn!(%broker, %error, "replica write failed; placing new segments on other brokers");
+        }
+        self.peers.lock().entry(broker).or_default().failed_at = Some(self.node.now());
+        self.refresh_health();
+    }
+
+    pub(crate) fn report_progress(&self, broker: BrokerId, now: Duration) {
+        self.peers.lock().entry(broker).or_default().acknowledged_at = now;
+    }
+
+    /// When the broker last acknowledged an append to any partition.
+    pub(crate) fn last_progress(&self, broker: BrokerId) -> Duration {
+        self.peers
+            .lock()
+            .get(&broker)
+            .map_or(Duration::ZERO, |peer| peer.acknowledged_at)
+    }
+
+    /// Sends one call to every replica, encoding it once.
+    pub(crate) fn broadcast(
+        &self,
+        replicas: &ReplicaSet,
+        key: SegmentKey,
+        call: &Call,
+    ) -> Vec<(BrokerId, Reply)> {
+        let mut encoded = None;
+        replicas
+            .iter()
+            .map(|to| (to, self.send(to, key, call, &mut encoded)))
+            .collect()
+    }
+
+    fn send(
+        &self,
+        to: BrokerId,
+        key: SegmentKey,
+        call: &Call,
+        encoded: &mut Option<Bytes>,
+    ) -> Reply {
+        let lane = match call {
+            Call::Append(_) => Lane::Append,
+            Call::Read(_) => Lane::Bulk,
+            _ => Lane::Control,
+        };
+        let reply: Reply = if to == self.cluster.id()
+            && !matches!(call, Call::Transfer(_) | Call::Roll(()))
+        {
+            Arc::clone(&self.store).call(key, call.clone())
+        } else {
+            let request = encoded.get_or_insert_with(|| call.clone().encode_for(key));
+            let reply = self.cluster.call(to, lane, vec![request.clone()]);
+            Box::pin(async move {
+                let bytes = reply.await.map_err(ReplicaError::unavailable)?;
+                let mut response = Response::decode(bytes).map_err(ReplicaError::unavailable)?;
+                response.error.take().map_or(Ok(response), Err)
+            })
+        };
+        if matches!(call, Call::Append(_)) {
+            return reply;
+        }
+        let (clock, mut health) = (Arc::clone(&self.clock), self.health.subscribe());
+        Box::pin(async move {
+            // A broker that is reported down still gets a moment: the report may be stale.
+            let is_down = async {
+                let _ = health.wait_for(|health| !health.is_alive(to)).await;
+                clock.sleep(FAILING_FOR).await;
+            };
+            tokio::select! {
+                biased;
+                response = reply => return response,
+                () = is_down => {}
+                () = clock.sleep(CALL_TIMEOUT) => {}
+            }
+            Err(ReplicaError::Unavailable(format!(
+                "broker {to} did not respond"
+            )))
+        })
+    }
+
+    pub(crate) fn call(&self, to: BrokerId, key: SegmentKey, call: &Call) -> Reply {
+        self.send(to, key, call, &mut None)
+    }
+
+    /// Sends a write to every replica and waits for all of them.
+    pub(crate) fn write_all(
+        self: &Arc<Self>,
+        replicas: &ReplicaSet,
+        key: SegmentKey,
+        call: &Call,
+    ) -> impl Future<Output = Result<(), ReplicaError>> + Send + use<> {
+        let replies = self
+            .broadcast(replicas, key, call)
+            .into_iter()
+            .map(|(broker, reply)| {
+                let context = Arc::clone(self);
+                async move {
+                    let result = context.within(CALL_TIMEOUT, reply).await;
+                    let result = result
+                        .unwrap_or_else(|| Err(ReplicaError::unavailable("the write timed out")));
+                    result.inspect_err(|error| context.report_failure(broker, error))
+                }
+            });
+        let replies = futures_util::future::join_all(replies);
+        async move {
+            replies
+                .await
+                .into_iter()
+                .try_for_each(|reply| reply.map(drop))
+        }
+    }
+
+    /// Runs a query on the nearest intact replica. Reports damage only if all replicas do.
+    pub(crate) async fn query(
+        &self,
+        location: &Location,
+        from: u64,
+        query: Query,
+    ) -> Result<Response, ReplicaError> {
+        let (me, health) = (self.cluster.id(), self.health());
+        let mut replicas: Vec<_> = location.replicas.iter().collect();
+        replicas.sort_by_key(|broker| (*broker != me, health.of(*broker)));
+        let call = Call::Read(Read {
+            base: location.offsets.start,
+            from,
+            end: location.offsets.end,
+            query: Some(query),
+        });
+        let mut failure = ReplicaError::Damaged(String::new());
+        for broker in replicas {
+            match self.call(broker, location.key, &call).await {
+                Ok(response) => return Ok(response),
+                Err(error) if matches!(failure, ReplicaError::Damaged(_)) => failure = error,
+                Err(_) => {}
+            }
+        }
+        Err(failure)
+    }
+
+    /// Reads at least one entry, starting with the one that holds `from`.
+    pub(crate) async fn read(
+        &self,
+        location: &Location,
+        from: u64,
+        max_bytes: u64,
+    ) -> Result<Vec<Entry>, ReplicaError> {
+        let entries = self
+            .query(location, from, Query::Entries(max_bytes))
+            .await?
+            .entries;
+        if entries
+            .first()
+            .is_some_and(|first| (first.offset..first.end()).contains(&from))
+        {
+            return Ok(entries);
+        }
+        Err(ReplicaError::Unavailable(format!(
+            "segment {} returned no entry for offset {from}",
+            location.key
+        )))
+    }
+
+    /// The future's output, or `None` once `limit` has passed.
+    pub(crate) async fn within<T>(
+        &self,
+        limit: Duration,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
+        tokio::select! {
+            biased;
+            output = future => Some(output),
+            () = async { self.clock.sleep(limit).await } => None,
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Settings, callbacks and errors of a replicated log.
+
+use std::error::Error;
+use std::fmt::Debug;
+
+use bytes::Bytes;
+use sq_meta::placement::ReplicaCount;
+use sq_roll::RollSettings;
+
+use crate::model::entry::Entry;
+use crate::model::messages::ReplicaError;
+
+/// The settings of one replicated log.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct LogConfig {
+    /// The replication factor, and the fewest replicas that may acknowledge an append.
+    pub replicas: ReplicaCount,
+    /// Segment size and age, and the soft mark.
+    pub roll: RollSettings,
+}
+
+impl LogConfig {
+    /// Settings with these replica counts and roll rules.
+    pub fn new(replicas: ReplicaCount, roll: RollSettings) -> Self {
+        Self { replicas, roll }
+    }
+}
+
+/// State derived from a log's entries, such as producer sequences, that moves with leadership.
+///
+/// Methods are called from the log's task, in log order, and must not block.
+pub trait StateMachine: Debug + Send + Sync {
+    /// Resets the state to a [`snapshot`](Self::snapshot), or to nothing for an empty one.
+    /// Returns false if it cannot be decoded; the whole log is then replayed.
+    fn restore(&self, snapshot: &Bytes) -> bool;
+
+    /// Applies a committed entry.
+    fn apply(&self, entry: &Entry);
+
+    /// Encodes the applied entries, which end at `offset`.
+    fn snapshot(&self, offset: u64) -> Bytes;
+
+    /// Decides on a new entry, taking admitted but uncommitted entries into account. Returns the
+    /// offset of the original for a duplicate, which is acknowledged once that is committed.
+    ///
+    /// # Errors
+    /// The reason to reject the entry, returned as [`AppendError::Rejected`].
+    fn admit(&self, entry: &Entry) -> Result<Option<u64>, Box<dyn Error + Send + Sync>>;
+
+    /// Reports an entry that was refused with a retriable error.
+    fn refused(&self, entry: &Entry);
+
+    /// Reports that this broker starts leading in `epoch` with the log ending at `end`.
+    fn elected(&self, epoch: u32, end: u64);
+
+    /// Reports that the log's role, leader, start or high watermark has changed.
+    fn changed(&self, status: &Status);
+}
+
+/// This broker's role for a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Role {
+    /// Another broker leads, or nobody does.
+    Follower,
+    /// This broker is taking over; appends wait for it.
+    Candidate,
+    /// This broker serves appends and reads.
+    Leader,
+}
+
+/// A log as this broker sees it. The offsets are current only on the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Status {
+    /// This broker's role.
+    pub role: Role,
+    /// The leader or candidate, if it is alive.
+    pub leader: Option<sq_meta::BrokerId>,
+    /// The leader epoch.
+    pub epoch: u32,
+    /// The first readable offset.
+    pub log_start: u64,
+    /// The offset after the last committed record.
+    pub high_watermark: u64,
+}
+
+/// An append that was not acknowledged.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AppendError {
+    /// This broker does not lead. If it lost leadership mid-append, the entry may still commit.
+    #[error("this broker does not lead the partition")]
+    NotLeader,
+    /// Too few brokers can take a replica. Nothing was written.
+    #[error("{required} replicas are required, {available} are available")]
+    NotEnoughReplicas {
+        /// The configured minimum.
+        required: usize,
+        /// The replicas that could be placed.
+        available: usize,
+    },
+    /// The segment is full and no successor became ready in time. Nothing was written.
+    #[error("the next segment is not ready")]
+    NoSegment,
+    /// [`StateMachine::admit`] rejected the entry.
+    #[error(transparent)]
+    Rejected(Box<dyn Error + Send + Sync>),
+}
+
+/// A failed read, lookup or deletion.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum LogError {
+    /// This broker does not lead.
+    #[error("this broker does not lead the partition")]
+    NotLeader,
+    /// The offset is below the log start or above the high watermark.
+    #[error("the offset is out of range")]
+    OutOfRange,
+    /// No replica could serve the request.
+    #[error(transparent)]
+    Replica(#[from] ReplicaError),
+}

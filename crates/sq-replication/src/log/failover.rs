@@ -1,0 +1,232 @@
+//! Takes over a partition: fence the old leader, rebuild the state, copy the tail, get elected.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use sq_meta::failover::Decision;
+use sq_meta::{BrokerId, Command, NewSegment, Partition, ReplicaSet, SegmentId};
+use sq_roll::{Epoch, Start};
+
+use super::shared::Shared;
+use crate::model::election::Ballot;
+use crate::model::entry::{Checkpoint, Entry};
+use crate::model::messages::{Append, Call, Prepare, ReplicaError};
+use crate::model::segment::{Location, SegmentKey};
+
+/// How long to wait for more live replicas once the answers suffice for a decision.
+const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
+const READ_BYTES: u64 = 1 << 20;
+
+/// Runs the failover that `chain` nominates this broker for. Safe to repeat after any failure.
+pub(super) async fn run(log: &Shared, chain: &Partition) -> Result<Start, ReplicaError> {
+    let context = &log.context;
+    let (decision, checkpoint) = fence(log, chain).await?;
+    let Range {
+        start: base,
+        end: next,
+    } = decision.tail;
+    let has_reads = checkpoint.offset < next;
+    let permit = if has_reads {
+        Some(context.tail_copies.acquire().await)
+    } else {
+        None
+    };
+    replay(log, chain, &decision, &checkpoint).await?;
+    let checkpoint = Checkpoint {
+        offset: base,
+        state: log.machine.snapshot(base),
+    };
+    let tail = read_tail(log, chain, &decision).await?;
+    let bytes = tail.iter().map(super::leader::stored_bytes).sum();
+    for entry in &tail {
+        log.machine.apply(entry);
+    }
+
+    let (me, id) = (context.cluster.id(), SegmentId(context.segment_ids.draw()));
+    let mut config = *log.config.lock();
+    // Two copies of the tail are enough to serve reads; appends still need the configured minimum.
+    config.replicas.least = config.replicas.least.min(config.replicas.wanted).min(2);
+    let health = context.health();
+
+    let replicas = health
+        .place(&context.cluster.state(), id, me, config.replicas)
+        .ok_or_else(|| ReplicaError::unavailable("too few healthy brokers for a new segment"))?;
+    let key = SegmentKey::new(log.id, chain.epoch, id);
+    let prepare = Call::Prepare(Prepare {
+        checkpoint,
+        segment_bytes: None,
+    });
+    let append = Call::Append(Append {
+        base,
+        high_watermark: base,
+        segment_bytes: config.roll.limits.cap_bytes,
+        entries: tail,
+    });
+    let prepared = context.write_all(&replicas, key, &prepare);
+    if base < next {
+        context.write_all(&replicas, key, &append).await?;
+    }
+    drop(permit);
+    prepared.await?;
+
+    let segment = NewSegment { id, replicas };
+    let elect = Command::ElectLeader {
+        partition: log.id,
+        epoch: chain.epoch,
+        leader: me,
+        ends: decision.ends,
+        segment,
+    };
+    let proposed = context.cluster.propose(elect.into()).await;
+    // A retried proposal is rejected although it took effect, so the state decides.
+    if log
+        .chain()
+        .is_some_and(|chain| chain.active.segment.id == id)
+    {
+        return Ok(Start {
+            bytes,
+            next,
+            ..Start::empty(Epoch(chain.epoch), sq_roll::SegmentId(id.0), base)
+        });
+    }
+    Err(proposed.map_or_else(ReplicaError::unavailable, |_| {
+        ReplicaError::unavailable("a newer election has completed")
+    }))
+}
+
+async fn fence(log: &Shared, chain: &Partition) -> Result<(Decision, Checkpoint), ReplicaError> {
+    let context = &log.context;
+    let health = context.health();
+    let mut replies = FuturesUnordered::new();
+    let mut awaited = 0;
+    for segment in chain.open_segments() {
+        let key = SegmentKey::of(log.id, segment);
+        for (broker, reply) in context.broadcast(&segment.replicas, key, &Call::Fence(chain.epoch))
+        {
+            awaited += usize::from(health.is_alive(broker));
+            replies.push(async move { (key.id, broker, reply.await) });
+        }
+    }
+    let (mut ballot, mut failures) = (Ballot::default(), Vec::new());
+    loop {
+        let decision = ballot.decide(chain);
+        let reply = match &decision {
+            Ok(_) if awaited == 0 => None,
+            Ok(_) => context
+                .within(STRAGGLER_WAIT, replies.next())
+                .await
+                .flatten(),
+            Err(_) => replies.next().await,
+        };
+        let Some((segment, broker, reply)) = reply else {
+            let undecided =
+                |error| ReplicaError::Unavailable(format!("{error} ({})", failures.join("; ")));
+            return Ok((decision.map_err(undecided)?, ballot.checkpoint));
+        };
+        awaited -= usize::from(health.is_alive(broker));
+        match reply {
+            Ok(response) => ballot.record(segment, broker, response),
+            Err(error @ ReplicaError::Fenced(_)) => return Err(error),
+            Err(error) => failures.push(format!("broker {broker}: {error}")),
+        }
+    }
+}
+
+/// The old open segments up to `end`, each with the brokers known to hold all of it.
+fn open_segments<'a>(
+    log: &Shared,
+    chain: &Partition,
+    decision: &'a Decision,
+    end: u64,
+) -> Vec<(Location, &'a [BrokerId])> {
+    let switch = decision.successor_from.unwrap_or(end).min(end);
+    let active = Location::new(log.id, &chain.active.segment, chain.active.base..switch);
+    let successor = chain.prepared.iter().map(|segment| {
+        (
+            Location::new(log.id, segment, switch..end),
+            &*decision.successor_holders,
+        )
+    });
+    [(active, &*decision.active_holders)]
+        .into_iter()
+        .chain(successor)
+        .collect()
+}
+
+/// Brings the state machine to the last offset known to be committed.
+async fn replay(
+    log: &Shared,
+    chain: &Partition,
+    decision: &Decision,
+    checkpoint: &Checkpoint,
+) -> Result<(), ReplicaError> {
+    let restored = if log.machine.restore(&checkpoint.state) {
+        checkpoint.offset
+    } else {
+        0
+    };
+    let mut next = restored.max(chain.log_start);
+    let sealed = chain.sealed.iter().filter(|sealed| sealed.end > next);
+    let mut locations: Vec<_> = sealed
+        .map(|sealed| Location::sealed(log.id, sealed))
+        .collect();
+    locations.extend(
+        open_segments(log, chain, decision, decision.tail.start)
+            .into_iter()
+            .map(|(location, _)| location),
+    );
+    for location in locations {
+        while next < location.offsets.end {
+            match log.context.read(&location, next, READ_BYTES).await {
+                Err(error @ ReplicaError::Damaged(_)) => {
+                    tracing::error!(segment = %location.key, offset = next, %error, "no intact replica; retries of the batches after this offset may be stored twice");
+                    next = location.offsets.end;
+                }
+                entries => {
+                    for entry in entries? {
+                        log.machine.apply(&entry);
+                        next = entry.end();
+                    }
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Reads the entries that the old leader may or may not have acknowledged.
+async fn read_tail(
+    log: &Shared,
+    chain: &Partition,
+    decision: &Decision,
+) -> Result<Vec<Entry>, ReplicaError> {
+    let (mut tail, mut next) = (Vec::new(), decision.tail.start);
+    for (location, holders) in open_segments(log, chain, decision, decision.tail.end) {
+        while next < location.offsets.end {
+            // Shorter replicas come last: they would take this read as proof of damage.
+            let replicas = ReplicaSet::new(holders).map_err(ReplicaError::unavailable)?;
+            let entries = match log
+                .context
+                .read(
+                    &Location {
+                        replicas,
+                        ..location.clone()
+                    },
+                    next,
+                    READ_BYTES,
+                )
+                .await
+            {
+                Err(ReplicaError::Damaged(_)) => {
+                    log.context.read(&location, next, READ_BYTES).await?
+                }
+                entries => entries?,
+            };
+            next = entries.last().map_or(next, Entry::end);
+            tail.extend(entries);
+        }
+    }
+    Ok(tail)
+}

@@ -1,0 +1,288 @@
+//! The leader's write path: assign offsets, send to all replicas, commit, checkpoint.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use sq_meta::BrokerId;
+use sq_roll::{Event, SegmentId};
+use sq_storage::frame::FRAME_HEADER_LEN;
+use tokio::sync::oneshot;
+
+use super::{Completion, Leader};
+use crate::log::api::{AppendError, LogError};
+use crate::log::shared::Proposal;
+use crate::model::entry::{Checkpoint, Entry};
+use crate::model::messages::{Append, Call, Prepare, ReplicaError};
+use crate::replica::envelope::ENVELOPE_LEN;
+
+/// Committed bytes between checkpoints: about the most that a failover replays.
+pub(super) const CHECKPOINT_BYTES: u64 = 8 << 20;
+/// A follower is evicted after this long behind the leader's copy with no progress anywhere.
+const SILENT_FOLLOWER: Duration = Duration::from_secs(1);
+/// The same for a follower that still makes progress on other partitions.
+const BUSY_FOLLOWER: Duration = Duration::from_secs(10);
+
+/// The bytes that an entry takes in a segment.
+pub(in crate::log) fn stored_bytes(entry: &Entry) -> u64 {
+    (FRAME_HEADER_LEN + ENVELOPE_LEN + entry.payload.len()) as u64
+}
+
+impl Leader {
+    /// Gives waiting appends their offsets, until the segment is at its hard limit.
+    pub(super) fn admit_waiting(&mut self) {
+        if self.waiting.is_empty() || self.resigned {
+            return;
+        }
+        if self.needs_review {
+            self.review_placement();
+        }
+        self.update_limits();
+        let now = self.now();
+        while let Some(proposal) = self.waiting.pop_front() {
+            if let Some(error) = self.replica_shortage() {
+                self.log.refuse(proposal, error);
+            } else if self.has_room(&proposal.entry, now) {
+                if let Some(since) = self.blocked_since.take() {
+                    self.log
+                        .history
+                        .lock()
+                        .waited(now.saturating_sub(since), false);
+                }
+                self.admit(proposal, now);
+            } else if now.saturating_sub(proposal.arrived) >= self.config.roll.longest_wait {
+                self.log.refuse(proposal, AppendError::NoSegment);
+            } else {
+                // The state machine refuses it too, and requests a successor if it has not yet.
+                self.on(append_event(&proposal.entry));
+                self.blocked_since.get_or_insert(now);
+                self.waiting.push_front(proposal);
+                return;
+            }
+        }
+    }
+
+    fn replica_shortage(&self) -> Option<AppendError> {
+        let count = self.config.replicas;
+        let pool = self
+            .active
+            .broken
+            .then(|| self.context.health().pool(self.context.cluster.id(), count))?;
+        let available = pool.len().min(count.wanted);
+        (available < count.least).then_some(AppendError::NotEnoughReplicas {
+            required: count.least,
+            available,
+        })
+    }
+
+    /// Whether the state machine would accept the entry. Admission cannot be undone, so this asks a copy.
+    fn has_room(&self, entry: &Entry, now: Duration) -> bool {
+        stored_bytes(entry) <= self.roll.room() || {
+            let mut trial = self.roll.clone();
+            trial.on(now, append_event(entry), &mut || SegmentId(0));
+            trial.next_offset() > self.roll.next_offset()
+        }
+    }
+
+    fn admit(&mut self, mut proposal: Proposal, now: Duration) {
+        let entry = &mut proposal.entry;
+        entry.offset = self.roll.next_offset();
+        entry.leader_epoch = self.roll.epoch().0;
+        entry.append_time_ms = self.context.clock.wall_ms();
+        match self.log.machine.admit(entry) {
+            Err(error) => drop(proposal.reply.send(Err(AppendError::Rejected(error)))),
+            Ok(Some(original)) if original < self.roll.committed() => {
+                drop(proposal.reply.send(Ok(original)));
+            }
+            #[cfg(feature = "mutants")]
+            Ok(Some(original)) if crate::mutants::Mutant::EarlyDuplicateAck.is_planted() => {
+                drop(proposal.reply.send(Ok(original)))
+            }
+            Ok(Some(original)) => self.duplicates.push((original, proposal.reply)),
+            Ok(None) => {
+                self.slack.appended(now, stored_bytes(entry));
+                self.on(append_event(entry));
+                self.uncommitted.push_back(proposal);
+            }
+        }
+    }
+
+    /// Sends all unsent entries to the active segment's replicas, without waiting for earlier ones.
+    pub(super) fn send(&mut self) {
+        let end = self.uncommitted.back().map_or(0, |last| last.entry.end());
+        if end <= self.sent || self.active.broken {
+            return;
+        }
+        let first = self
+            .uncommitted
+            .partition_point(|proposal| proposal.entry.offset < self.sent);
+        let call = self.append_call(
+            self.uncommitted
+                .range(first..)
+                .map(|proposal| proposal.entry.clone())
+                .collect(),
+        );
+        self.sent = end;
+        let (segment, location) = (self.active.id(), &self.active.location);
+        for (broker, reply) in self
+            .context
+            .broadcast(&location.replicas, location.key, &call)
+        {
+            self.calls.push(Box::pin(async move {
+                Some(Completion::Synced(
+                    segment,
+                    broker,
+                    reply.await.map(|_| end),
+                ))
+            }));
+        }
+    }
+
+    /// Sends the last high watermark, so that the failover of an idle partition copies nothing.
+    pub(super) fn announce(&mut self) {
+        if self.announced < self.roll.committed() {
+            let call = self.append_call(Vec::new());
+            let location = &self.active.location;
+            drop(
+                self.context
+                    .broadcast(&location.replicas, location.key, &call),
+            );
+        }
+    }
+
+    fn append_call(&mut self, entries: Vec<Entry>) -> Call {
+        self.announced = self.roll.committed();
+        Call::Append(Append {
+            base: self.active.location.offsets.start,
+            high_watermark: self.announced,
+            segment_bytes: self.config.roll.limits.cap_bytes,
+            entries,
+        })
+    }
+
+    pub(super) fn synced(&mut self, segment: SegmentId, broker: BrokerId, end: u64) {
+        self.context.report_progress(broker, self.now());
+        #[cfg(feature = "mutants")]
+        if crate::mutants::Mutant::ReadLocalEnd.is_planted() && broker == self.context.cluster.id()
+        {
+            self.log.publish(|view| view.status.high_watermark = end);
+        }
+        let Some(stream) = self.stream(segment) else {
+            return;
+        };
+        stream.lagging.remove(&broker);
+        stream
+            .synced
+            .entry(broker)
+            .and_modify(|synced| *synced = end.max(*synced));
+        if let Some(end) = stream.synced.values().copied().min() {
+            self.on(Event::Durable { segment, end });
+        }
+    }
+
+    /// Releases consumers and producers up to `end`.
+    pub(super) fn commit(&mut self, end: u64) {
+        let count = self
+            .uncommitted
+            .partition_point(|proposal| proposal.entry.end() <= end);
+        for proposal in self.uncommitted.range(..count) {
+            self.log.machine.apply(&proposal.entry);
+            self.until_checkpoint = self
+                .until_checkpoint
+                .saturating_sub(stored_bytes(&proposal.entry));
+        }
+        self.log.publish(|view| view.status.high_watermark = end);
+        let originals = self
+            .uncommitted
+            .drain(..count)
+            .map(|proposal| (proposal.entry.offset, proposal.reply));
+        for (offset, reply) in
+            originals.chain(self.duplicates.extract_if(.., |(offset, _)| *offset < end))
+        {
+            let _ = reply.send(Ok(offset));
+        }
+        if end > self.active.location.offsets.start {
+            let (mut history, now) = (self.log.history.lock(), self.now());
+            history.acknowledged(now);
+            history.seen(now, self.active.id());
+        }
+        if self.until_checkpoint == 0 {
+            self.checkpoint(None);
+        }
+    }
+
+    pub(super) fn evict_slow_followers(&mut self) {
+        let (me, now) = (self.context.cluster.id(), self.now());
+        let mut slow = Vec::new();
+        for stream in self
+            .old
+            .iter_mut()
+            .chain([&mut self.active])
+            .filter(|stream| !stream.broken)
+        {
+            for (broker, _) in stream
+                .synced
+                .iter()
+                .filter(|(_, end)| Some(*end) < stream.synced.get(&me))
+            {
+                let since = *stream.lagging.entry(*broker).or_insert(now);
+                let silent_since = since.max(self.context.last_progress(*broker));
+                if now >= (silent_since + SILENT_FOLLOWER).min(since + BUSY_FOLLOWER) {
+                    slow.push((SegmentId(stream.location.key.id), *broker));
+                }
+            }
+        }
+        for (_, broker) in &slow {
+            self.context.report_failure(
+                *broker,
+                &ReplicaError::unavailable("the follower is not acknowledging appends"),
+            );
+        }
+        for (segment, _) in slow {
+            self.fail(segment);
+        }
+    }
+
+    pub(super) fn prepare_call(&self, segment_bytes: Option<u64>) -> Prepare {
+        let offset = self.roll.committed();
+        Prepare {
+            checkpoint: Checkpoint {
+                offset,
+                state: self.log.machine.snapshot(offset),
+            },
+            segment_bytes,
+        }
+    }
+
+    /// Stores the committed state on every broker that a failover may ask for it.
+    pub(super) fn checkpoint(&mut self, reply: Option<oneshot::Sender<Result<(), LogError>>>) {
+        let prepare = self.prepare_call(None);
+        // Large states are stored less often, to keep them a small share of the traffic.
+        self.until_checkpoint = CHECKPOINT_BYTES.max(16 * prepare.checkpoint.state.len() as u64);
+        let call = Call::Prepare(prepare);
+        let successor = self
+            .successor
+            .iter()
+            .map(|(ticket, replicas)| (ticket.segment, replicas));
+        let writes = successor
+            .chain([(self.active.id(), &self.active.location.replicas)])
+            .map(|(segment, replicas)| {
+                let write = self.context.write_all(replicas, self.key(segment), &call);
+                async move { write.await.map_err(|error| (segment, error)) }
+            });
+        let writes = join_all(writes);
+        self.calls.push(Box::pin(async move {
+            let (segment, error) = writes.await.into_iter().find_map(Result::err).unzip();
+            if let Some(reply) = reply {
+                let _ = reply.send(error.map_or(Ok(()), |error| Err(error.into())));
+            }
+            segment.map(Completion::Failed)
+        }));
+    }
+}
+
+fn append_event(entry: &Entry) -> Event {
+    Event::Append {
+        bytes: stored_bytes(entry),
+        records: entry.record_count.into(),
+    }
+}

@@ -1,0 +1,321 @@
+//! Leads a partition for one epoch: drives [`Roll`] and carries out its actions.
+
+mod append;
+mod roll;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use sq_meta::{BrokerId, Partition, ReplicaSet};
+use sq_roll::{Event, RetryPolicy, Roll, SegmentId, Slack, Start, Ticket, Trigger};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::api::{AppendError, LogConfig, Role};
+use super::shared::{Acknowledger, Command, Proposal, Shared};
+use crate::context::Context;
+use crate::model::health::Condition;
+use crate::model::messages::ReplicaError;
+use crate::model::segment::Location;
+pub(super) use append::stored_bytes;
+
+/// The timer period of a partition that has work in flight. An idle one has no such timer.
+const TICK: Duration = Duration::from_millis(100);
+/// A leader that cannot commit for this long resigns, which frees its queue.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a transfer waits for appends in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An unsealed segment and how far each replica has synced it.
+struct Stream {
+    location: Location,
+    synced: BTreeMap<BrokerId, u64>,
+    /// When a follower was first seen behind the leader's own copy without progress since.
+    lagging: BTreeMap<BrokerId, Duration>,
+    /// A replica failed: nothing more is sent, and the successor takes the uncommitted entries.
+    broken: bool,
+}
+
+impl Stream {
+    fn new(location: Location, synced: u64) -> Self {
+        let synced = location
+            .replicas
+            .iter()
+            .map(|broker| (broker, synced))
+            .collect();
+        Self {
+            location,
+            synced,
+            lagging: BTreeMap::new(),
+            broken: false,
+        }
+    }
+
+    fn id(&self) -> SegmentId {
+        SegmentId(self.location.key.id)
+    }
+}
+
+/// The result of a background call.
+enum Completion {
+    Synced(SegmentId, BrokerId, Result<u64, ReplicaError>),
+    /// The metadata request for a successor, made at this time, has returned.
+    Placed(Ticket, Trigger, Duration),
+    Failed(SegmentId),
+    Event(Event),
+}
+
+pub(super) struct Leader {
+    log: Arc<Shared>,
+    context: Arc<Context>,
+    config: LogConfig,
+    roll: Roll,
+    slack: Slack,
+    active: Stream,
+    /// The previous segment, until its seal is committed.
+    old: Option<Stream>,
+    /// The committed placement of the next segment.
+    successor: Option<(Ticket, ReplicaSet)>,
+    /// Appends that have no offset yet, and since when they have waited for a roll.
+    waiting: VecDeque<Proposal>,
+    blocked_since: Option<Duration>,
+    uncommitted: VecDeque<Proposal>,
+    /// Retries that wait for the commit of the original at this offset.
+    duplicates: Vec<(u64, Acknowledger)>,
+    /// Entries below `sent` and the high watermark `announced` have gone to the replicas.
+    sent: u64,
+    announced: u64,
+    /// Committed bytes left until the next periodic checkpoint.
+    until_checkpoint: u64,
+    /// Health has changed since the last append.
+    needs_review: bool,
+    /// The next leader, and when to stop waiting for appends in flight.
+    transfer: Option<(BrokerId, Duration)>,
+    resigned: bool,
+    calls: FuturesUnordered<BoxFuture<'static, Option<Completion>>>,
+}
+
+impl Leader {
+    pub(super) fn new(log: Arc<Shared>, chain: &Partition, start: Start) -> Self {
+        let (context, config) = (Arc::clone(&log.context), *log.config.lock());
+        let retry = RetryPolicy {
+            pause: Duration::from_millis(10),
+            longest_pause: Duration::from_secs(1),
+            ..config.roll.patience
+        };
+        let location = Location::new(log.id, &chain.active.segment, start.base..u64::MAX);
+        log.machine.elected(chain.epoch, start.next);
+        log.publish(|view| {
+            view.open = vec![location.clone()];
+            view.status.role = Role::Leader;
+            view.status.leader = Some(chain.leader);
+            view.status.epoch = chain.epoch;
+            view.status.log_start = chain.log_start;
+            view.status.high_watermark = start.next;
+        });
+        let roll = Roll::new(start, config.roll.limits, retry, context.node.now());
+        #[cfg(feature = "mutants")]
+        let roll = roll.without(
+            crate::mutants::Mutant::SealAtSwitch
+                .is_planted()
+                .then_some(sq_roll::mutants::Guard::SealWhenWhole),
+        );
+        Self {
+            roll,
+            slack: Slack::new(
+                config.roll.slack,
+                config.roll.limits,
+                config.roll.seed,
+                start.active,
+            ),
+            active: Stream::new(location, start.next),
+            old: None,
+            successor: None,
+            waiting: VecDeque::new(),
+            blocked_since: None,
+            uncommitted: VecDeque::new(),
+            duplicates: Vec::new(),
+            sent: start.next,
+            announced: start.base,
+            until_checkpoint: append::CHECKPOINT_BYTES,
+            needs_review: true,
+            transfer: None,
+            resigned: false,
+            calls: FuturesUnordered::new(),
+            log,
+            context,
+            config,
+        }
+    }
+
+    /// Leads until deposed. Returns the next leader if this one hands over.
+    pub(super) async fn run(mut self, inbox: &mut UnboundedReceiver<Command>) -> Option<BrokerId> {
+        let (log, clock) = (Arc::clone(&self.log), Arc::clone(&self.context.clock));
+        let (mut timer, mut timer_at) = (clock.sleep(Duration::ZERO), Some(Duration::ZERO));
+        let mut commands = Vec::new();
+        self.refresh();
+        while !self.is_done() {
+            tokio::select! {
+                biased;
+                () = log.wake.notified() => self.refresh(),
+                Some(completion) = self.calls.next() => self.complete(completion),
+                () = &mut timer, if timer_at.is_some() => {
+                    timer_at = None;
+                    self.tick();
+                }
+                1.. = inbox.recv_many(&mut commands, 1024), if self.transfer.is_none() => {
+                    for command in commands.drain(..) {
+                        self.execute(command);
+                    }
+                }
+            }
+            self.admit_waiting();
+            self.send();
+            let now = self.now();
+            if let Some(at) = self
+                .deadline(now)
+                .filter(|at| timer_at.is_none_or(|armed| *at < armed))
+            {
+                (timer, timer_at) = (clock.sleep(at.saturating_sub(now)), Some(at));
+            }
+        }
+        self.announce();
+        for proposal in self.uncommitted.into_iter().chain(self.waiting) {
+            log.refuse(proposal, AppendError::NotLeader);
+        }
+        // Cancelling a local write would fail the others in its group commit.
+        let (context, calls) = (self.context, self.calls);
+        tokio::spawn(async move { context.within(DRAIN_TIMEOUT, calls.count()).await });
+        self.transfer.map(|(to, _)| to)
+    }
+
+    fn now(&self) -> Duration {
+        self.context.node.now()
+    }
+
+    fn is_busy(&self) -> bool {
+        !self.uncommitted.is_empty() || !self.waiting.is_empty()
+    }
+
+    fn is_done(&self) -> bool {
+        self.resigned
+            || self
+                .transfer
+                .is_some_and(|(_, deadline)| !self.is_busy() || self.now() >= deadline)
+    }
+
+    fn deadline(&self, now: Duration) -> Option<Duration> {
+        let tick = (self.is_busy() || self.announced < self.roll.committed()).then_some(now + TICK);
+        tick.into_iter().chain(self.roll.deadline()).min()
+    }
+
+    fn execute(&mut self, command: Command) {
+        match command {
+            Command::Append(proposal) => self.waiting.push_back(proposal),
+            Command::Checkpoint(reply) => self.checkpoint(Some(reply)),
+            Command::Roll(segment) if segment == self.active.id().0 => {
+                self.on(Event::SealRequested);
+            }
+            Command::Roll(_) => {}
+            Command::Transfer(to) => self.hand_over(to, DRAIN_TIMEOUT),
+        }
+    }
+
+    fn hand_over(&mut self, to: BrokerId, drain: Duration) {
+        let deadline = self.now() + drain;
+        self.transfer.get_or_insert((to, deadline));
+    }
+
+    fn complete(&mut self, completion: Option<Completion>) {
+        match completion {
+            Some(Completion::Synced(segment, broker, Ok(end))) => self.synced(segment, broker, end),
+            Some(Completion::Synced(_, _, Err(ReplicaError::Fenced(_)))) => self.resigned = true,
+            Some(Completion::Synced(segment, broker, Err(error)))
+                if self.stream(segment).is_some() =>
+            {
+                self.context.report_failure(broker, &error);
+                self.fail(segment);
+            }
+            Some(Completion::Placed(ticket, trigger, requested)) => {
+                self.prepare(ticket, trigger, requested);
+            }
+            Some(Completion::Failed(segment)) => self.fail(segment),
+            Some(Completion::Event(event)) => self.on(event),
+            Some(Completion::Synced(..)) | None => {}
+        }
+    }
+
+    fn stream(&mut self, id: SegmentId) -> Option<&mut Stream> {
+        self.old
+            .iter_mut()
+            .chain([&mut self.active])
+            .find(|stream| stream.id() == id)
+    }
+
+    fn tick(&mut self) {
+        self.on(Event::Tick);
+        self.evict_slow_followers();
+        match self.uncommitted.front() {
+            None => self.announce(),
+            Some(oldest) if self.now().saturating_sub(oldest.arrived) > COMMIT_TIMEOUT => {
+                tracing::warn!(partition = %self.log.id, "no append committed for {COMMIT_TIMEOUT:?}; resigning leadership");
+                if !self.active.broken {
+                    self.context.report_failure(
+                        self.context.cluster.id(),
+                        &ReplicaError::unavailable("the disk is not responding"),
+                    );
+                    self.refresh();
+                }
+                self.resigned = true;
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Takes in changed metadata, health and settings.
+    fn refresh(&mut self) {
+        let (me, health) = (self.context.cluster.id(), self.context.health());
+        let Some(chain) = self
+            .log
+            .chain()
+            .filter(|chain| chain.epoch == self.roll.epoch().0 && health.in_session)
+        else {
+            self.resigned = true;
+            return;
+        };
+        if chain.log_start > self.log.status().log_start {
+            self.log
+                .publish(|view| view.status.log_start = view.status.log_start.max(chain.log_start));
+        }
+        let config = *self.log.config.lock();
+        if config.roll != self.config.roll {
+            self.slack = Slack::new(
+                config.roll.slack,
+                config.roll.limits,
+                config.roll.seed,
+                self.active.id(),
+            );
+        }
+        self.config = config;
+        self.update_limits();
+        if matches!(
+            health.of(me),
+            Condition::Draining | Condition::Failing | Condition::Stopping
+        ) && let Some(to) =
+            health.next_leader(me, self.active.id().0, &self.active.location.replicas)
+        {
+            self.hand_over(
+                to,
+                if health.of(me) == Condition::Failing {
+                    Duration::ZERO
+                } else {
+                    DRAIN_TIMEOUT
+                },
+            );
+        }
+        self.review_placement();
+    }
+}

@@ -1,0 +1,285 @@
+//! The leader's roll path: place and prepare a successor, switch to it, seal the old segment.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sq_meta::{Command, NewSegment, Partition};
+use sq_roll::{
+    Action, Event, Mark, Mode, PrepareFailure, SegmentId, State, Switch, Ticket, Trigger,
+};
+
+use super::{Completion, Leader, Stream, stored_bytes};
+use crate::model::messages::Call;
+use crate::model::segment::{Location, SegmentKey};
+
+fn meta_id(id: SegmentId) -> sq_meta::SegmentId {
+    sq_meta::SegmentId(id.0)
+}
+
+impl Leader {
+    pub(super) fn key(&self, segment: SegmentId) -> SegmentKey {
+        SegmentKey::new(self.log.id, self.roll.epoch().0, meta_id(segment))
+    }
+
+    pub(super) fn update_limits(&mut self) {
+        let limits = self.context.node.limits(&self.slack);
+        self.roll
+            .set_limits(if self.config.roll.mode == Mode::Reactive {
+                limits.reactive()
+            } else {
+                limits
+            });
+    }
+
+    /// Feeds an event to the state machine and carries out its actions.
+    pub(super) fn on(&mut self, event: Event) {
+        let mark = Mark {
+            at: self.now(),
+            bytes: self.roll.active_bytes(),
+        };
+        let ids = &self.context.segment_ids;
+        let mut reissued = 0;
+        for action in self.roll.on(mark.at, event, &mut || SegmentId(ids.draw())) {
+            match action {
+                Action::Commit { end } => self.commit(end),
+                Action::Request {
+                    successor,
+                    predecessor,
+                    trigger,
+                } => {
+                    self.log.history.lock().requested(mark);
+                    self.place(successor, predecessor, trigger);
+                }
+                Action::Switch(switch) => reissued += self.switch(&switch, mark),
+                Action::Reopen { .. } => self.reopen(),
+                Action::Abandon { successor } => self.abandon(successor),
+                Action::Seal {
+                    segment,
+                    end,
+                    successor,
+                } => self.seal(segment, end, successor),
+                Action::Finish { .. } => {
+                    self.old = None;
+                    self.log.history.lock().sealed(mark);
+                    self.publish_segments();
+                }
+                // Garbage collection removes its replicas.
+                Action::Discard { .. } => self.successor = None,
+                // Admission tracks offsets and room itself.
+                Action::Write { .. } | Action::Refuse(_) | Action::Resume => {}
+            }
+        }
+        if matches!(event, Event::Ready { .. }) && self.roll.state() == State::Armed {
+            self.log.history.lock().ready(mark);
+        }
+        if reissued > 0 {
+            self.on(Event::Accounted { bytes: reissued });
+        }
+    }
+
+    /// Rolls early if the open segments are not on the brokers they should be on.
+    pub(super) fn review_placement(&mut self) {
+        let (me, health, count) = (
+            self.context.cluster.id(),
+            self.context.health(),
+            self.config.replicas,
+        );
+        let busy = self.is_busy();
+        self.needs_review = !busy;
+        if let Some((ticket, replicas)) = &self.successor
+            && (replicas.len() < count.least || health.is_misplaced(replicas, me, count, true))
+        {
+            self.fail(ticket.segment);
+        }
+        let replicas = &self.active.location.replicas;
+        if busy
+            && (replicas.len() < count.least
+                || replicas.iter().any(|b| b != me && !health.is_alive(b)))
+        {
+            self.fail(self.active.id());
+        } else if health.is_misplaced(replicas, me, count, busy) {
+            // Only a failure ends an empty segment. Appends go on there until the switch either way.
+            let is_empty = self.roll.next_offset() == self.roll.active_base();
+            self.on(if is_empty {
+                Event::ReplicaFailed {
+                    segment: self.active.id(),
+                }
+            } else {
+                Event::SealRequested
+            });
+        }
+    }
+
+    /// Gives up on an open segment or on the successor.
+    pub(super) fn fail(&mut self, segment: SegmentId) {
+        if let Some(stream) = self.stream(segment) {
+            if !std::mem::replace(&mut stream.broken, true) {
+                // First drop a ready successor that includes the failed broker.
+                self.review_placement();
+                self.on(Event::ReplicaFailed { segment });
+            }
+        } else if let Some((successor, _)) = self
+            .successor
+            .take_if(|(ticket, _)| ticket.segment == segment)
+        {
+            self.on(Event::PrepareFailed {
+                successor,
+                failure: PrepareFailure::Final,
+            });
+        }
+    }
+
+    /// Proposes a command, then derives the completion from the metadata, since a retried
+    /// proposal can be rejected although it took effect.
+    fn propose(
+        &self,
+        command: Command,
+        outcome: impl FnOnce(&Partition) -> Option<Completion> + Send + 'static,
+    ) {
+        let (log, epoch) = (Arc::clone(&self.log), self.roll.epoch().0);
+        self.calls.push(Box::pin(async move {
+            if let Err(error) = log.context.cluster.propose(command.into()).await {
+                tracing::debug!(partition = %log.id, %error, "metadata update for a roll failed");
+            }
+            outcome(&*log.chain().filter(|chain| chain.epoch == epoch)?)
+        }));
+    }
+
+    fn place(&mut self, ticket: Ticket, predecessor: SegmentId, trigger: Trigger) {
+        let (state, id) = (self.context.cluster.state(), meta_id(ticket.segment));
+        let placed = Some(Completion::Placed(ticket, trigger, self.now()));
+        let replicas = self.context.health().place(
+            &state,
+            id,
+            self.context.cluster.id(),
+            self.config.replicas,
+        );
+        let Some((replicas, chain)) = replicas.zip(state.partition(self.log.id)) else {
+            return self.calls.push(Box::pin(async { placed }));
+        };
+        let command = Command::PrepareSegment {
+            partition: self.log.id,
+            epoch: ticket.epoch.0,
+            predecessor: meta_id(predecessor),
+            attempt: chain.attempt,
+            successor: NewSegment { id, replicas },
+        };
+        self.propose(command, |_| placed);
+    }
+
+    /// Prepares the successor on every replica, if its placement is committed.
+    pub(super) fn prepare(&mut self, successor: Ticket, trigger: Trigger, requested: Duration) {
+        if self.roll.successor() != Some(successor.segment) || self.successor.is_some() {
+            return;
+        }
+        let prepared = self.log.chain().and_then(|chain| chain.prepared.clone());
+        let Some(segment) = prepared.filter(|segment| segment.id == meta_id(successor.segment))
+        else {
+            return self.on(Event::PrepareFailed {
+                successor,
+                failure: PrepareFailure::Retry,
+            });
+        };
+        // A forced roll of an idle partition creates no files.
+        let is_planned = matches!(trigger, Trigger::Size | Trigger::Age);
+        let size = (is_planned || self.announced < self.roll.next_offset())
+            .then_some(self.config.roll.limits.cap_bytes);
+        let call = Call::Prepare(self.prepare_call(size));
+        let written = self
+            .context
+            .write_all(&segment.replicas, self.key(successor.segment), &call);
+        self.successor = Some((successor, segment.replicas));
+        let node = self.context.node.clone();
+        self.calls.push(Box::pin(async move {
+            if written.await.is_err() {
+                return Some(Completion::Failed(successor.segment));
+            }
+            if is_planned {
+                node.prepared_in(node.now().saturating_sub(requested));
+            }
+            Some(Completion::Event(Event::Ready { successor }))
+        }));
+        self.review_placement();
+    }
+
+    /// Returns the bytes that go out again on the new segment.
+    fn switch(&mut self, switch: &Switch, mark: Mark) -> u64 {
+        let Some((_, replicas)) = self.successor.take() else {
+            self.resigned = true;
+            return 0;
+        };
+        if switch.reissue.is_empty() {
+            self.send();
+        }
+        self.sent = switch.end;
+        self.active.location.offsets.end = switch.end;
+        let location = Location {
+            key: self.key(switch.to),
+            offsets: switch.end..u64::MAX,
+            replicas,
+        };
+        self.old = Some(std::mem::replace(
+            &mut self.active,
+            Stream::new(location, switch.end),
+        ));
+        self.slack.switched(switch.to);
+        self.update_limits();
+        self.log.history.lock().switched(switch, mark);
+        self.publish_segments();
+        let entries = self.uncommitted.iter().map(|proposal| &proposal.entry);
+        entries
+            .filter(|entry| entry.offset >= switch.end)
+            .map(stored_bytes)
+            .sum()
+    }
+
+    /// Undoes a switch. The old segment is broken, so the next switch does the reissuing.
+    fn reopen(&mut self) {
+        if let Some(old) = self.old.take() {
+            self.active = old;
+        }
+        self.log.history.lock().reopened();
+        self.publish_segments();
+    }
+
+    fn abandon(&mut self, successor: Ticket) {
+        self.successor = None;
+        self.log.history.lock().abandoned();
+        let segment = meta_id(successor.segment);
+        let command = Command::AbandonSegment {
+            partition: self.log.id,
+            epoch: successor.epoch.0,
+            segment,
+        };
+        self.propose(command, move |chain| {
+            chain
+                .find(segment)
+                .is_none()
+                .then_some(Completion::Event(Event::Abandoned { successor }))
+        });
+    }
+
+    fn seal(&self, segment: Ticket, end: u64, successor: SegmentId) {
+        let successor = meta_id(successor);
+        let command = Command::SealSegment {
+            partition: self.log.id,
+            epoch: segment.epoch.0,
+            segment: meta_id(segment.segment),
+            end,
+            successor,
+        };
+        self.propose(command, move |chain| {
+            (chain.active.segment.id == successor)
+                .then_some(Completion::Event(Event::Sealed { segment }))
+        });
+    }
+
+    fn publish_segments(&self) {
+        let open = self
+            .old
+            .iter()
+            .chain([&self.active])
+            .map(|stream| stream.location.clone());
+        self.log.view.send_modify(|view| view.open = open.collect());
+    }
+}

@@ -1,0 +1,169 @@
+//! One replicated partition: its handle, and the task that leads it or waits to.
+
+pub(crate) mod api;
+mod failover;
+mod leader;
+mod reader;
+mod retention;
+mod shared;
+mod task;
+
+use std::any::Any;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sq_meta::{BrokerId, PartitionId};
+use sq_roll::{RollHistory, RollRecord};
+use sq_storage::TopicName;
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::context::Context;
+use crate::model::entry::Entry;
+use api::{AppendError, LogConfig, Role, StateMachine, Status};
+use shared::{Command, Proposal, Shared, View};
+
+/// Uncommitted bytes of one partition. This bounds the tail that a failover copies.
+const UNCOMMITTED_BYTES: u32 = 16 << 20;
+/// What an entry is charged on top of its payload.
+const ENTRY_OVERHEAD_BYTES: usize = 1024;
+
+/// A handle to a replicated partition. Every broker has one, whether or not it leads.
+#[derive(Clone, Debug)]
+pub struct ReplicatedLog {
+    shared: Arc<Shared>,
+    /// Bounded by `uncommitted_bytes`.
+    commands: mpsc::UnboundedSender<Command>,
+    uncommitted_bytes: Arc<Semaphore>,
+}
+
+/// A queued append. Dropping it does not cancel the append.
+#[derive(Debug)]
+pub struct PendingAppend(oneshot::Receiver<Result<u64, AppendError>>);
+
+impl PendingAppend {
+    /// Returns the entry's offset once every replica has synced it and all entries before it.
+    ///
+    /// # Errors
+    /// [`AppendError`] says whether the entry can still commit.
+    pub async fn committed(self) -> Result<u64, AppendError> {
+        self.0.await.unwrap_or(Err(AppendError::NotLeader))
+    }
+}
+
+impl ReplicatedLog {
+    /// Starts the log's task. `is_new` means that no earlier process can have led the partition.
+    pub(crate) fn start(
+        context: Arc<Context>,
+        (topic, id): (TopicName, PartitionId),
+        config: LogConfig,
+        machine: Arc<dyn StateMachine>,
+        is_new: bool,
+        stop: CancellationToken,
+    ) -> Self {
+        let history = RollHistory::new(
+            context.node.clone(),
+            topic,
+            id.partition,
+            config.roll.kept_records,
+        );
+        let status = Status {
+            role: Role::Follower,
+            leader: None,
+            epoch: 0,
+            log_start: 0,
+            high_watermark: 0,
+        };
+        let shared = Arc::new(Shared {
+            id,
+            context,
+            machine,
+            config: Mutex::new(config),
+            view: watch::Sender::new(View {
+                status,
+                open: Vec::new(),
+            }),
+            wake: Notify::new(),
+            history: Mutex::new(history),
+            summaries: Mutex::default(),
+        });
+        task::publish_role(&shared, Role::Candidate);
+        let (commands, inbox) = mpsc::unbounded_channel();
+        tokio::spawn(task::run(Arc::clone(&shared), inbox, is_new, stop));
+        Self {
+            shared,
+            commands,
+            uncommitted_bytes: Arc::new(Semaphore::new(UNCOMMITTED_BYTES as usize)),
+        }
+    }
+
+    /// Queues an entry, waiting for room. Entries are stored in the order in which calls return.
+    /// `memory` is dropped once the entry is committed or refused.
+    pub async fn append(&self, entry: Entry, memory: impl Any + Send + Sync) -> PendingAppend {
+        let context = &self.shared.context;
+        let bytes = u32::try_from(entry.payload.len() + ENTRY_OVERHEAD_BYTES)
+            .unwrap_or(u32::MAX)
+            .min(UNCOMMITTED_BYTES);
+        let own = Arc::clone(&self.uncommitted_bytes)
+            .acquire_many_owned(bytes)
+            .await;
+        let node = Arc::clone(&context.uncommitted_bytes)
+            .acquire_many_owned(bytes)
+            .await;
+        let (reply, outcome) = oneshot::channel();
+        self.send(Command::Append(Proposal {
+            entry,
+            arrived: context.node.now(),
+            reply,
+            _memory: Box::new((memory, own, node)),
+        }));
+        PendingAppend(outcome)
+    }
+
+    /// The current role and offsets.
+    pub fn status(&self) -> Status {
+        self.shared.status()
+    }
+
+    /// The status once this broker is no longer a candidate, which takes two seconds at most.
+    pub async fn settled(&self) -> Status {
+        let mut view = self.shared.view.subscribe();
+        let _ = view
+            .wait_for(|view| view.status.role != Role::Candidate)
+            .await;
+        self.status()
+    }
+
+    /// The current settings.
+    pub fn config(&self) -> LogConfig {
+        *self.shared.config.lock()
+    }
+
+    /// Applies new settings. A new replication factor rolls the log and starts repair.
+    pub fn reconfigure(&self, config: LogConfig) {
+        *self.shared.config.lock() = config;
+        self.wake();
+    }
+
+    /// The latest rolls that this broker made as the leader, oldest first.
+    pub fn rolls(&self) -> Vec<Arc<RollRecord>> {
+        self.shared.history.lock().records()
+    }
+
+    pub(crate) fn wake(&self) {
+        self.shared.wake.notify_one();
+    }
+
+    pub(crate) fn transfer(&self, to: BrokerId) {
+        self.send(Command::Transfer(to));
+    }
+
+    pub(crate) fn roll(&self, segment: u64) {
+        self.send(Command::Roll(segment));
+    }
+
+    fn send(&self, command: Command) {
+        // If the task has ended, the dropped reply channel tells the caller.
+        let _ = self.commands.send(command);
+    }
+}

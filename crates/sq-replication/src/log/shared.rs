@@ -1,0 +1,77 @@
+//! State shared by a log's handles and its task.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sq_meta::{BrokerId, Partition, PartitionId};
+use sq_roll::RollHistory;
+use tokio::sync::{Notify, oneshot, watch};
+
+use super::api::{AppendError, LogConfig, LogError, StateMachine, Status};
+use crate::context::Context;
+use crate::model::entry::Entry;
+use crate::model::messages::Summary;
+use crate::model::segment::Location;
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) id: PartitionId,
+    pub(super) context: Arc<Context>,
+    pub(super) machine: Arc<dyn StateMachine>,
+    pub(super) config: Mutex<LogConfig>,
+    pub(super) view: watch::Sender<View>,
+    /// Wakes the task after a change of metadata, health or settings.
+    pub(super) wake: Notify,
+    pub(super) history: Mutex<RollHistory>,
+    /// Cached summaries by offset range; committed ranges never change.
+    pub(super) summaries: Mutex<BTreeMap<u64, (u64, Summary)>>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct View {
+    pub(super) status: Status,
+    /// The leader's unsealed segments, oldest first. It can be one switch ahead of the metadata.
+    pub(super) open: Vec<Location>,
+}
+
+pub(super) type Acknowledger = oneshot::Sender<Result<u64, AppendError>>;
+
+pub(super) struct Proposal {
+    pub(super) entry: Entry,
+    pub(super) arrived: Duration,
+    pub(super) reply: Acknowledger,
+    /// Memory permits, held until the entry is committed or refused.
+    pub(super) _memory: Box<dyn Any + Send + Sync>,
+}
+
+pub(super) enum Command {
+    Append(Proposal),
+    /// Stores a checkpoint on the replicas of all open segments.
+    Checkpoint(oneshot::Sender<Result<(), LogError>>),
+    /// Ends this segment if it is the active one.
+    Roll(u64),
+    Transfer(BrokerId),
+}
+
+impl Shared {
+    pub(super) fn chain(&self) -> Option<Arc<Partition>> {
+        self.context.cluster.state().partition(self.id).cloned()
+    }
+
+    pub(super) fn status(&self) -> Status {
+        self.view.borrow().status
+    }
+
+    pub(super) fn publish(&self, change: impl FnOnce(&mut View)) {
+        self.view.send_modify(change);
+        self.machine.changed(&self.status());
+    }
+
+    pub(super) fn refuse(&self, proposal: Proposal, error: AppendError) {
+        self.machine.refused(&proposal.entry);
+        let _ = proposal.reply.send(Err(error));
+    }
+}

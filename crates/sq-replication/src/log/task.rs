@@ -1,0 +1,194 @@
+//! A log's life cycle on one broker: follower, candidate, leader, and back.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sq_meta::{BrokerId, Operation, Partition};
+use sq_roll::{Epoch, SegmentId, Start};
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio_util::sync::CancellationToken;
+
+use super::api::{AppendError, Role};
+use super::failover;
+use super::leader::Leader;
+use super::shared::{Command, Shared};
+use crate::model::health::Condition;
+
+/// How long requests wait for an election before they are refused.
+const ELECTION_WAIT: Duration = Duration::from_secs(2);
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+
+struct Task {
+    log: Arc<Shared>,
+    inbox: UnboundedReceiver<Command>,
+    /// Consecutive failed elections.
+    failures: u32,
+}
+
+pub(super) async fn run(
+    log: Arc<Shared>,
+    inbox: UnboundedReceiver<Command>,
+    is_new: bool,
+    stop: CancellationToken,
+) {
+    let mut task = Task {
+        log,
+        inbox,
+        failures: 0,
+    };
+    stop.run_until_cancelled(task.run(is_new)).await;
+    task.log.publish(|view| view.status.role = Role::Follower);
+}
+
+/// Publishes the leader that the metadata names, and `role` if that is this broker.
+pub(super) fn publish_role(log: &Shared, role: Role) -> Option<Arc<Partition>> {
+    let (chain, health) = (log.chain()?, log.context.health());
+    let is_me = chain.leader == log.context.cluster.id();
+    let is_alive = if is_me {
+        health.in_session
+    } else {
+        health.is_alive(chain.leader)
+    };
+    log.publish(|view| {
+        view.status.role = if is_me && is_alive {
+            role
+        } else {
+            Role::Follower
+        };
+        view.status.leader = is_alive.then_some(chain.leader);
+        view.status.epoch = chain.epoch;
+    });
+    Some(chain)
+}
+
+impl Task {
+    async fn run(&mut self, mut is_new: bool) {
+        let log = Arc::clone(&self.log);
+        let me = log.context.cluster.id();
+        while let Some(chain) = publish_role(
+            &log,
+            if self.failures < 3 {
+                Role::Candidate
+            } else {
+                Role::Follower
+            },
+        ) {
+            if log.status().leader != Some(me) {
+                self.failures = 0;
+                self.refusing(log.wake.notified()).await;
+            } else if std::mem::take(&mut is_new) && chain.epoch == 0 {
+                let active = &chain.active;
+                self.lead(Start::empty(
+                    Epoch(0),
+                    SegmentId(active.segment.id.0),
+                    active.base,
+                ))
+                .await;
+            } else if chain.elected {
+                // A segment has one writer, so a leader that restarts or resigns needs a new epoch.
+                self.nominate(chain.epoch, me).await;
+            } else {
+                self.campaign(&chain).await;
+            }
+        }
+    }
+
+    async fn campaign(&mut self, chain: &Partition) {
+        let log = Arc::clone(&self.log);
+        let error = match self.holding(Box::pin(failover::run(&log, chain))).await {
+            Ok(start) => return self.lead(start).await,
+            Err(error) => error,
+        };
+        if self.failures >= 4 && self.failures.is_power_of_two() {
+            tracing::warn!(partition = %log.id, %error, "leader election failed; retrying until a replica of each open segment is readable");
+        }
+        let (me, health) = (log.context.cluster.id(), log.context.health());
+        let active = &chain.active.segment;
+        let other = health
+            .next_leader(me, active.id.0, &active.replicas)
+            .filter(|_| health.of(me) != Condition::Healthy);
+        self.back_off().await;
+        if let Some(other) = other {
+            self.nominate(chain.epoch, other).await;
+        }
+    }
+
+    async fn lead(&mut self, start: Start) {
+        self.failures = 0;
+        let Some(chain) = self
+            .log
+            .chain()
+            .filter(|chain| chain.epoch == start.epoch.0)
+        else {
+            return;
+        };
+        let leader = Leader::new(Arc::clone(&self.log), &chain, start);
+        let next = Box::pin(leader.run(&mut self.inbox)).await;
+        // Requests wait until the metadata names the next leader, so that clients find it at once.
+        publish_role(&self.log, Role::Candidate);
+        self.log.machine.restore(&Bytes::new());
+        if let Some(next) = next {
+            self.nominate(chain.epoch, next).await;
+        }
+    }
+
+    async fn nominate(&mut self, expected_epoch: u32, candidate: BrokerId) {
+        let log = Arc::clone(&self.log);
+        let operation = Operation::BeginFailover {
+            partition: log.id,
+            expected_epoch,
+            candidate,
+        };
+        let _ = self
+            .holding(Box::pin(log.context.cluster.propose(operation)))
+            .await;
+        if log
+            .chain()
+            .is_some_and(|chain| chain.epoch == expected_epoch)
+        {
+            self.back_off().await;
+        }
+    }
+
+    async fn back_off(&mut self) {
+        let log = Arc::clone(&self.log);
+        let pause = MIN_BACKOFF
+            .saturating_mul(2_u32.saturating_pow(self.failures))
+            .min(MAX_BACKOFF);
+        self.failures = self.failures.saturating_add(1);
+        self.holding(log.context.within(pause, log.wake.notified()))
+            .await;
+    }
+
+    /// Runs `work`. A candidate leaves requests queued for a while before it refuses them.
+    async fn holding<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        if self.log.status().role == Role::Candidate {
+            if let Some(output) = self.log.context.within(ELECTION_WAIT, &mut work).await {
+                return output;
+            }
+            publish_role(&self.log, Role::Follower);
+        }
+        self.refusing(work).await
+    }
+
+    /// Runs `work` while refusing every request.
+    async fn refusing<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                output = &mut work => return output,
+                () = self.log.wake.notified() => drop(publish_role(&self.log, Role::Follower)),
+                Some(command) = self.inbox.recv() => {
+                    if let Command::Append(proposal) = command {
+                        self.log.refuse(proposal, AppendError::NotLeader);
+                    }
+                }
+            }
+        }
+    }
+}

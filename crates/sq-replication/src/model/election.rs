@@ -1,0 +1,60 @@
+//! Decides where the log ends from the answers of fenced replicas.
+
+use std::collections::BTreeMap;
+
+use sq_meta::failover::{Decision, FenceAnswer, SuccessorCopy, Undecided, decide};
+use sq_meta::{BrokerId, Partition};
+
+use super::entry::Checkpoint;
+use super::messages::{Extent, Response};
+
+/// The best answers so far.
+///
+/// Any one intact replica of each open segment is enough to decide. Only the longest counts, so
+/// a replica that silently lost its tail cannot shorten the log while another one answers.
+#[derive(Debug, Default)]
+pub(crate) struct Ballot {
+    longest: BTreeMap<u64, (BrokerId, Extent)>,
+    committed: u64,
+    pub(crate) checkpoint: Checkpoint,
+}
+
+impl Ballot {
+    pub(crate) fn record(&mut self, segment: u64, broker: BrokerId, response: Response) {
+        if let Some(newer) = response
+            .checkpoint
+            .filter(|c| c.offset > self.checkpoint.offset)
+        {
+            self.checkpoint = newer;
+        }
+        let Some(extent) = response.extent else {
+            return;
+        };
+        self.committed = self.committed.max(extent.high_watermark);
+        let longest = self.longest.entry(segment).or_insert((broker, extent));
+        if extent.end > longest.1.end {
+            *longest = (broker, extent);
+        }
+    }
+
+    pub(crate) fn decide(&self, chain: &Partition) -> Result<Decision, Undecided> {
+        let committed_before = self.committed.max(self.checkpoint.offset);
+        let mut answers = BTreeMap::new();
+        for (segment, (broker, extent)) in &self.longest {
+            let answer = answers.entry(*broker).or_insert(FenceAnswer {
+                committed_before,
+                ..FenceAnswer::default()
+            });
+            if *segment == chain.active.segment.id.0 {
+                answer.active_end = Some(extent.end);
+            } else {
+                let begun = |base| SuccessorCopy::Begun {
+                    base,
+                    end: extent.end,
+                };
+                answer.successor = Some(extent.base.map_or(SuccessorCopy::Unbegun, begun));
+            }
+        }
+        decide(&chain.active, chain.prepared.as_ref(), &answers)
+    }
+}

@@ -1,0 +1,186 @@
+//! Requests that brokers send about a segment, as Protocol Buffers.
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::entry::{Checkpoint, Entry};
+use super::segment::SegmentKey;
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Request {
+    #[prost(message, required, tag = "1")]
+    pub(crate) key: SegmentKey,
+    #[prost(oneof = "Call", tags = "2, 3, 4, 5, 6, 7")]
+    pub(crate) call: Option<Call>,
+}
+
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub(crate) enum Call {
+    #[prost(message, tag = "2")]
+    Prepare(Prepare),
+    #[prost(message, tag = "3")]
+    Append(Append),
+    /// Refuses writers below this epoch, then reports the replica's extent.
+    #[prost(uint32, tag = "4")]
+    Fence(u32),
+    #[prost(message, tag = "5")]
+    Read(Read),
+    /// Asks the segment's leader to transfer leadership to this broker.
+    #[prost(uint32, tag = "6")]
+    Transfer(u32),
+    /// Asks the leader to end the segment, so that a damaged replica of it can be repaired.
+    #[prost(message, tag = "7")]
+    Roll(()),
+}
+
+impl Call {
+    pub(crate) fn encode_for(self, key: SegmentKey) -> Bytes {
+        Request {
+            key,
+            call: Some(self),
+        }
+        .encode_to_vec()
+        .into()
+    }
+}
+
+/// Stores a checkpoint, and optionally creates the replica's files ahead of the first append.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Prepare {
+    #[prost(message, required, tag = "1")]
+    pub(crate) checkpoint: Checkpoint,
+    /// The expected segment size. Without it the first append creates the files.
+    #[prost(uint64, optional, tag = "2")]
+    pub(crate) segment_bytes: Option<u64>,
+}
+
+/// Appends and syncs entries. Without entries it only advances the high watermark.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Append {
+    #[prost(uint64, tag = "1")]
+    pub(crate) base: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) high_watermark: u64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) segment_bytes: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub(crate) entries: Vec<Entry>,
+}
+
+/// Runs a query over the offsets `from..end` of the segment that starts at `base`.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Read {
+    #[prost(uint64, tag = "1")]
+    pub(crate) base: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) from: u64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) end: u64,
+    #[prost(oneof = "Query", tags = "4, 5, 6")]
+    pub(crate) query: Option<Query>,
+}
+
+#[derive(Clone, Copy, PartialEq, prost::Oneof)]
+pub(crate) enum Query {
+    /// Entries up to this many bytes, but at least one.
+    #[prost(uint64, tag = "4")]
+    Entries(u64),
+    /// The first entry with a timestamp at or after this one.
+    #[prost(sint64, tag = "5")]
+    Timestamp(i64),
+    #[prost(message, tag = "6")]
+    Summary(()),
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Response {
+    #[prost(oneof = "ReplicaError", tags = "1, 2, 3, 4")]
+    pub(crate) error: Option<ReplicaError>,
+    #[prost(message, repeated, tag = "5")]
+    pub(crate) entries: Vec<Entry>,
+    #[prost(message, optional, tag = "6")]
+    pub(crate) extent: Option<Extent>,
+    #[prost(message, optional, tag = "7")]
+    pub(crate) checkpoint: Option<Checkpoint>,
+    #[prost(message, optional, tag = "8")]
+    pub(crate) summary: Option<Summary>,
+}
+
+/// The offsets that a replica holds.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Extent {
+    /// `None` if the replica has no entry.
+    #[prost(uint64, optional, tag = "1")]
+    pub(crate) base: Option<u64>,
+    #[prost(uint64, tag = "2")]
+    pub(crate) end: u64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) high_watermark: u64,
+}
+
+/// The inputs of retention and timestamp lookups.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Summary {
+    #[prost(uint64, tag = "1")]
+    pub(crate) bytes: u64,
+    #[prost(sint64, tag = "2")]
+    pub(crate) max_timestamp_ms: i64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) last_append_ms: u64,
+}
+
+/// A failed request to a replica.
+#[derive(Clone, PartialEq, Eq, prost::Oneof, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReplicaError {
+    /// A leader of this newer epoch has fenced the replica.
+    #[prost(uint32, tag = "1")]
+    #[error("fenced by leader epoch {0}")]
+    Fenced(u32),
+    /// The replica is healthy but takes no more appends, as after a restart.
+    #[prost(message, tag = "2")]
+    #[error("the replica is closed for appends")]
+    Closed(()),
+    /// The replica is missing or fails its checksums.
+    #[prost(string, tag = "3")]
+    #[error("damaged replica: {0}")]
+    Damaged(String),
+    /// A disk or network error; a retry may succeed.
+    #[prost(string, tag = "4")]
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl ReplicaError {
+    pub(crate) fn unavailable(cause: impl std::fmt::Display) -> Self {
+        Self::Unavailable(format!("{cause}"))
+    }
+}
+
+impl From<std::io::Error> for ReplicaError {
+    fn from(error: std::io::Error) -> Self {
+        Self::unavailable(error)
+    }
+}
+
+impl From<sq_storage::Error> for ReplicaError {
+    fn from(error: sq_storage::Error) -> Self {
+        match error.action() {
+            sq_storage::Action::Repair => Self::Damaged(error.to_string()),
+            _ => Self::unavailable(error),
+        }
+    }
+}
+
+impl From<sq_storage::ReadError> for ReplicaError {
+    fn from(error: sq_storage::ReadError) -> Self {
+        match &error {
+            sq_storage::ReadError::Io { source, .. }
+                if source.kind() != std::io::ErrorKind::NotFound =>
+            {
+                Self::unavailable(error)
+            }
+            _ => Self::Damaged(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,201 @@
+use std::collections::BTreeMap;
+
+use sq_meta::placement::ReplicaCount;
+use sq_meta::{
+    Broker, BrokerId, Command, MetaState, NewPartition, NewSegment, NewTopic, Operation,
+    PartitionId, ReplicaSet, SegmentId, TopicId,
+};
+use sq_storage::TopicName;
+
+use super::election::Ballot;
+use super::health::Condition::{self, Down, Draining, Healthy, Lost, Suspect};
+use super::health::Health;
+use super::leadership::{failovers, partitions, rebalance};
+use super::messages::{Extent, Response};
+use super::segment::SegmentKey;
+
+const THREE: ReplicaCount = ReplicaCount {
+    wanted: 3,
+    least: 2,
+};
+
+fn set(brokers: &[u32]) -> ReplicaSet {
+    ReplicaSet::new(brokers.iter().copied().map(BrokerId).collect::<Vec<_>>()).unwrap()
+}
+
+fn health(conditions: [Condition; 4]) -> Health {
+    Health {
+        brokers: (1..).map(BrokerId).zip(conditions).collect(),
+        in_session: true,
+    }
+}
+
+/// Four brokers; every partition is led by broker 1 and placed on 1, 2 and 3.
+fn state(topics: &[u64]) -> MetaState {
+    let mut state = MetaState::default();
+    for id in (1..=4).map(BrokerId) {
+        let broker = Broker {
+            id,
+            incarnation: 0,
+            host: "broker".into(),
+            port: 1,
+            rack: None,
+        };
+        state.apply(&Command::RegisterBroker(broker)).unwrap();
+    }
+    for (n, count) in (1..).zip(topics) {
+        let partition = |id| {
+            NewPartition::empty(
+                BrokerId(1),
+                NewSegment {
+                    id: SegmentId(id),
+                    replicas: set(&[1, 2, 3]),
+                },
+            )
+        };
+        let topic = NewTopic {
+            id: TopicId::from_random(n),
+            name: TopicName::new(&format!("t{n}")).unwrap(),
+            configs: BTreeMap::new(),
+            partitions: (1..=*count).map(partition).collect(),
+        };
+        state.apply(&Command::CreateTopic(topic)).unwrap();
+    }
+    state
+}
+
+#[test]
+fn placement_uses_suspects_only_to_reach_the_minimum() {
+    let place =
+        |conditions| health(conditions).place(&state(&[]), SegmentId(9), BrokerId(1), THREE);
+    assert_eq!(place([Healthy, Suspect, Healthy, Down]), Some(set(&[1, 3])));
+    assert_eq!(place([Healthy, Suspect, Down, Down]), Some(set(&[1, 2])));
+    assert_eq!(
+        place([Healthy, Draining, Healthy, Healthy]),
+        Some(set(&[1, 3, 4]))
+    );
+    assert_eq!(
+        place([Healthy, Draining, Healthy, Down]),
+        Some(set(&[1, 2, 3]))
+    );
+    assert_eq!(place([Healthy, Down, Down, Lost]), None);
+}
+
+#[test]
+fn a_fresh_placement_is_never_misplaced() {
+    let all = [Healthy, Draining, Suspect, Down, Lost];
+    for n in 0..125 {
+        let health = health([Healthy, all[n % 5], all[n / 5 % 5], all[n / 25]]);
+        let placed = health.place(&state(&[]), SegmentId(9), BrokerId(1), THREE);
+        let replicas = placed.unwrap_or_else(|| set(&[1, 2, 3]));
+        assert!(
+            !health.is_misplaced(&replicas, BrokerId(1), THREE, true),
+            "{health:?}"
+        );
+    }
+}
+
+#[test]
+fn an_idle_partition_waits_out_a_short_outage() {
+    let misplaced = |second, busy| {
+        health([Healthy, second, Healthy, Healthy]).is_misplaced(
+            &set(&[1, 2, 3]),
+            BrokerId(1),
+            THREE,
+            busy,
+        )
+    };
+    assert!(misplaced(Down, true));
+    assert!(!misplaced(Down, false));
+    assert!(misplaced(Lost, false));
+}
+
+#[test]
+fn repair_drops_a_replica_only_for_a_replacement() {
+    let state = state(&[1]);
+    let segment = &partitions(&state).next().unwrap().1.active.segment;
+    let step = |conditions, factor| health(conditions).repair_step(&state, segment, factor);
+    assert_eq!(step([Healthy, Down, Healthy, Healthy], 3), None);
+    assert_eq!(step([Healthy, Lost, Healthy, Down], 3), None);
+    assert_eq!(
+        step([Down, Lost, Draining, Healthy], 3),
+        Some((BrokerId(4), set(&[1, 3, 4])))
+    );
+    assert_eq!(
+        step([Down, Healthy, Healthy, Healthy], 2),
+        Some((BrokerId(2), set(&[2, 3])))
+    );
+}
+
+#[test]
+fn failover_spreads_over_surviving_replicas() {
+    let candidates = failovers(&state(&[6]), &health([Down, Healthy, Healthy, Healthy]));
+    let count = |id| {
+        candidates
+            .iter()
+            .filter(
+                |op| matches!(op, Operation::BeginFailover { candidate, .. } if candidate.0 == id),
+            )
+            .count()
+    };
+    assert_eq!([2, 3, 4].map(count), [3, 3, 0]);
+    assert_eq!(
+        failovers(&state(&[6]), &health([Down, Down, Down, Healthy])),
+        []
+    );
+}
+
+#[test]
+fn rebalancing_evens_out_large_and_single_partition_topics() {
+    for topics in [&[8][..], &[1; 8]] {
+        let transfers = rebalance(&state(topics), &health([Healthy; 4]));
+        let count = |id| transfers.iter().filter(|(_, to)| to.0 == id).count();
+        assert_eq!([1, 2, 3, 4].map(count), [0, 2, 2, 2]);
+    }
+    assert_eq!(rebalance(&state(&[1]), &health([Healthy; 4])), []);
+}
+
+#[test]
+fn a_short_replica_does_not_shorten_the_log() {
+    let state = state(&[1]);
+    let chain = partitions(&state).next().unwrap().1;
+    let mut ballot = Ballot::default();
+    assert!(ballot.decide(chain).is_err());
+    for (broker, end, high_watermark) in [(1, 5, 3), (2, 9, 5), (3, 0, 0)] {
+        let extent = Some(Extent {
+            base: Some(0),
+            end,
+            high_watermark,
+        });
+        ballot.record(
+            1,
+            BrokerId(broker),
+            Response {
+                extent,
+                ..Response::default()
+            },
+        );
+    }
+    assert_eq!(ballot.decide(chain).unwrap().tail, 5..9);
+}
+
+#[test]
+fn only_exact_directory_names_are_replicas() {
+    let key = SegmentKey::new(
+        PartitionId {
+            topic: TopicId::from_random(7),
+            partition: 12,
+        },
+        3,
+        SegmentId(0xab),
+    );
+    assert_eq!(SegmentKey::parse(&key.to_string()), Some(key));
+    for name in [
+        "catalog".into(),
+        format!("{key}-copy"),
+        format!("{key}.bak"),
+        key.to_string().to_uppercase(),
+    ] {
+        assert_eq!(SegmentKey::parse(&name), None);
+    }
+}

@@ -1,0 +1,36 @@
+//! Planted bugs, switched on per thread, that the cluster simulation must catch.
+
+use std::cell::RefCell;
+
+/// A deliberate deviation from the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Mutant {
+    /// A restart forgets the fences.
+    FenceInMemory,
+    /// Consumers read up to the leader's own synced end.
+    ReadLocalEnd,
+    /// A retry is acknowledged before the original commits.
+    EarlyDuplicateAck,
+    /// The seal is requested at the switch, before the old segment is committed.
+    SealAtSwitch,
+    /// A lost replica answers a fence as an empty one.
+    WipedReplicaVotes,
+    /// An isolated leader never resigns. This must be harmless: safety rests on the fences.
+    EndlessSession,
+}
+
+thread_local! {
+    static PLANTED: RefCell<Vec<Mutant>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Replaces this thread's planted bugs.
+pub fn plant(mutants: Vec<Mutant>) {
+    PLANTED.set(mutants);
+}
+
+impl Mutant {
+    pub(crate) fn is_planted(self) -> bool {
+        PLANTED.with_borrow(|planted| planted.contains(&self))
+    }
+}

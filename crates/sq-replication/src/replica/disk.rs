@@ -1,0 +1,79 @@
+//! The directory that holds this broker's replicas, one small WAL each.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use sq_sim::{Clock, EntryKind, FileSystem};
+use sq_storage::{
+    Batch, MaintenanceMode, Rotation, Spares, SyncPolicy, TopicName, WalConfig, WalWriter,
+};
+
+use crate::model::messages::ReplicaError;
+
+#[derive(Debug)]
+pub(super) struct Disk<F: FileSystem> {
+    pub(super) fs: Arc<F>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) config: WalConfig,
+}
+
+impl<F: FileSystem> Disk<F> {
+    pub(super) fn new(fs: Arc<F>, clock: Arc<dyn Clock>, config: WalConfig) -> Self {
+        let config = WalConfig {
+            // A failover trusts any one replica, so none may acknowledge before it syncs.
+            sync: SyncPolicy::Always,
+            rotation: Rotation::External,
+            maintenance: MaintenanceMode::Inline,
+            spares: Spares::none(),
+            ..config
+        };
+        Self { fs, clock, config }
+    }
+
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.config.data_dir.join(name)
+    }
+
+    /// Recovers the WAL of this name. Creates nothing.
+    pub(super) async fn open(
+        &self,
+        name: &str,
+        adjust: impl FnOnce(&mut WalConfig),
+    ) -> Result<WalWriter<F>, ReplicaError> {
+        let mut config = self.config.clone();
+        adjust(&mut config);
+        let name = TopicName::new(name).map_err(ReplicaError::unavailable)?;
+        let (fs, clock) = (Arc::clone(&self.fs), Arc::clone(&self.clock));
+        Ok(WalWriter::with_clock(fs, config, name, 0, clock).await?)
+    }
+
+    /// Removes a directory tree. Large files shrink in steps, faster the longer the `backlog`.
+    pub(super) async fn remove_tree(&self, dir: &Path, backlog: usize) -> io::Result<()> {
+        let entries = match self.fs.list_dir(dir).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            entries => entries?,
+        };
+        for entry in entries {
+            let path = dir.join(entry.name);
+            if entry.kind == EntryKind::Directory {
+                Box::pin(self.remove_tree(&path, backlog)).await?;
+            } else {
+                sq_storage::wal::remove_file_in_steps(&*self.fs, &*self.clock, &path, || backlog)
+                    .await?;
+            }
+        }
+        self.fs.remove_dir(dir).await
+    }
+}
+
+pub(super) async fn append_all<F: FileSystem>(
+    writer: &mut WalWriter<F>,
+    mut batches: &[Batch],
+) -> Result<(), ReplicaError> {
+    while !batches.is_empty() {
+        let written = writer.append_batches(batches).await?;
+        batches = batches.get(written..).unwrap_or_default();
+    }
+    Ok(())
+}

@@ -1,0 +1,51 @@
+//! The header in front of each payload in a replica's WAL. The frame's CRC covers it.
+//!
+//! ```text
+//!   0  version = 1       1
+//!   1  partition offset  8   frames count offsets from zero in each replica
+//!   9  high watermark    8   the leader's when it sent the entry
+//!  17  append time       8   the leader's wall clock, milliseconds
+//! ```
+
+use bytes::{Buf, BufMut, Bytes};
+use sq_storage::{Batch, StoredFrame};
+
+use crate::model::entry::Entry;
+
+/// The bytes in front of each payload in a replica's frames.
+pub const ENVELOPE_LEN: usize = 25;
+const VERSION: u8 = 1;
+
+pub(super) fn encode(entry: Entry, high_watermark: u64) -> Batch {
+    let mut envelope = Vec::with_capacity(ENVELOPE_LEN);
+    envelope.put_u8(VERSION);
+    envelope.put_u64(entry.offset);
+    envelope.put_u64(high_watermark);
+    envelope.put_u64(entry.append_time_ms);
+    Batch {
+        payload: vec![envelope.into(), entry.payload],
+        record_count: entry.record_count,
+        max_timestamp_ms: entry.max_timestamp_ms,
+        leader_epoch: entry.leader_epoch,
+    }
+}
+
+/// The entry in a replica's frame and the high watermark stored with it; `None` if it has none.
+pub fn decode_envelope(frame: &StoredFrame) -> Option<(Entry, u64)> {
+    let mut envelope = frame.payload.head(ENVELOPE_LEN);
+    if envelope.len() < ENVELOPE_LEN || envelope.get_u8() != VERSION {
+        return None;
+    }
+    let payload: Bytes = match frame.payload.parts() {
+        [head, payload] if head.len() == ENVELOPE_LEN => payload.clone(),
+        _ => frame.payload.to_bytes().slice(ENVELOPE_LEN..),
+    };
+    let (offset, high_watermark) = (envelope.get_u64(), envelope.get_u64());
+    let entry = Entry {
+        offset,
+        append_time_ms: envelope.get_u64(),
+        leader_epoch: frame.leader_epoch,
+        ..Entry::new(payload, frame.record_count, frame.max_timestamp_ms)
+    };
+    Some((entry, high_watermark))
+}

@@ -1,0 +1,199 @@
+//! This broker's copy of one segment: ordered appends with group commit, and lazy recovery.
+
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sq_sim::FileSystem;
+use sq_storage::{Batch, LogReader, MaintenanceMode, WalWriter};
+
+use super::catalog::{Catalog, Record};
+use super::disk::{Disk, append_all};
+use super::envelope;
+use crate::model::messages::{Append, Extent, ReplicaError};
+use crate::model::segment::SegmentKey;
+
+#[derive(Debug)]
+pub(super) struct Replica<F: FileSystem> {
+    key: SegmentKey,
+    /// Found on disk rather than written by this process. Such a replica takes no appends.
+    recovered: bool,
+    queue: Mutex<Queue>,
+    writer: tokio::sync::Mutex<Writer<F>>,
+    reader: OnceLock<LogReader<F>>,
+    /// Set by a failed read or scrub; repair then replaces the replica.
+    pub(super) damaged: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    /// Includes entries that are not synced yet.
+    accepted: Extent,
+    batches: Vec<Batch>,
+}
+
+#[derive(Debug)]
+struct Writer<F: FileSystem> {
+    wal: Option<Box<WalWriter<F>>>,
+    /// Also set for the duration of each write, so that a cancelled write closes the replica.
+    closed: bool,
+}
+
+impl<F: FileSystem> Replica<F> {
+    pub(super) fn new(key: SegmentKey, recovered: bool) -> Self {
+        Self {
+            key,
+            recovered,
+            queue: Mutex::default(),
+            writer: Writer {
+                wal: None,
+                closed: recovered,
+            }
+            .into(),
+            reader: OnceLock::new(),
+            damaged: AtomicBool::new(false),
+        }
+    }
+
+    /// Queues entries that continue the replica. Returns the record count to [`flush`](Self::flush).
+    pub(super) fn enqueue(&self, append: Append) -> Result<u64, ReplicaError> {
+        let Queue { accepted, batches } = &mut *self.queue.lock();
+        accepted.high_watermark = accepted.high_watermark.max(append.high_watermark);
+        for entry in append.entries {
+            let base = *accepted.base.get_or_insert(append.base);
+            if self.recovered || base != append.base || entry.offset != accepted.end.max(base) {
+                return Err(ReplicaError::Closed(()));
+            }
+            accepted.end = entry.end();
+            batches.push(envelope::encode(entry, append.high_watermark));
+        }
+        Ok(accepted.end.saturating_sub(append.base))
+    }
+
+    /// Creates the files if needed and makes the first `records` records durable.
+    pub(super) async fn flush(
+        &self,
+        disk: &Disk<F>,
+        catalog: &Catalog<F>,
+        records: u64,
+        segment_bytes: u64,
+    ) -> Result<(), ReplicaError> {
+        let writer = &mut *self.writer.lock().await;
+        if !self.recovered
+            && self
+                .reader
+                .get()
+                .is_some_and(|reader| reader.end_offset() >= records)
+        {
+            return Ok(());
+        }
+        let batches = std::mem::take(&mut self.queue.lock().batches);
+        if std::mem::replace(&mut writer.closed, true) {
+            return Err(ReplicaError::Closed(()));
+        }
+        let wal = match &mut writer.wal {
+            Some(wal) => wal,
+            none => none.insert(Box::pin(self.create(disk, catalog, segment_bytes)).await?),
+        };
+        append_all(wal, &batches).await?;
+        writer.closed = false;
+        Ok(())
+    }
+
+    async fn create(
+        &self,
+        disk: &Disk<F>,
+        catalog: &Catalog<F>,
+        segment_bytes: u64,
+    ) -> Result<Box<WalWriter<F>>, ReplicaError> {
+        let name = self.key.to_string();
+        let wal = disk.open(&name, |config| {
+            config.max_segment_bytes = segment_bytes;
+            config.maintenance = MaintenanceMode::Handed;
+        });
+        let mut wal = Box::new(wal.await?);
+        wal.take_no_step_alone();
+        // The file's own id stays secret, so that no record can imitate one of its frames.
+        wal.begin(disk.config.segment_ids.draw()).await?;
+        let (maintenance, clock) = (wal.maintenance(), wal.clock());
+        // The manifest proves that the file existed, and the catalog that the directory did.
+        maintenance.run().await?;
+        catalog.write(Record::created(self.key)).await?;
+        tokio::spawn(async move {
+            while maintenance.wait().await {
+                if maintenance.run().await.is_err() {
+                    clock.sleep(Duration::from_secs(1)).await;
+                }
+            }
+        });
+        self.reader.get_or_init(|| wal.reader());
+        Ok(wal)
+    }
+
+    /// The replica's reader; runs recovery on first use.
+    pub(super) async fn reader(&self, disk: &Disk<F>) -> Result<&LogReader<F>, ReplicaError> {
+        if self.recovered && self.reader.get().is_none() {
+            let mut writer = self.writer.lock().await;
+            if self.reader.get().is_none() {
+                let wal = Box::pin(disk.open(&self.key.to_string(), |_| {})).await?;
+                self.reader.get_or_init(|| wal.reader());
+                writer.wal = Some(Box::new(wal));
+            }
+        }
+        self.reader.get().ok_or_else(|| missing(self.key))
+    }
+
+    /// The synced offsets. Fails if the replica's end cannot be trusted.
+    pub(super) async fn extent(&self, disk: &Disk<F>) -> Result<Extent, ReplicaError> {
+        if !self.recovered {
+            let records = self.reader.get().map_or(0, LogReader::end_offset);
+            let accepted = self.queue.lock().accepted;
+            let base = accepted.base.filter(|_| records > 0);
+            return Ok(Extent {
+                base,
+                end: base.map_or(0, |base| base + records),
+                ..accepted
+            });
+        }
+        let reader = self.reader(disk).await?;
+        let Some(last) = reader.end_offset().checked_sub(1) else {
+            return Ok(Extent::default());
+        };
+        let frame = reader
+            .read(last, 1)
+            .await?
+            .pop()
+            .ok_or_else(|| missing(self.key))?;
+        let (entry, high_watermark) =
+            envelope::decode_envelope(&frame).ok_or_else(|| missing(self.key))?;
+        Ok(Extent {
+            base: entry.offset.checked_sub(frame.base_offset),
+            end: entry.end(),
+            high_watermark,
+        })
+    }
+
+    /// The bytes on disk, if the replica has been opened.
+    pub(super) fn bytes(&self) -> Option<u64> {
+        Some(
+            self.reader
+                .get()?
+                .segments()
+                .iter()
+                .map(|segment| segment.bytes)
+                .sum(),
+        )
+    }
+
+    /// Ends appends, and returns the WAL if it is still open.
+    pub(super) async fn close(&self) -> Option<Box<WalWriter<F>>> {
+        let mut writer = self.writer.lock().await;
+        writer.closed = true;
+        writer.wal.take()
+    }
+}
+
+pub(super) fn missing(key: SegmentKey) -> ReplicaError {
+    ReplicaError::Damaged(format!("segment {key} is missing or incomplete"))
+}

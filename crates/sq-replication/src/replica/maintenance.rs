@@ -1,0 +1,165 @@
+//! Seals, installs, scrubs and removes whole replicas.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use sq_meta::PartitionId;
+use sq_sim::FileSystem;
+use sq_storage::{Scrub, TailCache};
+
+use super::disk::append_all;
+use super::file::{Replica, missing};
+use super::{Store, envelope};
+use crate::model::entry::Entry;
+use crate::model::messages::ReplicaError;
+use crate::model::segment::SegmentKey;
+
+/// Holds a copy until it is complete.
+const INCOMING: &str = "@incoming";
+
+impl<F: FileSystem> Store<F> {
+    /// Every replica that exists here or is recorded in the catalog.
+    pub(crate) fn keys(&self) -> BTreeSet<SegmentKey> {
+        let mut keys = self.catalog.contents.lock().created.clone();
+        keys.extend(self.replicas.lock().keys());
+        keys
+    }
+
+    /// Whether the replica is known to be damaged; `None` if there is no replica.
+    pub(crate) fn is_damaged(&self, key: SegmentKey) -> Option<bool> {
+        self.get(key)
+            .map(|replica| replica.damaged.load(Ordering::Relaxed))
+    }
+
+    pub(crate) async fn size(&self, key: SegmentKey) -> u64 {
+        match self.get(key).and_then(|replica| replica.bytes()) {
+            Some(bytes) => bytes,
+            None => self.size_on_disk(key).await.unwrap_or(0),
+        }
+    }
+
+    pub(super) async fn size_on_disk(&self, key: SegmentKey) -> io::Result<u64> {
+        match self
+            .disk
+            .fs
+            .list_dir(&self.disk.path(&key.to_string()).join("0"))
+            .await
+        {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+            entries => Ok(entries?.iter().map(|entry| entry.len).sum()),
+        }
+    }
+
+    /// Ends appends, writes the index and releases the file. Returns whether it was still open.
+    pub(crate) async fn seal(&self, key: SegmentKey) -> Result<bool, ReplicaError> {
+        let Some(replica) = self.get(key) else {
+            return Ok(false);
+        };
+        let Some(mut wal) = replica.close().await else {
+            return Ok(false);
+        };
+        wal.close_active_segment().await?;
+        wal.close().await?;
+        Ok(true)
+    }
+
+    /// Deletes a replica. `backlog` is the number of replicas waiting for deletion.
+    pub(crate) async fn remove(&self, key: SegmentKey, backlog: usize) -> io::Result<()> {
+        if let Some(replica) = self.get(key) {
+            replica.damaged.store(true, Ordering::Relaxed);
+            if let Some(wal) = replica.close().await {
+                wal.abandon().await;
+            }
+        }
+        self.disk
+            .remove_tree(&self.disk.path(&key.to_string()), backlog)
+            .await?;
+        self.replicas.lock().remove(&key);
+        self.catalog.contents.lock().created.remove(&key);
+        Ok(())
+    }
+
+    /// Drops the checkpoints of deleted partitions.
+    pub(crate) fn forget(&self, partition: PartitionId) {
+        self.catalog.contents.lock().checkpoints.remove(&partition);
+    }
+
+    pub(crate) fn checkpointed(&self) -> Vec<PartitionId> {
+        self.catalog
+            .contents
+            .lock()
+            .checkpoints
+            .keys()
+            .copied()
+            .collect()
+    }
+
+    pub(crate) async fn compact_catalog(&self) -> Result<(), ReplicaError> {
+        self.catalog.compact().await
+    }
+
+    /// Writes a complete replica from committed entries and puts it in place of any old one.
+    /// `source` returns the entries that start at an offset. Calls must not overlap.
+    pub(crate) async fn install<S>(
+        &self,
+        key: SegmentKey,
+        offsets: Range<u64>,
+        source: impl Fn(u64) -> S,
+    ) -> Result<(), ReplicaError>
+    where
+        S: Future<Output = Result<Vec<Entry>, ReplicaError>>,
+    {
+        let (name, incoming) = (key.to_string(), self.disk.path(INCOMING));
+        self.disk.remove_tree(&incoming, usize::MAX).await?;
+        let wal = self.disk.open(&name, |config| {
+            config.data_dir.clone_from(&incoming);
+            config.tail_cache = TailCache::off();
+            config.zero_ahead_bytes = 0;
+        });
+        let mut wal = wal.await?;
+        let mut next = offsets.start;
+        while next < offsets.end {
+            let mut batches = Vec::new();
+            for entry in source(next).await? {
+                if entry.offset == next && entry.end() <= offsets.end {
+                    next = entry.end();
+                    batches.push(envelope::encode(entry, next));
+                }
+            }
+            if batches.is_empty() {
+                return Err(missing(key));
+            }
+            append_all(&mut wal, &batches).await?;
+        }
+        wal.close_active_segment().await?;
+        wal.close().await?;
+        self.remove(key, usize::MAX).await?;
+        self.disk
+            .fs
+            .rename(&incoming.join(&name), &self.disk.path(&name))
+            .await?;
+        self.disk.fs.sync_dir(&incoming).await?;
+        self.disk.fs.sync_dir(&self.disk.config.data_dir).await?;
+        self.replicas
+            .lock()
+            .insert(key, Arc::new(Replica::new(key, true)));
+        Ok(())
+    }
+
+    /// Verifies a replica that must hold at least `records` records, and marks it if damaged.
+    pub(crate) async fn scrub(&self, scrub: &Scrub, key: SegmentKey, records: u64) {
+        let Some(replica) = self.get(key) else { return };
+        let damaged = match replica.reader(&self.disk).await {
+            Ok(reader) => {
+                reader.end_offset() < records || scrub.check(reader, drop).await.findings > 0
+            }
+            Err(error) => records > 0 && matches!(error, ReplicaError::Damaged(_)),
+        };
+        if damaged && !replica.damaged.swap(true, Ordering::Relaxed) {
+            tracing::error!(segment = %key, "scrub found damage; the replica will be repaired from a peer");
+        }
+    }
+}

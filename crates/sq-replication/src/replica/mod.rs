@@ -1,0 +1,212 @@
+//! The replica store: every segment copy on this broker, and the fences that guard them.
+
+mod catalog;
+mod disk;
+pub(crate) mod envelope;
+mod file;
+mod maintenance;
+mod query;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use sq_meta::{BrokerId, MetaState, PartitionId};
+use sq_sim::{Clock, FileSystem, create_dir_durably};
+use sq_storage::WalConfig;
+use tokio::sync::Semaphore;
+
+use crate::model::leadership::partitions;
+use crate::model::messages::{Append, Call, Extent, Prepare, Read, ReplicaError, Response};
+use crate::model::segment::SegmentKey;
+use catalog::{Catalog, Record};
+use disk::Disk;
+use file::{Replica, missing};
+
+/// Replicas recovered at once during failovers.
+const CONCURRENT_RECOVERIES: usize = 16;
+
+pub(crate) type Reply = BoxFuture<'static, Result<Response, ReplicaError>>;
+
+/// The store without its file system type.
+pub(crate) trait Replicas: std::fmt::Debug + Send + Sync {
+    /// Starts a call. Appends take effect in the order of these calls.
+    fn call(self: Arc<Self>, key: SegmentKey, call: Call) -> Reply;
+}
+
+#[derive(Debug)]
+pub(crate) struct Store<F: FileSystem> {
+    disk: Disk<F>,
+    catalog: Catalog<F>,
+    replicas: Mutex<BTreeMap<SegmentKey, Arc<Replica<F>>>>,
+    /// The lowest epoch that may still write, per partition.
+    fences: Mutex<BTreeMap<PartitionId, u32>>,
+    recoveries: Semaphore,
+}
+
+impl<F: FileSystem> Store<F> {
+    /// Opens the store. `state` must include everything committed before this process started:
+    /// every fence follows a committed epoch change, so the metadata log is their durable copy.
+    ///
+    /// `returning` names this broker unless it has never held a replica.
+    pub(crate) async fn open(
+        fs: Arc<F>,
+        clock: Arc<dyn Clock>,
+        config: WalConfig,
+        state: &MetaState,
+        returning: Option<BrokerId>,
+    ) -> Result<Self, ReplicaError> {
+        create_dir_durably(&*fs, &config.data_dir).await?;
+        let entries = fs.list_dir(&config.data_dir).await?;
+        let keys = entries
+            .iter()
+            .filter_map(|entry| SegmentKey::parse(entry.name.to_str()?));
+        let mut assigned = Vec::new();
+        for (id, chain) in partitions(state) {
+            let held = chain
+                .open_segments()
+                .filter(|s| returning.is_some_and(|me| s.replicas.contains(me)));
+            assigned.extend(held.map(|segment| SegmentKey::of(id, segment)));
+        }
+        let disk = Disk::new(fs, clock, config);
+        let replicas = keys
+            .map(|key| (key, Arc::new(Replica::new(key, true))))
+            .collect();
+        let catalog = Catalog::open(&disk, assigned).await?;
+        let fences = partitions(state).map(|(id, chain)| (id, chain.epoch));
+        #[cfg(feature = "mutants")]
+        let fences = fences.filter(|_| !crate::mutants::Mutant::FenceInMemory.is_planted());
+        Ok(Self {
+            catalog,
+            disk,
+            replicas: Mutex::new(replicas),
+            fences: Mutex::new(fences.collect()),
+            recoveries: Semaphore::new(CONCURRENT_RECOVERIES),
+        })
+    }
+
+    /// Raises the partition's fence to `epoch`, or fails if it is higher.
+    fn fence(&self, key: SegmentKey, epoch: u32) -> Result<(), ReplicaError> {
+        let mut fences = self.fences.lock();
+        let fence = fences.entry(key.partition()).or_default();
+        if *fence > epoch {
+            return Err(ReplicaError::Fenced(*fence));
+        }
+        *fence = epoch;
+        Ok(())
+    }
+
+    fn get(&self, key: SegmentKey) -> Option<Arc<Replica<F>>> {
+        self.replicas.lock().get(&key).cloned()
+    }
+
+    fn was_created(&self, key: SegmentKey) -> bool {
+        #[cfg(feature = "mutants")]
+        if crate::mutants::Mutant::WipedReplicaVotes.is_planted() {
+            return false;
+        }
+        self.catalog.contents.lock().created.contains(&key)
+    }
+
+    fn get_or_add(&self, key: SegmentKey) -> Arc<Replica<F>> {
+        let new = || Arc::new(Replica::new(key, self.was_created(key)));
+        Arc::clone(self.replicas.lock().entry(key).or_insert_with(new))
+    }
+
+    async fn prepare(
+        self: Arc<Self>,
+        key: SegmentKey,
+        prepare: Prepare,
+    ) -> Result<Response, ReplicaError> {
+        self.fence(key, key.epoch)?;
+        if let Some(bytes) = prepare.segment_bytes {
+            self.get_or_add(key)
+                .flush(&self.disk, &self.catalog, 0, bytes)
+                .await?;
+        }
+        let mut checkpoint = prepare.checkpoint;
+        if checkpoint.offset > 0 {
+            // A copy, so that the connection's read buffer is not pinned.
+            checkpoint.state = checkpoint.state.to_vec().into();
+            self.catalog
+                .write(Record {
+                    key,
+                    created: false,
+                    checkpoint: Some(checkpoint),
+                })
+                .await?;
+        }
+        self.fence(key, key.epoch).map(|()| Response::default())
+    }
+
+    fn append(self: Arc<Self>, key: SegmentKey, append: Append) -> Reply {
+        let (segment_bytes, has_entries) = (append.segment_bytes, !append.entries.is_empty());
+        let queued = self.fence(key, key.epoch).and_then(|()| {
+            let replica = self.get_or_add(key);
+            Ok((replica.enqueue(append)?, replica))
+        });
+        Box::pin(async move {
+            let (records, replica) = queued?;
+            if has_entries {
+                replica
+                    .flush(&self.disk, &self.catalog, records, segment_bytes)
+                    .await?;
+            }
+            // A fence that arrived during the sync was answered without these entries.
+            self.fence(key, key.epoch).map(|()| Response::default())
+        })
+    }
+
+    async fn report_extent(
+        self: Arc<Self>,
+        key: SegmentKey,
+        epoch: u32,
+    ) -> Result<Response, ReplicaError> {
+        self.fence(key, epoch)?;
+        let _permit = self.recoveries.acquire().await;
+        let extent = match self.get(key) {
+            Some(replica) => replica.extent(&self.disk).await?,
+            None => Extent::default(),
+        };
+        if extent.base.is_none() && self.was_created(key) && self.size_on_disk(key).await? == 0 {
+            return Err(missing(key));
+        }
+        let checkpoint = self
+            .catalog
+            .contents
+            .lock()
+            .checkpoints
+            .get(&key.partition())
+            .map(|(_, c)| c.clone());
+        Ok(Response {
+            extent: Some(extent),
+            checkpoint,
+            ..Response::default()
+        })
+    }
+
+    async fn read(self: Arc<Self>, key: SegmentKey, read: Read) -> Result<Response, ReplicaError> {
+        let replica = self.get(key).ok_or_else(|| missing(key))?;
+        let response = async { query::run(replica.reader(&self.disk).await?, read).await }.await;
+        if let Err(error @ ReplicaError::Damaged(_)) = &response
+            && !replica.damaged.swap(true, Ordering::Relaxed)
+        {
+            tracing::error!(segment = %key, %error, "read failed; the replica will be repaired from a peer");
+        }
+        response
+    }
+}
+
+impl<F: FileSystem> Replicas for Store<F> {
+    fn call(self: Arc<Self>, key: SegmentKey, call: Call) -> Reply {
+        match call {
+            Call::Prepare(prepare) => Box::pin(self.prepare(key, prepare)),
+            Call::Append(append) => self.append(key, append),
+            Call::Fence(epoch) => Box::pin(self.report_extent(key, epoch)),
+            Call::Read(read) => Box::pin(self.read(key, read)),
+            Call::Transfer(_) | Call::Roll(()) => Box::pin(async { Ok(Response::default()) }),
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Reads and timestamp lookups within one replica, clamped to the committed offsets.
+
+use sq_sim::FileSystem;
+use sq_storage::LogReader;
+
+use super::envelope::decode_envelope;
+use crate::model::entry::Entry;
+use crate::model::messages::{Query, Read, ReplicaError, Response, Summary};
+
+/// The most that one read returns, except for a single larger entry.
+const MAX_READ_BYTES: u64 = 16 << 20;
+const SCAN_BYTES: u64 = 1 << 20;
+
+pub(super) async fn run<F: FileSystem>(
+    reader: &LogReader<F>,
+    read: Read,
+) -> Result<Response, ReplicaError> {
+    let Some(query) = read
+        .query
+        .filter(|_| (read.base..read.end).contains(&read.from))
+    else {
+        return Err(ReplicaError::unavailable("invalid read request"));
+    };
+    let end = read.base.saturating_add(reader.end_offset());
+    let needed = if matches!(query, Query::Entries(_)) {
+        read.from + 1
+    } else {
+        read.end
+    };
+    if end < needed {
+        return Err(ReplicaError::Damaged(format!(
+            "the replica ends at offset {end}, expected {}",
+            read.end
+        )));
+    }
+    let mut response = Response::default();
+    match query {
+        Query::Entries(bytes) => response.entries = entries(reader, read, bytes).await?,
+        Query::Timestamp(ms) => response
+            .entries
+            .extend(Box::pin(find(reader, read, ms)).await?),
+        Query::Summary(()) => response.summary = Some(Box::pin(summarize(reader, read)).await?),
+    }
+    Ok(response)
+}
+
+async fn entries<F: FileSystem>(
+    reader: &LogReader<F>,
+    read: Read,
+    bytes: u64,
+) -> Result<Vec<Entry>, ReplicaError> {
+    let bytes = usize::try_from(bytes.min(MAX_READ_BYTES)).unwrap_or(0);
+    let frames = reader.read(read.from - read.base, bytes).await?;
+    let committed = frames
+        .iter()
+        .take_while(|frame| frame.base_offset < read.end - read.base);
+    committed
+        .map(|frame| {
+            let offset = read.base + frame.base_offset;
+            let entry = decode_envelope(frame)
+                .map(|(entry, _)| entry)
+                .filter(|entry| entry.offset == offset);
+            entry.ok_or_else(|| {
+                ReplicaError::Damaged(format!("invalid envelope at offset {offset}"))
+            })
+        })
+        .collect()
+}
+
+async fn find<F: FileSystem>(
+    reader: &LogReader<F>,
+    mut read: Read,
+    timestamp_ms: i64,
+) -> Result<Option<Entry>, ReplicaError> {
+    let Some(first) = reader.find_by_timestamp(timestamp_ms).await? else {
+        return Ok(None);
+    };
+    // The index also covers deleted records; if it points at one, scan on from the start.
+    read.from = read.from.max(read.base.saturating_add(first.base_offset));
+    let mut bytes = 1;
+    while read.from < read.end {
+        for entry in entries(reader, read, bytes).await? {
+            if entry.max_timestamp_ms >= timestamp_ms {
+                return Ok(Some(entry));
+            }
+            read.from = entry.end();
+        }
+        bytes = SCAN_BYTES;
+    }
+    Ok(None)
+}
+
+async fn summarize<F: FileSystem>(
+    reader: &LogReader<F>,
+    read: Read,
+) -> Result<Summary, ReplicaError> {
+    let last = entries(
+        reader,
+        Read {
+            from: read.end - 1,
+            ..read
+        },
+        1,
+    )
+    .await?
+    .pop()
+    .unwrap_or_default();
+    let newest = reader
+        .find_max_timestamp_from(read.from - read.base)
+        .await?;
+    let (mut low, mut high) = match newest {
+        Some(frame) if frame.base_offset >= read.end - read.base => {
+            (last.max_timestamp_ms, frame.max_timestamp_ms)
+        }
+        Some(frame) => (frame.max_timestamp_ms, frame.max_timestamp_ms),
+        None => (-1, -1),
+    };
+    // The newest entry is uncommitted: bisect for the largest timestamp in range.
+    while low < high {
+        let probe = low.midpoint(high).max(low + 1);
+        match find(reader, read, probe).await? {
+            Some(entry) => low = entry.max_timestamp_ms,
+            None => high = probe - 1,
+        }
+    }
+    let bytes = reader.segments().iter().map(|segment| segment.bytes).sum();
+    Ok(Summary {
+        bytes,
+        max_timestamp_ms: low,
+        last_append_ms: last.append_time_ms,
+    })
+}

@@ -1,0 +1,102 @@
+//! Tasks that act only on the metadata leader: nominating and balancing partition leaders.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use sq_meta::{BrokerId, PartitionId};
+
+use crate::context::Context;
+use crate::model::leadership::{failovers, rebalance};
+use crate::model::messages::Call;
+use crate::model::segment::SegmentKey;
+
+const FAILOVER_INTERVAL: Duration = Duration::from_millis(250);
+/// Leaders move only after every broker's health has been stable for this long.
+const BALANCE_INTERVAL: Duration = Duration::from_secs(5);
+const CONCURRENT_TRANSFERS: usize = 64;
+
+pub(super) async fn replace_dead_leaders(context: Arc<Context>) {
+    let mut changes = context.health.subscribe();
+    loop {
+        context.within(FAILOVER_INTERVAL, changes.changed()).await;
+        let health = context.health();
+        if !context.cluster.is_controller()
+            || !health.in_session
+            || health.brokers.keys().all(|b| health.is_alive(*b))
+        {
+            continue;
+        }
+        let operations = failovers(&context.cluster.state(), &health);
+        if !operations.is_empty() {
+            tracing::info!(
+                partitions = operations.len(),
+                "leader is down; starting failover"
+            );
+            // The next round repeats whatever fails.
+            join_all(
+                operations
+                    .into_iter()
+                    .map(|operation| context.cluster.propose(operation)),
+            )
+            .await;
+        }
+    }
+}
+
+pub(super) async fn balance_leaders(context: Arc<Context>) {
+    let mut changes = context.health.subscribe();
+    loop {
+        if context
+            .within(BALANCE_INTERVAL, changes.changed())
+            .await
+            .is_some()
+            || !context.cluster.is_controller()
+        {
+            continue;
+        }
+        let transfers = rebalance(&context.cluster.state(), &context.health());
+        for group in transfers.chunks(CONCURRENT_TRANSFERS) {
+            if changes.has_changed().unwrap_or(true) {
+                break;
+            }
+            tracing::info!(partitions = group.len(), "rebalancing leaders");
+            join_all(
+                group
+                    .iter()
+                    .map(|(id, to)| transfer(&context, *id, *to, BALANCE_INTERVAL)),
+            )
+            .await;
+        }
+    }
+}
+
+/// Asks the leader to drain and hand over. Returns whether `to` leads within `timeout`.
+pub(super) async fn transfer(
+    context: &Context,
+    id: PartitionId,
+    to: BrokerId,
+    timeout: Duration,
+) -> bool {
+    let mut metadata = context.cluster.watch();
+    let moved = async {
+        let chain = context.cluster.state().partition(id).cloned()?;
+        if chain.leader != to {
+            context
+                .call(
+                    chain.leader,
+                    SegmentKey::of(id, &chain.active.segment),
+                    &Call::Transfer(to.0),
+                )
+                .await
+                .ok()?;
+        }
+        let moved = metadata.wait_for(|state| {
+            state
+                .partition(id)
+                .is_some_and(|chain| chain.elected && chain.leader == to)
+        });
+        moved.await.ok().map(drop)
+    };
+    context.within(timeout, moved).await.flatten().is_some()
+}

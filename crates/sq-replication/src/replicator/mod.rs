@@ -1,0 +1,298 @@
+//! The replication service of one broker: owns the replica store, the logs and background tasks.
+
+mod controller;
+mod registry;
+mod repair;
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use sq_meta::{BrokerId, MetaState, PartitionId, Segment, TopicId};
+use sq_roll::Node;
+use sq_sim::{Clock, FileSystem};
+use sq_storage::{TopicName, WalConfig};
+use tokio_util::sync::CancellationToken;
+
+use crate::context::Context;
+use crate::log::ReplicatedLog;
+use crate::log::api::{LogConfig, StateMachine};
+use crate::membership::Cluster;
+use crate::model::entry::{Checkpoint, Entry};
+use crate::model::health::Condition;
+use crate::model::leadership::{partitions, rebalance};
+use crate::model::messages::{Call, Prepare, ReplicaError};
+use crate::model::segment::SegmentKey;
+use crate::replica::Store;
+use registry::Registry;
+use repair::Repair;
+
+/// How long a stopping broker waits for others to take over its partitions.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDOVER_POLL: Duration = Duration::from_millis(50);
+
+/// Broker-wide replication settings.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ReplicatorConfig {
+    /// Storage settings; `data_dir` is the directory for replicas. Replicas always sync.
+    pub wal: WalConfig,
+    /// Whether this broker has never held a replica. Otherwise a missing directory is data loss.
+    pub first_start: bool,
+    /// How long a broker may be down before its replicas are copied elsewhere.
+    pub repair_delay: Duration,
+    /// The rate at which this broker copies replicas from its peers.
+    pub repair_bytes_per_second: u64,
+    /// The scrub rate and the pause between passes; `None` disables the scrub.
+    pub scrub: Option<(NonZeroU64, Duration)>,
+}
+
+impl ReplicatorConfig {
+    /// Repairs after 30 seconds at 64 MiB/s, without a scrub.
+    pub fn new(wal: WalConfig, first_start: bool) -> Self {
+        Self {
+            wal,
+            first_start,
+            repair_delay: Duration::from_secs(30),
+            repair_bytes_per_second: 64 << 20,
+            scrub: None,
+        }
+    }
+}
+
+/// Replicates partitions over a [`Cluster`]. Dropping it stops its tasks.
+#[derive(Debug)]
+pub struct Replicator<F: FileSystem> {
+    context: Arc<Context>,
+    store: Arc<Store<F>>,
+    logs: Arc<Registry>,
+    config: ReplicatorConfig,
+    /// Partition counts at start-up. An earlier process may have led these partitions.
+    inherited: BTreeMap<TopicId, usize>,
+    stop: CancellationToken,
+}
+
+impl<F: FileSystem> Replicator<F> {
+    /// Opens the replica store. Nothing is served before [`start`](Self::start).
+    ///
+    /// # Errors
+    /// The replica directory or its catalog cannot be read.
+    pub async fn open(
+        fs: Arc<F>,
+        clock: Arc<dyn Clock>,
+        cluster: Cluster,
+        node: Node,
+        config: ReplicatorConfig,
+    ) -> Result<Self, ReplicaError> {
+        let state = cluster.state();
+        let returning = (!config.first_start).then(|| cluster.id());
+        let store = Arc::new(
+            Box::pin(Store::open(
+                fs,
+                Arc::clone(&clock),
+                config.wal.clone(),
+                &state,
+                returning,
+            ))
+            .await?,
+        );
+        let ids = config.wal.segment_ids.clone();
+        let context = Arc::new(Context::new(
+            cluster,
+            clock,
+            node,
+            ids,
+            store.clone(),
+            config.repair_delay,
+        ));
+        Ok(Self {
+            logs: Arc::default(),
+            inherited: state
+                .topics()
+                .map(|topic| (topic.id, topic.partitions.len()))
+                .collect(),
+            stop: CancellationToken::new(),
+            context,
+            store,
+            config,
+        })
+    }
+
+    /// Before [`start`](Self::start), writes a segment's replica from committed entries stored
+    /// elsewhere. `source` returns the entries that start at an offset.
+    ///
+    /// # Errors
+    /// The source's or the disk's error. The call can be repeated.
+    pub async fn import<S>(
+        &self,
+        partition: PartitionId,
+        segment: &Segment,
+        offsets: Range<u64>,
+        source: impl Fn(u64) -> S,
+    ) -> Result<(), ReplicaError>
+    where
+        S: Future<Output = Result<Vec<Entry>, ReplicaError>>,
+    {
+        Box::pin(
+            self.store
+                .install(SegmentKey::of(partition, segment), offsets, source),
+        )
+        .await
+    }
+
+    /// Stores the [`StateMachine::snapshot`] of an imported log that ends at `offset`.
+    ///
+    /// # Errors
+    /// The disk's error.
+    pub async fn import_state(
+        &self,
+        partition: PartitionId,
+        offset: u64,
+        state: Bytes,
+    ) -> Result<(), ReplicaError> {
+        let epoch = self
+            .context
+            .cluster
+            .state()
+            .partition(partition)
+            .map_or(0, |chain| chain.epoch);
+        let call = Call::Prepare(Prepare {
+            checkpoint: Checkpoint { offset, state },
+            segment_bytes: None,
+        });
+        let key = SegmentKey::new(partition, epoch, sq_meta::SegmentId(0));
+        Arc::clone(&self.context.store)
+            .call(key, call)
+            .await
+            .map(drop)
+    }
+
+    /// Starts serving peers, and the controller, repair and scrub tasks.
+    pub fn start(&self) {
+        let context = &self.context;
+        context
+            .cluster
+            .set_handler(self.logs.handler(Arc::clone(&context.store)));
+        self.spawn(Arc::clone(&self.logs).follow(Arc::clone(context)));
+        self.spawn(controller::replace_dead_leaders(Arc::clone(context)));
+        self.spawn(controller::balance_leaders(Arc::clone(context)));
+        let repair = Arc::new(Repair::new(
+            Arc::clone(context),
+            Arc::clone(&self.store),
+            Arc::clone(&self.logs),
+        ));
+        self.spawn(Arc::clone(&repair).copy_replicas(self.config.repair_bytes_per_second));
+        self.spawn(Arc::clone(&repair).collect_garbage());
+        if let Some((rate, pause)) = self.config.scrub {
+            self.spawn(repair.scrub(rate, pause));
+        }
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(Box::pin(task)));
+    }
+
+    /// Starts the log of a partition in the metadata, or returns the one that runs. Every broker
+    /// must do so for every partition. The log stops when its topic is deleted.
+    pub fn log(
+        &self,
+        topic: TopicName,
+        id: PartitionId,
+        config: LogConfig,
+        machine: Arc<dyn StateMachine>,
+    ) -> ReplicatedLog {
+        let is_new = self
+            .inherited
+            .get(&id.topic)
+            .is_none_or(|count| id.partition as usize >= *count);
+        self.logs.get_or_start(id, || {
+            ReplicatedLog::start(
+                Arc::clone(&self.context),
+                (topic, id),
+                config,
+                machine,
+                is_new,
+                self.stop.child_token(),
+            )
+        })
+    }
+
+    /// The cluster that this broker belongs to.
+    pub fn cluster(&self) -> &Cluster {
+        &self.context.cluster
+    }
+
+    /// The bytes that this broker stores of each partition.
+    pub async fn sizes(&self) -> BTreeMap<PartitionId, u64> {
+        let mut sizes = BTreeMap::new();
+        for key in self.store.keys() {
+            *sizes.entry(key.partition()).or_default() += self.store.size(key).await;
+        }
+        sizes
+    }
+
+    /// The transfers that would balance leadership now.
+    pub fn preferred_leaders(&self) -> Vec<(PartitionId, BrokerId)> {
+        rebalance(&self.context.cluster.state(), &self.context.health())
+    }
+
+    /// Moves a partition's leadership. Returns whether `to` leads it within `timeout`.
+    pub async fn transfer(&self, partition: PartitionId, to: BrokerId, timeout: Duration) -> bool {
+        controller::transfer(&self.context, partition, to, timeout).await
+    }
+
+    /// Hands this broker's partitions to others. Keep serving clients until this returns.
+    pub async fn hand_over(&self) {
+        let (context, me) = (&self.context, self.context.cluster.id());
+        let is_needed = |state: &MetaState| {
+            partitions(state).any(|(_, chain)| {
+                chain.leader == me || !chain.elected && chain.active.segment.replicas.contains(me)
+            })
+        };
+        context.cluster.announce_stopping();
+        let handed_over = async {
+            loop {
+                // Also gives other leaders a moment to roll off this broker.
+                context.clock.sleep(HANDOVER_POLL).await;
+                let health = context.health();
+                let has_peers =
+                    health.in_session && health.with(Condition::Healthy).any(|broker| broker != me);
+                if !has_peers || !is_needed(&context.cluster.state()) {
+                    return;
+                }
+            }
+        };
+        if context
+            .within(HANDOVER_TIMEOUT, handed_over)
+            .await
+            .is_none()
+        {
+            tracing::warn!(
+                "leadership transfer timed out; the remaining partitions will fail over"
+            );
+        }
+    }
+
+    /// Stops all logs and closes the replicas. Everything acknowledged is already synced.
+    pub async fn close(&self) {
+        self.stop.cancel();
+        let seal = |key| async move {
+            if let Err(error) = self.store.seal(key).await {
+                tracing::warn!(segment = %key, %error, "cannot close replica; the next start will recover it");
+            }
+        };
+        futures_util::stream::iter(self.store.keys())
+            .for_each_concurrent(16, seal)
+            .await;
+    }
+}
+
+impl<F: FileSystem> Drop for Replicator<F> {
+    fn drop(&mut self) {
+        self.stop.cancel();
+    }
+}

@@ -1,0 +1,120 @@
+//! Routes peer requests and cluster changes to the running logs.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use prost::Message;
+use sq_meta::{BrokerId, MetaState, PartitionId};
+
+use crate::context::Context;
+use crate::log::ReplicatedLog;
+use crate::model::messages::{Call, ReplicaError, Request, Response};
+use crate::peer::Handler;
+use crate::replica::{Replicas, Reply};
+
+/// How often timed conditions, such as a suspicion, are re-evaluated.
+const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Default)]
+pub(super) struct Registry(Mutex<BTreeMap<PartitionId, ReplicatedLog>>);
+
+impl Registry {
+    pub(super) fn get(&self, id: PartitionId) -> Option<ReplicatedLog> {
+        self.0.lock().get(&id).cloned()
+    }
+
+    pub(super) fn get_or_start(
+        &self,
+        id: PartitionId,
+        start: impl FnOnce() -> ReplicatedLog,
+    ) -> ReplicatedLog {
+        self.0.lock().entry(id).or_insert_with(start).clone()
+    }
+
+    pub(super) fn handler(self: &Arc<Self>, store: Arc<dyn Replicas>) -> Arc<dyn Handler> {
+        Arc::new(Service {
+            logs: Arc::downgrade(self),
+            store,
+        })
+    }
+
+    /// Wakes a log when its metadata changes, and all logs when a broker's health does.
+    pub(super) async fn follow(self: Arc<Self>, context: Arc<Context>) {
+        let (mut metadata, mut liveness) = (context.cluster.watch(), context.cluster.liveness());
+        let mut health = context.health.subscribe();
+        let mut before = Arc::default();
+        loop {
+            context.refresh_health();
+            before = self.wake_changed(&context, &before);
+            tokio::select! {
+                biased;
+                Ok(()) = health.changed() => self.0.lock().values().for_each(ReplicatedLog::wake),
+                Ok(()) = liveness.changed() => {}
+                Ok(()) = metadata.changed() => {}
+                () = context.clock.sleep(HEALTH_INTERVAL) => {}
+            }
+        }
+    }
+
+    fn wake_changed(&self, context: &Context, before: &Arc<MetaState>) -> Arc<MetaState> {
+        // Read under the lock, so that the state is at least as new as every registered log.
+        let mut logs = self.0.lock();
+        let state = context.cluster.state();
+        if !Arc::ptr_eq(before, &state) {
+            logs.retain(|id, log| {
+                let chain = state.partition(*id);
+                if !chain
+                    .zip(before.partition(*id))
+                    .is_some_and(|(new, old)| Arc::ptr_eq(new, old))
+                {
+                    log.wake();
+                }
+                chain.is_some()
+            });
+        }
+        state
+    }
+}
+
+#[derive(Debug)]
+struct Service {
+    logs: Weak<Registry>,
+    store: Arc<dyn Replicas>,
+}
+
+impl Service {
+    fn dispatch(&self, request: Bytes) -> Result<Reply, ReplicaError> {
+        let Request { key, call } = Request::decode(request).map_err(ReplicaError::unavailable)?;
+        let call = call.ok_or_else(|| ReplicaError::unavailable("unknown replication request"))?;
+        let log = || {
+            self.logs
+                .upgrade()?
+                .get(key.partition())
+                .filter(|log| log.status().epoch == key.epoch)
+        };
+        match call {
+            Call::Transfer(to) if let Some(log) = log() => log.transfer(BrokerId(to)),
+            Call::Roll(()) if let Some(log) = log() => log.roll(key.id),
+            _ => {}
+        }
+        Ok(Arc::clone(&self.store).call(key, call))
+    }
+}
+
+impl Handler for Service {
+    fn handle(&self, _from: BrokerId, request: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
+        let reply = self.dispatch(request);
+        Box::pin(async move {
+            let response = async { reply?.await }.await;
+            let response = response.unwrap_or_else(|error| Response {
+                error: Some(error),
+                ..Response::default()
+            });
+            vec![response.encode_to_vec().into()]
+        })
+    }
+}

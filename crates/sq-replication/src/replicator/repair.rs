@@ -1,0 +1,235 @@
+//! Keeps this broker's replicas in line with the metadata: copy, seal, delete and scrub.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sq_meta::{Command, LinkState, MetaState, Operation, PartitionId, SealedSegment};
+use sq_sim::FileSystem;
+use sq_storage::Scrub;
+
+use super::registry::Registry;
+use crate::context::Context;
+use crate::membership::ProposeError;
+use crate::model::leadership::partitions;
+use crate::model::messages::{Call, ReplicaError};
+use crate::model::segment::{Location, SegmentKey};
+use crate::replica::Store;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// How long a segment whose repair failed is left alone.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+const COPY_BYTES: u64 = 1 << 20;
+/// The longest wait for the first scrub, so that a broker restarted daily still runs one.
+const FIRST_SCRUB_WITHIN: Duration = Duration::from_mins(10);
+
+pub(super) struct Repair<F: FileSystem> {
+    context: Arc<Context>,
+    store: Arc<Store<F>>,
+    logs: Arc<Registry>,
+    /// Replicas being copied or deleted. A new copy is unlisted until its update commits.
+    busy: parking_lot::Mutex<BTreeSet<SegmentKey>>,
+}
+
+impl<F: FileSystem> Repair<F> {
+    pub(super) fn new(context: Arc<Context>, store: Arc<Store<F>>, logs: Arc<Registry>) -> Self {
+        Self {
+            context,
+            store,
+            logs,
+            busy: parking_lot::Mutex::default(),
+        }
+    }
+
+    /// Restores damaged replicas here, and adds the missing ones that fall to this broker.
+    pub(super) async fn copy_replicas(self: Arc<Self>, bytes_per_second: u64) {
+        let mut failed = BTreeMap::new();
+        loop {
+            self.context.clock.sleep(INTERVAL).await;
+            failed.retain(|_, retry_at| *retry_at > self.context.node.now());
+            let state = self.context.cluster.state();
+            for (id, chain) in partitions(&state).collect::<Vec<_>>() {
+                let active = SegmentKey::of(id, &chain.active.segment);
+                if self.store.is_damaged(active) == Some(true) {
+                    let _ = self
+                        .context
+                        .call(chain.leader, active, &Call::Roll(()))
+                        .await;
+                }
+                for sealed in &chain.sealed {
+                    let key = SegmentKey::of(id, &sealed.segment);
+                    if failed.contains_key(&key) || !self.busy.lock().insert(key) {
+                        continue;
+                    }
+                    if let Err(error) = self.repair(&state, id, sealed, bytes_per_second).await {
+                        tracing::warn!(segment = %key, %error, "cannot repair segment; will retry");
+                        failed.insert(key, self.context.node.now() + RETRY_AFTER);
+                    }
+                    self.busy.lock().remove(&key);
+                }
+            }
+        }
+    }
+
+    async fn repair(
+        &self,
+        state: &MetaState,
+        id: PartitionId,
+        sealed: &SealedSegment,
+        rate: u64,
+    ) -> Result<(), ReplicaError> {
+        let (context, segment) = (&self.context, &sealed.segment);
+        let (me, health, key) = (
+            context.cluster.id(),
+            context.health(),
+            SegmentKey::of(id, segment),
+        );
+        let step = self
+            .logs
+            .get(id)
+            .and_then(|log| health.repair_step(state, segment, log.config().replicas.wanted));
+        let step = step.filter(|(broker, _)| *broker == me);
+        let is_listed = segment.replicas.contains(me);
+        let is_intact =
+            sealed.base == sealed.end || is_listed && self.store.is_damaged(key) == Some(false);
+        // `state` ages while earlier segments are copied.
+        let is_current = || {
+            context
+                .cluster
+                .state()
+                .partition(id)
+                .is_some_and(|chain| chain.sealed.contains(sealed))
+        };
+        if step.is_none() && (is_intact || !is_listed) || !health.in_session || !is_current() {
+            return Ok(());
+        }
+        if !is_intact {
+            let location = &Location::sealed(id, sealed);
+            let source = |offset| async move {
+                let entries = context.read(location, offset, COPY_BYTES).await?;
+                let bytes: u64 = entries.iter().map(|entry| entry.payload.len() as u64).sum();
+                context
+                    .clock
+                    .sleep(Duration::from_micros(bytes * 1_000_000 / rate.max(1)))
+                    .await;
+                Ok(entries)
+            };
+            Box::pin(self.store.install(key, location.offsets.clone(), source)).await?;
+            tracing::info!(segment = %key, "copied replica from a peer");
+        }
+        if let Some((_, replicas)) = step {
+            let update = Operation::SetReplicas {
+                partition: id,
+                segment: segment.id,
+                expected: segment.replicas.clone(),
+                replicas,
+            };
+            // The copy must stay until the outcome is known: the update may drop the only other one.
+            while !matches!(
+                context.cluster.propose(update.clone()).await,
+                Ok(_) | Err(ProposeError::Rejected(_))
+            ) {
+                context.clock.sleep(INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// The segments that the metadata places on this broker.
+    fn assigned(&self) -> BTreeMap<SegmentKey, LinkState> {
+        let (state, me) = (self.context.cluster.state(), self.context.cluster.id());
+        let links =
+            partitions(&state).flat_map(|(id, chain)| chain.chain().map(move |link| (id, link)));
+        links
+            .filter(|(_, link)| link.segment.replicas.contains(me))
+            .map(|(id, link)| (SegmentKey::of(id, link.segment), link.state))
+            .collect()
+    }
+
+    /// Closes sealed replicas and deletes those that the metadata does not list.
+    pub(super) async fn collect_garbage(self: Arc<Self>) {
+        loop {
+            self.context.clock.sleep(INTERVAL).await;
+            if let Err(error) = Box::pin(self.sweep()).await {
+                tracing::warn!(%error, "replica clean-up failed; will retry");
+            }
+        }
+    }
+
+    async fn sweep(&self) -> Result<(), ReplicaError> {
+        let (assigned, cluster) = (self.assigned(), &self.context.cluster);
+        let (mut garbage, mut outcome) = (Vec::new(), Ok(()));
+        for key in self.store.keys() {
+            match assigned.get(&key) {
+                Some(LinkState::Sealed { .. }) => {
+                    outcome = outcome.and(self.store.seal(key).await.map(drop));
+                }
+                None if self.is_garbage(key) => garbage.push(key),
+                _ => {}
+            }
+        }
+        let is_deleted = |id: &PartitionId| cluster.state().partition(*id).is_none();
+        let deleted: Vec<_> = self
+            .store
+            .checkpointed()
+            .into_iter()
+            .filter(is_deleted)
+            .collect();
+        // This broker's metadata may lag behind the leader that created a replica; a no-op catches it up.
+        let barrier = Command::SkipProducerIds { below: 0 };
+        if garbage.len() + deleted.len() > 0 && cluster.propose(barrier.into()).await.is_ok() {
+            deleted
+                .into_iter()
+                .filter(is_deleted)
+                .for_each(|id| self.store.forget(id));
+            while let Some(key) = garbage.pop() {
+                if self.busy.lock().insert(key) {
+                    if self.is_garbage(key) {
+                        outcome = outcome.and(
+                            self.store
+                                .remove(key, garbage.len() + 1)
+                                .await
+                                .map_err(Into::into),
+                        );
+                    }
+                    self.busy.lock().remove(&key);
+                }
+            }
+        }
+        outcome.and(self.store.compact_catalog().await)
+    }
+
+    fn is_garbage(&self, key: SegmentKey) -> bool {
+        let (state, me) = (self.context.cluster.state(), self.context.cluster.id());
+        let Some(chain) = state.partition(key.partition()) else {
+            return true;
+        };
+        let Some(link) = chain.find(sq_meta::SegmentId(key.id)) else {
+            // A failover writes its segment before the metadata lists it.
+            return key.epoch < chain.epoch || key.epoch == chain.epoch && chain.elected;
+        };
+        // A displaced copy stays for as long as any listed one is in doubt.
+        let health = self.context.health();
+        link.segment.replicas.iter().all(|broker| {
+            broker != me && health.of(broker) == crate::model::health::Condition::Healthy
+        })
+    }
+
+    pub(super) async fn scrub(self: Arc<Self>, rate: NonZeroU64, pause: Duration) {
+        let clock = &self.context.clock;
+        let scrub = Scrub::new(Arc::clone(clock), rate);
+        clock.sleep(pause.min(FIRST_SCRUB_WITHIN)).await;
+        loop {
+            for (key, state) in self.assigned() {
+                let records = if let LinkState::Sealed { base, end } = state {
+                    end - base
+                } else {
+                    0
+                };
+                self.store.scrub(&scrub, key, records).await;
+            }
+            clock.sleep(pause).await;
+        }
+    }
+}
