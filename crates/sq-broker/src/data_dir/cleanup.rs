@@ -5,19 +5,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sq_meta::TopicId;
 use sq_sim::{Clock, EntryKind, FileSystem, create_dir_durably};
-use sq_storage::wal::remove_file_in_steps;
 use sq_storage::{Reserve, TopicName};
 use uuid::Uuid;
 
-use super::DataDir;
-use crate::cluster::metadata::TopicId;
+use super::remove::{Throttle, remove_tree};
+use super::{DataDir, layout, offset_checkpoint};
 
 const DELETED_PREFIX: &str = "@deleted-";
 const ORPHANS: &str = "@orphans";
-
-/// From so many bytes on a file takes a while to be removed.
-const LARGE: u64 = 1 << 20;
 
 impl<F: FileSystem> DataDir<F> {
     /// Where a topic's partitions are.
@@ -33,12 +30,30 @@ impl<F: FileSystem> DataDir<F> {
     /// this again finds it.
     pub async fn move_deleted(&self, name: &TopicName, id: TopicId) -> io::Result<Option<PathBuf>> {
         let target = self.path.join(format!("{DELETED_PREFIX}{id}"));
+        // A checkpoint that stays does not affect a new topic of this name, which has another id.
+        let checkpoints = offset_checkpoint::topic_dir(&self.path, id);
+        if self.exists(&checkpoints).await
+            && remove_tree(&*self.fs, &checkpoints, None).await.is_ok()
+        {
+            let _ = self.fs.sync_dir(parent(&checkpoints)).await;
+        }
         match self.fs.rename(&self.topic_path(name), &target).await {
             Ok(()) => {}
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 // Nothing was written yet, or the rename of an earlier attempt took place.
                 self.fs.sync_dir(&self.path).await?;
                 return Ok(self.exists(&target).await.then_some(target));
+            }
+            // A mount point cannot be renamed, so it is emptied in place.
+            Err(e)
+                if matches!(
+                    e.kind(),
+                    io::ErrorKind::ResourceBusy | io::ErrorKind::CrossesDevices
+                ) =>
+            {
+                remove_tree(&*self.fs, &self.topic_path(name), None).await?;
+                self.fs.sync_dir(&self.path).await?;
+                return Ok(None);
             }
             Err(e) => return Err(e),
         }
@@ -64,7 +79,7 @@ impl<F: FileSystem> DataDir<F> {
         let mut leftovers = Vec::new();
         for entry in self.fs.list_dir(&self.path).await? {
             let id = entry.name.to_str().and_then(deleted_id);
-            let (Some(id), EntryKind::Directory) = (id, entry.kind) else {
+            let (Some(id), EntryKind::Directory | EntryKind::Other) = (id, entry.kind) else {
                 continue;
             };
             let path = self.path.join(&entry.name);
@@ -97,7 +112,7 @@ impl<F: FileSystem> DataDir<F> {
             let (Some(name), EntryKind::Directory) = (name, entry.kind) else {
                 continue;
             };
-            if is_topic(&name) {
+            if is_topic(&name) || self.is_unused(Path::new(name.as_str())).await {
                 continue;
             }
             match self.quarantine(Path::new(name.as_str())).await {
@@ -124,6 +139,7 @@ impl<F: FileSystem> DataDir<F> {
                 self.fs.sync_dir(&self.path).await?;
                 Ok(None)
             }
+            Ok(_) if self.is_unused(Path::new(name.as_str())).await => Ok(None),
             // What can't be listed is there all the same.
             _ => self.quarantine(Path::new(name.as_str())).await.map(Some),
         }
@@ -146,15 +162,10 @@ impl<F: FileSystem> DataDir<F> {
         };
         let mut moved = Vec::new();
         for entry in entries {
-            let number = entry
-                .name
-                .to_str()
-                .and_then(|name| name.parse::<u32>().ok());
-            let (Some(number), EntryKind::Directory) = (number, entry.kind) else {
-                continue;
-            };
-            if number >= count {
-                let path = Path::new(topic.as_str()).join(&entry.name);
+            let path = Path::new(topic.as_str()).join(&entry.name);
+            if layout::partition_number(&entry).is_some_and(|number| number >= count)
+                && !self.is_unused(&path).await
+            {
                 moved.push(self.quarantine(&path).await?);
             }
         }
@@ -187,6 +198,13 @@ impl<F: FileSystem> DataDir<F> {
         self.fs.sync_dir(parent(&target)).await?;
         self.fs.sync_dir(parent(&from)).await?;
         Ok(target)
+    }
+
+    async fn is_unused(&self, path: &Path) -> bool {
+        matches!(
+            layout::is_unused(&*self.fs, &self.path.join(path)).await,
+            Ok(true)
+        )
     }
 
     async fn exists(&self, directory: &Path) -> bool {
@@ -226,51 +244,11 @@ impl<F: FileSystem> Remover<F> {
     /// The file system's own, the first one; all else that can be removed is gone. Calling this again
     /// goes on, and is fine where nothing is left.
     pub async fn remove(&self, clock: &dyn Clock, path: &Path) -> io::Result<()> {
-        let is_urgent = || self.reserve.as_ref().is_some_and(Reserve::is_given_back);
-        remove_tree(&*self.fs, clock, path, &is_urgent).await?;
+        let throttle = Throttle {
+            clock,
+            reserve: self.reserve.as_ref(),
+        };
+        remove_tree(&*self.fs, path, Some(throttle)).await?;
         self.fs.sync_dir(&self.data_dir).await
     }
-}
-
-/// Removes a directory and all below it that can be removed, and gives the first error.
-async fn remove_tree<F: FileSystem>(
-    fs: &F,
-    clock: &dyn Clock,
-    root: &Path,
-    is_urgent: &(dyn Fn() -> bool + Sync),
-) -> io::Result<()> {
-    let mut outcome: io::Result<()> = Ok(());
-    // Depth first without recursion: a directory comes again, to be removed, behind what is in it.
-    let mut stack = vec![(root.to_owned(), false)];
-    while let Some((directory, was_listed)) = stack.pop() {
-        if was_listed {
-            outcome = outcome.and(fs.remove_dir(&directory).await);
-            continue;
-        }
-        let entries = match fs.list_dir(&directory).await {
-            Ok(entries) => entries,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-            Err(e) => {
-                outcome = outcome.and(Err(e));
-                continue;
-            }
-        };
-        stack.push((directory.clone(), true));
-        let mut large = entries.iter().filter(|entry| entry.len >= LARGE).count();
-        for entry in entries {
-            let path = directory.join(&entry.name);
-            let waiting = || if is_urgent() { usize::MAX } else { large };
-            let removed = match entry.kind {
-                EntryKind::Directory => {
-                    stack.push((path, false));
-                    Ok(())
-                }
-                EntryKind::File => remove_file_in_steps(fs, clock, &path, waiting).await,
-                EntryKind::Other => fs.remove_file(&path).await,
-            };
-            outcome = outcome.and(removed);
-            large -= usize::from(entry.len >= LARGE);
-        }
-    }
-    outcome
 }

@@ -11,9 +11,21 @@
 use std::io;
 use std::path::Path;
 
+use bytes::Bytes;
 use sq_sim::{DirEntry, FileSystem};
 
+use crate::util::atomic_file;
+
 const PREFIX: &str = "@epoch-";
+
+/// Epochs keep up with the seconds since 2026-01-01 UTC.
+const ORIGIN_SECONDS: u64 = 1_767_225_600;
+
+/// A clock this far ahead (2089) is ignored, so that it cannot exhaust the epochs.
+const MAX_SECONDS: i32 = 2_000_000_000;
+
+/// Added for a copied directory, since quick restarts may have taken the original ahead of the clock.
+const RESTORE_MARGIN: i32 = 120;
 
 /// Whether a name says an epoch, in this version or another.
 pub(super) fn is_one(name: &str) -> bool {
@@ -35,6 +47,7 @@ pub(super) async fn raise<F: FileSystem>(
     fs: &F,
     dir: &Path,
     entries: &[DirEntry],
+    now_ms: Option<u64>,
 ) -> io::Result<i32> {
     let names = entries.iter().filter_map(|entry| entry.name.to_str());
     let mut last = 0;
@@ -46,13 +59,44 @@ pub(super) async fn raise<F: FileSystem>(
         })?;
         last = last.max(epoch);
     }
-    let next = dir.join(encode(last + 2));
+    let current = dir.join(encode(last));
+    let is_copy = is_copy(fs, dir, &current).await;
+    let floor = last.max(now_ms.map_or(0, |now_ms| clock_floor(now_ms, is_copy)));
+    let next = dir.join(encode(floor + 2));
     if last > 0 {
-        fs.rename(&dir.join(encode(last)), &next).await?;
+        fs.rename(&current, &next).await?;
     } else {
         fs.create_new(&next).await?;
     }
-    Ok(last + 1)
+    if is_copy && let Some(fingerprint) = fingerprint(fs, dir, &next).await {
+        // If this is lost, the next start only skips more epochs.
+        let _ = async { fs.open(&next).await?.write_at(0, &[fingerprint]).await }.await;
+    }
+    Ok(floor + 1)
+}
+
+/// The highest epoch that another copy of the directory may have used by now.
+fn clock_floor(now_ms: u64, is_copy: bool) -> i32 {
+    let seconds = i32::try_from((now_ms / 1000).saturating_sub(ORIGIN_SECONDS));
+    let seconds = seconds.ok().filter(|seconds| *seconds < MAX_SECONDS);
+    seconds.unwrap_or(0) + if is_copy { RESTORE_MARGIN } else { 0 }
+}
+
+/// Whether the directory may have been copied since the epoch file was written.
+async fn is_copy<F: FileSystem>(fs: &F, dir: &Path, file: &Path) -> bool {
+    let Some(actual) = fingerprint(fs, dir, file).await else {
+        return fs.path_info(file).await.is_err();
+    };
+    let stored = atomic_file::read_whole(fs, file, actual.len()).await;
+    stored.ok().flatten() != Some(actual)
+}
+
+async fn fingerprint<F: FileSystem>(fs: &F, dir: &Path, file: &Path) -> Option<Bytes> {
+    let ids = [
+        fs.path_info(dir).await.ok()?.id?,
+        fs.path_info(file).await.ok()?.id?,
+    ];
+    Some(ids.into_iter().flat_map(u128::to_be_bytes).collect())
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQDD"     4
-//!   4  version = 1      2     of the layout of the whole directory
+//!   4  version = 2      2     of the layout of the whole directory
 //!   6  zero             2
 //!   8  cluster id      16
 //!  24  broker id        4
@@ -16,7 +16,7 @@ use uuid::Uuid;
 pub(super) const STAMP_LEN: usize = 32;
 
 const MAGIC: &[u8; 4] = b"SQDD";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 const CRC_LEN: usize = 4;
 
 /// Which broker of which cluster a directory belongs to.
@@ -72,7 +72,7 @@ impl DirectoryIdentity {
             return Err(StampDamage::Magic);
         }
         let version = rest.get_u16();
-        if version != VERSION {
+        if !(1..=VERSION).contains(&version) {
             return Err(StampDamage::Version(version));
         }
         if crc32fast::hash(content) != u32::from_be_bytes(*crc) {

@@ -18,6 +18,9 @@
 mod cleanup;
 mod epoch;
 mod identity;
+pub(crate) mod layout;
+pub(crate) mod offset_checkpoint;
+mod remove;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,7 +28,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
 
 use sq_sim::{DirEntry, EntryKind, FileLock, FileSystem, create_dir_durably};
-use sq_storage::TopicName;
 use uuid::Uuid;
 
 pub use identity::{DirectoryIdentity, DirectoryIdentity as Stamp, StampDamage};
@@ -104,6 +106,18 @@ impl<F: FileSystem> DataDir<F> {
         broker_id: i32,
         new_cluster_id: Uuid,
     ) -> Result<Self, DataDirError> {
+        Self::open_at(fs, path, broker_id, new_cluster_id, 0).await
+    }
+
+    /// Like [`open`](Self::open), with the wall clock time that keeps a restored directory from
+    /// reusing leader epochs.
+    pub(crate) async fn open_at(
+        fs: Arc<F>,
+        path: &Path,
+        broker_id: i32,
+        new_cluster_id: Uuid,
+        now_ms: u64,
+    ) -> Result<Self, DataDirError> {
         let io = |error| DataDirError::Io {
             path: path.to_owned(),
             error,
@@ -149,16 +163,25 @@ impl<F: FileSystem> DataDir<F> {
                 expected: broker_id,
             });
         }
-        let leader_epoch = begin_epoch(&*fs, path, &entries).await.map_err(io)?;
-        // Both sync the directory, and with it the epoch's name.
-        match &content {
-            Some(content) => atomic_file::make_durable(&*fs, &stamp_path, content).await,
-            None => atomic_file::replace(&*fs, &stamp_path, stamp.encode())
-                .await
-                .map_err(io::Error::from),
+        // A new directory has no earlier epochs, so it starts at 1.
+        let now_ms = content.is_some().then_some(now_ms);
+        let leader_epoch = with_reserve(&*fs, path, || epoch::raise(&*fs, path, &entries, now_ms))
+            .await
+            .map_err(io)?;
+        // Also syncs the directory, and with it the epoch file's name.
+        write_stamp(&*fs, path, stamp, content.as_deref())
+            .await
+            .map_err(io)?;
+        let mut holds_topics = entries.iter().any(is_topics);
+        for link in entries
+            .iter()
+            .filter(|e| e.kind == EntryKind::Other && layout::is_topic(e))
+        {
+            holds_topics |= matches!(
+                layout::is_unused(&*fs, &path.join(&link.name)).await,
+                Ok(false)
+            );
         }
-        .map_err(io)?;
-        let holds_topics = entries.iter().any(is_topics);
         Ok(Self {
             fs,
             path: path.to_owned(),
@@ -191,7 +214,7 @@ impl<F: FileSystem> DataDir<F> {
     /// The file system's own; it is as it was.
     pub async fn raise_leader_epoch(&self) -> io::Result<()> {
         let entries = self.fs.list_dir(&self.path).await?;
-        let raised = epoch::raise(&*self.fs, &self.path, &entries).await?;
+        let raised = epoch::raise(&*self.fs, &self.path, &entries, None).await?;
         self.fs.sync_dir(&self.path).await?;
         self.leader_epoch.store(raised, Ordering::Release);
         Ok(())
@@ -208,24 +231,46 @@ impl<F: FileSystem> DataDir<F> {
     }
 }
 
-/// Raises the epoch, with the reserve's room if the disk has none for the name. The start takes the reserve again
-/// behind that, or whoever appends once there is room.
-async fn begin_epoch<F: FileSystem>(fs: &F, path: &Path, entries: &[DirEntry]) -> io::Result<i32> {
-    let raised = epoch::raise(fs, path, entries).await;
-    let is_full = |error: &io::Error| {
-        matches!(
-            error.kind(),
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-        )
-    };
-    if !raised.as_ref().is_err_and(is_full) {
-        return raised;
+/// Makes the stamp durable in the current version. After that, older releases refuse the directory.
+async fn write_stamp<F: FileSystem>(
+    fs: &F,
+    dir: &Path,
+    stamp: DirectoryIdentity,
+    found: Option<&[u8]>,
+) -> io::Result<()> {
+    let (path, content) = (dir.join(STAMP_FILE), stamp.encode());
+    if found != Some(&content[..]) {
+        let replace = || async { Ok(atomic_file::replace(fs, &path, content.clone()).await?) };
+        match with_reserve(fs, dir, replace).await {
+            // Overwriting needs no space, and the stamp lies within one sector.
+            Err(error) if found.is_some() && is_full(&error) => {}
+            replaced => return replaced,
+        }
     }
-    let Ok(reserve) = fs.open(&path.join(RESERVE_FILE)).await else {
-        return raised;
-    };
-    reserve.set_len(0).await?;
-    epoch::raise(fs, path, entries).await
+    atomic_file::make_durable(fs, &path, &content).await
+}
+
+/// Runs a start-up step, releasing the reserve and retrying if the disk is full.
+async fn with_reserve<F: FileSystem, T, S: Future<Output = io::Result<T>>>(
+    fs: &F,
+    dir: &Path,
+    step: impl Fn() -> S,
+) -> io::Result<T> {
+    let result = step().await;
+    if result.as_ref().is_err_and(is_full)
+        && let Ok(reserve) = fs.open(&dir.join(RESERVE_FILE)).await
+    {
+        reserve.set_len(0).await?;
+        return step().await;
+    }
+    result
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 /// Whether an entry shows that the directory was used: by us, or by something that our topics would
@@ -243,8 +288,7 @@ fn counts_as_data(entry: &DirEntry) -> bool {
 
 /// Whether an entry could be a topic's directory.
 fn is_topics(entry: &DirEntry) -> bool {
-    let name = entry.name.to_str();
-    entry.kind == EntryKind::Directory && name.is_some_and(|name| TopicName::new(name).is_ok())
+    entry.kind == EntryKind::Directory && layout::is_topic(entry)
 }
 
 #[cfg(test)]

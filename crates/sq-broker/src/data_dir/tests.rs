@@ -301,3 +301,59 @@ fn a_directory_that_is_no_partitions_is_kept_out_of_the_way() {
         assert!(!fs.trace().iter().any(|op| removals.contains(&op.kind)));
     });
 }
+
+/// Rewrites the stamp as version 0.1.0 wrote it.
+fn downgrade(fs: &InMemoryFileSystem) {
+    let mut stamp = fs.read_file("/data/@stamp").unwrap()[..28].to_vec();
+    stamp[5] = 1;
+    stamp.extend(crc32fast::hash(&stamp).to_be_bytes());
+    fs.write_file("/data/@stamp", stamp).unwrap();
+}
+
+#[test]
+fn version_1_is_upgraded_despite_a_crash_at_any_point() {
+    block_on(cut_short_anywhere(async |stop, at| {
+        let fs = disk(at).await;
+        drop(open(&fs).await.unwrap());
+        downgrade(&fs);
+        fs.crash_after(at);
+        drop(open(&fs.for_this_process()).await);
+        let crashed = fs.is_crashed();
+        stop.strike(&fs);
+        assert_eq!(
+            open_as(&fs, 1, 8).await.unwrap().stamp().cluster_id,
+            Uuid::from_u128(7)
+        );
+        fs.power_loss(Keep::None);
+        assert_eq!(fs.read_file("/data/@stamp").unwrap()[5], 2);
+        crashed
+    }));
+}
+
+#[test]
+fn version_1_is_upgraded_on_a_full_disk() {
+    block_on(async {
+        let fs = disk(1).await;
+        drop(open(&fs).await.unwrap());
+        downgrade(&fs);
+        fs.set_free_space(Some(0));
+        open(&fs).await.unwrap();
+        assert_eq!(fs.read_file("/data/@stamp").unwrap()[5], 2);
+    });
+}
+
+#[test]
+fn a_rolled_back_snapshot_reuses_no_leader_epoch() {
+    block_on(async {
+        let mut last = 0;
+        for now_ms in [1_800_000_000_000, 1_800_000_060_000] {
+            let fs = disk(1).await;
+            drop(open(&fs).await.unwrap());
+            let opened = DataDir::open_at(Arc::new(fs), Path::new(DIR), 1, Uuid::nil(), now_ms)
+                .await
+                .unwrap();
+            assert!(opened.leader_epoch() > last + 1);
+            last = opened.leader_epoch();
+        }
+    });
+}

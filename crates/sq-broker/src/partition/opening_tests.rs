@@ -72,10 +72,13 @@ fn who_lacks_a_segment_is_told_what_to_do_and_that_helps() {
         pass(&machine.clock, Duration::from_secs(30)).await;
         assert!(partition.is_unavailable());
         assert!(log.lines_with("is missing; it held").len() > 2);
-        assert_eq!(log.lines_with("an empty one in its place").len(), 1);
-        machine.fs.write_file(&file, Vec::new()).unwrap();
+        assert_eq!(log.lines_with("accept-data-loss").len(), 1);
+        machine
+            .fs
+            .write_file(file.with_file_name("accept-data-loss"), Vec::new())
+            .unwrap();
         pass(&machine.clock, Duration::from_mins(1)).await;
-        assert_eq!(log.lines_with("what is around them is served").len(), 1);
+        assert_eq!(log.lines_with("acknowledged records are damaged").len(), 1);
         let reader = partition.reader_now().unwrap();
         for offset in 0..20 {
             let read = reader.read(offset, 1).await;

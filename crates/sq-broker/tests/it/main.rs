@@ -16,6 +16,7 @@ mod idempotence;
 mod memory;
 mod neighbours;
 mod offsets;
+mod operations;
 mod order;
 mod process;
 mod produce;

@@ -2,14 +2,20 @@
 
 use sq_storage::frame::{Frame, FrameKind};
 
-use crate::batch::{BatchHeader, checksum};
+use crate::batch::{self, BatchHeader, RecordError, checksum};
+
+/// The broker's default decompression limit. A larger block is left unchecked.
+const MAX_BLOCK_BYTES: usize = 128 << 20;
 
 /// What is wrong with a batch although its frame is right.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum BatchProblem {
     /// No header of format 2, or another length than the frame's body.
     #[error("the frame holds no whole record batch of format 2")]
     NoBatch,
+    /// The records do not match the header or cannot be decoded.
+    #[error("the record batch is malformed: {0}")]
+    Records(RecordError),
     /// The batch has other offsets than its frame.
     #[error("the record batch starts at offset {base_offset} and holds {count} records")]
     Offsets {
@@ -50,5 +56,8 @@ fn check(frame: &Frame) -> Result<BatchHeader, BatchProblem> {
             computed,
         });
     }
-    Ok(batch)
+    match batch::validate_records(&frame.body, MAX_BLOCK_BYTES) {
+        Ok(_) | Err(RecordError::TooLarge { .. }) => Ok(batch),
+        Err(error) => Err(BatchProblem::Records(error)),
+    }
 }

@@ -96,7 +96,7 @@ fn write_part(part: &Part, is_metadata: bool, out: &mut impl Write) -> Result<()
                 "\t{error}; the segment goes on {hole} bytes further, at {until}"
             )?;
         }
-        Part::ReconcileMode {
+        Part::Rest {
             position,
             length,
             has_data: false,
@@ -104,7 +104,7 @@ fn write_part(part: &Part, is_metadata: bool, out: &mut impl Write) -> Result<()
         } => {
             writeln!(out, "{position}\tend, and {length} bytes behind it")?;
         }
-        Part::ReconcileMode {
+        Part::Rest {
             position,
             length,
             error,

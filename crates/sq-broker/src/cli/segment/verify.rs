@@ -12,7 +12,7 @@
 //! what is wrong both times: whatever was acknowledged at the first look is there at the second.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -28,6 +28,7 @@ use super::batch_state::batch_in;
 use super::walk::{Part, Walk};
 use super::{SegmentError, is_metadata};
 use crate::cluster::metadata::META_LOG_DIR;
+use crate::data_dir::{layout, offset_checkpoint};
 
 /// How deep below a broker's data directory a partition is: its topic's directory, and its own.
 const DEPTH: usize = 2;
@@ -43,7 +44,7 @@ struct Files {
 impl Files {
     fn among(entries: &[DirEntry]) -> Self {
         let mut found = Self::default();
-        for entry in entries.iter().filter(|e| e.kind == EntryKind::File) {
+        for entry in entries.iter().filter(|e| e.kind != EntryKind::Directory) {
             let name = &entry.name;
             found.segments.extend(SegmentName::parse(name));
             let id = prepared_id(name);
@@ -118,9 +119,16 @@ pub(super) async fn verify<F: FileSystem>(
     out: &mut impl Write,
 ) -> Result<(), SegmentError> {
     let mut totals = Totals::default();
-    for partition in partitions_below(fs, dir).await? {
+    for (partition, checkpoint) in partitions_below(fs, dir).await? {
         totals.partitions += 1;
-        verify_partition(fs, &partition, &mut totals, out).await?;
+        match verify_partition(fs, &partition, checkpoint, &mut totals, out).await {
+            // One unreadable partition must not hide the state of the others.
+            Err(SegmentError::Io { path, source }) => {
+                totals.problems += 1;
+                writeln!(out, "DAMAGED\t{}\t{source}", path.display())?;
+            }
+            verified => verified?,
+        }
     }
     let Totals {
         partitions,
@@ -143,29 +151,33 @@ pub(super) async fn verify<F: FileSystem>(
     }
 }
 
-/// Directories that hold segments, or a manifest that may name some.
+/// Finds the partition directories under `root`, each with its checkpointed end offset or 0.
 async fn partitions_below<F: FileSystem>(
     fs: &F,
     root: &Path,
-) -> Result<BTreeSet<PathBuf>, SegmentError> {
-    let mut found = BTreeSet::new();
-    // The log of the metadata is as deep in its directory as a topic's partitions are in the broker's.
+) -> Result<BTreeMap<PathBuf, u64>, SegmentError> {
+    fs.list_dir(root).await.map_err(io_error(root))?;
+    let checkpoints = offset_checkpoint::read_all(fs, root).await;
+    let mut found = BTreeMap::from_iter(checkpoints.map_err(io_error(root))?);
+    // The metadata log is laid out like a data directory with one topic.
     let mut level = vec![root.to_owned(), root.join(META_LOG_DIR)];
-    for _ in 0..=DEPTH {
+    for depth in 0..=DEPTH {
         for dir in std::mem::take(&mut level) {
-            let entries = match fs.list_dir(&dir).await {
-                // Its topic was deleted since it was seen, or it is no broker's directory.
-                Err(error) if error.kind() == io::ErrorKind::NotFound && dir != root => continue,
-                entries => entries.map_err(io_error(&dir))?,
+            let Ok(entries) = layout::list(fs, &dir).await else {
+                // Verifying the directory reports the error.
+                found.entry(dir).or_default();
+                continue;
             };
-            // The broker's own directories, what it deleted and set aside among them, have an @.
-            let deeper = entries.iter().filter(|entry| {
-                entry.kind == EntryKind::Directory && !entry.name.as_encoded_bytes().contains(&b'@')
+            let deeper = entries.iter().filter(|entry| match depth {
+                0 => layout::is_topic(entry),
+                _ => layout::partition_number(entry).is_some(),
             });
             level.extend(deeper.map(|entry| dir.join(&entry.name)));
-            let has_manifest = entries.iter().any(|entry| entry.name == MANIFEST_NAME);
+            let has_manifest = entries
+                .iter()
+                .any(|e| e.name == MANIFEST_NAME && e.kind == EntryKind::File);
             if has_manifest || !Files::among(&entries).is_empty() {
-                found.insert(dir);
+                found.entry(dir).or_default();
             }
         }
     }
@@ -188,13 +200,14 @@ fn unless_gone<T>(opened: io::Result<T>, path: &Path) -> Result<Option<T>, Segme
 async fn verify_partition<F: FileSystem>(
     fs: &F,
     dir: &Path,
+    checkpoint: u64,
     totals: &mut Totals,
     out: &mut impl Write,
 ) -> Result<(), SegmentError> {
-    let mut found = look(fs, dir).await?;
+    let mut found = look(fs, dir, checkpoint).await?;
     let problems = found.problems();
     if !problems.is_empty() {
-        found = look(fs, dir).await?;
+        found = look(fs, dir, checkpoint).await?;
         found.keep(&problems);
     }
     for successor in &found.prepared {
@@ -214,7 +227,11 @@ async fn verify_partition<F: FileSystem>(
 }
 
 /// Reads all that a partition holds.
-async fn look<F: FileSystem>(fs: &F, dir: &Path) -> Result<Findings, SegmentError> {
+async fn look<F: FileSystem>(
+    fs: &F,
+    dir: &Path,
+    checkpoint: u64,
+) -> Result<Findings, SegmentError> {
     let manifest = read_manifest(fs, dir).await.map_err(io_error(dir))?;
     let entries = unless_gone(fs.list_dir(dir).await, dir)?;
     let mut files = Files::among(&entries.unwrap_or_default());
@@ -234,7 +251,7 @@ async fn look<F: FileSystem>(fs: &F, dir: &Path) -> Result<Findings, SegmentErro
         segments.extend(read_segment(fs, dir, *name, &manifest).await?);
     }
     segments.sort_by_key(|segment| (segment.base_offset, segment.ordinal));
-    let acknowledged = acknowledged(&segments, &manifest);
+    let acknowledged = acknowledged(&segments, &manifest).max(checkpoint);
     let next = segments.iter().skip(1).map(|next| Some(next.base_offset));
     let bounds: Vec<_> = next.chain([None]).collect();
     for (segment, bound) in segments.iter_mut().zip(bounds) {
@@ -250,8 +267,17 @@ async fn look<F: FileSystem>(fs: &F, dir: &Path) -> Result<Findings, SegmentErro
         segment.problems.push(problem.to_owned());
         segment
     });
+    let mut missing: Vec<_> = missing.collect();
+    let start = manifest.start_offset();
+    if segments.is_empty() && missing.is_empty() && start < checkpoint {
+        let mut lost = Segment::new(dir.to_owned(), start);
+        lost.problems.push(format!(
+            "offsets {start}..{checkpoint} were acknowledged and are lost, no segment is left"
+        ));
+        missing.push(lost);
+    }
     Ok(Findings {
-        missing: missing.collect(),
+        missing,
         segments,
         prepared,
     })
@@ -377,7 +403,7 @@ impl Segment {
             Part::Hole {
                 position, error, ..
             }
-            | Part::ReconcileMode {
+            | Part::Rest {
                 position,
                 error,
                 has_data: true,
@@ -386,7 +412,7 @@ impl Segment {
                 self.stop
                     .get_or_insert(format!("at position {position}: {error}"));
             }
-            Part::ReconcileMode { .. } => {}
+            Part::Rest { .. } => {}
         }
     }
 

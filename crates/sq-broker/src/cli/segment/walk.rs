@@ -62,7 +62,7 @@ pub(super) enum Part {
         header: Option<FrameHeader>,
     },
     /// The rest of the file, without another frame.
-    ReconcileMode {
+    Rest {
         /// Where it starts.
         position: u64,
         /// Bytes up to the end of the file.
@@ -144,7 +144,7 @@ impl Walk {
         }
         self.done = true;
         let length = self.length.saturating_sub(position);
-        Ok(Some(Part::ReconcileMode {
+        Ok(Some(Part::Rest {
             position,
             length,
             error,
@@ -267,7 +267,7 @@ mod tests {
             fs.open(path).await.unwrap().set_len(200).await.unwrap();
             let before = fs.operations();
             let rest = walk.next().await.unwrap();
-            let Some(Part::ReconcileMode { has_data, .. }) = rest else {
+            let Some(Part::Rest { has_data, .. }) = rest else {
                 panic!("{rest:?}");
             };
             assert!(!has_data);

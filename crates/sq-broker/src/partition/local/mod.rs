@@ -5,9 +5,11 @@
 
 mod append;
 pub(crate) mod backoff;
+mod checkpoint;
 mod flush;
 pub mod inline_flush;
 mod lifecycle;
+mod loss;
 mod maintenance;
 mod open;
 mod retention;

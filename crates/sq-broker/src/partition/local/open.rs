@@ -10,6 +10,7 @@ use sq_storage::log::Executor;
 use sq_storage::wal::manifest::MANIFEST_NAME;
 use sq_storage::{Damage, RecoveryReport, WalConfig, WalWriter};
 
+use super::loss::{Evidence, REMEDY};
 use super::writer::PartitionHead;
 use crate::cluster::metadata::{MetaSource, reconcile};
 use crate::migrate::producer_snapshots;
@@ -24,16 +25,11 @@ pub(crate) struct Opened<F: FileSystem> {
     pub(crate) leader_epoch: i32,
 }
 
-/// What can be done where a segment's file is missing.
-const MISSING_SEGMENT: &str = "put the missing file back; or, if it is lost, an empty one in its place: then what is \
-    around it is served, and what it held is reported as lost";
-
-/// Why a log was not opened.
+/// Why a log failed to open.
 #[derive(Debug)]
 pub(crate) struct NotOpened {
-    /// In words.
     pub(crate) reason: String,
-    /// What can be done about it, if only somebody else can.
+    /// The remedy, if it needs an operator.
     pub(crate) advice: Option<&'static str>,
 }
 
@@ -46,10 +42,13 @@ impl From<String> for NotOpened {
 
 impl From<sq_storage::Error> for NotOpened {
     fn from(error: sq_storage::Error) -> Self {
-        let is_missing = matches!(error, sq_storage::Error::MissingSegment { .. });
+        let is_missing = matches!(
+            error,
+            sq_storage::Error::MissingSegment { .. } | sq_storage::Error::UnknownStart { .. }
+        );
         Self {
             reason: error.to_string(),
-            advice: is_missing.then_some(MISSING_SEGMENT),
+            advice: is_missing.then_some(REMEDY),
         }
     }
 }
@@ -66,6 +65,13 @@ pub(crate) async fn open<F: FileSystem>(
     let directory = config.data_dir.join(topic.as_str());
     let directory = directory.join(partition.to_string());
     let knows_start = has_manifest(&*env.fs, &directory).await;
+    let evidence = Evidence::read(env, id, &config.data_dir)
+        .await
+        .map_err(|e| e.to_string())?;
+    evidence
+        .repair_if_accepted(env, id, &config, &directory)
+        .await
+        .map_err(|e| e.to_string())?;
     let mut earlier = producer_snapshots::load(&*env.fs, &directory, id, limits)
         .await
         .map_err(|e| format!("producer snapshots in {}: {e}", directory.display()))?;
@@ -77,6 +83,12 @@ pub(crate) async fn open<F: FileSystem>(
     };
     let opened = where_it_may_block(env, opening).await?;
     let (mut writer, gathering) = opened?;
+    if let Some(reason) = evidence.find_loss(&*env.fs, &writer).await {
+        return Err(NotOpened {
+            reason,
+            advice: Some(REMEDY),
+        });
+    }
     if gathering.has_sidecar {
         earlier.remove(&*env.fs).await;
     }
@@ -93,11 +105,14 @@ pub(crate) async fn open<F: FileSystem>(
     }
     producers.epochs.begin(leader_epoch, writer.next_offset());
     let producers = Arc::new(Mutex::new(producers));
-    writer.set_sidecar_source(snapshot::sidecars(&producers));
+    writer.set_background_fs(Arc::clone(&env.fs));
+    writer.set_snapshot_source(snapshot::sidecars(&producers));
     if !knows_start {
         report_start(env, id, &writer);
     }
-    let head = head(env, id, writer).await?;
+    let checkpointer = evidence.into_checkpointer(env, &writer).await;
+    let mut head = head(env, id, writer).await?;
+    head.checkpointer = checkpointer;
     Ok(Opened {
         head,
         producers,

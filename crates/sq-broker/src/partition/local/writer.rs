@@ -10,6 +10,7 @@ use sq_storage::log::{Append, Head};
 use sq_storage::{Result, Retention, WalConfig, WalWriter};
 use tokio::task::JoinHandle;
 
+use super::checkpoint::Checkpointer;
 use crate::config::RollConfig;
 use crate::partition::PartitionEnv;
 
@@ -19,6 +20,7 @@ pub(crate) struct PartitionHead<F: FileSystem> {
     writer: RollingWriter<F>,
     /// The task that does what rolls need behind the appends.
     driver: JoinHandle<()>,
+    pub(super) checkpointer: Option<Checkpointer<F>>,
 }
 
 impl<F: FileSystem> PartitionHead<F> {
@@ -35,7 +37,17 @@ impl<F: FileSystem> PartitionHead<F> {
         let source = Arc::new(source);
         let (writer, driver) = RollingWriter::new(writer, start, source, &env.node, settings, fs);
         let driver = env.runtime.spawn(driver.run());
-        Self { writer, driver }
+        Self {
+            writer,
+            driver,
+            checkpointer: None,
+        }
+    }
+
+    async fn checkpoint(&mut self) {
+        if let Some(checkpointer) = &mut self.checkpointer {
+            checkpointer.update(self.writer.writer()).await;
+        }
     }
 
     /// A handle for observing and requesting rolls.
@@ -54,7 +66,14 @@ impl<F: FileSystem> PartitionHead<F> {
 
     /// Stops all I/O on a log that will be deleted.
     pub(crate) async fn abandon(self) {
-        let Self { mut writer, driver } = self;
+        let Self {
+            mut writer,
+            driver,
+            checkpointer,
+        } = self;
+        if let Some(checkpointer) = checkpointer {
+            checkpointer.finish(None).await;
+        }
         writer.handle().delete();
         writer.writer_mut().let_go().await;
         drop(writer);
@@ -90,15 +109,23 @@ impl<F: FileSystem> Head<F> for PartitionHead<F> {
     }
 
     async fn append(&mut self, frames: &[Append]) -> Result<usize> {
-        self.writer.append(frames).await
+        let count = self.writer.append(frames).await?;
+        self.checkpoint().await;
+        Ok(count)
     }
 
     async fn sync(&mut self) -> Result<()> {
-        self.writer.sync().await
+        self.writer.sync().await?;
+        self.checkpoint().await;
+        Ok(())
     }
 
     async fn close(self) -> Result<()> {
+        let end = self.writer().next_offset();
         let closed = self.writer.close().await;
+        if let Some(checkpointer) = self.checkpointer {
+            checkpointer.finish(closed.is_ok().then_some(end)).await;
+        }
         // A panic of the driver has been told, and it does nothing more.
         let _ = self.driver.await;
         closed

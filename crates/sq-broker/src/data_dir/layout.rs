@@ -1,0 +1,88 @@
+//! Classifies the entries of a data directory.
+//!
+//! Topic and partition directories may be symbolic links or mount points, and may hold files that
+//! are not the broker's.
+
+use std::io;
+use std::path::Path;
+
+use sq_sim::{DirEntry, EntryKind, FileSystem};
+use sq_storage::TopicName;
+use sq_storage::wal::manifest::MANIFEST_NAME;
+
+/// Found at the root of a mounted file system, and usually readable only by root.
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
+
+/// An operator creates this file in a partition directory to resume without the lost records.
+pub(crate) const ACCEPT_LOSS_FILE: &str = "accept-data-loss";
+
+/// Whether an entry is a directory or link with a valid topic name.
+pub(crate) fn is_topic(entry: &DirEntry) -> bool {
+    entry.kind != EntryKind::File
+        && entry
+            .name
+            .to_str()
+            .is_some_and(|name| TopicName::new(name).is_ok())
+}
+
+/// The number of an entry that is a partition directory, or a link named like one.
+pub(crate) fn partition_number(entry: &DirEntry) -> Option<u32> {
+    let name = entry.name.to_str()?;
+    let number: u32 = name.parse().ok()?;
+    (entry.kind != EntryKind::File && number.to_string() == name).then_some(number)
+}
+
+/// Whether an entry of a partition directory is one of the log's files.
+pub(super) fn is_log_file(entry: &DirEntry) -> bool {
+    const EXTENSIONS: [&str; 9] = [
+        "wal",
+        "index",
+        "sidecar",
+        "point",
+        "prepared",
+        "spare",
+        "producers",
+        "aside",
+        "manifest",
+    ];
+    let name = entry.name.to_string_lossy();
+    // Temporary and set-aside files add a suffix to the extension.
+    let extension = name
+        .rsplit_once('.')
+        .and_then(|(_, rest)| rest.split(['-', '@']).next());
+    let is_known = extension.is_some_and(|extension| EXTENSIONS.contains(&extension));
+    entry.kind != EntryKind::Directory
+        && (is_known || name == MANIFEST_NAME || name == ACCEPT_LOSS_FILE)
+}
+
+/// Whether a topic or partition directory holds nothing but empty partition directories, as when
+/// an operator has prepared it on another disk.
+pub(super) async fn is_unused<F: FileSystem>(fs: &F, dir: &Path) -> io::Result<bool> {
+    for entry in fs.list_dir(dir).await? {
+        let is_unused = if partition_number(&entry).is_some() {
+            let files = fs.list_dir(&dir.join(&entry.name)).await?;
+            files.iter().all(|file| file.name == LOST_AND_FOUND)
+        } else {
+            entry.name == LOST_AND_FOUND
+        };
+        if !is_unused {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Lists a directory. A path that is missing or is not a directory has no entries.
+pub(crate) async fn list<F: FileSystem>(fs: &F, dir: &Path) -> io::Result<Vec<DirEntry>> {
+    match fs.list_dir(dir).await {
+        Err(e)
+            if matches!(
+                e.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+            ) =>
+        {
+            Ok(Vec::new())
+        }
+        entries => entries,
+    }
+}

@@ -1,0 +1,138 @@
+//! Detects lost partition files, and resumes after the lost offsets once an operator accepts the loss.
+
+use std::error::Error;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use sq_sim::FileSystem;
+use sq_storage::{WalConfig, WalWriter};
+
+use super::checkpoint::Checkpointer;
+use crate::data_dir::layout::ACCEPT_LOSS_FILE;
+use crate::data_dir::offset_checkpoint::{self, OffsetCheckpoint};
+use crate::partition::{PartitionEnv, PartitionId};
+use crate::util::atomic_file;
+
+pub(super) const REMEDY: &str = "restore or mount the missing files; or, to continue without the lost records, create \
+    an empty file named accept-data-loss in the partition directory (create the directory if needed)";
+
+/// Leaves room below Kafka's largest offset.
+const MAX_RESUME_OFFSET: u64 = 1 << 62;
+
+/// What the files outside a partition's directory prove about its log.
+#[derive(Debug, Default)]
+pub(super) struct Evidence {
+    checkpoint_path: Option<PathBuf>,
+    checkpoint: Option<u64>,
+    /// Every lower offset was acknowledged, according to the checkpoint or the metadata.
+    end_offset: u64,
+}
+
+impl Evidence {
+    pub(super) async fn read<F: FileSystem>(
+        env: &PartitionEnv<F>,
+        id: &PartitionId,
+        data_dir: &Path,
+    ) -> io::Result<Self> {
+        let known = env.metadata.as_ref().and_then(|metadata| {
+            let id = metadata.partition_id(&id.topic, id.partition)?;
+            Some((id, metadata.state().partition(id)?.active.base))
+        });
+        let Some((id, sealed)) = known else {
+            return Ok(Self::default());
+        };
+        let path = offset_checkpoint::path(data_dir, id);
+        let checkpoint = OffsetCheckpoint::read(&*env.fs, &path)
+            .await?
+            .map(|found| found.end_offset);
+        Ok(Self {
+            checkpoint_path: Some(path),
+            checkpoint,
+            end_offset: sealed.max(checkpoint.unwrap_or(0)),
+        })
+    }
+
+    /// Describes the loss if the recovered log is shorter than the evidence.
+    pub(super) async fn find_loss<F: FileSystem>(
+        &self,
+        fs: &F,
+        log: &WalWriter<F>,
+    ) -> Option<String> {
+        let (dir, end, proven) = (log.dir(), log.next_offset(), self.end_offset);
+        if end < proven {
+            return Some(format!(
+                "acknowledged records are missing from {}: the log ends at offset {end}, but had reached {proven}",
+                dir.display()
+            ));
+        }
+        // With a sync interval, the directory is durable before any offset is.
+        let is_gone = end == 0
+            && self.checkpoint.is_some()
+            && fs
+                .list_dir(dir)
+                .await
+                .is_err_and(|e| e.kind() == ErrorKind::NotFound);
+        is_gone.then(|| format!("partition directory {} is missing", dir.display()))
+    }
+
+    pub(super) async fn into_checkpointer<F: FileSystem>(
+        self,
+        env: &PartitionEnv<F>,
+        log: &WalWriter<F>,
+    ) -> Option<Checkpointer<F>> {
+        Some(Checkpointer::start(env, self.checkpoint_path?, self.checkpoint, log).await)
+    }
+
+    /// If the operator has accepted the loss, moves the end of the log past the lost offsets.
+    /// The operator's file is removed last, so a crash repeats the repair.
+    pub(super) async fn repair_if_accepted<F: FileSystem>(
+        &self,
+        env: &PartitionEnv<F>,
+        id: &PartitionId,
+        config: &WalConfig,
+        dir: &Path,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let path = dir.join(ACCEPT_LOSS_FILE);
+        let Some(content) = atomic_file::read_whole(&*env.fs, &path, 64).await? else {
+            return Ok(());
+        };
+        let requested = parse_offset(&content).ok_or_else(|| {
+            format!(
+                "{} must be empty or hold an offset up to {MAX_RESUME_OFFSET}",
+                path.display()
+            )
+        })?;
+        let mut config = config.clone();
+        let mut log = loop {
+            let (fs, clock) = (Arc::clone(&env.fs), Arc::clone(&env.clock));
+            match WalWriter::with_clock(fs, config.clone(), id.topic.clone(), id.partition, clock)
+                .await
+            {
+                // Recovery treats an empty file as a damaged segment and serves the others.
+                Err(sq_storage::Error::MissingSegment { path, .. }) => {
+                    drop(env.fs.create_new(&path).await?)
+                }
+                Err(sq_storage::Error::UnknownStart { .. }) => config.serve_around_missing = true,
+                opened => break opened?,
+            }
+        };
+        let next_offset = log.next_offset().max(self.end_offset).max(requested);
+        log.skip_to(next_offset).await?;
+        log.close().await?;
+        env.fs.remove_file(&path).await?;
+        env.fs.sync_dir(dir).await?;
+        tracing::warn!(%id, next_offset, "data loss accepted; the partition resumes after the lost offsets");
+        Ok(())
+    }
+}
+
+fn parse_offset(content: &[u8]) -> Option<u64> {
+    match str::from_utf8(content).ok()?.trim() {
+        "" => Some(0),
+        text => text
+            .parse()
+            .ok()
+            .filter(|offset| *offset <= MAX_RESUME_OFFSET),
+    }
+}

@@ -1,0 +1,224 @@
+//! What operators do to a data directory: lose files, restore copies, link directories.
+#![expect(clippy::disallowed_methods, reason = "these tests act as an operator")]
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kafka_protocol::messages::DeleteTopicsRequest;
+use sq_sim::{Clock, OsFileSystem, SystemClock};
+use sq_storage::{TopicName, WalConfig, WalWriter};
+use tempfile::TempDir;
+
+use crate::support::{Batch, TestBroker, block_on, forged, name};
+
+const RECORDS: i64 = 20;
+
+/// A stopped broker whose topic `t` has [`RECORDS`] records in several segments.
+async fn filled() -> Arc<TempDir> {
+    let broker = TestBroker::with(|config| config.reserve_bytes = 0).await;
+    let mut client = broker.client().await;
+    assert_eq!(
+        client
+            .create("t", 1, &[("segment.bytes", "4096"), ("retention.ms", "-1")])
+            .await,
+        0
+    );
+    for _ in 0..RECORDS {
+        client.append("t", Batch::of(1).sized(500).bytes()).await;
+    }
+    broker.stop().await
+}
+
+fn copy(dir: &TempDir) -> Arc<TempDir> {
+    let copy = TempDir::new().unwrap();
+    let status = Command::new("cp")
+        .arg("-a")
+        .arg(dir.path().join("data"))
+        .arg(copy.path())
+        .status();
+    assert!(status.unwrap().success());
+    Arc::new(copy)
+}
+
+fn list(dir: &Path) -> Vec<PathBuf> {
+    let mut paths: Vec<_> = fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
+    paths.sort();
+    paths
+}
+
+fn segments(partition: &Path) -> Vec<PathBuf> {
+    list(partition)
+        .into_iter()
+        .filter(|path| path.extension() == Some("wal".as_ref()))
+        .collect()
+}
+
+fn verify(dir: &TempDir) -> (bool, String) {
+    let output = Command::new(env!("CARGO_BIN_EXE_sq"))
+        .args(["segment", "verify"])
+        .arg(dir.path().join("data"))
+        .output()
+        .unwrap();
+    (
+        output.status.success(),
+        String::from_utf8(output.stdout).unwrap(),
+    )
+}
+
+async fn append(broker: &TestBroker) -> (i16, i64) {
+    let response = broker
+        .client()
+        .await
+        .produce("t", Batch::of(1).bytes())
+        .await;
+    (response.error_code, response.base_offset)
+}
+
+#[test]
+fn lost_files_are_reported_and_their_offsets_are_never_reused() {
+    block_on(async {
+        let original = filled().await;
+        let last = segments(&original.path().join("data/t/0")).pop().unwrap();
+        let last = format!("t/0/{}", last.file_name().unwrap().display());
+        let cases: [&[&str]; 4] = [&["t"], &["t/0"], &[&last], &[&last, "t/0/manifest"]];
+        for lost in cases {
+            let dir = copy(&original);
+            let data = dir.path().join("data");
+            for (n, path) in lost.iter().enumerate() {
+                fs::rename(data.join(path), dir.path().join(n.to_string())).unwrap();
+            }
+            assert!(verify(&dir).1.contains("DAMAGED"), "{lost:?}");
+            let broker = TestBroker::again(dir).await;
+            assert_ne!(append(&broker).await.0, 0, "{lost:?}");
+            let dir = broker.stop().await;
+
+            fs::create_dir_all(data.join("t/0")).unwrap();
+            fs::write(data.join("t/0/accept-data-loss"), "").unwrap();
+            let broker = TestBroker::again(dir).await;
+            assert_eq!(append(&broker).await, (0, RECORDS), "{lost:?}");
+            assert!(!data.join("t/0/accept-data-loss").exists());
+            let broker = broker.restart().await;
+            let mut client = broker.client().await;
+            assert_eq!(client.fetch("t", RECORDS).await.1.len(), 1, "{lost:?}");
+            let kept_records = !client.fetch("t", 0).await.1.is_empty();
+            assert_eq!(kept_records, lost[0] == last, "{lost:?}");
+            broker.stop().await;
+        }
+    });
+}
+
+#[test]
+fn a_directory_lost_right_after_the_first_append_is_noticed() {
+    block_on(async {
+        let broker = TestBroker::with(|config| config.reserve_bytes = 0).await;
+        broker.client_with("t").await;
+        assert_eq!(append(&broker).await, (0, 0));
+        // What a kill leaves: the copy has seen no clean shutdown.
+        fs::rename(broker.data_dir().join("t"), broker.dir.path().join("t")).unwrap();
+        let broker = TestBroker::again(copy(&broker.dir)).await;
+        assert_ne!(append(&broker).await.0, 0);
+        let dir = broker.stop().await;
+        fs::create_dir_all(dir.path().join("data/t/0")).unwrap();
+        fs::write(dir.path().join("data/t/0/accept-data-loss"), "1000\n").unwrap();
+        assert_eq!(append(&TestBroker::again(dir).await).await, (0, 1000));
+    });
+}
+
+#[test]
+fn a_lost_manifest_alone_loses_no_record() {
+    block_on(async {
+        let dir = filled().await;
+        fs::remove_file(dir.path().join("data/t/0/manifest")).unwrap();
+        let broker = TestBroker::again(dir).await;
+        assert_eq!(append(&broker).await, (0, RECORDS));
+        assert_eq!(broker.client().await.fetch("t", 0).await.1[0].0, 0);
+    });
+}
+
+#[test]
+fn linked_directories_are_served_verified_and_deleted() {
+    block_on(async {
+        let original = filled().await;
+        for linked in ["data/t", "data/t/0"] {
+            let dir = copy(&original);
+            let disk = dir.path().join("disk");
+            fs::rename(dir.path().join(linked), &disk).unwrap();
+            symlink(&disk, dir.path().join(linked)).unwrap();
+            let foreign = [disk.join("lost+found"), disk.join("notes.txt")];
+            fs::create_dir(&foreign[0]).unwrap();
+            fs::write(foreign[0].join("00000000000000000000.wal"), "junk").unwrap();
+            fs::set_permissions(&foreign[0], fs::Permissions::from_mode(0o000)).unwrap();
+            fs::write(&foreign[1], "kept").unwrap();
+            fs::remove_dir_all(dir.path().join("data/@offsets")).unwrap();
+            let (is_ok, output) = verify(&dir);
+            assert!(is_ok && output.contains("t/0/0"), "{output}");
+
+            let broker = TestBroker::again(dir).await;
+            assert_eq!(append(&broker).await, (0, RECORDS));
+            let request = DeleteTopicsRequest::default()
+                .with_timeout_ms(30_000)
+                .with_topic_names(vec![name("t")]);
+            assert_eq!(
+                broker.client().await.call(4, &request).await.responses[0].error_code,
+                0
+            );
+            while list(broker.data_dir())
+                .iter()
+                .any(|path| path.to_string_lossy().contains("@deleted"))
+            {
+                SystemClock.sleep(Duration::from_millis(10)).await;
+            }
+            assert_eq!(list(&disk), foreign);
+            assert!(list(&broker.data_dir().join("@offsets")).is_empty());
+            fs::set_permissions(&foreign[0], fs::Permissions::from_mode(0o700)).unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_new_topic_uses_an_empty_directory_that_was_linked_for_it() {
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let disk = broker.dir.path().join("disk");
+        fs::create_dir_all(disk.join("lost+found")).unwrap();
+        symlink(&disk, broker.data_dir().join("t")).unwrap();
+        broker.client_with("t").await;
+        assert_eq!(append(&broker).await, (0, 0));
+        let _dir = broker.stop().await;
+        assert_eq!(segments(&disk.join("0")).len(), 1);
+    });
+}
+
+#[test]
+fn verify_finds_malformed_records_under_a_valid_checksum() {
+    block_on(async {
+        let dir = TempDir::new().unwrap();
+        let config = WalConfig::new(dir.path().join("data"));
+        let mut log = WalWriter::new(
+            Arc::new(OsFileSystem::inline()),
+            config,
+            TopicName::new("t").unwrap(),
+            0,
+        )
+        .await
+        .unwrap();
+        // The attributes claim gzip.
+        let payload = vec![forged(&Batch::of(1).bytes(), 22, &[1])];
+        let batch = sq_storage::Batch {
+            payload,
+            record_count: 1,
+            max_timestamp_ms: 0,
+            leader_epoch: 0,
+        };
+        log.append_batches(&[batch]).await.unwrap();
+        let (is_ok, output) = verify(&dir);
+        assert!(!is_ok && output.contains("malformed"), "{output}");
+    });
+}
