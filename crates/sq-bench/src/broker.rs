@@ -9,11 +9,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kafka_protocol::messages::ApiVersionsRequest;
+use rustix::process::{self, Signal};
 
 use crate::machine::Pid;
 use crate::run::Run;
 use crate::time::now;
 use crate::wire::Connection;
+
+pub(crate) const ANY_PORT: &str = "127.0.0.1:0";
 
 /// Broker binary and scratch directory.
 #[derive(Debug, clap::Args)]
@@ -48,11 +51,22 @@ impl Broker {
     pub(crate) fn start(sq: &Path, data_dir: &Path) -> Result<Self> {
         let mut command = Command::new(sq);
         command.arg("serve").env("SQ_LOG", "warn");
-        Self::start_as(command, data_dir)
+        Self::start_as(command, ANY_PORT, data_dir)
     }
 
-    /// Starts one with settings in a directory of its own, where [`log`] has what it says of its rolls.
+    /// Starts one with settings in a directory of its own, logging its rolls for [`read_log`].
     pub(crate) fn start_with(sq: &Path, dir: &Path, settings: &str) -> Result<Self> {
+        Self::start_on(sq, dir, settings, ANY_PORT, &[])
+    }
+
+    /// Like [`Self::start_with`], with a listen address and extra flags.
+    pub(crate) fn start_on(
+        sq: &Path,
+        dir: &Path,
+        settings: &str,
+        listen: &str,
+        flags: &[&str],
+    ) -> Result<Self> {
         create_dir(dir)?;
         let config = dir.join("sq.toml");
         write(&config, settings)?;
@@ -60,14 +74,15 @@ impl Broker {
         command.env("SQ_LOG", "warn,sq_roll=info");
         command.stderr(create(&log(dir))?);
         command.args(["serve", "--unsafe-test-settings", "--config"]);
-        command.arg(config);
-        Self::start_as(command, &dir.join("data"))
+        command.arg(config).args(flags);
+        Self::start_as(command, listen, &dir.join("data"))
+            .with_context(|| format!("broker log: {}", read_log(dir).unwrap_or_default()))
     }
 
-    fn start_as(mut command: Command, data_dir: &Path) -> Result<Self> {
+    fn start_as(mut command: Command, listen: &str, data_dir: &Path) -> Result<Self> {
         let begun = now();
         let mut process = command
-            .args(["--listen", "127.0.0.1:0", "--data-dir"])
+            .args(["--listen", listen, "--data-dir"])
             .arg(data_dir)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -95,6 +110,14 @@ impl Broker {
         Pid(self.process.id())
     }
 
+    /// Sends SIGTERM and waits for a clean exit.
+    pub(crate) fn stop(mut self) -> Result<()> {
+        process::kill_process(process::Pid::from_child(&self.process), Signal::TERM)?;
+        let status = self.process.wait()?;
+        ensure!(status.success(), "the broker stopped with {status}");
+        Ok(())
+    }
+
     /// Ends it as a crash would: `kill -9`.
     pub(crate) fn kill(mut self) -> Result<()> {
         self.process.kill()?;
@@ -111,8 +134,13 @@ impl Drop for Broker {
     }
 }
 
-/// What a broker logs that was started with settings in this directory.
-pub(crate) fn log(dir: &Path) -> PathBuf {
+/// The log output of the broker that was started with settings in `dir`.
+#[expect(clippy::disallowed_methods, reason = "a scratch file of a benchmark")]
+pub(crate) fn read_log(dir: &Path) -> Result<String> {
+    fs::read_to_string(log(dir)).with_context(|| dir.display().to_string())
+}
+
+fn log(dir: &Path) -> PathBuf {
     dir.join("log")
 }
 

@@ -5,6 +5,7 @@
 
 mod batch;
 mod broker;
+mod cluster;
 mod fetch;
 mod floor;
 mod librdkafka;
@@ -39,6 +40,8 @@ enum Command {
     Fetch(fetch::Args),
     /// Client latency during segment rolls.
     Roll(roll::Args),
+    /// Rolls, failover and load on a local cluster of four brokers.
+    Cluster(cluster::Args),
     /// The storage engine compared with the raw disk and other logs.
     Wal(wal::Args),
     /// Subprocess of `wal`: writes a log until it is killed.
@@ -57,6 +60,7 @@ fn main() -> Result<()> {
         Command::Produce(args) => produce::run(&args),
         Command::Fetch(args) => fetch::run(&args),
         Command::Roll(args) => roll::run(&args),
+        Command::Cluster(args) => cluster::run(&args),
         Command::Wal(args) => wal::run(&args),
         Command::Fill(args) => wal::fill(&args),
         Command::StandIn(args) => stand_in::run(&args),

@@ -23,6 +23,7 @@ pub(crate) enum Unit {
     Milliseconds,
     Microseconds,
     Mebibytes,
+    Percent,
     /// How many.
     Count,
 }
@@ -219,6 +220,7 @@ pub(crate) fn write(value: f64, unit: Unit) -> String {
         Unit::MegabytesPerSecond => format!("{} MB/s", grouped(value)),
         Unit::Milliseconds => format!("{value:.1} ms"),
         Unit::Microseconds => format!("{} us", grouped(value)),
+        Unit::Percent => format!("{value:.1} %"),
         Unit::Mebibytes => format!("{value:.1} MiB"),
         Unit::Count => grouped(value),
     }

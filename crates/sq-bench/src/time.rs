@@ -6,3 +6,8 @@ use sq_sim::{Clock as _, Instant, SystemClock};
 pub(crate) fn now() -> Instant {
     SystemClock.now()
 }
+
+#[expect(clippy::disallowed_methods, reason = "benchmarks run in real time")]
+pub(crate) fn sleep(duration: std::time::Duration) {
+    std::thread::sleep(duration);
+}

@@ -74,6 +74,16 @@ impl Connection {
         partitions: i32,
         settings: &[(&str, String)],
     ) -> Result<()> {
+        self.create_replicated_topic(name, partitions, 1, settings)
+    }
+
+    pub(crate) fn create_replicated_topic(
+        &mut self,
+        name: &str,
+        partitions: i32,
+        replicas: i16,
+        settings: &[(&str, String)],
+    ) -> Result<()> {
         let configs = settings.iter().map(|(key, value)| {
             CreatableTopicConfig::default()
                 .with_name(StrBytes::from_string((*key).to_owned()))
@@ -82,7 +92,7 @@ impl Connection {
         let topic = CreatableTopic::default()
             .with_name(topic_name(name))
             .with_num_partitions(partitions)
-            .with_replication_factor(1)
+            .with_replication_factor(replicas)
             .with_configs(configs.collect());
         let request = CreateTopicsRequest::default()
             .with_topics(vec![topic])

@@ -184,6 +184,8 @@ pub(crate) fn batched(
             now().duration_since(begun) < 10 * PATIENCE,
             "timed out flushing the producer"
         );
+        // A failed record counts as in flight until its report is polled.
+        producer.poll(Duration::ZERO);
         thread::park_timeout(PAUSE);
     }
     let took = now().duration_since(begun);

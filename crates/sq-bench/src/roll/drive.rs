@@ -25,23 +25,23 @@ const IDLE: Duration = Duration::from_micros(5_500);
 
 /// What is sent.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Load {
-    pub(super) records: u64,
+pub(crate) struct Load {
+    pub(crate) records: u64,
     /// Records a second.
-    pub(super) rate: u64,
+    pub(crate) rate: u64,
 }
 
 /// What was seen of it. Latencies and gaps are in microseconds.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Seen {
+pub(crate) struct Seen {
     /// When each record was sent since the first was, and its latency, by offset.
-    pub(super) acknowledged: Vec<(f64, f64)>,
+    pub(crate) acknowledged: Vec<(f64, f64)>,
     /// The time between the arrival of each record at the consumer and that of the one before.
-    pub(super) tail_gaps: Vec<f64>,
+    pub(crate) tail_gaps: Vec<f64>,
     /// The latency of records that nothing was sent before for 5 ms.
-    pub(super) after_idleness: Vec<f64>,
+    pub(crate) after_idleness: Vec<f64>,
     /// Records that were not stored: each would have been sent again.
-    pub(super) errors: u64,
+    pub(crate) errors: u64,
 }
 
 /// When a record was reported, which, and where it is stored.
@@ -73,7 +73,7 @@ impl ProducerContext for Reports {
     }
 }
 
-pub(super) fn run(bootstrap: &str, topic: &str, load: Load) -> Result<Seen> {
+pub(crate) fn run(bootstrap: &str, topic: &str, load: Load) -> Result<Seen> {
     let (reports, reported) = channel();
     let producer: ThreadedProducer<Reports> = config(bootstrap)
         .set("acks", "all")

@@ -3,23 +3,21 @@
 //! A steady load runs against small segments in reactive and anticipatory mode, with metadata commits
 //! delayed by a fixed time. Segment boundaries come from the broker's roll records.
 
-mod drive;
-mod plot;
-mod records;
-mod report;
+pub(crate) mod drive;
+pub(crate) mod plot;
+pub(crate) mod records;
+pub(crate) mod report;
 mod windows;
 
-use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 
 use crate::broker::{self, Broker};
 use crate::run::Run;
 use crate::wire::Connection;
 use drive::Load;
-use report::Series;
+pub(crate) use report::Series;
 
 const TOPIC: &str = "rolls";
 
@@ -51,9 +49,9 @@ pub(crate) struct Args {
     quick: bool,
 }
 
-/// Who asks for the next segment when.
+/// The broker's `roll.mode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mode {
+pub(crate) enum Mode {
     Reactive,
     Anticipatory,
 }
@@ -84,43 +82,52 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     report::print(&all, &load, &args.svg)
 }
 
+/// The settings and load that produce a given number of rolls.
+pub(crate) struct Plan {
+    pub(crate) broker_settings: String,
+    pub(crate) topic_settings: [(&'static str, String); 1],
+    pub(crate) load: Load,
+}
+
+impl Plan {
+    pub(crate) fn new(mode: Mode, delay_ms: u64, rate: u64, rolls: u64) -> Self {
+        // A segment must outlast two commits and a preparation, and hold the compared windows.
+        let fill_ms = (3 * delay_ms).max(250);
+        let records = rate * fill_ms / 1000;
+        let mode = mode.name();
+        Self {
+            broker_settings: format!(
+                "[roll]\nmode = \"{mode}\"\n[meta]\ncommit_delay_ms = {delay_ms}\n"
+            ),
+            topic_settings: [("segment.bytes", (records * FRAME_BYTES).to_string())],
+            load: Load {
+                records: records * (rolls + 1),
+                rate,
+            },
+        }
+    }
+}
+
 fn series(args: &Args, sq: &Path, run: &Run, mode: Mode, delay_ms: u64) -> Result<Series> {
     let dir = run.dir().join(format!("{}-{delay_ms}", mode.name()));
-    let settings = format!(
-        "[roll]\nmode = \"{}\"\n[meta]\ncommit_delay_ms = {delay_ms}\n",
-        mode.name()
-    );
-    let broker = Broker::start_with(sq, &dir, &settings)?;
-    let bootstrap = broker.address().to_string();
-    // Longer than two commits and a preparation, and no less than two windows and what is between.
-    let fill = Duration::from_millis(3 * delay_ms).max(Duration::from_millis(250));
-    let records = args.rate * u64::try_from(fill.as_millis())? / 1000;
-    let bytes = records * FRAME_BYTES;
-    let settings = [("segment.bytes", bytes.to_string())];
-    Connection::open(broker.address())?.create_topic(TOPIC, 1, &settings)?;
     let rolls = if delay_ms >= 500 {
         args.rolls.div_ceil(10)
     } else {
         args.rolls
     };
-    let load = Load {
-        records: records * (rolls + 1),
-        rate: args.rate,
-    };
-    let seen = drive::run(&bootstrap, TOPIC, load)?;
+    let plan = Plan::new(mode, delay_ms, args.rate, rolls);
+    let broker = Broker::start_with(sq, &dir, &plan.broker_settings)?;
+    Connection::open(broker.address())?.create_topic(TOPIC, 1, &plan.topic_settings)?;
+    let seen = drive::run(&broker.address().to_string(), TOPIC, plan.load)?;
     drop(broker);
-    let rolls = records::parse(&read(&broker::log(&dir))?)?;
+    let rolls = records::parse(&broker::read_log(&dir)?)?;
     Ok(Series {
         mode,
         delay_ms,
+        peer_delay_ms: 0,
         seen,
         rolls,
     })
-}
-
-#[expect(clippy::disallowed_methods, reason = "a scratch file of a benchmark")]
-fn read(path: &Path) -> Result<String> {
-    fs::read_to_string(path).with_context(|| path.display().to_string())
 }
 
 #[cfg(test)]

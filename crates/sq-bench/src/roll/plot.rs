@@ -15,7 +15,7 @@ const ROLLS: usize = 12;
 const SHOWN_DELAY_MS: u64 = 50;
 
 /// Draws the reactive broker above the one that anticipates, at one scale.
-pub(super) fn draw(path: &Path, all: &[Series]) -> Result<()> {
+pub(crate) fn draw(path: &Path, all: &[Series]) -> Result<()> {
     let delays: Vec<u64> = all.iter().map(|series| series.delay_ms).collect();
     let shown = delays
         .iter()

@@ -1,24 +1,25 @@
 //! Parses roll records from the broker's log.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
 /// One roll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Roll {
+pub(crate) struct Roll {
     /// The first offset of the new segment.
-    pub(super) end: u64,
+    pub(crate) end: u64,
     /// How far the old segment passed its cap.
-    pub(super) overrun_bytes: u64,
+    pub(crate) overrun_bytes: u64,
     /// How long appends waited for the new one.
-    pub(super) waited_us: u64,
+    pub(crate) waited_us: u64,
     /// From the request to its being ready.
-    pub(super) prepare_us: u64,
+    pub(crate) prepare_us: u64,
 }
 
 /// Takes the records out of what a broker logged.
-pub(super) fn parse(log: &str) -> Result<Vec<Roll>> {
+pub(crate) fn parse(log: &str) -> Result<Vec<Roll>> {
     let lines = log.lines().filter(|line| line.contains(": rolled "));
     let mut rolls = lines.map(roll).collect::<Result<Vec<_>>>()?;
+    ensure!(!rolls.is_empty(), "the broker logged no rolls");
     rolls.sort_by_key(|roll| roll.end);
     Ok(rolls)
 }

@@ -13,19 +13,24 @@ use crate::stats::{Summary, float, median};
 use crate::table::{Row, Table, Target, Unit};
 
 /// One mode with one delay.
-pub(super) struct Series {
-    pub(super) mode: Mode,
-    pub(super) delay_ms: u64,
-    pub(super) seen: Seen,
-    pub(super) rolls: Vec<Roll>,
+pub(crate) struct Series {
+    pub(crate) mode: Mode,
+    pub(crate) delay_ms: u64,
+    pub(crate) peer_delay_ms: u64,
+    pub(crate) seen: Seen,
+    pub(crate) rolls: Vec<Roll>,
 }
 
 impl Series {
-    fn name(&self) -> String {
-        format!("{}, {} ms", self.mode.name(), self.delay_ms)
+    pub(crate) fn name(&self) -> String {
+        let name = format!("{}, {} ms", self.mode.name(), self.delay_ms);
+        match self.peer_delay_ms {
+            0 => name,
+            ms => format!("{name}, peer delay {ms} ms"),
+        }
     }
 
-    pub(super) fn ends(&self) -> Vec<usize> {
+    pub(crate) fn ends(&self) -> Vec<usize> {
         let ends = self
             .rolls
             .iter()
@@ -62,7 +67,7 @@ impl Series {
 }
 
 /// Prints the table and the verdicts.
-pub(super) fn print(all: &[Series], load: &str, svg: &Path) -> Result<()> {
+pub(crate) fn print(all: &[Series], load: &str, svg: &Path) -> Result<()> {
     let mut out = std::io::stdout();
     let head = "| mode, commit delay | records | rolls | ack, us: p50 / p99 / p99.9 / max \
         | ack after a switch | tail gap, us | tail gap after a switch | errors | rolls that made \
@@ -103,7 +108,7 @@ pub(super) fn print(all: &[Series], load: &str, svg: &Path) -> Result<()> {
 }
 
 /// Prints medians and counts only: a short run has too few rolls for tail percentiles.
-pub(super) fn print_summary(all: &[Series], load: &str, svg: &Path) -> Result<()> {
+pub(crate) fn print_summary(all: &[Series], load: &str, svg: &Path) -> Result<()> {
     let mut out = std::io::stdout();
     let mut table = Table::new("roll: ack latency of the crossing record vs all records, p50");
     for series in all {

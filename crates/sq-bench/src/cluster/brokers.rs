@@ -1,0 +1,202 @@
+//! Starts, inspects and stops a local cluster.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tempfile::TempDir;
+
+use super::{Bench, TOPIC};
+use crate::broker::{self, ANY_PORT, Broker};
+use crate::librdkafka::PATIENCE;
+use crate::time::{now, sleep};
+use crate::wire::Connection;
+
+const BROKERS: usize = 4;
+const REPLICAS: i16 = 3;
+const VOTERS: usize = 3;
+
+/// The output of `sq cluster status --json`.
+#[derive(Deserialize)]
+pub(super) struct Status {
+    reported_by: u32,
+    pub(super) controller: Option<u32>,
+    pub(super) term: Option<u64>,
+    brokers: Vec<Member>,
+}
+
+#[derive(Deserialize)]
+struct Member {
+    state: String,
+    alive: Option<bool>,
+    voter: Option<bool>,
+}
+
+/// The output of `sq topic segments --json`.
+#[derive(Deserialize)]
+struct Topic {
+    partitions: Vec<Partition>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Partition {
+    #[serde(rename = "partition")]
+    pub(super) index: i32,
+    pub(super) leader: Option<u32>,
+    pub(super) epoch: u64,
+    pub(super) segments: Vec<Segment>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Segment {
+    pub(super) state: String,
+    pub(super) replicas: std::collections::BTreeSet<u32>,
+}
+
+/// Running brokers; killed and deleted when dropped.
+pub(super) struct Cluster {
+    sq: PathBuf,
+    settings: String,
+    /// Each broker and its directory, by broker id.
+    brokers: BTreeMap<u32, (Broker, PathBuf)>,
+    dir: TempDir,
+}
+
+impl Cluster {
+    pub(super) fn start(bench: &Bench<'_>, settings: &str) -> Result<Self> {
+        let mut cluster = Self {
+            sq: bench.sq.clone(),
+            settings: settings.to_owned(),
+            brokers: BTreeMap::new(),
+            dir: tempfile::tempdir_in(bench.run.dir())?,
+        };
+        for n in 0..BROKERS {
+            let flag = if n == 0 {
+                "--bootstrap-cluster".to_owned()
+            } else {
+                format!("--join={}", cluster.any_address()?)
+            };
+            let dir = cluster.dir.path().join(n.to_string());
+            let broker = Broker::start_on(&bench.sq, &dir, settings, ANY_PORT, &[&flag])?;
+            let status: Status = retry(|| cluster.query(broker.address(), &["cluster", "status"]))?;
+            cluster.brokers.insert(status.reported_by, (broker, dir));
+        }
+        cluster.wait_until_healthy()?;
+        Ok(cluster)
+    }
+
+    pub(super) fn brokers(&self) -> impl Iterator<Item = (u32, &Broker)> {
+        self.brokers.iter().map(|(id, (broker, _))| (*id, broker))
+    }
+
+    pub(super) fn bootstrap(&self) -> String {
+        let addresses = self.brokers().map(|(_, b)| b.address().to_string());
+        addresses.collect::<Vec<_>>().join(",")
+    }
+
+    /// Creates the topic and waits until each partition's leader serves it.
+    pub(super) fn create_topic(&self, partitions: i32, settings: &[(&str, String)]) -> Result<()> {
+        Connection::open(self.any_address()?)?
+            .create_replicated_topic(TOPIC, partitions, REPLICAS, settings)?;
+        retry(|| {
+            for partition in self.partitions()? {
+                self.connect_to_leader(&partition)?
+                    .end_offset(TOPIC, partition.index)?;
+            }
+            Ok(())
+        })
+    }
+
+    pub(super) fn connect_to_leader(&self, partition: &Partition) -> Result<Connection> {
+        let leader = partition.leader.and_then(|id| self.brokers.get(&id));
+        Connection::open(leader.context("the partition has no leader")?.0.address())
+    }
+
+    pub(super) fn status(&self) -> Result<Status> {
+        self.query(self.any_address()?, &["cluster", "status"])
+    }
+
+    pub(super) fn partitions(&self) -> Result<Vec<Partition>> {
+        let topic: Topic = self.query(self.any_address()?, &["topic", "segments", TOPIC])?;
+        Ok(topic.partitions)
+    }
+
+    pub(super) fn partition(&self, index: i32) -> Result<Partition> {
+        let found = self.partitions()?.into_iter().find(|p| p.index == index);
+        found.context("no such partition")
+    }
+
+    pub(super) fn kill(&mut self, id: u32) -> Result<()> {
+        self.brokers.remove(&id).context("no such broker")?.0.kill()
+    }
+
+    /// Stops a broker with SIGTERM, starts it on the same port and waits until it has rejoined.
+    pub(super) fn restart(&mut self, id: u32) -> Result<()> {
+        let (broker, dir) = self.brokers.remove(&id).context("no such broker")?;
+        let listen = broker.address().to_string();
+        broker.stop()?;
+        let broker = Broker::start_on(&self.sq, &dir, &self.settings, &listen, &[])?;
+        self.brokers.insert(id, (broker, dir));
+        self.wait_until_healthy()
+    }
+
+    /// The concatenated logs of the running brokers.
+    pub(super) fn logs(&self) -> Result<String> {
+        self.brokers
+            .values()
+            .map(|(_, dir)| broker::read_log(dir))
+            .collect()
+    }
+
+    fn wait_until_healthy(&self) -> Result<()> {
+        retry(|| {
+            let mut members = self.status()?.brokers;
+            members.retain(|m| m.alive == Some(true) && m.state == "active");
+            let voters = members.iter().filter(|m| m.voter == Some(true)).count();
+            ensure!(
+                members.len() == BROKERS && voters >= VOTERS,
+                "only {} brokers and {voters} voters are active",
+                members.len()
+            );
+            Ok(())
+        })
+    }
+
+    fn any_address(&self) -> Result<SocketAddr> {
+        Ok(self
+            .brokers()
+            .next()
+            .context("no broker is running")?
+            .1
+            .address())
+    }
+
+    fn query<T: DeserializeOwned>(&self, address: SocketAddr, command: &[&str]) -> Result<T> {
+        let output = Command::new(&self.sq)
+            .args(command)
+            .args(["--json", "--bootstrap", &address.to_string()])
+            .output()?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            output.status.success(),
+            "sq {}: {stderr}",
+            command.join(" ")
+        );
+        Ok(serde_json::from_slice(&output.stdout)?)
+    }
+}
+
+fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let deadline = now() + PATIENCE;
+    loop {
+        match attempt() {
+            Err(_) if now() < deadline => sleep(Duration::from_millis(100)),
+            result => return result,
+        }
+    }
+}
