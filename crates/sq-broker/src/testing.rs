@@ -104,7 +104,7 @@ pub(crate) fn failing_metadata() -> Fault {
 /// it says that it was not cut short.
 pub(crate) async fn cut_short_anywhere(mut life: impl AsyncFnMut(Stop, u64) -> bool) {
     for stop in Stop::ALL {
-        for at in sq_sim::test_sample(16, 0..) {
+        for at in sq_sim::test_sample(31, 0..) {
             if !life(stop, at).await {
                 break;
             }

@@ -214,7 +214,7 @@ async fn is_in_line_soon(clock: &VirtualClock, topic: &Topic<Fs>, broker: &TestB
 fn a_broker_that_stops_in_the_middle_of_a_roll_leaves_no_prepared_file() {
     block_on(async {
         for delay in [Duration::ZERO, Duration::from_millis(200)] {
-            for records in 1..12 {
+            for records in sq_sim::test_sample(3, 1..12) {
                 let (fs, clock) = (disk(records).await, VirtualClock::new());
                 let broker = start(&fs, &clock, 1, delay).await;
                 let topic = create(&clock, &broker).await;

@@ -146,9 +146,9 @@ fn a_log_all_of_whose_records_expired_takes_the_next_one_at_once() {
         let topic = topic.unwrap();
         let partition = topic.partition(0).unwrap();
         let reader = in_time(&clock, partition.reader()).await.unwrap();
-        let minute = Duration::from_mins(1);
+        let age = Duration::from_secs(sq_sim::test_scale(8, 60));
         let retention = Retention {
-            max_age: Some(minute),
+            max_age: Some(age),
             ..Retention::default()
         };
         for (n, checks) in (0..).zip([1, 1, 2, 1, 3]) {
@@ -156,13 +156,13 @@ fn a_log_all_of_whose_records_expired_takes_the_next_one_at_once() {
             assert_eq!(append_on(&clock, &topic, RECORD).await, Ok(n));
             assert_eq!(clock.elapsed(), before, "record {n}");
             for _ in 0..checks {
-                pass(&clock, 2 * minute).await;
+                pass(&clock, 2 * age).await;
                 partition.retain(retention, true).await;
                 assert_eq!((reader.start_offset(), reader.end_offset()), (n + 1, n + 1));
             }
         }
         // A log that nobody writes to any more takes no room.
-        pass(&clock, minute).await;
+        pass(&clock, age).await;
         let is_segment = |path: &PathBuf| {
             let kind = path.extension().and_then(|e| e.to_str());
             path.starts_with("/data/t/0") && matches!(kind, Some("wal" | "prepared"))
@@ -192,16 +192,16 @@ fn a_log_that_filled_the_disk_goes_on_once_its_records_have_expired() {
                 end += 1;
                 assert!(end < 1_000);
             }
-            let minute = Duration::from_mins(1);
+            let age = Duration::from_secs(sq_sim::test_scale(8, 60));
             let retention = Retention {
-                max_age: Some(minute),
+                max_age: Some(age),
                 ..Retention::default()
             };
             for _ in 0..checks {
-                pass(&clock, 2 * minute).await;
+                pass(&clock, 2 * age).await;
                 partition.retain(retention, true).await;
             }
-            pass(&clock, minute).await;
+            pass(&clock, age).await;
             if checks == 1 {
                 fs.set_free_space(Some(0));
                 // Refused, but no longer than it takes to free a file.

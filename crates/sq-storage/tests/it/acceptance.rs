@@ -322,7 +322,7 @@ fn reopens_where_it_left_off() {
     // After a crash at every operation, and a second one at every operation of the recovery.
     assert!(operations > 40);
     for stop in Stop::ALL {
-        for at in sq_sim::test_sample(8, 0..operations) {
+        for at in sq_sim::test_sample(24, 0..operations) {
             for again in sq_sim::test_sample(9, 0..) {
                 if !crash_twice(stop, at, again) {
                     break;

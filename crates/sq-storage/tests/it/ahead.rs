@@ -104,14 +104,14 @@ fn a_file_that_is_read_ahead_opens_as_any_other() {
         for (largest, total) in sq_sim::test_sample(
             4,
             [
-                (1_000, 6 << 20),
                 (40_000, 6 << 20),
+                (1_000, 6 << 20),
                 (300_000, 9 << 20),
                 (MAX_FRAME - 64, 20 << 20),
             ],
         ) {
             let bytes = segment_bytes(&mut rng, largest, total).await;
-            for pool in [false, true] {
+            for pool in sq_sim::test_sample(2, [true, false]) {
                 compare(&bytes, pool).await;
                 // With preallocated space behind it, torn, and rotten.
                 compare(&[&bytes[..], &vec![0; 5 << 20]].concat(), pool).await;

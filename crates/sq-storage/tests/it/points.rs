@@ -276,7 +276,7 @@ fn a_point_whose_index_lies_hides_no_record() {
     // Its checksum is right, and so is the frame that it names.
     block_on(async {
         for (n, by) in
-            sq_sim::test_sample(13, (0..8).flat_map(|n| [1_u64, 64, 300].map(|by| (n, by))))
+            sq_sim::test_sample(24, (0..8).flat_map(|n| [1_u64, 64, 300].map(|by| (n, by))))
         {
             let mut machine = machine(8);
             machine.config.recovery_point_bytes = 200_000;

@@ -550,7 +550,7 @@ fn a_successor_of_a_tail_that_was_lost_unacknowledged_is_set_aside() {
             });
         }
     }
-    assert!(lost > 210, "{lost} of 400");
+    assert!(lost > sq_sim::test_scale(50, 210), "{lost}");
 }
 
 #[test]

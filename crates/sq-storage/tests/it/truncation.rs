@@ -161,8 +161,8 @@ async fn reopen(machine: &Machine, oracle: &mut Oracle, stop: Stop, again: Optio
 #[test]
 fn a_crash_after_any_operation_leaves_the_old_log_or_the_new_one() {
     for (n, course) in COURSES.iter().enumerate() {
-        for (m, stop) in Stop::ALL.into_iter().enumerate() {
-            for operations in sq_sim::test_sample(32, 0..) {
+        for (m, stop) in sq_sim::test_sample(4, Stop::ALL.into_iter().enumerate()) {
+            for operations in sq_sim::test_sample(29, 0..) {
                 let crashed = block_on(async {
                     let machine = machine((n * 8 + m) as u64);
                     let mut oracle = Oracle::default();
@@ -191,7 +191,7 @@ fn a_crash_after_any_operation_leaves_the_old_log_or_the_new_one() {
 #[test]
 fn a_crash_within_the_opening_that_follows_changes_nothing() {
     for (n, course) in COURSES.iter().enumerate() {
-        for operations in sq_sim::test_sample(5, (0..).step_by(3)) {
+        for operations in sq_sim::test_sample(13, (0..).step_by(3)) {
             let stop = Stop::ALL[(n + operations as usize) % Stop::ALL.len()];
             let mut crashed = true;
             for again in sq_sim::test_sample(13, 0..) {
@@ -237,8 +237,8 @@ fn a_fault_in_any_operation_is_survived() {
         Effect::FailSync(SyncFailure::Reverted),
     ];
     for (n, course) in COURSES.iter().enumerate() {
-        for (m, effect) in effects.iter().enumerate() {
-            for skip in sq_sim::test_sample(32, 0..) {
+        for (m, effect) in sq_sim::test_sample(4, effects.iter().enumerate()) {
+            for skip in sq_sim::test_sample(29, 0..) {
                 let hit = block_on(async {
                     let machine = machine((200 + n * 8 + m) as u64);
                     let mut oracle = Oracle::default();

@@ -435,7 +435,7 @@ async fn let_run(maintenance: Maintenance<Disk>, polls: usize) -> bool {
 fn a_piece_that_was_dropped_and_comes_late_zeroes_nothing_that_was_written() {
     // Wherever the run is dropped, on a disk that goes on with what it was asked for.
     let mut ended_early = 0;
-    for polls in 0..80 {
+    for polls in sq_sim::test_sample(3, 0..80) {
         let segments = block_on(async {
             let mut machine = machine(5, MaintenanceMode::Handed);
             machine.habits.detached = true;

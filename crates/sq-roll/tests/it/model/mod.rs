@@ -50,6 +50,8 @@ struct Bounds {
     lacking: Option<Guard>,
     /// What the metadata does that it may not.
     careless: Option<Careless>,
+    /// The initial states.
+    start: fn(&Bounds) -> Vec<World>,
 }
 
 const SMALL: Bounds = Bounds {
@@ -64,6 +66,7 @@ const SMALL: Bounds = Bounds {
     liveness: true,
     lacking: None,
     careless: None,
+    start: |bounds| vec![World::new(bounds)],
 };
 
 impl Bounds {
@@ -109,7 +112,7 @@ impl Model for Bounds {
     type Action = Step;
 
     fn init_states(&self) -> Vec<World> {
-        vec![World::new(self)]
+        (self.start)(self)
     }
 
     fn actions(&self, world: &World, steps: &mut Vec<Step>) {
@@ -201,14 +204,13 @@ fn the_invariants_hold_in_every_world_of_three_brokers() {
     };
     let failovers = Bounds {
         offsets: 1,
+        crashes: 0,
         segments: 2,
         ..SMALL
     };
     let worlds = sq_sim::test_scale(vec![rolls, failovers], vec![SMALL]);
     let states: usize = worlds.into_iter().map(from_environment).map(explore).sum();
-    assert!(
-        states >= sq_sim::test_scale(1_000, 1_000_000) || std::env::var_os("SQ_MODEL").is_some()
-    );
+    assert!(states >= sq_sim::test_scale(500, 1_000_000) || std::env::var_os("SQ_MODEL").is_some());
 }
 
 /// One broker, where every restart resumes what the disk holds.

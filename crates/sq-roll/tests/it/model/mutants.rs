@@ -24,9 +24,26 @@ fn without(guard: Guard) -> Bounds {
     }
 }
 
+/// The states right after the first switch is undone. Starting there shortens a search.
+fn after_undone_switch(bounds: &Bounds) -> Vec<World> {
+    let world = |replicas| {
+        let mut world = World::new(bounds);
+        for step in [
+            Step::Append(1),
+            Step::ApplyPrepare { slot: 1, replicas },
+            Step::Ready { epoch: 1, slot: 1 },
+            Step::Append(1),
+            Step::ReplicaFailed { epoch: 1, slot: 0 },
+        ] {
+            assert!(world.take(bounds, step), "{step:?}");
+        }
+        world
+    };
+    bounds.placements(0, 1).map(world).collect()
+}
+
 /// The search comes upon a world in which `property` does not hold.
 fn is_caught(bounds: Bounds, property: &'static str) {
-    let bounds = super::from_environment(bounds);
     let wanted = HasDiscoveries::AnyOf([property].into());
     let checker = bounds
         .checker()
@@ -71,6 +88,7 @@ fn a_second_request_under_another_id_is_noticed() {
 fn an_append_accepted_after_a_fence_is_noticed() {
     let bounds = Bounds {
         offsets: sq_sim::test_scale(1, 3),
+        segments: sq_sim::test_scale(2, 3),
         ..without(Guard::Fence)
     };
     is_caught(bounds, ONCE);
@@ -131,7 +149,13 @@ fn a_seal_of_a_segment_that_is_not_whole_is_noticed() {
 
 #[test]
 fn an_abandonment_after_the_seal_is_noticed() {
-    is_caught(without(Guard::SealIsFinal), KEPT);
+    is_caught(
+        Bounds {
+            segments: sq_sim::test_scale(2, 3),
+            ..without(Guard::SealIsFinal)
+        },
+        KEPT,
+    );
 }
 
 #[test]
@@ -139,6 +163,10 @@ fn an_acknowledgement_before_the_switch_is_taken_back_is_noticed() {
     is_caught(
         Bounds {
             offsets: 2,
+            start: sq_sim::test_scale::<fn(&Bounds) -> Vec<World>>(
+                after_undone_switch,
+                QUIET.start,
+            ),
             ..without(Guard::Hold)
         },
         KEPT,

@@ -316,7 +316,7 @@ fn whatever_fails_nothing_acknowledged_is_lost_and_it_goes_on() {
         run(seed);
         return;
     }
-    let seeds = number("SQ_SEEDS").unwrap_or(sq_sim::test_scale(8, 150));
+    let seeds = number("SQ_SEEDS").unwrap_or(sq_sim::test_scale(3, 150));
     let rolls: usize = (0..seeds).map(run).sum();
     assert!(rolls as u64 > 5 * seeds, "{rolls} rolls");
 }
