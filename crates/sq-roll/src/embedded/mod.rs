@@ -83,12 +83,13 @@ impl RollingLog {
             ..LogConfig::default()
         };
         let topic = TopicName::new("log").map_err(|error| failed(std::io::Error::other(error)))?;
-        let writer = WalWriter::new(fs, options.wal_config(dir), topic, 0).await?;
+        let mut writer = WalWriter::new(fs, options.wal_config(dir), topic, 0).await?;
 
         let pool = Arc::new(OsFileSystem::blocking_pool());
-        let reader = writer.reader_through(Arc::clone(&pool));
-        let maintenance = writer.maintenance_through(Arc::clone(&pool));
-        let removal = writer.removal_through(Arc::clone(&pool));
+        writer.set_background_fs(Arc::clone(&pool));
+        let reader = writer.reader();
+        let maintenance = writer.maintenance();
+        let removal = writer.removal();
         let start = Start::resume(&writer, Epoch(1));
         let node = Node::new(Arc::new(SystemClock), 1);
         let (source, settings) = (Arc::new(LocalSource), options.roll_settings());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sq_sim::FileSystem;
-use sq_storage::log::{Append, Head};
+use sq_storage::log::{Append, LogWriter};
 use sq_storage::{Error, Expiry, Reserve, Result, Retention, WalWriter};
 
 use super::driver::Driver;
@@ -30,7 +30,7 @@ use crate::{
 /// successor arrives in time or several files fail in a row. On a full disk the write moves to the
 /// successor only if that is already allocated; otherwise it fails at once and the segment stays active.
 ///
-/// Do not move the log end through [`writer_mut`](Head::writer_mut). After [`WalWriter::truncate_from`],
+/// Do not move the log end through [`writer_mut`](LogWriter::writer_mut). After [`WalWriter::truncate_from`],
 /// appends fail with [`Error::Stopped`] until the log is reopened.
 pub struct RollingWriter<F: FileSystem> {
     pub(super) writer: WalWriter<F>,
@@ -87,7 +87,7 @@ impl<F: FileSystem> RollingWriter<F> {
         settings: RollSettings,
         fs: Arc<F>,
     ) -> (Self, Driver<F, S>) {
-        writer.take_no_step_alone();
+        writer.disable_auto_roll();
         let now = node.now();
         let slack = Slack::new(settings.slack, settings.limits, settings.seed, start.active);
         let roll = Roll::new(start, settings.limits, settings.patience, now);
@@ -275,7 +275,7 @@ impl<F: FileSystem> RollingWriter<F> {
 
     /// Writes frames that have a place, and says how many went into one write.
     async fn write(&mut self, frames: &[Append]) -> Result<usize> {
-        let count = Head::append(&mut self.writer, frames).await?;
+        let count = LogWriter::append(&mut self.writer, frames).await?;
         let (bytes, records) = size(frames.get(count..).unwrap_or_default());
         let end = self.writer.durable_offset();
         let mut core = self.shared.core.lock();
@@ -399,7 +399,7 @@ fn size(frames: &[Append]) -> (u64, u64) {
     })
 }
 
-impl<F: FileSystem> Head<F> for RollingWriter<F> {
+impl<F: FileSystem> LogWriter<F> for RollingWriter<F> {
     fn writer(&self) -> &WalWriter<F> {
         &self.writer
     }
