@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kafka_protocol::messages::fetch_request::FetchTopic;
 use kafka_protocol::messages::{DeleteTopicsRequest, FetchRequest, ProduceRequest};
-use kafka_protocol::records::Compression;
+use sq_broker::batch::{Compression, recompress};
 use sq_broker::protocol::{Api, ResponseError};
 use sq_sim::VirtualClock;
 
@@ -470,17 +470,7 @@ fn batches_are_sent_as_they_came_whatever_a_version_knows() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
-        // The broker looks at the codec's number, not at what it stands for.
-        let mut batch = Batch {
-            compression: Compression::None,
-            ..Batch::of(1)
-        }
-        .bytes()
-        .to_vec();
-        batch[22] = 4;
-        let crc = crc32c::crc32c(&batch[21..]);
-        batch[17..21].copy_from_slice(&crc.to_be_bytes());
-        let batch = Bytes::from(batch);
+        let batch = recompress(&Batch::of(1).bytes(), Compression::Zstd, 0).unwrap();
         client.append("t", batch.clone()).await;
         for version in 4..=12 {
             let response = client.call(version, &fetch("t", 0, 0)).await;
