@@ -43,7 +43,7 @@ pub struct Appended {
 pub(crate) struct Committed {
     pub(crate) base_offset: u64,
     pub(crate) log_start_offset: u64,
-    /// The time passed to [`NewBatch::at`]; `None` for a duplicate.
+    /// The log append time; `None` if the batch may be a duplicate.
     pub(crate) append_time_ms: Option<u64>,
 }
 
@@ -97,29 +97,18 @@ impl NewBatch {
         }
     }
 
-    /// Deduplicates the batch against committed and in-flight batches. Does no I/O.
-    pub(super) fn deduplicate(
-        &self,
-        committed: &ProducerTable,
-        in_flight: &mut Admission,
-        next_offset: u64,
-    ) -> Result<Placement, AppendError> {
-        let Some(stamp) = &self.producer else {
-            return Ok(Placement::Append);
-        };
-        match in_flight.admit(committed, stamp, next_offset) {
-            Verdict::Append => Ok(Placement::Append),
-            Verdict::Duplicate { base_offset } => Ok(Placement::Committed(base_offset)),
-            Verdict::DuplicateInGroup { base_offset } => Ok(Placement::InFlight(base_offset)),
-            Verdict::OutOfOrder { expected } => Err(AppendError::OutOfOrder {
-                found: stamp.first_sequence,
-                expected,
-            }),
-            Verdict::StaleEpoch { current } => Err(AppendError::StaleEpoch {
-                found: stamp.epoch,
-                current,
-            }),
+    /// The batch without offsets and its max timestamp, when appended at `now_ms`.
+    pub(super) fn stamped(&self, now_ms: u64) -> (Bytes, i64) {
+        let now_ms = i64::try_from(now_ms).unwrap_or(i64::MAX);
+        if self.log_append_time
+            && let Some(header) = stamp_append_time(&self.bytes, now_ms)
+        {
+            return (
+                [header, self.bytes.slice(HEADER_LEN..)].concat().into(),
+                now_ms,
+            );
         }
+        (self.bytes.clone(), self.max_timestamp_ms)
     }
 
     /// The log entry for this batch when appended at `base_offset` at the time `now_ms`.
@@ -141,5 +130,30 @@ impl NewBatch {
             leader_epoch: leader_epoch.cast_unsigned(),
         };
         Append::batch_with(batch, self.rest.clone())
+    }
+}
+
+/// Deduplicates a batch against committed and in-flight batches. Does no I/O.
+pub(super) fn deduplicate(
+    producer: Option<&ProducerStamp>,
+    committed: &ProducerTable,
+    in_flight: &mut Admission,
+    next_offset: u64,
+) -> Result<Placement, AppendError> {
+    let Some(stamp) = producer else {
+        return Ok(Placement::Append);
+    };
+    match in_flight.admit(committed, stamp, next_offset) {
+        Verdict::Append => Ok(Placement::Append),
+        Verdict::Duplicate { base_offset } => Ok(Placement::Committed(base_offset)),
+        Verdict::DuplicateInGroup { base_offset } => Ok(Placement::InFlight(base_offset)),
+        Verdict::OutOfOrder { expected } => Err(AppendError::OutOfOrder {
+            found: stamp.first_sequence,
+            expected,
+        }),
+        Verdict::StaleEpoch { current } => Err(AppendError::StaleEpoch {
+            found: stamp.epoch,
+            current,
+        }),
     }
 }

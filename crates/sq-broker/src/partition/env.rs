@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_roll::Node;
+use sq_roll::{Limits, Node, RollSettings, SlackSettings};
 use sq_sim::{Clock, FileSystem};
 use sq_storage::WalConfig;
 use sq_storage::log::Executor;
@@ -78,5 +78,22 @@ impl Default for PartitionLimits {
             mark_after: Duration::from_millis(100),
             producers: ProducerLimits::default(),
         }
+    }
+}
+
+pub(super) fn roll_limits(wal: &WalConfig) -> Limits {
+    Limits::bytes(wal.max_segment_bytes).with_age(wal.max_segment_age)
+}
+
+pub(super) fn roll_settings(config: &RollConfig, wal: &WalConfig) -> RollSettings {
+    RollSettings {
+        mode: config.mode,
+        slack: SlackSettings {
+            soft_mark: config.soft_mark,
+            ..SlackSettings::default()
+        },
+        longest_wait: config.longest_wait,
+        kept_records: config.kept_records,
+        ..RollSettings::new(roll_limits(wal))
     }
 }

@@ -7,13 +7,13 @@ use kafka_protocol::ResponseError;
 /// Why a partition cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailable {
-    /// Log recovery has not finished.
+    /// Log recovery or a leader election has not finished.
     #[error("the log is still being opened")]
     Opening,
     /// Opening failed and will be retried.
     #[error("the log could not be opened: {0}")]
     Failed(Arc<str>),
-    /// The topic was deleted or the broker is shutting down.
+    /// The topic was deleted, the broker is shutting down, or another broker leads.
     #[error("the partition is closed")]
     Closed,
 }
@@ -43,7 +43,7 @@ pub enum AppendError {
     /// No successor segment was ready in time. Nothing was written; the batch can be retried.
     #[error("{0}")]
     NoSegment(Arc<str>),
-    /// Log recovery has not finished.
+    /// Log recovery or a leader election has not finished.
     #[error("the log is still being opened")]
     Opening,
     /// The log could not be opened.
@@ -73,6 +73,10 @@ pub(crate) enum WriteError {
     InvalidBatch,
     #[error("the batch was not committed within the request timeout; it may still be stored")]
     TimedOut,
+    #[error("this broker does not lead the partition")]
+    NotLeader,
+    #[error("min.insync.replicas is {required}, but only {available} replicas are available")]
+    NotEnoughReplicas { required: usize, available: usize },
 }
 
 impl WriteError {
@@ -85,9 +89,13 @@ impl WriteError {
             Self::Append(E::OutOfOrder { .. }) => ResponseError::OutOfOrderSequenceNumber,
             Self::Append(E::StaleEpoch { .. }) => ResponseError::InvalidProducerEpoch,
             // Clients retry this code without refreshing metadata, which may be what is slow.
-            Self::Append(E::NoSegment(_)) => ResponseError::NotEnoughReplicas,
+            Self::Append(E::NoSegment(_)) | Self::NotEnoughReplicas { .. } => {
+                ResponseError::NotEnoughReplicas
+            }
             Self::Append(E::Storage(_) | E::Unavailable(_)) => ResponseError::KafkaStorageError,
-            Self::Append(E::Closed | E::Opening) => ResponseError::NotLeaderOrFollower,
+            Self::Append(E::Closed | E::Opening) | Self::NotLeader => {
+                ResponseError::NotLeaderOrFollower
+            }
         }
     }
 
@@ -95,6 +103,7 @@ impl WriteError {
     pub(super) fn into_public(self) -> AppendError {
         match self {
             Self::Append(error) => error,
+            Self::NotLeader => AppendError::Closed,
             other => AppendError::Storage(other.to_string().into()),
         }
     }
@@ -107,6 +116,9 @@ pub enum ReadError {
     /// The offset is below the log start offset or above the high watermark.
     #[error("offset {0} is out of range")]
     OutOfRange(u64),
+    /// This broker no longer leads the partition.
+    #[error("this broker does not lead the partition")]
+    NotLeader,
     /// Stored records are corrupt or missing.
     #[error("{0}")]
     Damaged(Arc<str>),

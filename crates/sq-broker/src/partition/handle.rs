@@ -3,12 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sq_meta::placement::ReplicaCount;
+use sq_replication::Replicator;
 use sq_roll::RollRecord;
 use sq_sim::FileSystem;
 use sq_storage::{LogReader, Retention, WalConfig};
 use tokio::sync::{Notify, watch};
 
 use super::local::{LifecycleState, LocalAppend, LocalPartition};
+use super::replicated::{ReplicatedAppend, ReplicatedPartition};
 use super::state::leader_epochs::EpochEnd;
 use super::state::producers::{ProducerStamp, ProducerTable};
 use super::state::snapshot::lock;
@@ -23,15 +26,17 @@ use crate::batch::BatchHeader;
 /// Use [`begin_close`](Self::begin_close) for a clean shutdown. Dropping the last handle still
 /// writes queued batches, but leaves the log as a crash would, without a final sync.
 #[derive(Debug)]
-pub struct Partition<F: FileSystem> {
-    pub(super) local: Arc<LocalPartition<F>>,
+pub struct Partition<F: FileSystem>(Backend<Arc<LocalPartition<F>>, Arc<ReplicatedPartition>>);
+
+#[derive(Clone, Debug)]
+enum Backend<L, R> {
+    Local(L),
+    Replicated(R),
 }
 
 impl<F: FileSystem> Clone for Partition<F> {
     fn clone(&self) -> Self {
-        Self {
-            local: Arc::clone(&self.local),
-        }
+        Self(self.0.clone())
     }
 }
 
@@ -46,63 +51,119 @@ impl<F: FileSystem> Partition<F> {
         leader_epoch: i32,
     ) -> Self {
         let local = LocalPartition::start(env, id, config, leader_epoch);
-        Self { local }
+        Self(Backend::Local(local))
+    }
+
+    /// Starts this broker's side of a replicated partition. Call it once per partition and replicator.
+    pub fn replicated(
+        env: impl AsRef<PartitionEnv<F>>,
+        replicator: &Replicator<F>,
+        id: PartitionId,
+        meta_id: sq_meta::PartitionId,
+        config: &WalConfig,
+        replicas: ReplicaCount,
+    ) -> Self {
+        let partition =
+            ReplicatedPartition::start(env.as_ref(), replicator, id, meta_id, config, replicas);
+        Self(Backend::Replicated(Arc::new(partition)))
+    }
+
+    /// Whether the partition belongs to a cluster.
+    pub fn is_replicated(&self) -> bool {
+        matches!(self.0, Backend::Replicated(_))
+    }
+
+    /// Changes the replication factor and `min.insync.replicas` of a replicated partition.
+    pub fn set_replicas(&self, replicas: ReplicaCount) {
+        if let Backend::Replicated(p) = &self.0 {
+            p.set_replicas(replicas);
+        }
     }
 
     /// Applies the segment size, segment age and maximum frame size of `config`, starting with the
     /// next append.
     pub fn reconfigure(&self, config: &WalConfig) {
-        self.local.config.send_modify(|current| {
-            current.max_segment_bytes = config.max_segment_bytes;
-            current.max_segment_age = config.max_segment_age;
-            // Queued batches were accepted under the old limit.
-            current.max_frame_bytes = current.max_frame_bytes.max(config.max_frame_bytes);
-        });
+        match &self.0 {
+            Backend::Local(p) => {
+                p.config.send_modify(|current| {
+                    current.max_segment_bytes = config.max_segment_bytes;
+                    current.max_segment_age = config.max_segment_age;
+                    // Queued batches were accepted under the old limit.
+                    current.max_frame_bytes = current.max_frame_bytes.max(config.max_frame_bytes);
+                });
+            }
+            Backend::Replicated(p) => p.reconfigure(config),
+        }
     }
 
     /// The topic name and partition index.
     pub fn id(&self) -> &PartitionId {
-        &self.local.id
+        match &self.0 {
+            Backend::Local(p) => &p.id,
+            Backend::Replicated(p) => &p.id,
+        }
     }
 
     /// Whether the log is still being opened.
     pub fn is_opening(&self) -> bool {
-        matches!(self.local.log_now(), Err(Unavailable::Opening))
+        matches!(self.try_readable(), Err(Unavailable::Opening))
     }
 
-    /// Whether the log failed to open or is closed.
+    /// Whether the log failed to open, is closed, or is led by another broker.
     pub fn is_unavailable(&self) -> bool {
         matches!(
-            self.local.log_now(),
+            self.try_readable(),
             Err(Unavailable::Failed(_) | Unavailable::Closed)
         )
     }
 
     /// Whether the partition is closing or closed.
     pub fn is_closed(&self) -> bool {
-        matches!(self.local.log_now(), Err(Unavailable::Closed))
+        match &self.0 {
+            Backend::Local(p) => {
+                matches!(p.log_now(), Err(Unavailable::Closed))
+            }
+            Backend::Replicated(p) => p.state.is_closed(),
+        }
     }
 
     /// Rejects new appends and closes the log after the queued ones. `discard` skips the final
     /// sync, for a log that will be deleted.
     pub fn begin_close(&self, discard: bool) -> Closing<F> {
-        Closing(self.local.begin_close(discard))
+        match &self.0 {
+            Backend::Local(p) => Closing(Some(p.begin_close(discard))),
+            Backend::Replicated(p) => {
+                p.state.close();
+                Closing(None)
+            }
+        }
     }
 
     /// The current leader epoch.
     pub fn leader_epoch(&self) -> i32 {
-        self.local.leadership().epoch
+        self.leadership().0
     }
 
     /// The current leader epoch, and whether it has a leader.
     pub fn leadership(&self) -> (i32, bool) {
-        let leadership = self.local.leadership();
-        (leadership.epoch, leadership.leader.is_some())
+        match &self.0 {
+            Backend::Local(p) => {
+                let leadership = p.leadership();
+                (leadership.epoch, leadership.leader.is_some())
+            }
+            Backend::Replicated(p) => {
+                let status = p.log.status();
+                (status.epoch.cast_signed(), status.leader.is_some())
+            }
+        }
     }
 
     /// Subscribes to leadership changes.
     pub fn watch_leadership(&self) -> watch::Receiver<Leadership> {
-        self.local.leadership_watch.subscribe()
+        match &self.0 {
+            Backend::Local(p) => p.leadership_watch.subscribe(),
+            Backend::Replicated(p) => p.state.leadership.subscribe(),
+        }
     }
 }
 
@@ -128,14 +189,20 @@ impl<F: FileSystem> Partition<F> {
     }
 
     pub(crate) async fn submit(&self, batch: NewBatch) -> Result<PendingAppend<F>, WriteError> {
-        Ok(PendingAppend(self.local.submit(batch, false).await?))
+        Ok(PendingAppend(match &self.0 {
+            Backend::Local(p) => Backend::Local(p.submit(batch, false).await?),
+            Backend::Replicated(p) => Backend::Replicated(p.submit(batch).await?),
+        }))
     }
 
     pub(crate) async fn submit_inline(
         &self,
         batch: NewBatch,
     ) -> Result<PendingAppend<F>, WriteError> {
-        Ok(PendingAppend(self.local.submit(batch, true).await?))
+        match &self.0 {
+            Backend::Local(p) => Ok(PendingAppend(Backend::Local(p.submit(batch, true).await?))),
+            Backend::Replicated(_) => self.submit(batch).await,
+        }
     }
 
     /// Appends a batch that the broker built, and waits until it is committed.
@@ -150,14 +217,22 @@ impl<F: FileSystem> Partition<F> {
         &self,
         action: impl FnOnce(&mut ProducerTable) -> T,
     ) -> Option<T> {
-        let open = self.local.log_now().ok()?;
-        Some(action(&mut lock(&open.producers).table))
+        match &self.0 {
+            Backend::Local(p) => {
+                let open = p.log_now().ok()?;
+                Some(action(&mut lock(&open.producers).table))
+            }
+            Backend::Replicated(p) => Some(action(&mut p.state.lock().table)),
+        }
     }
 
     /// Records a rejected batch that will be retried, so that a new producer's later batches
     /// cannot overtake it.
     pub async fn refuse(&self, producer: ProducerStamp) {
-        self.local.refuse(producer).await;
+        match &self.0 {
+            Backend::Local(p) => p.refuse(producer).await,
+            Backend::Replicated(p) => p.state.record_failure(&producer),
+        }
     }
 }
 
@@ -168,15 +243,24 @@ impl<F: FileSystem> Partition<F> {
     /// # Errors
     /// The log is not open.
     pub async fn wait_readable(&self) -> Result<PartitionReader<F>, Unavailable> {
-        self.reader().await.map(PartitionReader::local)
+        match &self.0 {
+            Backend::Local(_) => self.reader().await.map(PartitionReader::local),
+            Backend::Replicated(_) => self.readable().await,
+        }
     }
 
-    /// Returns a reader, waiting at most until two seconds after the partition was started.
+    /// Returns a reader, waiting at most two seconds for recovery or an election.
     ///
     /// # Errors
     /// The log is not open.
     pub async fn readable(&self) -> Result<PartitionReader<F>, Unavailable> {
-        self.reader_soon().await.map(PartitionReader::local)
+        match &self.0 {
+            Backend::Local(_) => self.reader_soon().await.map(PartitionReader::local),
+            Backend::Replicated(p) => {
+                p.log.settled().await;
+                self.try_readable()
+            }
+        }
     }
 
     /// Returns a reader without waiting.
@@ -184,12 +268,20 @@ impl<F: FileSystem> Partition<F> {
     /// # Errors
     /// The log is not open.
     pub fn try_readable(&self) -> Result<PartitionReader<F>, Unavailable> {
-        self.reader_now().map(PartitionReader::local)
+        match &self.0 {
+            Backend::Local(_) => self.reader_now().map(PartitionReader::local),
+            Backend::Replicated(p) => p
+                .leading()
+                .map(|_| PartitionReader::replicated(p.log.clone())),
+        }
     }
 
     /// The leader epoch in which `offset` was written, if known.
     pub fn epoch_at(&self, offset: u64) -> Option<i32> {
-        self.local.log_now().ok()?.epoch_at(offset)
+        match &self.0 {
+            Backend::Local(p) => p.log_now().ok()?.epoch_at(offset),
+            Backend::Replicated(p) => p.state.lock().epochs.at(offset),
+        }
     }
 
     /// The end offset of a leader epoch (KIP-320). Waits like [`readable`](Self::readable).
@@ -197,7 +289,8 @@ impl<F: FileSystem> Partition<F> {
     /// # Errors
     /// The log is not open.
     pub async fn end_of_epoch(&self, epoch: i32) -> Result<Option<EpochEnd>, Unavailable> {
-        Ok(self.local.log_soon().await?.end_of_epoch(epoch))
+        self.readable().await?;
+        self.end_of_epoch_now(epoch)
     }
 
     /// [`end_of_epoch`](Self::end_of_epoch) without waiting.
@@ -205,24 +298,34 @@ impl<F: FileSystem> Partition<F> {
     /// # Errors
     /// The log is not open.
     pub fn end_of_epoch_now(&self, epoch: i32) -> Result<Option<EpochEnd>, Unavailable> {
-        Ok(self.local.log_now()?.end_of_epoch(epoch))
+        match &self.0 {
+            Backend::Local(p) => Ok(p.log_now()?.end_of_epoch(epoch)),
+            Backend::Replicated(p) => p.end_of_epoch(epoch),
+        }
     }
 
     /// Notifies `waiter` of every commit and lifecycle change until the guard is dropped.
     pub fn wake_on_append(&self, waiter: &Arc<Notify>) -> WaitGuard<'_> {
-        self.local.waiters.register(waiter)
+        match &self.0 {
+            Backend::Local(p) => p.waiters.register(waiter),
+            Backend::Replicated(p) => p.state.waiters.register(waiter),
+        }
     }
 
     /// Bytes committed since the partition was started.
     pub fn appended_bytes(&self) -> u64 {
-        self.local.appended_bytes()
+        match &self.0 {
+            Backend::Local(p) => p.appended_bytes(),
+            Backend::Replicated(p) => p.state.appended_bytes(),
+        }
     }
 
     /// Records a read error. Returns the suppressed count if it should be logged.
     pub fn should_log_read_error(&self) -> Option<u64> {
-        self.local
-            .read_errors
-            .should_log(self.local.env.clock.now())
+        match &self.0 {
+            Backend::Local(p) => p.read_errors.should_log(p.env.clock.now()),
+            Backend::Replicated(p) => p.read_errors.should_log(p.state.clock.now()),
+        }
     }
 }
 
@@ -233,36 +336,53 @@ impl<F: FileSystem> Partition<F> {
     /// # Errors
     /// The target is beyond the end, the log is not open, or storage failed.
     pub async fn delete_records(&self, to: DeleteTo) -> Result<u64, DeleteError> {
-        self.local.delete_records(to).await
+        match &self.0 {
+            Backend::Local(p) => p.delete_records(to).await,
+            Backend::Replicated(p) => Box::pin(p.delete_records(to)).await,
+        }
     }
 
     /// Applies retention if the log is open. An expired active segment is emptied and, if
     /// `may_roll`, a roll is requested.
     pub async fn retain(&self, retention: Retention, may_roll: bool) {
-        self.local.retain(retention, may_roll).await;
+        match &self.0 {
+            Backend::Local(p) => p.retain(retention, may_roll).await,
+            Backend::Replicated(p) => Box::pin(p.retain(retention)).await,
+        }
     }
 
     /// Whether the active segment was emptied and no roll has been requested.
     pub fn is_emptied(&self) -> bool {
-        self.local.is_emptied()
+        matches!(&self.0, Backend::Local(p) if p.is_emptied())
     }
 
     /// Waits for the roll that [`retain`](Self::retain) requested, if any.
     pub async fn wait_for_roll(&self) {
-        if let Ok(open) = self.local.log_now() {
+        if let Backend::Local(p) = &self.0
+            && let Ok(open) = p.log_now()
+        {
             open.rolls.left().await;
         }
     }
 }
 
-/// Direct access to the local log.
+/// Storage details. A replicated partition has no storage reader.
 impl<F: FileSystem> Partition<F> {
+    pub(super) fn local(&self) -> Result<&LocalPartition<F>, Unavailable> {
+        match &self.0 {
+            Backend::Local(p) => Ok(p),
+            Backend::Replicated(_) => {
+                Err(Unavailable::Failed("the partition is replicated".into()))
+            }
+        }
+    }
+
     /// The storage reader. Waits like [`wait_readable`](Self::wait_readable).
     ///
     /// # Errors
     /// The log is not open.
     pub async fn reader(&self) -> Result<LogReader<F>, Unavailable> {
-        Ok(self.local.log().await?.reader.clone())
+        Ok(self.local()?.log().await?.reader.clone())
     }
 
     /// The storage reader. Waits like [`readable`](Self::readable).
@@ -270,7 +390,7 @@ impl<F: FileSystem> Partition<F> {
     /// # Errors
     /// The log is not open.
     pub async fn reader_soon(&self) -> Result<LogReader<F>, Unavailable> {
-        Ok(self.local.log_soon().await?.reader.clone())
+        Ok(self.local()?.log_soon().await?.reader.clone())
     }
 
     /// The storage reader, without waiting.
@@ -278,7 +398,7 @@ impl<F: FileSystem> Partition<F> {
     /// # Errors
     /// The log is not open.
     pub fn reader_now(&self) -> Result<LogReader<F>, Unavailable> {
-        Ok(self.local.log_now()?.reader.clone())
+        Ok(self.local()?.log_now()?.reader.clone())
     }
 
     /// The most recent rolls since the log was opened, oldest first.
@@ -286,13 +406,16 @@ impl<F: FileSystem> Partition<F> {
     /// # Errors
     /// The log is not open.
     pub async fn rolls(&self) -> Result<Vec<Arc<RollRecord>>, Unavailable> {
-        Ok(self.local.log().await?.rolls.records())
+        match &self.0 {
+            Backend::Local(p) => Ok(p.log().await?.rolls.records()),
+            Backend::Replicated(p) => Ok(p.log.rolls()),
+        }
     }
 }
 
 /// A queued append. Dropping it does not cancel the append.
 #[derive(Debug)]
-pub struct PendingAppend<F: FileSystem>(LocalAppend<F>);
+pub struct PendingAppend<F: FileSystem>(Backend<LocalAppend<F>, ReplicatedAppend>);
 
 impl<F: FileSystem> PendingAppend<F> {
     /// Waits until the batch is committed.
@@ -308,19 +431,25 @@ impl<F: FileSystem> PendingAppend<F> {
     }
 
     pub(crate) async fn committed(self) -> Result<Committed, WriteError> {
-        Ok(self.0.await?)
+        match self.0 {
+            Backend::Local(pending) => Ok(pending.await?),
+            Backend::Replicated(pending) => pending.committed().await,
+        }
     }
 }
 
 /// A partition that is being closed.
 #[derive(Debug)]
-pub struct Closing<F: FileSystem>(watch::Receiver<LifecycleState<F>>);
+pub struct Closing<F: FileSystem>(Option<watch::Receiver<LifecycleState<F>>>);
 
 impl<F: FileSystem> Closing<F> {
     /// Waits until the log is closed. Returns false if acknowledged records could not be synced.
-    pub async fn closed(mut self) -> bool {
-        let state = self
-            .0
+    pub async fn closed(self) -> bool {
+        // Replicas sync before they acknowledge.
+        let Some(mut states) = self.0 else {
+            return true;
+        };
+        let state = states
             .wait_for(|state| matches!(state, LifecycleState::Closed { .. }))
             .await;
         // An error means that the partition was dropped.

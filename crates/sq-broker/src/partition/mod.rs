@@ -1,8 +1,8 @@
 //! Partitions: appends, reads, and the state derived from their records.
 //!
 //! [`Partition`] and [`PartitionReader`] are the interface for request handlers. [`local`]
-//! implements them with a log on this broker, and [`state`] holds the pure deduplication and leader
-//! epoch logic.
+//! implements them for a standalone broker and `replicated` for a cluster. Both use the pure
+//! deduplication and leader epoch logic in [`state`].
 
 mod append;
 mod env;
@@ -10,6 +10,7 @@ mod error;
 mod handle;
 pub mod local;
 mod reader;
+mod replicated;
 pub mod state;
 mod types;
 mod waiters;

@@ -1,46 +1,68 @@
 //! Read access to the committed batches of a partition.
 
+use sq_replication::ReplicatedLog;
 use sq_sim::FileSystem;
 use sq_storage::frame::FrameKind;
 use sq_storage::{LogReader, StoredFrame};
 
+use super::replicated::read::batches;
 use super::{ReadError, StoredBatch};
 
 /// Reads between the log start offset and the high watermark. Cheap to clone.
+///
+/// Take a new reader for each request: once leadership is lost, reads fail and offsets stop moving.
 #[derive(Debug)]
-pub struct PartitionReader<F: FileSystem> {
-    local: LogReader<F>,
+pub struct PartitionReader<F: FileSystem>(Backend<F>);
+
+#[derive(Debug)]
+enum Backend<F: FileSystem> {
+    Local(LogReader<F>),
+    Replicated(ReplicatedLog),
 }
 
 impl<F: FileSystem> Clone for PartitionReader<F> {
     fn clone(&self) -> Self {
-        Self::local(self.local.clone())
+        match &self.0 {
+            Backend::Local(log) => Self::local(log.clone()),
+            Backend::Replicated(log) => Self::replicated(log.clone()),
+        }
     }
 }
 
 impl<F: FileSystem> PartitionReader<F> {
-    pub(super) fn local(local: LogReader<F>) -> Self {
-        Self { local }
+    pub(super) fn local(log: LogReader<F>) -> Self {
+        Self(Backend::Local(log))
+    }
+
+    pub(super) fn replicated(log: ReplicatedLog) -> Self {
+        Self(Backend::Replicated(log))
     }
 
     /// The first readable offset. It may lie inside a batch.
     pub fn start_offset(&self) -> u64 {
-        self.local.start_offset()
+        match &self.0 {
+            Backend::Local(log) => log.start_offset(),
+            Backend::Replicated(log) => log.status().log_start,
+        }
     }
 
     /// The offset after the last committed record.
     pub fn high_watermark(&self) -> u64 {
-        self.local.end_offset()
+        match &self.0 {
+            Backend::Local(log) => log.end_offset(),
+            Backend::Replicated(log) => log.status().high_watermark,
+        }
     }
 
-    /// The size of the partition's segments.
+    /// The size of the standalone log. Zero in a cluster, where `Replicator::sizes` reports replicas.
     pub fn size_bytes(&self) -> u64 {
-        let sizes = self
-            .local
-            .segments()
-            .into_iter()
-            .map(|segment| segment.bytes);
-        sizes.fold(0, u64::saturating_add)
+        match &self.0 {
+            Backend::Local(log) => {
+                let sizes = log.segments().into_iter().map(|segment| segment.bytes);
+                sizes.fold(0, u64::saturating_add)
+            }
+            Backend::Replicated(_) => 0,
+        }
     }
 
     /// Reads whole batches up to `max_bytes`, starting with the one that contains `offset`. Returns
@@ -49,8 +71,15 @@ impl<F: FileSystem> PartitionReader<F> {
     /// # Errors
     /// The offset is out of range or the log cannot be read.
     pub async fn read(&self, offset: u64, max_bytes: usize) -> Result<Vec<StoredBatch>, ReadError> {
-        let frames = self.local.read(offset, max_bytes).await?;
-        frames.into_iter().map(stored_batch).collect()
+        match &self.0 {
+            Backend::Local(log) => {
+                let frames = log.read(offset, max_bytes).await?;
+                frames.into_iter().map(stored_batch).collect()
+            }
+            Backend::Replicated(log) => {
+                batches(offset, Box::pin(log.read(offset, max_bytes)).await)
+            }
+        }
     }
 
     /// Finds the first batch whose max timestamp is at least `timestamp_ms`.
@@ -61,8 +90,15 @@ impl<F: FileSystem> PartitionReader<F> {
         &self,
         timestamp_ms: i64,
     ) -> Result<Option<StoredBatch>, ReadError> {
-        let frame = self.local.find_by_timestamp(timestamp_ms).await?;
-        frame.map(stored_batch).transpose()
+        match &self.0 {
+            Backend::Local(log) => {
+                let frame = log.find_by_timestamp(timestamp_ms).await?;
+                frame.map(stored_batch).transpose()
+            }
+            Backend::Replicated(log) => {
+                Ok(batches(0, Box::pin(log.find_by_timestamp(0, timestamp_ms)).await)?.pop())
+            }
+        }
     }
 
     /// Finds the first batch with the largest max timestamp, among those that end after `from`.
@@ -70,8 +106,15 @@ impl<F: FileSystem> PartitionReader<F> {
     /// # Errors
     /// The log cannot be read.
     pub async fn find_max_timestamp(&self, from: u64) -> Result<Option<StoredBatch>, ReadError> {
-        let frame = self.local.find_max_timestamp_from(from).await?;
-        frame.map(stored_batch).transpose()
+        match &self.0 {
+            Backend::Local(log) => {
+                let frame = log.find_max_timestamp_from(from).await?;
+                frame.map(stored_batch).transpose()
+            }
+            Backend::Replicated(log) => {
+                Ok(batches(from, Box::pin(log.find_max_timestamp(from)).await)?.pop())
+            }
+        }
     }
 }
 

@@ -961,7 +961,7 @@ fn a_log_that_has_no_leader_here_is_not_synced_for_ever() {
         assert_eq!(append(&partition, 0, 1).await, Ok(0));
         let fault = Fault::new(Effect::FailSync(SyncFailure::Lost)).on(&[OpKind::SyncData]);
         machine.fs.inject(fault.path_ends_with(".wal"));
-        partition.local.log_now().unwrap().rolls.delete();
+        partition.local().unwrap().log_now().unwrap().rolls.delete();
         let mut waits = 0;
         while machine.clock.advance_to_next().is_some() {
             waits += 1;
@@ -982,7 +982,7 @@ fn who_appends_to_what_is_deleted_is_refused_and_that_is_no_error() {
         let machine = Machine::new(1);
         let partition = machine.start();
         assert_eq!(append(&partition, 0, 1).await, Ok(0));
-        partition.local.log_now().unwrap().rolls.delete();
+        partition.local().unwrap().log_now().unwrap().rolls.delete();
         let refused = append_in_time(&machine, &partition, 1, 1).await;
         assert_eq!(refused, Err(AppendError::Closed));
         assert_eq!(log.lines_with("ERROR"), [] as [&str; 0]);
@@ -1080,7 +1080,7 @@ fn reconfigure_raises_the_frame_limit_of_an_open_log() {
     block_on(async {
         let machine = Machine::new(1);
         let first = machine.start();
-        let (env, id) = (Arc::clone(&first.local.env), first.id().clone());
+        let (env, id) = (Arc::clone(&first.local().unwrap().env), first.id().clone());
         first.begin_close(false).closed().await;
         let small = WalConfig {
             max_frame_bytes: 1_000,

@@ -286,6 +286,7 @@ fn error_code<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> Res
     let (error_code, what) = match error {
         // Deleted since the offset was compared with the log's start.
         ReadError::OutOfRange(_) => return ResponseError::OffsetOutOfRange,
+        ReadError::NotLeader => return ResponseError::NotLeaderOrFollower,
         ReadError::Damaged(_) => (ResponseError::CorruptMessage, "damage found by a fetch"),
         ReadError::Storage(_) => (ResponseError::KafkaStorageError, "fetch failed"),
     };

@@ -33,7 +33,6 @@ use crate::util::quote::quote;
 
 /// No acknowledgement: the response is left out.
 const ACKS_NONE: i16 = 0;
-const ACKS_ALL: i16 = -1;
 
 /// The shortest timeout applied. Kafka's timeout excludes the leader's own write, so a very short
 /// one must not fail on a healthy disk.
@@ -148,7 +147,7 @@ pub(super) async fn begin<F: FileSystem>(
     let memory = Arc::new(memory);
     let rejection = check_request(&request).err();
     let timeout_ms = u64::try_from(request.timeout_ms).ok();
-    let timeout_ms = timeout_ms.filter(|ms| *ms > 0 && request.acks == ACKS_ALL);
+    let timeout_ms = timeout_ms.filter(|ms| *ms > 0 && request.acks != ACKS_NONE);
     let deadline =
         timeout_ms.map(|ms| broker.clock.now() + Duration::from_millis(ms).max(MIN_TIMEOUT));
     let current = broker.topics.current();
@@ -167,7 +166,15 @@ pub(super) async fn begin<F: FileSystem>(
                 Err(rejection.clone())
             } else {
                 let topic = topic.map(|topic| &**topic);
-                let queue = queue(broker, topic, version, data, &memory, here.is_some());
+                let queue = queue(
+                    broker,
+                    topic,
+                    version,
+                    data,
+                    &memory,
+                    here.is_some(),
+                    deadline,
+                );
                 tokio::select! {
                     biased;
                     queued = queue => queued,
@@ -211,6 +218,7 @@ async fn queue<F: FileSystem>(
     data: PartitionProduceData,
     memory: &Arc<MemoryPermit>,
     inline: bool,
+    deadline: Option<Instant>,
 ) -> Result<Queued<F>, Rejection> {
     let unknown = || {
         Rejection::new(
@@ -233,7 +241,20 @@ async fn queue<F: FileSystem>(
     let records = detached(records, memory.bytes());
     let log_append_time = topic.timestamp_type == TimestampType::LogAppendTime;
     let batch = NewBatch::with_timestamp_type(records, &header, log_append_time).holding(memory);
-    let pending = if inline {
+    let pending = if partition.is_replicated() {
+        // Without a quorum the queue can stay full indefinitely.
+        let producer = batch.producer;
+        tokio::select! {
+            biased;
+            pending = tokio::task::unconstrained(partition.submit(batch)) => pending?,
+            () = expired(&*broker.clock, deadline) => {
+                if let Some(producer) = producer {
+                    partition.refuse(producer).await;
+                }
+                return Err(WriteError::TimedOut.into());
+            }
+        }
+    } else if inline {
         partition.submit_inline(batch).await?
     } else {
         partition.submit(batch).await?

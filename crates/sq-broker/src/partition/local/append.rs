@@ -12,9 +12,10 @@ use tokio::sync::watch;
 use super::backoff::WriteBackoff;
 use super::flush::FlushTimers;
 use super::maintenance::MaintenanceTasks;
-use super::writer::{PartitionHead, roll_limits};
+use super::writer::PartitionHead;
 use super::{LocalAppend, LocalPartition, OpenLog};
-use crate::partition::append::Placement;
+use crate::partition::append::{Placement, deduplicate};
+use crate::partition::env::roll_limits;
 use crate::partition::state::producers::{Admission, ProducerLimits, ProducerStamp, ProducerTable};
 use crate::partition::state::snapshot::{SharedProducers, lock};
 use crate::partition::{AppendError, Committed, NewBatch, PartitionEnv, PartitionId, Unavailable};
@@ -211,8 +212,12 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
         offset: u64,
         frames: &mut Vec<Append>,
     ) -> Stage<Staged, Self::Answer> {
-        let placement =
-            batch.deduplicate(&lock(&self.producers).table, &mut self.in_flight, offset);
+        let placement = deduplicate(
+            batch.producer.as_ref(),
+            &lock(&self.producers).table,
+            &mut self.in_flight,
+            offset,
+        );
         match placement {
             Ok(Placement::Append) => {
                 frames.push(batch.at(offset, self.leader_epoch, self.group.now_ms));

@@ -2,17 +2,15 @@
 
 use std::sync::Arc;
 
-use sq_roll::{
-    Limits, RollHandle, RollSettings, RollingWriter, SlackSettings, Start, SuccessorSource,
-};
+use sq_roll::{RollHandle, RollingWriter, Start, SuccessorSource};
 use sq_sim::FileSystem;
 use sq_storage::log::{Append, Head};
-use sq_storage::{Result, Retention, WalConfig, WalWriter};
+use sq_storage::{Result, Retention, WalWriter};
 use tokio::task::JoinHandle;
 
 use super::checkpoint::Checkpointer;
-use crate::config::RollConfig;
 use crate::partition::PartitionEnv;
+use crate::partition::env::roll_settings;
 
 /// The head of a partition's log: a successor is prepared before it is needed.
 #[derive(Debug)]
@@ -31,7 +29,7 @@ impl<F: FileSystem> PartitionHead<F> {
         start: Start,
         source: S,
     ) -> Self {
-        let settings = settings(&env.roll, writer.config());
+        let settings = roll_settings(&env.roll, writer.config());
         // Appends may have a file system that blocks, and successors are prepared beside them.
         let fs = Arc::clone(&env.fs);
         let source = Arc::new(source);
@@ -79,23 +77,6 @@ impl<F: FileSystem> PartitionHead<F> {
         drop(writer);
         // A panic of the driver has been told, and it does nothing more.
         let _ = driver.await;
-    }
-}
-
-pub(super) fn roll_limits(wal: &WalConfig) -> Limits {
-    Limits::bytes(wal.max_segment_bytes).with_age(wal.max_segment_age)
-}
-
-fn settings(config: &RollConfig, wal: &WalConfig) -> RollSettings {
-    RollSettings {
-        mode: config.mode,
-        slack: SlackSettings {
-            soft_mark: config.soft_mark,
-            ..SlackSettings::default()
-        },
-        longest_wait: config.longest_wait,
-        kept_records: config.kept_records,
-        ..RollSettings::new(roll_limits(wal))
     }
 }
 

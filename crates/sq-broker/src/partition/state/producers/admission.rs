@@ -54,6 +54,11 @@ impl Admission {
         self.staged.clear();
     }
 
+    /// Sets the time used for producer expiry.
+    pub(crate) fn set_time(&mut self, now_ms: u64) {
+        self.now_ms = now_ms;
+    }
+
     /// Replaces [`begin`](Self::begin) for a writer with several groups in flight. Call it once the
     /// table has recorded every batch below `committed_offset`; later batches stay in flight.
     pub fn advance(&mut self, committed_offset: u64, now_ms: u64) {
@@ -122,6 +127,7 @@ fn decide(producer: &Producer, batch: &ProducerStamp) -> Verdict {
         };
     }
     match producer.expected() {
+        _ if producer.awaits(batch.first_sequence) => Verdict::Append,
         Some(expected) if expected != batch.first_sequence => Verdict::OutOfOrder { expected },
         _ => Verdict::Append,
     }

@@ -107,14 +107,14 @@ impl ProducerTable {
     /// Records a failed batch. For two minutes an otherwise unknown producer must retry it before
     /// sending a later one, since its pipeline would leave a gap.
     pub fn record_failure(&mut self, batch: &ProducerStamp, now_ms: u64) {
-        let mut producer = match self.get(batch.producer_id, now_ms) {
-            Some(known) if known.awaited != Some(batch.first_sequence) => return,
-            Some(waited_for) => waited_for.clone(),
-            None => Producer {
-                awaited: Some(batch.first_sequence),
-                ..Producer::new(batch.epoch)
-            },
-        };
+        let known = self.get(batch.producer_id, now_ms);
+        if known
+            .is_some_and(|known| batch.epoch < known.epoch || !known.awaits(batch.first_sequence))
+        {
+            return;
+        }
+        let mut producer = Producer::new(batch.epoch);
+        producer.awaited = Some(batch.first_sequence);
         producer.last_append_ms = now_ms;
         self.put(batch.producer_id, producer);
     }
@@ -122,7 +122,7 @@ impl ProducerTable {
     /// Copies the failures in `other` for producers unknown to this table.
     pub fn take_over_failures(&mut self, other: &Self) {
         for (id, producer) in other.iter() {
-            if !self.producers.contains_key(&id) {
+            if producer.awaited.is_some() && !self.producers.contains_key(&id) {
                 self.put(id, producer.clone());
             }
         }
@@ -229,6 +229,14 @@ impl Producer {
             self.batches.pop_front();
         }
         self.batches.push_back(entry);
+    }
+
+    /// Whether `sequence` is the awaited retry or an earlier batch, which may have failed on another
+    /// broker.
+    pub(super) fn awaits(&self, sequence: i32) -> bool {
+        // Sequences wrap at 2^31, so "earlier" means within half of that range.
+        self.awaited
+            .is_some_and(|awaited| awaited.wrapping_sub(sequence) & i32::MAX <= i32::MAX / 2)
     }
 
     /// The batch with exactly these sequences, if it is remembered.

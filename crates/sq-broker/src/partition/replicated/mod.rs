@@ -1,0 +1,164 @@
+//! A partition of a cluster: Kafka batches and producer state on top of a [`ReplicatedLog`].
+//!
+//! Every broker has one for every partition. A candidate reports [`Unavailable::Opening`] and a
+//! follower [`Unavailable::Closed`]; clients see `NOT_LEADER_OR_FOLLOWER` for both.
+
+pub(super) mod read;
+mod state;
+
+use std::sync::Arc;
+
+use sq_meta::placement::ReplicaCount;
+use sq_replication::{Entry, LogConfig, LogError, ReplicatedLog, Replicator, Role, Status};
+use sq_sim::FileSystem;
+use sq_storage::{Retention, WalConfig};
+
+use super::env::{roll_limits, roll_settings};
+use super::state::leader_epochs::EpochEnd;
+use super::{
+    AppendError, Committed, DeleteError, DeleteTo, NewBatch, PartitionEnv, PartitionId,
+    Unavailable, WriteError,
+};
+use crate::util::log_throttle::LogThrottle;
+use state::ReplicatedState;
+
+#[derive(Debug)]
+pub(super) struct ReplicatedPartition {
+    pub(super) id: PartitionId,
+    pub(super) log: ReplicatedLog,
+    pub(super) state: Arc<ReplicatedState>,
+    pub(super) read_errors: LogThrottle,
+}
+
+impl ReplicatedPartition {
+    pub(super) fn start<F: FileSystem>(
+        env: &PartitionEnv<F>,
+        replicator: &Replicator<F>,
+        id: PartitionId,
+        meta_id: sq_meta::PartitionId,
+        config: &WalConfig,
+        replicas: ReplicaCount,
+    ) -> Self {
+        let state = Arc::new(ReplicatedState::new(
+            Arc::clone(&env.clock),
+            env.limits.producers,
+        ));
+        let config = LogConfig::new(replicas, roll_settings(&env.roll, config));
+        let log = replicator.log(id.topic.clone(), meta_id, config, state.clone());
+        Self {
+            id,
+            log,
+            state,
+            read_errors: LogThrottle::default(),
+        }
+    }
+
+    pub(super) fn reconfigure(&self, wal: &WalConfig) {
+        let mut config = self.log.config();
+        config.roll.limits = roll_limits(wal);
+        self.log.reconfigure(config);
+    }
+
+    pub(super) fn set_replicas(&self, replicas: ReplicaCount) {
+        let mut config = self.log.config();
+        if std::mem::replace(&mut config.replicas, replicas) != replicas {
+            self.log.reconfigure(config);
+        }
+    }
+
+    /// The status, if this broker serves the partition. A candidate's offsets may be too low.
+    pub(super) fn leading(&self) -> Result<Status, Unavailable> {
+        let status = self.log.status();
+        match status.role {
+            _ if self.state.is_closed() => Err(Unavailable::Closed),
+            Role::Leader => Ok(status),
+            Role::Candidate => Err(Unavailable::Opening),
+            _ => Err(Unavailable::Closed),
+        }
+    }
+
+    pub(super) fn end_of_epoch(&self, epoch: i32) -> Result<Option<EpochEnd>, Unavailable> {
+        // Locked first: the state is complete for as long as the role is leader.
+        let state = self.state.lock();
+        let status = self.leading()?;
+        Ok(state
+            .epochs
+            .end_of(epoch, &(status.log_start..status.high_watermark)))
+    }
+
+    /// Queues in any role, so that the log rejects a producer's batches in order.
+    pub(super) async fn submit(
+        self: &Arc<Self>,
+        batch: NewBatch,
+    ) -> Result<ReplicatedAppend, WriteError> {
+        if self.state.is_closed() {
+            return Err(AppendError::Closed.into());
+        }
+        let now_ms = self.state.clock.wall_ms();
+        let (payload, max_timestamp_ms) = batch.stamped(now_ms);
+        let entry = Entry::new(payload, batch.record_count, max_timestamp_ms);
+        Ok(ReplicatedAppend {
+            // An idempotent batch may turn out to duplicate one with an earlier time.
+            append_time_ms: batch.producer.is_none().then_some(now_ms),
+            pending: self.log.append(entry, batch.memory).await,
+            partition: Arc::clone(self),
+        })
+    }
+
+    pub(super) async fn delete_records(&self, to: DeleteTo) -> Result<u64, DeleteError> {
+        self.log.settled().await;
+        let offset = to.within(self.leading()?.high_watermark)?;
+        self.log
+            .delete_before(offset)
+            .await
+            .map_err(|error| match error {
+                LogError::NotLeader => Unavailable::Closed.into(),
+                error => DeleteError::Storage(error.to_string().into()),
+            })
+    }
+
+    pub(super) async fn retain(&self, retention: Retention) {
+        match self.log.retain(retention).await {
+            Ok(()) | Err(LogError::NotLeader) => {}
+            Err(error) => {
+                tracing::warn!(id = %self.id, %error, "retention failed; the next check retries");
+            }
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct ReplicatedAppend {
+    pending: sq_replication::PendingAppend,
+    partition: Arc<ReplicatedPartition>,
+    append_time_ms: Option<u64>,
+}
+
+impl ReplicatedAppend {
+    pub(super) async fn committed(self) -> Result<Committed, WriteError> {
+        Ok(Committed {
+            base_offset: self.pending.committed().await.map_err(write_error)?,
+            log_start_offset: self.partition.log.status().log_start,
+            append_time_ms: self.append_time_ms,
+        })
+    }
+}
+
+fn write_error(error: sq_replication::AppendError) -> WriteError {
+    use sq_replication::AppendError as E;
+    match error {
+        E::NotLeader => WriteError::NotLeader,
+        E::NotEnoughReplicas {
+            required,
+            available,
+        } => WriteError::NotEnoughReplicas {
+            required,
+            available,
+        },
+        E::NoSegment => AppendError::NoSegment(error.to_string().into()).into(),
+        E::Rejected(why) => why
+            .downcast::<AppendError>()
+            .map_or(WriteError::InvalidBatch, |why| (*why).into()),
+        error => AppendError::Storage(error.to_string().into()).into(),
+    }
+}

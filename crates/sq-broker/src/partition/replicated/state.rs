@@ -1,0 +1,232 @@
+//! The state machine of a replicated partition: producer sequences and leader epochs.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use sq_replication::{Entry, Role, StateMachine, Status};
+use sq_sim::Clock;
+use tokio::sync::watch;
+
+use crate::batch::BatchHeader;
+use crate::partition::Leadership;
+use crate::partition::append::{Placement, deduplicate};
+use crate::partition::state::leader_epochs::LeaderEpochs;
+use crate::partition::state::producers::{Admission, ProducerLimits, ProducerStamp, ProducerTable};
+use crate::partition::waiters::Waiters;
+
+/// Receives the log's callbacks and notifies fetches and leadership watchers.
+#[derive(Debug)]
+pub(in crate::partition) struct ReplicatedState {
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) waiters: Waiters,
+    pub(crate) leadership: watch::Sender<Leadership>,
+    limits: ProducerLimits,
+    derived: Mutex<Derived>,
+    appended_bytes: AtomicU64,
+    is_closed: AtomicBool,
+}
+
+/// State derived from the log. Complete only on the leader.
+#[derive(Debug)]
+pub(crate) struct Derived {
+    pub(crate) table: ProducerTable,
+    pub(crate) epochs: LeaderEpochs,
+    in_flight: Admission,
+    applied_bytes: u64,
+}
+
+impl ReplicatedState {
+    pub(super) fn new(clock: Arc<dyn Clock>, limits: ProducerLimits) -> Self {
+        Self {
+            clock,
+            waiters: Waiters::default(),
+            leadership: watch::Sender::new(Leadership {
+                leader: None,
+                epoch: 0,
+                is_serving: false,
+            }),
+            limits,
+            derived: Mutex::new(Derived {
+                table: ProducerTable::new(limits),
+                epochs: LeaderEpochs::default(),
+                in_flight: Admission::default(),
+                applied_bytes: 0,
+            }),
+            appended_bytes: AtomicU64::new(0),
+            is_closed: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Derived> {
+        self.derived.lock()
+    }
+
+    pub(crate) fn appended_bytes(&self) -> u64 {
+        self.appended_bytes.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn record_failure(&self, producer: &ProducerStamp) {
+        self.lock()
+            .table
+            .record_failure(producer, self.clock.wall_ms());
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
+    }
+
+    /// Stops serving. The replicator owns the log's task and files.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+        self.leadership
+            .send_if_modified(|published| std::mem::take(&mut published.is_serving));
+        self.waiters.wake();
+    }
+
+    fn leadership_in(&self, status: &Status) -> Leadership {
+        Leadership {
+            leader: status.leader.map(|leader| leader.0.cast_signed()),
+            epoch: status.epoch.cast_signed(),
+            is_serving: status.role == Role::Leader && !self.is_closed(),
+        }
+    }
+}
+
+fn producer(entry: &Entry) -> Option<ProducerStamp> {
+    ProducerStamp::of(&BatchHeader::parse(&entry.payload)?)
+}
+
+impl StateMachine for ReplicatedState {
+    fn restore(&self, snapshot: &Bytes) -> bool {
+        let decoded = ProducerTable::decode_snapshot(snapshot, self.limits);
+        let is_valid = decoded.is_ok() || snapshot.is_empty();
+        let empty = |_| (ProducerTable::new(self.limits), LeaderEpochs::default(), 0);
+        let (mut table, epochs, _) = decoded.unwrap_or_else(empty);
+        let mut state = self.lock();
+        table.take_over_failures(&state.table);
+        (state.table, state.epochs) = (table, epochs);
+        state.in_flight = Admission::default();
+        is_valid
+    }
+
+    fn apply(&self, entry: &Entry) {
+        let mut state = self.lock();
+        state
+            .epochs
+            .see(entry.leader_epoch.cast_signed(), entry.offset);
+        state.applied_bytes += entry.payload.len() as u64;
+        if let Some(producer) = producer(entry) {
+            state
+                .table
+                .record(&producer, entry.offset, entry.append_time_ms);
+        }
+    }
+
+    fn snapshot(&self, offset: u64) -> Bytes {
+        let state = self.lock();
+        state.table.encode_snapshot(&state.epochs, offset)
+    }
+
+    fn admit(&self, entry: &Entry) -> Result<Option<u64>, Box<dyn Error + Send + Sync>> {
+        let Some(producer) = producer(entry) else {
+            return Ok(None);
+        };
+        let Derived {
+            table, in_flight, ..
+        } = &mut *self.lock();
+        in_flight.set_time(entry.append_time_ms);
+        Ok(
+            match deduplicate(Some(&producer), table, in_flight, entry.offset)? {
+                Placement::Append => None,
+                Placement::Committed(offset) | Placement::InFlight(offset) => Some(offset),
+            },
+        )
+    }
+
+    fn refused(&self, entry: &Entry) {
+        if let Some(producer) = producer(entry) {
+            self.record_failure(&producer);
+        }
+    }
+
+    fn elected(&self, epoch: u32, end: u64) {
+        self.lock().epochs.begin(epoch.cast_signed(), end);
+    }
+
+    fn changed(&self, status: &Status) {
+        if status.role == Role::Leader {
+            let mut state = self.lock();
+            state
+                .in_flight
+                .advance(status.high_watermark, self.clock.wall_ms());
+            state.epochs.forget_below(status.log_start);
+            // Not in `apply`: a fetch that sees these bytes must be able to read them.
+            self.appended_bytes
+                .store(state.applied_bytes, Ordering::Release);
+        }
+        self.leadership.send_if_modified(|published| {
+            let current = self.leadership_in(status);
+            std::mem::replace(published, current) != current
+        });
+        self.waiters.wake();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sq_sim::VirtualClock;
+
+    use super::*;
+    use crate::testing::batch;
+
+    fn state() -> ReplicatedState {
+        ReplicatedState::new(Arc::new(VirtualClock::new()), ProducerLimits::default())
+    }
+
+    fn entry(sequence: i32, offset: u64) -> Entry {
+        let mut entry = Entry::new(batch(Some((7, 0, sequence)), 1, 10), 1, 1_000);
+        (entry.offset, entry.leader_epoch) = (offset, 3);
+        entry
+    }
+
+    #[test]
+    fn a_new_leader_deduplicates_what_survived_and_keeps_its_epoch() {
+        let (old, new) = (state(), state());
+        old.elected(3, 0);
+        for (sequence, offset) in [(0, 0), (1, 1), (2, 2)] {
+            assert_eq!(old.admit(&entry(sequence, offset)).unwrap(), None);
+        }
+        assert_eq!(old.admit(&entry(1, 3)).unwrap(), Some(1));
+        old.apply(&entry(0, 0));
+        let snapshot = old.snapshot(1);
+        // The second batch reached the replicas; the third did not.
+        for leader in [new, old] {
+            assert!(!leader.restore(&snapshot.slice(1..)));
+            assert!(leader.restore(&snapshot));
+            leader.apply(&entry(1, 1));
+            leader.elected(4, 2);
+            let retries = [0, 1, 2].map(|sequence| leader.admit(&entry(sequence, 2)).unwrap());
+            assert_eq!(retries, [Some(0), Some(1), None]);
+            assert_eq!(leader.lock().epochs.end_of(3, &(0..2)).unwrap().offset, 2);
+        }
+    }
+
+    #[test]
+    fn a_new_producer_cannot_skip_a_batch_refused_before_the_election() {
+        // With [1], the first batch was lost on another broker.
+        for (refused, too_early) in [(&[0, 1][..], 1), (&[1, 0], 1), (&[1], 2)] {
+            let state = state();
+            for sequence in refused {
+                state.refused(&entry(*sequence, 0));
+            }
+            assert!(state.restore(&Bytes::new()));
+            state.elected(1, 0);
+            assert!(state.admit(&entry(too_early, 0)).is_err());
+            assert_eq!(state.admit(&entry(0, 0)).unwrap(), None);
+            assert_eq!(state.admit(&entry(1, 1)).unwrap(), None);
+        }
+    }
+}
