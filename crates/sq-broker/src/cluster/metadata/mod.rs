@@ -15,8 +15,9 @@ use std::sync::Arc;
 
 use sq_meta::{
     Applied, Broker, BrokerId, Command, MetaLog, MetaState, NewPartition, NewSegment, NewTopic,
-    Operation, Outcome, PartitionId, ProposeError, Refusal, ReplicaSet, SegmentId, SubmitError,
+    Operation, Outcome, PartitionId, ProposeError, Refusal, ReplicaSet, SegmentId,
 };
+use sq_replication::membership::{Cluster, Quorum};
 use sq_sim::FileSystem;
 use sq_storage::{SegmentIds, TopicName};
 use tokio::sync::OnceCell;
@@ -109,8 +110,14 @@ impl From<ProposeError> for MetaError {
 /// clone: clones share it.
 #[derive(Debug)]
 pub struct Metadata<F: FileSystem> {
-    log: MetaLog<F>,
+    backend: Arc<Backend<F>>,
     inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+enum Backend<F: FileSystem> {
+    Standalone(MetaLog<F>),
+    Clustered(Cluster),
 }
 
 #[derive(Debug)]
@@ -124,7 +131,7 @@ struct Inner {
 impl<F: FileSystem> Clone for Metadata<F> {
     fn clone(&self) -> Self {
         Self {
-            log: self.log.clone(),
+            backend: Arc::clone(&self.backend),
             inner: Arc::clone(&self.inner),
         }
     }
@@ -134,13 +141,48 @@ impl<F: FileSystem> Metadata<F> {
     /// Speaks to a log for a broker.
     pub fn new(log: MetaLog<F>, broker: Broker, segment_ids: SegmentIds) -> Self {
         Self {
-            log,
+            backend: Arc::new(Backend::Standalone(log)),
             inner: Arc::new(Inner {
                 broker,
                 segment_ids,
                 registered: OnceCell::new(),
             }),
         }
+    }
+
+    /// Uses a started cluster, which has already registered the broker.
+    pub(crate) fn clustered(cluster: Cluster, broker: Broker, segment_ids: SegmentIds) -> Self {
+        Self {
+            inner: Arc::new(Inner {
+                broker: Broker {
+                    id: cluster.id(),
+                    ..broker
+                },
+                segment_ids,
+                registered: OnceCell::from(()),
+            }),
+            backend: Arc::new(Backend::Clustered(cluster)),
+        }
+    }
+
+    /// The cluster that replicates the metadata; `None` for a standalone broker.
+    pub fn cluster(&self) -> Option<&Cluster> {
+        match &*self.backend {
+            Backend::Standalone(_) => None,
+            Backend::Clustered(cluster) => Some(cluster),
+        }
+    }
+
+    /// The Raft group as its leader sees it; `None` if there is no leader.
+    pub(crate) async fn quorum(&self) -> Option<Quorum> {
+        match &*self.backend {
+            Backend::Standalone(log) => Some(Quorum::new(self.broker(), &log.quorum().await.ok()?)),
+            Backend::Clustered(cluster) => cluster.quorum().await,
+        }
+    }
+
+    pub(crate) fn registration(&self) -> &Broker {
+        &self.inner.broker
     }
 
     /// A partition by its topic's name: the living topic's.
@@ -156,7 +198,7 @@ impl<F: FileSystem> Metadata<F> {
 
     /// What is known now. Not to be held for long: while it is, the next change copies what it changes.
     pub fn state(&self) -> Arc<MetaState> {
-        self.log.state()
+        Arc::clone(&self.watch().borrow())
     }
 
     /// A segment that only this broker holds, with an id that nobody has had.
@@ -251,21 +293,10 @@ impl<F: FileSystem> Metadata<F> {
     /// # Errors
     /// [`MetaError`].
     pub async fn submit(&self, command: Command) -> Result<Applied, MetaError> {
-        let mut doubt = None;
-        for _ in 0..TRIES {
-            match self.log.submit(command.clone()).await {
-                Ok(applied) => return Ok(applied),
-                Err(SubmitError::Refused(refusal)) => return Err(refusal.into()),
-                Err(SubmitError::Unknown(reason)) => doubt = Some(reason),
-                Err(error) => {
-                    return Err(match doubt {
-                        Some(reason) => MetaError::InDoubt(format!("{reason}; then: {error}")),
-                        None => MetaError::Unavailable(error.to_string()),
-                    });
-                }
-            }
+        match self.propose(command.into()).await? {
+            Outcome::Applied(applied) => Ok(applied),
+            other => Err(MetaError::InDoubt(format!("unexpected outcome {other:?}"))),
         }
-        Err(MetaError::InDoubt(doubt.unwrap_or_default()))
     }
 
     /// Proposes an operation and retries while its outcome is unknown. The local state includes it
@@ -274,9 +305,13 @@ impl<F: FileSystem> Metadata<F> {
     /// # Errors
     /// [`ProposeError`].
     pub async fn propose(&self, operation: Operation) -> Result<Outcome, ProposeError> {
+        let log = match &*self.backend {
+            Backend::Standalone(log) => log,
+            Backend::Clustered(cluster) => return cluster.propose(operation).await,
+        };
         let mut doubt = None;
         for _ in 0..TRIES {
-            match (self.log.propose(operation.clone()).await, doubt) {
+            match (log.propose(operation.clone()).await, doubt) {
                 (Err(ProposeError::Unknown(reason)), _) => doubt = Some(reason),
                 (Err(ProposeError::Unavailable(error)), Some(reason)) => {
                     return Err(ProposeError::Unknown(format!("{reason}; then: {error}")));
@@ -289,12 +324,18 @@ impl<F: FileSystem> Metadata<F> {
 
     /// Subscribes to state changes.
     pub fn watch(&self) -> tokio::sync::watch::Receiver<Arc<MetaState>> {
-        self.log.watch()
+        match &*self.backend {
+            Backend::Standalone(log) => log.watch(),
+            Backend::Clustered(cluster) => cluster.watch(),
+        }
     }
 
     /// Stops the log, so that the next start has the least to find out.
     pub async fn close(&self) {
-        self.log.shut_down().await;
+        match &*self.backend {
+            Backend::Standalone(log) => log.shut_down().await,
+            Backend::Clustered(cluster) => cluster.shut_down().await,
+        }
     }
 }
 
