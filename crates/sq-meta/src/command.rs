@@ -1,4 +1,4 @@
-//! What can be asked of the metadata, and what comes of it.
+//! Metadata commands and their results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,12 +10,12 @@ use crate::ids::{
 };
 use crate::state::{ActiveSegment, Broker, MAX_PARTITIONS_PER_TOPIC, SealedSegment, Segment};
 
-/// A segment that is to be: its id was drawn and its replicas were placed by whoever proposes it.
+/// A proposed segment. The proposer chooses its id and replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewSegment {
     /// Random, never used before.
     pub id: SegmentId,
-    /// Who is to hold it; the partition's leader is among them.
+    /// Its replicas, including the partition's leader.
     pub replicas: ReplicaSet,
 }
 
@@ -26,12 +26,11 @@ pub struct NewPartition {
     pub leader: BrokerId,
     /// The first offset that can be read.
     pub log_start: u64,
-    /// Segments that were sealed before the metadata knew of them, first to last; empty for a
-    /// partition that is new.
+    /// Existing sealed segments to import, oldest first.
     pub sealed: Vec<SealedBefore>,
     /// The segment to write to.
     pub active: NewSegment,
-    /// Where that one begins: 0 for a partition that is new.
+    /// The active segment's base offset.
     pub active_base: u64,
 }
 
@@ -48,14 +47,14 @@ impl NewPartition {
     }
 }
 
-/// A segment of a log that is older than its metadata.
+/// A sealed segment imported from an existing log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealedBefore {
     /// The segment.
     pub segment: NewSegment,
     /// Its first offset.
     pub base: u64,
-    /// The offset behind its last.
+    /// The end offset (exclusive).
     pub end: u64,
 }
 
@@ -66,7 +65,7 @@ pub struct NewTopic {
     pub id: TopicId,
     /// Its name.
     pub name: TopicName,
-    /// The settings given for it; all else follows the broker's defaults.
+    /// Config overrides.
     pub configs: BTreeMap<String, String>,
     /// Its partitions, from 0 on.
     pub partitions: Vec<NewPartition>,
@@ -75,14 +74,14 @@ pub struct NewTopic {
 /// Where a failover ends the segments that it found. See [`crate::failover::decide`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ends {
-    /// The offset behind the active segment's last that stays.
+    /// The active segment's end offset (exclusive).
     pub active_end: u64,
-    /// What stays of the prepared successor; `None` if nothing does, or if there is none.
+    /// The retained range of the prepared successor, if any.
     pub successor: Option<Kept>,
 }
 
 impl Ends {
-    /// The offset behind the last that stays of either: where the next segment begins.
+    /// The base offset of the next segment.
     pub fn end(self) -> u64 {
         self.successor.map_or(self.active_end, |kept| kept.end)
     }
@@ -93,41 +92,41 @@ impl Ends {
 pub struct Kept {
     /// Its first offset: where the active segment ends.
     pub base: u64,
-    /// The offset behind its last.
+    /// The end offset (exclusive).
     pub end: u64,
 }
 
-/// A change of the metadata. Each names all it needs, so that applying it is a pure function.
+/// A deterministic change to the metadata. See also [`Operation`](crate::Operation).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Makes a broker known, or says where it is now. A repeat changes nothing.
+    /// Registers a broker or updates its address. Idempotent.
     RegisterBroker(Broker),
     /// Adds a topic. A repeat with the same id and name changes nothing.
     CreateTopic(NewTopic),
-    /// Takes a topic out. Its name stays taken until every broker that was known has said
-    /// [`ForgetDeleted`](Self::ForgetDeleted). A repeat changes nothing.
+    /// Deletes a topic. Its name is reserved until every broker sends
+    /// [`ForgetDeleted`](Self::ForgetDeleted). Idempotent.
     DeleteTopic {
         /// The topic.
         topic: TopicId,
     },
-    /// Says that a broker holds nothing of a deleted topic any more. A repeat changes nothing.
+    /// Confirms that a broker has removed a deleted topic's files. Idempotent.
     ForgetDeleted {
         /// The topic.
         topic: TopicId,
         /// The broker.
         broker: BrokerId,
     },
-    /// Takes producer ids that nobody has had or will have. A repeat takes others.
+    /// Allocates unused producer ids. A retry allocates new ones.
     AllocateProducerIds {
         /// How many.
         count: u32,
     },
-    /// Gives no producer id below this one any more. Lower than what is given out changes nothing.
+    /// Raises the next producer id. A lower value is a no-op.
     SkipProducerIds {
         /// The first id that may still be given.
         below: i64,
     },
-    /// Adds a successor to the active segment. A repeat gives the one there is.
+    /// Adds a successor to the active segment, or returns the existing one.
     PrepareSegment {
         /// The partition.
         partition: PartitionId,
@@ -135,9 +134,8 @@ pub enum Command {
         epoch: u32,
         /// The active segment.
         predecessor: SegmentId,
-        /// How many successors of that segment were abandoned before
-        /// ([`Partition::attempt`](crate::state::Partition::attempt)): what arrives late can't bring
-        /// an abandoned one back.
+        /// The expected [`Partition::attempt`](crate::Partition::attempt), so that a late retry cannot
+        /// revive an abandoned successor.
         attempt: u32,
         /// What to prepare.
         successor: NewSegment,
@@ -151,12 +149,12 @@ pub enum Command {
         epoch: u32,
         /// The active segment.
         segment: SegmentId,
-        /// The offset behind its last, to which it is committed.
+        /// The end offset (exclusive), to which it is committed.
         end: u64,
         /// Its prepared successor.
         successor: SegmentId,
     },
-    /// Gives up a prepared successor.
+    /// Abandons a prepared successor.
     AbandonSegment {
         /// The partition.
         partition: PartitionId,
@@ -165,13 +163,13 @@ pub enum Command {
         /// The successor.
         segment: SegmentId,
     },
-    /// Ends a leader's term. Its answer is what the next one has to decide on. A repeat ends the
-    /// next term, so a proposer that got no answer looks at the epoch first.
+    /// Starts the next epoch without a leader. Not idempotent; prefer
+    /// [`Operation::BeginFailover`](crate::Operation::BeginFailover).
     BeginFailover {
         /// The partition.
         partition: PartitionId,
     },
-    /// Begins a leader's term, once the tail is safe on all replicas of the new segment.
+    /// Elects a leader, once the tail is durable on all replicas of the new segment.
     ElectLeader {
         /// The partition.
         partition: PartitionId,
@@ -179,12 +177,12 @@ pub enum Command {
         epoch: u32,
         /// The leader.
         leader: BrokerId,
-        /// Where the segments of the terms before end.
+        /// The final end offsets of the open segments.
         ends: Ends,
         /// The segment to write to from now on. It begins where those end.
         segment: NewSegment,
     },
-    /// Says that nothing below an offset is kept. Sealed segments that end there or before are gone.
+    /// Raises the log start offset and drops sealed segments that end at or below it.
     AdvanceLogStart {
         /// The partition.
         partition: PartitionId,
@@ -195,14 +193,14 @@ pub enum Command {
     },
 }
 
-/// What a command that was applied has done.
+/// The result of a successful command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Applied {
     /// The broker is known.
     BrokerRegistered,
-    /// The topic is there.
+    /// The topic exists.
     TopicCreated {
-        /// It was before.
+        /// Whether this was a retry.
         repeated: bool,
     },
     /// The topic is gone.
@@ -215,26 +213,25 @@ pub enum Applied {
         /// The topic's name is free again.
         name_is_free: bool,
     },
-    /// These producer ids belong to whoever asked.
+    /// The allocated producer ids.
     ProducerIds(Range<i64>),
     /// No lower producer id will be given.
     ProducerIdsSkipped,
     /// The active segment has this successor.
     Prepared {
-        /// The successor, which is another than the one asked for if there was one already.
+        /// The successor. Differs from the requested one if another was already prepared.
         successor: Segment,
-        /// It was there before.
+        /// Whether it was already prepared.
         repeated: bool,
     },
     /// The segment is sealed and its successor is active.
     Sealed {
-        /// It was before.
+        /// Whether this was a retry.
         repeated: bool,
     },
     /// The successor is gone.
     Abandoned,
-    /// The term before has ended. Nothing of this changes until `ElectLeader` or the next
-    /// `BeginFailover`.
+    /// A failover has started. The open segments are frozen until `ElectLeader`.
     FailoverBegun {
         /// The epoch to fence and to elect at.
         epoch: u32,
@@ -248,16 +245,16 @@ pub enum Applied {
         /// Where its segment begins.
         base: u64,
     },
-    /// The log starts there now.
+    /// The log start offset was updated.
     LogStart {
-        /// Where.
+        /// The current log start offset.
         log_start: u64,
-        /// What is no longer in the chain.
+        /// The segments removed from the chain.
         dropped: Vec<SealedSegment>,
     },
 }
 
-/// Why a command changed nothing.
+/// The reason a command was refused. The state is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The name is taken.
@@ -265,7 +262,7 @@ pub enum Refusal {
     TopicExists {
         /// The name.
         name: TopicName,
-        /// Whose it is.
+        /// The existing topic's id.
         id: TopicId,
     },
     /// A topic of that name was deleted and some broker still holds files of it.
@@ -280,28 +277,28 @@ pub enum Refusal {
     /// The topic has no partition of that number.
     #[error("there is no partition {0}")]
     UnknownPartition(PartitionId),
-    /// A number of partitions that no topic can have.
+    /// The partition count is out of range.
     #[error("a topic has 1 to {MAX_PARTITIONS_PER_TOPIC} partitions, not {0}")]
     Partitions(usize),
-    /// A setting's name or value is too long to keep.
-    #[error("the setting {name} is too long to keep")]
+    /// A setting's name or value is too long.
+    #[error("the setting {name} is too long")]
     SettingTooLong {
-        /// Its name, or the first of it.
+        /// Its name, truncated.
         name: String,
     },
-    /// No broker can have that number.
-    #[error("{0} is above the greatest broker id, {MAX_BROKER_ID}")]
+    /// The broker id is out of range.
+    #[error("broker id {0} exceeds the maximum of {MAX_BROKER_ID}")]
     BrokerId(u32),
     /// A broker's host or rack has no characters, or too many.
-    #[error("the {0} of a broker has 1 to 255 bytes")]
+    #[error("the {0} of a broker must have 1 to 255 bytes")]
     BrokerAddress(&'static str),
     /// The broker never registered.
-    #[error("broker {0} is not known")]
+    #[error("broker {0} is not registered")]
     UnknownBroker(BrokerId),
     /// Not a set of replicas.
     #[error(transparent)]
     Replicas(#[from] InvalidReplicaSet),
-    /// A leader writes to its own copy first.
+    /// The leader must be a replica of its open segments.
     #[error("leader {leader} is not a replica of segment {segment}")]
     LeaderNotReplica {
         /// The leader.
@@ -309,19 +306,19 @@ pub enum Refusal {
         /// The segment.
         segment: SegmentId,
     },
-    /// All 63 bits of producer ids are given out, or so many can't be.
-    #[error("no producer id is left")]
+    /// The producer id space is exhausted.
+    #[error("producer ids are exhausted")]
     ProducerIdsExhausted,
-    /// The command belongs to a term that is over, or that never was.
+    /// The command's epoch is not the current one.
     #[error("the epoch is {current}, not {given}")]
     Epoch {
-        /// The command's.
+        /// The requested value.
         given: u32,
-        /// The partition's.
+        /// The current value.
         current: u32,
     },
-    /// The epoch is right, but a failover is under way: nobody leads.
-    #[error("nobody is elected in epoch {0} yet")]
+    /// A failover is in progress.
+    #[error("epoch {0} has no elected leader yet")]
     NotElected(u32),
     /// The epoch has its leader.
     #[error("{leader} is elected in epoch {epoch}, with segment {segment}")]
@@ -330,56 +327,58 @@ pub enum Refusal {
         epoch: u32,
         /// Its leader.
         leader: BrokerId,
-        /// Its first segment was this, or the active one is.
+        /// The active segment.
         segment: SegmentId,
     },
     /// There are no epochs left: Kafka carries them as signed 32-bit numbers.
-    #[error("epoch {0} is the last")]
+    #[error("leader epochs are exhausted at {0}")]
     EpochsExhausted(u32),
     /// The segment is not the active one.
     #[error("segment {segment} is not active, {active} is")]
     NotActive {
-        /// The command's.
+        /// The requested value.
         segment: SegmentId,
         /// The active one.
         active: SegmentId,
     },
-    /// The segment is sealed already, and in another way.
-    #[error("segment {segment} is sealed at {end}, not as asked")]
+    /// The segment was sealed with a different end or successor.
+    #[error("segment {segment} is already sealed at {end}, which conflicts with the request")]
     SealedOtherwise {
         /// The segment.
         segment: SegmentId,
-        /// The offset behind its last.
+        /// The end offset (exclusive).
         end: u64,
     },
     /// The segment is not the prepared successor.
     #[error("segment {0} is not prepared")]
     NotPrepared(SegmentId),
-    /// Another number of successors was abandoned by now.
-    #[error("{current} successors were abandoned before, not {given}")]
+    /// The prepare attempt is stale.
+    #[error("stale prepare attempt {given}; the current attempt is {current}")]
     Attempt {
-        /// The command's.
+        /// The requested value.
         given: u32,
-        /// The active segment's.
+        /// The current value.
         current: u32,
     },
     /// A segment of that id is in the chain.
     #[error("segment id {0} is taken")]
     SegmentIdTaken(SegmentId),
     /// Offsets that do not continue the chain.
-    #[error("a segment can't hold the offsets from {base} to {end} there")]
+    #[error("offsets {base}..{end} do not continue the segment chain")]
     Offsets {
-        /// The first.
+        /// The base offset.
         base: u64,
-        /// The one behind the last.
+        /// The end offset (exclusive).
         end: u64,
     },
-    /// A log start that would take the active segment.
-    #[error("a log start of {log_start} is behind the active segment's base, {active_base}")]
+    /// The log start offset is past the active segment's base.
+    #[error(
+        "log start offset {log_start} is out of range; the active segment starts at {active_base}"
+    )]
     LogStart {
-        /// The command's.
+        /// The requested value.
         log_start: u64,
-        /// How far it could go.
+        /// The highest allowed value.
         active_base: u64,
     },
 }

@@ -1,11 +1,8 @@
-//! What a new leader keeps of what the one before it left open: a pure function of what the fenced
-//! replicas answered.
+//! Decides which records survive a failover, as a pure function of the fenced replicas' responses.
 //!
-//! At most two segments of a partition are unsealed: the active one, A, and its prepared successor, S,
-//! to which the old leader may have switched without anyone else knowing. A record counts as
-//! acknowledged only once *all* replicas of its segment hold it and every record before it, so any one
-//! copy of A and any one of S tell enough. With `a` the least end of A's copies, `b` the base of S and
-//! `d` the highest offset that any of them knows everything below to be committed:
+//! Two segments may be open: the active one, A, and its prepared successor, S. A record is acknowledged
+//! only once all replicas have it and all earlier records, so one copy of each is enough. Let `a` be
+//! the lowest end of A's copies, `b` the base of S and `d` the highest known high watermark:
 //!
 //! | copies | kept up to | chain |
 //! |---|---|---|
@@ -13,9 +10,8 @@
 //! | S begun on all, a < b | a | A ends at d, S is dropped |
 //! | S begun on all, a ≥ b | the least end of S's copies | d > b: A ends at b and S at d; else A ends at d, S is dropped |
 //!
-//! What lies between `d` and the end of what is kept may have been acknowledged or not. It is copied
-//! to all replicas of a fresh segment, which begins at `d`, before the new leader is elected: so each
-//! sealed segment is whole on every replica of its set.
+//! Kept records from `d` on may have been acknowledged. They are copied to all replicas of a new
+//! segment before the election, so every sealed segment is complete on all its replicas.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,19 +27,18 @@ pub enum SuccessorCopy {
     Unbegun,
     /// It holds these offsets.
     Begun {
-        /// The first.
+        /// The base offset.
         base: u64,
-        /// The one behind the last.
+        /// The end offset (exclusive).
         end: u64,
     },
 }
 
-/// What a broker answers once it has fenced, durably, at the failover's epoch, and has written or
-/// dropped all that it had buffered.
+/// A broker's response after it has durably fenced and flushed or dropped its buffered writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FenceAnswer {
-    /// The offset behind the last frame of the active segment; `None` if it has no copy, or one that
-    /// lacks what the broker knows to be committed.
+    /// The end offset of its copy of the active segment; `None` if that is missing or lacks committed
+    /// records.
     pub active_end: Option<u64>,
     /// Its copy of the successor; `None` if it is no replica, or as above.
     pub successor: Option<SuccessorCopy>,
@@ -51,16 +46,14 @@ pub struct FenceAnswer {
     pub committed_before: u64,
 }
 
-/// What to keep, and where.
+/// The recovery plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// Where the segments end: what `ElectLeader` says.
+    /// The end offsets for `ElectLeader`.
     pub ends: Ends,
-    /// What to copy to all replicas of the new segment before that. It begins at `ends.end()`; once
-    /// elected, all of it counts as committed.
+    /// The offsets to copy to the new segment's replicas first. The election commits them.
     pub tail: Range<u64>,
-    /// The offset from which on the tail is read from the successor; below it from the active
-    /// segment. `None`: all of it from there.
+    /// The tail is read from the successor from this offset on, otherwise from the active segment.
     pub successor_from: Option<u64>,
     /// The brokers whose copy of the active segment counted; each holds the tail's part.
     pub active_holders: Vec<BrokerId>,
@@ -70,14 +63,13 @@ pub struct Decision {
     pub damaged: Vec<(BrokerId, SegmentId)>,
 }
 
-/// Why nothing can be decided.
+/// The reason no decision is possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Undecided {
     /// No broker answered with a sound copy of this segment. One more answer may help.
-    #[error("no sound copy of segment {0} has answered")]
+    #[error("no intact replica of segment {0} has responded")]
     NoCopy(SegmentId),
-    /// Two copies of the successor begin at different offsets, or one of them before the active
-    /// segment or behind its own end.
+    /// The successor's copies report inconsistent offsets.
     #[error("copies of segment {segment} begin at {one} and at {other}")]
     Contradiction {
         /// The successor.
@@ -89,9 +81,9 @@ pub enum Undecided {
     },
 }
 
-/// Decides a failover by what `BeginFailover` gave and what the fenced brokers answered.
+/// Decides a failover from the result of `BeginFailover` and the fence responses.
 ///
-/// Every answer more is a better one: ask all, and decide once those that matter are in or time is up.
+/// Pass all available responses: more of them detect more damaged copies.
 ///
 /// # Errors
 /// [`Undecided`].
@@ -110,7 +102,7 @@ pub fn decide(
     let mut damaged = Vec::new();
     let needed = b.map_or(d, |b| d.min(b));
     let sound = active_copies(active, answers);
-    let sound = sort_out(sound, active.segment.id, &mut damaged, |end| *end >= needed)?;
+    let sound = retain_intact(sound, active.segment.id, &mut damaged, |end| *end >= needed)?;
     let a = sound.values().copied().min().unwrap_or(active.base);
     let mut decision = Decision {
         ends: Ends {
@@ -131,7 +123,7 @@ pub fn decide(
         (SuccessorCopy::Unbegun, Some(b)) => d <= b,
         (_, None) => true,
     };
-    let sound = sort_out(copies, segment.id, &mut decision.damaged, has_committed)?;
+    let sound = retain_intact(copies, segment.id, &mut decision.damaged, has_committed)?;
     let ends = sound.values().map(|copy| copy.end());
     let least = ends.min().flatten();
     decision.successor_holders = sound.into_keys().collect();
@@ -214,7 +206,7 @@ fn base_of(
 }
 
 /// Leaves the copies that have what is known to be committed, of which there must be one.
-fn sort_out<T>(
+fn retain_intact<T>(
     copies: Copies<T>,
     segment: SegmentId,
     damaged: &mut Vec<(BrokerId, SegmentId)>,

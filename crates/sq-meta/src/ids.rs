@@ -1,4 +1,4 @@
-//! What things are called.
+//! Identifiers and replica sets.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,13 +11,12 @@ pub const MAX_REPLICAS: usize = 15;
 /// The greatest broker id: Kafka carries them as signed 32-bit numbers.
 pub const MAX_BROKER_ID: u32 = i32::MAX as u32;
 
-/// A topic's durable identity: a topic that is deleted and created again under its name has another.
+/// A topic's unique id. A recreated topic gets a new one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicId(Uuid);
 
 impl TopicId {
-    /// The id with these bits. Zero, one and two mean something else in the protocol (KIP-516) and
-    /// are never drawn for a topic.
+    /// Builds a version 4 UUID, which avoids the values that KIP-516 reserves.
     pub fn from_random(bits: u128) -> Self {
         // The version and variant bits keep the reserved small values out of reach.
         Self(uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid())
@@ -67,7 +66,7 @@ impl fmt::Debug for PartitionId {
     }
 }
 
-/// A segment's id: random, drawn by whoever proposes the segment, never used twice.
+/// A random segment id, never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentId(pub u64);
 
@@ -103,14 +102,14 @@ impl fmt::Debug for BrokerId {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaSet(Arc<[BrokerId]>);
 
-/// Why brokers are not a replica set.
+/// An invalid list of replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidReplicaSet {
     /// There are none, or more than [`MAX_REPLICAS`].
     #[error("a segment has 1 to {MAX_REPLICAS} replicas, not {0}")]
     Size(usize),
-    /// One of them twice.
-    #[error("broker {0} is a replica twice")]
+    /// A broker is listed twice.
+    #[error("broker {0} is listed twice as a replica")]
     Twice(BrokerId),
 }
 
@@ -147,7 +146,7 @@ impl ReplicaSet {
         self.0.iter().copied()
     }
 
-    /// How many they are: never 0.
+    /// The number of replicas, at least 1.
     #[expect(clippy::len_without_is_empty, reason = "it is never empty")]
     pub fn len(&self) -> usize {
         self.0.len()

@@ -1,8 +1,6 @@
-//! What a cluster of log brokers agrees on.
+//! Replicated cluster metadata: brokers, topics, segment chains and leader epochs.
 //!
-//! A [`MetaState`] knows the topics, their partitions, the chain of segments that each partition is,
-//! who holds them, who leads in which epoch, and where the brokers are. It changes by [`Command`]s, and
-//! by nothing else: the same commands in the same order give the same state on every machine.
+//! [`MetaState`] is a deterministic state machine that changes only by [`Command`]s and [`Operation`]s.
 //!
 //! ```
 //! use std::collections::BTreeMap;
@@ -42,10 +40,8 @@
 //! ```
 //!
 //! # The log
-//! A [`MetaLog`] is what a broker holds. [`MetaLog::submit`] brings a command into the replicated log and
-//! returns what it did once it is committed and applied; [`MetaLog::watch`] follows the state. With no
-//! peers it is its own quorum: it leads at once, no timer runs, and a commit is one write and one sync.
-//! With a [`Transport`] several brokers keep the log together.
+//! [`MetaLog::submit`] returns once a command is committed and applied. A standalone log runs no timers
+//! and commits with one write and one sync. With a [`Transport`] it is replicated.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -69,19 +65,14 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! Raft is openraft's; the private module `raft` is all that knows of it. The log lies in a log of
-//! sq-storage, the vote in a file beside it. A log whose disk fails stops, so that it answers nothing
-//! that is not durable, and the next command opens it again. Damage is never mended: a start that finds
-//! any refuses and says where.
+//! Raft is provided by openraft, over an sq-storage log and a vote file. After a disk error the log
+//! stops and the next command reopens it. Corruption fails the start and is never repaired.
 //!
-//! # What it is not
-//! It moves no record, fences no broker and opens no file of a partition; it knows what was agreed, not
-//! what a disk holds. It is not a general key-value store. It holds no consumer groups yet. It locks
-//! nothing: whoever opens it holds the data directory's lock.
+//! # Scope
+//! This crate does not touch partition data or fence brokers. The caller locks the data directory.
 //!
 //! # The chain
-//! A partition's segments follow each other without gap or overlap. Offsets of ends are exclusive, so
-//! that an empty segment needs no offset before the first.
+//! A partition's segments are contiguous. End offsets are exclusive.
 //!
 //! ```text
 //!   sealed …  sealed  active  (prepared)
@@ -89,8 +80,8 @@
 //!                       └ SealSegment ends it and makes the prepared one active
 //! ```
 //!
-//! At most two segments of a partition are unsealed, in the metadata. The leader may have switched to
-//! the prepared one already: the commit that says so follows, and no append waits for it.
+//! At most two segments are unsealed. The leader switches to the prepared one before the seal commits,
+//! so no append waits for it.
 //!
 //! | command | applies if |
 //! |---|---|
@@ -100,16 +91,13 @@
 //! | `BeginFailover` | always: the next epoch begins, without a leader. Its answer returns the active segment and its prepared successor |
 //! | `ElectLeader` | the epoch is current and has no leader yet |
 //!
-//! Between a `BeginFailover` and its `ElectLeader` nothing of the partition changes, so [`failover::decide`]
-//! decides on what still stands. A proposal may reach the log late, twice or never. One that comes twice
-//! is answered as before or refused, and changes nothing; two say otherwise: `BeginFailover` and
-//! `AllocateProducerIds`.
+//! Open segments are frozen between `BeginFailover` and `ElectLeader`, while [`failover::decide`] runs.
+//! Commands are idempotent, except for `Command::BeginFailover` and `AllocateProducerIds`.
 //!
 //! # Invariants
-//! [`MetaState::validate`] checks what shows in a state: chains are contiguous (and so each offset belongs
-//! to one segment), a segment has at most one successor, epochs never fall along a chain, the leader holds
-//! what it writes to. That a sealed end never changes, and that what a failover keeps includes all that
-//! was acknowledged, are rules about time; tests check them along random histories.
+//! [`MetaState::validate`] checks that chains are contiguous, epochs never decrease along a chain, and
+//! the leader is a replica of its open segments. Randomized tests check that sealed ends never change
+//! and that failover keeps every acknowledged record.
 
 pub mod codec;
 mod command;

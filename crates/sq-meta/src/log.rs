@@ -1,4 +1,4 @@
-//! What a broker holds: the metadata's log, and the state that follows from it.
+//! The metadata log and its applied state.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,32 +23,30 @@ use crate::state::MetaState;
 /// The maximum encoded size of an operation passed to [`MetaLog::propose`].
 pub const MAX_OPERATION_BYTES: usize = 8 << 20;
 
-/// How the log is kept.
+/// Settings of a [`MetaLog`].
 #[derive(Clone, Debug)]
 pub struct MetaLogConfig {
     /// Which broker this is.
     pub broker: BrokerId,
     /// Where the log is.
     pub store: StoreConfig,
-    /// How many commands make a snapshot worth while.
+    /// The number of entries between snapshots.
     pub snapshot_every: u64,
     /// The other voters; `None` for a log that has this broker as its only one.
     pub peers: Option<MetaLogPeers>,
-    /// How much later than it could be a command is proposed. For tests and benchmarks: it is what a
-    /// quorum far away would cost.
+    /// An artificial delay before each proposal, for tests and benchmarks.
     pub commit_delay: Duration,
 }
 
-/// The voters of a log that several brokers keep together.
+/// Replication settings. A node that loses its disk must rejoin as a learner under a new id.
 #[derive(Clone, Debug)]
 pub struct MetaLogPeers {
-    /// All of them, this broker too. They count when the log is begun, and must be the same for each;
-    /// afterwards the log itself says who its voters are.
+    /// The initial voters, identical on each of them; ignored once the log has entries. Empty for a
+    /// node that will be added by [`MetaLog::reconfigure`].
     pub voters: BTreeSet<BrokerId>,
-    /// What carries requests between them.
+    /// The transport between nodes.
     pub transport: Arc<dyn Transport>,
-    /// How often a leader that has nothing to say shows that it is there. Without a sign for five to ten
-    /// times as long the others elect another. More than one round trip.
+    /// The heartbeat interval; the election timeout is eight times this. Must exceed a round trip.
     pub heartbeat: Duration,
 }
 
@@ -68,11 +66,11 @@ impl MetaLogConfig {
 /// Why the log did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// It can't be read. An operator has to look.
+    /// The log is unreadable or corrupt.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// It could be read, and what runs on it failed.
-    #[error("the metadata's log did not start: {0}")]
+    /// Raft did not start.
+    #[error("the metadata log did not start: {0}")]
     Failed(String),
 }
 
@@ -85,27 +83,26 @@ impl From<NodeError> for StartError {
     }
 }
 
-/// Why a command was not applied, as far as is known.
+/// The reason a command has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum SubmitError {
-    /// It was in the log and its guard did not hold: it has changed nothing, and never will.
+    /// The command was refused and changed nothing.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// Another broker leads the log. The command was not taken.
-    #[error("the metadata's log is led by {}", leader.map_or_else(|| "nobody".to_owned(), |b| b.to_string()))]
+    /// This node is not serving as leader. The command was not proposed.
+    #[error("the metadata log is led by {}", leader.map_or_else(|| "nobody".to_owned(), |b| b.to_string()))]
     NotLeader {
-        /// Who does, if that is known.
+        /// The leader, if known.
         leader: Option<BrokerId>,
     },
-    /// The log stopped while the command was under way: it may be applied later, or not. A command that
-    /// can be repeated should be; for one that can't be, the state tells.
-    #[error("whether the command was applied is not known: {0}")]
+    /// The command was proposed and may or may not commit. Retry it or check the state.
+    #[error("the outcome of the command is unknown: {0}")]
     Unknown(String),
-    /// The log does not run, and did not start again. The command was not taken.
+    /// The log could not be restarted. The command was not proposed.
     #[error(transparent)]
     Unavailable(#[from] StartError),
     /// The log was shut down.
-    #[error("the metadata's log was shut down")]
+    #[error("the metadata log was shut down")]
     ShutDown,
 }
 
@@ -185,13 +182,11 @@ impl<F: FileSystem> fmt::Debug for MetaLog<F> {
 }
 
 impl<F: FileSystem> MetaLog<F> {
-    /// Opens the log, or begins one. Runs on the tokio runtime that polls it.
+    /// Opens or creates the log on the current tokio runtime.
     ///
-    /// Once this returns, the only voter of a log leads it, and all that was ever committed is in the
-    /// state. One of several begins with what it knew, and follows.
+    /// A standalone log is leader and fully applied on return. A replicated one catches up later.
     ///
-    /// Lock the data directory first: two of these on one directory destroy each other's work. Within a
-    /// process, [shut down](Self::shut_down) the one before.
+    /// The caller must lock the directory and [shut down](Self::shut_down) any previous instance.
     ///
     /// # Errors
     /// [`StartError`]: nothing was changed on disk.
@@ -204,8 +199,7 @@ impl<F: FileSystem> MetaLog<F> {
         }
     }
 
-    /// Opens the log as [`start`](Self::start) does, without waiting until it can take commands, and
-    /// without room on the disk: it starts behind this, or else at the next command.
+    /// Like [`start`](Self::start), but starts Raft in the background and needs no free disk space.
     ///
     /// The only voter's state holds all that was ever committed once this returns.
     ///
@@ -216,7 +210,7 @@ impl<F: FileSystem> MetaLog<F> {
         let inner = Arc::clone(&log.inner);
         tokio::spawn(async move {
             if let Err(error) = inner.running().await {
-                tracing::warn!(%error, "the metadata's log takes no commands yet");
+                tracing::warn!(%error, "the metadata log did not start; the next change retries");
             }
         });
         Ok(log)
@@ -356,14 +350,14 @@ impl<F: FileSystem> MetaLog<F> {
         let machine = Machine::default();
         let store = raft::read(fs, store, &machine).await?;
         machine.apply_all(store.journal());
-        store.journal().let_go().await;
+        store.journal().abandon().await;
         Ok((!store.is_empty()).then(|| Arc::clone(&machine.watch().borrow())))
     }
 
-    /// Answers what the log of another broker asks through its [`Transport`].
+    /// Handles a request that another node sent through its [`Transport`].
     ///
     /// # Errors
-    /// The request makes no sense, or the log does not run: the other one will ask again.
+    /// The request is malformed or the log is not running. The sender retries.
     pub async fn receive(&self, request: &Bytes) -> io::Result<Bytes> {
         let node = self.inner.running().await.map_err(io::Error::other)?;
         node.receive(request).await.map_err(|error| match error {
@@ -374,7 +368,7 @@ impl<F: FileSystem> MetaLog<F> {
         })
     }
 
-    /// Who leads the log, as far as is known here.
+    /// The last known leader.
     pub async fn leader(&self) -> Option<BrokerId> {
         match &*self.inner.node.lock().await {
             Slot::Runs(node) => node.leader().and_then(broker_id),
@@ -389,7 +383,7 @@ impl<F: FileSystem> MetaLog<F> {
         Arc::clone(&self.watch().borrow())
     }
 
-    /// Follows the state: a change is seen once it is applied, before whoever submitted it is answered.
+    /// Subscribes to state changes. A change is visible before its submitter gets the result.
     pub fn watch(&self) -> watch::Receiver<Arc<MetaState>> {
         self.inner.machine.watch()
     }
@@ -400,13 +394,12 @@ impl<F: FileSystem> MetaLog<F> {
         self.inner.machine.applied_index()
     }
 
-    /// Stops the log, so that the next start has nothing to find out. Without it the next start finds
-    /// out: nothing is lost.
+    /// Closes the log cleanly. Skipping this loses nothing, but the next start runs recovery.
     pub async fn shut_down(&self) {
         let slot = std::mem::replace(&mut *self.inner.node.lock().await, Slot::ShutDown);
         match slot {
             Slot::Runs(node) => node.stop().await,
-            Slot::Read(store) => store.journal().let_go().await,
+            Slot::Read(store) => store.journal().abandon().await,
             Slot::Failed | Slot::ShutDown => {}
         }
     }
@@ -445,7 +438,7 @@ impl<F: FileSystem> Inner<F> {
         let node = Arc::new(node.map_err(StartError::from)?);
         *slot = Slot::Runs(Arc::clone(&node));
         if !is_first {
-            tracing::info!("the metadata's log runs again");
+            tracing::info!("the metadata log was reopened");
         }
         Ok(node)
     }

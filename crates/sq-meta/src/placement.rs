@@ -1,8 +1,6 @@
-//! Where segments go: a pure function of the cluster's state.
+//! Replica placement, as a pure function of the cluster state.
 //!
-//! Brokers that were told to be failing get nothing. Of the others those come first whose rack has no
-//! replica of the segment yet, then those that hold the fewest segments that are written to, then by
-//! a hash of segment and broker, so that equals share.
+//! Healthy brokers are ranked by unused rack, then fewest open segments, then a hash to break ties.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,32 +11,32 @@ use crate::state::{Broker, Load, MetaState};
 /// How many replicas a segment is to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaCount {
-    /// As many as there should be.
+    /// The replication factor.
     pub wanted: usize,
-    /// As few as there may be where not so many can be placed; what is missing is repaired later.
+    /// The minimum to accept when too few brokers are healthy.
     pub least: usize,
 }
 
 /// Why a segment can't be placed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unplaceable {
-    /// Too few brokers are well.
-    #[error("{well} brokers are well, a segment needs {needed}")]
+    /// Too few brokers are healthy.
+    #[error("cannot place segment: {needed} replicas required, {well} healthy brokers")]
     TooFew {
-        /// How many are, the leader counted.
+        /// The number of healthy brokers, including the leader.
         well: usize,
         /// How many replicas there have to be.
         needed: usize,
     },
     /// The leader never registered.
-    #[error("broker {0} is not known")]
+    #[error("broker {0} is not registered")]
     UnknownLeader(BrokerId),
 }
 
-/// Places segments, one after the other: what it placed counts for the next.
+/// Places segments, counting each placement toward the load for the next.
 #[derive(Clone, Debug)]
 pub struct Placer {
-    well: BTreeMap<BrokerId, Candidate>,
+    healthy: BTreeMap<BrokerId, Candidate>,
     known: BTreeMap<BrokerId, Arc<Broker>>,
 }
 
@@ -49,11 +47,11 @@ struct Candidate {
 }
 
 impl Placer {
-    /// A placer on a cluster's state, of whose brokers these are failing.
+    /// Creates a placer that avoids the `failing` brokers.
     pub fn new(state: &MetaState, failing: &BTreeSet<BrokerId>) -> Self {
         let known: BTreeMap<_, _> = state.brokers().map(|b| (b.id, Arc::clone(b))).collect();
-        let well = known.values().filter(|b| !failing.contains(&b.id));
-        let well = well.map(|broker| {
+        let healthy = known.values().filter(|b| !failing.contains(&b.id));
+        let healthy = healthy.map(|broker| {
             let candidate = Candidate {
                 rack: broker.rack.clone(),
                 load: state.load(broker.id),
@@ -61,20 +59,18 @@ impl Placer {
             (broker.id, candidate)
         });
         Self {
-            well: well.collect(),
+            healthy: healthy.collect(),
             known,
         }
     }
 
-    /// Chooses a leader: of those that are well and among `from` the one that leads the fewest
-    /// partitions. For a new partition `from` is every broker, after a failover those that hold the
-    /// tail.
+    /// Chooses the healthy broker with the fewest leaderships among those that `from` accepts.
     pub fn choose_leader(
         &mut self,
         segment: SegmentId,
         from: impl Fn(BrokerId) -> bool,
     ) -> Option<BrokerId> {
-        let candidates = self.well.iter().filter(|(b, _)| from(**b));
+        let candidates = self.healthy.iter().filter(|(b, _)| from(**b));
         let (broker, _) = candidates.min_by_key(|(b, c)| {
             let Load {
                 leaderships,
@@ -83,7 +79,7 @@ impl Placer {
             (leaderships, open_segments, mixed(segment, **b))
         })?;
         let broker = *broker;
-        if let Some(leader) = self.well.get_mut(&broker) {
+        if let Some(leader) = self.healthy.get_mut(&broker) {
             leader.load.leaderships += 1;
         }
         Some(broker)
@@ -119,7 +115,7 @@ impl Placer {
             });
         }
         for broker in &chosen {
-            if let Some(candidate) = self.well.get_mut(broker) {
+            if let Some(candidate) = self.healthy.get_mut(broker) {
                 candidate.load.open_segments += 1;
             }
         }
@@ -132,7 +128,7 @@ impl Placer {
         chosen: &[BrokerId],
         racks: &BTreeSet<Option<String>>,
     ) -> Option<(BrokerId, Option<String>)> {
-        let rest = self.well.iter().filter(|(b, _)| !chosen.contains(b));
+        let rest = self.healthy.iter().filter(|(b, _)| !chosen.contains(b));
         let best = rest.min_by_key(|(b, c)| {
             let rack_is_taken = c.rack.is_some() && racks.contains(&c.rack);
             (rack_is_taken, c.load.open_segments, mixed(segment, **b))

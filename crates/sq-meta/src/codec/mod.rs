@@ -1,7 +1,6 @@
-//! Bytes: what is written to a log or a snapshot, and read back with suspicion.
+//! Binary encodings of log entries and snapshots.
 //!
-//! All integers are big-endian. A decoder takes no length or count on trust: nothing is allocated that
-//! the bytes at hand can't fill. What it accepts it would encode to the same bytes.
+//! Integers are big-endian and encodings are canonical. Allocations are bounded by the input size.
 
 pub mod command;
 pub mod operation;
@@ -14,27 +13,27 @@ use uuid::Uuid;
 use crate::command::NewSegment;
 use crate::ids::{BrokerId, MAX_REPLICAS, ReplicaSet, SegmentId, TopicId};
 
-/// Why bytes are not what they should be.
+/// A decoding error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
-    /// It ends in the middle of something.
-    #[error("it ends in the middle of an entry")]
+    /// The input is truncated.
+    #[error("unexpected end of data")]
     TooShort,
-    /// It does not begin with the mark of its kind.
-    #[error("it does not begin with the right mark")]
+    /// The magic number is wrong.
+    #[error("bad magic number")]
     Magic,
     /// A later version wrote it.
-    #[error("format version {0} is not known here")]
+    #[error("unsupported format version {0}")]
     Version(u16),
     /// The checksum does not match.
-    #[error("the checksum is {stored:08x}, the content gives {computed:08x}")]
+    #[error("checksum mismatch: stored {stored:08x}, computed {computed:08x}")]
     Checksum {
-        /// What it says.
+        /// The stored checksum.
         stored: u32,
-        /// What its content gives.
+        /// The computed checksum.
         computed: u32,
     },
-    /// It can be read, but makes no sense.
+    /// The content is invalid.
     #[error("{0}")]
     Content(&'static str),
 }
@@ -71,7 +70,7 @@ impl<'a> Reader<'a> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Damage::Content("a yes or no is neither")),
+            _ => Err(Damage::Content("invalid boolean")),
         }
     }
 
@@ -103,7 +102,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn text(&mut self) -> Result<&'a str, Damage> {
         let len = self.count(1)?;
         let bytes = self.bytes(len)?;
-        std::str::from_utf8(bytes).map_err(|_| Damage::Content("a text is not UTF-8"))
+        std::str::from_utf8(bytes).map_err(|_| Damage::Content("invalid UTF-8"))
     }
 
     pub(crate) fn topic_id(&mut self) -> Result<TopicId, Damage> {
@@ -111,12 +110,11 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn topic_name(&mut self) -> Result<TopicName, Damage> {
-        TopicName::new(self.text()?)
-            .map_err(|_| Damage::Content("a topic has a name that no topic can have"))
+        TopicName::new(self.text()?).map_err(|_| Damage::Content("invalid topic name"))
     }
 
     pub(crate) fn replicas(&mut self) -> Result<ReplicaSet, Damage> {
-        let bad = Damage::Content("a segment has replicas that no segment can have");
+        let bad = Damage::Content("invalid replica set");
         let count = usize::from(self.u8()?);
         if count > MAX_REPLICAS {
             return Err(bad);
@@ -143,7 +141,7 @@ impl<'a> Reader<'a> {
         if self.rest.is_empty() {
             Ok(())
         } else {
-            Err(Damage::Content("bytes follow the last entry"))
+            Err(Damage::Content("trailing bytes"))
         }
     }
 }

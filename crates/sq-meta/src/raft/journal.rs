@@ -1,10 +1,11 @@
 //! The log, its positions and the snapshot, as records in a log of sq-storage.
 
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ::bytes::Bytes;
+use parking_lot::{RwLock, RwLockReadGuard};
 use sq_sim::FileSystem;
 use sq_storage::{Action, Batch, LogReader, ReadError, Reserve, TopicName, WalConfig, WalWriter};
 use tokio::sync::Mutex;
@@ -30,14 +31,14 @@ const MAX_TRIES: u32 = 3;
 /// Why the journal can't be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    /// sq-storage can't.
+    /// A storage operation failed.
     #[error(transparent)]
     Storage(#[from] sq_storage::Error),
     /// A part of it can't be read back.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// A record makes no sense.
-    #[error("{dir}: the record at offset {offset} of the metadata's journal: {damage}")]
+    /// A record is invalid.
+    #[error("{dir}: the record at offset {offset} of the metadata journal: {damage}")]
     Damaged {
         /// The node's directory.
         dir: PathBuf,
@@ -46,11 +47,11 @@ pub enum JournalError {
         /// What is wrong with it.
         damage: Damage,
     },
-    /// It was retired: another one took its place.
-    #[error("the metadata's journal takes no more records")]
+    /// The journal was closed.
+    #[error("the metadata journal is closed")]
     Retired,
     /// Entries were purged, and no snapshot holds what they did.
-    #[error("{dir}: the log begins behind {purged}, and there is no snapshot of what was before")]
+    #[error("{dir}: the log was purged up to entry {purged}, but its snapshot is missing")]
     SnapshotLost {
         /// The node's directory.
         dir: PathBuf,
@@ -140,15 +141,7 @@ impl<F: FileSystem> Journal<F> {
     }
 
     fn view(&self) -> RwLockReadGuard<'_, View> {
-        self.inner
-            .view
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn view_mut(&self) -> RwLockWriteGuard<'_, View> {
-        let view = self.inner.view.write();
-        view.unwrap_or_else(PoisonError::into_inner)
+        self.inner.view.read()
     }
 
     /// The term of the last entry, or of what was purged or snapshotted last.
@@ -173,7 +166,7 @@ impl<F: FileSystem> Journal<F> {
 
     /// Notes a position, to be written with the next record.
     pub(super) fn set_committed(&self, committed: Option<LogId>) {
-        self.view_mut().committed = committed;
+        self.inner.view.write().committed = committed;
     }
 
     pub(super) fn snapshot(&self) -> Option<StoredSnapshot> {
@@ -206,7 +199,7 @@ impl<F: FileSystem> Journal<F> {
     /// Purges entries, as soon as there is a snapshot of what they did: openraft asks for it while the one that
     /// it was sent is still being written. If that comes to nothing, the next opening finds the entries.
     pub(super) async fn purge(&self, upto: LogId) -> Result<(), JournalError> {
-        self.view_mut().begin_to_purge(upto);
+        self.inner.view.write().begin_to_purge(upto);
         self.purge_what_is_due().await
     }
 
@@ -235,12 +228,12 @@ impl<F: FileSystem> Journal<F> {
             failed => failed,
         };
         if let Err(error) = trimmed {
-            tracing::warn!(%error, "files of the metadata's journal were not removed");
+            tracing::warn!(%error, "cannot delete obsolete metadata journal files");
         }
     }
 
     /// Keeps a snapshot. The one before it is no longer needed then, nor are entries that were to be purged.
-    pub(super) async fn keep_snapshot(
+    pub(super) async fn save_snapshot(
         &self,
         meta: &SnapshotMeta,
         bytes: &Bytes,
@@ -287,7 +280,7 @@ impl<F: FileSystem> Journal<F> {
     }
 
     /// Takes no further record, and writes nothing down.
-    pub(crate) async fn let_go(&self) {
+    pub(crate) async fn abandon(&self) {
         self.inner.writer.lock().await.take();
     }
 
@@ -311,7 +304,7 @@ impl<F: FileSystem> Journal<F> {
             let offset = writer.next_offset();
             let written = append(writer, &batches, self.reserve()).await?;
             batches.drain(..written);
-            let mut view = self.view_mut();
+            let mut view = self.inner.view.write();
             for (record, offset) in records.drain(..written).zip(offset..) {
                 view.follow(record, offset)
                     .and_then(|()| view.check_begin())
@@ -335,7 +328,7 @@ async fn append<F: FileSystem>(
     loop {
         match writer.append_batches(batches).await {
             Err(error) if error.action() == Action::Retry && tries < MAX_TRIES => {
-                tracing::warn!(%error, tries, "a record of the metadata's journal was not written");
+                tracing::warn!(%error, tries, "metadata journal write failed; retrying");
                 tries += 1;
                 if let Some(reserve) = reserve.filter(|_| error.is_out_of_space()) {
                     reserve.give_back().await;

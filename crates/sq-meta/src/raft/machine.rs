@@ -171,7 +171,7 @@ impl<F: FileSystem> RaftSnapshotBuilder<Types> for SnapshotBuilder<F> {
             last_membership: self.position.membership.clone(),
             snapshot_id: last.map_or_else(|| "none".to_owned(), |id| id.to_string()),
         };
-        let kept = self.journal.keep_snapshot(&meta, &bytes).await;
+        let kept = self.journal.save_snapshot(&meta, &bytes).await;
         kept.map_err(|e| fatal(|e| StorageIOError::write_snapshot(None, e), &e))?;
         Ok(Snapshot {
             meta,
@@ -222,7 +222,7 @@ impl<F: FileSystem> RaftStateMachine<Types> for Store<F> {
             )
         };
         snapshot::decode(&bytes).map_err(bad)?;
-        let kept = self.journal.keep_snapshot(meta, &bytes).await;
+        let kept = self.journal.save_snapshot(meta, &bytes).await;
         kept.map_err(|e| {
             fatal(
                 |e| StorageIOError::write_snapshot(Some(meta.signature()), e),

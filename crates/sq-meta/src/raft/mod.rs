@@ -1,4 +1,4 @@
-//! The state machine, replicated by [openraft]. Nothing outside this module knows of it.
+//! The [openraft] adapter. No other module depends on openraft.
 //!
 //! | openraft asks for | where it is |
 //! |---|---|
@@ -6,13 +6,11 @@
 //! | the vote | a [`VoteFile`] |
 //! | the state machine | a [`Machine`]: the [`MetaState`](crate::MetaState) in memory |
 //!
-//! The journal is only ever appended to. A truncation or a purge is a record like an entry, so that it
-//! is there wholly or not at all, and in the order in which it was asked for: a vote can't stand beside
-//! a log whose old tail comes back. What no record needs any more is removed file by file, behind.
+//! The journal is append-only. Truncations and purges are records too, which makes them atomic and
+//! ordered. Obsolete files are deleted afterwards.
 //!
-//! All of it is durable before it is answered, but for the committed position, which rides on the next
-//! record: an older one is as right, and costs no sync. A purge up to a snapshot that is still being written
-//! is answered, too, and comes behind that.
+//! Writes are synced before they are acknowledged, with two exceptions: the commit position is written
+//! with the next record, and a purge is deferred until its snapshot is durable.
 
 mod bytes;
 mod driver;
@@ -77,16 +75,15 @@ type StorageError = openraft::StorageError<u64>;
 /// Where the log of a node is kept.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
-    /// A directory that is nobody else's. It is created.
+    /// A dedicated directory, created if missing.
     pub dir: PathBuf,
-    /// The size of a journal's file, in bytes: what is removed at a time, and a commit may wait for it.
+    /// The size of a journal file, which is the unit of deletion.
     pub segment_bytes: u64,
     /// Where the ids of the journal's segments come from.
     pub segment_ids: SegmentIds,
     /// The clock.
     pub clock: Arc<dyn Clock>,
-    /// Room that is given back where the journal finds the disk full: without it no topic could be deleted there. The
-    /// journal's records are never refused for its sake.
+    /// Space to release when the disk is full, so that topics can still be deleted.
     pub reserve: Option<Reserve>,
 }
 
@@ -103,7 +100,7 @@ impl StoreConfig {
     }
 }
 
-/// Why a node's log could not be opened. Nothing was changed, but for what a crash left half done.
+/// The reason a log could not be opened. Only crash recovery may have changed its files.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The journal can't be read.
@@ -115,8 +112,7 @@ pub enum OpenError {
     /// There is a vote and no log. An only voter writes its first entry before it votes.
     #[error("{0} holds a vote and an empty log: the log was lost")]
     LogLost(PathBuf),
-    /// The log has entries of a later leader than the vote knows: another vote was there, and whoever
-    /// starts without it could vote twice in a term.
+    /// The vote is older than the log. Starting could cast two votes in one term.
     #[error("{dir}: the vote is of term {vote}, the log of term {log}: the vote was lost")]
     VoteLost {
         /// The node's directory.

@@ -1,4 +1,4 @@
-//! How a node reaches the others.
+//! The Raft RPC client, with deadlines.
 
 use std::fmt;
 use std::io;
@@ -21,14 +21,14 @@ use super::runtime::{Runtime, now};
 use super::{LogId, Signals, Types, Vote, broker_id};
 use crate::ids::BrokerId;
 
-/// What carries requests between the metadata logs of brokers.
+/// Carries Raft requests between brokers.
 #[async_trait]
 pub trait Transport: fmt::Debug + Send + Sync + 'static {
-    /// Sends a request to a broker, and returns what its [`MetaLog::receive`](crate::MetaLog::receive)
-    /// gave for it. It may come late, twice or never; a caller that has waited enough drops the call.
+    /// Returns the result of [`MetaLog::receive`](crate::MetaLog::receive) on broker `to`. Requests may
+    /// be delayed, duplicated or lost. The caller drops the future at its deadline.
     ///
     /// # Errors
-    /// Whatever kept it from being answered.
+    /// Any delivery or remote failure.
     async fn call(&self, to: BrokerId, request: Bytes) -> io::Result<Bytes>;
 }
 

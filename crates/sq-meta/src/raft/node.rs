@@ -118,7 +118,7 @@ impl<F: FileSystem> Node<F> {
         let journal = store.journal().clone();
         let started = Self::start_on(store, config, machine).await;
         if started.is_err() {
-            journal.let_go().await;
+            journal.abandon().await;
         }
         started
     }
@@ -386,11 +386,11 @@ impl<F: FileSystem> Node<F> {
     /// Stops it. Nothing writes to its files any more once this returns.
     pub(crate) async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "the metadata's log did not stop cleanly");
+            tracing::warn!(%error, "the metadata log did not stop cleanly");
         }
         self.config.signals.publish(None);
         if let Err(error) = self.journal.retire().await {
-            tracing::warn!(%error, "the metadata's journal was not closed cleanly");
+            tracing::warn!(%error, "the metadata journal was not closed cleanly");
         }
     }
 }

@@ -123,7 +123,7 @@ impl Piece {
     fn read(reader: &mut Reader<'_>, record: &Bytes) -> Result<Self, Damage> {
         let (first, number, of) = (reader.u64()?, reader.u32()?, reader.u32()?);
         if number >= of {
-            return Err(Damage::Content("a snapshot has more pieces than it says"));
+            return Err(Damage::Content("snapshot chunk index out of range"));
         }
         let meta = if number == 0 {
             Some(read_snapshot_meta(reader)?)

@@ -1,4 +1,4 @@
-//! What nodes say to each other, as bytes: a version, a kind, and the fields. Big-endian.
+//! The Raft RPC encoding: a version, a kind and big-endian fields.
 
 use ::bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::{

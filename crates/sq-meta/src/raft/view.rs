@@ -1,4 +1,4 @@
-//! What the records of a journal come to: a pure function of them, in their order.
+//! The in-memory Raft log, built by replaying the journal.
 
 use std::collections::VecDeque;
 
@@ -132,7 +132,7 @@ impl View {
     fn piece(&mut self, piece: Piece, offset: u64) -> Result<(), Damage> {
         if let Some(meta) = piece.meta {
             if piece.first != offset {
-                return Err(Damage::Content("a snapshot begins elsewhere than it says"));
+                return Err(Damage::Content("snapshot start offset mismatch"));
             }
             // An earlier one that was not finished never will be.
             self.partial = Some(Partial {

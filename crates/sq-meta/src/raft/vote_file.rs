@@ -14,10 +14,8 @@
 //!  24  CRC-32 of all before 4
 //! ```
 //!
-//! A vote is written to the first slot and synced, then to the second. So one of them is whole whenever
-//! the power fails, and once a vote was saved rot in either leaves the other. The first whole one counts. With
-//! neither whole the file is damaged, and the node does not start: whoever forgets its vote may vote
-//! twice in a term.
+//! The slots are written and synced in turn, so one survives a power loss or later corruption. The
+//! first valid slot wins. If neither is valid the node does not start, because it could vote twice.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,8 +41,8 @@ const SLOT_SPACING: u32 = 4096;
 /// Why the vote can't be read or saved.
 #[derive(Debug, thiserror::Error)]
 pub enum VoteFileError {
-    /// Neither slot is whole.
-    #[error("{0} is damaged: the node can't know how it voted")]
+    /// Both slots are corrupt.
+    #[error("{0} is damaged: both copies of the Raft vote are corrupt")]
     Damaged(PathBuf),
     /// A later version wrote it.
     #[error(
@@ -64,9 +62,8 @@ pub enum VoteFileError {
         /// The error.
         source: std::io::Error,
     },
-    /// A save failed before. What the disk holds is unknown, and a second sync of the file would prove
-    /// nothing: the node has to open it again.
-    #[error("{0}: a vote could not be saved before")]
+    /// An earlier write failed. The file must be reopened, because a second sync proves nothing.
+    #[error("{0}: an earlier write of the Raft vote failed")]
     Latched(PathBuf),
 }
 

@@ -1,5 +1,4 @@
-//! A change of leaders, as the metadata sees it: a term ends, and another begins. What is decided in
-//! between is in [`crate::failover`].
+//! Epoch changes and leader election. See [`crate::failover`] for the recovery decision.
 
 use super::{MetaState, Partition, SealedSegment};
 use crate::command::{Applied, Ends, NewSegment, Refusal};

@@ -1,16 +1,16 @@
-//! What each broker carries, kept in step with every change so that placement need not count.
+//! Per-broker load counters, maintained incrementally for placement.
 
 use std::collections::BTreeMap;
 
 use super::{Partition, Topic};
 use crate::ids::BrokerId;
 
-/// What a broker carries.
+/// A broker's load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     /// Partitions that it leads.
     pub leaderships: u64,
-    /// Segments that it holds and that records may still be written to.
+    /// Its replicas of active and prepared segments.
     pub open_segments: u64,
 }
 

@@ -1,7 +1,6 @@
-//! What the metadata says, and what each command makes of it. No clock, no randomness, no I/O: the
-//! same commands in the same order give the same state everywhere.
+//! The deterministic metadata state machine.
 //!
-//! A command is checked as a whole before anything changes: a refused one has changed nothing.
+//! Commands are validated first, so a refused one changes nothing.
 
 mod failover;
 mod load;
@@ -30,9 +29,9 @@ use crate::ids::{BrokerId, PartitionId, TopicId};
 use crate::operation::{Operation, Outcome, ProposalId, Rejection};
 use load::Loads;
 
-/// Everything the metadata says at one moment.
+/// The complete metadata at one revision.
 ///
-/// Cloning copies no partition: clones share what neither has changed since.
+/// Clones share topics and partitions, copy-on-write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MetaState {
     pub(crate) revision: u64,
@@ -96,7 +95,7 @@ impl MetaState {
         topic.partitions.get(usize::try_from(id.partition).ok()?)
     }
 
-    /// What a broker carries.
+    /// A broker's load.
     pub fn load(&self, broker: BrokerId) -> Load {
         self.loads.of(broker)
     }

@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 use crate::command::{NewSegment, Refusal};
 use crate::ids::{BrokerId, ReplicaSet, SegmentId};
 
-/// What stays the same of a segment from its preparation to its end.
+/// A segment's identity and placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Segment {
     /// Its id.
     pub id: SegmentId,
-    /// Who holds it.
+    /// Its replicas.
     pub replicas: ReplicaSet,
     /// The segment before it in the chain when it was made; none for a partition's first.
     pub predecessor: Option<SegmentId>,
@@ -25,11 +25,11 @@ pub struct SealedSegment {
     pub segment: Segment,
     /// Its first offset.
     pub base: u64,
-    /// The offset behind its last; `base` if it holds none.
+    /// The end offset (exclusive); `base` if it holds none.
     pub end: u64,
 }
 
-/// The segment that the chain ends in, as far as the metadata knows: its leader may be one ahead.
+/// The segment being written. The leader may already have switched to its successor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActiveSegment {
     /// The segment.
@@ -41,7 +41,7 @@ pub struct ActiveSegment {
 /// A partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partition {
-    /// How many terms of leaders there were before this one.
+    /// The leader epoch.
     pub epoch: u32,
     /// Whether this epoch has its leader; if not, a failover is under way.
     pub elected: bool,
@@ -59,23 +59,23 @@ pub struct Partition {
     pub attempt: u32,
 }
 
-/// A segment as one of the chain.
+/// An element of the segment chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Link<'a> {
     /// The segment.
     pub segment: &'a Segment,
-    /// Where it stands.
+    /// Its state.
     pub state: LinkState,
 }
 
-/// Where a segment of the chain stands. Offsets as in [`SealedSegment`].
+/// The state of a segment. End offsets are exclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkState {
     /// Its offsets are final.
     Sealed {
         /// Its first offset.
         base: u64,
-        /// The offset behind its last.
+        /// The end offset (exclusive).
         end: u64,
     },
     /// It is written to.
@@ -83,7 +83,7 @@ pub enum LinkState {
         /// Its first offset.
         base: u64,
     },
-    /// It is to be the next; it begins where the active one will end.
+    /// The next segment. Its base is fixed when the active one is sealed.
     Prepared,
 }
 
@@ -121,9 +121,8 @@ impl Partition {
         self.sealed.get(at).filter(|s| s.base <= offset)
     }
 
-    /// Whether a broker that starts again goes on as the leader, in the same epoch and the same
-    /// segments: if no other can hold other bytes for their offsets. Any other leader's restart is a
-    /// failover.
+    /// Whether a restarted leader can continue without a failover: it is the open segments' only
+    /// replica.
     pub fn resumable_by(&self, broker: BrokerId) -> bool {
         let alone = ReplicaSet::of(broker);
         self.elected

@@ -1,4 +1,4 @@
-//! What is no longer kept.
+//! Log start offset changes.
 
 use super::{MetaState, Partition, SealedSegment};
 use crate::command::{Applied, Refusal};

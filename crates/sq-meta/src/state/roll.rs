@@ -1,4 +1,4 @@
-//! The roll, as the metadata sees it: a successor is prepared, and takes over or is given up.
+//! Preparing, sealing and abandoning segments.
 
 use super::{ActiveSegment, LinkState, MetaState, Partition, SealedSegment, Segment};
 use crate::command::{Applied, NewSegment, Refusal};
@@ -48,7 +48,7 @@ impl MetaState {
         successor: SegmentId,
     ) -> Result<Applied, Refusal> {
         let partition = self.led(id, epoch)?;
-        if partition.is_sealed_so(segment, end, successor)? {
+        if partition.is_repeated_seal(segment, end, successor)? {
             return Ok(Applied::Sealed { repeated: true });
         }
         partition.check_active(segment)?;
@@ -96,7 +96,7 @@ impl Partition {
 
     /// Whether a seal was applied before. It is told by the successor, which outlives the segment:
     /// retention may have taken that in between.
-    fn is_sealed_so(
+    fn is_repeated_seal(
         &self,
         segment: SegmentId,
         end: u64,

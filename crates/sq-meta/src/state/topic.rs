@@ -1,4 +1,4 @@
-//! Topics and brokers: how they come and go.
+//! Topic lifecycle and broker registration.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,9 +24,9 @@ const MAX_SETTING_LEN: usize = 1 << 16;
 pub struct Topic {
     /// Its durable id.
     pub id: TopicId,
-    /// Its name, unique among the living.
+    /// Its unique name.
     pub name: TopicName,
-    /// The settings given for it; all else follows the broker's defaults.
+    /// Config overrides.
     pub configs: BTreeMap<String, String>,
     /// Its partitions, from 0 on.
     pub partitions: Vec<Arc<Partition>>,
@@ -46,13 +46,13 @@ pub struct Deleted {
 pub struct Broker {
     /// Its number.
     pub id: BrokerId,
-    /// Drawn anew at each start of its process.
+    /// A random value, new for each process start.
     pub incarnation: u64,
     /// The host at which others reach it.
     pub host: String,
     /// The port there.
     pub port: u16,
-    /// What it shares with brokers that are likely to fail together with it.
+    /// Its failure domain.
     pub rack: Option<String>,
 }
 

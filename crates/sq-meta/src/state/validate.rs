@@ -1,4 +1,4 @@
-//! What holds of every state, whatever the commands were.
+//! State invariants.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,20 +7,24 @@ use super::load::Loads;
 use super::{MAX_PARTITIONS_PER_TOPIC, MetaState, Partition};
 use crate::ids::PartitionId;
 
-/// A state that can't be.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The partition in which it shows, if it is one.
+    /// The affected partition, if any.
     pub partition: Option<PartitionId>,
-    /// What should hold and does not.
+    /// The invariant.
     pub broken: &'static str,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.partition {
-            Some(partition) => write!(f, "partition {partition}: not so: {}", self.broken),
-            None => write!(f, "not so: {}", self.broken),
+            Some(partition) => write!(
+                f,
+                "partition {partition}: invariant violated: {}",
+                self.broken
+            ),
+            None => write!(f, "invariant violated: {}", self.broken),
         }
     }
 }
@@ -35,8 +39,7 @@ macro_rules! rules {
 }
 
 impl MetaState {
-    /// Checks what holds of every state: the invariants on the chain that show in the metadata alone,
-    /// and that what follows from the rest does follow.
+    /// Checks the chain invariants and the derived indexes.
     ///
     /// # Errors
     /// The first that does not hold.
@@ -71,16 +74,16 @@ impl MetaState {
                 "a topic is found by its name";
             self.topics.values().all(|t| {
                 (1..=MAX_PARTITIONS_PER_TOPIC).contains(&t.partitions.len())
-            }), "a topic has a number of partitions that a topic can have";
+            }), "partition counts are in range";
             deleted.len() == self.deleted.len(), "a name is being deleted once";
             !deleted.iter().any(|name| self.names.contains_key(*name)),
-                "no living topic has the name of one that is being deleted";
+                "names pending deletion are not reused";
             !self.deleted.keys().any(|id| self.topics.contains_key(id)),
-                "a topic is deleted or living";
+                "deleted topics are not in the topic table";
             self.deleted.values().all(|d| !d.holders.is_empty()),
-                "someone holds files of what is being deleted";
+                "every pending deletion has a holder";
             self.loads == Loads::of_topics(self.topics.values().map(AsRef::as_ref)),
-                "what the brokers carry was counted right";
+                "load counters match the chains";
         }
         Ok(())
     }
@@ -112,7 +115,7 @@ impl Partition {
         }
         rules! {
             self.active.base == at, "the active segment begins where the one before it ends";
-            at <= i64::MAX.unsigned_abs(), "offsets fit what Kafka carries";
+            at <= i64::MAX.unsigned_abs(), "offsets fit in 63 bits";
             start <= self.log_start, "the log start is not below the first segment";
             self.log_start <= i64::MAX.unsigned_abs(), "the log start fits in 63 bits";
         }
@@ -133,8 +136,8 @@ impl Partition {
         }
         rules! {
             ids.len() == self.chain().count(), "a segment is in the chain once";
-            self.epoch <= i32::MAX.unsigned_abs(), "epochs fit what Kafka carries";
-            written <= self.epoch, "no segment is of an epoch to come";
+            self.epoch <= i32::MAX.unsigned_abs(), "epochs fit in 31 bits";
+            written <= self.epoch, "no segment has a future epoch";
             self.elected == (written == self.epoch),
                 "the active segment is of this epoch once its leader is elected, and not before";
             !self.elected || self.active.segment.replicas.contains(self.leader),

@@ -1,9 +1,6 @@
-//! What the broker knows beside its logs: topics and the chains of segments that their partitions are,
-//! and which producer ids are given out.
+//! The broker's access to topics, segment chains and producer ids.
 //!
-//! All of it is [`sq_meta`]'s state machine, in a log of its own in the data directory, of which this
-//! broker is the only voter. [`Metadata`] speaks to it for one broker; [`open`] begins with it, and takes
-//! over what an earlier version kept in a file.
+//! [`Metadata`] wraps a standalone [`MetaLog`] or a [`Cluster`].
 
 mod open;
 pub mod reconcile;
@@ -27,25 +24,24 @@ pub use open::{META_LOG_DIR, OpenError, Setup, open};
 pub use source::MetaSource;
 pub use sq_meta::TopicId;
 
-/// How often a command is submitted of which it is not known whether it was applied. The log starts
-/// anew in between, and says.
+/// Attempts for an operation whose outcome is unknown. The log is reopened between them.
 const TRIES: u32 = 3;
 
-/// What a topic is, apart from its partitions' chains.
+/// A topic without its segment chains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicRecord {
-    /// Its name, unique among the living.
+    /// Its unique name.
     pub name: TopicName,
     /// Its durable id.
     pub id: TopicId,
     /// How many partitions it has, numbered from 0.
     pub partitions: u32,
-    /// The settings given at its creation; all else follows the broker's defaults.
+    /// Config overrides.
     pub configs: BTreeMap<String, String>,
 }
 
 impl TopicRecord {
-    /// What the metadata says of a topic.
+    /// Summarizes a topic.
     pub fn of(topic: &sq_meta::Topic) -> Self {
         Self {
             name: topic.name.clone(),
@@ -56,7 +52,7 @@ impl TopicRecord {
     }
 }
 
-/// Why a change of the metadata did not happen, as far as is known.
+/// A failed metadata change.
 #[derive(Debug, thiserror::Error)]
 pub enum MetaError {
     /// The name is taken.
@@ -69,7 +65,7 @@ pub enum MetaError {
     #[error("topic {0} is still being deleted")]
     BeingDeleted(TopicName),
     /// All 63 bits of producer ids are given out.
-    #[error("no producer id is left")]
+    #[error("producer ids are exhausted")]
     ProducerIdsExhausted,
     /// The command is refused, and always will be.
     #[error(transparent)]
@@ -77,9 +73,8 @@ pub enum MetaError {
     /// The log takes no commands now. Nothing was changed.
     #[error("the metadata can't be changed now: {0}")]
     Unavailable(String),
-    /// The log stopped in the middle, and did not start again. What it will find once it does is
-    /// unknown.
-    #[error("whether the metadata was changed is not known: {0}")]
+    /// The change may or may not have been applied.
+    #[error("the outcome of the metadata change is unknown: {0}")]
     InDoubt(String),
 }
 
@@ -106,8 +101,7 @@ impl From<ProposeError> for MetaError {
     }
 }
 
-/// The metadata, as one broker changes it. A change that was answered `Ok` survives any crash. Cheap to
-/// clone: clones share it.
+/// A broker's metadata handle. Successful changes are durable. Cheap to clone.
 #[derive(Debug)]
 pub struct Metadata<F: FileSystem> {
     backend: Arc<Backend<F>>,
@@ -138,7 +132,7 @@ impl<F: FileSystem> Clone for Metadata<F> {
 }
 
 impl<F: FileSystem> Metadata<F> {
-    /// Speaks to a log for a broker.
+    /// Wraps a standalone log.
     pub fn new(log: MetaLog<F>, broker: Broker, segment_ids: SegmentIds) -> Self {
         Self {
             backend: Arc::new(Backend::Standalone(log)),
@@ -185,7 +179,7 @@ impl<F: FileSystem> Metadata<F> {
         &self.inner.broker
     }
 
-    /// A partition by its topic's name: the living topic's.
+    /// Looks up a partition id by topic name.
     pub fn partition_id(&self, topic: &TopicName, partition: u32) -> Option<PartitionId> {
         let topic = self.state().topic_named(topic)?.id;
         Some(PartitionId { topic, partition })
@@ -196,12 +190,12 @@ impl<F: FileSystem> Metadata<F> {
         self.inner.broker.id
     }
 
-    /// What is known now. Not to be held for long: while it is, the next change copies what it changes.
+    /// The applied state. Holding it makes the next change copy what it modifies.
     pub fn state(&self) -> Arc<MetaState> {
         Arc::clone(&self.watch().borrow())
     }
 
-    /// A segment that only this broker holds, with an id that nobody has had.
+    /// A new segment with this broker as its only replica.
     pub fn new_segment(&self) -> NewSegment {
         NewSegment {
             id: SegmentId(self.inner.segment_ids.draw()),
@@ -209,7 +203,7 @@ impl<F: FileSystem> Metadata<F> {
         }
     }
 
-    /// Makes this broker known. Whatever needs it waits for it by itself.
+    /// Registers this broker, once.
     ///
     /// # Errors
     /// [`MetaError`].
@@ -221,7 +215,7 @@ impl<F: FileSystem> Metadata<F> {
         registered.await.copied()
     }
 
-    /// Adds a topic of which there is nothing yet.
+    /// Creates an empty topic.
     ///
     /// # Errors
     /// [`MetaError::TopicExists`], [`MetaError::BeingDeleted`], or that the metadata can't be changed.
@@ -248,8 +242,7 @@ impl<F: FileSystem> Metadata<F> {
         self.submit(command).await.map(drop)
     }
 
-    /// Takes a topic out. Its name and id are remembered as being deleted, so that a restart knows
-    /// whose directory it finds, until [`forget_deleted`](Self::forget_deleted).
+    /// Deletes a topic. Its name stays reserved until [`forget_deleted`](Self::forget_deleted).
     ///
     /// # Errors
     /// [`MetaError::UnknownTopic`], or that the metadata can't be changed.
@@ -257,7 +250,7 @@ impl<F: FileSystem> Metadata<F> {
         self.submit(Command::DeleteTopic { topic }).await.map(drop)
     }
 
-    /// Says that nothing is left under a deleted topic's name. One that is not known is fine.
+    /// Confirms that a deleted topic's files are gone. Idempotent.
     ///
     /// # Errors
     /// That the metadata can't be changed.
@@ -268,7 +261,7 @@ impl<F: FileSystem> Metadata<F> {
             .map(drop)
     }
 
-    /// Takes `count` producer ids that nobody has had or will have.
+    /// Allocates `count` unused producer ids.
     ///
     /// # Errors
     /// [`MetaError::ProducerIdsExhausted`], or that the metadata can't be changed.
@@ -279,7 +272,7 @@ impl<F: FileSystem> Metadata<F> {
         }
     }
 
-    /// Waits until all that was submitted before has taken place or never will.
+    /// Waits until all earlier changes are applied or discarded.
     ///
     /// # Errors
     /// The log does not run, so that it is not known.
@@ -288,7 +281,7 @@ impl<F: FileSystem> Metadata<F> {
         self.submit(nothing).await.map(drop)
     }
 
-    /// Submits a command that can be repeated, until it is known what came of it.
+    /// Like [`propose`](Self::propose), for an idempotent command.
     ///
     /// # Errors
     /// [`MetaError`].
@@ -330,7 +323,7 @@ impl<F: FileSystem> Metadata<F> {
         }
     }
 
-    /// Stops the log, so that the next start has the least to find out.
+    /// Closes the log and any peer connections.
     pub async fn close(&self) {
         match &*self.backend {
             Backend::Standalone(log) => log.shut_down().await,

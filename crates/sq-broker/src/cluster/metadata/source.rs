@@ -1,4 +1,4 @@
-//! Rolls through the metadata: what it is told of a partition's segments, and what it answers.
+//! Records a standalone partition's rolls in the metadata.
 
 use async_trait::async_trait;
 use sq_meta::{
@@ -14,11 +14,9 @@ use super::{MetaError, Metadata};
 /// How often a successor that is in the way of the one asked for is given up within one call.
 const TRIES: u32 = 3;
 
-/// The metadata as one partition's leader speaks to it. No append waits for any of this.
+/// A partition leader's metadata client. Appends never wait for it.
 ///
-/// What a call asked for is in the metadata once it returns. A call that is repeated finds it there; one
-/// that is late, so that the leader has gone on meanwhile, is refused by the guards of the command, and
-/// changes nothing.
+/// Calls return after the commit and are idempotent. Stale calls are refused.
 #[derive(Debug)]
 pub struct MetaSource<F: FileSystem> {
     metadata: Metadata<F>,
@@ -27,7 +25,7 @@ pub struct MetaSource<F: FileSystem> {
 }
 
 impl<F: FileSystem> MetaSource<F> {
-    /// Speaks for the leader of a partition, whose log this is.
+    /// Creates the client for a partition and its log.
     pub fn new(metadata: Metadata<F>, partition: PartitionId, log: LogReader<F>) -> Self {
         Self {
             metadata,
@@ -82,7 +80,7 @@ impl<F: FileSystem> MetaSource<F> {
             };
             self.abandon(other).await?;
         }
-        Err(retry("another successor is registered again and again"))
+        Err(retry("a conflicting successor keeps being registered"))
     }
 
     /// Has the metadata follow a log that it is behind, as after a start in which it took no commands.
@@ -155,7 +153,7 @@ impl<F: FileSystem> SuccessorSource for MetaSource<F> {
         }
         // What retention took since the last roll. The next one says it again.
         if let Err(error) = self.follow().await {
-            tracing::debug!(partition = %self.partition, %error, "the log start is not known yet");
+            tracing::debug!(partition = %self.partition, %error, "cannot record the log start offset");
         }
         Ok(())
     }

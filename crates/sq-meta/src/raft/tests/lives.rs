@@ -291,7 +291,7 @@ impl Worker {
         })
     }
 
-    /// Waits until the log runs again, and looks up what it did not say; false if it never will.
+    /// Waits until the log was reopened, and looks up what it did not say; false if it never will.
     async fn reopens(&mut self) -> Result<bool, Violation> {
         let nothing = Command::SkipProducerIds { below: 0 };
         if !submits(&self.log, &self.disk, &nothing).await? {

@@ -165,8 +165,8 @@ fn of_two_snapshots_that_are_written_at_a_time_none_is_lost() {
             let (of_one, of_other) = (bytes(&one), bytes(&other));
             let journal = node.log.journal();
             let (kept, also) = tokio::join!(
-                journal.keep_snapshot(&one, &of_one),
-                journal.keep_snapshot(&other, &of_other),
+                journal.save_snapshot(&one, &of_one),
+                journal.save_snapshot(&other, &of_other),
             );
             kept.unwrap();
             also.unwrap();
@@ -552,7 +552,7 @@ fn non_contiguous_entries_are_refused_before_they_are_written() {
         journal.append(entries(1, 0..3)).await.unwrap();
         journal.append(entries(1, 1..2)).await.unwrap_err();
         journal.append(entries(1, 4..5)).await.unwrap_err();
-        journal.let_go().await;
+        journal.abandon().await;
         assert_eq!(open(2).await.last_log_id(), Some(id(1, 2)));
     });
 }
