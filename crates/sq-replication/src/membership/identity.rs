@@ -32,6 +32,8 @@ pub(super) struct Identity {
     /// The peer listener's last port.
     #[prost(uint32, tag = "6")]
     pub(super) port: u32,
+    #[prost(bool, tag = "7")]
+    pub(super) has_replica_store: bool,
 }
 
 /// Whether a data directory has bootstrapped or joined a cluster.
@@ -42,6 +44,28 @@ pub async fn is_member<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<boo
     Ok(Identity::read(fs, data_dir)
         .await?
         .is_some_and(|identity| identity.id.is_some()))
+}
+
+/// Whether [`record_replica_store`] was called, so that a missing replica store means data loss.
+///
+/// # Errors
+/// The membership file is unreadable or corrupt.
+pub async fn has_replica_store<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<bool> {
+    Ok(Identity::read(fs, data_dir)
+        .await?
+        .is_some_and(|identity| identity.has_replica_store))
+}
+
+/// Durably records that a member has created its replica store. Call it before serving peers.
+///
+/// # Errors
+/// The membership file cannot be read or written.
+pub async fn record_replica_store<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<()> {
+    let mut identity = Identity::read(fs, data_dir)
+        .await?
+        .ok_or(io::ErrorKind::NotFound)?;
+    identity.has_replica_store = true;
+    identity.store(fs, data_dir).await
 }
 
 impl Identity {

@@ -27,7 +27,7 @@ use sq_sim::{Clock, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-pub use identity::{MEMBER_FILE, is_member};
+pub use identity::{MEMBER_FILE, has_replica_store, is_member, record_replica_store};
 pub use messages::{Quorum, QuorumNode};
 pub use sq_meta::ProposeError;
 pub use start::{ClusterConfig, StartError, StartMode};

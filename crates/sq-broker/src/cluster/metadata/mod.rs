@@ -14,6 +14,7 @@ use sq_meta::{
     Applied, Broker, BrokerId, Command, MetaLog, MetaState, NewPartition, NewSegment, NewTopic,
     Operation, Outcome, PartitionId, ProposeError, Refusal, ReplicaSet, SegmentId,
 };
+use sq_replication::Replicator;
 use sq_replication::membership::{Cluster, Quorum};
 use sq_sim::FileSystem;
 use sq_storage::{SegmentIds, TopicName};
@@ -111,7 +112,7 @@ pub struct Metadata<F: FileSystem> {
 #[derive(Debug)]
 enum Backend<F: FileSystem> {
     Standalone(MetaLog<F>),
-    Clustered(Cluster),
+    Clustered(Cluster, OnceCell<Arc<Replicator<F>>>),
 }
 
 #[derive(Debug)]
@@ -155,7 +156,7 @@ impl<F: FileSystem> Metadata<F> {
                 segment_ids,
                 registered: OnceCell::from(()),
             }),
-            backend: Arc::new(Backend::Clustered(cluster)),
+            backend: Arc::new(Backend::Clustered(cluster, OnceCell::new())),
         }
     }
 
@@ -163,7 +164,21 @@ impl<F: FileSystem> Metadata<F> {
     pub fn cluster(&self) -> Option<&Cluster> {
         match &*self.backend {
             Backend::Standalone(_) => None,
-            Backend::Clustered(cluster) => Some(cluster),
+            Backend::Clustered(cluster, _) => Some(cluster),
+        }
+    }
+
+    /// The replication service; `None` for a standalone broker. Set before the topics start.
+    pub fn replicator(&self) -> Option<&Arc<Replicator<F>>> {
+        match &*self.backend {
+            Backend::Standalone(_) => None,
+            Backend::Clustered(_, replicator) => replicator.get(),
+        }
+    }
+
+    pub(super) fn set_replicator(&self, replicator: Replicator<F>) {
+        if let Backend::Clustered(_, slot) = &*self.backend {
+            let _ = slot.set(Arc::new(replicator));
         }
     }
 
@@ -171,7 +186,7 @@ impl<F: FileSystem> Metadata<F> {
     pub(crate) async fn quorum(&self) -> Option<Quorum> {
         match &*self.backend {
             Backend::Standalone(log) => Some(Quorum::new(self.broker(), &log.quorum().await.ok()?)),
-            Backend::Clustered(cluster) => cluster.quorum().await,
+            Backend::Clustered(cluster, _) => cluster.quorum().await,
         }
     }
 
@@ -300,7 +315,7 @@ impl<F: FileSystem> Metadata<F> {
     pub async fn propose(&self, operation: Operation) -> Result<Outcome, ProposeError> {
         let log = match &*self.backend {
             Backend::Standalone(log) => log,
-            Backend::Clustered(cluster) => return cluster.propose(operation).await,
+            Backend::Clustered(cluster, _) => return cluster.propose(operation).await,
         };
         let mut doubt = None;
         for _ in 0..TRIES {
@@ -319,15 +334,20 @@ impl<F: FileSystem> Metadata<F> {
     pub fn watch(&self) -> tokio::sync::watch::Receiver<Arc<MetaState>> {
         match &*self.backend {
             Backend::Standalone(log) => log.watch(),
-            Backend::Clustered(cluster) => cluster.watch(),
+            Backend::Clustered(cluster, _) => cluster.watch(),
         }
     }
 
-    /// Closes the log and any peer connections.
+    /// Closes the log, and on a cluster member its replicas and peer connections.
     pub async fn close(&self) {
         match &*self.backend {
             Backend::Standalone(log) => log.shut_down().await,
-            Backend::Clustered(cluster) => cluster.shut_down().await,
+            Backend::Clustered(cluster, replicator) => {
+                if let Some(replicator) = replicator.get() {
+                    replicator.close().await;
+                }
+                cluster.shut_down().await;
+            }
         }
     }
 }
