@@ -1,4 +1,4 @@
-//! Producer ids, handed out from durable blocks.
+//! Allocates producer ids from blocks reserved in the metadata.
 
 use std::ops::Range;
 
@@ -12,7 +12,7 @@ use crate::cluster::metadata::{MetaError, Metadata};
 /// broker stops is never used.
 const BLOCK: u32 = 1_000;
 
-/// A supply of producer ids that nobody has had.
+/// An allocator of unique producer ids.
 #[derive(Debug)]
 pub struct ProducerIds<F: FileSystem> {
     meta: Metadata<F>,
@@ -22,7 +22,7 @@ pub struct ProducerIds<F: FileSystem> {
 }
 
 impl<F: FileSystem> ProducerIds<F> {
-    /// A supply that draws on the metadata.
+    /// Creates an allocator backed by `meta`.
     pub fn new(meta: Metadata<F>) -> Self {
         Self {
             meta,
@@ -53,7 +53,7 @@ impl<F: FileSystem> ProducerIds<F> {
     /// The next id.
     ///
     /// # Errors
-    /// The metadata gave no further block.
+    /// A new block could not be reserved.
     pub async fn next(&self) -> Result<i64, MetaError> {
         let mut block = self.block.lock().await;
         if block.is_empty() {

@@ -1,4 +1,4 @@
-//! Bringing a data directory in line with the metadata.
+//! Removes the directories of deleted topics and quarantines unknown ones.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,17 +17,16 @@ const DELETED_PREFIX: &str = "@deleted-";
 const ORPHANS: &str = "@orphans";
 
 impl<F: FileSystem> DataDir<F> {
-    /// Where a topic's partitions are.
+    /// The directory of a topic.
     pub fn topic_path(&self, name: &TopicName) -> PathBuf {
         self.path.join(name.as_str())
     }
 
-    /// Takes a deleted topic's directory out of the way of its name, durably. What is left of it is
-    /// at the path that is returned; `None` if it had no directory.
+    /// Durably renames a deleted topic's directory, which frees the name. Returns the new path, or
+    /// `None` if nothing is left to remove.
     ///
     /// # Errors
-    /// The file system's own; the directory is then at its old place or at the new one, and calling
-    /// this again finds it.
+    /// Any I/O error. The call is safe to repeat.
     pub async fn move_deleted(&self, name: &TopicName, id: TopicId) -> io::Result<Option<PathBuf>> {
         let target = self.path.join(format!("{DELETED_PREFIX}{id}"));
         // A checkpoint that stays does not affect a new topic of this name, which has another id.
@@ -61,7 +60,7 @@ impl<F: FileSystem> DataDir<F> {
         Ok(Some(target))
     }
 
-    /// What removes a directory that [`move_deleted`](Self::move_deleted) made, apart from this.
+    /// Returns a handle that removes the directories renamed by [`move_deleted`](Self::move_deleted).
     pub fn remover(&self) -> Remover<F> {
         Remover {
             fs: Arc::clone(&self.fs),
@@ -70,11 +69,11 @@ impl<F: FileSystem> DataDir<F> {
         }
     }
 
-    /// What earlier deletions left. The directory of a topic that `lives` is not taken for that: the
-    /// metadata is older than its deletion then, which whoever put it there has to know.
+    /// Lists the directories left by earlier deletions. One whose topic `lives` means that the metadata
+    /// is out of date, so it is logged and kept.
     ///
     /// # Errors
-    /// The file system's own.
+    /// Any I/O error.
     pub async fn leftovers(&self, lives: impl Fn(TopicId) -> bool) -> io::Result<Vec<PathBuf>> {
         let mut leftovers = Vec::new();
         for entry in self.fs.list_dir(&self.path).await? {
@@ -85,7 +84,7 @@ impl<F: FileSystem> DataDir<F> {
             let path = self.path.join(&entry.name);
             if lives(id) {
                 tracing::error!(%id, path = %path.display(),
-                    "the directory of a deleted topic, which the metadata knows as a living one; kept");
+                    "keeping a deleted topic's directory because the metadata still lists the topic; check whether the metadata is out of date");
             } else {
                 leftovers.push(path);
             }
@@ -93,12 +92,12 @@ impl<F: FileSystem> DataDir<F> {
         Ok(leftovers)
     }
 
-    /// Moves every directory that could be a topic's, and is none's, into `@orphans`, and says what
-    /// went where. Nothing is deleted: an unknown directory may be all that is left of something. One
-    /// that can't be moved stays, until a topic [wants its name](Self::quarantine_stray).
+    /// Moves non-empty directories that belong to no topic into `@orphans` and returns their new paths.
+    /// They may hold the only copy of some data, so they are never deleted. One that cannot be moved
+    /// stays until [`quarantine_stray`](Self::quarantine_stray) needs its name.
     ///
     /// # Errors
-    /// The file system's own, if the directory could not be listed.
+    /// The data directory could not be listed.
     pub async fn quarantine_orphans(
         &self,
         is_topic: impl Fn(&TopicName) -> bool,
@@ -120,18 +119,17 @@ impl<F: FileSystem> DataDir<F> {
                     moved.insert(name, target);
                 }
                 Err(error) => {
-                    tracing::error!(%name, %error, "no topic has this directory; it can't be moved");
+                    tracing::error!(%name, %error, "failed to move an unknown directory to @orphans");
                 }
             }
         }
         Ok(moved)
     }
 
-    /// The same with whatever stands where a new topic's directory is going to be: the topic would go
-    /// on with what is in it. `None` if nothing does, durably.
+    /// Quarantines any data under a new topic's name, and returns its new path.
     ///
     /// # Errors
-    /// The file system's own; the name is not to be used then.
+    /// Any I/O error. The name must not be used then.
     pub async fn quarantine_stray(&self, name: &TopicName) -> io::Result<Option<PathBuf>> {
         match self.fs.list_dir(&self.topic_path(name)).await {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
@@ -145,11 +143,10 @@ impl<F: FileSystem> DataDir<F> {
         }
     }
 
-    /// The same with every directory in a topic's that could be a partition's, and is none of the
-    /// `count` that it has.
+    /// Quarantines a topic's non-empty partition directories numbered `count` or higher.
     ///
     /// # Errors
-    /// The file system's own.
+    /// Any I/O error.
     pub async fn quarantine_partitions(
         &self,
         topic: &TopicName,
@@ -222,7 +219,7 @@ fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("/"))
 }
 
-/// Removes what is left of deleted topics.
+/// Removes the files of deleted topics.
 #[derive(Debug)]
 pub struct Remover<F: FileSystem> {
     fs: Arc<F>,
@@ -231,18 +228,16 @@ pub struct Remover<F: FileSystem> {
 }
 
 impl<F: FileSystem> Remover<F> {
-    /// One that hurries while the disk is full, which is when `reserve` is given back.
+    /// Deletes faster while `reserve` is released, that is, while the disk is full.
     #[must_use]
     pub fn beside(self, reserve: Option<Reserve>) -> Self {
         Self { reserve, ..self }
     }
 
-    /// Removes a deleted topic's directory and all below it, its segments in small steps with pauses
-    /// by `clock`, so that no append waits for the file system to free them.
+    /// Removes a deleted topic's directory gradually, so that appends are not delayed.
     ///
     /// # Errors
-    /// The file system's own, the first one; all else that can be removed is gone. Calling this again
-    /// goes on, and is fine where nothing is left.
+    /// The first I/O error, after removing everything else. The call is safe to repeat.
     pub async fn remove(&self, clock: &dyn Clock, path: &Path) -> io::Result<()> {
         let throttle = Throttle {
             clock,

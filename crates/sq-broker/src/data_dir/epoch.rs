@@ -1,12 +1,11 @@
-//! The last leader epoch of the logs in a data directory, which is an empty file's name in it: `@epoch-{number}`.
+//! The latest leader epoch, stored in the file name `@epoch-{number}`.
 //!
-//! A start takes two. Logs are written in the first, but for those that can't be opened at first: they have no leader
-//! in it, and get one in the second. In Kafka, too, each change of a leader raises the epoch, to none and from none.
+//! Each start takes two epochs. The second is for partitions that fail to open at first, since clients
+//! expect a new epoch when a leader returns. A rename makes the update atomic. A missing file means
+//! epoch 0, and a suffix after the number marks a newer format, which is rejected.
 //!
-//! Renamed, it is the old one or the new one whatever a crash does, and it is durable with the directory, which a
-//! start syncs anyway. The new name is added before the old one goes, and may need another block for the directory.
-//! A directory without one is new, or from a version whose logs were all of epoch 0. A later version that has more to
-//! say puts it behind the number, and is refused by this one.
+//! Epochs also keep up with the wall clock, so that a restored backup reuses none. The file holds the
+//! file system's ids of its directory and itself (16 bytes each), which reveal a copy.
 
 use std::io;
 use std::path::Path;
@@ -54,7 +53,7 @@ pub(super) async fn raise<F: FileSystem>(
     for name in names.filter(|name| is_one(name)) {
         let epoch = decode(name).filter(|epoch| *epoch <= i32::MAX - 2);
         let epoch = epoch.ok_or_else(|| {
-            let what = format!("no leader epoch that this version can go on from: {name}");
+            let what = format!("invalid or unsupported leader epoch file {name}");
             io::Error::new(io::ErrorKind::InvalidData, what)
         })?;
         last = last.max(epoch);

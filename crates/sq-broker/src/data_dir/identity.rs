@@ -1,4 +1,4 @@
-//! Whose data a directory holds.
+//! The `@stamp` file: directory version, cluster id and broker id. Version 1 has the same layout.
 //!
 //! ```text
 //!   0  magic "SQDD"     4
@@ -19,26 +19,26 @@ const MAGIC: &[u8; 4] = b"SQDD";
 const VERSION: u16 = 2;
 const CRC_LEN: usize = 4;
 
-/// Which broker of which cluster a directory belongs to.
+/// The cluster and broker that own the directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirectoryIdentity {
-    /// The cluster.
+    /// The cluster id.
     pub cluster_id: Uuid,
-    /// The broker in it.
+    /// The broker id.
     pub broker_id: i32,
 }
 
 /// Why a stamp cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StampDamage {
-    /// It has not the length of a stamp.
-    #[error("it has {0} bytes where a stamp has {STAMP_LEN}")]
+    /// The length is wrong.
+    #[error("expected {STAMP_LEN} bytes, found {0}")]
     Length(usize),
-    /// It does not begin as a stamp does.
-    #[error("it does not begin with the mark of a stamp")]
+    /// The magic bytes are wrong.
+    #[error("wrong magic bytes")]
     Magic,
-    /// A later version laid the directory out.
-    #[error("format version {0} is not known here (this is version {VERSION})")]
+    /// The directory version is not supported.
+    #[error("directory version {0} is not supported (the latest is {VERSION}); upgrade sq")]
     Version(u16),
     /// The checksum does not match.
     #[error("the checksum does not match")]

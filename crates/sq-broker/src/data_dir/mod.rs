@@ -1,19 +1,19 @@
-//! The directory a broker keeps everything in.
+//! The broker's data directory.
 //!
-//! A topic's segments are under `{topic}/{partition}/`. The broker's own names all begin with `@`,
-//! which no topic's name can hold:
+//! Segments are stored under `{topic}/{partition}/`. The broker's own names start with `@`, which a
+//! topic name cannot contain.
 //!
-//! | name | what it is |
+//! | Name | Content |
 //! |---|---|
-//! | `@lock` | locked by the process that uses the directory |
-//! | `@stamp` | format version, cluster id, broker id |
-//! | `@epoch-{n}` | the last epoch in which a log may have been written; holds nothing |
-//! | `@reserve` | room for what must still work when the disk is full; holds nothing |
-//! | `@raft` | the log of the metadata: topics, their segments, producer-id blocks |
-//! | `@meta` | the metadata of an earlier version, until it is taken over |
-//! | `@deleted-{id}` | what is left of a deleted topic, removed in the background |
-//! | `@orphans/{n}/{topic}` | a directory that belonged to no topic, moved out of the way, kept |
-//! | `@orphans/{n}/{topic}/{partition}` | one that belonged to no partition of its topic, the same |
+//! | `@lock` | Locked by the running broker |
+//! | `@stamp` | Directory version, cluster id, broker id |
+//! | `@epoch-{n}` | The latest leader epoch |
+//! | `@offsets` | Checkpoints of the partitions' end offsets |
+//! | `@reserve` | Space released when the disk is full |
+//! | `@raft` | The metadata log |
+//! | `@meta` | Legacy metadata, until it is migrated |
+//! | `@deleted-{id}` | A deleted topic that is being removed |
+//! | `@orphans/{n}` | A quarantined topic or partition directory |
 
 mod cleanup;
 mod epoch;
@@ -39,44 +39,46 @@ const LOCK_FILE: &str = "@lock";
 const STAMP_FILE: &str = "@stamp";
 const RESERVE_FILE: &str = "@reserve";
 
-/// Why a data directory is not used. Nothing in it was changed, but for its epoch and reserve perhaps.
+/// An error opening a data directory. No topic data was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     /// Another process uses it.
     #[error("{0} is in use by another process (its lock is held)")]
     Locked(PathBuf),
-    /// Its stamp cannot be trusted.
-    #[error("{path} is not a stamp this version can read: {damage}")]
+    /// The stamp is damaged or too new.
+    #[error("cannot read {path}: {damage}")]
     Stamp {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The damage found.
         damage: StampDamage,
     },
-    /// It is another broker's.
+    /// It belongs to another broker.
     #[error("{path} belongs to broker {found}, and this is broker {expected}")]
     OtherBroker {
         /// The directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The broker id in the stamp.
         found: i32,
-        /// Who we are.
+        /// This broker's id.
         expected: i32,
     },
-    /// It has no stamp, yet there is something in it that could be a topic, or a broker's.
-    #[error("{path} has no stamp, yet it holds {name}: it is not an empty directory to begin in")]
+    /// It has no stamp but is not empty.
+    #[error(
+        "{path} contains {name} but no @stamp file; use an empty directory or restore the file"
+    )]
     NotOurs {
         /// The directory.
         path: PathBuf,
-        /// An entry that stands in the way.
+        /// One of its entries.
         name: String,
     },
-    /// The file system's error.
+    /// An I/O error.
     #[error("{path}: {error}")]
     Io {
         /// The directory.
         path: PathBuf,
-        /// The error.
+        /// The underlying error.
         #[source]
         error: io::Error,
     },
@@ -94,12 +96,11 @@ pub struct DataDir<F: FileSystem> {
 }
 
 impl<F: FileSystem> DataDir<F> {
-    /// Takes a directory: locks it, and checks its stamp, or stamps it if it is empty.
-    ///
-    /// `new_cluster_id` is used for a new directory only.
+    /// Locks a directory, then checks and upgrades its stamp. An empty directory is initialized with
+    /// `new_cluster_id`.
     ///
     /// # Errors
-    /// It is in use, another broker's, damaged, or not empty and not stamped.
+    /// The directory is locked, damaged or another broker's, or has data but no stamp.
     pub async fn open(
         fs: Arc<F>,
         path: &Path,
@@ -192,26 +193,26 @@ impl<F: FileSystem> DataDir<F> {
         })
     }
 
-    /// Where it is.
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whose it is.
+    /// The cluster and broker that own the directory.
     pub fn stamp(&self) -> DirectoryIdentity {
         self.stamp
     }
 
-    /// The epoch of the leader of logs that are opened now, above those of all that was opened before this start. The
-    /// next one is for those of them that can't be opened at first.
+    /// The leader epoch for logs opened now. The next one is reserved for logs that fail to open at
+    /// first.
     pub fn leader_epoch(&self) -> i32 {
         self.leader_epoch.load(Ordering::Acquire)
     }
 
-    /// Raises it, durably, for a log that is opened again and may have lost what was read of it.
+    /// Durably raises the leader epoch, before reopening a log that may have lost unsynced records.
     ///
     /// # Errors
-    /// The file system's own; it is as it was.
+    /// Any I/O error. The epoch is unchanged.
     pub async fn raise_leader_epoch(&self) -> io::Result<()> {
         let entries = self.fs.list_dir(&self.path).await?;
         let raised = epoch::raise(&*self.fs, &self.path, &entries, None).await?;
@@ -220,12 +221,12 @@ impl<F: FileSystem> DataDir<F> {
         Ok(())
     }
 
-    /// Where room is kept for what must work on a full disk.
+    /// The path of the disk reserve file.
     pub fn reserve_path(&self) -> PathBuf {
         self.path.join(RESERVE_FILE)
     }
 
-    /// Whether there was a directory in it that could be a topic's: then there has to be metadata, too.
+    /// Whether topic directories existed at start-up, in which case metadata must exist too.
     pub fn holds_topics(&self) -> bool {
         self.holds_topics
     }

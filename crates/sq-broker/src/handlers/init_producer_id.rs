@@ -45,7 +45,7 @@ async fn next_id<F: FileSystem>(
     // Without a transactional id a client that says which id it had gets a fresh one all the same,
     // as from Kafka: it raises the epoch of its own id by itself.
     broker.producer_ids.next().await.map_err(|error| {
-        tracing::error!(%error, "no producer id to give out");
+        tracing::error!(%error, "failed to allocate a producer id");
         // As from Kafka. Clients ask again, and look for no coordinator first.
         ResponseError::CoordinatorLoadInProgress
     })

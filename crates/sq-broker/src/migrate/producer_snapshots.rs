@@ -1,13 +1,11 @@
-//! The producer snapshots of earlier versions, `{offset:020}.producers`: taken over once, and removed
-//! when the log has sidecars that say as much.
+//! Legacy producer snapshots (`{offset:020}.producers`), deleted once the log has state snapshots.
 
+use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use sq_sim::FileSystem;
 
-use crate::partition::PartitionId;
-use crate::partition::state::producers::{ProducerLimits, ProducerTable};
 use crate::util::atomic_file::{self, TEMPORARY_SUFFIX};
 
 const SUFFIX: &str = ".producers";
@@ -16,15 +14,15 @@ const SUFFIX: &str = ".producers";
 const MAX_FILE_BYTES: usize = 256 << 20;
 
 /// What an earlier version left in a partition's directory.
-#[derive(Debug, Default)]
-pub(crate) struct Earlier {
+#[derive(Debug)]
+pub(crate) struct LegacySnapshots<T> {
     /// The newest snapshot that can be read, and where it ends.
-    pub(crate) newest: Option<(ProducerTable, u64)>,
+    pub(crate) newest: Option<(T, u64)>,
     /// Every such file, whole or not.
     files: Vec<PathBuf>,
 }
 
-impl Earlier {
+impl<T> LegacySnapshots<T> {
     /// Removes the files. One that stays is removed another time.
     pub(crate) async fn remove<F: FileSystem>(&self, fs: &F) {
         for path in &self.files {
@@ -36,20 +34,22 @@ impl Earlier {
     }
 }
 
-/// Looks for snapshots of an earlier version.
-pub(crate) async fn load<F: FileSystem>(
+/// Finds the legacy snapshots. `decode` returns the state in a file and its end offset.
+pub(crate) async fn load<F: FileSystem, T, E: Display>(
     fs: &F,
     directory: &Path,
-    id: &PartitionId,
-    limits: ProducerLimits,
-) -> io::Result<Earlier> {
+    decode: impl Fn(&[u8]) -> Result<(T, u64), E>,
+) -> io::Result<LegacySnapshots<T>> {
+    let mut legacy = LegacySnapshots {
+        newest: None,
+        files: Vec::new(),
+    };
     let entries = match fs.list_dir(directory).await {
         Ok(entries) => entries,
         // Nothing was ever appended.
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Earlier::default()),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(legacy),
         Err(e) => return Err(e),
     };
-    let mut earlier = Earlier::default();
     let mut snapshots = Vec::new();
     for entry in entries {
         let Some(name) = entry.name.to_str() else {
@@ -62,41 +62,22 @@ pub(crate) async fn load<F: FileSystem>(
         }
         let unfinished = name.strip_suffix(TEMPORARY_SUFFIX);
         if whole.is_some() || unfinished.is_some_and(|name| name.ends_with(SUFFIX)) {
-            earlier.files.push(path);
+            legacy.files.push(path);
         }
     }
     snapshots.sort_unstable();
     for (offset, path) in snapshots.into_iter().rev() {
-        earlier.newest = read(fs, &path, offset, id, limits).await;
-        if earlier.newest.is_some() {
-            break;
-        }
+        let content = atomic_file::read_whole(fs, &path, MAX_FILE_BYTES).await;
+        let error = match content.map(|content| decode(&content.unwrap_or_default())) {
+            Ok(Ok(snapshot)) if snapshot.1 == offset => {
+                legacy.newest = Some(snapshot);
+                break;
+            }
+            Ok(Ok((_, end))) => format!("its end offset {end} does not match its name"),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(path = %path.display(), error, "skipping an invalid producer snapshot");
     }
-    Ok(earlier)
-}
-
-async fn read<F: FileSystem>(
-    fs: &F,
-    path: &Path,
-    offset: u64,
-    id: &PartitionId,
-    limits: ProducerLimits,
-) -> Option<(ProducerTable, u64)> {
-    let content = match atomic_file::read_whole(fs, path, MAX_FILE_BYTES).await {
-        Ok(content) => content.unwrap_or_default(),
-        Err(error) => {
-            tracing::warn!(%id, offset, %error, "producer snapshot unreadable, passed over");
-            return None;
-        }
-    };
-    match ProducerTable::decode_snapshot(&content, limits) {
-        Ok((table, _, stated)) if stated == offset => return Some((table, offset)),
-        Ok((.., stated)) => {
-            tracing::warn!(%id, offset, stated, "producer snapshot misnamed, passed over");
-        }
-        Err(damage) => {
-            tracing::warn!(%id, offset, %damage, "producer snapshot damaged, passed over");
-        }
-    }
-    None
+    Ok(legacy)
 }

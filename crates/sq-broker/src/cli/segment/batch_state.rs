@@ -1,4 +1,4 @@
-//! Whether the record batch in a frame is what its frame says.
+//! Validates the record batch in a frame.
 
 use sq_storage::frame::{Frame, FrameKind};
 

@@ -1,4 +1,4 @@
-//! `sq segment dump`.
+//! `sq segment dump`: prints a segment's header and frames.
 
 use std::io::Write;
 use std::path::Path;

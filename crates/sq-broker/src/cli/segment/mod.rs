@@ -1,7 +1,6 @@
-//! `sq segment`: looks into segment files, without opening the partition they belong to.
+//! `sq segment`: read-only inspection of segment files.
 //!
-//! Nothing is written. On a broker that runs, the end of an active segment may be seen half
-//! written, and then looks like the tail of a crash.
+//! Beside a running broker, a write in progress may look like a torn tail.
 
 mod batch_state;
 mod dump;
@@ -20,17 +19,17 @@ use sq_storage::wal::segment::SegmentHeaderError;
 use super::finish;
 use crate::cluster::metadata::META_LOG_DIR;
 
-/// What `sq segment` can do.
+/// The subcommands of `sq segment`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum SegmentCommand {
-    /// Print a segment file's header and frames, and whether their checksums are right.
+    /// Print a segment's header, frames and checksum results.
     Dump {
-        /// The file.
+        /// Segment file.
         file: PathBuf,
     },
-    /// Check every segment below a directory: a partition's, a topic's or a broker's, with its metadata log.
+    /// Check all segments under a directory for damage and missing records.
     Verify {
-        /// The directory.
+        /// Data, topic or partition directory.
         dir: PathBuf,
     },
 }
@@ -47,38 +46,38 @@ pub enum SegmentError {
     /// A file or directory could not be read.
     #[error("{}: {source}", path.display())]
     Io {
-        /// Which.
+        /// The path.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A file that is no segment.
+    /// The file is not a segment.
     #[error("{}: {source}", path.display())]
     NoSegment {
-        /// Which.
+        /// The path.
         path: PathBuf,
-        /// What is wrong with its header.
+        /// The header error.
         source: SegmentHeaderError,
     },
-    /// A directory without a segment in it or below it.
-    #[error("{}: there is no segment here", path.display())]
+    /// The directory contains no segments.
+    #[error("no segments found under {}", path.display())]
     NothingThere {
-        /// Which.
+        /// The path.
         path: PathBuf,
     },
     /// Damage was found, and has been reported.
     #[error("{count} problems")]
     Damage {
-        /// How many.
+        /// The number of problems.
         count: usize,
     },
     /// The output could not be written.
-    #[error("can't write: {0}")]
+    #[error("cannot write the output: {0}")]
     Output(#[from] io::Error),
 }
 
 impl SegmentCommand {
-    /// Does it, with output to standard output and errors to standard error.
+    /// Runs the command, printing to standard output and standard error.
     pub async fn run<F: FileSystem>(self, fs: Arc<F>) -> ExitCode {
         let mut out = BufWriter::new(io::stdout());
         let result = self.execute(&*fs, &mut out).await;
@@ -95,10 +94,10 @@ impl SegmentCommand {
         }
     }
 
-    /// Does it, with output to `out`.
+    /// Runs the command, writing to `out`.
     ///
     /// # Errors
-    /// [`SegmentError`]; [`SegmentError::Damage`] once all of it has been told.
+    /// [`SegmentError::Damage`] after all problems are reported, or the error that stopped the command.
     pub async fn execute<F: FileSystem>(
         self,
         fs: &F,

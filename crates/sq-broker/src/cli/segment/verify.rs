@@ -1,15 +1,10 @@
-//! `sq segment verify`: every segment below a directory, by itself and beside its neighbours.
+//! `sq segment verify`: checks segments and their continuity.
 //!
-//! A file that stops early is not damage by itself: the last writes before a crash were never
-//! acknowledged. It is damage where something else says that what is missing was: a frame's own
-//! word about what was committed before it, or the manifest's about where a sealed segment ends, or
-//! the log did when it was closed.
+//! Missing records count as damage only if a later frame, the manifest or an offset checkpoint proves
+//! that they were acknowledged. A successor counts from its first record, even before it is renamed.
 //!
-//! A successor's file counts from its first record on: after a crash it may not have its name yet.
-//!
-//! A broker may be at work here: files come, are named and go, and what stands in front of a frame may have been
-//! written only after it was read. So a partition with something wrong is looked at again, and what counts is
-//! what is wrong both times: whatever was acknowledged at the first look is there at the second.
+//! A broker may be changing the files, so a partition with problems is read twice and only repeated
+//! problems are reported.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashSet};

@@ -1,4 +1,4 @@
-//! A walk over all that is in a segment file, which goes on behind what is damaged.
+//! Iterates over a segment file, resuming after damaged frames.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! Beginning with the metadata at a start of the broker.
+//! Opens the metadata log at start-up and migrates legacy metadata.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,61 +23,57 @@ pub const META_LOG_DIR: &str = "@raft";
 /// Why the metadata could not be opened. No topic's data was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// There are topics, and no metadata that knows of them.
-    #[error("{0} is missing, and there are directories of topics beside it")]
+    /// Topic directories exist, but the metadata log is missing.
+    #[error("{0} is missing but topic directories exist; restore the data directory from a backup")]
     Missing(PathBuf),
-    /// There are topics, and the metadata was never begun: it is not theirs.
-    #[error(
-        "{0} holds nothing, and there are directories of topics beside it: their metadata was lost"
-    )]
+    /// Topic directories exist, but the metadata log is empty.
+    #[error("{0} is empty but topic directories exist; restore the data directory from a backup")]
     Lost(PathBuf),
-    /// The log does not start.
+    /// The metadata log failed to start.
     #[error(transparent)]
     Log(#[from] StartError),
-    /// The file of an earlier version is there and can't be trusted.
+    /// The legacy metadata file is damaged.
     #[error("{path} is damaged: {damage}")]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The damage found.
         damage: Damage,
     },
-    /// The file system's error.
+    /// An I/O error.
     #[error("{path}: {error}")]
     Io {
         /// The file.
         path: PathBuf,
-        /// The error.
+        /// The underlying error.
         #[source]
         error: io::Error,
     },
-    /// What an earlier version kept was not taken over. The next start goes on with it.
-    #[error("the metadata of an earlier version was not taken over: {0}")]
+    /// Migrating the legacy metadata failed. The next start resumes it.
+    #[error("failed to migrate the legacy metadata: {0}")]
     TakeOver(#[source] MetaError),
 }
 
-/// What the metadata is opened with.
+/// The dependencies of the metadata log.
 #[derive(Debug)]
 pub struct Setup<F: FileSystem> {
     /// The file system.
     pub fs: Arc<F>,
-    /// Time.
+    /// The clock.
     pub clock: Arc<dyn Clock>,
-    /// This broker, as it is to be known.
+    /// This broker's registration.
     pub broker: Broker,
-    /// Where segment ids come from.
+    /// The segment id generator.
     pub segment_ids: SegmentIds,
-    /// Room for its log where the disk is full.
+    /// Space to release when the disk is full.
     pub reserve: Option<Reserve>,
-    /// How much later than it could be a command is committed. For tests and benchmarks.
+    /// An artificial delay for each commit, for tests and benchmarks.
     pub commit_delay: Duration,
 }
 
-/// Opens the metadata of a data directory, or begins it. `wal` is how a topic's logs are kept: those of
-/// an earlier version are read, so that their segments are known.
+/// Opens or creates the metadata log. `wal` gives a topic's log configuration, for migration.
 ///
-/// What it says can be read once this returns; it can be changed as soon as the log runs, which a change
-/// waits for.
+/// The state is readable on return. Changes wait until the log is running.
 ///
 /// # Errors
 /// [`OpenError`].
@@ -88,7 +84,15 @@ pub async fn open<F: FileSystem>(
 ) -> Result<Metadata<F>, OpenError> {
     let fs = setup.fs;
     let dir = data_dir.path().join(META_LOG_DIR);
-    let before = metadata_v1::read(&*fs, data_dir.path()).await?;
+    let path = data_dir.path().join(metadata_v1::META_FILE);
+    let before = match metadata_v1::read(&*fs, &path).await {
+        Ok(file) => file
+            .as_deref()
+            .map(metadata_v1::decode)
+            .transpose()
+            .map_err(|damage| OpenError::Damaged { path, damage })?,
+        Err(error) => return Err(OpenError::Io { path, error }),
+    };
     let must_be_there = before.is_none() && data_dir.holds_topics();
     if must_be_there && is_missing(&*fs, &dir).await? {
         return Err(OpenError::Missing(dir));
@@ -118,7 +122,7 @@ pub async fn open<F: FileSystem>(
     let registering = metadata.clone();
     tokio::spawn(async move {
         if let Err(error) = registering.register().await {
-            tracing::warn!(%error, "the metadata does not know this broker's address yet");
+            tracing::warn!(%error, "failed to register this broker in the metadata");
         }
     });
     Ok(metadata)
@@ -151,13 +155,19 @@ async fn take_over<F: FileSystem>(
     for (id, name) in &before.deleting {
         if let Err(error) = data_dir.move_deleted(name, *id).await {
             // It is no topic's from now on, and no new one goes on with what is in it.
-            tracing::error!(%id, %name, %error, "a deleted topic's directory is in the way");
+            tracing::error!(%id, %name, %error, "failed to rename a deleted topic's directory");
         }
     }
     let below = before.next_producer_id;
     let skipped = metadata.submit(Command::SkipProducerIds { below }).await;
     skipped.map_err(OpenError::TakeOver)?;
     for topic in before.topics.values() {
+        let topic = &TopicRecord {
+            name: topic.name.clone(),
+            id: topic.id,
+            partitions: topic.partitions,
+            configs: topic.configs.clone(),
+        };
         if metadata.state().topic(topic.id).is_some() {
             continue;
         }
@@ -172,11 +182,7 @@ async fn take_over<F: FileSystem>(
         .await
         .map_err(io)?;
     let (topics, next_producer_id) = (before.topics.len(), before.next_producer_id);
-    tracing::info!(
-        topics,
-        next_producer_id,
-        "took over the metadata of an earlier version"
-    );
+    tracing::info!(topics, next_producer_id, "migrated the legacy metadata");
     Ok(())
 }
 
@@ -199,7 +205,7 @@ async fn partition_on_disk<F: FileSystem>(
         }
         Err(error) => {
             tracing::warn!(topic = %topic.name, number, %error,
-                "a partition's segments are not known yet: its log does not open");
+                "cannot open the log; its segments will be registered later");
             NewPartition::empty(metadata.broker(), metadata.new_segment())
         }
     }

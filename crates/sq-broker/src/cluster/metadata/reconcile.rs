@@ -1,9 +1,7 @@
-//! Keeping a partition's chain in the metadata in line with the log on this broker's disk.
+//! Reconciles a partition's segment chain in the metadata with its local log.
 //!
-//! A switch does not wait for the metadata, so what it says may be a step behind what the log holds;
-//! and a log may hold segments that it was never told of: a process that died in between, a file that
-//! took the place of one whose sync failed, an earlier version. The log is right about what it holds.
-//! Where the metadata says more than that, records were lost, and no command mends it.
+//! Rolls do not wait for the metadata, so it may lag and the log is authoritative. If the metadata is
+//! ahead of the log, records were lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,24 +17,26 @@ use super::{MetaError, Metadata};
 /// meanwhile, and requests for the log.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Why a partition can't go on from what its directory and the metadata say.
+/// A reconciliation error.
 #[derive(Debug, thiserror::Error)]
 pub enum ChainError {
-    /// The metadata does not know it.
-    #[error("the metadata knows no partition {0}")]
+    /// The partition is not in the metadata.
+    #[error("partition {0} is not in the metadata")]
     Unknown(PartitionId),
-    /// Its term has no leader, or another one.
-    #[error("this broker does not lead the partition, or not alone")]
+    /// This broker is not the partition's sole leader.
+    #[error("this broker is not the partition's sole leader")]
     NotOurs,
-    /// Records are lost that were durable once.
-    #[error("every offset below {sealed} was durable, and the log ends at {end}")]
+    /// Durable records are missing from the log.
+    #[error(
+        "acknowledged records are missing: the log ends at offset {end}, but had reached {sealed}"
+    )]
     Lost {
-        /// Where the active segment begins, by the metadata.
+        /// The active segment's base offset in the metadata.
         sealed: u64,
-        /// Where the log ends.
+        /// The log end offset.
         end: u64,
     },
-    /// The metadata can't be changed now. It stays behind.
+    /// The metadata could not be updated.
     #[error(transparent)]
     Meta(#[from] MetaError),
 }
@@ -59,12 +59,12 @@ impl From<&SegmentInfo> for LocalSegment {
     }
 }
 
-/// What else is to be brought in line.
+/// Whether the log is accepting appends during reconciliation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReconcileMode {
-    /// All: nobody writes to the log yet, so a prepared successor that the log does not hold is unused.
+    /// It is not, so unused successors are abandoned.
     Opening,
-    /// Only what the log holds.
+    /// It is, so prepared successors are kept.
     Running,
 }
 
@@ -75,8 +75,7 @@ fn continues(partition: &Partition, held: &LocalSegment) -> bool {
     held.base >= partition.active.base && !is_bound
 }
 
-/// The first command of those that bring a chain in line with a log that holds these segments and begins
-/// at `log_start`; `None` once it is.
+/// Returns the next command that brings the metadata up to date with the log, or `None` if it is.
 pub fn next_step(
     id: PartitionId,
     partition: &Partition,
@@ -147,7 +146,7 @@ fn ours<F: FileSystem>(
     }
 }
 
-/// Brings a partition's chain in line with these segments, which are in order.
+/// Updates the metadata to match `held`, the log's segments in order.
 ///
 /// # Errors
 /// [`ChainError`].
@@ -165,12 +164,12 @@ pub async fn reconcile<F: FileSystem>(
         };
         // Dropped, so that the step need not copy the state.
         drop(partition);
-        tracing::debug!(%id, ?step, "the metadata is behind the log");
+        tracing::debug!(%id, ?step, "updating the metadata to match the log");
         metadata.submit(step).await?;
     }
 }
 
-/// The same for what a log holds now, while it is written to.
+/// Reconciles a log that is accepting appends.
 ///
 /// # Errors
 /// [`ChainError`].
@@ -190,14 +189,12 @@ pub async fn follow<F: FileSystem>(
     .await
 }
 
-/// Brings the metadata in line with a log that was opened and takes no append yet, and says where
-/// appends go on.
+/// Reconciles a newly opened log and returns where appends resume.
 ///
-/// A metadata log that takes no commands now, or takes long over them, is no reason to refuse records: the
-/// log goes on, and the metadata follows with the next roll, or at the next opening.
+/// Slow or unavailable metadata does not block the log; it catches up at the next roll or open.
 ///
 /// # Errors
-/// [`ChainError`], but for [`ChainError::Meta`].
+/// Any [`ChainError`] except [`ChainError::Meta`].
 pub async fn resume<F: FileSystem>(
     metadata: &Metadata<F>,
     id: PartitionId,
@@ -247,7 +244,7 @@ pub async fn resume<F: FileSystem>(
     match brought {
         Ok(_) => Ok(start),
         Err(ChainError::Meta(error)) => {
-            tracing::warn!(%id, %error, "the metadata does not follow the log yet");
+            tracing::warn!(%id, %error, "failed to update the metadata; retrying at the next roll");
             Ok(start)
         }
         Err(error) => Err(error),

@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::{MetaError, Metadata, Setup, TopicId, TopicRecord};
 use crate::data_dir::DataDir;
-use crate::migrate::metadata_v1::{self, MetaImage};
+use crate::migrate::metadata_v1::{self, LegacyTopic, MetaImage};
 use crate::testing::{DIR, block_on, cut_short_anywhere, disk};
 
 type Meta = Metadata<InMemoryFileSystem>;
@@ -32,7 +32,23 @@ fn topic(text: &str, id: u128) -> TopicRecord {
 }
 
 fn put(image: &mut MetaImage, topic: TopicRecord) {
-    image.topics.insert(topic.name.clone(), Arc::new(topic));
+    image.topics.insert(topic.name.clone(), legacy(topic));
+}
+
+fn legacy(
+    TopicRecord {
+        name,
+        id,
+        partitions,
+        configs,
+    }: TopicRecord,
+) -> LegacyTopic {
+    LegacyTopic {
+        name,
+        id,
+        partitions,
+        configs,
+    }
 }
 
 fn image() -> MetaImage {
@@ -200,7 +216,7 @@ async fn check_taken_over(fs: &InMemoryFileSystem, meta: &Meta, context: &str) {
     let names: Vec<_> = state.topics().map(|t| t.name.to_string()).collect();
     assert_eq!(names, ["-0", "orders"], "{context}");
     for found in state.topics() {
-        let record = Arc::new(TopicRecord::of(found));
+        let record = legacy(TopicRecord::of(found));
         assert_eq!(image().topics.get(&found.name), Some(&record), "{context}");
     }
     assert_eq!(state.next_producer_id(), 1000, "{context}");

@@ -1,4 +1,4 @@
-//! The bytes of the metadata file, version 1. Integers are big-endian.
+//! The format of the version 1 metadata file. Integers are big-endian.
 //!
 //! ```text
 //!   0  magic "SQMT"          4
@@ -18,16 +18,15 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Buf;
 #[cfg(test)]
 use bytes::{BufMut, Bytes, BytesMut};
+use sq_meta::TopicId;
 use sq_meta::codec::Damage;
 use sq_storage::TopicName;
 
-use super::MetaImage;
-use crate::cluster::metadata::{TopicId, TopicRecord};
+use super::{LegacyTopic, MetaImage};
 
 const MAGIC: &[u8; 4] = b"SQMT";
 const VERSION: u16 = 1;
@@ -36,7 +35,7 @@ const CRC_LEN: usize = 4;
 
 /// The file for an image.
 #[cfg(test)]
-pub(super) fn encode(image: &MetaImage) -> Bytes {
+pub(crate) fn encode(image: &MetaImage) -> Bytes {
     let mut body = BytesMut::new();
     body.put_u64(image.revision);
     body.put_i64(image.next_producer_id);
@@ -70,7 +69,7 @@ pub(super) fn encode(image: &MetaImage) -> Bytes {
 }
 
 /// The image in a file.
-pub(super) fn decode(file: &[u8]) -> Result<MetaImage, Damage> {
+pub(crate) fn decode(file: &[u8]) -> Result<MetaImage, Damage> {
     let (content, crc) = file
         .split_last_chunk::<CRC_LEN>()
         .filter(|(content, _)| content.len() >= HEADER_LEN)
@@ -89,9 +88,7 @@ pub(super) fn decode(file: &[u8]) -> Result<MetaImage, Damage> {
     }
     // Of two explanations of a bad checksum the length is the more telling one.
     if stated != rest.len() as u64 {
-        return Err(Damage::Content(
-            "it has not the length that its header says",
-        ));
+        return Err(Damage::Content("the length does not match the header"));
     }
     let (stored, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(content));
     if stored != computed {
@@ -109,11 +106,7 @@ fn decode_body(mut body: &[u8]) -> Result<MetaImage, Damage> {
     };
     for _ in 0..get(body, Buf::try_get_u32)? {
         let topic = decode_topic(body)?;
-        if image
-            .topics
-            .insert(topic.name.clone(), Arc::new(topic))
-            .is_some()
-        {
+        if image.topics.insert(topic.name.clone(), topic).is_some() {
             return Err(Damage::Content("a topic's name occurs twice"));
         }
     }
@@ -128,7 +121,7 @@ fn decode_body(mut body: &[u8]) -> Result<MetaImage, Damage> {
     }
 }
 
-fn decode_topic(body: &mut &[u8]) -> Result<TopicRecord, Damage> {
+fn decode_topic(body: &mut &[u8]) -> Result<LegacyTopic, Damage> {
     let id = get_id(body)?;
     let name = get_name(body)?;
     let partitions = get(body, Buf::try_get_u32)?;
@@ -140,7 +133,7 @@ fn decode_topic(body: &mut &[u8]) -> Result<TopicRecord, Damage> {
         let value = get_str(body, value_len as usize)?;
         configs.insert(key.to_owned(), value.to_owned());
     }
-    Ok(TopicRecord {
+    Ok(LegacyTopic {
         name,
         id,
         partitions,
@@ -162,12 +155,12 @@ fn get_id(body: &mut &[u8]) -> Result<TopicId, Damage> {
 fn get_name(body: &mut &[u8]) -> Result<TopicName, Damage> {
     let len = get(body, Buf::try_get_u16)?;
     TopicName::new(get_str(body, usize::from(len))?)
-        .map_err(|_| Damage::Content("a topic has a name that no topic can have"))
+        .map_err(|_| Damage::Content("invalid topic name"))
 }
 
 fn get_str<'a>(body: &mut &'a [u8], len: usize) -> Result<&'a str, Damage> {
     let bytes = body.split_off(..len).ok_or(Damage::TooShort)?;
-    std::str::from_utf8(bytes).map_err(|_| Damage::Content("a text is not UTF-8"))
+    std::str::from_utf8(bytes).map_err(|_| Damage::Content("a string is not UTF-8"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Opening a partition: its log, and what the log says about its producers.
+//! Opens a partition: recovers its log and producer state, and checks for lost files.
 
 use std::io;
 use std::path::Path;
@@ -14,6 +14,7 @@ use super::loss::{Evidence, REMEDY};
 use super::writer::PartitionHead;
 use crate::cluster::metadata::{MetaSource, reconcile};
 use crate::migrate::producer_snapshots;
+use crate::partition::state::producers::ProducerTable;
 use crate::partition::state::snapshot::{self, ProducerStateLoader, SharedProducers};
 use crate::partition::{PartitionEnv, PartitionId};
 
@@ -72,7 +73,10 @@ pub(crate) async fn open<F: FileSystem>(
         .repair_if_accepted(env, id, &config, &directory)
         .await
         .map_err(|e| e.to_string())?;
-    let mut earlier = producer_snapshots::load(&*env.fs, &directory, id, limits)
+    let decode = |bytes: &[u8]| {
+        ProducerTable::decode_snapshot(bytes, limits).map(|(table, _, end)| (table, end))
+    };
+    let mut earlier = producer_snapshots::load(&*env.fs, &directory, decode)
         .await
         .map_err(|e| format!("producer snapshots in {}: {e}", directory.display()))?;
     let mut gathering = ProducerStateLoader::new(limits, earlier.newest.take());
@@ -101,7 +105,7 @@ pub(crate) async fn open<F: FileSystem>(
     let leader_epoch = producers.epochs.above_all(given);
     if leader_epoch != given {
         tracing::warn!(%id, given, leader_epoch,
-            "the log has records of a later leader epoch than the broker's: the file @epoch- was lost, or the log is another's");
+            "the log has a higher leader epoch than the broker; the @epoch file was lost or the log was copied from another broker");
     }
     producers.epochs.begin(leader_epoch, writer.next_offset());
     let producers = Arc::new(Mutex::new(producers));
@@ -173,7 +177,7 @@ fn report_start<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId, writer: 
         && before < start
     {
         tracing::error!(%id, before, start,
-            "the log has no manifest and begins behind its known start: acknowledged records may be lost");
+            "the manifest is missing and the log starts after its known start offset: acknowledged records may be lost; restore the earlier segments from a backup");
     }
 }
 
@@ -189,11 +193,11 @@ fn report(id: &PartitionId, report: &RecoveryReport) {
     {
         let path = path.display();
         tracing::error!(%id, %path, position, ?offsets, %reason, %evidence,
-            "acknowledged records are damaged; what is around them is served");
+            "acknowledged records are damaged; restore the segment or move consumers past these offsets");
     }
     if let Some(tail) = &report.unacknowledged_tail {
         let path = tail.path.display();
         tracing::warn!(%id, %path, position = tail.position, offset = tail.offset,
-            "the log ends in a write that was cut short; it is left in its file");
+            "ignoring a torn write at the end of the log");
     }
 }

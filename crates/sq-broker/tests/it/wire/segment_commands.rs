@@ -386,7 +386,7 @@ fn what_is_not_there_or_no_segment_is_said_to_be_so() {
         let (_, result) = verify(&fs, "/empty").await;
         assert_eq!(
             result.unwrap_err().to_string(),
-            "/empty: there is no segment here"
+            "no segments found under /empty"
         );
         let (_, result) = verify(&fs, "/nowhere").await;
         assert!(matches!(result, Err(SegmentError::Io { .. })));
