@@ -10,6 +10,9 @@ use sq_sim::{DirEntry, EntryKind, FileSystem};
 use sq_storage::TopicName;
 use sq_storage::wal::manifest::MANIFEST_NAME;
 
+/// Holds the replicas of a cluster member.
+pub(crate) const SEGMENTS_DIR: &str = "@segments";
+
 /// Found at the root of a mounted file system, and usually readable only by root.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 

@@ -11,6 +11,8 @@
 //! | `@offsets` | Checkpoints of the partitions' end offsets |
 //! | `@reserve` | Space released when the disk is full |
 //! | `@raft` | The metadata log |
+//! | `@segments` | The replicas of a cluster member |
+//! | `@import-cleanup`, `@imported` | The standalone logs were imported as replicas |
 //! | `@meta` | Legacy metadata, until it is migrated |
 //! | `@deleted-{id}` | A deleted topic that is being removed |
 //! | `@orphans/{n}` | A quarantined topic or partition directory |
@@ -18,6 +20,7 @@
 mod cleanup;
 mod epoch;
 mod identity;
+mod import;
 pub(crate) mod layout;
 pub(crate) mod offset_checkpoint;
 mod remove;
@@ -92,6 +95,7 @@ pub struct DataDir<F: FileSystem> {
     stamp: DirectoryIdentity,
     leader_epoch: AtomicI32,
     holds_topics: bool,
+    is_new: bool,
     _lock: Box<dyn FileLock>,
 }
 
@@ -188,6 +192,7 @@ impl<F: FileSystem> DataDir<F> {
             path: path.to_owned(),
             stamp,
             leader_epoch: AtomicI32::new(leader_epoch),
+            is_new: content.is_none(),
             holds_topics,
             _lock: lock,
         })

@@ -17,7 +17,7 @@ use sq_storage::TopicName;
 use super::layout;
 use crate::util::atomic_file;
 
-const DIR: &str = "@offsets";
+pub(super) const DIR: &str = "@offsets";
 const MAX_LEN: usize = 512;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,8 +1,13 @@
 //! Validates the record batch in a frame.
 
+use std::path::Path;
+
+use bytes::Bytes;
 use sq_storage::frame::{Frame, FrameKind};
 
 use crate::batch::{self, BatchHeader, RecordError, checksum};
+use crate::cluster::metadata::META_LOG_DIR;
+use crate::data_dir::layout::SEGMENTS_DIR;
 
 /// The broker's default decompression limit. A larger block is left unchecked.
 const MAX_BLOCK_BYTES: usize = 128 << 20;
@@ -34,29 +39,76 @@ pub(super) enum BatchProblem {
     },
 }
 
-/// The header of a frame's batch, or what is wrong with it; `None` for a frame that holds no batch.
-pub(super) fn batch_in(frame: &Frame) -> Option<Result<BatchHeader, BatchProblem>> {
-    (frame.header.kind == FrameKind::Batch).then(|| check(frame))
+/// The content of a log's frames, known from its location.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum LogKind {
+    Partition,
+    /// Each batch follows an envelope, and gets its base offset only when fetched.
+    Replica,
+    /// The metadata log or the replica catalog, which hold no record batches.
+    Internal,
 }
 
-fn check(frame: &Frame) -> Result<BatchHeader, BatchProblem> {
-    let batch = BatchHeader::parse(&frame.body)
-        .filter(|batch| batch.magic == 2 && batch.size() == Some(frame.body.len()))
+impl LogKind {
+    pub(super) fn of(segment: &Path) -> Self {
+        let path = std::path::absolute(segment).unwrap_or_else(|_| segment.to_owned());
+        let is_under = |dir: &Path| path.ancestors().any(|parent| parent.ends_with(dir));
+        let replicas = Path::new(SEGMENTS_DIR);
+        if is_under(Path::new(META_LOG_DIR)) || is_under(&replicas.join("catalog")) {
+            Self::Internal
+        } else if is_under(replicas) {
+            Self::Replica
+        } else {
+            Self::Partition
+        }
+    }
+
+    /// Validates a frame's batch and returns its header, or `None` if the frame holds no batch.
+    pub(super) fn batch_in(self, frame: &Frame) -> Option<Result<BatchHeader, BatchProblem>> {
+        let header = &frame.header;
+        match self {
+            _ if header.kind != FrameKind::Batch => None,
+            Self::Internal => None,
+            Self::Partition => Some(check(
+                &frame.body,
+                Some(header.base_offset),
+                header.record_count,
+            )),
+            Self::Replica => {
+                let Some((entry, _)) = sq_replication::decode_envelope(&frame.clone().into())
+                else {
+                    return Some(Err(BatchProblem::NoBatch));
+                };
+                let base_offset = entry.offset.cast_signed();
+                (!entry.payload.is_empty()).then(|| {
+                    check(&entry.payload, None, entry.record_count).map(|batch| BatchHeader {
+                        base_offset,
+                        ..batch
+                    })
+                })
+            }
+        }
+    }
+}
+
+fn check(bytes: &Bytes, offset: Option<u64>, records: u32) -> Result<BatchHeader, BatchProblem> {
+    let batch = BatchHeader::parse(bytes)
+        .filter(|batch| batch.magic == 2 && batch.size() == Some(bytes.len()))
         .ok_or(BatchProblem::NoBatch)?;
     let base = u64::try_from(batch.base_offset);
     let count = u32::try_from(batch.record_count);
-    if base != Ok(frame.header.base_offset) || count != Ok(frame.header.record_count) {
+    if offset.is_some_and(|offset| base != Ok(offset)) || count != Ok(records) {
         let (base_offset, count) = (batch.base_offset, batch.record_count);
         return Err(BatchProblem::Offsets { base_offset, count });
     }
-    let computed = checksum(&frame.body);
+    let computed = checksum(bytes);
     if computed != batch.crc {
         return Err(BatchProblem::Checksum {
             stored: batch.crc,
             computed,
         });
     }
-    match batch::validate_records(&frame.body, MAX_BLOCK_BYTES) {
+    match batch::validate_records(bytes, MAX_BLOCK_BYTES) {
         Ok(_) | Err(RecordError::TooLarge { .. }) => Ok(batch),
         Err(error) => Err(BatchProblem::Records(error)),
     }

@@ -7,9 +7,9 @@ use sq_sim::FileSystem;
 use sq_storage::frame::{Frame, FrameHeader};
 use sq_storage::wal::segment::SegmentHeader;
 
-use super::batch_state::batch_in;
+use super::SegmentError;
+use super::batch_state::LogKind;
 use super::walk::{Part, Walk};
-use super::{SegmentError, is_metadata};
 use crate::batch::BatchHeader;
 
 pub(super) async fn dump<F: FileSystem>(
@@ -28,9 +28,9 @@ pub(super) async fn dump<F: FileSystem>(
         source,
     })?;
     write_segment_header(&header, walk.length(), out)?;
-    let is_metadata = is_metadata(path);
+    let kind = LogKind::of(path);
     while let Some(part) = walk.next().await.map_err(io)? {
-        write_part(&part, is_metadata, out)?;
+        write_part(&part, kind, out)?;
     }
     Ok(())
 }
@@ -63,15 +63,10 @@ fn write_segment_header(
     Ok(())
 }
 
-fn write_part(part: &Part, is_metadata: bool, out: &mut impl Write) -> Result<(), SegmentError> {
+fn write_part(part: &Part, kind: LogKind, out: &mut impl Write) -> Result<(), SegmentError> {
     match part {
         Part::Frame { position, frame } => {
-            let words = if is_metadata {
-                String::new()
-            } else {
-                batch_words(frame)
-            };
-            let state = format!("ok{words}");
+            let state = format!("ok{}", batch_words(frame, kind));
             write_frame(
                 *position,
                 &frame.header,
@@ -150,8 +145,8 @@ fn write_frame(
 }
 
 /// What there is to say about a frame's batch.
-fn batch_words(frame: &Frame) -> String {
-    match batch_in(frame) {
+fn batch_words(frame: &Frame, kind: LogKind) -> String {
+    match kind.batch_in(frame) {
         None => String::new(),
         Some(Err(problem)) => format!("\tBAD: {problem}"),
         Some(Ok(batch)) => {
@@ -170,7 +165,11 @@ fn batch_words(frame: &Frame) -> String {
             } else {
                 String::new()
             };
-            format!("\tbatch ok, compression {codec}{producer}")
+            let offset = match kind {
+                LogKind::Replica => format!(", partition offset {}", batch.base_offset),
+                _ => String::new(),
+            };
+            format!("\tbatch ok, compression {codec}{producer}{offset}")
         }
     }
 }

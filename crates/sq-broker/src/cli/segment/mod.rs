@@ -8,7 +8,7 @@ mod verify;
 mod walk;
 
 use std::io::{self, BufWriter, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -17,7 +17,6 @@ use sq_sim::FileSystem;
 use sq_storage::wal::segment::SegmentHeaderError;
 
 use super::finish;
-use crate::cluster::metadata::META_LOG_DIR;
 
 /// The subcommands of `sq segment`.
 #[derive(Clone, Debug, Subcommand)]
@@ -32,12 +31,6 @@ pub enum SegmentCommand {
         /// Data, topic or partition directory.
         dir: PathBuf,
     },
-}
-
-/// Whether a file or directory is the metadata log's, by where it is: its frames hold no record batches.
-fn is_metadata(path: &Path) -> bool {
-    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    path.iter().any(|part| part == META_LOG_DIR)
 }
 
 /// Why a command failed.

@@ -19,9 +19,9 @@ use sq_storage::wal::manifest::{MANIFEST_NAME, ManifestContent, ManifestEntry, r
 use sq_storage::wal::prepared_id;
 use sq_storage::wal::segment::{SegmentHeader, SegmentName};
 
-use super::batch_state::batch_in;
+use super::SegmentError;
+use super::batch_state::LogKind;
 use super::walk::{Part, Walk};
-use super::{SegmentError, is_metadata};
 use crate::cluster::metadata::META_LOG_DIR;
 use crate::data_dir::{layout, offset_checkpoint};
 
@@ -69,8 +69,7 @@ struct Findings {
 struct Segment {
     path: PathBuf,
     base_offset: u64,
-    /// Its frames hold no record batches.
-    is_metadata: bool,
+    kind: LogKind,
     /// It has no name yet that says so: it begins where its first frame does.
     is_unnamed: bool,
     /// Among segments of one base, the later one has the higher ordinal; 0 where no frame says it.
@@ -154,8 +153,12 @@ async fn partitions_below<F: FileSystem>(
     fs.list_dir(root).await.map_err(io_error(root))?;
     let checkpoints = offset_checkpoint::read_all(fs, root).await;
     let mut found = BTreeMap::from_iter(checkpoints.map_err(io_error(root))?);
-    // The metadata log is laid out like a data directory with one topic.
-    let mut level = vec![root.to_owned(), root.join(META_LOG_DIR)];
+    // The metadata log and the replicas are laid out like data directories.
+    let mut level = vec![
+        root.to_owned(),
+        root.join(META_LOG_DIR),
+        root.join(layout::SEGMENTS_DIR),
+    ];
     for depth in 0..=DEPTH {
         for dir in std::mem::take(&mut level) {
             let Ok(entries) = layout::list(fs, &dir).await else {
@@ -272,8 +275,8 @@ async fn look<F: FileSystem>(
         missing.push(lost);
     }
     Ok(Findings {
-        missing,
         segments,
+        missing,
         prepared,
     })
 }
@@ -352,7 +355,7 @@ fn misplaced(header: &SegmentHeader, dir: &Path) -> Option<String> {
 impl Segment {
     fn new(path: PathBuf, base_offset: u64) -> Self {
         Self {
-            is_metadata: is_metadata(&path),
+            kind: LogKind::of(&path),
             path,
             base_offset,
             is_unnamed: false,
@@ -420,9 +423,7 @@ impl Segment {
         self.records += u64::from(header.record_count);
         self.ordinal = header.ordinal;
         self.committed = self.committed.max(header.committed_before);
-        if !self.is_metadata
-            && let Some(Err(problem)) = batch_in(frame)
-        {
+        if let Some(Err(problem)) = self.kind.batch_in(frame) {
             self.problems
                 .push(format!("at position {position}: {problem}"));
         }

@@ -111,7 +111,7 @@ impl Evidence {
             {
                 // Recovery treats an empty file as a damaged segment and serves the others.
                 Err(sq_storage::Error::MissingSegment { path, .. }) => {
-                    drop(env.fs.create_new(&path).await?)
+                    drop(env.fs.create_new(&path).await?);
                 }
                 Err(sq_storage::Error::UnknownStart { .. }) => config.serve_around_missing = true,
                 opened => break opened?,

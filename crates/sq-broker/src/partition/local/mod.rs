@@ -7,6 +7,7 @@ mod append;
 pub(crate) mod backoff;
 mod checkpoint;
 mod flush;
+pub(crate) mod import;
 pub mod inline_flush;
 mod lifecycle;
 mod loss;

@@ -61,6 +61,43 @@ pub(crate) async fn open<F: FileSystem>(
     config: WalConfig,
     leader_epoch: i32,
 ) -> Result<Opened<F>, NotOpened> {
+    let Recovered {
+        mut writer,
+        mut producers,
+        evidence,
+    } = recover(env, id, config).await?;
+    let given = leader_epoch;
+    let leader_epoch = producers.epochs.above_all(given);
+    if leader_epoch != given {
+        tracing::warn!(%id, given, leader_epoch,
+            "the log has a higher leader epoch than the broker; the @epoch file was lost or the log was copied from another broker");
+    }
+    producers.epochs.begin(leader_epoch, writer.next_offset());
+    let producers = Arc::new(Mutex::new(producers));
+    writer.set_snapshot_source(snapshot::sidecars(&producers));
+
+    let checkpointer = evidence.into_checkpointer(env, &writer).await;
+    let mut head = head(env, id, writer).await?;
+    head.checkpointer = checkpointer;
+    Ok(Opened {
+        head,
+        producers,
+        leader_epoch,
+    })
+}
+
+/// A recovered log that has passed the check for lost files.
+pub(super) struct Recovered<F: FileSystem> {
+    pub(super) writer: WalWriter<F>,
+    pub(super) producers: snapshot::Producers,
+    evidence: Evidence,
+}
+
+pub(super) async fn recover<F: FileSystem>(
+    env: &PartitionEnv<F>,
+    id: &PartitionId,
+    config: WalConfig,
+) -> Result<Recovered<F>, NotOpened> {
     let (fs, clock) = (Arc::clone(&env.appends.fs), Arc::clone(&env.clock));
     let (topic, partition, limits) = (id.topic.clone(), id.partition, env.limits.producers);
     let directory = config.data_dir.join(topic.as_str());
@@ -76,51 +113,39 @@ pub(crate) async fn open<F: FileSystem>(
     let decode = |bytes: &[u8]| {
         ProducerTable::decode_snapshot(bytes, limits).map(|(table, _, end)| (table, end))
     };
-    let mut earlier = producer_snapshots::load(&*env.fs, &directory, decode)
+    let mut legacy = producer_snapshots::load(&*env.fs, &directory, decode)
         .await
         .map_err(|e| format!("producer snapshots in {}: {e}", directory.display()))?;
-    let mut gathering = ProducerStateLoader::new(limits, earlier.newest.take());
+    let mut loader = ProducerStateLoader::new(limits, legacy.newest.take());
     let opening = async move {
-        let visitor = &mut gathering;
+        let visitor = &mut loader;
         let writer = WalWriter::visited(fs, config, topic, partition, clock, visitor).await;
-        writer.map(|writer| (writer, gathering))
+        writer.map(|writer| (writer, loader))
     };
     let opened = where_it_may_block(env, opening).await?;
-    let (mut writer, gathering) = opened?;
+    let (mut writer, loader) = opened?;
     if let Some(reason) = evidence.find_loss(&*env.fs, &writer).await {
         return Err(NotOpened {
             reason,
             advice: Some(REMEDY),
         });
     }
-    if gathering.has_sidecar {
-        earlier.remove(&*env.fs).await;
+    if loader.has_sidecar {
+        legacy.remove(&*env.fs).await;
     }
     report(id, writer.recovery_report());
-    let mut producers = gathering.finish(writer.next_offset());
+    let mut producers = loader.finish(writer.next_offset());
     producers.table.expire(env.clock.wall_ms());
     let log_start = writer.reader().start_offset();
     producers.epochs.forget_below(log_start);
-    let given = leader_epoch;
-    let leader_epoch = producers.epochs.above_all(given);
-    if leader_epoch != given {
-        tracing::warn!(%id, given, leader_epoch,
-            "the log has a higher leader epoch than the broker; the @epoch file was lost or the log was copied from another broker");
-    }
-    producers.epochs.begin(leader_epoch, writer.next_offset());
-    let producers = Arc::new(Mutex::new(producers));
-    writer.set_background_fs(Arc::clone(&env.fs));
-    writer.set_snapshot_source(snapshot::sidecars(&producers));
     if !knows_start {
         report_start(env, id, &writer);
     }
-    let checkpointer = evidence.into_checkpointer(env, &writer).await;
-    let mut head = head(env, id, writer).await?;
-    head.checkpointer = checkpointer;
-    Ok(Opened {
-        head,
+    writer.set_background_fs(Arc::clone(&env.fs));
+    Ok(Recovered {
+        writer,
         producers,
-        leader_epoch,
+        evidence,
     })
 }
 
@@ -177,7 +202,7 @@ fn report_start<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId, writer: 
         && before < start
     {
         tracing::error!(%id, before, start,
-            "the manifest is missing and the log starts after its known start offset: acknowledged records may be lost; restore the earlier segments from a backup");
+            "the manifest is missing and the log starts after its known start offset: acknowledged records may be lost; restore the legacy segments from a backup");
     }
 }
 

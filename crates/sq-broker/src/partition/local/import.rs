@@ -1,0 +1,211 @@
+//! Converts the logs of a standalone broker into replicas when it first starts as a cluster member.
+//!
+//! The standalone logs stay authoritative until all are copied, so an interrupted import starts over.
+
+use std::error::Error;
+
+use bytes::Bytes;
+use sq_meta::{Operation, ReplicaSet};
+use sq_replication::{Entry, ReplicaError, Replicator};
+use sq_sim::FileSystem;
+use sq_storage::{LogReader, ReadError};
+
+use super::open::{Recovered, recover};
+use crate::cluster::metadata::Metadata;
+use crate::cluster::metadata::reconcile::{self, ChainError, LocalSegment, ReconcileMode};
+use crate::data_dir::DataDir;
+use crate::partition::{PartitionEnv, PartitionId};
+
+const READ_BYTES: usize = 8 << 20;
+
+type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
+
+/// Imports and deletes the standalone logs, unless that is done. Call it before [`Replicator::start`].
+pub(crate) async fn import_standalone<F: FileSystem>(
+    env: &PartitionEnv<F>,
+    data_dir: &DataDir<F>,
+    replicator: &Replicator<F>,
+) -> Result<()> {
+    let metadata = env.metadata.as_ref().ok_or("the broker has no metadata")?;
+    if data_dir.needs_import().await? {
+        let imports = local_partitions(env, metadata);
+        // The quick step comes first for all, before brokers that join can begin a failover.
+        for import in &imports {
+            Box::pin(import.update_metadata(data_dir.leader_epoch()))
+                .await
+                .map_err(|e| import.describe(&*e))?;
+        }
+        for import in &imports {
+            Box::pin(import.copy(replicator))
+                .await
+                .map_err(|e| import.describe(&*e))?;
+        }
+    }
+    Ok(data_dir.finish_import(&metadata.state()).await?)
+}
+
+struct Import<'a, F: FileSystem> {
+    env: &'a PartitionEnv<F>,
+    metadata: &'a Metadata<F>,
+    name: PartitionId,
+    id: sq_meta::PartitionId,
+}
+
+fn local_partitions<'a, F: FileSystem>(
+    env: &'a PartitionEnv<F>,
+    metadata: &'a Metadata<F>,
+) -> Vec<Import<'a, F>> {
+    let (state, alone) = (metadata.state(), ReplicaSet::of(metadata.broker()));
+    let mut imports = Vec::new();
+    for topic in state.topics() {
+        for (partition, chain) in (0..).zip(&topic.partitions) {
+            if chain.active.segment.replicas == alone {
+                let name = PartitionId {
+                    topic: topic.name.clone(),
+                    partition,
+                };
+                let id = sq_meta::PartitionId {
+                    topic: topic.id,
+                    partition,
+                };
+                imports.push(Import {
+                    env,
+                    metadata,
+                    name,
+                    id,
+                });
+            }
+        }
+    }
+    imports
+}
+
+impl<F: FileSystem> Import<'_, F> {
+    fn describe(&self, error: &dyn Error) -> String {
+        format!(
+            "cannot import partition {} into the cluster: {error}",
+            self.name
+        )
+    }
+
+    async fn recover(&self) -> Result<Recovered<F>> {
+        recover(self.env, &self.name, self.env.wal.clone())
+            .await
+            .map_err(|error| match error.advice {
+                Some(advice) => format!("{}; {advice}", error.reason).into(),
+                None => error.reason.into(),
+            })
+    }
+
+    /// Records the log's segments, start offset and leader epoch in the metadata.
+    async fn update_metadata(&self, directory_epoch: i32) -> Result<()> {
+        let Recovered {
+            writer, producers, ..
+        } = self.recover().await?;
+        let (metadata, partition, log) = (self.metadata, self.id, writer.reader());
+        writer.abandon().await;
+        let mut held: Vec<_> = log.segments().iter().map(LocalSegment::from).collect();
+        let log_start = log.start_offset();
+        if held.is_empty() && log_start > 0 {
+            held.push(LocalSegment {
+                id: metadata.new_segment().id,
+                base: log_start,
+            });
+        }
+        match reconcile::reconcile(
+            metadata,
+            partition,
+            &held,
+            log_start,
+            ReconcileMode::Opening,
+        )
+        .await
+        {
+            // A failover began after an interrupted import. The copy follows the chain as it is.
+            Err(ChainError::NotOurs) => {}
+            chain => {
+                let epoch = chain?.epoch;
+                metadata
+                    .propose(Operation::SetLogStart {
+                        partition,
+                        epoch,
+                        log_start,
+                    })
+                    .await?;
+            }
+        }
+        let epoch = producers.epochs.above_all(directory_epoch).cast_unsigned();
+        metadata
+            .propose(Operation::RaiseEpoch { partition, epoch })
+            .await?;
+        Ok(())
+    }
+
+    async fn copy(&self, replicator: &Replicator<F>) -> Result<()> {
+        let Recovered {
+            writer, producers, ..
+        } = self.recover().await?;
+        let Some(chain) = self.metadata.state().partition(self.id).cloned() else {
+            return Ok(());
+        };
+        let (log, end) = (writer.reader(), writer.next_offset());
+        let mut segments: Vec<_> = chain
+            .sealed
+            .iter()
+            .map(|s| (&s.segment, s.base..s.end))
+            .collect();
+        segments.push((&chain.active.segment, chain.active.base..end));
+        segments.retain(|(_, offsets)| !offsets.is_empty());
+        for (segment, offsets) in segments {
+            let until = offsets.end;
+            replicator
+                .import(self.id, segment, offsets, |from| entries(&log, from, until))
+                .await?;
+        }
+        if end > 0 {
+            let state = producers.table.encode_snapshot(&producers.epochs, end);
+            replicator.import_state(self.id, end, state).await?;
+            tracing::info!(id = %self.name, end_offset = end, "imported a standalone partition");
+        }
+        writer.abandon().await;
+        Ok(())
+    }
+}
+
+/// Reads the entries that start at `from`. Deleted or damaged offsets become an empty entry.
+async fn entries<F: FileSystem>(
+    log: &LogReader<F>,
+    from: u64,
+    until: u64,
+) -> Result<Vec<Entry>, ReplicaError> {
+    let offset = from.max(log.start_offset());
+    let (next, frames) = match log.read(offset, READ_BYTES).await {
+        Err(ReadError::Damaged(error)) => {
+            tracing::error!(%error, "skipping damaged records during the import");
+            (log.skip_damage(offset).await?, Vec::new())
+        }
+        Err(error) => return Err(error.into()),
+        Ok(frames) => (
+            frames.first().map_or(offset, |frame| frame.base_offset),
+            frames,
+        ),
+    };
+    if next > from {
+        let count = u32::try_from(next.min(until) - from).unwrap_or(u32::MAX);
+        let mut gap = Entry::new(Bytes::new(), count, -1);
+        gap.offset = from;
+        return Ok(vec![gap]);
+    }
+    let entries = frames.into_iter().map(|frame| {
+        let mut entry = Entry::new(
+            frame.payload.to_bytes(),
+            frame.record_count,
+            frame.max_timestamp_ms,
+        );
+        entry.offset = frame.base_offset;
+        entry.append_time_ms = frame.append_time_ms;
+        entry.leader_epoch = frame.leader_epoch;
+        entry
+    });
+    Ok(entries.collect())
+}
