@@ -8,9 +8,11 @@
 mod address;
 mod error;
 mod file;
+pub(crate) mod kafka_names;
 mod nearest;
 mod settings;
 mod topic;
+mod topic_edit;
 mod topic_options;
 
 use std::num::NonZeroU64;
@@ -25,6 +27,7 @@ pub use file::EXAMPLE;
 pub use settings::Settings;
 pub use sq_roll::{Mode as RollMode, SoftMark};
 pub use topic::{ConfigType, TopicConfig, TopicConfigError, TopicKey, TopicOverrides};
+pub(crate) use topic_edit::{ConfigEdit, EditKind};
 pub use topic_options::{CompressionType, FixedSetting, TimestampType};
 
 /// The longest time after an acknowledgement at which a record is synced, in milliseconds: an hour.
@@ -264,12 +267,6 @@ impl Config {
                 "limits.fetch_memory_bytes",
                 limits.fetch_memory_bytes,
             ),
-            (
-                "topic.max.message.bytes",
-                self.topic.max_message_bytes as usize,
-                "limits.max_frame_bytes",
-                limits.max_frame_bytes,
-            ),
         ] {
             if inner > outer {
                 return Err(ConfigError::LimitBeyond {
@@ -357,11 +354,6 @@ mod tests {
                 "[limits]\nfetch_memory_bytes = 1048576",
                 "limits.max_fetch_bytes (57671680) is more than \
                  limits.fetch_memory_bytes (1048576), which contains it",
-            ),
-            (
-                "[topic]\nmax.message.bytes = 104857601",
-                "topic.max.message.bytes (104857601) is more than \
-                 limits.max_frame_bytes (104857600), which contains it",
             ),
         ] {
             let config = Config::from_toml(text).unwrap();

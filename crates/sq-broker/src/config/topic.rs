@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sq_storage::Retention;
+use sq_storage::{Retention, SyncPolicy};
 
 use super::nearest::{nearest, suggestion};
 use super::topic_options::{self, CompressionType, FixedSetting, TimestampType};
@@ -244,6 +244,21 @@ impl TopicOverrides {
     pub(crate) fn limit(&self, name: &str) -> Option<u64> {
         let limit = self.option(name)?.parse::<i64>().ok()?;
         (limit < i64::MAX).then_some(limit.unsigned_abs())
+    }
+
+    /// `broker`, or a sync per write if `broker` does not satisfy `flush.ms` and `flush.messages`.
+    pub(crate) fn sync_policy(&self, broker: SyncPolicy) -> SyncPolicy {
+        let max_delay = self
+            .limit("flush.ms")
+            .map_or(Duration::MAX, Duration::from_millis);
+        match broker {
+            SyncPolicy::Every(interval)
+                if interval <= max_delay && self.limit("flush.messages").is_none() =>
+            {
+                broker
+            }
+            _ => SyncPolicy::Always,
+        }
     }
 
     /// The value of `message.timestamp.type`.

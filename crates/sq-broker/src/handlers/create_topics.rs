@@ -1,7 +1,5 @@
 //! `CreateTopics`.
 
-use std::collections::BTreeMap;
-
 use kafka_protocol::messages::create_topics_request::{CreatableReplicaAssignment, CreatableTopic};
 use kafka_protocol::messages::create_topics_response::{
     CreatableTopicConfigs, CreatableTopicResult,
@@ -11,42 +9,36 @@ use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use uuid::Uuid;
 
+use super::admin::{Deadline, Refusal, distinct};
 use super::describe_configs::{Described, describe_topic};
 use super::{short, text};
 use crate::broker::Broker;
 use crate::cluster::metadata::MetaError;
-use crate::config::{TopicKey, TopicOverrides};
+use crate::config::TopicOverrides;
 use crate::protocol::ResponseError;
 use crate::topics::{CreateTopicError, NewTopic};
 
 /// "As the broker has it", for partitions and for replicas.
 const DEFAULT: i32 = -1;
 
-type Refusal = (ResponseError, String);
-
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: CreateTopicsRequest,
 ) -> CreateTopicsResponse {
-    let mut times: BTreeMap<WireName, usize> = BTreeMap::new();
-    for topic in &request.topics {
-        *times.entry(topic.name.clone()).or_default() += 1;
-    }
-    let mut results = Vec::with_capacity(times.len());
-    for topic in request.topics {
-        // A refusal waits for nothing, and a request has room for a hundred thousand: others have a turn in between.
+    let deadline = Deadline::new(&*broker.clock, request.timeout_ms);
+    let mut results = Vec::new();
+    for (topic, unique) in distinct(request.topics, |topic| topic.name.clone()) {
+        // Refusals never wait, so a long request would starve other tasks.
         tokio::task::consume_budget().await;
         let name = topic.name.clone();
-        let outcome = match times.get(&name) {
-            // Of a name that is there twice neither is created, and the answer has it once.
-            Some(1) => create(broker, topic, request.validate_only).await,
-            Some(_) => Err((
-                ResponseError::InvalidRequest,
-                "the topic is in the request twice".into(),
-            )),
-            None => continue,
+        let outcome = match unique {
+            Ok(()) => {
+                deadline
+                    .run(create(broker, topic, request.validate_only))
+                    .await
+            }
+            Err(refusal) => Err(refusal),
         };
-        times.remove(&name);
         results.push(result(name, outcome));
     }
     CreateTopicsResponse::default().with_topics(results)
@@ -62,6 +54,7 @@ fn result(name: WireName, outcome: Result<Created, Refusal>) -> CreatableTopicRe
     let result = CreatableTopicResult::default().with_name(name);
     match outcome {
         Ok(created) => result
+            .with_error_message(None)
             .with_topic_id(created.id)
             .with_num_partitions(created.partitions.cast_signed())
             .with_replication_factor(1)
@@ -93,7 +86,6 @@ async fn create<F: FileSystem>(
         .map(|c| (c.name.as_str(), c.value.as_deref()));
     let overrides = TopicOverrides::from_pairs(pairs)
         .map_err(|e| (ResponseError::InvalidConfig, e.to_string()))?;
-    check_batch_size(broker, &overrides)?;
     let configs = describe_topic(&overrides, broker.topics.defaults());
     let configs = configs.into_iter().map(config).collect();
 
@@ -180,22 +172,6 @@ fn assigned(broker: i32, assignments: &[CreatableReplicaAssignment]) -> Result<u
         }
     }
     Ok(count)
-}
-
-/// A batch that no request can carry is not promised.
-fn check_batch_size<F: FileSystem>(
-    broker: &Broker<F>,
-    overrides: &TopicOverrides,
-) -> Result<(), Refusal> {
-    let most = broker.config.limits.max_frame_bytes;
-    match overrides.get(TopicKey::MaxMessageBytes) {
-        Some(bytes) if usize::try_from(bytes).unwrap_or(usize::MAX) > most => {
-            let message =
-                format!("max.message.bytes: {bytes} is more than a request, {most} bytes");
-            Err((ResponseError::InvalidConfig, message))
-        }
-        _ => Ok(()),
-    }
 }
 
 fn config(described: Described) -> CreatableTopicConfigs {

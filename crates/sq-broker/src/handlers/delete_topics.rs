@@ -1,14 +1,13 @@
 //! `DeleteTopics`, by name or by id (KIP-516).
 
-use std::collections::HashMap;
-
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
 use kafka_protocol::messages::{DeleteTopicsRequest, DeleteTopicsResponse, TopicName as WireName};
 use sq_sim::FileSystem;
 use uuid::Uuid;
 
-use super::{short, text};
+use super::admin::{Deadline, distinct, error_fields};
+use super::text;
 use crate::broker::Broker;
 use crate::cluster::metadata::{MetaError, TopicId};
 use crate::protocol::ResponseError;
@@ -30,26 +29,24 @@ pub(super) async fn handle<F: FileSystem>(
     };
     let find = |topic| find(&broker.topics.current(), topic);
     let found: Vec<_> = asked.iter().map(find).collect();
-    let mut times: HashMap<Named, usize> = HashMap::new();
-    for (named, _) in &found {
-        *times.entry(named.clone()).or_default() += 1;
-    }
-    let mut responses = Vec::with_capacity(times.len());
-    for (named, refusal) in found {
-        let outcome = match (times.remove(&named), refusal) {
-            // Of a topic that is there twice nothing is deleted, and the answer has it once.
-            (None, _) => continue,
-            (Some(2..), _) => Err((
-                ResponseError::InvalidRequest,
-                "the topic is in the request twice".to_owned(),
-            )),
-            (Some(_), Some((error, message))) => Err((error, message.to_owned())),
-            (Some(_), None) => {
-                let deleted = broker.topics.delete(TopicId::from_uuid(named.1)).await;
-                deleted.map_err(|error| (error_code(&error), error.to_string()))
-            }
+    let deadline = Deadline::new(&*broker.clock, request.timeout_ms);
+    let mut responses = Vec::new();
+    for ((named, refusal), unique) in distinct(found, |(named, _)| named.clone()) {
+        let id = TopicId::from_uuid(named.1);
+        let delete = async move {
+            let deleted = broker.topics.delete(id).await;
+            deleted.map_err(|error| (error_code(&error), error.to_string()))
         };
-        responses.push(result(named, outcome));
+        let outcome = match (unique, refusal) {
+            (Err(repeated), _) => Err(repeated),
+            (_, Some((error, message))) => Err((error, message.to_owned())),
+            _ => deadline.run(delete).await,
+        };
+        let mut response = DeletableTopicResult::default()
+            .with_name(named.0)
+            .with_topic_id(named.1);
+        (response.error_code, response.error_message) = error_fields(outcome);
+        responses.push(response);
     }
     DeleteTopicsResponse::default().with_responses(responses)
 }
@@ -67,7 +64,7 @@ fn find<F: FileSystem>(
             ResponseError::UnknownTopicOrPartition,
             "there is no such topic",
         )),
-        (None, id) if id != Uuid::nil() => topics
+        (name, id) if !id.is_nil() && name.as_ref().is_none_or(|name| name.is_empty()) => topics
             .by_id(TopicId::from_uuid(id))
             .ok_or((ResponseError::UnknownTopicId, "no topic has this id")),
         _ => {
@@ -81,18 +78,6 @@ fn find<F: FileSystem>(
             ((Some(name), topic.record.id.uuid()), None)
         }
         Err(refusal) => ((asked.name.clone(), asked.topic_id), Some(refusal)),
-    }
-}
-
-fn result((name, id): Named, outcome: Result<(), (ResponseError, String)>) -> DeletableTopicResult {
-    let result = DeletableTopicResult::default()
-        .with_name(name)
-        .with_topic_id(id);
-    match outcome {
-        Ok(()) => result,
-        Err((error, message)) => result
-            .with_error_code(error.code())
-            .with_error_message(Some(short(message))),
     }
 }
 

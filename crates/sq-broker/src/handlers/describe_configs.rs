@@ -1,6 +1,6 @@
 //! `DescribeConfigs`: the settings of a topic and of the broker, and where each comes from.
 
-use std::collections::HashSet;
+use std::collections::BTreeMap;
 
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::{
@@ -10,14 +10,13 @@ use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
+use super::admin::{BROKER, Refusal, TOPIC, find_topic};
 use super::{short, text};
-use crate::broker::Broker;
-use crate::config::{Config, ConfigType, FixedSetting, TopicConfig, TopicKey, TopicOverrides};
+use crate::broker::{BROKER_ID, Broker, Identity};
+use crate::config::{
+    ConfigType, FixedSetting, Settings, TopicConfig, TopicKey, TopicOverrides, kafka_names,
+};
 use crate::protocol::ResponseError;
-
-/// The kinds of resource that have settings here.
-const TOPIC: i8 = 2;
-const BROKER: i8 = 4;
 
 /// Where a setting comes from, as the protocol numbers it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +36,6 @@ pub(super) struct Described {
     pub(super) name: &'static str,
     pub(super) value: String,
     pub(super) source: Source,
-    /// Nothing can be altered yet.
     pub(super) read_only: bool,
     config_type: ConfigType,
     documentation: &'static str,
@@ -45,20 +43,12 @@ pub(super) struct Described {
     synonyms: Vec<(&'static str, String, Source)>,
 }
 
-type Refusal = (ResponseError, String);
-
 pub(super) fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
     let (synonyms, documentation) = (request.include_synonyms, request.include_documentation);
-    let mut seen = HashSet::with_capacity(request.resources.len());
-    // What is named again is answered once: an answer is far larger than the name it takes to ask.
-    let resources = request
-        .resources
-        .into_iter()
-        .filter(|r| seen.insert((r.resource_type, r.resource_name.clone())));
-    let results = resources.map(|resource| {
+    let results = merged(request.resources).into_iter().map(|resource| {
         let result = DescribeConfigsResult::default()
             .with_resource_type(resource.resource_type)
             .with_resource_name(resource.resource_name.clone());
@@ -69,7 +59,7 @@ pub(super) fn handle<F: FileSystem>(
                 let configs = configs
                     .map(|d| d.into_wire(synonyms, documentation))
                     .collect();
-                result.with_configs(configs)
+                result.with_error_message(None).with_configs(configs)
             }
             Err((error, message)) => result
                 .with_error_code(error.code())
@@ -79,12 +69,32 @@ pub(super) fn handle<F: FileSystem>(
     DescribeConfigsResponse::default().with_results(results.collect())
 }
 
+/// Merges the keys of repeated resources, so that repetition cannot inflate the response.
+fn merged(resources: Vec<DescribeConfigsResource>) -> Vec<DescribeConfigsResource> {
+    let mut positions = BTreeMap::new();
+    let mut merged = Vec::<DescribeConfigsResource>::new();
+    for mut resource in resources {
+        resource.configuration_keys.take_if(|keys| keys.is_empty());
+        let key = (resource.resource_type, resource.resource_name.clone());
+        let position = *positions.entry(key).or_insert(merged.len());
+        let Some(first) = merged.get_mut(position) else {
+            merged.push(resource);
+            continue;
+        };
+        match (&mut first.configuration_keys, resource.configuration_keys) {
+            (Some(keys), Some(more)) => keys.extend(more),
+            (keys, _) => *keys = None,
+        }
+    }
+    merged
+}
+
 /// Without names, or with none of them, all are meant.
 fn is_asked(resource: &DescribeConfigsResource, name: &str) -> bool {
     resource
         .configuration_keys
         .as_ref()
-        .is_none_or(|keys| keys.is_empty() || keys.iter().any(|key| key.as_str() == name))
+        .is_none_or(|keys| keys.iter().any(|key| key.as_str() == name))
 }
 
 fn describe<F: FileSystem>(
@@ -96,20 +106,12 @@ fn describe<F: FileSystem>(
         TOPIC => {
             let name = TopicName::new(name)
                 .map_err(|e| (ResponseError::InvalidTopicException, e.to_string()))?;
-            let topics = broker.topics.current();
-            let topic = topics.by_name(name.as_str()).ok_or_else(|| {
-                (
-                    ResponseError::UnknownTopicOrPartition,
-                    format!("there is no topic {name}"),
-                )
-            })?;
+            let topic = find_topic(broker, name.as_str())?;
             Ok(describe_topic(&topic.overrides, broker.topics.defaults()))
         }
         // The empty name stands for what is set for all brokers at once: nothing.
         BROKER if name.is_empty() => Ok(Vec::new()),
-        BROKER if name == broker.identity.broker_id.to_string() => {
-            Ok(describe_broker(&broker.config, broker.identity.broker_id))
-        }
+        BROKER if name == broker.identity.broker_id.to_string() => Ok(describe_broker(broker)),
         BROKER => {
             let this = broker.identity.broker_id;
             let message = format!("this is broker {this}, and it knows the settings of no other");
@@ -125,42 +127,26 @@ fn describe<F: FileSystem>(
 /// The settings of a topic, by name.
 pub(super) fn describe_topic(overrides: &TopicOverrides, defaults: &TopicConfig) -> Vec<Described> {
     let own = TopicKey::ALL.into_iter();
-    let own = own.map(|key| describe_topic_key(key, overrides, defaults));
-    let mut all: Vec<_> = own.chain(FixedSetting::ALL.map(fixed)).collect();
+    let own = own.map(|key| {
+        broker_key(key, defaults).for_topic(key.name(), overrides.get(key).map(|v| v.to_string()))
+    });
+    let options = FixedSetting::accepted().filter_map(|option| {
+        let value = overrides.option(option.name);
+        (value.is_some() || FixedSetting::ALL.contains(&option)).then(|| {
+            let default = option.value.to_owned();
+            let described = setting(
+                option.name,
+                option.config_type,
+                option.documentation,
+                default.clone(),
+                default,
+            );
+            described.for_topic(option.name, value.map(str::to_owned))
+        })
+    });
+    let mut all: Vec<_> = own.chain(options).collect();
     all.sort_by_key(|described| described.name);
     all
-}
-
-/// A setting that is the same for all topics: nothing has a say in it.
-fn fixed(setting: FixedSetting) -> Described {
-    Described {
-        name: setting.name,
-        value: setting.value.to_owned(),
-        source: Source::Default,
-        read_only: true,
-        config_type: setting.config_type,
-        documentation: setting.documentation,
-        synonyms: Vec::new(),
-    }
-}
-
-/// A topic's setting: what was given at its creation, over what the broker has for all topics.
-fn describe_topic_key(
-    key: TopicKey,
-    overrides: &TopicOverrides,
-    defaults: &TopicConfig,
-) -> Described {
-    let mut described = broker_key(key, defaults);
-    described.name = key.name();
-    described.documentation = key.documentation();
-    if let Some(value) = overrides.get(key) {
-        described.value = value.to_string();
-        described.source = Source::Topic;
-        described
-            .synonyms
-            .insert(0, (key.name(), value.to_string(), Source::Topic));
-    }
-    described
 }
 
 /// The broker's setting that a topic's follows, under the name that Kafka has for it.
@@ -184,42 +170,58 @@ fn broker_key(key: TopicKey, defaults: &TopicConfig) -> Described {
     )
 }
 
-fn describe_broker(config: &Config, broker_id: i32) -> Vec<Described> {
-    let built_in = Config::default();
-    let mut all: Vec<Described> = TopicKey::ALL
-        .into_iter()
-        .map(|key| broker_key(key, &config.topic))
-        .collect();
-    all.extend([
+fn describe_broker<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
+    let built_in = Settings::default();
+    let mut all = Vec::from(TopicKey::ALL.map(|key| broker_key(key, &broker.config.topic)));
+    all.extend(
+        kafka_names::BROKER
+            .iter()
+            .map(|&(name, kind, documentation, value)| {
+                setting(
+                    name,
+                    kind,
+                    documentation,
+                    value(&broker.settings),
+                    value(&built_in),
+                )
+            }),
+    );
+    let Identity {
+        broker_id,
+        advertised,
+        ..
+    } = &broker.identity;
+    all.extend(["broker.id", "node.id"].map(|name| {
         setting(
-            "auto.create.topics.enable",
-            ConfigType::Boolean,
-            "Whether a client's interest in a topic creates it.",
-            config.auto_create_topics.to_string(),
-            built_in.auto_create_topics.to_string(),
-        ),
-        setting(
-            "num.partitions",
+            name,
             ConfigType::Int,
-            "Partitions of a topic that does not say how many.",
-            config.default_partitions.to_string(),
-            built_in.default_partitions.to_string(),
-        ),
-        setting(
-            "broker.id",
-            ConfigType::Int,
-            "The broker's number in its cluster.",
+            "The broker's id.",
             broker_id.to_string(),
-            crate::broker::BROKER_ID.to_string(),
+            BROKER_ID.to_string(),
+        )
+    }));
+    let mut listen = broker.config.listen.clone();
+    if listen.port == 0 {
+        listen.port = advertised.port;
+    }
+    for (name, address, documentation) in [
+        ("listeners", &listen, "The address the broker listens on."),
+        (
+            "advertised.listeners",
+            advertised,
+            "The address returned to clients.",
         ),
-        setting(
-            "log.dirs",
+    ] {
+        let [value, default] =
+            [address, &built_in.config.listen].map(|a| format!("PLAINTEXT://{a}"));
+        all.push(setting(
+            name,
             ConfigType::String,
-            "Where everything durable is.",
-            config.data_dir.display().to_string(),
-            built_in.data_dir.display().to_string(),
-        ),
-    ]);
+            documentation,
+            value,
+            default,
+        ));
+    }
     all.sort_by_key(|described| described.name);
     all
 }
@@ -252,6 +254,17 @@ fn setting(
 }
 
 impl Described {
+    /// The writable topic setting that has `self` as its default.
+    fn for_topic(mut self, name: &'static str, value: Option<String>) -> Self {
+        (self.name, self.read_only) = (name, false);
+        if let Some(value) = value {
+            self.synonyms
+                .insert(0, (name, value.clone(), Source::Topic));
+            (self.value, self.source) = (value, Source::Topic);
+        }
+        self
+    }
+
     fn into_wire(self, synonyms: bool, documentation: bool) -> DescribeConfigsResourceResult {
         let synonym = |(name, value, source): (&str, String, Source)| {
             DescribeConfigsSynonym::default()

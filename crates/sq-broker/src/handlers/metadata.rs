@@ -48,7 +48,11 @@ pub(super) async fn handle<F: FileSystem>(
         Some(asked) => {
             let mut topics = Vec::with_capacity(asked.len());
             let mut seen = HashSet::with_capacity(asked.len());
-            for topic in asked {
+            for mut topic in asked {
+                // The Java client sends an empty name, not null, beside an id.
+                if !topic.topic_id.is_nil() {
+                    topic.name = None;
+                }
                 // A topic that is named again is answered once, as by Kafka: an answer grows with
                 // the partitions there are, and not with how often a client asks for them.
                 if !seen.insert((topic.name.clone(), topic.topic_id)) {
@@ -161,7 +165,10 @@ async fn find_or_create<F: FileSystem>(
     }
 }
 
-fn describe<F: FileSystem>(broker: &Broker<F>, topic: &Topic<F>) -> MetadataResponseTopic {
+pub(super) fn describe<F: FileSystem>(
+    broker: &Broker<F>,
+    topic: &Topic<F>,
+) -> MetadataResponseTopic {
     let id = BrokerId(broker.identity.broker_id);
     let partition = |partition: &Partition<F>| {
         let (epoch, has_leader) = partition.leadership();

@@ -3,13 +3,18 @@
 //! A handler takes the decoded request and gives the response's body. It reads the topics as they
 //! are at its beginning and holds no lock while it waits.
 
+mod admin;
+mod alter_configs;
 mod api_versions;
+mod create_partitions;
 mod create_topics;
 mod delete_records;
 mod delete_topics;
 mod describe_cluster;
 mod describe_configs;
+mod describe_log_dirs;
 mod describe_rolls;
+mod describe_topic_partitions;
 mod dispatch;
 mod fetch;
 mod find_coordinator;

@@ -7,6 +7,7 @@ use std::sync::{Arc, PoisonError};
 use rand::RngExt;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
+use tokio::sync::MutexGuard;
 
 use super::{Changes, INTERNAL_KEY, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
 use crate::cluster::metadata::{MetaError, TopicId, TopicRecord};
@@ -124,11 +125,10 @@ impl<F: FileSystem> Topics<F> {
         topic: NewTopic,
         internal_kind: Option<String>,
     ) -> Result<Arc<Topic<F>>, CreateTopicError> {
-        let mut changing = self.changing.lock().await;
-        if *changing == Changes::Over {
-            return Err(CreateTopicError::Stopping);
-        }
-        self.catch_up(&mut changing).await;
+        let mut changing = self
+            .begin_change()
+            .await
+            .ok_or(CreateTopicError::Stopping)?;
         if let Some(kind) = &internal_kind
             && let Some(existing) = self.current().internal(kind)
         {
@@ -152,16 +152,12 @@ impl<F: FileSystem> Topics<F> {
         };
         let asked_at = self.env.clock.now();
         let created = self.meta.create_topic(record).await;
-        if matches!(created, Err(MetaError::InDoubt(_))) {
-            *changing = Changes::InDoubt;
-        }
-        let record = created?;
         let took = self.env.clock.now() - asked_at;
+        let record = self.end_change(&mut changing, created).await?;
         self.env.node.committed_in(took);
         tracing::info!(name = %record.name, %id, partitions = record.partitions, "topic created");
-        let topic = self.open(record)?;
-        self.replace(self.current().with(Arc::clone(&topic)));
-        Ok(topic)
+        let topic = self.current().by_id.get(&id).cloned();
+        Ok(topic.ok_or(MetaError::UnknownTopic(id))?)
     }
 
     /// Finishes a deletion that could not move its directory away, and sets aside a directory that is no
@@ -197,26 +193,21 @@ impl<F: FileSystem> Topics<F> {
     }
 
     async fn delete_now(self: &Arc<Self>, id: TopicId) -> Result<(), DeleteTopicError> {
-        let mut changing = self.changing.lock().await;
-        if *changing == Changes::Over {
-            return Err(DeleteTopicError::Stopping);
-        }
-        self.catch_up(&mut changing).await;
+        let mut changing = self
+            .begin_change()
+            .await
+            .ok_or(DeleteTopicError::Stopping)?;
         let current = self.current();
         let topic = current.by_id(id).ok_or(MetaError::UnknownTopic(id))?;
-        if let Err(error) = self.meta.delete_topic(id).await {
-            if matches!(error, MetaError::InDoubt(_)) {
-                *changing = Changes::InDoubt;
-                topic.close(false).await;
-            }
-            return Err(error.into());
+        let deleted = self.meta.delete_topic(id).await;
+        if matches!(deleted, Err(MetaError::InDoubt(_))) {
+            topic.close(false).await;
         }
-        self.finish_deletion(topic).await;
-        Ok(())
+        Ok(self.end_change(&mut changing, deleted).await?)
     }
 
     /// Takes a topic that the metadata has deleted out of use, and its directory out of the way.
-    async fn finish_deletion(self: &Arc<Self>, topic: &Topic<F>) {
+    pub(super) async fn finish_deletion(self: &Arc<Self>, topic: &Topic<F>) {
         let (record, id) = (&topic.record, topic.record.id);
         self.replace(self.current().without(record));
         topic.close(true).await;
@@ -273,7 +264,7 @@ impl<F: FileSystem> Topics<F> {
                 let changing = topics.changing.lock().await;
                 let state = topics.meta.state();
                 let is_deleted = state.deleted().any(|(deleted, _)| deleted == id);
-                if *changing == Changes::Over || !is_deleted {
+                if *changing == Changes::Stopped || !is_deleted {
                     return;
                 }
                 match topics.clear_away(&name, id).await {
@@ -285,54 +276,29 @@ impl<F: FileSystem> Topics<F> {
         });
     }
 
-    /// Finds out what became of a change that is in doubt, unless somebody is at it.
-    pub async fn settle(self: &Arc<Self>) {
-        let topics = Arc::clone(self);
-        let settling = tokio::spawn(async move {
-            if let Ok(mut changing) = topics.changing.try_lock()
-                && *changing != Changes::Over
-            {
-                topics.catch_up(&mut changing).await;
-            }
-        });
-        // Where it panicked, things are as they were.
-        let _ = settling.await;
+    /// Takes the change lock and resolves any change in doubt. `None` if the broker is stopping.
+    pub(super) async fn begin_change(self: &Arc<Self>) -> Option<MutexGuard<'_, Changes>> {
+        let mut changes = self.changing.lock().await;
+        self.reconcile_locked(&mut changes).await;
+        (*changes != Changes::Stopped).then_some(changes)
     }
 
-    /// Follows the metadata, if it may have been changed by a command that was given up for lost.
-    async fn catch_up(self: &Arc<Self>, changing: &mut Changes) {
-        if *changing != Changes::InDoubt {
-            return;
-        }
-        if let Err(error) = self.meta.settle().await {
-            tracing::warn!(%error, "what became of a change of topics is not known yet");
-            return;
-        }
-        *changing = Changes::Taken;
-        let (state, current) = (self.meta.state(), self.current());
-        for topic in current.iter() {
-            if state.topic(topic.record.id).is_none() {
-                self.finish_deletion(topic).await;
+    /// Applies a committed change, or records that its outcome is unknown.
+    pub(super) async fn end_change<T>(
+        self: &Arc<Self>,
+        changes: &mut Changes,
+        result: Result<T, MetaError>,
+    ) -> Result<T, MetaError> {
+        match result {
+            Ok(_) => {
+                // A commit also decides everything submitted before it.
+                *changes = Changes::Accepted;
+                self.reconcile_locked(changes).await;
             }
+            Err(MetaError::InDoubt(_)) => *changes = Changes::InDoubt,
+            Err(_) => {}
         }
-        for topic in state.topics() {
-            let is_served = current.by_id.get(&topic.id);
-            if is_served.is_some_and(|served| !served.is_closed()) {
-                continue;
-            }
-            // What was acknowledged and not synced may not have outlived its closing.
-            if let Err(error) = self.data_dir.raise_leader_epoch().await {
-                tracing::warn!(name = %topic.name, %error, "a topic is not served again yet");
-                *changing = Changes::InDoubt;
-                return;
-            }
-            match self.open(Arc::new(TopicRecord::of(topic))) {
-                Ok(opened) => self.replace(self.current().with(opened)),
-                Err(error) => {
-                    tracing::error!(name = %topic.name, %error, "a topic can't be served");
-                }
-            }
-        }
+        result
     }
 
     /// Removes what is left of a deleted topic, and tries again what can't be removed.

@@ -4,7 +4,9 @@
 //! no lock is held across anything. Creating and deleting run one at a time, and to their end even
 //! if the client that asked has gone.
 
+mod alter;
 mod change;
+mod reconcile;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -15,6 +17,7 @@ use sq_sim::FileSystem;
 use sq_storage::frame::FRAME_HEADER_LEN;
 use sq_storage::{MaintenanceMode, TopicName, WalConfig};
 
+pub(crate) use alter::{AlterError, Alteration};
 pub use change::{CreateTopicError, DeleteTopicError, NewTopic};
 
 use crate::cluster::metadata::{Metadata, TopicId, TopicRecord};
@@ -22,7 +25,7 @@ use crate::config::{
     CompressionType, TimestampType, TopicConfig, TopicConfigError, TopicOverrides,
 };
 use crate::data_dir::DataDir;
-use crate::partition::{Partition, PartitionEnv, PartitionId};
+use crate::partition::{Partition, PartitionEnv};
 
 /// Partitions that a topic may have.
 pub const MAX_PARTITIONS_PER_TOPIC: u32 = 10_000;
@@ -183,10 +186,10 @@ pub struct Topics<F: FileSystem> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Changes {
-    Taken,
+    Accepted,
     /// One was given up for lost and may take place all the same.
     InDoubt,
-    Over,
+    Stopped,
 }
 
 /// Why the topics could not be brought up.
@@ -252,12 +255,12 @@ impl<F: FileSystem> Topics<F> {
             defaults,
             rng: Mutex::new(rng),
             current: RwLock::default(),
-            changing: tokio::sync::Mutex::new(Changes::Taken),
+            changing: tokio::sync::Mutex::new(Changes::Accepted),
             removing: Arc::default(),
         });
         let mut map = TopicMap::default();
         for topic in state.topics() {
-            let opened = topics.open(Arc::new(TopicRecord::of(topic)));
+            let opened = topics.open(TopicRecord::of(topic), &[]);
             let topic = opened.map_err(|error| TopicsError::Config {
                 topic: topic.name.clone(),
                 error,
@@ -277,29 +280,38 @@ impl<F: FileSystem> Topics<F> {
         Ok(topics)
     }
 
-    /// Moves the directories out of the way that look like a partition's of a topic that has fewer. A
-    /// topic that gets more partitions one day would go on with what is in them.
     async fn quarantine_partitions(&self) {
-        for topic in self.current().iter() {
-            let (name, count) = (&topic.record.name, topic.record.partitions);
-            // Or else another topic might get the name meanwhile.
-            let changing = self.changing.lock().await;
-            if *changing == Changes::Over {
+        for topic in self.current().all() {
+            let changes = self.changing.lock().await;
+            if *changes == Changes::Stopped {
                 return;
             }
-            if self.current().by_id(topic.record.id).is_none() {
-                continue;
-            }
-            match self.data_dir.quarantine_partitions(name, count).await {
-                Ok(moved) => {
-                    for path in moved {
-                        tracing::warn!(%name, path = %path.display(),
-                            "no partition of the topic has this directory; moved, kept");
-                    }
-                }
-                Err(error) => tracing::warn!(%name, %error, "a topic's directory is not tidied"),
+            if let Err(error) = self.quarantine_extra_partitions(topic.record.id).await {
+                tracing::warn!(name = %topic.record.name, %error, "cannot quarantine stray directories");
             }
         }
+    }
+
+    /// Moves away directories numbered beyond the partition count, which added partitions would
+    /// otherwise adopt. The caller holds `changing`.
+    async fn quarantine_extra_partitions(&self, id: TopicId) -> std::io::Result<()> {
+        let Some(topic) = self
+            .meta
+            .state()
+            .topic(id)
+            .map(|topic| TopicRecord::of(topic))
+        else {
+            return Ok(());
+        };
+        for path in self
+            .data_dir
+            .quarantine_partitions(&topic.name, topic.partitions)
+            .await?
+        {
+            tracing::warn!(name = %topic.name, path = %path.display(),
+                "quarantined a directory that belongs to no partition");
+        }
+        Ok(())
     }
 
     /// The topics now.
@@ -315,7 +327,7 @@ impl<F: FileSystem> Topics<F> {
     /// Closes every partition cleanly. No topic can be created or deleted any more. Says of how many partitions
     /// acknowledged records are not durable; which those are was logged.
     pub async fn close(&self) -> usize {
-        *self.changing.lock().await = Changes::Over;
+        *self.changing.lock().await = Changes::Stopped;
         let map = self.current();
         let mut closing = Vec::new();
         for partition in map.all().flat_map(|topic| topic.partitions()) {
@@ -330,31 +342,6 @@ impl<F: FileSystem> Topics<F> {
 
     fn replace(&self, map: TopicMap<F>) {
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(map);
-    }
-
-    /// Starts a topic's partitions.
-    fn open(&self, record: Arc<TopicRecord>) -> Result<Arc<Topic<F>>, TopicConfigError> {
-        let overrides = overrides_of(&record)?;
-        let config = overrides.over(&self.defaults);
-        let wal = wal_config(&self.env.wal, &config);
-        let leader_epoch = self.data_dir.leader_epoch();
-        let start = |partition| {
-            let id = PartitionId {
-                topic: record.name.clone(),
-                partition,
-            };
-            Partition::start(Arc::clone(&self.env), id, wal.clone(), leader_epoch)
-        };
-        let partitions = (0..record.partitions).map(start).collect();
-        Ok(Arc::new(Topic {
-            timestamp_type: overrides.timestamp_type(),
-            timestamp_before_max_ms: overrides.limit("message.timestamp.before.max.ms"),
-            compression: overrides.compression(),
-            record,
-            overrides,
-            config,
-            partitions,
-        }))
     }
 }
 
@@ -383,6 +370,8 @@ pub fn overrides_of(record: &TopicRecord) -> Result<TopicOverrides, TopicConfigE
 
 #[cfg(test)]
 mod at_once_tests;
+#[cfg(test)]
+mod reconcile_tests;
 #[cfg(test)]
 mod restart_tests;
 #[cfg(test)]

@@ -64,10 +64,10 @@ fn a_topics_settings_say_where_they_come_from() {
             assert_eq!(
                 all,
                 [
-                    ("cleanup.policy", "delete", 5),
+                    ("cleanup.policy", "delete", 1),
                     ("compression.type", "producer", 5),
                     ("max.message.bytes", "1048588", 5),
-                    ("message.downconversion.enable", "false", 5),
+                    ("message.downconversion.enable", "true", 1),
                     ("message.timestamp.after.max.ms", "3600000", 1),
                     ("message.timestamp.before.max.ms", "9223372036854775807", 5),
                     ("message.timestamp.type", "CreateTime", 5),
@@ -83,7 +83,7 @@ fn a_topics_settings_say_where_they_come_from() {
             let types: Vec<_> = result.configs.iter().map(|c| c.config_type).collect();
             let told = [7, 2, 3, 1, 5, 5, 2, 3, 1, 5, 5, 3, 5, 1];
             assert_eq!(types, if version >= 3 { told } else { [0; 14] });
-            assert!(result.configs.iter().all(|config| config.read_only));
+            assert!(result.configs.iter().all(|config| !config.read_only));
             let segment_bytes = &result.configs[11];
             let synonyms: Vec<_> = segment_bytes
                 .synonyms

@@ -8,6 +8,7 @@
 )]
 
 mod alloc;
+mod admin;
 mod configs;
 mod delete_records;
 mod fetch;

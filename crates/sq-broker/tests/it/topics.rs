@@ -279,7 +279,7 @@ fn what_can_not_be_created_is_refused_with_the_reason() {
                 ResponseError::InvalidConfig,
             ),
             (
-                new_topic("t", 1, &[("max.message.bytes", "2000000000")]),
+                new_topic("t", 1, &[("max.message.bytes", "2147483648")]),
                 ResponseError::InvalidConfig,
             ),
             (

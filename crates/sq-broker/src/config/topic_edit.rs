@@ -1,0 +1,57 @@
+//! Incremental changes to a topic's overrides.
+
+use super::{ConfigType, FixedSetting, TopicConfigError, TopicKey, TopicOverrides};
+
+#[derive(Debug)]
+pub(crate) struct ConfigEdit {
+    pub(crate) name: String,
+    pub(crate) kind: EditKind,
+}
+
+#[derive(Debug)]
+pub(crate) enum EditKind {
+    Set(String),
+    Delete,
+    /// Adds comma-separated items to a list.
+    Append(String),
+    /// Removes comma-separated items from a list.
+    Subtract(String),
+}
+
+impl TopicOverrides {
+    /// Applies all edits and validates the result.
+    pub(crate) fn edited(&self, edits: &[ConfigEdit]) -> Result<Self, TopicConfigError> {
+        let mut values = self.to_map();
+        for edit in edits {
+            let option = FixedSetting::accepted().find(|option| option.name == edit.name);
+            let name = match option {
+                Some(option) => option.name,
+                None => TopicKey::from_name(&edit.name)?.name(),
+            };
+            let old = values.remove(name);
+            let new = match &edit.kind {
+                EditKind::Delete => continue,
+                EditKind::Set(value) => value.clone(),
+                EditKind::Append(operand) | EditKind::Subtract(operand) => {
+                    let only = "SET or DELETE, since the setting is not a list";
+                    let list = option.filter(|option| option.config_type == ConfigType::List);
+                    let default = list.ok_or(TopicConfigError::Fixed { name, only })?.value;
+                    let mut list: Vec<_> = items(old.as_deref().unwrap_or(default)).collect();
+                    for item in items(operand) {
+                        list.retain(|kept| *kept != item);
+                        list.extend(matches!(edit.kind, EditKind::Append(_)).then_some(item));
+                    }
+                    list.join(",")
+                }
+            };
+            values.insert(name.to_owned(), new);
+        }
+        Self::from_pairs(values.iter().map(|(name, value)| (&**name, Some(&**value))))
+    }
+}
+
+fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
+}

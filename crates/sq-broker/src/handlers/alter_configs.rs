@@ -1,0 +1,137 @@
+//! `AlterConfigs`, which replaces all overrides, and `IncrementalAlterConfigs` (KIP-339).
+
+use std::collections::BTreeSet;
+
+use kafka_protocol::messages::incremental_alter_configs_request::AlterableConfig;
+use kafka_protocol::messages::{
+    AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest,
+    IncrementalAlterConfigsResponse, alter_configs_response, incremental_alter_configs_response,
+};
+use kafka_protocol::protocol::StrBytes;
+use sq_sim::FileSystem;
+
+use super::admin::{
+    BROKER, GROUP, Refusal, TOPIC, distinct, error_fields, find_topic, invalid_request,
+};
+use crate::broker::Broker;
+use crate::cluster::metadata::TopicId;
+use crate::config::{ConfigEdit, EditKind, TopicOverrides};
+use crate::topics::{AlterError, Alteration};
+use crate::util::quote::quote;
+
+pub(super) async fn replace<F: FileSystem>(
+    broker: &Broker<F>,
+    request: AlterConfigsRequest,
+) -> AlterConfigsResponse {
+    let mut responses = Vec::new();
+    for (resource, unique) in distinct(request.resources, |r| {
+        (r.resource_type, r.resource_name.clone())
+    }) {
+        tokio::task::consume_budget().await;
+        let result = async {
+            unique?;
+            let id = topic_id(broker, resource.resource_type, &resource.resource_name)?;
+            check_unique(resource.configs.iter().map(|config| &config.name))?;
+            // A null value resets the setting, as omitting it does.
+            let set = resource
+                .configs
+                .iter()
+                .filter(|config| config.value.is_some());
+            let overrides =
+                TopicOverrides::from_pairs(set.map(|c| (c.name.as_str(), c.value.as_deref())));
+            let alteration = Alteration::ReplaceConfigs(overrides.map_err(AlterError::from)?);
+            Ok(broker
+                .topics
+                .alter(id, alteration, request.validate_only)
+                .await?)
+        };
+        let mut response = alter_configs_response::AlterConfigsResourceResponse::default();
+        (response.error_code, response.error_message) = error_fields(result.await);
+        responses.push(
+            response
+                .with_resource_type(resource.resource_type)
+                .with_resource_name(resource.resource_name),
+        );
+    }
+    AlterConfigsResponse::default().with_responses(responses)
+}
+
+pub(super) async fn incremental<F: FileSystem>(
+    broker: &Broker<F>,
+    request: IncrementalAlterConfigsRequest,
+) -> IncrementalAlterConfigsResponse {
+    let mut responses = Vec::new();
+    for (resource, unique) in distinct(request.resources, |r| {
+        (r.resource_type, r.resource_name.clone())
+    }) {
+        tokio::task::consume_budget().await;
+        let result = async {
+            unique?;
+            let id = topic_id(broker, resource.resource_type, &resource.resource_name)?;
+            check_unique(resource.configs.iter().map(|config| &config.name))?;
+            let edits = resource
+                .configs
+                .iter()
+                .map(edit)
+                .collect::<Result<_, _>>()?;
+            Ok(broker
+                .topics
+                .alter(id, Alteration::EditConfigs(edits), request.validate_only)
+                .await?)
+        };
+        let mut response =
+            incremental_alter_configs_response::AlterConfigsResourceResponse::default();
+        (response.error_code, response.error_message) = error_fields(result.await);
+        responses.push(
+            response
+                .with_resource_type(resource.resource_type)
+                .with_resource_name(resource.resource_name),
+        );
+    }
+    IncrementalAlterConfigsResponse::default().with_responses(responses)
+}
+
+fn topic_id<F: FileSystem>(
+    broker: &Broker<F>,
+    resource_type: i8,
+    name: &str,
+) -> Result<TopicId, Refusal> {
+    match resource_type {
+        TOPIC => Ok(find_topic(broker, name)?.record.id),
+        BROKER | GROUP => Err(invalid_request(
+            "only topic settings can be altered; edit sq.toml and restart the broker",
+        )),
+        other => Err(invalid_request(format!(
+            "resource type {other} is unsupported"
+        ))),
+    }
+}
+
+fn check_unique<'a>(mut names: impl Iterator<Item = &'a StrBytes>) -> Result<(), Refusal> {
+    let mut seen = BTreeSet::new();
+    match names.find(|name| !seen.insert(name.as_str())) {
+        Some(name) => Err(invalid_request(format!(
+            "duplicate setting {}",
+            quote(name)
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn edit(config: &AlterableConfig) -> Result<ConfigEdit, Refusal> {
+    // No valid name or value is long enough to be shortened by `quote`.
+    let name = quote(&config.name);
+    let kind = match (config.config_operation, config.value.as_deref().map(quote)) {
+        (0, Some(value)) => EditKind::Set(value),
+        (1, _) => EditKind::Delete,
+        (2, Some(value)) => EditKind::Append(value),
+        (3, Some(value)) => EditKind::Subtract(value),
+        (0..=3, None) => return Err(invalid_request(format!("{name}: a value is required"))),
+        (other, _) => {
+            return Err(invalid_request(format!(
+                "{name}: unknown operation {other}"
+            )));
+        }
+    };
+    Ok(ConfigEdit { name, kind })
+}

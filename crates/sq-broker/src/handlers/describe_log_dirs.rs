@@ -1,0 +1,48 @@
+//! `DescribeLogDirs`: partition sizes and free disk space (KIP-113, KIP-827).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kafka_protocol::messages::describe_log_dirs_response::{
+    DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
+};
+use kafka_protocol::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse};
+use sq_sim::FileSystem;
+
+use super::text;
+use crate::broker::Broker;
+
+pub(super) async fn handle<F: FileSystem>(
+    broker: &Broker<F>,
+    request: DescribeLogDirsRequest,
+) -> DescribeLogDirsResponse {
+    let mut wanted = BTreeMap::<&str, BTreeSet<i32>>::new();
+    for topic in request.topics.iter().flatten() {
+        wanted
+            .entry(&topic.topic)
+            .or_default()
+            .extend(&topic.partitions);
+    }
+    let path = &broker.config.data_dir;
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+    let mut dir = DescribeLogDirsResult::default().with_log_dir(text(path.display()));
+    for topic in broker.topics.current().iter() {
+        let wanted = wanted.get(topic.record.name.as_str());
+        let mut described =
+            DescribeLogDirsTopic::default().with_name(text(&topic.record.name).into());
+        for (index, partition) in (0..).zip(topic.partitions()) {
+            // As in Kafka, offline partitions are omitted.
+            if (request.topics.is_none() || wanted.is_some_and(|wanted| wanted.contains(&index)))
+                && let Ok(reader) = partition.readable().await
+            {
+                let partition = DescribeLogDirsPartition::default().with_partition_index(index);
+                described
+                    .partitions
+                    .push(partition.with_partition_size(reader.size_bytes().cast_signed()));
+            }
+        }
+        if !described.partitions.is_empty() {
+            dir.topics.push(described);
+        }
+    }
+    DescribeLogDirsResponse::default().with_results(vec![dir])
+}

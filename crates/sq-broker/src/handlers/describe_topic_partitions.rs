@@ -1,0 +1,103 @@
+//! `DescribeTopicPartitions`: topic metadata in pages (KIP-966).
+
+use std::collections::BTreeSet;
+
+use kafka_protocol::messages::describe_topic_partitions_response::{
+    Cursor, DescribeTopicPartitionsResponsePartition as DescribedPartition,
+    DescribeTopicPartitionsResponseTopic as DescribedTopic,
+};
+use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
+use kafka_protocol::messages::{DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse};
+use sq_sim::FileSystem;
+use sq_storage::TopicName;
+
+use super::{metadata, operations, text};
+use crate::broker::Broker;
+use crate::protocol::ResponseError;
+
+/// Partitions per response: Kafka's `max.request.partition.size.limit`.
+const MAX_PAGE: i32 = 2_000;
+
+pub(super) fn handle<F: FileSystem>(
+    broker: &Broker<F>,
+    request: &DescribeTopicPartitionsRequest,
+) -> DescribeTopicPartitionsResponse {
+    let topics = broker.topics.current();
+    let mut response = DescribeTopicPartitionsResponse::default();
+    let mut names: BTreeSet<&str> = request
+        .topics
+        .iter()
+        .map(|topic| topic.name.as_str())
+        .collect();
+    let start = request
+        .cursor
+        .as_ref()
+        .map_or(("", 0), |c| (c.topic_name.as_str(), c.partition_index));
+    let is_cursor_listed = request.cursor.is_none() || names.is_empty() || names.contains(start.0);
+    if start.1 < 0 || !is_cursor_listed {
+        return response.with_topics(
+            names
+                .iter()
+                .map(|name| failed(name, ResponseError::InvalidRequest))
+                .collect(),
+        );
+    }
+    if names.is_empty() {
+        names.extend(topics.iter().map(|topic| topic.record.name.as_str()));
+    }
+    let mut room = request
+        .response_partition_limit
+        .clamp(1, MAX_PAGE)
+        .unsigned_abs() as usize;
+    for &name in names.range(start.0..) {
+        let Some(topic) = topics.by_name(name) else {
+            let error = TopicName::new(name).map_or(ResponseError::InvalidTopicException, |_| {
+                ResponseError::UnknownTopicOrPartition
+            });
+            response.topics.push(failed(name, error));
+            continue;
+        };
+        let described = metadata::describe(broker, topic);
+        let mut rest = described
+            .partitions
+            .into_iter()
+            .filter(|p| (name, p.partition_index) >= start);
+        if room > 0 {
+            let page: Vec<_> = rest.by_ref().take(room).map(partition).collect();
+            room -= page.len();
+            response.topics.push(
+                DescribedTopic::default()
+                    .with_name(described.name)
+                    .with_topic_id(described.topic_id)
+                    .with_is_internal(described.is_internal)
+                    .with_topic_authorized_operations(operations::with_topic(true))
+                    .with_partitions(page),
+            );
+        }
+        if let Some(next) = rest.next() {
+            let cursor = Cursor::default().with_topic_name(text(name).into());
+            return response
+                .with_next_cursor(Some(cursor.with_partition_index(next.partition_index)));
+        }
+    }
+    response
+}
+
+fn failed(name: &str, error: ResponseError) -> DescribedTopic {
+    DescribedTopic::default()
+        .with_name(Some(text(name).into()))
+        .with_error_code(error.code())
+}
+
+fn partition(metadata: MetadataResponsePartition) -> DescribedPartition {
+    DescribedPartition::default()
+        .with_partition_index(metadata.partition_index)
+        .with_leader_id(metadata.leader_id)
+        .with_leader_epoch(metadata.leader_epoch)
+        .with_replica_nodes(metadata.replica_nodes)
+        .with_isr_nodes(metadata.isr_nodes)
+        .with_offline_replicas(metadata.offline_replicas)
+        // The Java client does not expect null here.
+        .with_eligible_leader_replicas(Some(Vec::new()))
+        .with_last_known_elr(Some(Vec::new()))
+}

@@ -1,0 +1,118 @@
+//! Adds partitions to a topic and changes its settings.
+
+use std::io;
+use std::sync::Arc;
+
+use sq_meta::{NewPartition, Operation};
+use sq_sim::FileSystem;
+
+use super::{Changes, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
+use crate::cluster::metadata::{MetaError, TopicId};
+use crate::config::{ConfigEdit, TopicConfigError, TopicOverrides};
+
+#[derive(Debug)]
+pub(crate) enum Alteration {
+    PartitionCount(i32),
+    ReplaceConfigs(TopicOverrides),
+    EditConfigs(Vec<ConfigEdit>),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AlterError {
+    #[error(
+        "the topic has {current} partitions; the new count must be higher and at most {MAX_PARTITIONS_PER_TOPIC}, not {requested}"
+    )]
+    Partitions { current: u32, requested: i32 },
+    #[error("the broker would exceed its limit of {MAX_PARTITIONS} partitions")]
+    BrokerFull,
+    #[error(transparent)]
+    Config(#[from] TopicConfigError),
+    #[error(
+        "flush.ms and flush.messages stricter than the broker's sync_interval_ms can only be set when the topic is created"
+    )]
+    SyncPolicy,
+    #[error(transparent)]
+    Meta(#[from] MetaError),
+    #[error("cannot quarantine stray partition directories: {0}")]
+    Quarantine(#[from] io::Error),
+    #[error("the broker is stopping")]
+    Stopping,
+}
+
+impl<F: FileSystem> Topics<F> {
+    /// Alters a topic. On return the change is durable and in effect.
+    pub(crate) async fn alter(
+        self: &Arc<Self>,
+        id: TopicId,
+        alteration: Alteration,
+        validate_only: bool,
+    ) -> Result<(), AlterError> {
+        let topics = Arc::clone(self);
+        tokio::spawn(async move { topics.alter_now(id, alteration, validate_only).await })
+            .await
+            .unwrap_or(Err(AlterError::Stopping))
+    }
+
+    async fn alter_now(
+        self: &Arc<Self>,
+        id: TopicId,
+        alteration: Alteration,
+        validate_only: bool,
+    ) -> Result<(), AlterError> {
+        let mut changes = self.begin_change().await.ok_or(AlterError::Stopping)?;
+        if *changes == Changes::InDoubt {
+            // An edit computed from stale settings would undo that change.
+            return Err(MetaError::Unavailable("an earlier change is unresolved".into()).into());
+        }
+        let current = self.current();
+        let topic = current.by_id(id).ok_or(MetaError::UnknownTopic(id))?;
+        let operation = match alteration {
+            Alteration::PartitionCount(count) => self.add_partitions(topic, count)?,
+            Alteration::ReplaceConfigs(overrides) => self.set_configs(topic, &overrides)?,
+            Alteration::EditConfigs(edits) => {
+                self.set_configs(topic, &topic.overrides.edited(&edits)?)?
+            }
+        };
+        if validate_only {
+            return Ok(());
+        }
+        if matches!(operation, Operation::AddPartitions { .. }) {
+            self.quarantine_extra_partitions(id).await?;
+        }
+        let result = self.meta.propose(operation).await.map_err(MetaError::from);
+        self.end_change(&mut changes, result).await?;
+        tracing::info!(name = %topic.record.name, %id, "topic altered");
+        Ok(())
+    }
+
+    fn add_partitions(&self, topic: &Topic<F>, requested: i32) -> Result<Operation, AlterError> {
+        let (current, count) = (
+            topic.record.partitions,
+            u32::try_from(requested).unwrap_or(0),
+        );
+        if count <= current || count > MAX_PARTITIONS_PER_TOPIC {
+            return Err(AlterError::Partitions { current, requested });
+        }
+        if self.current().partitions() + u64::from(count - current) > MAX_PARTITIONS {
+            return Err(AlterError::BrokerFull);
+        }
+        let empty = |_| NewPartition::empty(self.meta.broker(), self.meta.new_segment());
+        Ok(Operation::AddPartitions {
+            topic: topic.record.id,
+            first_index: current,
+            partitions: (current..count).map(empty).collect(),
+        })
+    }
+
+    fn set_configs(&self, topic: &Topic<F>, new: &TopicOverrides) -> Result<Operation, AlterError> {
+        // An open log cannot change its sync policy.
+        let running = topic.overrides.sync_policy(self.env.wal.sync);
+        if new.sync_policy(running) != running {
+            return Err(AlterError::SyncPolicy);
+        }
+        Ok(Operation::SetTopicConfigs {
+            topic: topic.record.id,
+            configs: new.to_map(),
+        })
+    }
+}
