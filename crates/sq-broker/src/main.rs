@@ -6,7 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use sq_broker::cli::{LogLines, RollCommand, SegmentCommand, ServeArgs, TopicCommand};
+use sq_broker::cli::{
+    AlterTopicArgs, ConsumeArgs, LogLines, ProduceArgs, RollCommand, SegmentCommand, ServeArgs,
+    TopicCommand,
+};
 use sq_sim::OsFileSystem;
 use tracing_subscriber::EnvFilter;
 
@@ -35,15 +38,27 @@ struct Cli {
 enum Command {
     /// Run a broker.
     Serve(ServeArgs),
-    /// Create, list, describe and delete topics.
+    /// Create, list, describe, alter and delete topics.
     #[command(subcommand)]
-    Topic(TopicCommand),
+    Topic(TopicSubcommand),
+    /// Write each line of standard input to a topic.
+    Produce(ProduceArgs),
+    /// Print the records of a topic.
+    Consume(ConsumeArgs),
     /// Show how logs went from segment to segment.
     #[command(subcommand)]
     Roll(RollCommand),
     /// Look into segment files.
     #[command(subcommand)]
     Segment(SegmentCommand),
+}
+
+#[derive(Debug, Subcommand)]
+enum TopicSubcommand {
+    #[command(flatten)]
+    Basic(TopicCommand),
+    /// Add partitions or change settings.
+    Alter(AlterTopicArgs),
 }
 
 fn main() -> ExitCode {
@@ -87,7 +102,10 @@ fn main() -> ExitCode {
 async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
     match command {
         Command::Serve(args) => args.run(log).await,
-        Command::Topic(command) => command.run().await,
+        Command::Topic(TopicSubcommand::Basic(command)) => command.run().await,
+        Command::Topic(TopicSubcommand::Alter(args)) => args.run().await,
+        Command::Produce(args) => args.run().await,
+        Command::Consume(args) => args.run().await,
         Command::Roll(command) => command.run().await,
         Command::Segment(command) => command.run(Arc::new(OsFileSystem::inline())).await,
     }

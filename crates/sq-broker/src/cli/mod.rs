@@ -5,7 +5,10 @@
 
 mod client;
 mod cluster_client;
+mod consume;
 mod log_lines;
+mod open_files;
+mod produce;
 mod roll;
 mod segment;
 mod serve;
@@ -17,7 +20,9 @@ use std::process::ExitCode;
 
 pub use client::{Client, ClientError};
 pub use cluster_client::{Broker, TopicError};
+pub use consume::ConsumeArgs;
 pub use log_lines::LogLines;
+pub use produce::ProduceArgs;
 pub use roll::RollCommand;
 pub use segment::{SegmentCommand, SegmentError};
 pub use serve::{ServeArgs, ServeError};

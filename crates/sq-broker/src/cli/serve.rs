@@ -9,7 +9,6 @@ use clap::Args;
 use rand::SeedableRng;
 use rand::rngs::{StdRng, SysRng};
 use rustix::fs::{Mode, OFlags};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sq_sim::{OsFileSystem, SystemClock};
 use sq_storage::log::{AppendThreads, Executor};
 use tokio::runtime::Handle;
@@ -17,6 +16,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 use super::LogLines;
+use super::open_files::{self, DescriptorBudget};
 use crate::broker::{Broker, BrokerEnv, StartError};
 use crate::config::{ConfigError, HostPort, MAX_SYNC_INTERVAL_MS, Settings};
 use crate::partition::Appends;
@@ -124,7 +124,12 @@ impl ServeArgs {
     }
 
     async fn serve(self, log: &Arc<LogLines>) -> Result<(), ServeError> {
-        let settings = self.settings(&OsFileSystem::blocking_pool()).await?;
+        let mut settings = self.settings(&OsFileSystem::blocking_pool()).await?;
+        let max_connections = &mut settings.config.limits.max_connections;
+        let configured = (!settings.derive_max_connections).then_some(*max_connections);
+        let budget = DescriptorBudget::new(open_files::raise_limit(), configured);
+        *max_connections = budget.connections;
+        tracing::info!(budget.connections, budget.files, "file descriptor limits");
         let config = &settings.config;
         let disk = |disk: OsFileSystem| {
             Arc::new(if config.direct_writes {
@@ -133,7 +138,6 @@ impl ServeArgs {
                 disk
             })
         };
-        allow_open_files();
         // Before anything is opened: a signal during a long recovery ends it in order, too.
         let stop = stop_signal(Arc::clone(log), may_take_hangups()).map_err(ServeError::Signals)?;
         let listen = |error| ServeError::Listen {
@@ -197,27 +201,6 @@ impl ServeArgs {
             settings.config.refuse_test_settings()?;
         }
         Ok(settings)
-    }
-}
-
-/// Raises the number of files that may be open to what the system allows at most. Each partition and
-/// each connection takes one or two, and many systems give a process 1,024 to begin with.
-fn allow_open_files() {
-    let limit = getrlimit(Resource::Nofile);
-    if limit.current == limit.maximum {
-        return;
-    }
-    let raised = Rlimit {
-        current: limit.maximum,
-        maximum: limit.maximum,
-    };
-    match setrlimit(Resource::Nofile, raised) {
-        Ok(()) => {
-            tracing::info!(from = ?limit.current, to = ?limit.maximum, "the limit of open files is raised");
-        }
-        Err(error) => {
-            tracing::warn!(%error, limit = ?limit.current, "the limit of open files was not raised");
-        }
     }
 }
 

@@ -9,6 +9,7 @@
 
 mod alloc;
 mod admin;
+mod commands;
 mod configs;
 mod delete_records;
 mod fetch;

@@ -1,0 +1,270 @@
+//! `sq consume`: prints a topic's records, without joining a consumer group.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufWriter, Write};
+use std::ops::Range;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{anyhow, ensure};
+use clap::{Args, ValueEnum};
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::fetch_response::PartitionData;
+use kafka_protocol::messages::{FetchRequest, FetchResponse};
+use sq_sim::{Clock, SystemClock};
+
+use super::cluster_client::{
+    Broker, ClusterClient, CommandError, Route, check, first, is_transient, topic_name,
+};
+use super::finish;
+use crate::batch::{self, Record};
+
+const EARLIEST: i64 = -2;
+const LATEST: i64 = -1;
+const MAX_DECOMPRESSED_BYTES: usize = 1 << 30;
+/// How often `--follow` checks for added partitions.
+const METADATA_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Arguments of `sq consume`.
+#[derive(Clone, Debug, Args)]
+pub struct ConsumeArgs {
+    /// Topic name.
+    topic: String,
+    /// Read only this partition.
+    #[arg(short, long, value_parser = clap::value_parser!(i32).range(0..))]
+    partition: Option<i32>,
+    /// Start position in each partition: earliest, latest, an offset, -N (the last N records) or
+    /// @MS (a Unix time in milliseconds).
+    #[arg(long, value_name = "POSITION", default_value = "earliest", allow_negative_numbers = true, value_parser = position)]
+    from: Position,
+    /// Wait for new records instead of exiting at the end.
+    #[arg(short, long)]
+    follow: bool,
+    /// Exit after this many records.
+    #[arg(short = 'n', long)]
+    count: Option<u64>,
+    /// Comma-separated fields to print, as tab-separated columns.
+    #[arg(
+        long,
+        value_name = "FIELDS",
+        value_delimiter = ',',
+        default_value = "value"
+    )]
+    print: Vec<Field>,
+    #[command(flatten)]
+    broker: Broker,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Position {
+    Earliest,
+    Offset(i64),
+    BeforeEnd(i64),
+    Timestamp(i64),
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Field {
+    Partition,
+    Offset,
+    Timestamp,
+    Key,
+    Headers,
+    Value,
+}
+
+fn position(text: &str) -> Result<Position, &'static str> {
+    let number = |digits: &str| digits.parse().ok().filter(|number: &i64| *number >= 0);
+    let position = match (text, text.split_at_checked(1)) {
+        ("earliest" | "beginning", _) => Some(Position::Earliest),
+        ("latest" | "end", _) => Some(Position::BeforeEnd(0)),
+        (_, Some(("-", digits))) => number(digits).map(Position::BeforeEnd),
+        (_, Some(("@", digits))) => number(digits).map(Position::Timestamp),
+        _ => number(text).map(Position::Offset),
+    };
+    position.ok_or("expected earliest, latest, an offset, -N or @MS")
+}
+
+impl ConsumeArgs {
+    /// Runs the command.
+    pub async fn run(self) -> ExitCode {
+        let result = async {
+            let mut consumer = Consumer {
+                client: ClusterClient::connect(&self.broker).await?,
+                args: &self,
+                unread: BTreeMap::new(),
+                remaining: self.count.unwrap_or(u64::MAX),
+            };
+            consumer.run(&mut BufWriter::new(io::stdout())).await
+        };
+        match result.await {
+            // The reader has seen enough, as with `| head`.
+            Err(error)
+                if error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::BrokenPipe) =>
+            {
+                ExitCode::SUCCESS
+            }
+            result => finish(&[], result),
+        }
+    }
+
+    fn print(&self, partition: i32, record: &Record, out: &mut impl Write) -> io::Result<()> {
+        for (column, field) in self.print.iter().enumerate() {
+            out.write_all(if column == 0 { b"" } else { b"\t" })?;
+            match field {
+                Field::Partition => write!(out, "{partition}")?,
+                Field::Offset => write!(out, "{}", record.offset)?,
+                Field::Timestamp => write!(out, "{}", record.timestamp)?,
+                Field::Key => out.write_all(record.key.as_deref().unwrap_or_default())?,
+                Field::Value => out.write_all(record.value.as_deref().unwrap_or_default())?,
+                Field::Headers => {
+                    let pairs = record.headers.iter().map(|(key, value)| {
+                        [&**key, value.as_deref().unwrap_or_default()].join(&b'=')
+                    });
+                    out.write_all(&pairs.collect::<Vec<_>>().join(&b','))?;
+                }
+            }
+        }
+        writeln!(out)
+    }
+}
+
+struct Consumer<'a> {
+    client: ClusterClient,
+    args: &'a ConsumeArgs,
+    /// The offsets still to print, by partition.
+    unread: BTreeMap<i32, Range<i64>>,
+    remaining: u64,
+}
+
+impl Consumer<'_> {
+    async fn run(&mut self, out: &mut impl Write) -> Result<(), CommandError> {
+        self.add_partitions(self.args.from).await?;
+        let mut refreshed = SystemClock.now();
+        for round in 0_usize.. {
+            let mut by_leader = BTreeMap::<_, Vec<_>>::new();
+            for (&partition, unread) in self.unread.iter().filter(|(_, unread)| !unread.is_empty())
+            {
+                let leader = self.client.cached_leader(&self.args.topic, partition);
+                by_leader
+                    .entry(leader)
+                    .or_default()
+                    .push((partition, unread.start));
+            }
+            if by_leader.is_empty() || self.remaining == 0 {
+                break;
+            }
+            // Leaders are polled in turn, so an idle one must not delay the others.
+            let wait_ms = if by_leader.len() == 1 { 500 } else { 20 };
+            for mut partitions in by_leader.into_values() {
+                // Only a fetch's first partition is sure to make progress or report its error.
+                let first = round % partitions.len();
+                partitions.rotate_left(first);
+                for data in self.fetch(&partitions, wait_ms).await? {
+                    self.print(data, out)?;
+                }
+                out.flush()?;
+            }
+            if self.args.follow && SystemClock.now() >= refreshed + METADATA_INTERVAL {
+                self.add_partitions(Position::Earliest).await?;
+                refreshed = SystemClock.now();
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_partitions(&mut self, from: Position) -> Result<(), CommandError> {
+        let (client, topic) = (&mut self.client, &self.args.topic);
+        let count = i32::try_from(client.topic(topic, false).await?.partitions.len())?;
+        for partition in self
+            .args
+            .partition
+            .map_or(0..=count - 1, |only| only..=only)
+        {
+            if self.unread.contains_key(&partition) {
+                continue;
+            }
+            let earliest = client.list_offset(topic, partition, EARLIEST).await?;
+            let latest = client.list_offset(topic, partition, LATEST).await?;
+            let start = match from {
+                Position::Earliest => earliest,
+                Position::BeforeEnd(records) => latest.saturating_sub(records).max(earliest),
+                Position::Timestamp(ms) => match client.list_offset(topic, partition, ms).await? {
+                    ..0 => latest,
+                    offset => offset,
+                },
+                Position::Offset(offset) => {
+                    ensure!(
+                        (earliest..=latest).contains(&offset),
+                        "{topic}/{partition}: offset {offset} is out of range ({earliest} to {latest})"
+                    );
+                    offset
+                }
+            };
+            let end = if self.args.follow { i64::MAX } else { latest };
+            self.unread.insert(partition, start..end);
+        }
+        Ok(())
+    }
+
+    async fn fetch(
+        &mut self,
+        positions: &[(i32, i64)],
+        wait_ms: i32,
+    ) -> Result<Vec<PartitionData>, CommandError> {
+        let topic = &self.args.topic;
+        let &(routed, _) = first(topic, positions)?;
+        let partitions = positions.iter().map(|&(partition, offset)| {
+            FetchPartition::default()
+                .with_partition(partition)
+                .with_fetch_offset(offset)
+                .with_partition_max_bytes(1 << 20)
+        });
+        let wanted = FetchTopic::default()
+            .with_topic(topic_name(topic))
+            .with_partitions(partitions.collect());
+        let request = FetchRequest::default()
+            .with_max_wait_ms(wait_ms.min(self.client.timeout_ms() / 2))
+            .with_min_bytes(1)
+            .with_max_bytes(16 << 20)
+            .with_topics(vec![wanted]);
+        let code = |response: &FetchResponse| {
+            let mut all = response
+                .responses
+                .iter()
+                .flat_map(|topic| &topic.partitions);
+            all.find(|p| p.partition_index == routed)
+                .map_or(response.error_code, |p| p.error_code)
+        };
+        let response = self
+            .client
+            .call(Route::Leader(topic, routed), 12, &request, code)
+            .await?;
+        check(&format!("{topic}/{routed}"), code(&response), None)?;
+        let mut partitions = first(topic, response.responses)?.partitions;
+        partitions.retain(|data| !is_transient(data.error_code));
+        Ok(partitions)
+    }
+
+    fn print(&mut self, data: PartitionData, out: &mut impl Write) -> Result<(), CommandError> {
+        let partition = data.partition_index;
+        let unread = self.unread.entry(partition).or_default();
+        let subject = format!(
+            "{}/{partition} from offset {}",
+            self.args.topic, unread.start
+        );
+        check(&subject, data.error_code, None)?;
+        let invalid = |error| anyhow!("{subject}: {error}");
+        for batch in batch::split(data.records.unwrap_or_default()) {
+            for record in batch::records(&batch, MAX_DECOMPRESSED_BYTES).map_err(invalid)? {
+                let record = record.map_err(invalid)?;
+                if self.remaining > 0 && unread.contains(&record.offset) {
+                    self.args.print(partition, &record, out)?;
+                    self.remaining -= 1;
+                }
+                unread.start = unread.start.max(record.offset.saturating_add(1));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,73 @@
+//! Divides the process's open-file limit between connections and log files.
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// Descriptors outside both budgets: listeners, directory syncs and calls in progress.
+const RESERVED: usize = 128;
+
+/// The limit assumed when the real one is higher or absent.
+const CEILING: usize = 1 << 20;
+
+#[derive(Debug)]
+pub(super) struct DescriptorBudget {
+    pub(super) connections: usize,
+    pub(super) files: usize,
+}
+
+impl DescriptorBudget {
+    /// Connections get half, or the configured number as long as a quarter remains for files.
+    pub(super) fn new(limit: usize, max_connections: Option<usize>) -> Self {
+        let usable = limit - RESERVED.min(limit / 4);
+        let connections = max_connections
+            .unwrap_or(usable / 2)
+            .min(usable - usable / 4);
+        if max_connections.is_some_and(|configured| configured > connections) {
+            tracing::warn!(
+                limit,
+                connections,
+                "limits.max_connections lowered to fit the open-file limit; raise it with `ulimit -n`"
+            );
+        }
+        Self {
+            connections,
+            files: usable - connections,
+        }
+    }
+}
+
+/// Raises the soft limit, often only 1,024, to the hard limit. Returns the limit in effect.
+pub(super) fn raise_limit() -> usize {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    if let Err(error) = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    ) {
+        tracing::warn!(%error, "cannot raise the open-file limit");
+    }
+    let limit = getrlimit(Resource::Nofile)
+        .current
+        .and_then(|limit| usize::try_from(limit).ok());
+    limit.unwrap_or(CEILING).min(CEILING)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DescriptorBudget;
+
+    #[test]
+    fn both_budgets_fit_the_open_file_limit() {
+        for (limit, configured, expected) in [
+            (64, None, (24, 24)),
+            (1024, None, (448, 448)),
+            (65_536, None, (32_704, 32_704)),
+            (1024, Some(10), (10, 886)),
+            (1024, Some(5000), (672, 224)),
+        ] {
+            let budget = DescriptorBudget::new(limit, configured);
+            assert_eq!((budget.connections, budget.files), expected);
+        }
+    }
+}
