@@ -1,4 +1,4 @@
-//! What every connection of a broker shares.
+//! Broker start-up and the state shared by all connections.
 
 use std::io;
 use std::path::PathBuf;
@@ -35,14 +35,14 @@ pub const BROKER_ID: i32 = 1;
 /// Partitions that are opened at a time.
 const OPENING_AT_A_TIME: usize = 16;
 
-/// Who this broker is to its clients.
+/// The broker's identity, as reported to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster's id, as Kafka writes one.
     pub cluster_id: String,
     /// The broker's number in it.
     pub broker_id: i32,
-    /// What clients are told to connect to.
+    /// The address returned to clients.
     pub advertised: HostPort,
 }
 
@@ -53,7 +53,7 @@ pub struct Broker<F: FileSystem> {
     pub config: Config,
     /// All settings.
     pub settings: Settings,
-    /// Who this is.
+    /// The broker's identity, as reported to clients.
     pub identity: Identity,
     /// Time.
     pub clock: Arc<dyn Clock>,
@@ -65,28 +65,28 @@ pub struct Broker<F: FileSystem> {
     pub request_memory: RequestMemory,
     /// Bytes of fetched batches in flight.
     pub fetch_memory: Budget,
-    /// Where batches are taken apart.
+    /// The pool that decompresses batches.
     pub decoding: Decoding,
     pub(crate) future_timestamps: LogThrottle,
-    /// Which batches are written by the thread that read them.
+    /// Decides which batches are flushed on the network thread.
     pub in_place: InlineFlushPolicy,
     /// That a client waits for a consumer group.
     pub groups: LogThrottle,
-    /// That a connection was closed for what came on it, which was no request.
+    /// Throttles warnings about malformed requests.
     pub nonsense: LogThrottle,
-    /// That a connection was closed for another reason.
+    /// Throttles warnings about other closed connections.
     pub cut_off: LogThrottle,
     meta: Metadata<F>,
     background: BackgroundTasks,
 }
 
-/// Why a broker does not start. Nothing was deleted.
+/// A failed start. No data was deleted.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data directory is not one to use.
+    /// The data directory is unusable.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// Room for what must work on a full disk could not be taken, and not because there is none.
+    /// The disk reserve could not be allocated, for a reason other than a full disk.
     #[error("{path}: {error}")]
     Reserve {
         /// The file.
@@ -103,14 +103,14 @@ pub enum StartError {
     Topics(#[from] TopicsError),
 }
 
-/// What a broker takes from outside.
+/// The broker's file system, clock and randomness.
 #[derive(Debug)]
 pub struct BrokerEnv<F: FileSystem> {
     /// The file system.
     pub fs: Arc<F>,
-    /// How appends reach it.
+    /// The executor and file system for appends.
     pub appends: Appends<F>,
-    /// Which of them are made by the thread that read them.
+    /// Decides which batches are flushed on the network thread.
     pub in_place: InlineFlushPolicy,
     /// Time.
     pub clock: Arc<dyn Clock>,
@@ -119,8 +119,7 @@ pub struct BrokerEnv<F: FileSystem> {
 }
 
 impl<F: FileSystem> Broker<F> {
-    /// Opens the data directory and starts the partitions. `advertised` is what clients are told to
-    /// connect to.
+    /// Opens the data directory and starts the partitions. Clients connect to `advertised`.
     ///
     /// # Errors
     /// [`StartError`].
@@ -236,13 +235,12 @@ impl<F: FileSystem> Broker<F> {
         }))
     }
 
-    /// In how many places the check of what nobody reads found damage since the start.
+    /// The number of damaged ranges that the scrub has found since start-up.
     pub fn damage_found(&self) -> u64 {
         self.background.damage_found()
     }
 
-    /// Closes every partition cleanly, so that the next start has the least to find out. Says of how many
-    /// partitions acknowledged records are not durable.
+    /// Closes all partitions. Returns how many have acknowledged records that could not be synced.
     pub async fn close(&self) -> usize {
         let not_durable = self.topics.close().await;
         self.meta.close().await;

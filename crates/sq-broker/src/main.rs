@@ -1,4 +1,4 @@
-//! The one binary, `sq`.
+//! The `sq` binary.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
@@ -18,13 +18,13 @@ const BLOCKING_THREADS: usize = 64;
 
 /// How long such a thread is kept for further work. For as long as there is one, work waits for it where the system has
 /// no more threads; with none left, whoever has some panics.
-const KEPT_FOR: Duration = Duration::from_hours(24 * 365);
+const THREAD_KEEP_ALIVE: Duration = Duration::from_hours(24 * 365);
 
 /// The environment variable that says what is logged.
 const LOG_VARIABLE: &str = "SQ_LOG";
 
 /// What is logged unless it does: of the steps of an election a user can make nothing.
-const LOGGED: &str = "info,openraft=warn";
+const DEFAULT_LOG_FILTER: &str = "info,openraft=warn";
 
 /// A segmented log broker that speaks the Kafka protocol.
 #[derive(Debug, Parser)]
@@ -45,10 +45,10 @@ enum Command {
     Produce(ProduceArgs),
     /// Print the records of a topic.
     Consume(ConsumeArgs),
-    /// Show how logs went from segment to segment.
+    /// Inspect segment rolls.
     #[command(subcommand)]
     Roll(RollCommand),
-    /// Look into segment files.
+    /// Inspect segment files.
     #[command(subcommand)]
     Segment(SegmentCommand),
 }
@@ -70,7 +70,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let asked = std::env::var(LOG_VARIABLE).unwrap_or_else(|_| LOGGED.to_owned());
+    let asked = std::env::var(LOG_VARIABLE).unwrap_or_else(|_| DEFAULT_LOG_FILTER.to_owned());
     let filter = match EnvFilter::try_new(asked) {
         Ok(filter) => filter,
         Err(error) => {
@@ -86,7 +86,7 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .max_blocking_threads(BLOCKING_THREADS)
-        .thread_keep_alive(KEPT_FOR)
+        .thread_keep_alive(THREAD_KEEP_ALIVE)
         .build();
     let code = match runtime {
         Ok(runtime) => runtime.block_on(run(cli.command, &log)),

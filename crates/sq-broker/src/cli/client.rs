@@ -12,7 +12,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Message, Request, StrBytes};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time;
 
 use crate::config::HostPort;
 use crate::protocol::extended::FIRST_PRIVATE_KEY;
@@ -21,51 +21,51 @@ use crate::protocol::{FrameError, read_frame};
 /// The largest response that is read, in bytes.
 const MAX_RESPONSE: usize = 1 << 30;
 
-/// Why a broker could not be asked.
+/// A request that got no valid response.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No connection.
     #[error("can't connect to {broker}: {source}")]
     Connect {
-        /// Where to.
+        /// The broker's address.
         broker: HostPort,
-        /// What the system says.
+        /// The cause.
         source: io::Error,
     },
     /// No answer in time.
     #[error("{broker} did not answer within {after:?}")]
     Timeout {
-        /// Who was asked.
+        /// The broker's address.
         broker: HostPort,
-        /// How long was waited.
+        /// The timeout.
         after: Duration,
     },
     /// The connection failed.
     #[error("the connection to {broker} failed: {source}")]
     Connection {
-        /// Who was asked.
+        /// The broker's address.
         broker: HostPort,
-        /// What went wrong.
+        /// The cause.
         source: FrameError,
     },
     /// The connection was closed instead of an answer.
     #[error("{broker} closed the connection without an answer")]
     Closed {
-        /// Who was asked.
+        /// The broker's address.
         broker: HostPort,
     },
-    /// An answer that is none.
-    #[error("{broker} answers what is no Kafka response: {reason}")]
+    /// An invalid response.
+    #[error("{broker} sent an invalid Kafka response: {reason}")]
     NotKafka {
-        /// Who was asked.
+        /// The broker's address.
         broker: HostPort,
-        /// What is wrong with it.
+        /// The cause.
         reason: String,
     },
     /// The broker lacks an API, or has no version of it in common.
-    #[error("{broker} has no version of API {api_key} that is spoken here")]
+    #[error("{broker} supports no compatible version of API {api_key}")]
     NoCommonVersion {
-        /// Who was asked.
+        /// The broker's address.
         broker: HostPort,
         /// The API's key.
         api_key: i16,
@@ -78,24 +78,23 @@ pub struct Client {
     broker: HostPort,
     stream: TcpStream,
     received: BytesMut,
-    patience: Duration,
+    timeout: Duration,
     correlation_id: i32,
     versions: BTreeMap<i16, (i16, i16)>,
 }
 
 impl Client {
-    /// Connects, and asks which versions are spoken. Waits up to `patience` for each of the two,
-    /// and for each answer later.
+    /// Connects and negotiates API versions. `timeout` applies to connecting and to each request.
     ///
     /// # Errors
     /// [`ClientError`].
-    pub async fn connect(broker: &HostPort, patience: Duration) -> Result<Self, ClientError> {
+    pub async fn connect(broker: &HostPort, timeout: Duration) -> Result<Self, ClientError> {
         let address = (broker.host.as_str(), broker.port);
-        let stream = timeout(patience, TcpStream::connect(address))
+        let stream = time::timeout(timeout, TcpStream::connect(address))
             .await
             .map_err(|_| ClientError::Timeout {
                 broker: broker.clone(),
-                after: patience,
+                after: timeout,
             })?
             .map_err(|source| ClientError::Connect {
                 broker: broker.clone(),
@@ -105,15 +104,16 @@ impl Client {
             broker: broker.clone(),
             stream,
             received: BytesMut::new(),
-            patience,
+            timeout,
             correlation_id: 0,
             versions: BTreeMap::new(),
         };
-        let spoken: ApiVersionsResponse = client.call_in(&ApiVersionsRequest::default(), 0).await?;
-        if let Some(error) = ResponseError::try_from_code(spoken.error_code) {
+        let supported: ApiVersionsResponse =
+            client.call_in(&ApiVersionsRequest::default(), 0).await?;
+        if let Some(error) = ResponseError::try_from_code(supported.error_code) {
             return Err(client.not_kafka(error.to_string()));
         }
-        client.versions = spoken
+        client.versions = supported
             .api_keys
             .iter()
             .map(|k| (k.api_key, (k.min_version, k.max_version)))
@@ -121,7 +121,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Asks, in the highest version that both sides know.
+    /// Sends a request in the highest version that both sides support.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -145,8 +145,7 @@ impl Client {
         self.call_in(request, version.min(max_version)).await
     }
 
-    /// Asks what Kafka does not have and a broker does not say that it speaks, in version 0. One that does
-    /// not speak it closes the connection.
+    /// Sends version 0 of an unadvertised sq API. A broker without it closes the connection.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -172,8 +171,8 @@ impl Client {
         self.correlation_id += 1;
         let frame = encode(request, version, self.correlation_id)
             .map_err(|e| self.not_kafka(format!("{e:#}")))?;
-        let answer = timeout(
-            self.patience,
+        let answer = time::timeout(
+            self.timeout,
             exchange(&mut self.stream, &mut self.received, &frame),
         );
         let answer = match answer.await {
@@ -193,7 +192,7 @@ impl Client {
                 let broker = self.broker.clone();
                 return Err(ClientError::Timeout {
                     broker,
-                    after: self.patience,
+                    after: self.timeout,
                 });
             }
         };
@@ -208,7 +207,7 @@ impl Client {
         let header = ResponseHeader::decode(&mut answer, M::header_version(version))
             .map_err(|e| self.not_kafka(format!("{e:#}")))?;
         if header.correlation_id != self.correlation_id {
-            return Err(self.not_kafka("it answers another request".to_owned()));
+            return Err(self.not_kafka("unexpected correlation id".to_owned()));
         }
         M::decode(&mut answer, version).map_err(|e| self.not_kafka(format!("{e:#}")))
     }

@@ -1,106 +1,79 @@
-//! The lines that a process logs, on their way to standard error.
-//!
-//! A pipe that nobody reads takes 64 KiB, and from then on holds up whoever writes to it. So a thread of its own
-//! does that, and who logs waits for nobody.
+//! Non-blocking log output: a full pipe on standard error must not stall the broker.
 
-use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::panic::{self, AssertUnwindSafe, RefUnwindSafe, UnwindSafe};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-/// Bytes of lines that wait to be written. Where there are more, the oldest are dropped.
-const MOST_BYTES: usize = 1 << 20;
+use parking_lot::Mutex;
+use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder};
 
-/// How long the end of a process waits for its last lines: nobody may be reading them.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Lines queued before new ones are dropped.
+const MAX_LINES: usize = 8192;
 
-/// Lines that wait to be written. What is written to it at once is one, and is taken without waiting and
-/// without an error.
+/// A log writer that never blocks or fails. Each write is one line.
 #[derive(Debug, Default)]
-pub struct LogLines {
-    waiting: Mutex<Waiting>,
-    /// There is a line to write, or one was written.
-    changed: Condvar,
-}
+pub struct LogLines(Mutex<Option<Queue>>);
 
-#[derive(Debug, Default)]
-struct Waiting {
-    lines: VecDeque<Vec<u8>>,
-    bytes: usize,
-    /// How many lines before these nobody got.
-    lost: u64,
-    is_writing: bool,
-}
+impl UnwindSafe for LogLines {}
+impl RefUnwindSafe for LogLines {}
 
-impl Waiting {
-    fn take(&mut self) -> Option<Vec<u8>> {
-        let line = self.lines.pop_front()?;
-        self.bytes -= line.len();
-        Some(line)
-    }
+#[derive(Debug)]
+struct Queue {
+    writer: NonBlocking,
+    reported_drops: usize,
+    on_flush: mpsc::Receiver<()>,
 }
 
 impl LogLines {
-    /// Starts the thread that writes them to `out`.
+    /// Starts the thread that writes to `out`.
     ///
     /// # Errors
-    /// The system starts no more threads.
+    /// The thread cannot be started.
     pub fn start(out: impl Write + Send + 'static) -> io::Result<Arc<Self>> {
-        let lines = Arc::new(Self::default());
-        let written = Arc::clone(&lines);
-        std::thread::Builder::new()
-            .name("sq-log".to_owned())
-            .spawn(move || written.write_all_to(out))?;
-        Ok(lines)
+        let (flushed, on_flush) = mpsc::sync_channel(1);
+        let builder = NonBlockingBuilder::default()
+            .buffered_lines_limit(MAX_LINES)
+            .thread_name("sq-log");
+        // tracing-appender panics if it cannot start its thread.
+        let (writer, guard) =
+            panic::catch_unwind(AssertUnwindSafe(|| builder.finish(Output(out, flushed))))
+                .map_err(|_| io::Error::other("the log thread did not start"))?;
+        // Dropping the guard of a full queue prints to standard output, which may block too.
+        std::mem::forget(guard);
+        let queue = Queue {
+            writer,
+            reported_drops: 0,
+            on_flush,
+        };
+        Ok(Arc::new(Self(Mutex::new(Some(queue)))))
     }
 
-    /// Adds a line, which ends with a line feed.
+    /// Queues a line, which ends with a line feed.
     pub fn push(&self, line: &[u8]) {
-        let mut waiting = self.lock();
-        waiting.bytes += line.len();
-        waiting.lines.push_back(line.to_vec());
-        while waiting.bytes > MOST_BYTES && waiting.lines.len() > 1 {
-            waiting.take();
-            waiting.lost += 1;
+        let Some(queue) = &mut *self.0.lock() else {
+            return;
+        };
+        let counter = queue.writer.error_counter();
+        let dropped = counter.dropped_lines();
+        let notice = match dropped - queue.reported_drops {
+            0 => String::new(),
+            lines => format!("sq: {lines} log lines dropped because the output was blocked\n"),
+        };
+        let _ = queue.writer.write_all(&[notice.as_bytes(), line].concat());
+        if counter.dropped_lines() == dropped {
+            queue.reported_drops = dropped;
         }
-        self.changed.notify_all();
     }
 
-    /// Waits until all lines are written, for a second at most.
+    /// Waits up to a second for the queued lines to be written.
     pub fn finish(&self) {
-        let is_busy = |waiting: &mut Waiting| waiting.is_writing || !waiting.lines.is_empty();
-        let waiting = self.lock();
-        drop(self.changed.wait_timeout_while(waiting, PATIENCE, is_busy));
-    }
-
-    fn write_all_to(&self, mut out: impl Write) {
-        let mut waiting = self.lock();
-        loop {
-            let Some(line) = waiting.take() else {
-                let changed = self.changed.wait(waiting);
-                waiting = changed.unwrap_or_else(PoisonError::into_inner);
-                continue;
-            };
-            let lost = std::mem::take(&mut waiting.lost);
-            waiting.is_writing = true;
-            drop(waiting);
-            let mut text = match lost {
-                0 => Vec::new(),
-                lost => format!("sq: {lost} lines are missing here, as nobody took them\n").into(),
-            };
-            text.extend(line);
-            let written = out.write_all(&text);
-            waiting = self.lock();
-            waiting.is_writing = false;
-            if written.is_err() {
-                waiting.lost += lost + 1;
-            }
-            self.changed.notify_all();
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        let Some(queue) = &mut *self.0.lock() else {
+            return;
+        };
+        let _ = queue.on_flush.try_recv();
+        let _ = queue.writer.write(&[]);
+        let _ = queue.on_flush.recv_timeout(Duration::from_secs(1));
     }
 }
 
@@ -115,56 +88,41 @@ impl Write for &LogLines {
     }
 }
 
+/// Signals when it reaches the empty line that [`LogLines::finish`] queues.
+struct Output<W>(W, mpsc::SyncSender<()>);
+
+impl<W: Write> Write for Output<W> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.0.write(line)
+    }
+
+    fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
+        if line.is_empty() {
+            let _ = self.1.try_send(());
+        }
+        self.0.write_all(line)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc::{SyncSender, sync_channel};
+    use std::io::{BufRead, BufReader};
 
     use super::*;
 
-    /// Fails at first, and then takes a text only when somebody receives it, as a full pipe does.
-    struct Pipe {
-        failures: u64,
-        reader: SyncSender<String>,
-    }
-
-    impl Write for Pipe {
-        fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-            if self.failures > 0 {
-                self.failures -= 1;
-                return Err(io::ErrorKind::StorageFull.into());
-            }
-            let read = String::from_utf8(text.to_vec()).unwrap();
-            self.reader.send(read).unwrap();
-            Ok(text.len())
-        }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-
     #[test]
-    fn who_logs_waits_for_nobody_and_what_is_missing_is_told_in_its_place() {
-        for failures in [0, 3] {
-            let (reader, read) = sync_channel(0);
-            let lines = LogLines::start(Pipe { failures, reader }).unwrap();
-            // Three times what may wait.
-            let count = 3 * MOST_BYTES / 1000;
-            for n in 0..count {
-                lines.push(format!("{n:0999}\n").as_bytes());
-            }
-            let (mut next, mut missing) = (0, 0);
-            while next < count {
-                let text = read.recv().unwrap();
-                let text = text.trim_end();
-                let (told, line) = text.rsplit_once('\n').unwrap_or(("", text));
-                let lost = told.split(' ').nth(1).map_or(0, |n| n.parse().unwrap());
-                assert_eq!(line.parse(), Ok(next + lost));
-                next += lost + 1;
-                missing += lost;
-            }
-            assert!((count / 2..count).contains(&missing), "{missing}");
-            lines.finish();
+    fn a_blocked_output_drops_lines_and_reports_it() {
+        let (reader, writer) = io::pipe().unwrap();
+        let log = LogLines::start(writer).unwrap();
+        for n in 0..3 * MAX_LINES {
+            log.push(format!("{n:099}\n").as_bytes());
         }
+        let lines = BufReader::new(reader).lines().take(3 * MAX_LINES);
+        let mut lines = lines.inspect(|_| log.push(b"more\n"));
+        assert!(lines.any(|line| line.unwrap().contains("log lines dropped")));
     }
 }

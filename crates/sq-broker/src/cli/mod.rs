@@ -1,7 +1,4 @@
-//! The commands of `sq`.
-//!
-//! Each is a clap subcommand whose `run` gives the exit code: 0, or 1 with a line on standard error
-//! that says why. (A mistake on the command line itself is clap's, and 2.)
+//! The `sq` commands. Each exits with 0, with 1 and a message, or with 2 for a usage error.
 
 mod client;
 mod cluster_client;

@@ -1,4 +1,4 @@
-//! `sq roll`: how logs went from segment to segment.
+//! `sq roll`: inspects segment rolls.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -9,25 +9,19 @@ use super::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, 
 use super::finish;
 use crate::protocol::rolls::{DescribeRollsRequest, MOST_ROLLS, RollEntry, TRIGGERS};
 
-/// What `sq roll` can do.
+/// The `sq roll` subcommands.
 #[derive(Clone, Debug, Subcommand)]
 pub enum RollCommand {
-    /// Show the last rolls of a topic's partitions, as the broker remembers them since it was started
+    /// Show a topic's most recent rolls since the broker started
     ///
-    /// A line is one roll, and its columns are set apart by tabs. Times are in µs but for the first, and -
-    /// is what is not known:
+    /// Prints one roll per line, tab-separated. Durations are in µs; "-" means unknown. Columns:
     ///
-    /// - the partition;
-    /// - when appends went to the new segment, in ms since 1970, and that one's first offset;
-    /// - what ended the old segment (size, age, asked, failure), and its size then in bytes;
-    /// - its size at the soft mark, and how long before the switch that was passed;
-    /// - how long before the switch a successor was asked for, and was ready;
-    /// - how long after the switch the old segment's end was committed;
-    /// - by how many bytes the old segment had passed its cap;
-    /// - how long appends waited for this roll;
-    /// - from the last acknowledgement in the old segment to the first in the new one, and until a reader
-    ///   at the tail was told of that record, beside the median between any two acknowledgements;
-    /// - the ids of both segments.
+    /// - partition, switch time (Unix ms), first offset of the new segment
+    /// - trigger (size, age, asked, failure); old segment's bytes at the switch and at the soft mark
+    /// - time to the switch from the soft mark, the successor request and the successor being ready
+    /// - time from the switch to the seal, bytes over the cap, time that appends waited
+    /// - gap across the roll for the producer and for a tail reader; median gap between appends
+    /// - ids of the old and new segment
     #[command(verbatim_doc_comment)]
     Log {
         /// The topic.
@@ -35,25 +29,25 @@ pub enum RollCommand {
         /// This partition only.
         #[arg(long)]
         partition: Option<i32>,
-        /// How many rolls of each partition, at most.
+        /// Maximum number of rolls per partition.
         #[arg(long, value_name = "COUNT", default_value_t = 20,
             value_parser = clap::value_parser!(i32).range(1..=MOST_ROLLS as i64))]
         last: i32,
-        /// Where to ask.
+        /// Connection options.
         #[command(flatten)]
         broker: Broker,
     },
 }
 
 impl RollCommand {
-    /// Does it, with output to standard output and errors to standard error.
+    /// Runs the command.
     pub async fn run(self) -> ExitCode {
         let mut out = Vec::new();
         let result = self.execute(&mut out).await;
         finish(&out, result)
     }
 
-    /// Does it, with output to `out`.
+    /// Runs the command, writing its output to `out`.
     ///
     /// # Errors
     /// [`TopicError`].

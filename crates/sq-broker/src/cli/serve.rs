@@ -27,31 +27,30 @@ use crate::util::atomic_file;
 /// The largest settings file that is read, in bytes.
 const MAX_CONFIG_BYTES: usize = 1 << 20;
 
-/// What `sq serve` can be told. A flag goes over the file, and the file over the defaults.
+/// Arguments of `sq serve`. Flags override the configuration file.
 #[derive(Clone, Debug, Args)]
 pub struct ServeArgs {
-    /// Where to listen [default: 127.0.0.1:9092].
+    /// Address to listen on [default: 127.0.0.1:9092].
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<HostPort>,
-    /// What clients are told to connect to [default: where it listens].
+    /// Address returned to clients [default: the listen address].
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<HostPort>,
-    /// Where everything durable is [default: ./sq-data].
+    /// Data directory [default: ./sq-data].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// How long after it was acknowledged a record may not be durable yet, in milliseconds; 0 syncs
-    /// before every acknowledgement [default: 0].
+    /// Maximum time from acknowledgement to sync; 0 syncs before acknowledging [default: 0].
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=MAX_SYNC_INTERVAL_MS))]
     sync_interval_ms: Option<u64>,
-    /// A file of settings.
+    /// Configuration file (TOML).
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Takes settings that make a broker worse on purpose, for tests and benchmarks.
+    /// Allow settings meant only for tests and benchmarks.
     #[arg(long)]
     unsafe_test_settings: bool,
 }
 
-/// Why the broker does not run, or did not end well.
+/// A failed start or shutdown.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// The settings file can't be read.
@@ -63,16 +62,16 @@ pub enum ServeError {
         #[source]
         error: io::Error,
     },
-    /// What the settings file says is not right.
+    /// The configuration file is invalid.
     #[error("{path}: {error}")]
     Settings {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The cause.
         #[source]
         error: ConfigError,
     },
-    /// The settings are not right.
+    /// The settings are invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The address can't be listened on.
@@ -85,7 +84,7 @@ pub enum ServeError {
         error: io::Error,
     },
     /// The system gives no entropy.
-    #[error("the system gives no random bytes: {0}")]
+    #[error("can't read system randomness: {0}")]
     Entropy(String),
     /// The threads that write to the disk can't be started.
     #[error("can't start threads: {0}")]
@@ -96,12 +95,12 @@ pub enum ServeError {
     /// The data can't be used.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// It ran and was stopped, and the disk did not take all that it had acknowledged.
+    /// Acknowledged records could not be synced at shutdown.
     #[error(
-        "stopped, and acknowledged records of {partitions} partitions are not durable; the lines above say which"
+        "acknowledged records of {partitions} partitions could not be synced at shutdown; see the errors above"
     )]
     NotDurable {
-        /// How many partitions.
+        /// The number of partitions.
         partitions: usize,
     },
 }
@@ -111,8 +110,7 @@ pub enum ServeError {
 const APPEND_THREADS: usize = 8;
 
 impl ServeArgs {
-    /// Serves until SIGTERM, Ctrl-C or the end of its terminal; then answers what is under way, syncs, and is done. If
-    /// it can't, `log` is told why.
+    /// Serves until SIGTERM, SIGINT or SIGHUP, then drains requests and syncs. Errors go to `log`.
     pub async fn run(self, log: &Arc<LogLines>) -> ExitCode {
         match self.serve(log).await {
             Ok(()) => ExitCode::SUCCESS,
@@ -151,7 +149,7 @@ impl ServeArgs {
         let rng = StdRng::try_from_rng(&mut SysRng)
             .map_err(|error| ServeError::Entropy(error.to_string()))?;
         let threads = AppendThreads::start(APPEND_THREADS).map_err(ServeError::Threads)?;
-        let surroundings = BrokerEnv {
+        let env = BrokerEnv {
             // A successor, too, is prepared past the cache that its appends go past.
             fs: disk(OsFileSystem::blocking_pool()),
             appends: Appends {
@@ -163,7 +161,7 @@ impl ServeArgs {
             rng,
         };
         let data_dir = config.data_dir.clone();
-        let broker = Broker::start_with(settings, advertised.clone(), surroundings).await?;
+        let broker = Broker::start_with(settings, advertised.clone(), env).await?;
         greet(&server, &advertised, &data_dir);
         match server.run(broker, stop).await {
             0 => {
@@ -247,15 +245,15 @@ fn stop_signal(log: Arc<LogLines>, takes_hangups: bool) -> io::Result<watch::Rec
     let mut hangup = hangup.transpose()?;
     let (stop, stopped) = watch::channel(false);
     tokio::spawn(async move {
-        for patience_is_over in [false, true] {
+        for is_second in [false, true] {
             tokio::select! {
                 biased;
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
                 () = hung_up(&mut hangup) => {}
             }
-            if patience_is_over {
-                tracing::warn!("stopped at once at the second signal");
+            if is_second {
+                tracing::warn!("second signal received; exiting immediately");
                 log.finish();
                 std::process::exit(1);
             }

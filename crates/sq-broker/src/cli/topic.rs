@@ -1,4 +1,4 @@
-//! `sq topic`: create, list, describe, delete.
+//! `sq topic`: creates, lists, describes, alters and deletes topics.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -28,26 +28,26 @@ use super::{finish, key_value};
 /// The `ConfigResource` type of a topic.
 const TOPIC: i8 = 2;
 
-/// What `sq topic` can do.
+/// The `sq topic` subcommands, except [`alter`](AlterTopicArgs).
 #[derive(Clone, Debug, Subcommand)]
 pub enum TopicCommand {
     /// Create a topic.
     Create {
-        /// Its name: letters, digits, dots, hyphens and underscores.
+        /// Topic name: letters, digits, dots, hyphens and underscores.
         name: String,
-        /// How many partitions it has; the broker's default without this.
+        /// Partition count [default: the broker's].
         #[arg(long, value_parser = clap::value_parser!(i32).range(1..))]
         partitions: Option<i32>,
-        /// A setting of its own; may be given several times.
+        /// Set a topic setting (repeatable).
         #[arg(long, value_name = "KEY=VALUE", value_parser = key_value)]
         config: Vec<(String, String)>,
-        /// Where to ask.
+        /// Connection options.
         #[command(flatten)]
         broker: Broker,
     },
     /// List the topics.
     List {
-        /// Where to ask.
+        /// Connection options.
         #[command(flatten)]
         broker: Broker,
     },
@@ -55,29 +55,29 @@ pub enum TopicCommand {
     Describe {
         /// The topic.
         name: String,
-        /// Where to ask.
+        /// Connection options.
         #[command(flatten)]
         broker: Broker,
     },
-    /// Delete a topic and all that it holds.
+    /// Delete a topic and its records.
     Delete {
         /// The topic.
         name: String,
-        /// Where to ask.
+        /// Connection options.
         #[command(flatten)]
         broker: Broker,
     },
 }
 
 impl TopicCommand {
-    /// Does it, with output to standard output and errors to standard error.
+    /// Runs the command.
     pub async fn run(self) -> ExitCode {
         let mut out = Vec::new();
         let result = self.execute(&mut out).await;
         finish(&out, result)
     }
 
-    /// Does it, with output to `out`.
+    /// Runs the command, writing its output to `out`.
     ///
     /// # Errors
     /// [`TopicError`].

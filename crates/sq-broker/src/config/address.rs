@@ -13,11 +13,11 @@ pub struct HostPort {
     pub port: u16,
 }
 
-/// A text that is no host and port.
+/// A string that is not `HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not HOST:PORT{}", if *.bare_ipv6 { " (an IPv6 address goes in brackets)" } else { "" })]
 pub struct AddressError {
-    /// What was given.
+    /// The rejected input.
     pub text: String,
     bare_ipv6: bool,
 }
@@ -31,8 +31,7 @@ impl HostPort {
         }
     }
 
-    /// Whether the host is an address that stands for all of a machine's own: nothing one can
-    /// connect to from elsewhere.
+    /// Whether the host is a wildcard address, such as `0.0.0.0`.
     pub fn is_unspecified(&self) -> bool {
         match self.host.parse::<IpAddr>() {
             Ok(address) => address.to_canonical().is_unspecified(),

@@ -1,4 +1,4 @@
-//! Why settings are refused, each time with the key.
+//! Configuration errors.
 
 use sq_roll::InvalidSoftMark;
 
@@ -6,13 +6,13 @@ use super::nearest::suggestion;
 use super::topic::TopicConfigError;
 use super::{AddressError, HostPort};
 
-/// Why settings are refused.
+/// An invalid configuration. The message names the key.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum ConfigError {
     /// The text is not TOML.
-    #[error("not TOML: {reason}")]
+    #[error("invalid TOML: {reason}")]
     Syntax {
-        /// What the parser says, with line and column.
+        /// The parser's message, with line and column.
         reason: String,
     },
     /// There is no such key.
@@ -20,17 +20,17 @@ pub enum ConfigError {
     UnknownKey {
         /// The key, its tables before it.
         key: String,
-        /// The key it is nearest to, if it is near to any.
+        /// A similar known name, if any.
         nearest: Option<&'static str>,
     },
     /// A value of another type.
-    #[error("{key}: {wanted} is wanted, this is {found}")]
+    #[error("{key}: expected {wanted}, found {found}")]
     WrongType {
         /// The key.
         key: &'static str,
-        /// What the value should be.
+        /// The expected type.
         wanted: &'static str,
-        /// What it is.
+        /// The actual type.
         found: &'static str,
     },
     /// A number out of range.
@@ -38,29 +38,29 @@ pub enum ConfigError {
     OutOfRange {
         /// The key.
         key: &'static str,
-        /// What was given.
+        /// The rejected input.
         value: i64,
-        /// The least it may be.
+        /// The minimum.
         least: i64,
-        /// The most it may be.
+        /// The maximum.
         most: i64,
     },
-    /// A text that is no address.
+    /// An invalid address.
     #[error("{key}: {source}")]
     Address {
         /// The key.
         key: &'static str,
-        /// What is wrong with it.
+        /// The cause.
         source: AddressError,
     },
-    /// A text that is none of those that are known.
+    /// An unsupported value.
     #[error("{key}: {found:?} is neither {known}")]
     UnknownValue {
         /// The key.
         key: &'static str,
-        /// What was given.
+        /// The rejected input.
         found: String,
-        /// What it could be.
+        /// The supported values.
         known: &'static str,
     },
     /// Not a soft mark.
@@ -68,11 +68,11 @@ pub enum ConfigError {
     SoftMark {
         /// The key.
         key: &'static str,
-        /// What is wrong with it.
+        /// The cause.
         source: InvalidSoftMark,
     },
-    /// A setting that makes a broker worse, on purpose.
-    #[error("{key} is for tests and benchmarks: it takes --unsafe-test-settings")]
+    /// A test-only setting was used without `--unsafe-test-settings`.
+    #[error("{key} is for tests and benchmarks: it requires --unsafe-test-settings")]
     OnlyInTests {
         /// The key.
         key: &'static str,
@@ -83,28 +83,28 @@ pub enum ConfigError {
         /// The key.
         key: &'static str,
     },
-    /// A topic's default that no topic could have.
+    /// An invalid topic default.
     #[error("topic.{0}")]
     Topic(#[from] TopicConfigError),
-    /// Clients would be told to connect to all of their own machine's addresses, or to no port.
+    /// `advertise` is a wildcard address or has port 0.
     #[error(
         "advertise: clients can't connect to {advertise}; give a host and port that they can reach"
     )]
     UnreachableAdvertise {
-        /// What was given.
+        /// The rejected input.
         advertise: HostPort,
     },
-    /// Clients would be told to connect to all of their own machine's addresses.
+    /// `listen` is a wildcard address and `advertise` is unset.
     #[error(
-        "listen: {listen} is every address of this machine, and clients need one that they can reach: \
+        "listen: {listen} is a wildcard address, which clients cannot connect to: \
          set advertise (or --advertise HOST:PORT)"
     )]
     AdvertiseNeeded {
-        /// Where to listen.
+        /// The listen address.
         listen: HostPort,
     },
-    /// A bound that another makes meaningless.
-    #[error("{inner_key} ({inner}) is more than {outer_key} ({outer}), which contains it")]
+    /// A limit exceeds the limit that encloses it.
+    #[error("{inner_key} ({inner}) must not exceed {outer_key} ({outer})")]
     LimitBeyond {
         /// The key that is too large.
         inner_key: &'static str,

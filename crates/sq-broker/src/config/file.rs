@@ -1,4 +1,4 @@
-//! `sq.toml`: from text to settings, each error with its key.
+//! The `sq.toml` parser and its table of keys.
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -156,7 +156,7 @@ fn set<T>(place: &mut T, value: T) -> Result<(), ConfigError> {
 }
 
 fn text<'a>(key: &'static str, value: &'a Value) -> Result<&'a str, ConfigError> {
-    value.as_str().ok_or(wrong_type(key, "a text", value))
+    value.as_str().ok_or(wrong_type(key, "a string", value))
 }
 
 fn boolean(key: &'static str, value: &Value) -> Result<bool, ConfigError> {
@@ -168,7 +168,7 @@ fn boolean(key: &'static str, value: &Value) -> Result<bool, ConfigError> {
 fn integer(key: &'static str, value: &Value) -> Result<i64, ConfigError> {
     value
         .as_integer()
-        .ok_or(wrong_type(key, "a whole number", value))
+        .ok_or(wrong_type(key, "an integer", value))
 }
 
 fn whole<T: TryFrom<i64>>(
@@ -335,12 +335,12 @@ mod tests {
                 "unknown key topic.segement.bytes; did you mean topic.segment.bytes?",
             ),
             ("zzz = 1", "unknown key zzz"),
-            ("listen = 9092", "listen: a text is wanted, this is integer"),
+            ("listen = 9092", "listen: expected a string, found integer"),
             ("listen = \"9092\"", "listen: \"9092\" is not HOST:PORT"),
             ("data_dir = \"\"", "data_dir: a path is needed"),
             (
                 "auto_create_topics = 1",
-                "auto_create_topics: true or false is wanted, this is integer",
+                "auto_create_topics: expected true or false, found integer",
             ),
             (
                 "default_partitions = 0",
@@ -357,7 +357,7 @@ mod tests {
             ),
             (
                 "[limits]\nmax_frame_bytes = 1.5",
-                "limits.max_frame_bytes: a whole number is wanted, this is float",
+                "limits.max_frame_bytes: expected an integer, found float",
             ),
             (
                 "[roll]\nmode = \"lazy\"",
@@ -369,7 +369,7 @@ mod tests {
             ),
             (
                 "[roll]\nsoft_mark = true",
-                "roll.soft_mark: \"auto\" or a fraction is wanted, this is boolean",
+                "roll.soft_mark: expected \"auto\" or a fraction, found boolean",
             ),
             (
                 "[roll]\npreparations = 0",
@@ -389,7 +389,7 @@ mod tests {
             ),
             (
                 "[topic]\nsegment.ms = \"1\"",
-                "topic.segment.ms: a whole number is wanted, this is string",
+                "topic.segment.ms: expected an integer, found string",
             ),
         ] {
             assert_eq!(

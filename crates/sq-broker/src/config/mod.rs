@@ -1,9 +1,6 @@
-//! The broker's settings: `sq.toml`, what the command line overrides, and what they may be.
+//! Broker and topic settings, documented in `sq/docs/configuration.md`.
 //!
-//! A file is a flat list of keys for this module: a table's keys are joined by dots, so that
-//! `[limits]` and `max_frame_bytes` name `limits.max_frame_bytes`, and Kafka's own names of topic
-//! settings can stand in `[topic]` as they are. A key that is not known is refused, with the nearest
-//! one that is.
+//! TOML tables are flattened to dotted keys, such as `limits.max_frame_bytes`.
 
 mod address;
 mod error;
@@ -30,69 +27,60 @@ pub use topic::{ConfigType, TopicConfig, TopicConfigError, TopicKey, TopicOverri
 pub(crate) use topic_edit::{ConfigEdit, EditKind};
 pub use topic_options::{CompressionType, FixedSetting, TimestampType};
 
-/// The longest time after an acknowledgement at which a record is synced, in milliseconds: an hour.
+/// The maximum `sync_interval_ms`: one hour.
 pub const MAX_SYNC_INTERVAL_MS: u64 = 60 * 60 * 1000;
 
-/// The settings of a broker. [`Default`] is what a broker without a file runs on.
+/// The core broker settings. [`Settings`] holds these and the rest.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
     /// Where to listen (`listen`). Port 0 lets the system choose.
     pub listen: HostPort,
-    /// What clients are told to connect to (`advertise`); without it, where the broker listens.
+    /// The address returned to clients (`advertise`); by default the listen address.
     pub advertise: Option<HostPort>,
-    /// Where everything durable is (`data_dir`).
+    /// The data directory (`data_dir`).
     pub data_dir: PathBuf,
-    /// Whether a client's interest in a topic creates it (`auto_create_topics`).
+    /// Whether topics are created on first use (`auto_create_topics`).
     pub auto_create_topics: bool,
-    /// Partitions of a topic that does not say how many (`default_partitions`).
+    /// The default partition count (`default_partitions`).
     pub default_partitions: u32,
-    /// How long a producer that sends nothing is remembered (`producer_id_expiry_ms`).
+    /// How long an idle producer's state is kept (`producer_id_expiry_ms`).
     pub producer_id_expiry: Duration,
-    /// How long after its last append an idle partition says what is durable (`idle_mark_ms`).
+    /// Idle time after which a partition writes a sync marker (`idle_mark_ms`).
     pub idle_mark: Duration,
-    /// When what was appended is synced (`sync_interval_ms`, 0 for before every acknowledgement).
+    /// The sync policy (`sync_interval_ms`).
     pub sync: SyncPolicy,
-    /// Whether durable writes of whole pages, appends above all, go past the page cache (`direct_writes`;
-    /// [`OsFileSystem::with_direct_writes`](sq_sim::OsFileSystem::with_direct_writes)).
+    /// Whether appends use direct I/O (`direct_writes`).
     pub direct_writes: bool,
-    /// Room that is kept on the disk for what must still work when it is full: deleting and closing;
-    /// in bytes, 0 for none (`reserve_bytes`).
+    /// Disk space reserved for deletion and shutdown on a full disk (`reserve_bytes`).
     pub reserve_bytes: u64,
-    /// Bytes of deleted segments that are kept to be written again, over all partitions, 0 for none
-    /// (`spare_segment_bytes`; [`Spares`](sq_storage::Spares)).
+    /// Bytes of deleted segments kept for recycling, per broker (`spare_segment_bytes`).
     pub spare_segment_bytes: u64,
-    /// After how many bytes of a partition the next start has no more of it to read, 0 for all that the segment
-    /// has which takes records (`recovery_point_bytes`;
-    /// [`WalConfig::recovery_point_bytes`](sq_storage::WalConfig::recovery_point_bytes)).
+    /// Bytes between a partition's checkpoints; 0 disables them (`recovery_point_bytes`).
     pub recovery_point_bytes: u64,
-    /// How often it is looked for records that are not to be kept any longer
-    /// (`retention_check_interval_ms`); Kafka's `log.retention.check.interval.ms`.
+    /// The interval between retention checks (`retention_check_interval_ms`).
     pub retention_check_interval: Duration,
-    /// The check of what nobody reads (`scrub.*`).
+    /// Background checksum verification (`scrub.*`).
     pub scrub: ScrubConfig,
-    /// How a log goes on in its next segment (`roll.*`).
+    /// Segment roll settings (`roll.*`).
     pub roll: RollConfig,
     /// The metadata's log (`meta.*`).
     pub meta: MetaConfig,
-    /// What a topic has where its creation says nothing (`topic.*`).
+    /// Topic defaults (`topic.*`).
     pub topic: TopicConfig,
-    /// What is bounded (`limits.*`).
+    /// Memory and connection limits (`limits.*`).
     pub limits: Limits,
 }
 
-/// How a log goes on in its next segment.
+/// Segment roll settings (`roll.*`).
 #[derive(Clone, Debug, PartialEq)]
 pub struct RollConfig {
-    /// When the next segment is prepared (`roll.mode`): `anticipatory`, before it is needed, or
-    /// `reactive`, at the cap, where appends wait for it. The latter is there to compare with.
+    /// Whether the next segment is prepared early or only at the cap (`roll.mode`).
     pub mode: RollMode,
-    /// Where in a segment the next one is asked for (`roll.soft_mark`): `auto`, as late as the write
-    /// rate and the time that preparations take allow, or a fraction of the segment, above 0 and up to 1.
+    /// The position in a segment at which preparation starts (`roll.soft_mark`).
     pub soft_mark: SoftMark,
     /// Segments that are prepared at a time, over all partitions (`roll.preparations`).
     pub preparations: usize,
-    /// How long an append waits for a segment to go to where there is none, before it is refused with an
-    /// error that producers retry (`roll.longest_wait_ms`).
+    /// How long an append waits for a new segment before a retriable error (`roll.longest_wait_ms`).
     pub longest_wait: Duration,
     /// How many of a partition's last rolls are remembered (`roll.kept_records`).
     pub kept_records: usize,
@@ -113,20 +101,16 @@ impl Default for RollConfig {
 /// The metadata's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MetaConfig {
-    /// How much later than it could be a command is committed (`meta.commit_delay_ms`): what a quorum
-    /// that is far away would cost. For tests and benchmarks; a broker refuses it unless it is told
-    /// that the settings are those of a test.
+    /// An artificial commit delay for tests and benchmarks (`meta.commit_delay_ms`).
     pub commit_delay: Duration,
 }
 
-/// How the broker checks its segments for rot.
+/// Background checksum verification (`scrub.*`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScrubConfig {
-    /// Bytes that are read in a second, over all partitions (`scrub.bytes_per_second`); `None`, a 0 in
-    /// the file, to check nothing.
+    /// The read rate per broker; `None` disables the scrub (`scrub.bytes_per_second`).
     pub bytes_per_second: Option<NonZeroU64>,
-    /// How long to rest between the end of one check of everything and the next one
-    /// (`scrub.pause_ms`). The first one begins after at most ten minutes.
+    /// The pause between passes (`scrub.pause_ms`). The first pass starts within ten minutes.
     pub pause: Duration,
 }
 
@@ -139,30 +123,24 @@ impl Default for ScrubConfig {
     }
 }
 
-/// Bounds on what clients can make a broker hold.
+/// Memory and connection limits (`limits.*`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The largest request, in bytes (`limits.max_frame_bytes`).
     pub max_frame_bytes: usize,
     /// Connections at a time (`limits.max_connections`).
     pub max_connections: usize,
-    /// Bytes of requests that one connection may have in flight
-    /// (`limits.connection_in_flight_bytes`).
+    /// Request bytes in flight per connection (`limits.connection_in_flight_bytes`).
     pub connection_in_flight_bytes: usize,
     /// Bytes of requests in flight over all connections (`limits.node_in_flight_bytes`).
     pub node_in_flight_bytes: usize,
-    /// The most one fetch response carries, in bytes, but for a first batch that is larger
-    /// (`limits.max_fetch_bytes`).
+    /// The largest fetch response, unless its first batch is larger (`limits.max_fetch_bytes`).
     pub max_fetch_bytes: usize,
-    /// Bytes of fetch responses that are being built and sent, over all connections
-    /// (`limits.fetch_memory_bytes`).
+    /// Fetch response bytes in flight per broker (`limits.fetch_memory_bytes`).
     pub fetch_memory_bytes: usize,
-    /// Bytes of the batches stored last, over all partitions, that are kept in memory for consumers that
-    /// have caught up; 0 for none (`limits.tail_cache_bytes`).
+    /// The size of the cache of newest batches; 0 disables it (`limits.tail_cache_bytes`).
     pub tail_cache_bytes: usize,
-    /// The most that a batch may hold once decompressed, in bytes (`limits.max_decompressed_bytes`). That is
-    /// done for a lookup by timestamp, and where a batch of several records comes with a header that does not
-    /// tell their greatest timestamp.
+    /// The largest decompressed size of a batch (`limits.max_decompressed_bytes`).
     pub max_decompressed_bytes: usize,
 }
 
@@ -209,9 +187,7 @@ impl Default for Limits {
 }
 
 impl Config {
-    /// Settings from the text of an `sq.toml`; what it leaves out has its default.
-    ///
-    /// They are not [validated](Self::validate) yet: the command line may still override them.
+    /// Like [`Settings::from_toml`], keeping only the core settings.
     ///
     /// # Errors
     /// [`ConfigError`], naming the key.
@@ -219,8 +195,7 @@ impl Config {
         file::parse(text).map(|settings| settings.config)
     }
 
-    /// Has what was appended synced every so many milliseconds, and before every acknowledgement if
-    /// that is 0.
+    /// Sets the sync interval. 0 syncs before every acknowledgement.
     pub fn sync_every_ms(&mut self, interval_ms: u64) {
         self.sync = match interval_ms {
             0 => SyncPolicy::Always,
@@ -228,11 +203,10 @@ impl Config {
         };
     }
 
-    /// Checks what no setting can tell alone.
+    /// Checks constraints that span several keys.
     ///
     /// # Errors
-    /// [`ConfigError`]: clients could not connect to what would be advertised, or a limit is beyond
-    /// another that contains it.
+    /// The advertised address is unreachable, or a limit exceeds the one that encloses it.
     pub fn validate(&self) -> Result<(), ConfigError> {
         match &self.advertise {
             Some(advertise) if advertise.is_unspecified() || advertise.port == 0 => {
@@ -280,7 +254,7 @@ impl Config {
         Ok(())
     }
 
-    /// Checks that no setting is one that only tests and benchmarks may have.
+    /// Rejects test-only settings.
     ///
     /// # Errors
     /// [`ConfigError::OnlyInTests`].
@@ -294,7 +268,7 @@ impl Config {
         }
     }
 
-    /// What clients are told to connect to, once the port that was listened on is known.
+    /// The address returned to clients, given the bound port.
     pub fn advertised(&self, bound_port: u16) -> HostPort {
         self.advertise.clone().unwrap_or_else(|| HostPort {
             port: bound_port,
@@ -342,18 +316,18 @@ mod tests {
         for (text, message) in [
             (
                 "[limits]\nconnection_in_flight_bytes = 1048576",
-                "limits.max_frame_bytes (104857600) is more than \
-                 limits.connection_in_flight_bytes (1048576), which contains it",
+                "limits.max_frame_bytes (104857600) must not exceed \
+                 limits.connection_in_flight_bytes (1048576)",
             ),
             (
                 "[limits]\nnode_in_flight_bytes = 104857600",
-                "limits.connection_in_flight_bytes (134217728) is more than \
-                 limits.node_in_flight_bytes (104857600), which contains it",
+                "limits.connection_in_flight_bytes (134217728) must not exceed \
+                 limits.node_in_flight_bytes (104857600)",
             ),
             (
                 "[limits]\nfetch_memory_bytes = 1048576",
-                "limits.max_fetch_bytes (57671680) is more than \
-                 limits.fetch_memory_bytes (1048576), which contains it",
+                "limits.max_fetch_bytes (57671680) must not exceed \
+                 limits.fetch_memory_bytes (1048576)",
             ),
         ] {
             let config = Config::from_toml(text).unwrap();

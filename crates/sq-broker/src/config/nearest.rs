@@ -1,4 +1,4 @@
-//! The known name that a misspelt one was probably meant to be.
+//! Suggestions for misspelt setting names.
 
 /// The longest name that is compared, in bytes; those that are known are a good deal shorter. A client's may be as long
 /// as a request, and a comparison takes far longer than sending it does.

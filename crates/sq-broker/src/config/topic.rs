@@ -1,7 +1,5 @@
-//! What a topic can be created with.
-//!
-//! Names, defaults and meanings are Apache Kafka's. What is set at creation is kept apart from what
-//! follows from the broker's defaults, because a client may ask which is which.
+//! Topic settings, with Kafka's names and meanings. Overrides are kept apart from broker defaults
+//! because `DescribeConfigs` reports the source of each value.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,12 +10,12 @@ use super::nearest::{nearest, suggestion};
 use super::topic_options::{self, CompressionType, FixedSetting, TimestampType};
 use crate::util::quote::quote;
 
-/// A setting of a topic that can be changed.
+/// A numeric topic setting with a broker-wide default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TopicKey {
-    /// `max.message.bytes`: the largest record batch that is taken.
+    /// The largest accepted record batch (`max.message.bytes`).
     MaxMessageBytes,
-    /// `message.timestamp.after.max.ms`: how far in front of the broker's clock a record's timestamp may be, in ms.
+    /// How far a timestamp may be ahead of the broker's clock (`message.timestamp.after.max.ms`).
     TimestampAfterMaxMs,
     /// `retention.bytes`: bytes of a partition to keep; −1 for all.
     RetentionBytes,
@@ -41,7 +39,7 @@ pub enum ConfigType {
     Int = 3,
     /// A 64-bit integer.
     Long = 5,
-    /// Texts with commas between them.
+    /// A comma-separated list.
     List = 7,
 }
 
@@ -68,12 +66,12 @@ impl TopicKey {
         }
     }
 
-    /// What it means, for `DescribeConfigs`.
+    /// The description reported by `DescribeConfigs`.
     pub const fn documentation(self) -> &'static str {
         match self {
-            Self::MaxMessageBytes => "The largest record batch that is taken, in bytes.",
+            Self::MaxMessageBytes => "The largest accepted record batch, in bytes.",
             Self::TimestampAfterMaxMs => {
-                "How far in front of the broker's clock a record's timestamp may be, in milliseconds."
+                "How far ahead of the broker's clock a record's timestamp may be, in milliseconds."
             }
             Self::RetentionBytes => "Bytes of a partition to keep; -1 keeps all.",
             Self::RetentionMs => {
@@ -145,18 +143,18 @@ impl TopicKey {
     }
 }
 
-/// Why a topic's settings are refused: `INVALID_CONFIG` to a client, with this as the message.
+/// An invalid topic setting. Clients receive it as `INVALID_CONFIG`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TopicConfigError {
     /// There is no such setting.
     #[error("unknown topic setting {name}{}", suggestion(*nearest))]
     Unknown {
-        /// What was given.
+        /// The rejected input.
         name: String,
-        /// The setting it is nearest to, if it is near to any.
+        /// A similar known name, if any.
         nearest: Option<&'static str>,
     },
-    /// The setting has one value, and this is another.
+    /// An unsupported value.
     #[error("{name}: unsupported value; expected {only}")]
     Fixed {
         /// The setting.
@@ -164,12 +162,12 @@ pub enum TopicConfigError {
         /// Its value.
         only: &'static str,
     },
-    /// The value is not a whole number.
-    #[error("{}: {value:?} is not a whole number", key.name())]
+    /// The value is not an integer.
+    #[error("{}: {value:?} is not an integer", key.name())]
     NotANumber {
         /// The setting.
         key: TopicKey,
-        /// What was given.
+        /// The rejected input.
         value: String,
     },
     /// There is no value.
@@ -183,16 +181,16 @@ pub enum TopicConfigError {
     OutOfRange {
         /// The setting.
         key: TopicKey,
-        /// What was given.
+        /// The rejected input.
         value: i64,
-        /// The least it may be.
+        /// The minimum.
         least: i64,
-        /// The most it may be.
+        /// The maximum.
         most: i64,
     },
 }
 
-/// What was set at a topic's creation, and nothing else.
+/// The settings set explicitly on the topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicOverrides {
     values: BTreeMap<TopicKey, i64>,
@@ -200,11 +198,10 @@ pub struct TopicOverrides {
 }
 
 impl TopicOverrides {
-    /// From names and values as text. Of two values of one setting the later one counts. What is true of all
-    /// topics may be said of one, and is not kept.
+    /// Parses names and values. The last value of a repeated name wins.
     ///
     /// # Errors
-    /// [`TopicConfigError`] for the first pair that is not right.
+    /// The first invalid pair.
     pub fn from_pairs<'a>(
         pairs: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
     ) -> Result<Self, TopicConfigError> {
@@ -286,12 +283,12 @@ impl TopicOverrides {
         self.values.get(&key).copied()
     }
 
-    /// What was set, by name.
+    /// The overrides of [`TopicKey`] settings, ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = (TopicKey, i64)> + '_ {
         self.values.iter().map(|(key, value)| (*key, *value))
     }
 
-    /// The settings of a topic with these, on a broker with those defaults.
+    /// Applies the overrides to `defaults`.
     pub fn over(&self, defaults: &TopicConfig) -> TopicConfig {
         let mut config = defaults.clone();
         for (key, value) in self.iter() {
@@ -301,12 +298,12 @@ impl TopicOverrides {
     }
 }
 
-/// A topic's settings, all of them.
+/// The effective values of a topic's [`TopicKey`] settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicConfig {
-    /// The largest record batch that is taken, in bytes (`max.message.bytes`).
+    /// The largest accepted record batch (`max.message.bytes`).
     pub max_message_bytes: u32,
-    /// How far in front of the broker's clock a record's timestamp may be, in ms (`message.timestamp.after.max.ms`).
+    /// How far a timestamp may be ahead of the broker's clock (`message.timestamp.after.max.ms`).
     pub timestamp_after_max_ms: u64,
     /// Bytes of a partition to keep (`retention.bytes`); `None` for all.
     pub retention_bytes: Option<u64>,
@@ -333,7 +330,7 @@ impl Default for TopicConfig {
 }
 
 impl TopicConfig {
-    /// What its partitions keep.
+    /// The retention policy.
     pub fn retention(&self) -> Retention {
         Retention {
             max_bytes: self.retention_bytes,
@@ -485,7 +482,7 @@ mod tests {
             (
                 "segment.ms",
                 Some("soon"),
-                "segment.ms: \"soon\" is not a whole number",
+                "segment.ms: \"soon\" is not an integer",
             ),
             ("segment.ms", None, "segment.ms: a value is needed"),
             (
@@ -506,7 +503,7 @@ mod tests {
             (
                 "segment.bytes",
                 Some("1e3"),
-                "segment.bytes: \"1e3\" is not a whole number",
+                "segment.bytes: \"1e3\" is not an integer",
             ),
         ] {
             let error = TopicOverrides::from_pairs([(name, value)]).unwrap_err();

@@ -1,18 +1,18 @@
-//! `ApiVersions`: what is spoken (KIP-35, KIP-511).
+//! `ApiVersions`: version negotiation (KIP-35, KIP-511).
 
 use kafka_protocol::messages::{ApiVersionsRequest, ApiVersionsResponse};
 
 use crate::protocol::{ResponseError, response};
 
 /// The first version in which a client says what it is.
-const SAYS_WHAT_IT_IS: i16 = 3;
+const SOFTWARE_NAME_SINCE: i16 = 3;
 
 pub(super) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsResponse {
     let named = [
         &request.client_software_name,
         &request.client_software_version,
     ];
-    if version >= SAYS_WHAT_IT_IS && !named.iter().all(|text| is_software_name(text)) {
+    if version >= SOFTWARE_NAME_SINCE && !named.iter().all(|text| is_software_name(text)) {
         return response::all_api_versions(ResponseError::InvalidRequest.code());
     }
     response::all_api_versions(0)

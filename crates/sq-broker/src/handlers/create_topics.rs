@@ -76,7 +76,7 @@ async fn create<F: FileSystem>(
     let name = TopicName::new(&topic.name)
         .map_err(|e| (ResponseError::InvalidTopicException, e.to_string()))?;
     // Before all that is asked for it, as from Kafka: clients take this error for success.
-    if is_there(broker, &name) {
+    if exists(broker, &name) {
         return Err(refusal(&MetaError::TopicExists(name).into()));
     }
     let partitions = partitions(broker, &topic)?;
@@ -115,7 +115,7 @@ async fn create<F: FileSystem>(
 }
 
 /// Whether a topic has the name. One that is closed may have been deleted: whoever creates it finds out.
-fn is_there<F: FileSystem>(broker: &Broker<F>, name: &TopicName) -> bool {
+fn exists<F: FileSystem>(broker: &Broker<F>, name: &TopicName) -> bool {
     let current = broker.topics.current();
     let topic = current.by_name(name.as_str());
     topic.is_some_and(|topic| !topic.is_closed())
@@ -159,7 +159,7 @@ fn assigned(broker: i32, assignments: &[CreatableReplicaAssignment]) -> Result<u
     let count = u32::try_from(numbers.len()).unwrap_or(u32::MAX);
     if !numbers.iter().copied().eq(0..count.cast_signed()) {
         return Err(refuse(
-            "an assignment names every partition from 0 on, once".into(),
+            "assignments must number the partitions consecutively from 0".into(),
         ));
     }
     for assignment in assignments {

@@ -68,7 +68,7 @@ fn find<F: FileSystem>(
             .by_id(TopicId::from_uuid(id))
             .ok_or((ResponseError::UnknownTopicId, "no topic has this id")),
         _ => {
-            let message = "a topic is named either by its name or by its id";
+            let message = "specify exactly one of topic name and topic id";
             Err((ResponseError::InvalidRequest, message))
         }
     };

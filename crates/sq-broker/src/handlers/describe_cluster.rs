@@ -33,11 +33,11 @@ pub(super) fn handle<F: FileSystem>(
         }
         CONTROLLERS => (
             ResponseError::MismatchedEndpointType,
-            "this is a broker: ask it for the brokers",
+            "this endpoint is a broker, not a controller",
         ),
         _ => (
             ResponseError::UnsupportedEndpointType,
-            "no such type of endpoint",
+            "unknown endpoint type",
         ),
     };
     let (error, message) = refusal;

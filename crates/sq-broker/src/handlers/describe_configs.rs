@@ -22,11 +22,11 @@ use crate::protocol::ResponseError;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i8)]
 pub(super) enum Source {
-    /// Given at the topic's creation.
+    /// Set on the topic.
     Topic = 1,
     /// In the broker's file.
     Broker = 4,
-    /// Nobody said otherwise.
+    /// Built in.
     Default = 5,
 }
 
@@ -39,7 +39,7 @@ pub(super) struct Described {
     pub(super) read_only: bool,
     config_type: ConfigType,
     documentation: &'static str,
-    /// Every place that has a say, the one that counts first.
+    /// The value at each source, in order of precedence.
     synonyms: Vec<(&'static str, String, Source)>,
 }
 
@@ -114,11 +114,11 @@ fn describe<F: FileSystem>(
         BROKER if name == broker.identity.broker_id.to_string() => Ok(describe_broker(broker)),
         BROKER => {
             let this = broker.identity.broker_id;
-            let message = format!("this is broker {this}, and it knows the settings of no other");
+            let message = format!("broker {this} cannot describe another broker's settings");
             Err((ResponseError::InvalidRequest, message))
         }
         other => {
-            let message = format!("resources of type {other} have no settings here");
+            let message = format!("resource type {other} is unsupported");
             Err((ResponseError::InvalidRequest, message))
         }
     }

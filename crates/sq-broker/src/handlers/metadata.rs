@@ -1,4 +1,4 @@
-//! `Metadata`: the broker, the topics, and who leads what.
+//! `Metadata`: brokers, topics and partition leaders.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ const NO_LEADER: BrokerId = BrokerId(-1);
 const EMPTY_IS_NONE: i16 = 1;
 
 /// The first version in which a client says whether asking for a topic may create it (KIP-204).
-const SAYS_IF_IT_CREATES: i16 = 4;
+const AUTO_CREATE_FLAG_SINCE: i16 = 4;
 
 /// The first version in which a partition's error is told. kafkajs, which speaks no later one than 6, takes no
 /// answer that has an error for any of its partitions.
@@ -41,7 +41,7 @@ pub(super) async fn handle<F: FileSystem>(
     request: MetadataRequest,
 ) -> MetadataResponse {
     let creates = broker.config.auto_create_topics
-        && (version < SAYS_IF_IT_CREATES || request.allow_auto_topic_creation);
+        && (version < AUTO_CREATE_FLAG_SINCE || request.allow_auto_topic_creation);
     let mut topics = match request.topics {
         None => all(broker),
         Some(asked) if asked.is_empty() && version < EMPTY_IS_NONE => all(broker),
@@ -154,7 +154,7 @@ async fn find_or_create<F: FileSystem>(
             .map(Arc::clone)
             .ok_or(ResponseError::LeaderNotAvailable),
         Err(error) => {
-            tracing::warn!(%name, %error, "topic not created at first use");
+            tracing::warn!(%name, %error, "automatic topic creation failed");
             Err(match error {
                 CreateTopicError::BrokerFull { .. } | CreateTopicError::Partitions(_) => {
                     ResponseError::PolicyViolation

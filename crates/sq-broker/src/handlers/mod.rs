@@ -1,7 +1,5 @@
-//! What each request means: a file per API.
-//!
-//! A handler takes the decoded request and gives the response's body. It reads the topics as they
-//! are at its beginning and holds no lock while it waits.
+//! Request handlers, one file per API. A handler works on a snapshot of the topic map and holds no
+//! lock while it waits.
 
 mod admin;
 mod alter_configs;
@@ -42,7 +40,7 @@ use crate::partition::{Partition, Unavailable};
 use crate::protocol::{Request, RequestBody, ResponseBody, ResponseError};
 use crate::util::budget::MemoryPermit;
 
-/// Who sent a request.
+/// The sender of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Sender {
     /// The other end of the connection.
@@ -51,17 +49,16 @@ pub struct Sender {
     pub waits: bool,
 }
 
-/// What handlers know of the connection a request came on.
+/// The connection state available to handlers.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// Turns true when whoever waits should be answered with what there is: the client has hung up
-    /// or the broker stops.
+    /// Turns true when the client disconnects or the broker stops: respond without further waiting.
     pub hurry: watch::Receiver<bool>,
     /// Turns true when every answer before this request's has been written.
     pub turn: watch::Receiver<bool>,
     /// Where the connection's next fetch begins.
     pub cursor: Arc<Mutex<FetchCursor>>,
-    /// What was read for the connection's next fetch.
+    /// Batches read ahead for the connection's next fetch.
     pub ahead: Arc<ReadAhead>,
 }
 
@@ -82,7 +79,7 @@ pub struct Answer {
     pub memory: MemoryPermit,
 }
 
-/// What becomes of a request.
+/// The result of [`begin`].
 #[derive(Debug)]
 pub enum Begun<F: FileSystem> {
     /// A produce request whose batches are queued.
@@ -91,12 +88,10 @@ pub enum Begun<F: FileSystem> {
     Later(Box<Request>, MemoryPermit),
 }
 
-/// Does the part of a request that has to be done in the order of arrival: queueing the batches of a
-/// produce request. It waits only while a partition's queue is full, or for a moment while it is being
-/// opened, and not once `stop` is true: what is not queued by then is refused.
+/// Queues a produce request's batches, which must happen in arrival order. It waits only for a full
+/// queue or an opening partition, and refuses the remaining batches once `stop` is true.
 ///
-/// `sender` is who sent it. `memory` is the request's part of the node's; it is given back once the request is executed,
-/// however long its answer waits for those before it.
+/// `memory` is released when the request has executed, even if its response is still queued.
 pub async fn begin<F: FileSystem>(
     broker: &Broker<F>,
     sender: Sender,
@@ -116,8 +111,7 @@ pub async fn begin<F: FileSystem>(
     }
 }
 
-/// Does all of a request that has no order to keep. `memory` is given back as by [`begin`], by a fetch before
-/// it waits.
+/// Executes a request. `memory` is released as in [`begin`]; a fetch releases it before waiting.
 pub async fn finish<F: FileSystem>(
     broker: &Broker<F>,
     caller: &Caller,
@@ -189,8 +183,8 @@ pub async fn finish<F: FileSystem>(
     }
 }
 
-/// Whether a request changes which topics and records there are. What comes behind it on its connection counts on
-/// that: a batch for a topic that is deleted and created again would else go with the old one.
+/// Whether a request must complete before the next one on its connection starts. Otherwise a batch
+/// for a recreated topic could go to the deleted one.
 pub const fn is_a_change(request: &RequestBody) -> bool {
     matches!(
         request,

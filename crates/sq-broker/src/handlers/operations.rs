@@ -1,5 +1,4 @@
-//! What a client may do. There is no authorizer, so that is what there is to be done: Kafka's
-//! `AclEntry.supportedOperations`, with a bit for the code of each `AclOperation` (KIP-430).
+//! Authorized-operation bit sets (KIP-430). Without an authorizer, every operation is allowed.
 
 const READ: i32 = 1 << 3;
 const WRITE: i32 = 1 << 4;

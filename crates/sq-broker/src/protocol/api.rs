@@ -1,8 +1,8 @@
-//! The APIs this broker speaks, and the versions of each.
+//! The core APIs and their versions. Further APIs are in [`extended`](super::extended).
 
 use std::ops::RangeInclusive;
 
-/// An API that is spoken. The discriminant is its key on the wire.
+/// A core API. The discriminant is its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(i16)]
 pub enum Api {
@@ -14,9 +14,9 @@ pub enum Api {
     ListOffsets = 2,
     /// Brokers, topics, partitions and their leaders.
     Metadata = 3,
-    /// Who coordinates a group or a transaction.
+    /// Finds the coordinator of a group or transaction.
     FindCoordinator = 10,
-    /// Which APIs and versions there are.
+    /// Lists the supported APIs and versions.
     ApiVersions = 18,
     /// Creates topics.
     CreateTopics = 19,
@@ -32,7 +32,7 @@ pub enum Api {
     DescribeConfigs = 32,
     /// The cluster's id and brokers.
     DescribeCluster = 60,
-    /// How a partition's log rolled last: sq's own, see [`rolls`](super::rolls).
+    /// A partition's recent rolls. Specific to sq: see [`rolls`](super::rolls).
     DescribeRolls = i16::from_be_bytes(*b"sq"),
 }
 
@@ -55,12 +55,12 @@ impl Api {
         Self::DescribeRolls,
     ];
 
-    /// The API with this key, if it is spoken.
+    /// The core API with this key.
     pub fn from_key(key: i16) -> Option<Self> {
         Self::ALL.into_iter().find(|api| api.key() == key)
     }
 
-    /// Whether Kafka has it. What it does not have is not advertised.
+    /// Whether Kafka defines the API. Others are not advertised.
     pub const fn is_kafkas(self) -> bool {
         !matches!(self, Self::DescribeRolls)
     }

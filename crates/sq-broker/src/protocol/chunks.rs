@@ -1,4 +1,4 @@
-//! A response as a list of buffers, so that what it carries need not be copied into it.
+//! A response as a list of buffers, so that fetched batches are not copied.
 
 use bytes::{Bytes, BytesMut};
 

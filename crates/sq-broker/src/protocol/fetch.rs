@@ -42,14 +42,13 @@ pub struct FetchedPartition {
     pub partition_index: i32,
     /// Its error, or 0.
     pub error_code: i16,
-    /// The offset behind the last one that may be read.
+    /// The offset after the last readable record.
     pub high_watermark: i64,
-    /// The offset behind the last one of no open transaction.
+    /// The first offset of an open transaction, or the high watermark.
     pub last_stable_offset: i64,
-    /// The first offset there is; sent from version 5 on.
+    /// The log start offset; sent from version 5 on.
     pub log_start_offset: i64,
-    /// Where that ends which the client read and is still there, if there is less: an epoch, and the offset behind
-    /// its last record. Sent from version 12 on.
+    /// The epoch and end offset at which the client's log diverges; sent from version 12 on.
     pub diverging_epoch: Option<(i32, i64)>,
     /// Stored batches: their concatenation is the partition's records.
     pub records: Vec<Bytes>,

@@ -1,7 +1,4 @@
-//! What a response's version has no place for.
-//!
-//! `kafka-protocol` refuses to encode a response in which a field is set that its version lacks.
-//! Such a field is dropped here, once, and not in each handler.
+//! Clears response fields that the request's version lacks, which `kafka-protocol` would reject.
 
 use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::StrBytes;

@@ -1,8 +1,5 @@
-//! Length-prefixed frames on a byte stream.
-//!
-//! A frame is a big-endian `i32`, the length of what follows, and that many bytes. The length is
-//! checked before anything is done about it, and memory is taken as bytes arrive, never because a
-//! peer announced them.
+//! Frames on a byte stream: a big-endian `i32` length, then that many bytes. Memory is allocated as
+//! bytes arrive, never on the declared length alone.
 
 use std::io::{self, IoSlice};
 
@@ -17,28 +14,28 @@ pub const LENGTH_PREFIX: usize = 4;
 /// Room below which a buffer grows before a read.
 const LEAST_ROOM: usize = 4 * 1024;
 
-/// The least by which a buffer grows, in bytes.
+/// The minimum growth of a buffer, in bytes.
 pub const READ_CHUNK: usize = 64 * 1024;
 
-/// How many times what has already arrived a buffer may grow by, towards the end of a frame.
+/// The maximum growth of a buffer, as a multiple of the bytes received.
 pub const TRUST: usize = 4;
 
 /// Slices handed to one vectored write; Linux takes up to 1,024.
 const WRITE_SLICES: usize = 64;
 
-/// Why no further frame can be read. The connection is of no more use.
+/// A framing error. The connection must be closed.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
     /// The announced length is negative.
     #[error("a frame announces a negative length, {length}{}", hint(*length))]
     Negative {
-        /// What was announced, in bytes.
+        /// The declared length.
         length: i32,
     },
     /// The announced length is more than is allowed.
     #[error("a frame announces {length} bytes, more than the {max} that are allowed{}", hint(*length))]
     TooLarge {
-        /// What was announced, in bytes.
+        /// The declared length.
         length: i32,
         /// The most that is allowed, in bytes.
         max: usize,
@@ -48,7 +45,7 @@ pub enum FrameError {
     Truncated {
         /// Bytes that arrived, the length's own four included.
         have: usize,
-        /// Bytes that would have been whole, as far as that is known.
+        /// Bytes expected, as far as known.
         want: usize,
     },
     /// The connection failed.
@@ -67,12 +64,8 @@ fn hint(length: i32) -> &'static str {
     }
 }
 
-/// Waits for the next frame's length and checks it against `max` bytes.
-///
-/// The frame itself stays unread, so that a caller can first find room for that many bytes; then
-/// comes [`read_body`]. `None` means that the peer closed the connection between two frames.
-///
-/// Dropping the future loses nothing: what has arrived is in `buf`.
+/// Reads the next frame's length and checks it against `max`, so that the caller can reserve memory
+/// before [`read_body`]. Returns `None` at a clean end of stream. Cancel safe.
 ///
 /// # Errors
 /// [`FrameError`]; the connection is to be closed.
@@ -97,9 +90,7 @@ pub async fn read_length<R: AsyncRead + Unpin>(
     }
 }
 
-/// Reads the frame whose length, as [`read_length`] gave it, is at the front of `buf`.
-///
-/// The frame shares `buf`'s memory: nothing is copied. Dropping the future loses nothing.
+/// Reads the frame announced by [`read_length`], without copying it out of `buf`. Cancel safe.
 ///
 /// # Errors
 /// [`FrameError::Truncated`] if the peer closes the connection first, or [`FrameError::Io`].
@@ -112,8 +103,7 @@ pub async fn read_body<R: AsyncRead + Unpin>(
     Ok(take_body(buf, length))
 }
 
-/// Reads until the first `part` bytes of the frame of `length` bytes are in `buf`, and not much more.
-/// Dropping the future loses nothing.
+/// Reads until `buf` holds the first `part` bytes of a frame of `length` bytes. Cancel safe.
 ///
 /// # Errors
 /// As for [`read_body`].
@@ -134,10 +124,8 @@ pub async fn read_part<R: AsyncRead + Unpin>(
     Ok(())
 }
 
-/// Takes the frame of `length` bytes that is in `buf` as a whole.
-///
-/// A large one takes the buffer with it: else the connection would keep as much for as long as it is
-/// open, and small frames that come later would each keep all of it.
+/// Takes a complete frame from `buf`. A large frame takes the allocation with it, so that the
+/// connection does not retain it.
 pub fn take_body(buf: &mut BytesMut, length: usize) -> Bytes {
     buf.advance(LENGTH_PREFIX.min(buf.len()));
     let body = buf.split_to(length.min(buf.len())).freeze();
@@ -162,10 +150,10 @@ pub async fn read_frame<R: AsyncRead + Unpin>(
     }
 }
 
-/// Writes a whole response, its buffers side by side where the stream can do that.
+/// Writes a response with vectored I/O.
 ///
 /// # Errors
-/// The stream's own. A part of the response may have been written: the connection is to be closed.
+/// An I/O error. The response may be partly written, so the connection must be closed.
 pub async fn write_frame<W: AsyncWrite + Unpin>(
     writer: &mut W,
     response: &Encoded,
@@ -173,7 +161,7 @@ pub async fn write_frame<W: AsyncWrite + Unpin>(
     Unsent::of(response).send(writer).await
 }
 
-/// What is left of a response that is being written.
+/// The unwritten part of a response.
 #[derive(Debug)]
 pub struct Unsent<'a> {
     rest: &'a [Bytes],
@@ -197,7 +185,7 @@ impl<'a> Unsent<'a> {
         self.sent
     }
 
-    /// Writes the rest. Dropping the future loses nothing: the next call goes on where it was.
+    /// Writes the rest. Cancel safe.
     ///
     /// # Errors
     /// As for [`write_frame`].

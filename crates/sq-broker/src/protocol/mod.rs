@@ -1,9 +1,8 @@
-//! The Kafka wire protocol, up to and not including what a request means.
+//! Kafka wire protocol framing and codecs.
 //!
-//! A connection is a row of frames ([`frame`]). A request frame is walked by a checker of its own
-//! ([`schema`]) before `kafka-protocol` may decode it ([`request`]), because that crate believes
-//! every length it reads. A response becomes a list of buffers ([`response`]), in which fetched
-//! batches are the very bytes that were read from the log.
+//! [`frame`] splits the stream. [`schema`] checks each request's lengths, which `kafka-protocol`
+//! trusts, before [`request`] or [`extended`] decodes it. [`response`] encodes responses without
+//! copying fetched batches.
 
 pub mod api;
 mod chunks;

@@ -1,4 +1,4 @@
-//! Requests in: from a frame to a message, or to the reason why not.
+//! Request decoding for the core APIs.
 
 use bytes::{Buf, Bytes};
 use kafka_protocol::messages as kafka;
@@ -13,11 +13,11 @@ use super::{Api, ResponseError};
 /// A request, decoded. Its strings and records share the frame's memory.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Request {
-    /// What is asked.
+    /// The API.
     pub api: Api,
-    /// The version it is asked in, one of [`Api::served`].
+    /// The version, one of [`Api::served`].
     pub version: i16,
-    /// What the response has to repeat.
+    /// The id that the response echoes.
     pub correlation_id: i32,
     /// The client's name for itself.
     pub client_id: Option<StrBytes>,
@@ -26,7 +26,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// Whether the client waits for a response. It does, but for a produce request with acks=0.
+    /// Whether the client expects a response: always, except for Produce with acks=0.
     pub fn wants_response(&self) -> bool {
         !matches!(&self.body, RequestBody::Produce(produce) if produce.acks == 0)
     }
@@ -45,7 +45,7 @@ pub enum RequestBody {
     Metadata(kafka::MetadataRequest),
     /// Asks for a coordinator.
     FindCoordinator(kafka::FindCoordinatorRequest),
-    /// Asks what is spoken.
+    /// Lists the supported APIs and versions.
     ApiVersions(kafka::ApiVersionsRequest),
     /// Creates topics.
     CreateTopics(kafka::CreateTopicsRequest),
@@ -65,7 +65,7 @@ pub enum RequestBody {
     DescribeRolls(DescribeRollsRequest),
 }
 
-/// Why a frame is no request that can be served.
+/// A frame that is not a supported request.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The frame ends before its correlation id.
@@ -74,8 +74,10 @@ pub enum DecodeError {
         /// Bytes of the frame.
         length: usize,
     },
-    /// An API that is not spoken.
-    #[error("request {correlation_id} asks for API {key} (version {version}), which is not spoken")]
+    /// An unsupported API.
+    #[error(
+        "request {correlation_id} asks for API {key} (version {version}), which is not supported"
+    )]
     UnknownApi {
         /// The API's key.
         key: i16,
@@ -85,46 +87,45 @@ pub enum DecodeError {
         correlation_id: i32,
     },
     /// A version that is not served.
-    #[error("request {correlation_id} asks for {api} in version {version}, which is not spoken")]
+    #[error("request {correlation_id} asks for {api} in version {version}, which is not supported")]
     UnsupportedVersion {
-        /// What is asked.
+        /// The API.
         api: Api,
         /// The version asked for.
         version: i16,
         /// The request's correlation id.
         correlation_id: i32,
-        /// What to send, where the version has an answer that its client can read.
+        /// An error response that the client can parse, if one exists.
         answer: Option<Encoded>,
     },
     /// A length or a count is wrong.
     #[error("{api} request {correlation_id} of version {version}: {source}")]
     Malformed {
-        /// What is asked.
+        /// The API.
         api: Api,
         /// The version it is asked in.
         version: i16,
         /// The request's correlation id.
         correlation_id: i32,
-        /// What is wrong.
+        /// The cause.
         source: SchemaError,
     },
-    /// The lengths are right, and what they frame is not: text that is not UTF-8, a tag out of place.
+    /// The lengths are valid but the content is not: invalid UTF-8 or a misplaced tag.
     #[error("{api} request {correlation_id} of version {version}: {reason}")]
     Content {
-        /// What is asked.
+        /// The API.
         api: Api,
         /// The version it is asked in.
         version: i16,
         /// The request's correlation id.
         correlation_id: i32,
-        /// What is wrong.
+        /// The cause.
         reason: String,
     },
 }
 
 impl DecodeError {
-    /// What to send before going on with this connection; without it, the connection is to be
-    /// closed and the reason logged.
+    /// The error response to send. `None` means that the connection must be closed.
     pub fn into_answer(self) -> Option<Encoded> {
         match self {
             Self::UnsupportedVersion { answer, .. } => answer,
@@ -162,19 +163,16 @@ impl Checked {
         Self { frame, outcome }
     }
 
-    /// What the request comes to in memory beyond its frame, in bytes: each of its elements becomes a
-    /// structure, and so does the answer to it. Forty requests of half a megabyte, each a list of names of
-    /// one letter, once became a gigabyte.
-    ///
-    /// One that will be refused weighs nothing.
+    /// The estimated bytes needed to decode and answer the request, beyond its frame. A list of short
+    /// names can expand fiftyfold. An invalid request weighs nothing.
     pub fn weight(&self) -> usize {
         self.outcome.as_ref().map_or(0, |head| weight(head.items))
     }
 
-    /// Decodes the request. Allocates in proportion to what the frame holds, whatever it announces.
+    /// Decodes the request, allocating in proportion to the frame's actual size.
     ///
     /// # Errors
-    /// [`DecodeError`], which knows whether there is something to answer.
+    /// [`DecodeError`], which may carry a response.
     pub fn decode(self) -> Result<Request, DecodeError> {
         let Head {
             api,

@@ -1,4 +1,4 @@
-//! Responses out: a length, a header and a body, as a list of buffers.
+//! Response encoding for the core APIs.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::messages as kafka;
@@ -70,23 +70,23 @@ impl Encoded {
     }
 }
 
-/// Why a response can't be encoded. This is our own fault, and the connection is to be closed.
+/// A response that cannot be encoded. This is a broker bug and closes the connection.
 #[derive(Debug, thiserror::Error)]
 pub enum EncodeError {
-    /// A part of the response, or all of it, is longer than the protocol can say.
+    /// A length exceeds the protocol's range.
     #[error("{length} bytes or elements are more than the protocol can express")]
     TooLarge {
         /// Bytes or elements.
         length: usize,
     },
-    /// The body holds what its version has no place for.
+    /// The body sets a field that its version lacks.
     #[error("{api} response of version {version}: {reason}")]
     Body {
-        /// What is answered.
+        /// The API.
         api: Api,
         /// The version it is answered in.
         version: i16,
-        /// What is wrong with it.
+        /// The cause.
         reason: String,
     },
 }

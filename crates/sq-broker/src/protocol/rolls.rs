@@ -1,8 +1,7 @@
-//! `DescribeRolls`: how a partition's log rolled last.
+//! `DescribeRolls`: a partition's recent rolls, for `sq roll log`.
 //!
-//! Kafka has no such request. Its key is "sq" in ASCII, far above Kafka's, and `ApiVersions` does not name
-//! it, so no client meets it that was not made to ask. There is one version, 0, which may change with any
-//! release: it is for the `sq` of the broker's own.
+//! The API is specific to sq and is not advertised. Its key is "sq" in ASCII. Its only version, 0,
+//! may change with any release.
 //!
 //! | request | | answer | |
 //! |---|---|---|---|
@@ -24,27 +23,27 @@ const VERSIONS: VersionRange = VersionRange { min: 0, max: 0 };
 /// The most rolls in one answer.
 pub const MOST_ROLLS: usize = 1_000;
 
-/// Asks how a partition's log rolled last.
+/// Requests a partition's recent rolls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DescribeRollsRequest {
     /// The topic.
     pub topic: TopicName,
     /// The partition's number.
     pub partition: i32,
-    /// So many rolls, the last there were. Above [`MOST_ROLLS`] counts as that.
+    /// The maximum number of rolls to return, capped at [`MOST_ROLLS`].
     pub most: i32,
 }
 
 /// A partition's last rolls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DescribeRollsResponse {
-    /// Why there are none, or 0.
+    /// The error code, or 0.
     pub error_code: i16,
     /// The rolls, the oldest first.
     pub rolls: Vec<RollEntry>,
 }
 
-/// What ended a segment, in the order of [`RollEntry::trigger`].
+/// Trigger names, indexed by [`RollEntry::trigger`].
 pub const TRIGGERS: [&str; 4] = ["size", "age", "asked", "failure"];
 
 /// One roll. Times are in microseconds, and −1 stands for one that is not known.
@@ -56,7 +55,7 @@ pub struct RollEntry {
     pub to: i64,
     /// The first offset of the new one.
     pub end: i64,
-    /// What ended the old one: the place in [`TRIGGERS`].
+    /// The cause of the roll, as an index into [`TRIGGERS`].
     pub trigger: i64,
     /// When appends went to the new one, in milliseconds since the Unix epoch.
     pub switch_wall_ms: i64,
@@ -78,7 +77,7 @@ pub struct RollEntry {
     pub waited_us: i64,
     /// From the last acknowledgement in the old one to the first in the new.
     pub producer_gap_us: i64,
-    /// From that last acknowledgement until a reader at the tail was told of the record behind it.
+    /// From that acknowledgement until a tail reader was notified of the next record.
     pub tail_gap_us: i64,
     /// The median of the times between two acknowledgements.
     pub usual_gap_us: i64,

@@ -1,38 +1,32 @@
-//! A check of a request's every length and count, before a decoder believes them.
+//! Validates every length and count in a request before it is decoded.
 //!
-//! `kafka-protocol` reserves room for as many elements as an array announces: a frame of five bytes
-//! can ask it for 150 GB. So a request is walked first, along a table of its fields, and refused
-//! unless every string, array and tagged field fits the bytes that are left. What stands behind the
-//! last field is ignored, as Kafka does: librdkafka from 2.1.1 on asks for all topics with three bytes
-//! too many (its issue 5049). The walk allocates nothing, recurses as deep as the table
-//! is nested, and takes time in the bytes it is given, whatever they announce.
+//! `kafka-protocol` allocates for the declared length of an array, so five bytes could request 150
+//! GB. This check allocates nothing and runs in time linear in the frame size. As in Kafka, trailing
+//! bytes are ignored: librdkafka sends three extra bytes in some Metadata requests.
 
 use super::Api;
 use super::schemas;
 
-/// Array elements and tagged fields that one request may hold, all told.
-///
-/// A decoder turns an element of three bytes into a structure of a hundred. This bounds what a
-/// frame can grow into at a few tens of megabytes, and is far above what clients send, where it is
-/// the partitions of a produce request or the topics of a metadata request.
+/// The maximum number of array elements and tagged fields in a request. It bounds the decoded size to
+/// tens of megabytes.
 pub const MAX_ITEMS: usize = 250_000;
 
-/// Why a request is refused, and where.
+/// A malformed field and its position.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field} at byte {at}: {problem}")]
 pub struct SchemaError {
     /// The field, as the protocol names it in snake case.
     pub field: &'static str,
-    /// Position in the frame, in bytes, behind its length.
+    /// The byte position in the frame, after the length prefix.
     pub at: usize,
-    /// What is wrong there.
+    /// The cause.
     pub problem: Problem,
 }
 
-/// What is wrong with a field.
+/// The ways a field can be malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
-    /// More is announced than there is.
+    /// The declared length exceeds the remaining bytes.
     #[error("{needed} bytes are needed, {left} are left")]
     Short {
         /// Bytes it takes at least.
@@ -43,7 +37,7 @@ pub enum Problem {
     /// A length below −1.
     #[error("negative length {length}")]
     Negative {
-        /// What was announced.
+        /// The declared length.
         length: i32,
     },
     /// Null where a value has to be.
@@ -61,9 +55,9 @@ pub enum Problem {
     /// A tagged field whose content is not as long as it says.
     #[error("a tagged field of {announced} bytes holds {held}")]
     TagLength {
-        /// What was announced.
+        /// The declared length.
         announced: usize,
-        /// What it takes.
+        /// The actual length.
         held: usize,
     },
     /// More than [`MAX_ITEMS`].

@@ -1,4 +1,4 @@
-//! The requests' fields, version by version, as Apache Kafka's message definitions give them; and of our own.
+//! Request schemas: the fields of each API by version.
 
 use super::Api;
 use super::schema::{Field, Kind, Struct};

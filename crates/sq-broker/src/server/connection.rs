@@ -1,10 +1,8 @@
-//! One connection: requests in, answers out in the same order.
+//! A client connection: a reader and a writer that run in one task.
 //!
-//! Two halves run side by side in one task. The reading half takes a request as soon as there is
-//! memory for it and begins it: batches are queued and topics are changed in the order of arrival, and
-//! anything else that may take a while runs on its own. The writing half takes the answers in the order
-//! of the requests. So a fetch that waits for data holds back the answers behind it, as the protocol
-//! wants, and the execution of no batch and no change.
+//! The reader starts each request as soon as memory is available; appends and topic changes run in
+//! arrival order. The writer sends responses in request order. A waiting fetch therefore delays later
+//! responses, but not later appends.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,13 +27,13 @@ use crate::util::budget::{Budget, MemoryPermit};
 use crate::util::request_memory::SMALL_BYTES;
 
 /// Requests of one connection that are under way at a time.
-const REQUESTS_AT_A_TIME: usize = 256;
+const MAX_IN_FLIGHT: usize = 256;
 
 /// A client that sent so many small requests one by one, each behind the answer to the one before, is taken to go on
 /// like that.
-const ALONE_BEFORE: u32 = 4;
+const CLOSED_LOOP_THRESHOLD: u32 = 4;
 
-/// How long a connection may be silent while nothing is owed to it. Kafka's
+/// How long a connection may be silent while nothing is pending. Kafka's
 /// `connections.max.idle.ms`.
 const MAX_IDLE: Duration = Duration::from_mins(10);
 
@@ -45,17 +43,17 @@ const CHECK: Duration = Duration::from_secs(1);
 /// Why a connection ended that its client did not close between two requests.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectionError {
-    /// What came is no frame.
+    /// Invalid framing.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// What came is no request.
+    /// An invalid request.
     #[error(transparent)]
     Decode(#[from] DecodeError),
     #[error(transparent)]
     Codec(#[from] CodecError),
     /// A request came too slowly.
     #[error(
-        "of a request of {length} bytes {arrived} had arrived after {} s, and it did not go on",
+        "request stalled: received {arrived} of {length} bytes in {} s",
         taken.as_secs()
     )]
     Arrival {
@@ -67,14 +65,14 @@ pub(super) enum ConnectionError {
         taken: Duration,
     },
     /// Nothing came.
-    #[error("nothing came for {} s", MAX_IDLE.as_secs())]
+    #[error("idle for {} s", MAX_IDLE.as_secs())]
     Idle,
-    /// There is no way to answer but this.
+    /// A failure that no response can report.
     #[error(transparent)]
     Reply(#[from] ReplyError),
-    /// A response was taken too slowly.
+    /// The client read a response too slowly.
     #[error(
-        "of a response of {length} bytes {sent} were taken after {} s, and it did not go on",
+        "response stalled: the client read {sent} of {length} bytes in {} s",
         taken.as_secs()
     )]
     Delivery {
@@ -92,12 +90,12 @@ pub(super) enum ConnectionError {
 
 impl ConnectionError {
     /// Whether what came was no request.
-    pub(super) fn is_nonsense(&self) -> bool {
+    pub(super) fn is_malformed(&self) -> bool {
         matches!(self, Self::Frame(_) | Self::Decode(_) | Self::Codec(_))
     }
 
     /// Whether the client just went away, which is nobody's fault.
-    pub(super) fn is_the_peers_leaving(&self) -> bool {
+    pub(super) fn is_disconnect(&self) -> bool {
         match self {
             Self::Io(e) | Self::Frame(FrameError::Io(e)) => matches!(
                 e.kind(),
@@ -126,7 +124,7 @@ struct Connection<F: FileSystem> {
     ahead: Arc<ReadAhead>,
     /// Bytes of this connection's requests in flight.
     memory: Budget,
-    owing: ResponseQueue<F>,
+    responses: ResponseQueue<F>,
 }
 
 /// Serves a connection until the client closes it, something is wrong, or the broker stops.
@@ -149,13 +147,13 @@ where
         cursor: Arc::new(Mutex::new(FetchCursor::default())),
         ahead: Arc::default(),
         memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
-        owing: ResponseQueue::new(REQUESTS_AT_A_TIME),
+        responses: ResponseQueue::new(MAX_IN_FLIGHT),
     };
     let reading = async {
         let outcome = connection.read_all(reader, stop).await;
         // Nothing more will come: whoever waits for data is answered with what there is.
         connection.hurry.send_replace(true);
-        connection.owing.end();
+        connection.responses.end();
         outcome
     };
     let mut reading = std::pin::pin!(reading);
@@ -163,7 +161,7 @@ where
     let mut read = None;
     std::future::poll_fn(|context| {
         loop {
-            let seen = connection.owing.changes();
+            let seen = connection.responses.changes();
             if let Poll::Ready(written) = writing.as_mut().poll(context) {
                 // Only an error ends the writing half before the reading one.
                 return Poll::Ready(written.and_then(|()| read.take().unwrap_or(Ok(()))));
@@ -173,7 +171,7 @@ where
             {
                 read = Some(outcome);
             }
-            if connection.owing.changes() == seen {
+            if connection.responses.changes() == seen {
                 return Poll::Pending;
             }
         }
@@ -199,17 +197,18 @@ impl<F: FileSystem> Connection<F> {
             let Some(length) = next else { return Ok(()) };
             let (frame, bytes, memory) = tokio::select! {
                 biased;
-                arrived = self.arrival(&mut reader, &mut buffer, length) => arrived?,
+                arrived = self.read_request(&mut reader, &mut buffer, length) => arrived?,
                 _ = stop.wait_for(|stop| *stop) => return Ok(()),
             };
-            let is_alone = self.owing.is_settled() && buffer.is_empty() && length <= SMALL_BYTES;
+            let is_alone =
+                self.responses.is_settled() && buffer.is_empty() && length <= SMALL_BYTES;
             alone = if is_alone { alone.saturating_add(1) } else { 0 };
-            let waits = alone > ALONE_BEFORE;
-            let owed = match frame {
+            let waits = alone > CLOSED_LOOP_THRESHOLD;
+            let pending = match frame {
                 Frame::Core(frame) => self.begin(frame, bytes, waits, &mut stop).await?,
                 Frame::Extended(frame) => self.begin_extended(frame, bytes).await?,
             };
-            let mut room = std::pin::pin!(self.owing.room());
+            let mut room = std::pin::pin!(self.responses.room());
             let has_room = tokio::select! {
                 biased;
                 () = &mut room => true,
@@ -220,7 +219,7 @@ impl<F: FileSystem> Connection<F> {
                 self.hurry.send_replace(true);
                 room.await;
             }
-            self.owing.push(InFlight { owed, memory });
+            self.responses.push(InFlight { pending, memory });
         }
     }
 
@@ -236,7 +235,7 @@ impl<F: FileSystem> Connection<F> {
                 biased;
                 length = frame::read_length(reader, buffer, most) => return Ok(length?),
                 () = self.broker.clock.sleep(MAX_IDLE) => {
-                    if self.owing.is_empty() {
+                    if self.responses.is_empty() {
                         return Err(ConnectionError::Idle);
                     }
                 }
@@ -246,7 +245,7 @@ impl<F: FileSystem> Connection<F> {
 
     /// Reads a request whose length is known: the request, the node's memory that it holds until it is
     /// executed, and what it holds until it is answered.
-    async fn arrival<R: AsyncRead + Unpin>(
+    async fn read_request<R: AsyncRead + Unpin>(
         &self,
         reader: &mut R,
         buffer: &mut BytesMut,
@@ -301,8 +300,8 @@ impl<F: FileSystem> Connection<F> {
                 () = clock.sleep(CHECK) => {}
             }
             let (now, arrived) = (clock.now(), buffer.len());
-            let is_in_the_way = held.bytes() > 0 && self.broker.request_memory.is_wanted();
-            if pace.is_over(now, arrived - before, is_in_the_way) {
+            let blocks_others = held.bytes() > 0 && self.broker.request_memory.is_wanted();
+            if pace.is_over(now, arrived - before, blocks_others) {
                 return Err(ConnectionError::Arrival {
                     length,
                     arrived,
@@ -351,7 +350,7 @@ impl<F: FileSystem> Connection<F> {
                     answer: Some(_), ..
                 },
             ) => {
-                tracing::info!(peer = %self.peer, %error, "answered with what is spoken");
+                tracing::info!(peer = %self.peer, %error, "unsupported API version; sent UNSUPPORTED_VERSION");
                 return error
                     .into_answer()
                     .map(PendingResponse::ready)
@@ -394,11 +393,11 @@ impl<F: FileSystem> Connection<F> {
     }
 
     async fn write_all<W: AsyncWrite + Unpin>(&self, mut writer: W) -> Result<(), ConnectionError> {
-        while let Some(InFlight { owed, memory }) = self.owing.pop().await {
-            let reply = owed.reply().await?;
+        while let Some(InFlight { pending, memory }) = self.responses.pop().await {
+            let reply = pending.reply().await?;
             // A client that takes its time over answers holds no request's memory for it.
             drop(memory);
-            self.owing.answered();
+            self.responses.answered();
             let Some(reply) = reply else { continue };
             self.deliver(&mut writer, &reply).await?;
             self.ahead.go();
@@ -422,9 +421,9 @@ impl<F: FileSystem> Connection<F> {
             }
             let (now, sent) = (clock.now(), unsent.sent_bytes());
             // What was sent behind this request may hold memory until it is answered.
-            let is_in_the_way = reply.holds_memory() && self.broker.fetch_memory.is_wanted()
-                || !self.owing.is_empty() && self.broker.request_memory.is_wanted();
-            if pace.is_over(now, sent, is_in_the_way) {
+            let blocks_others = reply.holds_memory() && self.broker.fetch_memory.is_wanted()
+                || !self.responses.is_empty() && self.broker.request_memory.is_wanted();
+            if pace.is_over(now, sent, blocks_others) {
                 return Err(ConnectionError::Delivery {
                     length: reply.encoded.len(),
                     sent,

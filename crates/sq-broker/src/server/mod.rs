@@ -1,4 +1,4 @@
-//! The listener, and what ends it.
+//! Accepts client connections and drains them at shutdown.
 
 mod connection;
 mod reply;
@@ -35,11 +35,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// Binds an address, a name or a number and a port. Of a name's addresses, the first of IPv4 that can be bound, or
-    /// else of IPv6.
+    /// Binds `HOST:PORT`, preferring the host's IPv4 addresses.
     ///
     /// # Errors
-    /// The system's own.
+    /// The name does not resolve or none of its addresses can be bound.
     pub async fn bind(address: &str) -> io::Result<Self> {
         let addresses = in_order(lookup_host(address).await?);
         let listener = TcpListener::bind(&*addresses).await?;
@@ -47,13 +46,13 @@ impl Server {
         Ok(Self { listener, address })
     }
 
-    /// Where it listens.
+    /// The listen address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Serves connections until `stop` turns true; then takes no more, answers what is under way,
-    /// and closes the partitions. Says of how many partitions acknowledged records are not durable.
+    /// Serves until `stop` turns true, then drains connections and closes the broker. Returns the
+    /// number of partitions with acknowledged records that could not be synced.
     pub async fn run<F: FileSystem>(
         self,
         broker: Arc<Broker<F>>,
@@ -74,7 +73,7 @@ impl Server {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     if let Some(left_out) = failures.should_log(broker.clock.now()) {
-                        tracing::warn!(%error, left_out, "connection not accepted");
+                        tracing::warn!(%error, left_out, "cannot accept a connection");
                     }
                     broker.clock.sleep(ACCEPT_PAUSE).await;
                     continue;
@@ -99,7 +98,7 @@ impl Server {
             biased;
             () = drained => {}
             () = broker.clock.sleep(DRAIN) => {
-                tracing::warn!("connections that did not take their answers are cut");
+                tracing::warn!("shutdown timed out; closing connections with unsent responses");
             }
         }
         connections.shutdown().await;
@@ -131,17 +130,17 @@ async fn serve<F: FileSystem>(
     }
     match outcome {
         Ok(()) => tracing::debug!(%peer, "connection closed"),
-        Err(error) if error.is_the_peers_leaving() => {
+        Err(error) if error.is_disconnect() => {
             tracing::debug!(%peer, %error, "connection lost");
         }
         Err(error) => {
             // Who looks for open ports comes again and again, and is not to hide what befalls a client.
-            let seldom = if error.is_nonsense() {
+            let throttle = if error.is_malformed() {
                 &broker.nonsense
             } else {
                 &broker.cut_off
             };
-            if let Some(left_out) = seldom.should_log(broker.clock.now()) {
+            if let Some(left_out) = throttle.should_log(broker.clock.now()) {
                 tracing::warn!(%peer, %error, left_out, "connection closed");
             }
         }

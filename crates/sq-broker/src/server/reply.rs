@@ -1,8 +1,9 @@
-//! An answer: owed, then ready to be written.
+//! Pending and encoded responses.
 
 use sq_sim::FileSystem;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::handlers::{Answer, ProduceFailed, Produced, ResponseFuture};
 use crate::protocol::extended::{CodecError, Header};
@@ -29,11 +30,11 @@ pub(super) enum ReplyError {
     #[error("a batch sent with acks=0 was not stored: {0}")]
     Silent(#[from] ProduceFailed),
     /// Our own code failed.
-    #[error("a request's execution ended early: {0}")]
+    #[error("the request handler failed: {0}")]
     Ended(String),
 }
 
-/// An answer that is owed.
+/// An answer that is pending.
 pub(super) struct PendingResponse<F: FileSystem>(Kind<F>);
 
 enum Kind<F: FileSystem> {
@@ -45,20 +46,10 @@ enum Kind<F: FileSystem> {
         correlation_id: i32,
     },
     Task {
-        task: Task,
+        task: AbortOnDropHandle<Result<Reply, EncodeError>>,
         /// Tells the task that all before it is answered.
         turn: watch::Sender<bool>,
     },
-}
-
-/// A task that ends when nobody waits for it any more.
-#[derive(Debug)]
-struct Task(JoinHandle<Result<Reply, EncodeError>>);
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 impl Reply {
@@ -102,7 +93,7 @@ impl<F: FileSystem> PendingResponse<F> {
         task: JoinHandle<Result<Reply, EncodeError>>,
         turn: watch::Sender<bool>,
     ) -> Self {
-        let task = Task(task);
+        let task = AbortOnDropHandle::new(task);
         Self(Kind::Task { task, turn })
     }
 
@@ -137,9 +128,9 @@ impl<F: FileSystem> PendingResponse<F> {
                 };
                 Ok(Some(Reply::encode(version, correlation_id, answer)?))
             }
-            Kind::Task { mut task, turn } => {
+            Kind::Task { task, turn } => {
                 turn.send_replace(true);
-                match (&mut task.0).await {
+                match task.await {
                     Ok(reply) => Ok(Some(reply?)),
                     Err(error) => Err(ReplyError::Ended(error.to_string())),
                 }

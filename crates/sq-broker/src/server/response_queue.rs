@@ -1,9 +1,9 @@
-//! What a connection owes: answers to come, in the order of the requests.
+//! The queue of a connection's pending responses, in request order.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
+use parking_lot::Mutex;
 use sq_sim::FileSystem;
 
 use super::reply::PendingResponse;
@@ -11,7 +11,7 @@ use crate::util::budget::MemoryPermit;
 
 /// An answer to come, and what its request holds until then.
 pub(super) struct InFlight<F: FileSystem> {
-    pub(super) owed: PendingResponse<F>,
+    pub(super) pending: PendingResponse<F>,
     /// Of the connection's memory, and of the node's for elements.
     pub(super) memory: (MemoryPermit, MemoryPermit),
 }
@@ -22,7 +22,7 @@ pub(super) struct InFlight<F: FileSystem> {
 /// both again for as long as [`changes`](Self::changes) goes up. A channel would wake the task that is running,
 /// which has the scheduler wake another thread for it.
 pub(super) struct ResponseQueue<F: FileSystem> {
-    most: usize,
+    capacity: usize,
     state: Mutex<State<F>>,
 }
 
@@ -35,10 +35,10 @@ struct State<F: FileSystem> {
 }
 
 impl<F: FileSystem> ResponseQueue<F> {
-    /// A queue with room for `most`.
-    pub(super) fn new(most: usize) -> Self {
+    /// A queue with room for `capacity`.
+    pub(super) fn new(capacity: usize) -> Self {
         Self {
-            most,
+            capacity,
             state: Mutex::new(State {
                 queue: VecDeque::new(),
                 is_over: false,
@@ -50,13 +50,13 @@ impl<F: FileSystem> ResponseQueue<F> {
 
     /// Goes up with everything that lets one of the halves go on.
     pub(super) fn changes(&self) -> u64 {
-        self.lock().changes
+        self.state.lock().changes
     }
 
     /// Waits until there is room for one more.
     pub(super) async fn room(&self) {
         std::future::poll_fn(|_| {
-            if self.lock().queue.len() < self.most {
+            if self.state.lock().queue.len() < self.capacity {
                 Poll::Ready(())
             } else {
                 Poll::Pending
@@ -66,15 +66,15 @@ impl<F: FileSystem> ResponseQueue<F> {
     }
 
     /// Puts one at the end.
-    pub(super) fn push(&self, owed: InFlight<F>) {
-        let mut state = self.lock();
-        state.queue.push_back(owed);
+    pub(super) fn push(&self, pending: InFlight<F>) {
+        let mut state = self.state.lock();
+        state.queue.push_back(pending);
         state.changes += 1;
     }
 
     /// Says that there will be no more.
     pub(super) fn end(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.is_over = true;
         state.changes += 1;
     }
@@ -82,13 +82,13 @@ impl<F: FileSystem> ResponseQueue<F> {
     /// Takes the first, once there is one; `None` once there will be no more.
     pub(super) async fn pop(&self) -> Option<InFlight<F>> {
         std::future::poll_fn(|_| {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             let first = state.queue.pop_front();
             state.is_answering = first.is_some();
             match first {
-                Some(owed) => {
+                Some(pending) => {
                     state.changes += 1;
-                    Poll::Ready(Some(owed))
+                    Poll::Ready(Some(pending))
                 }
                 None if state.is_over => Poll::Ready(None),
                 None => Poll::Pending,
@@ -98,21 +98,17 @@ impl<F: FileSystem> ResponseQueue<F> {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.lock().queue.is_empty()
+        self.state.lock().queue.is_empty()
     }
 
     /// What was taken last is about to be answered: from then on its client may send the next request.
     pub(super) fn answered(&self) {
-        self.lock().is_answering = false;
+        self.state.lock().is_answering = false;
     }
 
-    /// Whether nothing is owed at all: neither waits nor is still to be answered.
+    /// Whether nothing is pending at all: neither waits nor is still to be answered.
     pub(super) fn is_settled(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.queue.is_empty() && !state.is_answering
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State<F>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

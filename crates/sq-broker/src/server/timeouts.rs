@@ -1,20 +1,20 @@
-//! How long a client may take over a request or an answer.
+//! Progress timeouts for reading requests and writing responses.
 
 use std::time::Duration;
 
 use sq_sim::Instant;
 
 /// Less than this is no progress, in bytes: else a byte now and then would do.
-const LEAST_PROGRESS: usize = 64 * 1024;
+const MIN_PROGRESS: usize = 64 * 1024;
 
 /// How long a client may make no progress, and how long it may take in all while others wait for the memory
 /// that it holds.
-const PATIENCE: Duration = Duration::from_mins(2);
+const STALL_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// How long it may make none while others wait for the memory that it holds. Clients give an answer up
 /// after as long themselves (`request.timeout.ms`); and a socket on a slow line takes nothing for seconds,
 /// and then much at once.
-const SHORT_PATIENCE: Duration = Duration::from_secs(30);
+const CONTENDED_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a client took or sent since when.
 #[derive(Debug)]
@@ -37,16 +37,18 @@ impl ProgressTimeout {
         now.saturating_duration_since(self.begun)
     }
 
-    /// Whether the client is to be cut off, with so many `bytes` come or gone in all. `is_in_the_way`
+    /// Whether the client is to be cut off, with so many `bytes` come or gone in all. `blocks_others`
     /// says that others wait for the memory it holds.
-    pub(super) fn is_over(&mut self, now: Instant, bytes: usize, is_in_the_way: bool) -> bool {
+    pub(super) fn is_over(&mut self, now: Instant, bytes: usize, blocks_others: bool) -> bool {
         let (mut since, before) = self.last;
-        if bytes.saturating_sub(before) >= LEAST_PROGRESS {
+        if bytes.saturating_sub(before) >= MIN_PROGRESS {
             self.last = (now, bytes);
             since = now;
         }
         let idle = now.saturating_duration_since(since);
-        idle >= PATIENCE || is_in_the_way && (idle >= SHORT_PATIENCE || self.taken(now) >= PATIENCE)
+        idle >= STALL_TIMEOUT
+            || blocks_others
+                && (idle >= CONTENDED_STALL_TIMEOUT || self.taken(now) >= STALL_TIMEOUT)
     }
 }
 
@@ -57,12 +59,12 @@ mod tests {
     use super::*;
 
     /// After how many seconds a client is cut off that moves so many bytes in each.
-    fn seconds(bytes_per_second: usize, is_in_the_way: bool) -> Option<usize> {
+    fn seconds(bytes_per_second: usize, blocks_others: bool) -> Option<usize> {
         let clock = VirtualClock::new();
         let mut pace = ProgressTimeout::begin(clock.now());
         (1..=600).find(|second| {
             clock.advance(Duration::from_secs(1));
-            pace.is_over(clock.now(), second * bytes_per_second, is_in_the_way)
+            pace.is_over(clock.now(), second * bytes_per_second, blocks_others)
         })
     }
 

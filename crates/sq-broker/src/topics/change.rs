@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use rand::RngExt;
 use sq_sim::FileSystem;
@@ -19,43 +19,42 @@ use crate::partition::local::backoff;
 pub struct NewTopic {
     /// Its name.
     pub name: TopicName,
-    /// How many partitions.
+    /// The number of partitions.
     pub partitions: u32,
-    /// Settings that are not to follow the broker's defaults.
+    /// The settings set explicitly on the topic.
     pub overrides: TopicOverrides,
 }
 
-/// Why a topic was not created.
+/// A failed topic creation.
 #[derive(Debug, thiserror::Error)]
 pub enum CreateTopicError {
     /// Too many partitions, or none.
     #[error("{0} partitions; a topic has 1 to {MAX_PARTITIONS_PER_TOPIC}")]
     Partitions(u32),
-    /// The broker has as many partitions as it takes.
-    #[error("the broker has {present} partitions and takes {MAX_PARTITIONS}")]
+    /// The broker's partition limit would be exceeded.
+    #[error("the broker has {present} partitions and its limit is {MAX_PARTITIONS}")]
     BrokerFull {
-        /// How many it has.
+        /// The number of partitions.
         present: u64,
     },
-    /// Settings that are not right.
+    /// Invalid settings.
     #[error(transparent)]
     Config(#[from] TopicConfigError),
-    /// The metadata did not take it.
+    /// The metadata change failed.
     #[error(transparent)]
     Meta(#[from] MetaError),
-    /// What the data directory holds under that name, of a deleted topic or of none, could not be moved
-    /// away.
-    #[error("what the data directory holds under that name is in the way: {0}")]
+    /// An existing directory of that name could not be moved away.
+    #[error("cannot move away an existing directory of that name: {0}")]
     InTheWay(#[source] io::Error),
     /// The broker stops.
     #[error("the broker is stopping")]
     Stopping,
 }
 
-/// Why a topic was not deleted.
+/// A failed topic deletion.
 #[derive(Debug, thiserror::Error)]
 pub enum DeleteTopicError {
-    /// The metadata did not take it, or there is no such topic.
+    /// The metadata change failed, or the topic does not exist.
     #[error(transparent)]
     Meta(#[from] MetaError),
     /// The broker stops.
@@ -64,10 +63,10 @@ pub enum DeleteTopicError {
 }
 
 impl<F: FileSystem> Topics<F> {
-    /// Checks a topic without creating it.
+    /// Validates a topic without creating it.
     ///
     /// # Errors
-    /// Why it could not be created as things stand.
+    /// The error that creating it would return.
     pub fn check(&self, topic: &NewTopic) -> Result<(), CreateTopicError> {
         if !(1..=MAX_PARTITIONS_PER_TOPIC).contains(&topic.partitions) {
             return Err(CreateTopicError::Partitions(topic.partitions));
@@ -135,15 +134,10 @@ impl<F: FileSystem> Topics<F> {
             return Ok(Arc::clone(existing));
         }
         self.check(&topic)?;
-        self.make_way(&topic.name).await?;
+        self.free_name(&topic.name).await?;
         let mut configs = topic.overrides.to_map();
         configs.extend(internal_kind.map(|kind| (INTERNAL_KEY.to_owned(), kind)));
-        let id = TopicId::from_random(
-            self.rng
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .random(),
-        );
+        let id = TopicId::from_random(self.rng.lock().random());
         let record = TopicRecord {
             name: topic.name,
             id,
@@ -162,7 +156,7 @@ impl<F: FileSystem> Topics<F> {
 
     /// Finishes a deletion that could not move its directory away, and sets aside a directory that is no
     /// topic's.
-    async fn make_way(&self, name: &TopicName) -> Result<(), CreateTopicError> {
+    async fn free_name(&self, name: &TopicName) -> Result<(), CreateTopicError> {
         let state = self.meta.state();
         for (id, _) in state.deleted().filter(|(_, deleted)| deleted.name == *name) {
             let left = self.data_dir.move_deleted(name, id).await;
@@ -175,16 +169,16 @@ impl<F: FileSystem> Topics<F> {
         }
         let stray = self.data_dir.quarantine_stray(name).await;
         if let Some(path) = stray.map_err(CreateTopicError::InTheWay)? {
-            tracing::warn!(%name, path = %path.display(), "no topic has this directory; moved, kept");
+            tracing::warn!(%name, path = %path.display(), "quarantined a directory that belongs to no topic");
         }
         Ok(())
     }
 
-    /// Deletes a topic. Once this returns its name is free and nothing of it can be read.
+    /// Deletes a topic. On return its name is free and its records are unreadable.
     ///
     /// # Errors
-    /// [`DeleteTopicError`]; the topic was not deleted, unless that is [in doubt](MetaError::InDoubt):
-    /// then the topic takes nothing more, and whoever changes topics next finds out.
+    /// The topic was not deleted. If the outcome is [in doubt](MetaError::InDoubt), the topic stays
+    /// closed until the next [`reconcile`](Self::reconcile).
     pub async fn delete(self: &Arc<Self>, id: TopicId) -> Result<(), DeleteTopicError> {
         let topics = Arc::clone(self);
         tokio::spawn(async move { topics.delete_now(id).await })
@@ -212,13 +206,13 @@ impl<F: FileSystem> Topics<F> {
         self.replace(self.current().without(record));
         topic.close(true).await;
         tracing::info!(name = %record.name, %id, "topic deleted");
-        if let Err(error) = self.clear_away(&record.name, id).await {
-            self.clear_away_later(record.name.clone(), id, &error);
+        if let Err(error) = self.remove_directory(&record.name, id).await {
+            self.retry_remove_directory(record.name.clone(), id, &error);
         }
     }
 
     /// Takes a deleted topic's directory out of the way of its name, and removes it behind that.
-    async fn clear_away(&self, name: &TopicName, id: TopicId) -> io::Result<()> {
+    async fn remove_directory(&self, name: &TopicName, id: TopicId) -> io::Result<()> {
         let mut moved = self.data_dir.move_deleted(name, id).await;
         if let (Err(error), Some(reserve)) = (&moved, &self.env.wal.reserve)
             && reserve.give_back_for(error).await
@@ -228,7 +222,7 @@ impl<F: FileSystem> Topics<F> {
         }
         let left = moved?;
         if let Err(error) = self.remove_moved(id, left).await {
-            tracing::warn!(%id, %error, "a deleted topic is not forgotten yet");
+            tracing::warn!(%id, %error, "cannot remove a deleted topic's tombstone; will retry");
         }
         Ok(())
     }
@@ -241,15 +235,15 @@ impl<F: FileSystem> Topics<F> {
         self.meta.forget_deleted(id).await
     }
 
-    /// Tries again to [clear it away](Self::clear_away) until that succeeds: its files may be what fills the disk.
+    /// Tries again to [remove it](Self::remove_directory) until that succeeds: its files may be what fills the disk.
     /// Whoever creates a topic of that name does not wait for it, and the next start does it as well.
-    pub(super) fn clear_away_later(
+    pub(super) fn retry_remove_directory(
         self: &Arc<Self>,
         name: TopicName,
         id: TopicId,
         error: &io::Error,
     ) {
-        tracing::error!(%id, %name, %error, "a deleted topic's directory is in the way");
+        tracing::error!(%id, %name, %error, "cannot move a deleted topic's directory; will retry");
         let topics = Arc::downgrade(self);
         let clock = Arc::clone(&self.env.clock);
         tokio::spawn(async move {
@@ -267,10 +261,10 @@ impl<F: FileSystem> Topics<F> {
                 if *changing == Changes::Stopped || !is_deleted {
                     return;
                 }
-                match topics.clear_away(&name, id).await {
+                match topics.remove_directory(&name, id).await {
                     Ok(()) => return,
                     Err(error) => tracing::warn!(%id, %name, %error, ?pause,
-                        "a deleted topic's directory is still in the way"),
+                        "cannot move a deleted topic's directory; will retry"),
                 }
             }
         });
@@ -319,7 +313,7 @@ impl<F: FileSystem> Topics<F> {
                     return;
                 };
                 tracing::warn!(path = %path.display(), %error, ?pause,
-                    "a deleted topic is not all gone");
+                    "cannot remove a deleted topic's files; will retry");
                 clock.sleep(pause).await;
                 pause = (pause * 2).min(backoff::LONGEST);
             }

@@ -1,17 +1,17 @@
-//! The topics a broker serves: their metadata joined with their open partitions.
+//! The topic map: topic metadata joined with open partitions.
 //!
-//! Whoever serves a request takes an [`Arc<Topic>`] out of the current [`TopicMap`] and keeps it;
-//! no lock is held across anything. Creating and deleting run one at a time, and to their end even
-//! if the client that asked has gone.
+//! Handlers work on an immutable [`TopicMap`] snapshot. Changes run one at a time, and to completion
+//! even if the client disconnects.
 
 mod alter;
 mod change;
 mod reconcile;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use rand::rngs::StdRng;
 use sq_sim::FileSystem;
 use sq_storage::frame::FRAME_HEADER_LEN;
@@ -27,10 +27,10 @@ use crate::config::{
 use crate::data_dir::DataDir;
 use crate::partition::{Partition, PartitionEnv};
 
-/// Partitions that a topic may have.
+/// The maximum number of partitions in a topic.
 pub const MAX_PARTITIONS_PER_TOPIC: u32 = 10_000;
 
-/// Partitions that a broker may have.
+/// The maximum number of partitions on a broker.
 pub const MAX_PARTITIONS: u64 = 100_000;
 
 /// The config key that marks an internal topic; its value is the kind. Clients cannot set it.
@@ -39,9 +39,9 @@ const INTERNAL_KEY: &str = "sq.internal";
 /// A topic that is served.
 #[derive(Debug)]
 pub struct Topic<F: FileSystem> {
-    /// What the metadata says.
+    /// The topic's metadata.
     pub record: Arc<TopicRecord>,
-    /// The settings given at its creation.
+    /// The settings set explicitly on the topic.
     pub overrides: TopicOverrides,
     /// Its settings, all of them.
     pub config: TopicConfig,
@@ -65,7 +65,7 @@ impl<F: FileSystem> Topic<F> {
         &self.partitions
     }
 
-    /// Whether it takes nothing more.
+    /// Whether all its partitions are closed.
     pub fn is_closed(&self) -> bool {
         self.partitions.iter().all(Partition::is_closed)
     }
@@ -169,7 +169,7 @@ impl<F: FileSystem> Default for TopicMap<F> {
     }
 }
 
-/// The topics, and what it takes to change them.
+/// Owns the topic map and applies changes to it.
 #[derive(Debug)]
 pub struct Topics<F: FileSystem> {
     env: Arc<PartitionEnv<F>>,
@@ -178,40 +178,40 @@ pub struct Topics<F: FileSystem> {
     defaults: TopicConfig,
     rng: Mutex<StdRng>,
     current: RwLock<Arc<TopicMap<F>>>,
-    /// Held across each change; what it holds is whether changes are still taken.
+    /// Serializes changes.
     changing: tokio::sync::Mutex<Changes>,
-    /// Held by whoever removes a deleted topic's files.
+    /// Serializes the removal of deleted topics' files.
     removing: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Changes {
     Accepted,
-    /// One was given up for lost and may take place all the same.
+    /// A change failed but may still commit.
     InDoubt,
     Stopped,
 }
 
-/// Why the topics could not be brought up.
+/// A failure to load the topics at start-up.
 #[derive(Debug, thiserror::Error)]
 pub enum TopicsError {
-    /// Tidying the data directory failed.
-    #[error("tidying the data directory: {0}")]
+    /// Cleaning up the data directory failed.
+    #[error("cannot clean up the data directory: {0}")]
     Tidy(#[from] std::io::Error),
     /// A topic's settings in the metadata are not ones this version knows.
     #[error("topic {topic}: {error}")]
     Config {
         /// The topic.
         topic: TopicName,
-        /// What is wrong.
+        /// The cause.
         #[source]
         error: TopicConfigError,
     },
 }
 
 impl<F: FileSystem> Topics<F> {
-    /// Brings the data directory in line with the metadata and starts every partition. Partitions
-    /// open in the background; one that does not open hurts no other.
+    /// Cleans up the data directory and starts all partitions. They open independently, in the
+    /// background.
     ///
     /// # Errors
     /// [`TopicsError`]; nothing was deleted.
@@ -236,7 +236,7 @@ impl<F: FileSystem> Topics<F> {
         tokio::spawn(async move {
             for id in moved {
                 if let Err(error) = forgetting.forget_deleted(id).await {
-                    tracing::warn!(%id, %error, "a deleted topic is not forgotten yet");
+                    tracing::warn!(%id, %error, "cannot remove a deleted topic's tombstone; will retry");
                 }
             }
         });
@@ -246,7 +246,7 @@ impl<F: FileSystem> Topics<F> {
                 || state.deleted().any(|(_, deleted)| deleted.name == *name)
         };
         for (name, path) in data_dir.quarantine_orphans(is_topic).await? {
-            tracing::warn!(%name, path = %path.display(), "no topic has this directory; moved, kept");
+            tracing::warn!(%name, path = %path.display(), "quarantined a directory that belongs to no topic");
         }
         let topics = Arc::new(Self {
             env,
@@ -273,7 +273,7 @@ impl<F: FileSystem> Topics<F> {
             topics.remove_in_background(path);
         }
         for (name, id, error) in stuck {
-            topics.clear_away_later(name, id, &error);
+            topics.retry_remove_directory(name, id, &error);
         }
         let tidying = Arc::clone(&topics);
         tokio::spawn(async move { tidying.quarantine_partitions().await });
@@ -316,16 +316,16 @@ impl<F: FileSystem> Topics<F> {
 
     /// The topics now.
     pub fn current(&self) -> Arc<TopicMap<F>> {
-        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.current.read())
     }
 
-    /// The settings of a topic for which none were given.
+    /// The broker's topic defaults.
     pub fn defaults(&self) -> &TopicConfig {
         &self.defaults
     }
 
-    /// Closes every partition cleanly. No topic can be created or deleted any more. Says of how many partitions
-    /// acknowledged records are not durable; which those are was logged.
+    /// Closes all partitions and stops accepting changes. Returns the number of partitions with
+    /// acknowledged records that could not be synced.
     pub async fn close(&self) -> usize {
         *self.changing.lock().await = Changes::Stopped;
         let map = self.current();
@@ -341,11 +341,11 @@ impl<F: FileSystem> Topics<F> {
     }
 
     fn replace(&self, map: TopicMap<F>) {
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(map);
+        *self.current.write() = Arc::new(map);
     }
 }
 
-/// How the logs of a topic with these settings are kept.
+/// The WAL configuration for a topic's partitions.
 pub fn wal_config(wal: &WalConfig, config: &TopicConfig) -> WalConfig {
     let mut wal = wal.clone();
     let largest_frame = config.max_message_bytes as usize + FRAME_HEADER_LEN;
@@ -356,10 +356,10 @@ pub fn wal_config(wal: &WalConfig, config: &TopicConfig) -> WalConfig {
     wal
 }
 
-/// The settings that a topic's record gives.
+/// Parses the overrides stored in a topic's metadata.
 ///
 /// # Errors
-/// [`TopicConfigError`]: they are not ones that this version knows.
+/// A setting is unknown to this version of sq.
 pub fn overrides_of(record: &TopicRecord) -> Result<TopicOverrides, TopicConfigError> {
     let pairs = record
         .configs

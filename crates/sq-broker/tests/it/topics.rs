@@ -386,7 +386,7 @@ fn who_is_quoted_at_length_is_answered() {
                 (new_topic("t", 1, &[(&long, "1")]), ""),
                 (
                     new_topic("t", 1, &[("segment.ms", &long)]),
-                    "is not a whole number",
+                    "is not an integer",
                 ),
                 (
                     new_topic("t", -1, &[]).with_assignments(assign(&[(0, &everywhere)])),

@@ -81,7 +81,10 @@ fn an_api_or_version_that_is_not_spoken_closes_the_connection() {
     ] {
         let error = decode(raw(key, version, false, &[0; 40])).unwrap_err();
         let text = error.to_string();
-        assert!(text.contains("77") && text.contains("not spoken"), "{text}");
+        assert!(
+            text.contains("77") && text.contains("not supported"),
+            "{text}"
+        );
         assert!(error.into_answer().is_none(), "{key} {version}");
     }
     for length in 0..8 {
