@@ -125,4 +125,9 @@ mod tests {
         let mut lines = lines.inspect(|_| log.push(b"more\n"));
         assert!(lines.any(|line| line.unwrap().contains("log lines dropped")));
     }
+
+    #[test]
+    fn limits_match_the_manual() {
+        crate::config::manual::assert_limit("Queued log lines", MAX_LINES);
+    }
 }

@@ -217,4 +217,9 @@ mod tests {
         let hashes = ["21", "abc", "foobar"].map(|key| super::murmur2(key.as_bytes()));
         assert_eq!(hashes, [-973_932_308, 479_470_107, -790_332_482]);
     }
+
+    #[test]
+    fn limits_match_the_manual() {
+        crate::config::manual::assert_limit("`sq produce` line, bytes", super::MAX_LINE_BYTES);
+    }
 }

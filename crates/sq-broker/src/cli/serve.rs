@@ -284,3 +284,8 @@ fn greet(server: &Server, advertised: &HostPort, data_dir: &Path) {
         .write_all(text.as_bytes())
         .and_then(|()| io::stdout().flush());
 }
+
+#[test]
+fn limits_match_the_manual() {
+    crate::config::manual::assert_limit("Configuration file, bytes", MAX_CONFIG_BYTES);
+}

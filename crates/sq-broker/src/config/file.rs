@@ -85,7 +85,7 @@ const TOPIC_SETTINGS: [&str; TopicKey::ALL.len()] = [
     "topic.segment.ms",
 ];
 
-fn known_keys() -> impl Iterator<Item = &'static str> {
+pub(super) fn known_keys() -> impl Iterator<Item = &'static str> {
     SETTINGS.iter().map(|(key, _)| *key).chain(TOPIC_SETTINGS)
 }
 

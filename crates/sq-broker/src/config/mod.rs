@@ -6,6 +6,8 @@ mod address;
 mod error;
 mod file;
 pub(crate) mod kafka_names;
+#[cfg(test)]
+pub(crate) mod manual;
 mod nearest;
 mod settings;
 mod topic;

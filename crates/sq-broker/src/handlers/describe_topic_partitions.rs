@@ -101,3 +101,11 @@ fn partition(metadata: MetadataResponsePartition) -> DescribedPartition {
         .with_eligible_leader_replicas(Some(Vec::new()))
         .with_last_known_elr(Some(Vec::new()))
 }
+
+#[test]
+fn limits_match_the_manual() {
+    crate::config::manual::assert_limit(
+        "Partitions per DescribeTopicPartitions response",
+        MAX_PAGE,
+    );
+}

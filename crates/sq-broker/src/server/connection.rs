@@ -433,3 +433,9 @@ impl<F: FileSystem> Connection<F> {
         }
     }
 }
+
+#[test]
+fn limits_match_the_manual() {
+    crate::config::manual::assert_limit("Requests in flight per connection", MAX_IN_FLIGHT);
+    crate::config::manual::assert_limit("Idle connection, seconds", MAX_IDLE.as_secs());
+}

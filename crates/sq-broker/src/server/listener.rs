@@ -247,4 +247,9 @@ mod tests {
             assert_eq!(client.read(&mut [0]).unwrap(), 0);
         });
     }
+
+    #[test]
+    fn limits_match_the_manual() {
+        crate::config::manual::assert_limit("Shutdown drain, seconds", DRAIN.as_secs());
+    }
 }

@@ -84,4 +84,13 @@ mod tests {
         // At this pace 120 MiB are through.
         assert_eq!(seconds(1 << 20, true), Some(120));
     }
+
+    #[test]
+    fn limits_match_the_manual() {
+        crate::config::manual::assert_limit("Stalled transfer, seconds", STALL_TIMEOUT.as_secs());
+        crate::config::manual::assert_limit(
+            "Stalled transfer while memory is short, seconds",
+            CONTENDED_STALL_TIMEOUT.as_secs(),
+        );
+    }
 }

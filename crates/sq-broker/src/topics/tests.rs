@@ -763,3 +763,15 @@ fn a_creation_whose_directory_can_not_be_synced_loses_nothing() {
         assert_eq!((creations, appends), (1, 4));
     });
 }
+
+#[test]
+fn limits_match_the_manual() {
+    crate::config::manual::assert_limit("Partitions per topic", super::MAX_PARTITIONS_PER_TOPIC);
+    crate::config::manual::assert_limit("Partitions per broker", super::MAX_PARTITIONS);
+    crate::config::manual::assert_limit(
+        "Topic name length",
+        (1..999)
+            .filter(|n| TopicName::new(&"t".repeat(*n)).is_ok())
+            .count(),
+    );
+}

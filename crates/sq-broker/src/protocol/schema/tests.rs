@@ -127,3 +127,8 @@ fn offset_commit_v0_and_v1_decode_like_v2() {
         .with_member_id("".into());
     assert_eq!(decode(0, &[group, offsets, metadata]), anonymous);
 }
+
+#[test]
+fn limits_match_the_manual() {
+    crate::config::manual::assert_limit("Array elements per request", super::MAX_ITEMS);
+}
