@@ -149,8 +149,14 @@ impl<F: FileSystem> Broker<F> {
             mut rng,
         } = surroundings;
         let new_cluster_id = uuid::Builder::from_random_bytes(rng.random()).into_uuid();
-        let data_dir =
-            DataDir::open(Arc::clone(&fs), &config.data_dir, BROKER_ID, new_cluster_id).await?;
+        let data_dir = DataDir::open_at(
+            Arc::clone(&fs),
+            &config.data_dir,
+            BROKER_ID,
+            new_cluster_id,
+            clock.wall_ms(),
+        )
+        .await?;
         let stamp = data_dir.stamp();
         let wal = WalConfig {
             segment_ids: SegmentIds::seeded(rng.random()),
@@ -211,9 +217,9 @@ impl<F: FileSystem> Broker<F> {
                 broker_id: stamp.broker_id,
                 advertised,
             },
+            producer_ids: ProducerIds::new(meta.clone()).starting_at(clock.wall_ms()),
             clock,
             topics,
-            producer_ids: ProducerIds::new(meta.clone()),
             meta,
             request_memory: RequestMemory::new(
                 config.limits.node_in_flight_bytes,
