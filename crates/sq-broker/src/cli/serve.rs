@@ -9,7 +9,7 @@ use clap::Args;
 use rand::SeedableRng;
 use rand::rngs::{StdRng, SysRng};
 use rustix::fs::{Mode, OFlags};
-use sq_sim::{OsFileSystem, SystemClock};
+use sq_sim::{DescriptorCache, OsFileSystem, SystemClock};
 use sq_storage::log::{AppendThreads, Executor};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -129,7 +129,9 @@ impl ServeArgs {
         *max_connections = budget.connections;
         tracing::info!(budget.connections, budget.files, "file descriptor limits");
         let config = &settings.config;
+        let descriptors = &*Box::leak(Box::new(DescriptorCache::new(budget.files)));
         let disk = |disk: OsFileSystem| {
+            let disk = disk.with_descriptor_cache(descriptors);
             Arc::new(if config.direct_writes {
                 disk.with_direct_writes()
             } else {

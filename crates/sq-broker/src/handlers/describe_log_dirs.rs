@@ -25,6 +25,9 @@ pub(super) async fn handle<F: FileSystem>(
     let path = &broker.config.data_dir;
     let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
     let mut dir = DescribeLogDirsResult::default().with_log_dir(text(path.display()));
+    if let Some((total, usable)) = broker.topics.disk_space().await {
+        (dir.total_bytes, dir.usable_bytes) = (total.cast_signed(), usable.cast_signed());
+    }
     for topic in broker.topics.current().iter() {
         let wanted = wanted.get(topic.record.name.as_str());
         let mut described =

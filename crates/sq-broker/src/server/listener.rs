@@ -185,7 +185,11 @@ mod tests {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
             let interval = SyncPolicy::Every(Duration::from_hours(1));
-            let broker = testing::broker(&fs, &clock, |config| config.sync = interval).await;
+            let broker = testing::broker(&fs, &clock, |config| {
+                config.sync = interval;
+                config.topic.segment_bytes = 1 << 20;
+            })
+            .await;
             for name in ["a", "b", "unused"] {
                 let topic = broker.topics.create(new_topic(name)).await.unwrap();
                 if name != "unused" {

@@ -314,7 +314,12 @@ impl<F: FileSystem> Topics<F> {
         Ok(())
     }
 
-    /// The topics now.
+    /// Total and available bytes of the data directory's volume, if known.
+    pub(crate) async fn disk_space(&self) -> Option<(u64, u64)> {
+        self.env.fs.disk_space(self.data_dir.path()).await.ok()?
+    }
+
+    /// A snapshot of the topic map.
     pub fn current(&self) -> Arc<TopicMap<F>> {
         Arc::clone(&self.current.read())
     }

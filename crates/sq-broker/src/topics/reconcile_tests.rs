@@ -11,7 +11,10 @@ use crate::testing::{block_on, broker, disk};
 #[test]
 fn reconcile_applies_changes_made_elsewhere() {
     block_on(async {
-        let broker = broker(&disk(1).await, &VirtualClock::new(), |_| {}).await;
+        let broker = broker(&disk(1).await, &VirtualClock::new(), |c| {
+            c.topic.segment_bytes = 1 << 20
+        })
+        .await;
         let topics = &broker.topics;
         let deleted = topics.create(new_topic("deleted")).await.unwrap();
         let altered = topics.create(new_topic("altered")).await.unwrap();
@@ -57,7 +60,11 @@ fn added_partitions_and_flushed_records_survive_a_power_loss() {
         })
         .await;
         let mut topic = new_topic("t");
-        topic.overrides = TopicOverrides::from_pairs([("flush.messages", Some("1"))]).unwrap();
+        topic.overrides = TopicOverrides::from_pairs([
+            ("flush.messages", Some("1")),
+            ("segment.bytes", Some("65536")),
+        ])
+        .unwrap();
         let id = first.topics.create(topic).await.unwrap().record.id;
         first
             .topics
@@ -68,7 +75,7 @@ fn added_partitions_and_flushed_records_survive_a_power_loss() {
             .await
             .unwrap();
         fs.power_loss(Keep::None);
-        let second = broker(&fs, &clock, |_| {}).await;
+        let second = broker(&fs, &clock, |c| c.topic.segment_bytes = 1 << 20).await;
         assert_eq!(
             append_to(
                 &second.topics.current().by_id(id).unwrap().partitions[2],
@@ -84,7 +91,10 @@ fn added_partitions_and_flushed_records_survive_a_power_loss() {
 #[test]
 fn an_internal_topic_is_hidden_and_avoids_user_topics() {
     block_on(async {
-        let broker = broker(&disk(1).await, &VirtualClock::new(), |_| {}).await;
+        let broker = broker(&disk(1).await, &VirtualClock::new(), |c| {
+            c.topic.segment_bytes = 1 << 20
+        })
+        .await;
         broker.topics.create(new_topic("__sq_x")).await.unwrap();
         let create = || {
             broker

@@ -337,6 +337,7 @@ fn log_dirs_report_partition_sizes() {
             .results
             .remove(0);
         assert_eq!(dir.topics.len(), 2);
+        assert!((1..=dir.total_bytes).contains(&dir.usable_bytes));
         broker.stop().await;
     });
 }

@@ -7,8 +7,8 @@
     reason = "a test stops where something is not as it must be"
 )]
 
-mod alloc;
 mod admin;
+mod alloc;
 mod commands;
 mod configs;
 mod delete_records;
