@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use sq_replication::membership::{Cluster, SESSION_TIMEOUT};
 use sq_roll::Node;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::{Clock, FileSystem, Network, TcpNetwork};
 use sq_storage::{Reserve, SegmentIds, Spares, TailCache, WalConfig};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -15,6 +16,7 @@ use uuid::Uuid;
 
 use crate::background::{self, BackgroundTasks};
 use crate::batch::decoding::Decoding;
+use crate::cluster::membership::{Membership, start_replication};
 use crate::cluster::metadata::{self, Metadata, OpenError};
 use crate::cluster::producer_ids::ProducerIds;
 use crate::config::{Config, HostPort, Settings};
@@ -76,7 +78,7 @@ pub struct Broker<F: FileSystem> {
     pub nonsense: LogThrottle,
     /// Throttles warnings about other closed connections.
     pub cut_off: LogThrottle,
-    meta: Metadata<F>,
+    pub(crate) meta: Metadata<F>,
     background: BackgroundTasks,
 }
 
@@ -140,6 +142,19 @@ impl<F: FileSystem> Broker<F> {
         advertised: HostPort,
         surroundings: BrokerEnv<F>,
     ) -> Result<Arc<Self>, StartError> {
+        Self::start_on(settings, advertised, surroundings, Arc::new(TcpNetwork)).await
+    }
+
+    /// Like [`start_with`](Self::start_with), with the network that connects a cluster's brokers.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start_on(
+        settings: Settings,
+        advertised: HostPort,
+        surroundings: BrokerEnv<F>,
+        network: Arc<dyn Network>,
+    ) -> Result<Arc<Self>, StartError> {
         let config = settings.config.clone();
         let BrokerEnv {
             fs,
@@ -157,7 +172,7 @@ impl<F: FileSystem> Broker<F> {
             clock.wall_ms(),
         )
         .await?;
-        let stamp = data_dir.stamp();
+        let cluster_id = kafka_text(data_dir.stamp().cluster_id);
         let wal = WalConfig {
             segment_ids: SegmentIds::seeded(rng.random()),
             tail_cache: TailCache::new(config.limits.tail_cache_bytes),
@@ -177,17 +192,23 @@ impl<F: FileSystem> Broker<F> {
                 incarnation: rng.random(),
                 host: advertised.host.clone(),
                 port: advertised.port,
-                rack: None,
+                rack: settings.cluster.rack.clone(),
             },
             segment_ids: wal.segment_ids.clone(),
             reserve: wal.reserve.clone(),
             commit_delay: config.meta.commit_delay,
         };
-        let meta = metadata::open(&data_dir, setup, |topic| {
-            let overrides = topics::overrides_of(topic).unwrap_or_default();
-            topics::wal_config(&wal, &overrides.over(&config.topic))
-        })
-        .await?;
+        let membership = Membership {
+            settings: &settings.cluster,
+            network,
+            cluster_id: cluster_id.clone(),
+        };
+        let meta = membership
+            .open(&data_dir, setup, |topic| {
+                let overrides = topics::overrides_of(topic).unwrap_or_default();
+                topics::wal_config(&wal, &overrides.over(&config.topic))
+            })
+            .await?;
         let env = Arc::new(PartitionEnv {
             fs,
             appends,
@@ -201,6 +222,7 @@ impl<F: FileSystem> Broker<F> {
             full: LogThrottle::default(),
             runtime: Handle::current(),
         });
+        start_replication(&meta, &env, &data_dir, &settings).await?;
         time_a_commit(&meta, &env);
         let topic_rng = StdRng::from_rng(&mut rng);
         let defaults = config.topic.clone();
@@ -213,8 +235,8 @@ impl<F: FileSystem> Broker<F> {
         Ok(Arc::new(Self {
             background,
             identity: Identity {
-                cluster_id: kafka_text(stamp.cluster_id),
-                broker_id: stamp.broker_id,
+                cluster_id: meta.cluster().map_or(cluster_id, |c| c.cluster_id().into()),
+                broker_id: meta.broker().0.cast_signed(),
                 advertised,
             },
             producer_ids: ProducerIds::new(meta.clone()).starting_at(clock.wall_ms()),
@@ -239,6 +261,22 @@ impl<F: FileSystem> Broker<F> {
             config,
             settings,
         }))
+    }
+
+    /// The cluster that this broker belongs to; `None` if it is standalone.
+    pub fn cluster(&self) -> Option<&Cluster> {
+        self.meta.cluster()
+    }
+
+    /// The replication service; `None` if the broker is standalone.
+    pub fn replicator(&self) -> Option<&Arc<sq_replication::Replicator<F>>> {
+        self.meta.replicator()
+    }
+
+    /// Whether the broker has been without a controller for so long that clients should leave.
+    pub(crate) fn is_isolated(&self) -> bool {
+        self.cluster()
+            .is_some_and(|cluster| cluster.time_without_controller() > 2 * SESSION_TIMEOUT)
     }
 
     /// The number of damaged ranges that the scrub has found since start-up.

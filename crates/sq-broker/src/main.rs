@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 use sq_broker::cli::{
-    AlterTopicArgs, ConsumeArgs, LogLines, ProduceArgs, RollCommand, SegmentCommand, ServeArgs,
-    TopicCommand,
+    AlterTopicArgs, ClusterArgs, ConsumeArgs, DevArgs, LogLines, ProduceArgs, RollCommand,
+    SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand,
 };
 use sq_sim::OsFileSystem;
 use tracing_subscriber::EnvFilter;
@@ -24,7 +24,7 @@ const THREAD_KEEP_ALIVE: Duration = Duration::from_hours(24 * 365);
 const LOG_VARIABLE: &str = "SQ_LOG";
 
 /// What is logged unless it does: of the steps of an election a user can make nothing.
-const DEFAULT_LOG_FILTER: &str = "info,openraft=warn";
+const DEFAULT_LOG_FILTER: &str = "info,openraft=off";
 
 /// A segmented log broker that speaks the Kafka protocol.
 #[derive(Debug, Parser)]
@@ -38,6 +38,10 @@ struct Cli {
 enum Command {
     /// Run a broker.
     Serve(ServeArgs),
+    /// Run a cluster of brokers on this machine.
+    Dev(DevArgs),
+    /// Show the cluster; drain and decommission brokers.
+    Cluster(ClusterArgs),
     /// Create, list, describe, alter and delete topics.
     #[command(subcommand)]
     Topic(TopicSubcommand),
@@ -59,6 +63,8 @@ enum TopicSubcommand {
     Basic(TopicCommand),
     /// Add partitions or change settings.
     Alter(AlterTopicArgs),
+    /// Show each partition's segments with their offsets and replicas.
+    Segments(SegmentsArgs),
 }
 
 fn main() -> ExitCode {
@@ -102,6 +108,9 @@ fn main() -> ExitCode {
 async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
     match command {
         Command::Serve(args) => args.run(log).await,
+        Command::Dev(args) => args.run(log).await,
+        Command::Cluster(args) => args.run().await,
+        Command::Topic(TopicSubcommand::Segments(args)) => args.run().await,
         Command::Topic(TopicSubcommand::Basic(command)) => command.run().await,
         Command::Topic(TopicSubcommand::Alter(args)) => args.run().await,
         Command::Produce(args) => args.run().await,

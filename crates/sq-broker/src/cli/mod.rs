@@ -1,8 +1,11 @@
 //! The `sq` commands. Each exits with 0, with 1 and a message, or with 2 for a usage error.
 
 mod client;
+mod cluster;
 mod cluster_client;
+mod cluster_flags;
 mod consume;
+mod dev;
 mod log_lines;
 mod open_files;
 mod produce;
@@ -16,8 +19,10 @@ use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
 pub use client::{Client, ClientError};
+pub use cluster::{ClusterArgs, SegmentsArgs};
 pub use cluster_client::{Broker, TopicError};
 pub use consume::ConsumeArgs;
+pub use dev::DevArgs;
 pub use log_lines::LogLines;
 pub use produce::ProduceArgs;
 pub use roll::RollCommand;

@@ -16,6 +16,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 use super::LogLines;
+use super::cluster_flags::{self, ClusterFlags};
 use super::open_files::{self, DescriptorBudget};
 use crate::broker::{Broker, BrokerEnv, StartError};
 use crate::config::{ConfigError, HostPort, MAX_SYNC_INTERVAL_MS, Settings};
@@ -48,6 +49,8 @@ pub struct ServeArgs {
     /// Allow settings meant only for tests and benchmarks.
     #[arg(long)]
     unsafe_test_settings: bool,
+    #[command(flatten)]
+    cluster: ClusterFlags,
 }
 
 /// A failed start or shutdown.
@@ -139,7 +142,8 @@ impl ServeArgs {
             })
         };
         // Before anything is opened: a signal during a long recovery ends it in order, too.
-        let stop = stop_signal(Arc::clone(log), may_take_hangups()).map_err(ServeError::Signals)?;
+        let mut stop =
+            stop_signal(Arc::clone(log), may_take_hangups()).map_err(ServeError::Signals)?;
         let listen = |error| ServeError::Listen {
             address: config.listen.clone(),
             error,
@@ -163,8 +167,17 @@ impl ServeArgs {
             rng,
         };
         let data_dir = config.data_dir.clone();
-        let broker = Broker::start_with(settings, advertised.clone(), env).await?;
+        let may_wait = cluster_flags::waits_for_peers(&settings).await;
+        let broker = tokio::select! {
+            biased;
+            started = Box::pin(Broker::start_with(settings, advertised.clone(), env)) => started?,
+            _ = stop.wait_for(|stop| *stop), if may_wait => return Ok(()),
+        };
         greet(&server, &advertised, &data_dir);
+        if let Some(replicator) = broker.replicator() {
+            cluster_flags::greet(replicator.cluster());
+            stop = cluster_flags::stop_after_handover(stop, Arc::clone(replicator));
+        }
         match server.run(broker, stop).await {
             0 => {
                 tracing::info!("stopped");
@@ -196,9 +209,11 @@ impl ServeArgs {
             config.sync_every_ms(interval_ms);
         }
         config.advertise = self.advertise.or(config.advertise.take());
+        self.cluster.apply(&mut settings.cluster);
         settings.validate()?;
         if !self.unsafe_test_settings {
             settings.config.refuse_test_settings()?;
+            settings.cluster.refuse_test_settings()?;
         }
         Ok(settings)
     }
@@ -222,7 +237,7 @@ const PROCESS_STATUS: &str = "/proc/self/status";
 
 /// Whether SIGHUP is the process's to take: whoever started it with `nohup` wants it to go on. Where that can't be
 /// known, it is left as it is.
-fn may_take_hangups() -> bool {
+pub(super) fn may_take_hangups() -> bool {
     // Not through the file system, which reads what a file's length says: this has none.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC;
     let Ok(file) = rustix::fs::open(PROCESS_STATUS, flags, Mode::empty()) else {
@@ -240,7 +255,10 @@ fn may_take_hangups() -> bool {
 
 /// Turns true at the first SIGTERM, SIGINT or, if `takes_hangups`, SIGHUP, as when its terminal is closed. A second one
 /// ends the process at once.
-fn stop_signal(log: Arc<LogLines>, takes_hangups: bool) -> io::Result<watch::Receiver<bool>> {
+pub(super) fn stop_signal(
+    log: Arc<LogLines>,
+    takes_hangups: bool,
+) -> io::Result<watch::Receiver<bool>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let hangup = takes_hangups.then(|| signal(SignalKind::hangup()));

@@ -1,4 +1,6 @@
 //! Cluster-wide state: the metadata log and producer id allocation.
 
+pub(crate) mod membership;
 pub mod metadata;
 pub mod producer_ids;
+mod seeds;

@@ -57,6 +57,32 @@ const SETTINGS: &[(&str, Setter)] = &[
     key!("roll.preparations" => config.roll.preparations = whole(1, 100_000)),
     key!("roll.longest_wait_ms" => config.roll.longest_wait = millis()),
     key!("roll.kept_records" => config.roll.kept_records = whole(1, 100_000)),
+    ("cluster.join", |s, key, v| {
+        let seeds = v.as_array().map_or(std::slice::from_ref(v), Vec::as_slice);
+        let seeds = seeds.iter().map(|seed| address(key, seed));
+        set(&mut s.cluster.join, seeds.collect::<Result<_, _>>()?)
+    }),
+    ("cluster.peer_listen", |s, key, v| {
+        set(&mut s.cluster.peer_listen, Some(address(key, v)?))
+    }),
+    ("cluster.peer_advertise", |s, key, v| {
+        set(&mut s.cluster.peer_advertise, Some(address(key, v)?))
+    }),
+    ("cluster.secret_file", |s, key, v| {
+        set(&mut s.cluster.secret_file, Some(path(key, v)?))
+    }),
+    ("cluster.rack", |s, key, v| {
+        set(&mut s.cluster.rack, Some(text(key, v)?.to_owned()))
+    }),
+    ("cluster.voters", |s, key, v| {
+        set(&mut s.cluster.voters, super::cluster::voters(key, v)?)
+    }),
+    key!("cluster.repair_delay_ms" => cluster.repair_delay = millis()),
+    key!("cluster.repair_bytes_per_second" => cluster.repair_bytes_per_second = whole(1024, MEMORY)),
+    ("cluster.peer_delay_ms", |s, key, v| {
+        let delay = Duration::from_millis(whole(key, v, 0, 200)?);
+        set(&mut s.cluster.peer_delay, delay)
+    }),
     ("meta.commit_delay_ms", |s, key, v| {
         let delay = Duration::from_millis(whole(key, v, 0, 60_000)?);
         set(&mut s.config.meta.commit_delay, delay)

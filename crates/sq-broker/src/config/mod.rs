@@ -3,6 +3,7 @@
 //! TOML tables are flattened to dotted keys, such as `limits.max_frame_bytes`.
 
 mod address;
+mod cluster;
 mod error;
 mod file;
 pub(crate) mod kafka_names;
@@ -21,6 +22,7 @@ use std::time::Duration;
 use sq_storage::SyncPolicy;
 
 pub use address::{AddressError, HostPort};
+pub use cluster::ClusterSettings;
 pub use error::ConfigError;
 pub use file::EXAMPLE;
 pub use settings::Settings;

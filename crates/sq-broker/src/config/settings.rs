@@ -8,6 +8,8 @@ use super::{Config, ConfigError, file};
 pub struct Settings {
     /// Listener, storage, topic and memory settings.
     pub config: Config,
+    /// Cluster membership (`cluster.*`).
+    pub cluster: super::ClusterSettings,
     /// Validates and decompresses batches on the calling thread, for deterministic simulation. Not
     /// an `sq.toml` key.
     pub inline_decoding: bool,
@@ -22,6 +24,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             config: Config::default(),
+            cluster: super::ClusterSettings::default(),
             inline_decoding: false,
             derive_max_connections: true,
             producer_state_bytes: 256 << 20,
@@ -52,6 +55,7 @@ impl Settings {
     /// # Errors
     /// [`ConfigError`], naming the keys.
     pub fn validate(&self) -> Result<(), ConfigError> {
+        self.cluster.validate()?;
         self.config.validate()
     }
 }

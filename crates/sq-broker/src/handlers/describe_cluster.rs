@@ -16,19 +16,18 @@ pub(super) fn handle<F: FileSystem>(
     request: &DescribeClusterRequest,
 ) -> DescribeClusterResponse {
     let identity = &broker.identity;
+    let controller = broker.cluster().map_or(identity.broker_id, |cluster| {
+        cluster.controller().map_or(-1, |id| id.0.cast_signed())
+    });
     let response = DescribeClusterResponse::default()
         .with_cluster_id(text(&identity.cluster_id))
-        .with_controller_id(BrokerId(identity.broker_id))
+        .with_controller_id(BrokerId(controller))
         .with_endpoint_type(request.endpoint_type);
     let operations = operations::with_cluster(request.include_cluster_authorized_operations);
     let refusal = match request.endpoint_type {
         BROKERS => {
-            let this = DescribeClusterBroker::default()
-                .with_broker_id(BrokerId(identity.broker_id))
-                .with_host(text(&identity.advertised.host))
-                .with_port(identity.advertised.port.into());
             return response
-                .with_brokers(vec![this])
+                .with_brokers(brokers(broker, request.include_fenced_brokers))
                 .with_cluster_authorized_operations(operations);
         }
         CONTROLLERS => (
@@ -44,4 +43,25 @@ pub(super) fn handle<F: FileSystem>(
     response
         .with_error_code(error.code())
         .with_error_message(Some(text(message)))
+}
+
+/// Dead brokers are reported as fenced (KIP-1073).
+fn brokers<F: FileSystem>(broker: &Broker<F>, include_fenced: bool) -> Vec<DescribeClusterBroker> {
+    let describe = |broker: &sq_meta::Broker| {
+        DescribeClusterBroker::default()
+            .with_broker_id(BrokerId(broker.id.0.cast_signed()))
+            .with_host(text(&broker.host))
+            .with_port(broker.port.into())
+            .with_rack(broker.rack.as_deref().map(text))
+    };
+    let Some(cluster) = broker.cluster() else {
+        return vec![describe(broker.meta.registration())];
+    };
+    let (state, liveness) = (cluster.state(), cluster.liveness().borrow().clone());
+    state
+        .brokers()
+        .filter(|broker| !state.is_removed(broker.id))
+        .map(|broker| describe(broker).with_is_fenced(!liveness.alive.contains(&broker.id)))
+        .filter(|broker| include_fenced || !broker.is_fenced)
+        .collect()
 }

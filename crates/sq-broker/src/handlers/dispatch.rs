@@ -36,6 +36,15 @@ pub(crate) async fn dispatch<F: FileSystem>(
     request: R,
 ) -> Option<ResponseFuture> {
     Some(match request {
+        // Cluster administration.
+        R::DescribeQuorum(r) => {
+            ready(super::describe_quorum::handle(&broker, context.version, &r).await)
+        }
+        R::ClusterAdmin(r) => deferred(async move {
+            let _memory = context;
+            super::cluster_admin::handle(&broker, &r).await
+        }),
+
         // Topic administration.
         R::CreatePartitions(r) => ready(create_partitions::handle(&broker, r).await),
         R::AlterConfigs(r) => ready(alter_configs::replace(&broker, r).await),

@@ -6,6 +6,9 @@ use sq_sim::FileSystem;
 use crate::broker::Broker;
 use crate::protocol::ResponseError;
 
+/// How long a request waits for the controller before the client is asked to retry.
+const CONTROLLER_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
+
 const NO_ID: i64 = -1;
 const NO_EPOCH: i16 = -1;
 
@@ -44,7 +47,14 @@ async fn next_id<F: FileSystem>(
     }
     // Without a transactional id a client that says which id it had gets a fresh one all the same,
     // as from Kafka: it raises the epoch of its own id by itself.
-    broker.producer_ids.next().await.map_err(|error| {
+    let next = tokio::select! {
+        biased;
+        next = broker.producer_ids.next() => next,
+        () = broker.clock.sleep(CONTROLLER_WAIT), if broker.cluster().is_some() => {
+            return Err(ResponseError::CoordinatorLoadInProgress);
+        }
+    };
+    next.map_err(|error| {
         tracing::error!(%error, "failed to allocate a producer id");
         // As from Kafka. Clients ask again, and look for no coordinator first.
         ResponseError::CoordinatorLoadInProgress

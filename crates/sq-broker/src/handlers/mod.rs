@@ -4,6 +4,7 @@
 mod admin;
 mod alter_configs;
 mod api_versions;
+mod cluster_admin;
 mod create_partitions;
 mod create_topics;
 mod delete_records;
@@ -11,6 +12,7 @@ mod delete_topics;
 mod describe_cluster;
 mod describe_configs;
 mod describe_log_dirs;
+mod describe_quorum;
 mod describe_rolls;
 mod describe_topic_partitions;
 mod dispatch;

@@ -13,7 +13,7 @@ use kafka_protocol::protocol::{Decodable, Encodable, Message};
 use super::chunks::Chunks;
 use super::response::{self, Encoded};
 use super::schema::{self, Struct};
-use super::{legacy, request, schemas};
+use super::{cluster_admin, legacy, request, schemas};
 
 /// The first flexible version of an API that has none.
 const NEVER: i16 = i16::MAX;
@@ -105,12 +105,15 @@ apis! {
     IncrementalAlterConfigs = 44, 0..=1, 1, INCREMENTAL_ALTER_CONFIGS,
         kafka::IncrementalAlterConfigsRequest => kafka::IncrementalAlterConfigsResponse;
     OffsetDelete = 47, 0..=0, NEVER, OFFSET_DELETE, kafka::OffsetDeleteRequest => kafka::OffsetDeleteResponse;
+    DescribeQuorum = 55, 0..=2, 0, DESCRIBE_QUORUM, kafka::DescribeQuorumRequest => kafka::DescribeQuorumResponse;
     ConsumerGroupHeartbeat = 68, 0..=1, 0, CONSUMER_GROUP_HEARTBEAT,
         kafka::ConsumerGroupHeartbeatRequest => kafka::ConsumerGroupHeartbeatResponse;
     ConsumerGroupDescribe = 69, 0..=1, 0, CONSUMER_GROUP_DESCRIBE,
         kafka::ConsumerGroupDescribeRequest => kafka::ConsumerGroupDescribeResponse;
     DescribeTopicPartitions = 75, 0..=0, 0, DESCRIBE_TOPIC_PARTITIONS,
         kafka::DescribeTopicPartitionsRequest => kafka::DescribeTopicPartitionsResponse;
+    ClusterAdmin = 29554, 0..=0, NEVER, CLUSTER_ADMIN,
+        cluster_admin::ClusterAdminRequest => cluster_admin::ClusterAdminResponse;
 }
 
 /// `kafka-protocol` lacks the versions that Kafka 4 removed. Except for `OffsetCommit` requests,

@@ -6,6 +6,7 @@
 
 pub mod api;
 mod chunks;
+pub mod cluster_admin;
 pub mod extended;
 pub mod fetch;
 mod fit;

@@ -457,6 +457,16 @@ pub(super) static INCREMENTAL_ALTER_CONFIGS: Struct = plain(&[
     boolean("validate_only"),
 ]);
 
+pub(super) static DESCRIBE_QUORUM: Struct = plain(&[structs!(
+    "topics",
+    [
+        text("topic_name"),
+        structs!("partitions", [i32("partition_index")])
+    ]
+)]);
+
+pub(super) static CLUSTER_ADMIN: Struct = plain(&[bytes("command")]);
+
 pub(super) static DESCRIBE_LOG_DIRS: Struct = plain(&[OPTIONAL_TOPICS]);
 
 pub(super) static DESCRIBE_TOPIC_PARTITIONS: Struct = plain(&[

@@ -358,6 +358,12 @@ impl<F: FileSystem> Connection<F> {
             }
             Err(error) => return Err(error.into()),
         };
+        // Disconnecting makes the client try another broker. `sq cluster status` still connects.
+        if self.broker.is_isolated()
+            && !matches!(request.body, crate::protocol::RequestBody::ApiVersions(_))
+        {
+            return Err(io::Error::other("this broker has lost contact with its cluster").into());
+        }
         let (version, correlation_id) = (request.version, request.correlation_id);
         let sender = Sender {
             peer: self.peer,

@@ -15,6 +15,7 @@ mod delete_records;
 mod fetch;
 mod hostile;
 mod idempotence;
+mod membership;
 mod memory;
 mod neighbours;
 mod offsets;

@@ -1,0 +1,94 @@
+//! The cluster flags of `sq serve`.
+
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use clap::Args;
+use sq_replication::Replicator;
+use sq_replication::membership::{Cluster, is_member};
+use sq_sim::OsFileSystem;
+use tokio::sync::watch;
+
+use crate::config::{ClusterSettings, HostPort, Settings};
+
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Cluster")]
+pub(super) struct ClusterFlags {
+    /// Create a cluster with this broker, and any data it has, as the first member.
+    #[arg(long, conflicts_with = "join")]
+    bootstrap_cluster: bool,
+    /// Join a cluster through a member's client or peer address. May be repeated.
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    join: Vec<HostPort>,
+    /// Address to listen on for other brokers [default: a free port on 127.0.0.1].
+    #[arg(long, value_name = "HOST:PORT")]
+    peer_listen: Option<HostPort>,
+    /// Address that other brokers connect to [default: the peer listen address].
+    #[arg(long, value_name = "HOST:PORT")]
+    peer_advertise: Option<HostPort>,
+    /// File with the cluster's shared secret. Required unless peers listen on loopback.
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+    /// Failure domain. Replicas are spread across racks.
+    #[arg(long, value_name = "NAME")]
+    rack: Option<String>,
+    /// Used by `sq dev`, so that killing it leaves no brokers running.
+    #[arg(long, hide = true)]
+    exit_with_parent: bool,
+}
+
+impl ClusterFlags {
+    pub(super) fn apply(self, settings: &mut ClusterSettings) {
+        settings.bootstrap = self.bootstrap_cluster;
+        if !self.join.is_empty() {
+            settings.join = self.join;
+        }
+        settings.peer_listen = self.peer_listen.or(settings.peer_listen.take());
+        settings.peer_advertise = self.peer_advertise.or(settings.peer_advertise.take());
+        settings.secret_file = self.secret_file.or(settings.secret_file.take());
+        settings.rack = self.rack.or(settings.rack.take());
+        if self.exit_with_parent {
+            #[cfg(target_os = "linux")]
+            let _ = rustix::process::set_parent_process_death_signal(Some(
+                rustix::process::Signal::KILL,
+            ));
+        }
+    }
+}
+
+/// Whether start-up may wait for other brokers, so that a signal must be able to interrupt it.
+pub(super) async fn waits_for_peers(settings: &Settings) -> bool {
+    settings.cluster.requires_cluster()
+        || is_member(&OsFileSystem::inline(), &settings.config.data_dir)
+            .await
+            .unwrap_or(false)
+}
+
+pub(super) fn greet(cluster: &Cluster) {
+    let _ = writeln!(
+        io::stdout(),
+        "broker {} of cluster {}; peers connect to {}",
+        cluster.id(),
+        cluster.cluster_id(),
+        cluster.peer_address()
+    );
+}
+
+/// Stops the listener after a signal or a decommission, once other brokers lead its partitions.
+pub(super) fn stop_after_handover(
+    mut signal: watch::Receiver<bool>,
+    replicator: Arc<Replicator<OsFileSystem>>,
+) -> watch::Receiver<bool> {
+    let (stop, stopped) = watch::channel(false);
+    tokio::spawn(async move {
+        tokio::select! {
+            biased;
+            _ = signal.wait_for(|stop| *stop) => {}
+            () = replicator.cluster().removed() => tracing::info!("this broker was decommissioned; stopping"),
+        }
+        replicator.hand_over().await;
+        stop.send_replace(true);
+    });
+    stopped
+}

@@ -1,0 +1,267 @@
+//! `sq dev`: a cluster of broker processes on loopback.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Command, ExitCode, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use rustix::process::{Pid, Signal, kill_process};
+use sq_replication::membership::is_member;
+use sq_sim::{Clock, OsFileSystem, SystemClock};
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::net::unix::pipe;
+use tokio::task::JoinSet;
+
+use super::serve::{may_take_hangups, stop_signal};
+use super::{Client, LogLines};
+use crate::config::HostPort;
+use crate::protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterStatus};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Arguments of `sq dev`.
+#[derive(Clone, Debug, Args)]
+pub struct DevArgs {
+    /// Number of brokers.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
+    nodes: u16,
+    /// Parent of the data directories broker-1, broker-2, ... A later run resumes the cluster.
+    #[arg(long, value_name = "DIR", default_value = "./sq-dev-data")]
+    data_dir: PathBuf,
+    /// Client port of the first broker; the others follow. 0 picks free ports.
+    #[arg(long, value_name = "PORT", default_value_t = 9092)]
+    base_port: u16,
+    /// Configuration file (TOML) for every broker.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Allow settings meant only for tests and benchmarks.
+    #[arg(long)]
+    unsafe_test_settings: bool,
+}
+
+/// The broker processes, by the number of their data directory.
+struct Supervisor {
+    args: DevArgs,
+    log: Arc<LogLines>,
+    children: BTreeMap<u16, Child>,
+    addresses: BTreeMap<u16, HostPort>,
+    starting: JoinSet<(u16, Option<HostPort>)>,
+    log_copiers: JoinSet<()>,
+}
+
+impl DevArgs {
+    /// Runs the brokers until SIGTERM, SIGINT or SIGHUP. Their logs go to `log`.
+    pub async fn run(self, log: &Arc<LogLines>) -> ExitCode {
+        let mut supervisor = Supervisor {
+            args: self,
+            log: Arc::clone(log),
+            children: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            starting: JoinSet::new(),
+            log_copiers: JoinSet::new(),
+        };
+        let result = match stop_signal(Arc::clone(log), may_take_hangups()) {
+            Ok(mut stop) => tokio::select! {
+                biased;
+                _ = stop.wait_for(|stop| *stop) => Ok(()),
+                result = supervisor.supervise() => result,
+            },
+            Err(error) => Err(error.into()),
+        };
+        supervisor.stop().await;
+        let Err(error) = result else {
+            return ExitCode::SUCCESS;
+        };
+        log.push(format!("sq: {error:#}\n").as_bytes());
+        ExitCode::FAILURE
+    }
+
+    fn dir(&self, node: u16) -> PathBuf {
+        self.data_dir.join(format!("broker-{node}"))
+    }
+
+    async fn is_member(&self, node: u16) -> io::Result<bool> {
+        is_member(&OsFileSystem::inline(), &self.dir(node)).await
+    }
+}
+
+impl Supervisor {
+    async fn supervise(&mut self) -> Result<()> {
+        self.start_all().await?;
+        for ((_, address), child) in self.addresses.iter().zip(self.children.values()) {
+            let id = wait_for_cluster(address, self.children.len()).await?;
+            let _ = writeln!(io::stdout(), "broker {id} pid {} {address}", child.id());
+        }
+        let _ = writeln!(io::stdout(), "ready");
+        loop {
+            SystemClock.sleep(POLL_INTERVAL).await;
+            self.reap();
+        }
+    }
+
+    async fn start_all(&mut self) -> Result<()> {
+        let DevArgs {
+            nodes, base_port, ..
+        } = self.args;
+        ensure!(
+            base_port.checked_add(nodes - 1).is_some(),
+            "--base-port {base_port} leaves no room for {nodes} ports"
+        );
+        ensure!(
+            !self.args.is_member(nodes + 1).await?,
+            "{} holds a cluster of more than {nodes} brokers; raise --nodes or use another --data-dir",
+            self.args.data_dir.display()
+        );
+        // Existing members need each other for a quorum, so they start together.
+        let mut new = Vec::new();
+        for node in 1..=nodes {
+            if self.args.is_member(node).await? {
+                self.spawn(node, None)?;
+            } else {
+                new.push(node);
+            }
+        }
+        self.wait_until_listening().await?;
+        // New ones join in turn, so that their ids follow their ports.
+        for node in new {
+            let seed = self.addresses.values().next();
+            let flag = seed.map_or_else(
+                || "--bootstrap-cluster".to_owned(),
+                |seed| format!("--join={seed}"),
+            );
+            self.spawn(node, Some(&flag))?;
+            self.wait_until_listening().await?;
+        }
+        Ok(())
+    }
+
+    fn spawn(&mut self, node: u16, flag: Option<&str>) -> Result<()> {
+        let args = &self.args;
+        let port = if args.base_port == 0 {
+            0
+        } else {
+            args.base_port + (node - 1)
+        };
+        let mut command = Command::new(std::env::current_exe()?);
+        command
+            .args([
+                "serve",
+                "--exit-with-parent",
+                &format!("--listen=127.0.0.1:{port}"),
+                "--data-dir",
+            ])
+            .arg(args.dir(node))
+            .args(flag)
+            .args(
+                args.unsafe_test_settings
+                    .then_some("--unsafe-test-settings"),
+            )
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            // Otherwise Ctrl-C would signal each broker twice, which skips its clean shutdown.
+            .process_group(0);
+        if let Some(config) = &args.config {
+            command.arg("--config").arg(config);
+        }
+        let child = self
+            .children
+            .entry(node)
+            .or_insert(command.spawn().context("cannot start a broker")?);
+        let (mut stdout, mut stderr) = (lines(child.stdout.take())?, lines(child.stderr.take())?);
+        self.starting.spawn(async move {
+            let greeting = stdout.next_line().await.ok().flatten().unwrap_or_default();
+            (
+                node,
+                greeting
+                    .split_whitespace()
+                    .find_map(|word| word.parse().ok()),
+            )
+        });
+        let log = Arc::clone(&self.log);
+        self.log_copiers.spawn(async move {
+            while let Ok(Some(line)) = stderr.next_line().await {
+                log.push(format!("[broker-{node}] {line}\n").as_bytes());
+            }
+        });
+        Ok(())
+    }
+
+    async fn wait_until_listening(&mut self) -> Result<()> {
+        while let Some(started) = self.starting.join_next().await {
+            match started? {
+                (node, Some(address)) => self.addresses.insert(node, address),
+                (node, None) => bail!("broker-{node} did not start; see its log above"),
+            };
+        }
+        Ok(())
+    }
+
+    fn reap(&mut self) {
+        self.children.retain(|node, child| {
+            let Ok(Some(status)) = child.try_wait() else {
+                return true;
+            };
+            self.log
+                .push(format!("[broker-{node}] ended with {status}\n").as_bytes());
+            false
+        });
+    }
+
+    async fn stop(mut self) {
+        self.signal(Signal::TERM);
+        self.signal(Signal::CONT);
+        let deadline = SystemClock.now() + STOP_TIMEOUT;
+        while !self.children.is_empty() {
+            SystemClock.sleep(POLL_INTERVAL).await;
+            self.reap();
+            if SystemClock.now() >= deadline {
+                self.signal(Signal::KILL);
+            }
+        }
+        self.log_copiers.join_all().await;
+    }
+
+    fn signal(&self, signal: Signal) {
+        for child in self.children.values() {
+            let _ = kill_process(Pid::from_child(child), signal);
+        }
+    }
+}
+
+fn lines(output: Option<impl Into<OwnedFd>>) -> Result<Lines<BufReader<pipe::Receiver>>> {
+    let output = output.context("the broker's output is not piped")?;
+    Ok(BufReader::new(pipe::Receiver::from_owned_fd(output.into())?).lines())
+}
+
+/// Waits until a broker sees all the others and the voters are promoted. Returns its id.
+async fn wait_for_cluster(address: &HostPort, nodes: usize) -> Result<u32> {
+    let mut client = Client::connect(address, STATUS_TIMEOUT).await?;
+    let deadline = SystemClock.now() + 2 * STATUS_TIMEOUT;
+    while SystemClock.now() < deadline {
+        let status: ClusterStatus = client
+            .call_own(&ClusterAdminRequest::of(&AdminCommand::Status))
+            .await?
+            .result()?;
+        let alive = || {
+            status
+                .brokers
+                .iter()
+                .filter(|broker| broker.alive == Some(true))
+        };
+        let voters = alive().filter(|broker| broker.voter == Some(true)).count();
+        if alive().count() >= nodes && (nodes < 3 || voters >= 3) {
+            return Ok(status.reported_by);
+        }
+        SystemClock.sleep(POLL_INTERVAL).await;
+    }
+    bail!("the broker at {address} does not see a cluster of {nodes} brokers")
+}

@@ -1,0 +1,107 @@
+//! The `[cluster]` settings.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use toml::Value;
+
+use super::{ConfigError, HostPort};
+
+/// Cluster membership settings. With the defaults, a new data directory is standalone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ClusterSettings {
+    /// Creates a cluster unless the directory is already a member. Overrides `join`. It has no key,
+    /// because brokers that shared it in a file would each create their own cluster.
+    pub bootstrap: bool,
+    /// Client or peer addresses of existing brokers (`cluster.join`).
+    pub join: Vec<HostPort>,
+    /// The peer listener; `None` picks a free loopback port (`cluster.peer_listen`).
+    pub peer_listen: Option<HostPort>,
+    /// The address that peers connect to (`cluster.peer_advertise`).
+    pub peer_advertise: Option<HostPort>,
+    /// The file that holds the shared secret (`cluster.secret_file`).
+    pub secret_file: Option<PathBuf>,
+    /// The broker's failure domain (`cluster.rack`).
+    pub rack: Option<String>,
+    /// The number of Raft voters, 3 or 5 (`cluster.voters`).
+    pub voters: usize,
+    /// How long a broker may be down before its replicas are copied (`cluster.repair_delay_ms`).
+    pub repair_delay: Duration,
+    /// The rate at which a broker copies replicas (`cluster.repair_bytes_per_second`).
+    pub repair_bytes_per_second: u64,
+    /// An artificial one-way delay for tests and benchmarks (`cluster.peer_delay_ms`).
+    pub peer_delay: Duration,
+}
+
+impl Default for ClusterSettings {
+    fn default() -> Self {
+        Self {
+            bootstrap: false,
+            join: Vec::new(),
+            peer_listen: None,
+            peer_advertise: None,
+            secret_file: None,
+            rack: None,
+            voters: 3,
+            repair_delay: Duration::from_secs(30),
+            repair_bytes_per_second: 64 << 20,
+            peer_delay: Duration::ZERO,
+        }
+    }
+}
+
+impl ClusterSettings {
+    /// Whether the settings rule out running standalone.
+    pub(crate) fn requires_cluster(&self) -> bool {
+        self.bootstrap
+            || !self.join.is_empty()
+            || self.peer_listen.is_some()
+            || self.peer_advertise.is_some()
+            || self.secret_file.is_some()
+    }
+
+    pub(super) fn validate(&self) -> Result<(), ConfigError> {
+        let invalid = |key, wanted, found| Err(ConfigError::WrongType { key, wanted, found });
+        if self
+            .rack
+            .as_ref()
+            .is_some_and(|rack| !(1..=255).contains(&rack.len()))
+        {
+            return invalid("cluster.rack", "1 to 255 bytes", "an empty or longer name");
+        }
+        if self
+            .peer_advertise
+            .as_ref()
+            .is_some_and(|address| address.is_unspecified() || address.port == 0)
+        {
+            return invalid(
+                "cluster.peer_advertise",
+                "an address that peers can connect to",
+                "a wildcard or port 0",
+            );
+        }
+        Ok(())
+    }
+
+    pub(crate) fn refuse_test_settings(&self) -> Result<(), ConfigError> {
+        self.peer_delay
+            .is_zero()
+            .then_some(())
+            .ok_or(ConfigError::OnlyInTests {
+                key: "cluster.peer_delay_ms",
+            })
+    }
+}
+
+pub(super) fn voters(key: &'static str, value: &Value) -> Result<usize, ConfigError> {
+    match value.as_integer() {
+        Some(3) => Ok(3),
+        Some(5) => Ok(5),
+        _ => Err(ConfigError::UnknownValue {
+            key,
+            found: value.to_string(),
+            known: "3 nor 5",
+        }),
+    }
+}

@@ -1,0 +1,173 @@
+//! `ClusterAdmin`: cluster status, segment chains, draining and decommissioning.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, ensure};
+use serde::Serialize;
+use sq_meta::{BrokerId, Link, LinkState, MemberState, MetaState, Operation};
+use sq_sim::FileSystem;
+use sq_storage::TopicName;
+
+use crate::broker::Broker;
+use crate::config::HostPort;
+use crate::protocol::cluster_admin::{
+    AdminCommand, BrokerStatus, ClusterAdminRequest, ClusterAdminResponse, ClusterStatus,
+    PartitionSegments, SegmentStatus, TopicSegments,
+};
+
+const MAX_COMMAND_BYTES: usize = 4096;
+
+pub(super) async fn handle<F: FileSystem>(
+    broker: &Broker<F>,
+    request: &ClusterAdminRequest,
+) -> ClusterAdminResponse {
+    let response = execute(broker, request).await;
+    response.unwrap_or_else(|error| ClusterAdminResponse::of(&Err::<(), _>(error.to_string())))
+}
+
+async fn execute<F: FileSystem>(
+    this: &Broker<F>,
+    request: &ClusterAdminRequest,
+) -> anyhow::Result<ClusterAdminResponse> {
+    ensure!(
+        request.0.len() <= MAX_COMMAND_BYTES,
+        "the command exceeds {MAX_COMMAND_BYTES} bytes"
+    );
+    let cluster = || {
+        this.cluster().context(
+            "the broker is standalone; restart it with --bootstrap-cluster to form a cluster",
+        )
+    };
+    let (broker, state, force) = match serde_json::from_slice(&request.0)? {
+        AdminCommand::Status => return Ok(success(status(this).await)),
+        AdminCommand::PeerAddress => return Ok(success(cluster()?.peer_address())),
+        AdminCommand::Segments { topic, partition } => {
+            return segments(&this.meta.state(), topic, partition).map(success);
+        }
+        AdminCommand::Drain {
+            broker,
+            cancel: true,
+        } => (broker, MemberState::Active, false),
+        AdminCommand::Drain { broker, .. } => (broker, MemberState::Draining, false),
+        AdminCommand::Decommission { broker, force } => (broker, MemberState::Removed, force),
+    };
+    let broker = BrokerId(broker);
+    cluster()?
+        .propose(Operation::SetMemberState {
+            broker,
+            state,
+            force,
+        })
+        .await?;
+    tracing::info!(%broker, ?state, force, "changed a broker's state");
+    Ok(success(()))
+}
+
+fn success(value: impl Serialize) -> ClusterAdminResponse {
+    ClusterAdminResponse::of(&Ok::<_, ()>(value))
+}
+
+async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
+    let quorum = this.meta.quorum().await;
+    let liveness = this
+        .cluster()
+        .map(|cluster| cluster.liveness().borrow().clone());
+    let state = this.meta.state();
+    let replicas = state.replica_counts();
+    let ids: BTreeSet<_> = state
+        .members()
+        .map(|member| member.id)
+        .chain([this.meta.broker()])
+        .collect();
+    let describe = |id: BrokerId| {
+        let (member, broker) = (state.member(id), state.broker(id));
+        let node = quorum
+            .iter()
+            .flat_map(|quorum| &quorum.nodes)
+            .find(|node| node.id == id.0);
+        let name = match member {
+            Some(member) if member.state == MemberState::Draining => "draining",
+            Some(_) if broker.is_none() => "joining",
+            _ if liveness
+                .as_ref()
+                .is_some_and(|view| view.stopping.contains(&id)) =>
+            {
+                "stopping"
+            }
+            _ => "active",
+        };
+        BrokerStatus {
+            id: id.0,
+            address: broker.map(|broker| HostPort::new(&broker.host, broker.port).to_string()),
+            peer_address: member.map(|member| member.peer_address.clone()),
+            rack: broker.and_then(|broker| broker.rack.clone()),
+            state: name.to_owned(),
+            alive: quorum.as_ref().map(|_| {
+                liveness
+                    .as_ref()
+                    .is_none_or(|view| view.alive.contains(&id))
+            }),
+            voter: node.map(|node| node.is_voter),
+            metadata_lag: quorum
+                .as_ref()
+                .and_then(|quorum| Some(quorum.high_watermark.saturating_sub(node?.log_end?))),
+            leaders: state.load(id).leaderships,
+            segments: replicas.get(&id).copied().unwrap_or(0),
+        }
+    };
+    ClusterStatus {
+        cluster_id: this.identity.cluster_id.clone(),
+        standalone: this.cluster().is_none(),
+        reported_by: this.meta.broker().0,
+        controller: quorum.as_ref().map(|quorum| quorum.leader),
+        term: quorum.as_ref().map(|quorum| quorum.term),
+        brokers: ids
+            .into_iter()
+            .filter(|id| !state.is_removed(*id))
+            .map(describe)
+            .collect(),
+    }
+}
+
+fn segments(state: &MetaState, topic: String, only: Option<u32>) -> anyhow::Result<TopicSegments> {
+    let found = TopicName::new(topic.as_str())
+        .ok()
+        .and_then(|name| state.topic_named(&name));
+    let found = found.with_context(|| format!("topic {topic:?} does not exist"))?;
+    let wanted = found
+        .partitions
+        .iter()
+        .zip(0..)
+        .filter(|(_, index)| only.is_none_or(|only| only == *index));
+    let partitions: Vec<_> = wanted
+        .map(|(chain, partition)| PartitionSegments {
+            partition,
+            leader: chain.elected.then_some(chain.leader.0),
+            epoch: chain.epoch,
+            log_start_offset: chain.log_start,
+            segments: chain.chain().map(segment).collect(),
+        })
+        .collect();
+    ensure!(
+        !partitions.is_empty(),
+        "topic {topic} has no partition {}",
+        only.unwrap_or(0)
+    );
+    Ok(TopicSegments { topic, partitions })
+}
+
+fn segment(link: Link<'_>) -> SegmentStatus {
+    let (state, base_offset, end_offset) = match link.state {
+        LinkState::Sealed { base, end } => ("sealed", Some(base), Some(end)),
+        LinkState::Active { base } => ("active", Some(base), None),
+        LinkState::Prepared => ("prepared", None, None),
+    };
+    SegmentStatus {
+        id: link.segment.id.to_string(),
+        state: state.to_owned(),
+        base_offset,
+        end_offset,
+        epoch: link.segment.writer_epoch,
+        replicas: link.segment.replicas.iter().map(|id| id.0).collect(),
+    }
+}

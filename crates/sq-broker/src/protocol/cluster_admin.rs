@@ -1,0 +1,146 @@
+//! `ClusterAdmin`: sq's own API behind `sq cluster`, `sq topic segments` and `--join`.
+//!
+//! Both bodies are JSON with a 4-byte length. A response is `{"Ok": …}` or `{"Err": "message"}`.
+
+use bytes::Bytes;
+use kafka_protocol::protocol::buf::{ByteBuf, ByteBufMut};
+use kafka_protocol::protocol::{
+    Decodable, Encodable, HeaderVersion, Message, Request, VersionRange,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// The API key.
+pub(crate) const KEY: i16 = 29554;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum AdminCommand {
+    /// Returns [`ClusterStatus`].
+    Status,
+    /// Returns the broker's peer address.
+    PeerAddress,
+    /// Returns [`TopicSegments`].
+    Segments {
+        topic: String,
+        partition: Option<u32>,
+    },
+    Drain {
+        broker: u32,
+        cancel: bool,
+    },
+    Decommission {
+        broker: u32,
+        force: bool,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ClusterStatus {
+    pub(crate) cluster_id: String,
+    pub(crate) standalone: bool,
+    /// The broker that answered.
+    pub(crate) reported_by: u32,
+    pub(crate) controller: Option<u32>,
+    pub(crate) term: Option<u64>,
+    pub(crate) brokers: Vec<BrokerStatus>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct BrokerStatus {
+    pub(crate) id: u32,
+    pub(crate) address: Option<String>,
+    pub(crate) peer_address: Option<String>,
+    pub(crate) rack: Option<String>,
+    /// `joining`, `active`, `draining` or `stopping`.
+    pub(crate) state: String,
+    /// This and the next two are unknown without a controller.
+    pub(crate) alive: Option<bool>,
+    pub(crate) voter: Option<bool>,
+    pub(crate) metadata_lag: Option<u64>,
+    pub(crate) leaders: u64,
+    pub(crate) segments: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct TopicSegments {
+    pub(crate) topic: String,
+    pub(crate) partitions: Vec<PartitionSegments>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PartitionSegments {
+    pub(crate) partition: u32,
+    pub(crate) leader: Option<u32>,
+    pub(crate) epoch: u32,
+    pub(crate) log_start_offset: u64,
+    pub(crate) segments: Vec<SegmentStatus>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SegmentStatus {
+    pub(crate) id: String,
+    /// `sealed`, `active` or `prepared`.
+    pub(crate) state: String,
+    pub(crate) base_offset: Option<u64>,
+    /// Exclusive.
+    pub(crate) end_offset: Option<u64>,
+    pub(crate) epoch: u32,
+    pub(crate) replicas: Vec<u32>,
+}
+
+/// A JSON body that follows a header of version `HEADER`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JsonBody<const HEADER: i16>(pub(crate) Bytes);
+
+/// A `ClusterAdmin` request.
+pub type ClusterAdminRequest = JsonBody<1>;
+/// A `ClusterAdmin` response.
+pub type ClusterAdminResponse = JsonBody<0>;
+
+impl<const HEADER: i16> JsonBody<HEADER> {
+    pub(crate) fn of(value: &impl Serialize) -> Self {
+        // Serializing plain structs cannot fail.
+        Self(serde_json::to_vec(value).unwrap_or_default().into())
+    }
+}
+
+impl ClusterAdminResponse {
+    pub(crate) fn result<T: DeserializeOwned>(&self) -> anyhow::Result<T> {
+        serde_json::from_slice::<Result<T, String>>(&self.0)?.map_err(anyhow::Error::msg)
+    }
+}
+
+impl<const HEADER: i16> Encodable for JsonBody<HEADER> {
+    fn encode<B: ByteBufMut>(&self, buf: &mut B, _: i16) -> anyhow::Result<()> {
+        buf.put_i32(self.0.len().try_into()?);
+        buf.put_slice(&self.0);
+        Ok(())
+    }
+
+    fn compute_size(&self, _: i16) -> anyhow::Result<usize> {
+        Ok(4 + self.0.len())
+    }
+}
+
+impl<const HEADER: i16> Decodable for JsonBody<HEADER> {
+    fn decode<B: ByteBuf>(buf: &mut B, _: i16) -> anyhow::Result<Self> {
+        let len = usize::try_from(buf.try_get_i32()?)?;
+        Ok(Self(buf.try_get_bytes(len)?))
+    }
+}
+
+impl<const HEADER: i16> Message for JsonBody<HEADER> {
+    const VERSIONS: VersionRange = VersionRange { min: 0, max: 0 };
+    const DEPRECATED_VERSIONS: Option<VersionRange> = None;
+}
+
+impl<const HEADER: i16> HeaderVersion for JsonBody<HEADER> {
+    fn header_version(_: i16) -> i16 {
+        HEADER
+    }
+}
+
+impl Request for ClusterAdminRequest {
+    const KEY: i16 = KEY;
+    type Response = ClusterAdminResponse;
+}

@@ -1,0 +1,210 @@
+//! Cluster membership with real processes.
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use kafka_protocol::messages::describe_quorum_request::{PartitionData, TopicData};
+use kafka_protocol::messages::{
+    DescribeClusterRequest, DescribeQuorumRequest, InitProducerIdRequest,
+};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use serde_json::{Value, json};
+use sq_sim::{Clock, SystemClock};
+
+use crate::support::{Client, block_on, name};
+
+const SERVE: &str = "serve --listen 127.0.0.1:0 --data-dir";
+
+fn sq(dir: &Path, arguments: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sq"));
+    command
+        .current_dir(dir)
+        .args(arguments.split(' '))
+        .env("SQ_LOG", "off");
+    command
+}
+
+fn query(address: &str, arguments: &str) -> Value {
+    let output = sq(
+        Path::new("."),
+        &format!("{arguments} --json --bootstrap {address}"),
+    )
+    .output()
+    .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+fn column(address: &str, field: &str) -> Value {
+    query(address, "cluster status")["brokers"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|broker| broker[field].clone())
+        .collect()
+}
+
+fn fails(dir: &Path, arguments: &str, message: &str) {
+    let output = sq(dir, arguments).output().unwrap();
+    assert!(
+        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(message),
+        "{output:?}"
+    );
+}
+
+async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
+    for _ in 0..600 {
+        if holds().await {
+            return;
+        }
+        SystemClock.sleep(Duration::from_millis(100)).await;
+    }
+    assert!(holds().await, "the condition never held");
+}
+
+/// A process and the words of its first lines of output.
+struct Running(Child, Vec<Vec<String>>);
+
+impl Running {
+    fn start(dir: &Path, arguments: &str, lines: usize) -> Self {
+        let mut child = sq(dir, arguments).stdout(Stdio::piped()).spawn().unwrap();
+        let output = BufReader::new(child.stdout.take().unwrap())
+            .lines()
+            .take(lines);
+        Self(
+            child,
+            output
+                .map(|line| line.unwrap().split(' ').map(str::to_owned).collect())
+                .collect(),
+        )
+    }
+
+    fn stop(&mut self) {
+        kill_process(Pid::from_child(&self.0), Signal::TERM).unwrap();
+        assert!(self.0.wait().unwrap().success());
+    }
+
+    fn dev_pid(&self, index: usize) -> Pid {
+        Pid::from_raw(self.1[index][3].parse().unwrap()).unwrap()
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn a_dev_cluster_survives_a_kill_resumes_and_shrinks() {
+    block_on(async {
+        let dir = tempfile::tempdir().unwrap();
+        let start = || Running::start(dir.path(), "dev --nodes 4 --base-port 0", 5);
+        let mut dev = start();
+        assert_eq!(dev.1[3][..3], ["broker", "4", "pid"]);
+        assert_eq!(dev.1[4], ["ready"]);
+        let address = dev.1[3][4].clone();
+        let mut client = Client::connect(address.parse().unwrap()).await;
+        let topic = TopicData::default()
+            .with_topic_name(name("__cluster_metadata"))
+            .with_partitions(vec![PartitionData::default()]);
+        let request = DescribeQuorumRequest::default().with_topics(vec![topic]);
+        for version in 0..=2 {
+            let quorum = &client.call(version, &request).await.topics[0].partitions[0];
+            assert_eq!(
+                (quorum.current_voters.len(), quorum.observers.len()),
+                (3, 1)
+            );
+        }
+        kill_process(dev.dev_pid(0), Signal::KILL).unwrap();
+        eventually(async || column(&address, "alive") == json!([false, true, true, true])).await;
+        let described = client.call(0, &DescribeClusterRequest::default()).await;
+        assert!(described.brokers.len() == 3 && described.controller_id.0 > 1);
+        dev.stop();
+        assert!((0..4).all(|index| test_kill_process(dev.dev_pid(index)).is_err()));
+
+        let dev = start();
+        let address = &dev.1[3][4];
+        assert_eq!(query(address, "cluster drain 2")["state"], "drained");
+        query(address, "cluster decommission 2");
+        eventually(async || test_kill_process(dev.dev_pid(1)).is_err()).await;
+        eventually(async || column(address, "voter") == json!([true, true, true])).await;
+        fails(
+            dir.path(),
+            &format!("{SERVE} sq-dev-data/broker-2"),
+            "was decommissioned",
+        );
+        fails(
+            dir.path(),
+            &format!("cluster drain 9 --bootstrap {address}"),
+            "broker 9 is not a member",
+        );
+    });
+}
+
+#[test]
+fn a_standalone_broker_grows_into_a_cluster() {
+    block_on(async {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let mut alone = Running::start(dir, &format!("{SERVE} a"), 1);
+        let address = alone.1[0][3].clone();
+        assert_eq!(
+            Client::connect(address.parse().unwrap())
+                .await
+                .create("t", 2, &[])
+                .await,
+            0
+        );
+        let cluster_id = query(&address, "cluster status")["cluster_id"].clone();
+        fails(dir, &format!("{SERVE} b --join {address}"), "is standalone");
+        alone.stop();
+
+        let first = Running::start(dir, &format!("{SERVE} a --bootstrap-cluster"), 4);
+        let peer_address = first.1[3].last().unwrap();
+        let second = Running::start(
+            dir,
+            &format!("{SERVE} b --join {peer_address} --rack east"),
+            1,
+        );
+        let address = &second.1[0][3];
+        assert_eq!(query(address, "cluster status")["cluster_id"], cluster_id);
+        assert_eq!(column(address, "rack"), json!([null, "east"]));
+        assert_eq!(
+            query(address, "topic segments t")["partitions"][1]["segments"][0]["base_offset"],
+            0
+        );
+        fails(
+            dir,
+            &format!("topic segments u --bootstrap {address}"),
+            "does not exist",
+        );
+        fails(
+            dir,
+            &format!("{SERVE} c --join {address} --secret-file none"),
+            "secret file does not exist",
+        );
+    });
+}
+
+#[test]
+fn an_isolated_broker_asks_producers_to_retry_and_then_disconnects_them() {
+    block_on(async {
+        let dir = tempfile::tempdir().unwrap();
+        let dev = Running::start(dir.path(), "dev --nodes 2 --base-port 0", 3);
+        let address = &dev.1[1][4];
+        let mut client = Client::connect(address.parse().unwrap()).await;
+        kill_process(dev.dev_pid(0), Signal::KILL).unwrap();
+        let request = InitProducerIdRequest::default().with_transactional_id(None);
+        assert_eq!(client.call(0, &request).await.error_code, 14);
+        eventually(async || {
+            client.send(0, &request).await;
+            client.receive_frame().await.is_none()
+        })
+        .await;
+        assert_eq!(query(address, "cluster status")["controller"], Value::Null);
+    });
+}
