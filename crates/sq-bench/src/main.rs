@@ -18,6 +18,7 @@ mod stats;
 mod table;
 mod tail;
 mod time;
+mod validate;
 mod wal;
 mod wire;
 
@@ -44,6 +45,8 @@ enum Command {
     Cluster(cluster::Args),
     /// The storage engine compared with the raw disk and other logs.
     Wal(wal::Args),
+    /// The CPU cost of record validation for each codec.
+    Validate,
     /// Subprocess of `wal`: writes a log until it is killed.
     #[command(hide = true)]
     Fill(wal::FillArgs),
@@ -62,6 +65,7 @@ fn main() -> Result<()> {
         Command::Roll(args) => roll::run(&args),
         Command::Cluster(args) => cluster::run(&args),
         Command::Wal(args) => wal::run(&args),
+        Command::Validate => validate::run(),
         Command::Fill(args) => wal::fill(&args),
         Command::StandIn(args) => stand_in::run(&args),
         Command::Tail(args) => tail::run(&args),
