@@ -117,7 +117,7 @@ impl<F: FileSystem> Appender<F> {
         Self {
             config,
             rolls: head.rolls(),
-            reader: writer.reader_through(Arc::clone(&env.fs)),
+            reader: writer.reader(),
             backoff: WriteBackoff::default(),
             timers: FlushTimers::default(),
             tasks: MaintenanceTasks::start(&env, &id, writer),

@@ -24,8 +24,8 @@ impl<F: FileSystem> MaintenanceTasks<F> {
     /// Also resumes file deletions that a restart interrupted.
     pub(super) fn start(env: &PartitionEnv<F>, id: &PartitionId, writer: &WalWriter<F>) -> Self {
         let (clock, runtime) = (|| Arc::clone(&env.clock), || env.runtime.clone());
-        let maintenance = writer.maintenance_through(Arc::clone(&env.fs));
-        let removal = writer.removal_through(Arc::clone(&env.fs));
+        let maintenance = writer.maintenance();
+        let removal = writer.removal();
         let tasks = Self {
             maintenance: MaintenanceTask::new(id.clone(), maintenance, clock(), runtime()),
             removal: MaintenanceTask::new(id.clone(), removal, clock(), runtime()),

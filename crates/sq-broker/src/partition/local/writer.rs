@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sq_roll::{RollHandle, RollingWriter, Start, SuccessorSource};
 use sq_sim::FileSystem;
-use sq_storage::log::{Append, Head};
+use sq_storage::log::{Append, LogWriter};
 use sq_storage::{Result, Retention, WalWriter};
 use tokio::task::JoinHandle;
 
@@ -80,7 +80,7 @@ impl<F: FileSystem> PartitionHead<F> {
     }
 }
 
-impl<F: FileSystem> Head<F> for PartitionHead<F> {
+impl<F: FileSystem> LogWriter<F> for PartitionHead<F> {
     fn writer(&self) -> &WalWriter<F> {
         self.writer.writer()
     }
