@@ -18,7 +18,9 @@ use super::metadata::{self, META_LOG_DIR, Metadata, OpenError, Setup, TopicRecor
 use super::seeds::SeedNetwork;
 use crate::config::{ClusterSettings, Settings};
 use crate::data_dir::DataDir;
+use crate::data_dir::layout::SEGMENTS_DIR;
 use crate::partition::PartitionEnv;
+use crate::partition::local::import::import_standalone;
 use crate::util::atomic_file;
 
 const MIN_SECRET_BYTES: usize = 16;
@@ -149,7 +151,7 @@ async fn open_replicator<F: FileSystem>(
 ) -> io::Result<Replicator<F>> {
     let (fs, dir, scrub) = (&env.fs, data_dir.path(), &settings.config.scrub);
     let wal = WalConfig {
-        data_dir: dir.join("@segments"),
+        data_dir: dir.join(SEGMENTS_DIR),
         ..env.wal.clone()
     };
     let mut config = ReplicatorConfig::new(wal, !has_replica_store(&**fs, dir).await?);
@@ -164,6 +166,9 @@ async fn open_replicator<F: FileSystem>(
         config,
     );
     let replicator = opening.await.map_err(io::Error::other)?;
+    import_standalone(env, data_dir, &replicator)
+        .await
+        .map_err(io::Error::other)?;
     record_replica_store(&**fs, dir).await?;
     Ok(replicator)
 }

@@ -45,9 +45,7 @@ pub enum VoteFileError {
     #[error("{0} is damaged: both copies of the Raft vote are corrupt")]
     Damaged(PathBuf),
     /// A later version wrote it.
-    #[error(
-        "{path} has format version {version}, which is not known here (this is version {VERSION})"
-    )]
+    #[error("{path} has unsupported format version {version}; expected {VERSION}")]
     Version {
         /// The file.
         path: PathBuf,
