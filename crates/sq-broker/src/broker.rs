@@ -20,6 +20,7 @@ use crate::cluster::membership::{Membership, start_replication};
 use crate::cluster::metadata::{self, Metadata, OpenError};
 use crate::cluster::producer_ids::ProducerIds;
 use crate::config::{Config, HostPort, Settings};
+use crate::coordinator::GroupCoordinator;
 use crate::data_dir::{DataDir, DataDirError};
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::partition::state::producers::ProducerLimits;
@@ -72,7 +73,7 @@ pub struct Broker<F: FileSystem> {
     pub(crate) future_timestamps: LogThrottle,
     /// Decides which batches are flushed on the network thread.
     pub in_place: InlineFlushPolicy,
-    /// That a client waits for a consumer group.
+    /// Unused; kept for compatibility.
     pub groups: LogThrottle,
     /// Throttles warnings about malformed requests.
     pub nonsense: LogThrottle,
@@ -80,6 +81,7 @@ pub struct Broker<F: FileSystem> {
     pub cut_off: LogThrottle,
     pub(crate) meta: Metadata<F>,
     background: BackgroundTasks,
+    pub(crate) coordinator: GroupCoordinator,
 }
 
 /// A failed start. No data was deleted.
@@ -232,7 +234,15 @@ impl<F: FileSystem> Broker<F> {
         }
         let topics = topics?;
         let background = BackgroundTasks::start(&topics, &clock, &settings);
+        let coordinator = GroupCoordinator::start(
+            &topics,
+            meta.broker().0.cast_signed(),
+            settings.group.clone(),
+            Arc::clone(&clock),
+            rng.random(),
+        );
         Ok(Arc::new(Self {
+            coordinator,
             background,
             identity: Identity {
                 cluster_id: meta.cluster().map_or(cluster_id, |c| c.cluster_id().into()),
@@ -282,6 +292,17 @@ impl<F: FileSystem> Broker<F> {
     /// The number of damaged ranges that the scrub has found since start-up.
     pub fn damage_found(&self) -> u64 {
         self.background.damage_found()
+    }
+
+    /// The address at which clients reach a broker of the cluster.
+    pub(crate) fn advertised_address(&self, broker_id: i32) -> Option<HostPort> {
+        // After a restart the metadata holds the old address until this broker has registered.
+        if broker_id == self.identity.broker_id {
+            return Some(self.identity.advertised.clone());
+        }
+        let state = self.meta.state();
+        let broker = state.broker(sq_meta::BrokerId(broker_id.try_into().ok()?))?;
+        Some(HostPort::new(&broker.host, broker.port))
     }
 
     /// Closes all partitions. Returns how many have acknowledged records that could not be synced.

@@ -13,6 +13,7 @@ pub mod cli;
 pub mod cluster;
 mod compat;
 pub mod config;
+mod coordinator;
 pub mod data_dir;
 pub mod handlers;
 mod migrate;
@@ -25,3 +26,5 @@ pub mod topics;
 pub mod util;
 
 pub use compat::modules::*;
+#[cfg(fuzzing)]
+pub use coordinator::fuzz::fuzz_group_parsers;

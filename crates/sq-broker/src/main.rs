@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 use sq_broker::cli::{
-    AlterTopicArgs, ClusterArgs, ConsumeArgs, DevArgs, LogLines, ProduceArgs, RollCommand,
-    SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand,
+    AlterTopicArgs, ClusterArgs, ConsumeArgs, DevArgs, GroupCommand, LogLines, ProduceArgs,
+    RollCommand, SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand,
 };
 use sq_sim::OsFileSystem;
 use tracing_subscriber::EnvFilter;
@@ -52,6 +52,9 @@ enum Command {
     /// Inspect segment rolls.
     #[command(subcommand)]
     Roll(RollCommand),
+    /// List, describe, reset and delete consumer groups.
+    #[command(subcommand)]
+    Group(GroupCommand),
     /// Inspect segment files.
     #[command(subcommand)]
     Segment(SegmentCommand),
@@ -115,6 +118,7 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         Command::Topic(TopicSubcommand::Alter(args)) => args.run().await,
         Command::Produce(args) => args.run().await,
         Command::Consume(args) => args.run().await,
+        Command::Group(command) => command.run().await,
         Command::Roll(command) => command.run().await,
         Command::Segment(command) => command.run(Arc::new(OsFileSystem::inline())).await,
     }

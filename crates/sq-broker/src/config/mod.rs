@@ -6,6 +6,7 @@ mod address;
 mod cluster;
 mod error;
 mod file;
+mod group;
 pub(crate) mod kafka_names;
 #[cfg(test)]
 pub(crate) mod manual;
@@ -25,6 +26,7 @@ pub use address::{AddressError, HostPort};
 pub use cluster::ClusterSettings;
 pub use error::ConfigError;
 pub use file::EXAMPLE;
+pub use group::GroupConfig;
 pub use settings::Settings;
 pub use sq_roll::{Mode as RollMode, SoftMark};
 pub use topic::{ConfigType, TopicConfig, TopicConfigError, TopicKey, TopicOverrides};

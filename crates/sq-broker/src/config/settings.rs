@@ -1,6 +1,6 @@
 //! The complete set of `sq.toml` settings.
 
-use super::{Config, ConfigError, file};
+use super::{Config, ConfigError, GroupConfig, file};
 
 /// All broker settings. New keys are added here, because [`Config`] cannot gain fields.
 #[derive(Clone, Debug, PartialEq)]
@@ -8,6 +8,8 @@ use super::{Config, ConfigError, file};
 pub struct Settings {
     /// Listener, storage, topic and memory settings.
     pub config: Config,
+    /// Group coordinator settings.
+    pub group: GroupConfig,
     /// Cluster membership (`cluster.*`).
     pub cluster: super::ClusterSettings,
     /// Validates and decompresses batches on the calling thread, for deterministic simulation. Not
@@ -24,6 +26,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             config: Config::default(),
+            group: GroupConfig::default(),
             cluster: super::ClusterSettings::default(),
             inline_decoding: false,
             derive_max_connections: true,

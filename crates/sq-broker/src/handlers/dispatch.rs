@@ -8,6 +8,7 @@ use kafka_protocol::protocol::StrBytes;
 use sq_sim::FileSystem;
 use tokio::sync::watch;
 
+use super::group;
 use super::{alter_configs, create_partitions, describe_log_dirs, describe_topic_partitions};
 use crate::broker::Broker;
 use crate::protocol::extended::{ExtendedRequest as R, ExtendedResponse};
@@ -34,8 +35,8 @@ pub(crate) async fn dispatch<F: FileSystem>(
     broker: Arc<Broker<F>>,
     context: RequestContext,
     request: R,
-) -> Option<ResponseFuture> {
-    Some(match request {
+) -> ResponseFuture {
+    match request {
         // Cluster administration.
         R::DescribeQuorum(r) => {
             ready(super::describe_quorum::handle(&broker, context.version, &r).await)
@@ -59,8 +60,31 @@ pub(crate) async fn dispatch<F: FileSystem>(
         }),
 
         // Consumer groups.
-        _ => return None,
-    })
+        R::JoinGroup(r) => deferred(group::join(&broker.coordinator, &context, r).await),
+        R::SyncGroup(r) => deferred(group::sync(&broker.coordinator, &context, r).await),
+        R::Heartbeat(r) => deferred(group::heartbeat(&broker.coordinator, r).await),
+        R::LeaveGroup(r) => deferred(group::leave(&broker.coordinator, context.version, r).await),
+        R::ConsumerGroupHeartbeat(r) => {
+            deferred(group::consumer_heartbeat(&broker.coordinator, &context, r).await)
+        }
+        R::OffsetCommit(r) => deferred(group::offset_commit(&broker, context, r).await),
+        R::OffsetDelete(r) => deferred(group::offset_delete(&broker.coordinator, r).await),
+        R::DeleteGroups(r) => deferred(group::delete(&broker.coordinator, r).await),
+        R::OffsetFetch(r) => {
+            deferred(async move { group::offset_fetch(&broker.coordinator, &context, r).await })
+        }
+        R::DescribeGroups(r) => {
+            deferred(async move { group::describe(&broker.coordinator, &context, r).await })
+        }
+        R::ListGroups(r) => deferred(async move {
+            let _memory = context;
+            group::list(&broker.coordinator, r).await
+        }),
+        R::ConsumerGroupDescribe(r) => deferred(async move {
+            let _memory = context;
+            group::consumer_describe(&broker.coordinator, r).await
+        }),
+    }
 }
 
 fn ready(response: impl Into<ExtendedResponse>) -> ResponseFuture {

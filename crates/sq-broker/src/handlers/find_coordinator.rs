@@ -1,4 +1,4 @@
-//! `FindCoordinator`: there are none yet.
+//! `FindCoordinator`: names the leader of the state log partition that holds a group.
 
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorRequest, FindCoordinatorResponse};
@@ -8,17 +8,16 @@ use sq_sim::FileSystem;
 use super::text;
 use crate::broker::Broker;
 use crate::protocol::ResponseError;
-use crate::util::quote::quote;
 
 /// The first version that asks for several keys at once (KIP-699).
 const BATCHED: i16 = 4;
 
-/// The kinds of key.
+/// Key types.
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
 const SHARE: i8 = 2;
 
-pub(super) fn handle<F: FileSystem>(
+pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     version: i16,
     request: FindCoordinatorRequest,
@@ -28,34 +27,38 @@ pub(super) fn handle<F: FileSystem>(
     } else {
         vec![request.key]
     };
-    let (error, message) = refusal(request.key_type);
-    // Clients ask again and again, and tell nobody why they read nothing.
-    if request.key_type == GROUP
-        && let Some(left_out) = broker.groups.should_log(broker.clock.now())
-    {
-        let group = keys.first().map(|key| quote(key)).unwrap_or_default();
-        // Who assigns partitions asks as well, and can't be told from who joins.
-        tracing::warn!(
-            group,
-            left_out,
-            "a client asks for its group, and there are no consumer groups yet: one that subscribes waits, one that \
-             assigns partitions reads from the offsets that it names, and can't commit"
-        );
+    let is_group = request.key_type == GROUP;
+    if is_group {
+        broker.coordinator.ensure_log().await;
     }
-    let coordinators = keys
-        .into_iter()
-        .map(|key| none(key, error, message))
-        .collect();
-    FindCoordinatorResponse::default().with_coordinators(coordinators)
+    let coordinators = keys.into_iter().map(|key| {
+        let found = is_group.then(|| group_coordinator(broker, &key)).flatten();
+        found
+            .unwrap_or_else(|| not_found(request.key_type))
+            .with_key(key)
+    });
+    FindCoordinatorResponse::default().with_coordinators(coordinators.collect())
 }
 
-/// Why there is no coordinator for this kind of key. A group's client goes on asking, so that it
-/// finds one once there is one; a transaction's is told at once and for good.
-fn refusal(key_type: i8) -> (ResponseError, &'static str) {
-    match key_type {
+fn group_coordinator<F: FileSystem>(broker: &Broker<F>, group_id: &str) -> Option<Coordinator> {
+    let leader = broker.coordinator.leader(group_id)?;
+    let address = broker.advertised_address(leader)?;
+    let found = Coordinator::default()
+        .with_node_id(BrokerId(leader))
+        .with_error_message(None);
+    Some(
+        found
+            .with_host(text(address.host))
+            .with_port(address.port.into()),
+    )
+}
+
+/// Only a group's error is retriable, so that clients of unsupported features fail at once.
+fn not_found(key_type: i8) -> Coordinator {
+    let (error, message) = match key_type {
         GROUP => (
             ResponseError::CoordinatorNotAvailable,
-            "consumer groups are not there yet: consume by assigning partitions",
+            "the group state log has no leader",
         ),
         TRANSACTION => (
             ResponseError::TransactionalIdAuthorizationFailed,
@@ -65,15 +68,11 @@ fn refusal(key_type: i8) -> (ResponseError, &'static str) {
             ResponseError::InvalidRequest,
             "share groups are not supported",
         ),
-        _ => (ResponseError::InvalidRequest, "no such kind of coordinator"),
-    }
-}
-
-fn none(key: StrBytes, error: ResponseError, message: &str) -> Coordinator {
+        _ => (ResponseError::InvalidRequest, "unknown coordinator type"),
+    };
     Coordinator::default()
-        .with_key(key)
         .with_node_id(BrokerId(-1))
         .with_port(-1)
         .with_error_code(error.code())
-        .with_error_message(Some(text(message)))
+        .with_error_message(Some(StrBytes::from_static_str(message)))
 }

@@ -18,6 +18,7 @@ mod describe_topic_partitions;
 mod dispatch;
 mod fetch;
 mod find_coordinator;
+mod group;
 mod init_producer_id;
 mod list_offsets;
 mod metadata;
@@ -152,7 +153,7 @@ pub async fn finish<F: FileSystem>(
             ResponseBody::Metadata(metadata::handle(broker, version, body).await)
         }
         RequestBody::FindCoordinator(body) => {
-            ResponseBody::FindCoordinator(find_coordinator::handle(broker, version, body))
+            ResponseBody::FindCoordinator(find_coordinator::handle(broker, version, body).await)
         }
         RequestBody::ApiVersions(body) => {
             ResponseBody::ApiVersions(api_versions::handle(version, &body))

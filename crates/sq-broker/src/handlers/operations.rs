@@ -34,3 +34,12 @@ pub(super) const fn with_cluster(is_asked: bool) -> i32 {
         NOT_ASKED
     }
 }
+
+/// The operations allowed on a group, if requested.
+pub(super) const fn with_group(is_asked: bool) -> i32 {
+    if is_asked {
+        READ | DELETE | DESCRIBE | DESCRIBE_CONFIGS | ALTER_CONFIGS
+    } else {
+        NOT_ASKED
+    }
+}

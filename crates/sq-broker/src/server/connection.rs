@@ -331,7 +331,6 @@ impl<F: FileSystem> Connection<F> {
             request,
         ))
         .await;
-        let response = response.ok_or(io::Error::from(io::ErrorKind::Unsupported))?;
         Ok(PendingResponse::extended(header, response))
     }
 

@@ -180,7 +180,7 @@ fn no_id_is_given_out_twice() {
 }
 
 #[test]
-fn transactions_and_groups_are_refused_by_name() {
+fn transactions_are_refused_by_name() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -194,16 +194,16 @@ fn transactions_and_groups_are_refused_by_name() {
             );
             assert_eq!(response.producer_id.0, -1);
         }
-        for version in 0..=6 {
-            let key = StrBytes::from_static_str("group");
+        for version in 1..=6 {
+            let key = StrBytes::from_static_str("tx");
             let request = if version < 4 {
                 FindCoordinatorRequest::default().with_key(key)
             } else {
                 let second = StrBytes::from_static_str("other");
                 FindCoordinatorRequest::default().with_coordinator_keys(vec![key, second])
             };
-            let response = client.call(version, &request).await;
-            let expected = code(ResponseError::CoordinatorNotAvailable);
+            let response = client.call(version, &request.with_key_type(1)).await;
+            let expected = code(ResponseError::TransactionalIdAuthorizationFailed);
             if version < 4 {
                 assert_eq!((response.error_code, response.node_id.0), (expected, -1));
             } else {

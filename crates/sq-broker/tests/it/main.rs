@@ -13,6 +13,7 @@ mod commands;
 mod configs;
 mod delete_records;
 mod fetch;
+mod groups;
 mod hostile;
 mod idempotence;
 mod membership;

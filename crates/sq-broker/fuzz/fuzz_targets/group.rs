@@ -1,0 +1,5 @@
+//! Group state records, and the subscriptions and assignments of classic consumers.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sq_broker::fuzz_group_parsers(bytes));

@@ -1,0 +1,167 @@
+//! `sq group describe`.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result};
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::{
+    ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribeGroupsRequest,
+    DescribeGroupsResponse,
+};
+use kafka_protocol::protocol::StrBytes;
+
+use super::{ByPartition, LATEST, check_group, committed_offsets, number, table};
+use crate::cli::cluster_client::{ClusterClient, Route, text};
+use crate::coordinator::group::embedded::{CONSUMER, assigned_partitions};
+
+/// A group of either type.
+#[derive(Default)]
+struct Description {
+    /// Type, state and assignor.
+    summary: [StrBytes; 3],
+    /// Member id, instance id, client id and host.
+    members: Vec<[StrBytes; 4]>,
+    owners: ByPartition<StrBytes>,
+}
+
+pub(super) async fn run(client: &mut ClusterClient, group: &str) -> Result<String> {
+    let Description {
+        summary,
+        members,
+        owners,
+    } = match describe_classic(client, group).await? {
+        Some(description) => description,
+        None => describe_consumer(client, group).await?,
+    };
+    let offsets = committed_offsets(client, group).await?;
+    let (mut rows, mut total_lag) = (Vec::new(), None);
+    for key @ (topic, partition) in offsets.keys().chain(owners.keys()).collect::<BTreeSet<_>>() {
+        // An offline or deleted partition should not hide the others.
+        let end = client.list_offset(topic, *partition, LATEST).await;
+        let end = end
+            .inspect_err(|error| {
+                tracing::warn!(error = error.to_string(), "cannot get the end offset");
+            })
+            .ok();
+        let committed = offsets.get(key).copied();
+        let lag = end
+            .zip(committed)
+            .map(|(end, committed)| end.saturating_sub(committed).max(0));
+        total_lag = total_lag.into_iter().chain(lag).reduce(i64::saturating_add);
+        let owner = owners.get(key).map(ToString::to_string).unwrap_or_default();
+        rows.push([
+            topic.clone(),
+            partition.to_string(),
+            number(committed),
+            number(end),
+            number(lag),
+            owner,
+        ]);
+    }
+    let [kind, state, assignor] = summary.map(|cell| cell.to_string());
+    let summary = [
+        group.to_owned(),
+        kind,
+        state,
+        assignor,
+        members.len().to_string(),
+        number(total_lag),
+    ];
+    let mut tables = vec![
+        table(
+            ["GROUP", "TYPE", "STATE", "ASSIGNOR", "MEMBERS", "LAG"],
+            [summary],
+        ),
+        table(
+            ["TOPIC", "PARTITION", "COMMITTED", "END", "LAG", "MEMBER"],
+            rows,
+        ),
+    ];
+    if !members.is_empty() {
+        let rows = members
+            .into_iter()
+            .map(|row| row.map(|cell| cell.to_string()));
+        tables.push(table(["MEMBER", "INSTANCE", "CLIENT", "HOST"], rows));
+    }
+    Ok(tables.join("\n"))
+}
+
+/// `None` if there is no classic group with this id.
+async fn describe_classic(client: &mut ClusterClient, id: &str) -> Result<Option<Description>> {
+    let request = DescribeGroupsRequest::default().with_groups(vec![text(id).into()]);
+    let code = |r: &DescribeGroupsResponse| r.groups.first().map_or(0, |group| group.error_code);
+    let mut response = client
+        .call(Route::Coordinator(id), 6, &request, code)
+        .await?;
+    let group = response
+        .groups
+        .pop()
+        .context("empty DescribeGroups response")?;
+    if group.error_code == ResponseError::GroupIdNotFound.code() {
+        return Ok(None);
+    }
+    check_group(id, group.error_code)?;
+    let mut description = Description {
+        summary: [text("classic"), group.group_state, group.protocol_data],
+        ..Description::default()
+    };
+    for member in group.members {
+        if group.protocol_type.as_str() == CONSUMER {
+            for (topic, index) in assigned_partitions(&member.member_assignment).unwrap_or_default()
+            {
+                if sq_storage::TopicName::new(topic).is_ok() {
+                    description
+                        .owners
+                        .insert((topic.to_owned(), index), member.member_id.clone());
+                }
+            }
+        }
+        let instance_id = member.group_instance_id.unwrap_or_default();
+        description.members.push([
+            member.member_id,
+            instance_id,
+            member.client_id,
+            member.client_host,
+        ]);
+    }
+    Ok(Some(description))
+}
+
+async fn describe_consumer(client: &mut ClusterClient, id: &str) -> Result<Description> {
+    let request = ConsumerGroupDescribeRequest::default().with_group_ids(vec![text(id).into()]);
+    let code =
+        |r: &ConsumerGroupDescribeResponse| r.groups.first().map_or(0, |group| group.error_code);
+    let mut response = client
+        .call(Route::Coordinator(id), 1, &request, code)
+        .await?;
+    let group = response
+        .groups
+        .pop()
+        .context("empty ConsumerGroupDescribe response")?;
+    check_group(id, group.error_code)?;
+    let mut description = Description {
+        summary: [text("consumer"), group.group_state, group.assignor_name],
+        ..Description::default()
+    };
+    for member in group.members {
+        for topic in member.assignment.topic_partitions {
+            let owned = |index| {
+                (
+                    (topic.topic_name.to_string(), index),
+                    member.member_id.clone(),
+                )
+            };
+            description
+                .owners
+                .extend(topic.partitions.into_iter().map(owned));
+        }
+        let instance_id = member.instance_id.unwrap_or_default();
+        description.members.push([
+            member.member_id,
+            instance_id,
+            member.client_id,
+            member.client_host,
+        ]);
+    }
+    Ok(description)
+}

@@ -1,0 +1,183 @@
+//! `sq group`: lists, describes, resets and deletes consumer groups.
+
+mod describe;
+mod reset;
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+use clap::Subcommand;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::{
+    DeleteGroupsRequest, DeleteGroupsResponse, ListGroupsRequest, OffsetFetchRequest,
+};
+
+pub use reset::ResetArgs;
+
+use super::cluster_client::{Broker, ClusterClient, Route, check, text};
+use super::finish;
+
+/// `ListOffsets` timestamps for the start and the end of a partition.
+const EARLIEST: i64 = -2;
+const LATEST: i64 = -1;
+
+/// Values by topic name and partition.
+type ByPartition<T> = BTreeMap<(String, i32), T>;
+
+/// The `sq group` subcommands.
+#[derive(Clone, Debug, Subcommand)]
+#[non_exhaustive]
+pub enum GroupCommand {
+    /// List groups with their type and state.
+    List {
+        /// Connection options.
+        #[command(flatten)]
+        broker: Broker,
+    },
+    /// Show a group's members, committed offsets and lag.
+    Describe {
+        /// The group id.
+        group: String,
+        /// Connection options.
+        #[command(flatten)]
+        broker: Broker,
+    },
+    /// Set the committed offsets of a group that has no members.
+    Reset(ResetArgs),
+    /// Delete a group that has no members, and its offsets.
+    Delete {
+        /// The group id.
+        group: String,
+        /// Connection options.
+        #[command(flatten)]
+        broker: Broker,
+    },
+}
+
+impl GroupCommand {
+    /// Runs the command and returns its exit code.
+    pub async fn run(self) -> ExitCode {
+        match self.output().await {
+            Ok(output) => finish::<String>(output.as_bytes(), Ok(())),
+            Err(error) => finish(&[], Err(error)),
+        }
+    }
+
+    async fn output(&self) -> Result<String> {
+        let (Self::List { broker }
+        | Self::Describe { broker, .. }
+        | Self::Reset(ResetArgs { broker, .. })
+        | Self::Delete { broker, .. }) = self;
+        let client = &mut ClusterClient::connect(broker).await?;
+        match self {
+            Self::List { .. } => list(client).await,
+            Self::Describe { group, .. } => describe::run(client, group).await,
+            Self::Reset(args) => args.run(client).await,
+            Self::Delete { group, .. } => delete(client, group).await,
+        }
+    }
+}
+
+async fn list(client: &mut ClusterClient) -> Result<String> {
+    let brokers = client.metadata(Some(&[])).await?.brokers;
+    let mut rows = Vec::new();
+    for broker in &brokers {
+        // A single broker may be reachable only at the bootstrap address.
+        let route = if brokers.len() == 1 {
+            Route::Any
+        } else {
+            Route::Broker(broker.node_id.0)
+        };
+        let response = client
+            .call(route, 5, &ListGroupsRequest::default(), |r| r.error_code)
+            .await?;
+        check(
+            &format!("broker {}", broker.node_id.0),
+            response.error_code,
+            None,
+        )?;
+        let groups = response.groups.into_iter();
+        rows.extend(
+            groups
+                .map(|g| [g.group_id.0, g.group_type, g.group_state].map(|cell| cell.to_string())),
+        );
+    }
+    rows.sort();
+    Ok(table(["GROUP", "TYPE", "STATE"], rows))
+}
+
+async fn delete(client: &mut ClusterClient, group: &str) -> Result<String> {
+    let request = DeleteGroupsRequest::default().with_groups_names(vec![text(group).into()]);
+    let code = |r: &DeleteGroupsResponse| r.results.first().map_or(-1, |result| result.error_code);
+    let response = client
+        .call(Route::Coordinator(group), 2, &request, code)
+        .await?;
+    check_group(group, code(&response))?;
+    Ok(format!("deleted group {group:?}\n"))
+}
+
+async fn committed_offsets(client: &mut ClusterClient, group: &str) -> Result<ByPartition<i64>> {
+    let request = OffsetFetchRequest::default()
+        .with_group_id(text(group).into())
+        .with_topics(None);
+    let response = client
+        .call(Route::Coordinator(group), 7, &request, |r| r.error_code)
+        .await?;
+    check_group(group, response.error_code)?;
+    let mut offsets = ByPartition::new();
+    for topic in &response.topics {
+        let partitions = topic.partitions.iter().filter(|p| p.committed_offset >= 0);
+        offsets.extend(partitions.map(|p| {
+            (
+                (topic.name.to_string(), p.partition_index),
+                p.committed_offset,
+            )
+        }));
+    }
+    Ok(offsets)
+}
+
+fn check_group(group: &str, code: i16) -> Result<()> {
+    match ResponseError::try_from_code(code) {
+        Some(ResponseError::GroupIdNotFound) => bail!("group {group:?} does not exist"),
+        Some(ResponseError::NonEmptyGroup | ResponseError::UnknownMemberId) => {
+            bail!("group {group:?} has members; stop its consumers first")
+        }
+        _ => check(&format!("group {group:?}"), code, None),
+    }
+}
+
+fn number(value: Option<i64>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
+}
+
+/// Aligns columns and shows empty cells as `-`. Clients choose the ids, so cells are escaped.
+fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+    let show = |cell: String| {
+        if cell.is_empty() {
+            "-".to_owned()
+        } else {
+            cell.escape_debug().to_string()
+        }
+    };
+    let rows = [header.map(str::to_owned)].into_iter().chain(rows);
+    let rows: Vec<_> = rows.map(|row| row.map(show)).collect();
+    let mut widths = [0; N];
+    for row in &rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            // One very long id should not widen every row.
+            *width = cell.chars().count().clamp(*width, 100);
+        }
+    }
+    let mut output = String::new();
+    for row in &rows {
+        for (width, cell) in widths.iter().zip(row) {
+            let _ = write!(output, "{cell:width$}  ");
+        }
+        output.truncate(output.trim_end().len());
+        output.push('\n');
+    }
+    output
+}

@@ -1,0 +1,143 @@
+//! `sq group reset`.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, value_parser};
+use kafka_protocol::messages::offset_commit_request::{
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse};
+
+use super::{ByPartition, EARLIEST, LATEST, check_group, committed_offsets, number, table};
+use crate::cli::cluster_client::{Broker, ClusterClient, Route, text, topic_name};
+
+/// Arguments of `sq group reset`.
+#[derive(Clone, Debug, Args)]
+pub struct ResetArgs {
+    /// The group id.
+    group: String,
+    /// Topic to reset; repeatable [default: every partition with a committed offset].
+    #[arg(long)]
+    topic: Vec<String>,
+    /// Reset only this partition of the topics; repeatable.
+    #[arg(long, requires = "topic")]
+    partition: Vec<i32>,
+    #[command(flatten)]
+    position: Position,
+    /// Show the new offsets without committing them.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    pub(super) broker: Broker,
+}
+
+#[derive(Clone, Debug, Args)]
+#[group(required = true, multiple = false)]
+struct Position {
+    /// Move to the first stored record.
+    #[arg(long)]
+    to_earliest: bool,
+    /// Move past the last record.
+    #[arg(long)]
+    to_latest: bool,
+    /// Move to this offset, or to the nearest one that exists.
+    #[arg(long, value_name = "OFFSET", value_parser = value_parser!(i64).range(0..))]
+    to_offset: Option<i64>,
+    /// Move to the first record at or after this Unix time in milliseconds.
+    #[arg(long, value_name = "MS", value_parser = value_parser!(i64).range(0..))]
+    to_timestamp: Option<i64>,
+    /// Move by this many offsets; a negative number moves back.
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    shift_by: Option<i64>,
+}
+
+impl ResetArgs {
+    pub(super) async fn run(&self, client: &mut ClusterClient) -> Result<String> {
+        let group = &self.group;
+        let committed = committed_offsets(client, group).await?;
+        let mut request = OffsetCommitRequest::default().with_group_id(text(group).into());
+        let mut rows = Vec::new();
+        for key @ (topic, index) in &self.partitions(client, &committed).await? {
+            let old = committed.get(key).copied();
+            let new = self.position.resolve(client, topic, *index, old).await?;
+            rows.push([
+                topic.clone(),
+                index.to_string(),
+                number(old),
+                new.to_string(),
+            ]);
+            let partition = OffsetCommitRequestPartition::default()
+                .with_partition_index(*index)
+                .with_committed_offset(new);
+            request.topics.push(
+                OffsetCommitRequestTopic::default()
+                    .with_name(topic_name(topic))
+                    .with_partitions(vec![partition]),
+            );
+        }
+        ensure!(
+            !rows.is_empty(),
+            "group {group:?} has no committed offsets; pass --topic"
+        );
+        if !self.dry_run {
+            let response = client
+                .call(Route::Coordinator(group), 8, &request, first_error)
+                .await?;
+            check_group(group, first_error(&response))?;
+        }
+        Ok(table(["TOPIC", "PARTITION", "OLD", "NEW"], rows))
+    }
+
+    async fn partitions(
+        &self,
+        client: &mut ClusterClient,
+        committed: &ByPartition<i64>,
+    ) -> Result<BTreeSet<(String, i32)>> {
+        if self.topic.is_empty() {
+            return Ok(committed.keys().cloned().collect());
+        }
+        let mut partitions = BTreeSet::new();
+        for topic in &self.topic {
+            let mut indexes = self.partition.clone();
+            if indexes.is_empty() {
+                let all = client.topic(topic, false).await?.partitions;
+                indexes.extend(all.iter().map(|p| p.partition_index));
+            }
+            partitions.extend(indexes.into_iter().map(|index| (topic.clone(), index)));
+        }
+        Ok(partitions)
+    }
+}
+
+impl Position {
+    async fn resolve(
+        &self,
+        client: &mut ClusterClient,
+        topic: &str,
+        index: i32,
+        committed: Option<i64>,
+    ) -> Result<i64> {
+        let start = client.list_offset(topic, index, EARLIEST).await?;
+        let end = client.list_offset(topic, index, LATEST).await?;
+        let wanted = if let Some(timestamp) = self.to_timestamp {
+            let found = client.list_offset(topic, index, timestamp).await?;
+            if found < 0 { end } else { found }
+        } else if let Some(shift) = self.shift_by {
+            let missing = || format!("{topic}/{index} has no committed offset to shift");
+            committed.with_context(missing)?.saturating_add(shift)
+        } else {
+            self.to_offset
+                .unwrap_or(if self.to_earliest { start } else { end })
+        };
+        Ok(wanted.max(start).min(end))
+    }
+}
+
+fn first_error(response: &OffsetCommitResponse) -> i16 {
+    let partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+    partitions
+        .map(|p| p.error_code)
+        .find(|code| *code != 0)
+        .unwrap_or(0)
+}

@@ -1,0 +1,44 @@
+//! The `[group]` section of `sq.toml`.
+
+/// Group coordinator settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupConfig {
+    /// How long the first rebalance of an empty classic group waits for another member.
+    pub initial_rebalance_delay_ms: u64,
+    /// The shortest session timeout that a classic member may request.
+    pub min_session_timeout_ms: u64,
+    /// The longest session timeout that a classic member may request.
+    pub max_session_timeout_ms: u64,
+    /// The session timeout of KIP-848 members.
+    pub consumer_session_timeout_ms: u64,
+    /// The heartbeat interval of KIP-848 members. At most a third of the session timeout is used.
+    pub consumer_heartbeat_interval_ms: u64,
+    /// How long unused offsets are kept.
+    pub offsets_retention_ms: u64,
+    /// Limit on the metadata committed with an offset.
+    pub offset_metadata_max_bytes: usize,
+    /// Limit on the members of one group.
+    pub max_size: usize,
+    /// Limit on the estimated memory of all groups, members and offsets on this broker.
+    pub memory_bytes: usize,
+    /// Partitions of the state log. Has no effect once the log exists.
+    pub log_partitions: u32,
+}
+
+impl Default for GroupConfig {
+    fn default() -> Self {
+        Self {
+            initial_rebalance_delay_ms: 300,
+            min_session_timeout_ms: 6_000,
+            max_session_timeout_ms: 1_800_000,
+            consumer_session_timeout_ms: 45_000,
+            consumer_heartbeat_interval_ms: 5_000,
+            offsets_retention_ms: 604_800_000,
+            offset_metadata_max_bytes: 4_096,
+            max_size: 10_000,
+            memory_bytes: 1 << 30,
+            log_partitions: 8,
+        }
+    }
+}

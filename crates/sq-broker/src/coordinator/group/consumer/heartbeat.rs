@@ -1,0 +1,299 @@
+//! `ConsumerGroupHeartbeat`: joining, leaving, subscribing and receiving assignments.
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::consumer_group_heartbeat_response::{Assignment, TopicPartitions};
+use kafka_protocol::messages::{
+    ConsumerGroupHeartbeatRequest as Request, ConsumerGroupHeartbeatResponse as Response,
+};
+
+use super::assignor::Assignor;
+use super::member::{Member, Profile, STATIC_LEAVE_EPOCH, by_topic};
+use super::{ConsumerGroup, subscription};
+use crate::coordinator::group::context::{Client, Context, MAX_ID_BYTES, TopicPartition, wire};
+use crate::util::quote::quote;
+
+/// The heartbeat interval of a member that waits for others to revoke its partitions.
+const WAITING_INTERVAL_MS: u64 = 500;
+
+/// An error code, with a message if the code alone does not name the cause.
+#[derive(Debug)]
+pub(crate) struct HeartbeatError(pub(crate) ResponseError, pub(crate) Option<String>);
+
+impl From<ResponseError> for HeartbeatError {
+    fn from(error: ResponseError) -> Self {
+        Self(error, None)
+    }
+}
+
+impl From<HeartbeatError> for Response {
+    fn from(HeartbeatError(error, message): HeartbeatError) -> Self {
+        Self::default()
+            .with_error_code(error.code())
+            .with_error_message(message.as_deref().map(wire))
+    }
+}
+
+/// Checks the parts of a request that do not depend on the group.
+pub(in crate::coordinator::group) fn validate(
+    request: &Request,
+    version: i16,
+) -> Result<(), HeartbeatError> {
+    if let Some(message) = invalid_field(request, version) {
+        return Err(HeartbeatError(
+            ResponseError::InvalidRequest,
+            Some(message.to_owned()),
+        ));
+    }
+    if let Some(name) = request.server_assignor.as_deref()
+        && Assignor::named(name).is_none()
+    {
+        let message = format!("unknown assignor {:?}; use uniform or range", quote(name));
+        return Err(HeartbeatError(
+            ResponseError::UnsupportedAssignor,
+            Some(message),
+        ));
+    }
+    if let Some(pattern) = request.subscribed_topic_regex.as_deref()
+        && let Err(error) = subscription::compile(pattern)
+    {
+        let message = format!("invalid regular expression {:?}: {error}", quote(pattern));
+        return Err(HeartbeatError(
+            ResponseError::InvalidRegularExpression,
+            Some(message),
+        ));
+    }
+    Ok(())
+}
+
+fn invalid_field(request: &Request, version: i16) -> Option<&'static str> {
+    let is_bad = |id: &str| id.trim().is_empty() || id.len() > MAX_ID_BYTES;
+    let epoch = request.member_epoch;
+    // From version 1 on, clients generate their own member ids (KIP-1082).
+    let asks_for_id = version == 0 && epoch == 0 && request.member_id.is_empty();
+    let regex = request.subscribed_topic_regex.as_deref();
+    let owns_nothing = request.topic_partitions.as_ref().is_some_and(Vec::is_empty);
+    Some(match epoch {
+        _ if is_bad(&request.group_id) => "the group id is empty or too long",
+        _ if !asks_for_id && is_bad(&request.member_id) => "the member id is empty or too long",
+        _ if request.instance_id.as_deref().is_some_and(is_bad) => {
+            "the instance id is empty or too long"
+        }
+        _ if request.rack_id.as_deref().is_some_and(is_bad) => "the rack id is empty or too long",
+        _ if regex.is_some_and(|regex| regex.len() > MAX_ID_BYTES) => {
+            "the regular expression is too long"
+        }
+        0 if request.rebalance_timeout_ms < 0 => "a joining member must set a rebalance timeout",
+        0 if !owns_nothing => "a joining member must send an empty list of owned partitions",
+        0 if !has_subscription(request) => "a joining member must send a subscription",
+        STATIC_LEAVE_EPOCH if request.instance_id.is_none() => "epoch -2 requires an instance id",
+        ..STATIC_LEAVE_EPOCH => "the member epoch is below -2",
+        _ => return None,
+    })
+}
+
+fn has_subscription(request: &Request) -> bool {
+    request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some()
+}
+
+/// A client sends every field when it joins and after an error, when it may have missed a response.
+fn is_full(request: &Request) -> bool {
+    request.rebalance_timeout_ms >= 0
+        && has_subscription(request)
+        && request.topic_partitions.is_some()
+}
+
+fn owned_partitions(request: &Request) -> Option<Vec<TopicPartition>> {
+    let topics = request.topic_partitions.as_ref()?.iter();
+    Some(
+        topics
+            .flat_map(|t| t.partitions.iter().map(|index| (t.topic_id, *index)))
+            .collect(),
+    )
+}
+
+/// Applies the fields that a request sets. Null means unchanged.
+fn updated(mut profile: Profile, id: &str, client: &Client, request: &Request) -> Profile {
+    let set = |field: &mut Option<String>, value: Option<&str>| {
+        if let Some(value) = value {
+            *field = Some(value.to_owned());
+        }
+    };
+    id.clone_into(&mut profile.identity.member_id);
+    profile.identity.client_id.clone_from(&client.id);
+    profile.identity.client_host.clone_from(&client.host);
+    set(
+        &mut profile.identity.instance_id,
+        request.instance_id.as_deref(),
+    );
+    set(&mut profile.rack_id, request.rack_id.as_deref());
+    set(
+        &mut profile.subscription.assignor,
+        request.server_assignor.as_deref(),
+    );
+    if let Ok(timeout_ms) = u32::try_from(request.rebalance_timeout_ms) {
+        profile.rebalance_timeout_ms = timeout_ms;
+    }
+    if let Some(names) = &request.subscribed_topic_names {
+        let topics = &mut profile.subscription.topics;
+        *topics = names.iter().map(|name| name.to_string()).collect();
+        topics.sort_unstable();
+        topics.dedup();
+        topics.shrink_to_fit();
+    }
+    if let Some(regex) = &request.subscribed_topic_regex {
+        profile.subscription.regex = regex.to_string();
+    }
+    profile
+}
+
+impl ConsumerGroup {
+    /// Handles a request that passed [`validate`].
+    pub(in crate::coordinator::group) fn heartbeat(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: &Client,
+        request: &Request,
+    ) -> Result<Response, ResponseError> {
+        let id = match request.member_id.as_str() {
+            "" => cx.new_member_id(&client.id),
+            id => id.to_owned(),
+        };
+        let response = match request.member_epoch {
+            STATIC_LEAVE_EPOCH => {
+                self.suspend(cx, &id, request.instance_id.as_deref())?;
+                Response::default().with_member_epoch(STATIC_LEAVE_EPOCH)
+            }
+            ..0 => {
+                self.leave(cx, &id, request.instance_id.as_deref())?;
+                Response::default().with_member_epoch(request.member_epoch)
+            }
+            _ => {
+                let owned = owned_partitions(request);
+                let members_changed =
+                    self.update_member(cx, &id, client, request, owned.as_deref())?;
+                self.retarget(cx, members_changed);
+                self.reconcile(cx, &id, owned.as_deref(), is_full(request))?
+            }
+        };
+        self.persist(cx);
+        Ok(response.with_member_id(Some(wire(&id))))
+    }
+
+    /// Keeps a departing static member's partitions for one session timeout.
+    fn suspend(
+        &mut self,
+        cx: &Context<'_>,
+        id: &str,
+        instance_id: Option<&str>,
+    ) -> Result<(), ResponseError> {
+        self.member(id, instance_id)?;
+        if let Some(member) = self.members.get_mut(id) {
+            member.epoch = STATIC_LEAVE_EPOCH;
+            member.session_deadline_ms = cx.now_ms + cx.config.consumer_session_timeout_ms;
+            member.release(&mut self.taken);
+            self.dirty.insert(id.to_owned());
+        }
+        Ok(())
+    }
+
+    /// The existing member that a heartbeat updates or replaces.
+    fn previous(
+        &self,
+        id: &str,
+        request: &Request,
+        owned: Option<&[TopicPartition]>,
+    ) -> Result<Option<&Member>, ResponseError> {
+        let instance_id = request.instance_id.as_deref();
+        if request.member_epoch > 0 {
+            let member = self.member(id, instance_id)?;
+            let is_accepted = member.accepts_heartbeat(request.member_epoch, owned);
+            return is_accepted
+                .then_some(Some(member))
+                .ok_or(ResponseError::FencedMemberEpoch);
+        }
+        let holder = instance_id.and_then(|instance| self.static_member(instance));
+        match holder.filter(|holder| holder.profile.identity.member_id != id) {
+            None => Ok(self.members.get(id)),
+            Some(holder) if holder.epoch != STATIC_LEAVE_EPOCH => {
+                Err(ResponseError::UnreleasedInstanceId)
+            }
+            Some(_) if self.members.contains_key(id) => Err(ResponseError::FencedInstanceId),
+            holder => Ok(holder),
+        }
+    }
+
+    /// Adds or updates a member. Returns whether the group needs a new assignment.
+    fn update_member(
+        &mut self,
+        cx: &Context<'_>,
+        id: &str,
+        client: &Client,
+        request: &Request,
+        owned: Option<&[TopicPartition]>,
+    ) -> Result<bool, ResponseError> {
+        let old = self
+            .previous(id, request, owned)?
+            .map(|member| &member.profile);
+        // A joining member states its whole subscription and inherits none.
+        let base = old.filter(|_| request.member_epoch > 0).cloned();
+        let profile = updated(base.unwrap_or_default(), id, client, request);
+        if old == Some(&profile) {
+            return Ok(false);
+        }
+        if old.is_none() && self.members.len() >= cx.config.max_size {
+            return Err(ResponseError::GroupMaxSizeReached);
+        }
+        cx.admit(
+            self.bytes(),
+            profile
+                .bytes()
+                .saturating_sub(old.map_or(0, Profile::bytes)),
+        )?;
+        let changed = old.is_none_or(|old| old.subscription != profile.subscription);
+        let old_id = old.map_or(id, |old| &old.identity.member_id).to_owned();
+        let member = self.members.remove(&old_id).unwrap_or_default();
+        self.members
+            .insert(id.to_owned(), Member { profile, ..member });
+        self.dirty.extend([old_id, id.to_owned()]);
+        Ok(changed)
+    }
+
+    fn reconcile(
+        &mut self,
+        cx: &Context<'_>,
+        id: &str,
+        owned: Option<&[TopicPartition]>,
+        is_full: bool,
+    ) -> Result<Response, ResponseError> {
+        let member = self
+            .members
+            .get_mut(id)
+            .ok_or(ResponseError::UnknownMemberId)?;
+        member.session_deadline_ms = cx.now_ms + cx.config.consumer_session_timeout_ms;
+        let before = (member.epoch, member.revoking.len());
+        let changed = member.reconcile(cx.now_ms, self.epoch, owned, &mut self.taken);
+        if changed || before != (member.epoch, member.revoking.len()) {
+            self.dirty.insert(id.to_owned());
+        }
+        let mut interval_ms = cx
+            .config
+            .consumer_heartbeat_interval_ms
+            .min(cx.config.consumer_session_timeout_ms / 3);
+        if member.revoking.is_empty() && !member.is_reconciled(self.epoch) {
+            interval_ms = interval_ms.min(WAITING_INTERVAL_MS);
+        }
+        let assignment = (changed || is_full).then(|| {
+            let topics = by_topic(member.assigned.keys()).into_iter();
+            let topics = topics.map(|(id, indexes)| {
+                TopicPartitions::default()
+                    .with_topic_id(id)
+                    .with_partitions(indexes)
+            });
+            Assignment::default().with_topic_partitions(topics.collect())
+        });
+        Ok(Response::default()
+            .with_member_epoch(member.epoch)
+            .with_heartbeat_interval_ms(i32::try_from(interval_ms).unwrap_or(i32::MAX))
+            .with_assignment(assignment))
+    }
+}

@@ -1,0 +1,104 @@
+//! Inputs and outputs shared by the group state machines.
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::{JoinGroupResponse, SyncGroupResponse};
+use kafka_protocol::protocol::StrBytes;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use uuid::Uuid;
+
+use super::record::Record;
+use crate::config::GroupConfig;
+
+/// Limit on the member metadata and assignments of one group. They must fit one log record.
+pub(super) const MAX_GROUP_BYTES: usize = 32 << 20;
+
+/// Limit on group, member, instance and protocol names. Old protocol versions, in which other
+/// clients may ask for them, have 16-bit string lengths.
+pub(super) const MAX_ID_BYTES: usize = 32_767;
+
+/// Estimated fixed cost of a group or a member.
+pub(super) const ENTRY_BYTES: usize = 512;
+
+/// Estimated fixed cost of an offset, an assigned partition or a name in a list.
+pub(super) const ITEM_BYTES: usize = 96;
+
+/// A topic id and a partition index.
+pub(super) type TopicPartition = (Uuid, i32);
+
+/// A topic as groups see it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TopicInfo<'a> {
+    pub(crate) id: Uuid,
+    pub(crate) name: &'a str,
+    pub(crate) partitions: i32,
+}
+
+/// An immutable view of the user topics.
+pub(crate) trait Catalog: Send + Sync {
+    fn named(&self, name: &str) -> Option<TopicInfo<'_>>;
+    fn with_id(&self, id: Uuid) -> Option<TopicInfo<'_>>;
+    fn all(&self) -> Vec<TopicInfo<'_>>;
+}
+
+/// The sender of a request.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Client {
+    pub(crate) id: String,
+    pub(crate) host: String,
+    /// The API version of the request.
+    pub(crate) version: i16,
+}
+
+/// Identifies a `JoinGroup` or `SyncGroup` request until it is answered.
+pub(crate) type Ticket = u64;
+
+/// The effects of a transition. Responses may be sent only once the records are durable.
+#[derive(Debug, Default)]
+pub(crate) struct Effects {
+    pub(crate) records: Vec<Record>,
+    pub(crate) joins: Vec<(Ticket, JoinGroupResponse)>,
+    pub(crate) syncs: Vec<(Ticket, SyncGroupResponse)>,
+}
+
+/// The environment of one transition.
+pub(crate) struct Context<'a> {
+    pub(crate) config: &'a GroupConfig,
+    /// Monotonic time, for timeouts.
+    pub(crate) now_ms: u64,
+    /// Unix time, for offset retention.
+    pub(crate) wall_ms: u64,
+    pub(crate) topics: &'a dyn Catalog,
+    /// Changes whenever `topics` does.
+    pub(crate) topics_version: u64,
+    /// The unused part of the broker's group memory.
+    pub(crate) free_bytes: usize,
+    pub(crate) rng: &'a mut StdRng,
+    pub(crate) effects: Effects,
+}
+
+impl Context<'_> {
+    pub(super) fn new_member_id(&mut self, prefix: &str) -> String {
+        let (prefix, _) = prefix.split_at(prefix.floor_char_boundary(255));
+        let id = uuid::Builder::from_random_bytes(self.rng.random()).into_uuid();
+        format!("{prefix}-{id}")
+    }
+
+    /// Checks that a group whose members use `used` bytes may grow by `growth`.
+    pub(super) fn admit(&self, used: usize, growth: usize) -> Result<(), ResponseError> {
+        if growth > self.free_bytes.min(MAX_GROUP_BYTES.saturating_sub(used)) {
+            return Err(ResponseError::GroupMaxSizeReached);
+        }
+        Ok(())
+    }
+}
+
+/// Copies a string into a response.
+pub(super) fn wire(text: &str) -> StrBytes {
+    StrBytes::from_string(text.to_owned())
+}
+
+/// The wire error code of a result.
+pub(crate) fn error_code(result: Result<(), ResponseError>) -> i16 {
+    result.err().map_or(0, |error| error.code())
+}

@@ -1,0 +1,106 @@
+//! The members of a group, under either protocol.
+
+use std::collections::BTreeSet;
+
+use uuid::Uuid;
+
+use super::classic::ClassicGroup;
+use super::consumer::ConsumerGroup;
+use super::context::{Catalog, Context};
+use super::embedded::CONSUMER;
+use super::record::Record;
+
+#[derive(Debug)]
+pub(super) enum Membership {
+    Classic(ClassicGroup),
+    Consumer(ConsumerGroup),
+}
+
+/// Evaluates the same expression for either kind of group.
+macro_rules! either {
+    ($membership:expr, $group:ident => $body:expr) => {
+        match $membership {
+            Membership::Classic($group) => $body,
+            Membership::Consumer($group) => $body,
+        }
+    };
+}
+
+impl Membership {
+    pub(super) fn is_empty(&self) -> bool {
+        either!(self, group => group.is_empty())
+    }
+
+    pub(super) fn empty_since_ms(&self) -> u64 {
+        either!(self, group => group.empty_since_ms)
+    }
+
+    pub(super) fn state_name(&self) -> &'static str {
+        either!(self, group => group.state_name())
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        either!(self, group => group.bytes())
+    }
+
+    pub(super) fn deadline_ms(&self) -> Option<u64> {
+        either!(self, group => group.deadline_ms())
+    }
+
+    pub(super) fn to_record(&self) -> Record {
+        either!(self, group => group.to_record())
+    }
+
+    pub(super) fn resume(&mut self, cx: &mut Context<'_>) {
+        either!(self, group => group.resume(cx));
+    }
+
+    pub(super) fn expire(&mut self, cx: &mut Context<'_>) {
+        either!(self, group => group.expire(cx));
+    }
+
+    pub(super) fn leave(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: &str,
+        instance_id: Option<&str>,
+    ) -> Result<(), kafka_protocol::ResponseError> {
+        either!(self, group => group.leave(cx, id, instance_id))
+    }
+
+    pub(super) fn is_in_use(&self) -> bool {
+        match self {
+            Self::Classic(group) => group.is_in_use(),
+            Self::Consumer(group) => !group.is_empty(),
+        }
+    }
+
+    pub(super) fn type_name(&self) -> &'static str {
+        match self {
+            Self::Classic(_) => "classic",
+            Self::Consumer(_) => "consumer",
+        }
+    }
+
+    pub(super) fn protocol_type(&self) -> &str {
+        match self {
+            Self::Classic(group) => &group.protocol_type,
+            Self::Consumer(_) => CONSUMER,
+        }
+    }
+
+    /// The topics that members subscribe to, or `None` if they could be any.
+    pub(super) fn subscribed_topics(&self, catalog: &dyn Catalog) -> Option<BTreeSet<Uuid>> {
+        match self {
+            Self::Classic(group) => {
+                let names = group.subscribed_topics()?.into_iter();
+                Some(
+                    names
+                        .filter_map(|name| Some(catalog.named(name)?.id))
+                        .collect(),
+                )
+            }
+            Self::Consumer(group) => Some(group.subscribed_topics(catalog)),
+        }
+    }
+}

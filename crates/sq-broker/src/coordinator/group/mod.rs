@@ -1,0 +1,183 @@
+//! Consumer groups as pure state machines.
+//!
+//! [`Groups`] holds the groups of one state log partition. A transition takes time, topics and
+//! randomness from a [`Context`] and leaves its log records and delayed responses there.
+
+mod classic;
+mod consumer;
+mod context;
+pub(crate) mod embedded;
+mod membership;
+mod offsets;
+mod record;
+mod requests;
+#[cfg(test)]
+pub(super) mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+pub(crate) use classic::{join_error, sync_error};
+pub(crate) use consumer::HeartbeatError;
+pub(crate) use context::{Catalog, Client, Context, Effects, Ticket, TopicInfo, error_code};
+pub(crate) use offsets::commit_response;
+pub(crate) use record::Record;
+
+use classic::ClassicGroup;
+use consumer::ConsumerGroup;
+use context::{ENTRY_BYTES, TopicPartition};
+use membership::Membership;
+use record::Committed;
+
+#[derive(Debug)]
+struct Group {
+    membership: Membership,
+    /// Keyed by topic id, so that offsets do not carry over to a re-created topic.
+    offsets: BTreeMap<TopicPartition, Committed>,
+    /// This group's entry in [`Groups::timers`]. Heartbeats do not update it, so it may be early.
+    timer_ms: Option<u64>,
+    /// The members' share of [`Groups::bytes`].
+    member_bytes: usize,
+}
+
+/// The groups of one state log partition.
+#[derive(Debug, Default)]
+pub(crate) struct Groups {
+    by_id: BTreeMap<String, Group>,
+    timers: BTreeSet<(u64, String)>,
+    retention_check_ms: u64,
+    bytes: usize,
+}
+
+/// Estimated memory of a group without members or offsets. Its id is stored three times.
+fn group_bytes(id: &str) -> usize {
+    4 * ENTRY_BYTES + 3 * id.len()
+}
+
+impl Groups {
+    /// Estimated memory use.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Applies a record from the log. Call [`Self::resume`] after the last one.
+    pub(crate) fn replay(&mut self, record: Record) {
+        let id = &record.group_id;
+        if record.deleted {
+            self.remove(id);
+        }
+        if let Some(classic) = record.classic {
+            self.get_or_create(id).membership =
+                Membership::Classic(ClassicGroup::from_record(id, classic));
+        }
+        if let Some(consumer) = record.consumer {
+            let membership = &mut self.get_or_create(id).membership;
+            if matches!(membership, Membership::Classic(_)) {
+                *membership = Membership::Consumer(ConsumerGroup::new(id));
+            }
+            if let Membership::Consumer(group) = membership {
+                group.replay(consumer);
+            }
+        }
+        for offset in record.offsets {
+            self.apply_offset(id, offset);
+        }
+    }
+
+    /// Starts the timers of replayed groups.
+    pub(crate) fn resume(&mut self, cx: &mut Context<'_>) {
+        self.retention_check_ms = cx.now_ms + offsets::check_interval_ms(cx.config);
+        for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
+            self.get_or_create(&id).membership.resume(cx);
+            self.reindex(&id);
+        }
+    }
+
+    /// The id and whole state of the first group after `after`, for an incremental snapshot.
+    pub(crate) fn snapshot_next(&self, after: Option<&str>) -> Option<(String, Vec<Record>)> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let (id, group) = self
+            .by_id
+            .range::<str, _>((from, Bound::Unbounded))
+            .next()?;
+        let offsets = group
+            .offsets
+            .iter()
+            .map(|(key, committed)| (*key, Some(committed.clone())));
+        let mut records = vec![group.membership.to_record()];
+        records.extend(offsets::to_records(id, offsets));
+        Some((id.clone(), records))
+    }
+
+    /// When [`Self::expire`] must be called next.
+    pub(crate) fn deadline_ms(&self) -> u64 {
+        let timer_ms = self.timers.first().map_or(u64::MAX, |(at, _)| *at);
+        timer_ms.min(self.retention_check_ms)
+    }
+
+    /// Applies member timeouts and offset retention.
+    pub(crate) fn expire(&mut self, cx: &mut Context<'_>) {
+        let due = self.timers.iter().take_while(|(at, _)| *at <= cx.now_ms);
+        for id in due.map(|(_, id)| id.clone()).collect::<Vec<_>>() {
+            self.get_or_create(&id).membership.expire(cx);
+            self.reindex(&id);
+        }
+        if self.retention_check_ms <= cx.now_ms {
+            self.retention_check_ms = cx.now_ms + offsets::check_interval_ms(cx.config);
+            for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
+                self.apply_retention(cx, &id);
+            }
+        }
+    }
+
+    fn membership(&mut self, id: &str) -> Option<&mut Membership> {
+        self.by_id.get_mut(id).map(|group| &mut group.membership)
+    }
+
+    fn get_or_create(&mut self, id: &str) -> &mut Group {
+        self.by_id.entry(id.to_owned()).or_insert_with(|| {
+            self.bytes += group_bytes(id);
+            Group {
+                membership: Membership::Classic(ClassicGroup::new(id)),
+                offsets: BTreeMap::new(),
+                timer_ms: None,
+                member_bytes: 0,
+            }
+        })
+    }
+
+    /// Updates the timer and the memory estimate after a group's members changed.
+    fn reindex(&mut self, id: &str) {
+        let Some(group) = self.by_id.get_mut(id) else {
+            return;
+        };
+        self.bytes -= group.member_bytes;
+        group.member_bytes = group.membership.bytes();
+        self.bytes += group.member_bytes;
+        if let Some(at) = group.timer_ms {
+            self.timers.remove(&(at, id.to_owned()));
+        }
+        group.timer_ms = group.membership.deadline_ms();
+        self.timers
+            .extend(group.timer_ms.map(|at| (at, id.to_owned())));
+    }
+
+    fn remove(&mut self, id: &str) {
+        let Some(group) = self.by_id.remove(id) else {
+            return;
+        };
+        let offset_bytes: usize = group.offsets.values().map(Committed::bytes).sum();
+        self.bytes -= group_bytes(id) + group.member_bytes + offset_bytes;
+        if let Some(at) = group.timer_ms {
+            self.timers.remove(&(at, id.to_owned()));
+        }
+    }
+
+    fn remove_durably(&mut self, cx: &mut Context<'_>, id: &str) {
+        self.remove(id);
+        cx.effects.records.push(Record {
+            deleted: true,
+            ..Record::new(id)
+        });
+    }
+}

@@ -1,0 +1,198 @@
+//! Routes membership and admin requests to their group, creating or converting it if needed.
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::list_groups_response::ListedGroup;
+use kafka_protocol::messages::{
+    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, HeartbeatRequest,
+    JoinGroupRequest, SyncGroupRequest, consumer_group_describe_response, describe_groups_response,
+};
+
+use super::classic::{ClassicGroup, join_error, sync_error};
+use super::consumer::{self, ConsumerGroup, HeartbeatError};
+use super::context::{Client, Context, MAX_ID_BYTES, Ticket, wire};
+use super::{Groups, Membership};
+
+pub(super) fn check_group_id(id: &str) -> Result<(), ResponseError> {
+    if id.is_empty() || id.len() > MAX_ID_BYTES {
+        return Err(ResponseError::InvalidGroupId);
+    }
+    Ok(())
+}
+
+impl Groups {
+    /// Handles `JoinGroup`. The ticket is answered exactly once, by this or a later transition.
+    pub(crate) fn join(
+        &mut self,
+        cx: &mut Context<'_>,
+        ticket: Ticket,
+        client: &Client,
+        request: &JoinGroupRequest,
+    ) {
+        match self.try_join(cx, ticket, client, request) {
+            Ok(()) => self.reindex(&request.group_id),
+            Err(error) => cx
+                .effects
+                .joins
+                .push((ticket, join_error(&request.member_id, error))),
+        }
+    }
+
+    fn try_join(
+        &mut self,
+        cx: &mut Context<'_>,
+        ticket: Ticket,
+        client: &Client,
+        request: &JoinGroupRequest,
+    ) -> Result<(), ResponseError> {
+        let id = request.group_id.as_str();
+        check_group_id(id)?;
+        let allowed = cx.config.min_session_timeout_ms..=cx.config.max_session_timeout_ms;
+        if !u64::try_from(request.session_timeout_ms).is_ok_and(|ms| allowed.contains(&ms)) {
+            return Err(ResponseError::InvalidSessionTimeout);
+        }
+        match self.membership(id) {
+            Some(Membership::Classic(group)) => group.join(cx, ticket, client, request),
+            Some(other) if !other.is_empty() => Err(ResponseError::InconsistentGroupProtocol),
+            _ => {
+                let mut group = ClassicGroup::new(id);
+                group.empty_since_ms = cx.wall_ms;
+                group.join(cx, ticket, client, request)?;
+                self.get_or_create(id).membership = Membership::Classic(group);
+                Ok(())
+            }
+        }
+    }
+
+    fn classic(&mut self, id: &str) -> Result<&mut ClassicGroup, ResponseError> {
+        check_group_id(id)?;
+        match self.membership(id) {
+            Some(Membership::Classic(group)) => Ok(group),
+            _ => Err(ResponseError::UnknownMemberId),
+        }
+    }
+
+    /// Handles `SyncGroup`. The ticket is answered exactly once, by this or a later transition.
+    pub(crate) fn sync(
+        &mut self,
+        cx: &mut Context<'_>,
+        ticket: Ticket,
+        request: &SyncGroupRequest,
+    ) {
+        let group = self.classic(&request.group_id);
+        if let Err(error) = group.and_then(|group| group.sync(cx, ticket, request)) {
+            cx.effects.syncs.push((ticket, sync_error(error)));
+        }
+        self.reindex(&request.group_id);
+    }
+
+    pub(crate) fn heartbeat(
+        &mut self,
+        cx: &Context<'_>,
+        request: &HeartbeatRequest,
+    ) -> Result<(), ResponseError> {
+        let instance_id = request.group_instance_id.as_deref();
+        let group = self.classic(&request.group_id)?;
+        group.heartbeat(
+            cx.now_ms,
+            &request.member_id,
+            instance_id,
+            request.generation_id,
+        )
+    }
+
+    /// Removes members, given by member id and instance id. Returns a result for each.
+    pub(crate) fn leave<'a>(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: &str,
+        members: impl Iterator<Item = (&'a str, Option<&'a str>)>,
+    ) -> Result<Vec<Result<(), ResponseError>>, ResponseError> {
+        check_group_id(id)?;
+        let results = members.map(|(member_id, instance_id)| {
+            let membership = self.membership(id).ok_or(ResponseError::UnknownMemberId)?;
+            membership.leave(cx, member_id, instance_id)
+        });
+        let results = results.collect();
+        self.reindex(id);
+        Ok(results)
+    }
+
+    pub(crate) fn consumer_heartbeat(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: &Client,
+        request: &ConsumerGroupHeartbeatRequest,
+    ) -> Result<ConsumerGroupHeartbeatResponse, HeartbeatError> {
+        consumer::validate(request, client.version)?;
+        let id = request.group_id.as_str();
+        let response = match self.membership(id) {
+            Some(Membership::Consumer(group)) => group.heartbeat(cx, client, request)?,
+            Some(other) if !other.is_empty() => {
+                let message =
+                    "the group has classic members; stop them before changing group.protocol";
+                return Err(HeartbeatError(
+                    ResponseError::GroupIdNotFound,
+                    Some(message.to_owned()),
+                ));
+            }
+            _ if request.member_epoch != 0 => return Err(ResponseError::GroupIdNotFound.into()),
+            _ => {
+                let mut group = ConsumerGroup::new(id);
+                let response = group.heartbeat(cx, client, request)?;
+                self.get_or_create(id).membership = Membership::Consumer(group);
+                response
+            }
+        };
+        // A routine heartbeat only postpones a deadline.
+        if !cx.effects.records.is_empty() {
+            self.reindex(id);
+        }
+        Ok(response)
+    }
+
+    pub(crate) fn list(&self) -> Vec<ListedGroup> {
+        let listed = self.by_id.iter().map(|(id, group)| {
+            ListedGroup::default()
+                .with_group_id(wire(id).into())
+                .with_protocol_type(wire(group.membership.protocol_type()))
+                .with_group_state(wire(group.membership.state_name()))
+                .with_group_type(wire(group.membership.type_name()))
+        });
+        listed.collect()
+    }
+
+    pub(crate) fn describe_classic(
+        &self,
+        id: &str,
+    ) -> Result<describe_groups_response::DescribedGroup, ResponseError> {
+        match self.by_id.get(id).map(|group| &group.membership) {
+            Some(Membership::Classic(group)) => Ok(group.describe()),
+            _ => Err(ResponseError::GroupIdNotFound),
+        }
+    }
+
+    pub(crate) fn describe_consumer(
+        &self,
+        cx: &Context<'_>,
+        id: &str,
+    ) -> Result<consumer_group_describe_response::DescribedGroup, ResponseError> {
+        check_group_id(id)?;
+        match self.by_id.get(id).map(|group| &group.membership) {
+            Some(Membership::Consumer(group)) => Ok(group.describe(cx.topics)),
+            _ => Err(ResponseError::GroupIdNotFound),
+        }
+    }
+
+    /// Deletes an empty group and its offsets.
+    pub(crate) fn delete(&mut self, cx: &mut Context<'_>, id: &str) -> Result<(), ResponseError> {
+        if !self
+            .membership(id)
+            .ok_or(ResponseError::GroupIdNotFound)?
+            .is_empty()
+        {
+            return Err(ResponseError::NonEmptyGroup);
+        }
+        self.remove_durably(cx, id);
+        Ok(())
+    }
+}

@@ -1,0 +1,310 @@
+//! A harness that drives [`Groups`] with a manual clock and keeps its log in memory.
+
+mod classic;
+mod consumer;
+mod offsets;
+mod properties;
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::ResponseError as E;
+use kafka_protocol::messages::consumer_group_heartbeat_request::TopicPartitions;
+use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::messages::offset_commit_request::{
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
+use kafka_protocol::messages::{
+    ConsumerGroupHeartbeatRequest as Beat, ConsumerGroupHeartbeatResponse, HeartbeatRequest,
+    JoinGroupRequest, JoinGroupResponse, OffsetCommitRequest, SyncGroupRequest, SyncGroupResponse,
+};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use uuid::Uuid;
+
+use super::context::{TopicPartition, wire};
+use super::{Catalog, Client, Context, Effects, Groups, Record, Ticket, TopicInfo};
+use crate::config::GroupConfig;
+
+const T: Uuid = Uuid::from_u128(1);
+const U: Uuid = Uuid::from_u128(2);
+
+impl Catalog for Vec<TopicInfo<'static>> {
+    fn named(&self, name: &str) -> Option<TopicInfo<'_>> {
+        self.iter().find(|topic| topic.name == name).copied()
+    }
+
+    fn with_id(&self, id: Uuid) -> Option<TopicInfo<'_>> {
+        self.iter().find(|topic| topic.id == id).copied()
+    }
+
+    fn all(&self) -> Vec<TopicInfo<'_>> {
+        self.clone()
+    }
+}
+
+pub(crate) fn topics() -> Vec<TopicInfo<'static>> {
+    [(T, "t"), (U, "u")]
+        .map(|(id, name)| TopicInfo {
+            id,
+            name,
+            partitions: 4,
+        })
+        .into()
+}
+
+/// Requests go to the group `g`.
+struct World {
+    groups: Groups,
+    config: GroupConfig,
+    topics: Vec<TopicInfo<'static>>,
+    topics_version: u64,
+    now_ms: u64,
+    rng: StdRng,
+    log: Vec<Vec<u8>>,
+    tickets: Ticket,
+    joins: BTreeMap<Ticket, JoinGroupResponse>,
+    syncs: BTreeMap<Ticket, SyncGroupResponse>,
+}
+
+impl World {
+    fn new() -> Self {
+        Self {
+            groups: Groups::default(),
+            config: GroupConfig::default(),
+            topics: topics(),
+            topics_version: 0,
+            now_ms: 0,
+            rng: StdRng::seed_from_u64(1),
+            log: Vec::new(),
+            tickets: 0,
+            joins: BTreeMap::new(),
+            syncs: BTreeMap::new(),
+        }
+    }
+
+    fn run<R>(&mut self, step: impl FnOnce(&mut Groups, &mut Context<'_>) -> R) -> R {
+        let mut cx = Context {
+            config: &self.config,
+            now_ms: self.now_ms,
+            wall_ms: self.now_ms,
+            topics: &self.topics,
+            topics_version: self.topics_version,
+            free_bytes: self.config.memory_bytes.saturating_sub(self.groups.bytes()),
+            rng: &mut self.rng,
+            effects: Effects::default(),
+        };
+        let output = step(&mut self.groups, &mut cx);
+        self.log
+            .extend(cx.effects.records.iter().map(Record::to_value));
+        for (ticket, response) in cx.effects.joins {
+            assert!(self.joins.insert(ticket, response).is_none());
+        }
+        for (ticket, response) in cx.effects.syncs {
+            assert!(self.syncs.insert(ticket, response).is_none());
+        }
+        output
+    }
+
+    fn pass(&mut self, ms: u64) {
+        let end = self.now_ms + ms;
+        while self.groups.deadline_ms() <= end {
+            self.now_ms = self.now_ms.max(self.groups.deadline_ms());
+            self.run(Groups::expire);
+            assert!(self.groups.deadline_ms() > self.now_ms, "a timer spins");
+        }
+        self.now_ms = end;
+    }
+
+    fn reload(&mut self) {
+        self.groups = Groups::default();
+        for value in &self.log {
+            self.groups.replay(Record::from_value(value).unwrap());
+        }
+        self.run(Groups::resume);
+    }
+
+    fn state(&self) -> &str {
+        self.groups
+            .by_id
+            .get("g")
+            .map_or("Dead", |group| group.membership.state_name())
+    }
+
+    fn join(&mut self, version: i16, request: &JoinGroupRequest) -> Ticket {
+        self.tickets += 1;
+        let (ticket, client) = (
+            self.tickets,
+            Client {
+                version,
+                ..Client::default()
+            },
+        );
+        self.run(|groups, cx| groups.join(cx, ticket, &client, request));
+        ticket
+    }
+
+    fn join_now(&mut self, version: i16, request: &JoinGroupRequest) -> JoinGroupResponse {
+        let ticket = self.join(version, request);
+        self.joins[&ticket].clone()
+    }
+
+    /// A leader assigns each member its own id.
+    fn sync(&mut self, joined: &JoinGroupResponse) -> Ticket {
+        let assignments = joined.members.iter().map(|member| {
+            SyncGroupRequestAssignment::default()
+                .with_member_id(member.member_id.clone())
+                .with_assignment(member.member_id.clone().into_bytes())
+        });
+        let request = SyncGroupRequest::default()
+            .with_group_id(wire("g").into())
+            .with_member_id(joined.member_id.clone())
+            .with_generation_id(joined.generation_id)
+            .with_assignments(assignments.collect());
+        self.tickets += 1;
+        let ticket = self.tickets;
+        self.run(|groups, cx| groups.sync(cx, ticket, &request));
+        ticket
+    }
+
+    /// Runs a join phase. The first member leads.
+    fn joined<const N: usize>(
+        &mut self,
+        requests: [JoinGroupRequest; N],
+    ) -> [JoinGroupResponse; N] {
+        let tickets = requests.map(|request| self.join(3, &request));
+        self.pass(self.config.initial_rebalance_delay_ms);
+        tickets.map(|ticket| self.joins[&ticket].clone())
+    }
+
+    fn stable<const N: usize>(
+        &mut self,
+        requests: [JoinGroupRequest; N],
+    ) -> [JoinGroupResponse; N] {
+        let members = self.joined(requests);
+        for member in &members {
+            self.sync(member);
+        }
+        assert_eq!(self.state(), "Stable");
+        members
+    }
+
+    fn heartbeat(
+        &mut self,
+        member: &JoinGroupResponse,
+        instance_id: Option<&str>,
+    ) -> Result<(), E> {
+        let request = HeartbeatRequest::default()
+            .with_group_id(wire("g").into())
+            .with_member_id(member.member_id.clone())
+            .with_group_instance_id(instance_id.map(wire))
+            .with_generation_id(member.generation_id);
+        self.run(|groups, cx| groups.heartbeat(cx, &request))
+    }
+
+    fn leave(&mut self, id: &str, instance_id: Option<&str>) -> Result<(), E> {
+        self.run(|groups, cx| groups.leave(cx, "g", [(id, instance_id)].into_iter()))?[0]
+    }
+
+    fn beat(&mut self, request: &Beat) -> Result<ConsumerGroupHeartbeatResponse, E> {
+        let client = Client {
+            version: 1,
+            ..Client::default()
+        };
+        self.run(|groups, cx| groups.consumer_heartbeat(cx, &client, request))
+            .map_err(|error| error.0)
+    }
+
+    fn commit(&mut self, request: &OffsetCommitRequest) -> Result<(), E> {
+        let response = self.run(|groups, cx| groups.commit(cx, 9, request));
+        E::try_from_code(response.topics[0].partitions[0].error_code).map_or(Ok(()), Err)
+    }
+
+    fn commit_as(&mut self, id: &str, epoch: i32, partition: i32) -> Result<(), E> {
+        self.commit(
+            &commit("t", partition, 1)
+                .with_member_id(wire(id))
+                .with_generation_id_or_member_epoch(epoch),
+        )
+    }
+
+    fn offsets(&mut self) -> Vec<i64> {
+        self.run(|groups, cx| all_offsets(groups, cx, "g"))
+    }
+}
+
+pub(crate) fn all_offsets(groups: &Groups, cx: &Context<'_>, id: &str) -> Vec<i64> {
+    let request = OffsetFetchRequestGroup::default()
+        .with_group_id(wire(id).into())
+        .with_topics(None);
+    let topics = groups.fetch_offsets(cx, &request).unwrap();
+    topics
+        .iter()
+        .flat_map(|topic| &topic.partitions)
+        .map(|p| p.committed_offset)
+        .collect()
+}
+
+pub(crate) fn commit(topic: &str, partition: i32, offset: i64) -> OffsetCommitRequest {
+    let partition = OffsetCommitRequestPartition::default()
+        .with_partition_index(partition)
+        .with_committed_offset(offset);
+    let topic = OffsetCommitRequestTopic::default()
+        .with_name(wire(topic).into())
+        .with_partitions(vec![partition]);
+    OffsetCommitRequest::default()
+        .with_group_id(wire("g").into())
+        .with_topics(vec![topic])
+}
+
+/// Protocols that subscribe to `t`.
+fn protocols(names: &[&str]) -> Vec<JoinGroupRequestProtocol> {
+    let protocol =
+        JoinGroupRequestProtocol::default().with_metadata(b"\0\0\0\0\0\x01\0\x01t"[..].into());
+    names
+        .iter()
+        .map(|name| protocol.clone().with_name(wire(name)))
+        .collect()
+}
+
+pub(crate) fn join(member_id: &str) -> JoinGroupRequest {
+    JoinGroupRequest::default()
+        .with_group_id(wire("g").into())
+        .with_member_id(wire(member_id))
+        .with_session_timeout_ms(10_000)
+        .with_rebalance_timeout_ms(30_000)
+        .with_protocol_type(wire("consumer"))
+        .with_protocols(protocols(&["range"]))
+}
+
+fn beat(id: &str, epoch: i32) -> Beat {
+    Beat::default()
+        .with_group_id(wire("g").into())
+        .with_member_id(wire(id))
+        .with_member_epoch(epoch)
+}
+
+fn owning(request: Beat, owned: &[TopicPartition]) -> Beat {
+    let topic = |(id, index): &TopicPartition| {
+        TopicPartitions::default()
+            .with_topic_id(*id)
+            .with_partitions(vec![*index])
+    };
+    request.with_topic_partitions(Some(owned.iter().map(topic).collect()))
+}
+
+fn subscribe(id: &str, topics: &[&str]) -> Beat {
+    owning(beat(id, 0), &[])
+        .with_rebalance_timeout_ms(30_000)
+        .with_subscribed_topic_names(Some(topics.iter().map(|name| wire(name).into()).collect()))
+}
+
+fn assigned(response: &ConsumerGroupHeartbeatResponse) -> Option<Vec<TopicPartition>> {
+    let topics = response.assignment.as_ref()?.topic_partitions.iter();
+    Some(
+        topics
+            .flat_map(|t| t.partitions.iter().map(|index| (t.topic_id, *index)))
+            .collect(),
+    )
+}

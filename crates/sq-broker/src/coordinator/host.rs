@@ -1,0 +1,115 @@
+//! Connects the coordinator to the broker's topics. The only part that is generic.
+
+use std::sync::{Arc, Weak};
+
+use anyhow::{Context, Result};
+use async_trait::async_trait;
+use bytes::Bytes;
+use sq_meta::TopicId;
+use sq_sim::FileSystem;
+use tokio::sync::watch;
+use uuid::Uuid;
+
+use super::group::{Catalog, TopicInfo};
+use super::state_log::{BATCH_BYTES, LogPartition, MAX_BATCH_BYTES};
+use crate::batch::BatchHeader;
+use crate::config::TopicOverrides;
+use crate::partition::local::inline_flush::InlineFlushPermit;
+use crate::partition::{DeleteTo, Leadership, NewBatch, Partition, StoredBatch};
+use crate::topics::{Topic, TopicMap, Topics};
+
+/// The kind of internal topic that holds the state log.
+const KIND: &str = "groups";
+
+#[async_trait]
+pub(super) trait Host: Send + Sync {
+    /// The current topics: the same allocation until they change. `None` once the broker is gone.
+    fn catalog(&self) -> Option<Arc<dyn Catalog>>;
+    /// The partitions of the state log, if it exists.
+    fn log(&self) -> Option<Vec<Arc<dyn LogPartition>>>;
+    async fn create_log(&self, partitions: u32) -> Result<()>;
+}
+
+// Weak, so that shard tasks do not keep the data directory locked.
+#[async_trait]
+impl<F: FileSystem> Host for Weak<Topics<F>> {
+    fn catalog(&self) -> Option<Arc<dyn Catalog>> {
+        Some(self.upgrade()?.current())
+    }
+
+    fn log(&self) -> Option<Vec<Arc<dyn LogPartition>>> {
+        let topics = self.upgrade()?.current();
+        let partitions = topics.internal(KIND)?.partitions().iter();
+        Some(
+            partitions
+                .map(|partition| Arc::new(partition.clone()) as _)
+                .collect(),
+        )
+    }
+
+    async fn create_log(&self, partitions: u32) -> Result<()> {
+        let max_batch_bytes = MAX_BATCH_BYTES.to_string();
+        let overrides = TopicOverrides::from_pairs([
+            ("retention.ms", Some("-1")),
+            ("retention.bytes", Some("-1")),
+            // Small, because a snapshot frees disk space by whole segments.
+            ("segment.bytes", Some("1048576")),
+            ("max.message.bytes", Some(max_batch_bytes.as_str())),
+        ])?;
+        let topics = self.upgrade().context("the broker is stopping")?;
+        topics.create_internal(KIND, partitions, overrides).await?;
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl<F: FileSystem> LogPartition for Partition<F> {
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.watch_leadership()
+    }
+
+    fn start_offset(&self) -> Result<u64> {
+        Ok(self.try_readable()?.start_offset())
+    }
+
+    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>> {
+        Ok(self.try_readable()?.read(offset, BATCH_BYTES).await?)
+    }
+
+    async fn append(&self, batch: Bytes, inline: Option<InlineFlushPermit<'_>>) -> Result<u64> {
+        if inline.is_none() {
+            return Ok(Partition::append(self, batch).await?.base_offset);
+        }
+        let header = BatchHeader::parse(&batch).context("malformed state batch")?;
+        let pending = self.submit_inline(NewBatch::new(batch, &header)).await?;
+        drop(inline);
+        Ok(pending.committed().await?.base_offset)
+    }
+
+    async fn delete_before(&self, offset: u64) -> Result<()> {
+        self.delete_records(DeleteTo::Offset(offset)).await?;
+        Ok(())
+    }
+}
+
+impl<F: FileSystem> Catalog for TopicMap<F> {
+    fn named(&self, name: &str) -> Option<TopicInfo<'_>> {
+        self.by_name(name).map(info)
+    }
+
+    fn with_id(&self, id: Uuid) -> Option<TopicInfo<'_>> {
+        self.by_id(TopicId::from_uuid(id)).map(info)
+    }
+
+    fn all(&self) -> Vec<TopicInfo<'_>> {
+        self.iter().map(info).collect()
+    }
+}
+
+fn info<F: FileSystem>(topic: &Arc<Topic<F>>) -> TopicInfo<'_> {
+    TopicInfo {
+        id: topic.record.id.uuid(),
+        name: topic.record.name.as_str(),
+        partitions: topic.record.partitions.cast_signed(),
+    }
+}

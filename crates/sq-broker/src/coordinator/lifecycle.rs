@@ -1,0 +1,143 @@
+//! Loads and unloads a shard as the leadership of its partition changes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kafka_protocol::ResponseError;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use tokio::sync::{mpsc, watch};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::shard::{Env, Job, Shard};
+use super::state_log::LogPartition;
+use crate::partition::Leadership;
+use crate::util::log_throttle::LogThrottle;
+
+/// How long requests wait for a load before they get `COORDINATOR_LOAD_IN_PROGRESS`.
+const LOAD_WAIT: Duration = Duration::from_secs(2);
+
+const RELOAD_BACKOFF: Duration = Duration::from_millis(500);
+
+const QUEUED_JOBS: usize = 256;
+
+/// The shard's job queue or the reason there is none. `None` makes requests wait.
+type Status = Option<Result<mpsc::Sender<Job>, ResponseError>>;
+
+pub(super) struct ShardHandle {
+    status: watch::Receiver<Status>,
+    leadership: watch::Receiver<Leadership>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl ShardHandle {
+    pub(super) fn spawn(
+        env: Arc<Env>,
+        index: usize,
+        partition: Arc<dyn LogPartition>,
+        rng: StdRng,
+    ) -> Self {
+        let (sender, status) = watch::channel(None);
+        let leadership = partition.leadership();
+        let task = Lifecycle {
+            env,
+            index,
+            partition,
+            rng,
+            status: sender,
+            errors: LogThrottle::default(),
+        };
+        Self {
+            status,
+            leadership,
+            _task: AbortOnDropHandle::new(tokio::spawn(task.run())),
+        }
+    }
+
+    pub(super) fn leader(&self) -> Option<i32> {
+        self.leadership.borrow().leader
+    }
+
+    pub(super) async fn send(&self, job: Job) -> Result<(), ResponseError> {
+        let mut status = self.status.clone();
+        let status = status
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|status| status.clone());
+        let jobs = status.ok_or(ResponseError::NotCoordinator)??;
+        jobs.send(job)
+            .await
+            .map_err(|_| ResponseError::NotCoordinator)
+    }
+}
+
+struct Lifecycle {
+    env: Arc<Env>,
+    index: usize,
+    partition: Arc<dyn LogPartition>,
+    rng: StdRng,
+    status: watch::Sender<Status>,
+    errors: LogThrottle,
+}
+
+impl Lifecycle {
+    async fn run(mut self) {
+        let mut leadership = self.partition.leadership();
+        loop {
+            let current = *leadership.borrow_and_update();
+            tokio::select! {
+                biased;
+                changed = leadership.wait_for(|next| *next != current) => if changed.is_err() {
+                    return;
+                },
+                () = self.serve(current) => {}
+            }
+        }
+    }
+
+    /// Acts on one leadership state. Returns when the shard should be loaded again.
+    async fn serve(&mut self, leadership: Leadership) {
+        if leadership.leader != Some(self.env.broker_id) {
+            return self.refuse(ResponseError::NotCoordinator).await;
+        }
+        self.status.send_replace(None);
+        let rng = StdRng::from_rng(&mut self.rng);
+        let load = Shard::load(Arc::clone(&self.env), Arc::clone(&self.partition), rng);
+        let slow = async {
+            self.env.clock.sleep(LOAD_WAIT).await;
+            self.refuse(ResponseError::CoordinatorLoadInProgress).await;
+        };
+        let loaded = tokio::select! {
+            biased;
+            loaded = load, if leadership.is_serving => loaded,
+            () = slow => return,
+        };
+        let error = match loaded {
+            Ok(shard) => {
+                let (sender, jobs) = mpsc::channel(QUEUED_JOBS);
+                self.status.send_replace(Some(Ok(sender)));
+                shard.run(jobs).await
+            }
+            Err(error) => error,
+        };
+        self.status
+            .send_replace(Some(Err(ResponseError::CoordinatorNotAvailable)));
+        if let Some(suppressed) = self.errors.should_log(self.env.clock.now()) {
+            let (partition, error) = (self.index, format!("{error:#}"));
+            tracing::error!(
+                partition,
+                error,
+                suppressed,
+                "group state log failed; reloading it"
+            );
+        }
+        self.env.clock.sleep(RELOAD_BACKOFF).await;
+    }
+
+    /// Refuses requests until cancelled.
+    async fn refuse(&self, error: ResponseError) {
+        self.status.send_replace(Some(Err(error)));
+        std::future::pending::<()>().await;
+    }
+}

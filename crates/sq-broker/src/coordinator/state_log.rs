@@ -1,0 +1,200 @@
+//! A coordinator's log of opaque state records, kept in one partition of an internal topic.
+//!
+//! One append is in flight at a time, so the log always holds a prefix of what was pushed, and
+//! records pushed meanwhile share the next sync. After any error the state must be loaded again.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use async_trait::async_trait;
+use bytes::Bytes;
+use sq_sim::Clock;
+use tokio::sync::watch;
+
+use crate::batch::{self, BatchBuilder};
+use crate::partition::local::inline_flush::InlineFlushPermit;
+use crate::partition::{Leadership, StoredBatch};
+
+/// A batch takes no further record once it has this size.
+pub(super) const BATCH_BYTES: usize = 256 << 10;
+
+/// Room for a full batch and the largest record.
+pub(super) const MAX_BATCH_BYTES: usize = 64 << 20;
+
+/// Bounds how long responses pile up behind a stalled append.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The partition under a [`StateLog`]. Hides the file system type from the coordinator.
+#[async_trait]
+pub(super) trait LogPartition: Send + Sync {
+    /// Once it says that this broker serves the partition, all committed batches are readable.
+    fn leadership(&self) -> watch::Receiver<Leadership>;
+    fn start_offset(&self) -> Result<u64>;
+    /// Committed batches from `offset` on; none at the end.
+    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>>;
+    /// Returns the batch's base offset once it is committed.
+    async fn append(&self, batch: Bytes, inline: Option<InlineFlushPermit<'_>>) -> Result<u64>;
+    async fn delete_before(&self, offset: u64) -> Result<()>;
+}
+
+/// Asks the broker whether a client's write may be synced on the current thread.
+pub(crate) trait InlineFlush: Send + Sync {
+    fn permit(&self) -> Option<InlineFlushPermit<'_>>;
+}
+
+type Operation<T> = Option<Pin<Box<dyn Future<Output = Result<T>> + Send>>>;
+
+pub(super) struct StateLog {
+    partition: Arc<dyn LogPartition>,
+    clock: Arc<dyn Clock>,
+    queue: VecDeque<Vec<u8>>,
+    queued_bytes: usize,
+    /// The offset that the next pushed record will get.
+    next_offset: u64,
+    committed_offset: u64,
+    /// Bytes read or written since the last snapshot.
+    growth_bytes: usize,
+    /// Resolves to the new committed offset.
+    append: Operation<u64>,
+    trim: Operation<()>,
+    inline: Option<Box<dyn InlineFlush>>,
+}
+
+impl StateLog {
+    /// Passes every stored record value to `replay`, in order.
+    pub(super) async fn load(
+        partition: Arc<dyn LogPartition>,
+        clock: Arc<dyn Clock>,
+        replay: &mut (dyn FnMut(&[u8]) -> Result<()> + Send),
+    ) -> Result<Self> {
+        let (mut offset, mut growth_bytes) = (partition.start_offset()?, 0);
+        while let batches @ [_, ..] = &*partition.read(offset).await? {
+            for stored in batches {
+                let bytes = stored.to_bytes();
+                replay_batch(&bytes, replay)
+                    .with_context(|| format!("batch at offset {offset}"))?;
+                growth_bytes += bytes.len();
+                offset = stored.end_offset;
+            }
+        }
+        Ok(Self {
+            partition,
+            clock,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            next_offset: offset,
+            committed_offset: offset,
+            growth_bytes,
+            append: None,
+            trim: None,
+            inline: None,
+        })
+    }
+
+    /// Queues a record. An empty one is a barrier: it ends its batch.
+    pub(super) fn push(&mut self, value: Vec<u8>) {
+        self.queued_bytes += value.len();
+        self.next_offset += 1;
+        self.queue.push_back(value);
+        self.inline = None;
+    }
+
+    /// Lets the last record be synced inline, like a lone produce, if it stays the only one.
+    pub(super) fn offer_inline(&mut self, inline: Box<dyn InlineFlush>) {
+        if self.append.is_none() && self.queue.len() == 1 {
+            self.inline = Some(inline);
+        }
+    }
+
+    pub(super) fn next_offset(&self) -> u64 {
+        self.next_offset
+    }
+
+    pub(super) fn committed_offset(&self) -> u64 {
+        self.committed_offset
+    }
+
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.queued_bytes
+    }
+
+    pub(super) fn growth_bytes(&self) -> usize {
+        self.growth_bytes
+    }
+
+    /// Deletes the records before a committed snapshot that began at `offset`.
+    pub(super) fn trim(&mut self, offset: u64) {
+        self.growth_bytes = 0;
+        let partition = Arc::clone(&self.partition);
+        self.trim = Some(Box::pin(
+            async move { partition.delete_before(offset).await },
+        ));
+    }
+
+    /// Writes queued records, and returns when an append or a trim ends. Cancel safe.
+    pub(super) async fn progress(&mut self) -> Result<()> {
+        if self.append.is_none() && !self.queue.is_empty() {
+            self.start_append();
+        }
+        tokio::select! {
+            biased;
+            trimmed = finish(&mut self.trim) => if let Err(error) = trimmed {
+                tracing::warn!(%error, "cannot trim a state log; will retry after the next snapshot");
+            },
+            committed = finish(&mut self.append) => self.committed_offset = committed?,
+        }
+        Ok(())
+    }
+
+    fn start_append(&mut self) {
+        let (expected, mut end) = (self.committed_offset, self.committed_offset);
+        let mut builder = BatchBuilder::new();
+        let timestamp_ms = self.clock.wall_ms().cast_signed();
+        while let Some(value) = self.queue.pop_front() {
+            builder.push(timestamp_ms, None, Some(&value), &[]);
+            self.queued_bytes -= value.len();
+            end += 1;
+            if value.is_empty() || builder.size_bytes() >= BATCH_BYTES {
+                break;
+            }
+        }
+        let batch = builder.finish();
+        self.growth_bytes += batch.len();
+        let (partition, clock) = (Arc::clone(&self.partition), Arc::clone(&self.clock));
+        let inline = self.inline.take();
+        self.append = Some(Box::pin(async move {
+            let permit = inline.as_deref().and_then(InlineFlush::permit);
+            let offset = tokio::select! {
+                biased;
+                offset = partition.append(batch, permit) => offset?,
+                () = clock.sleep(APPEND_TIMEOUT) => bail!("append timed out"),
+            };
+            // Otherwise the log holds records that the loaded state lacks.
+            ensure!(
+                offset == expected,
+                "appended at offset {offset}, expected {expected}"
+            );
+            Ok(end)
+        }));
+    }
+}
+
+fn replay_batch(bytes: &Bytes, replay: &mut dyn FnMut(&[u8]) -> Result<()>) -> Result<()> {
+    for record in batch::records(bytes, MAX_BATCH_BYTES as _)? {
+        replay(&record?.value.unwrap_or_default())?;
+    }
+    Ok(())
+}
+
+/// Awaits and clears an operation. Never resolves if there is none.
+async fn finish<T>(operation: &mut Operation<T>) -> Result<T> {
+    let Some(future) = operation else {
+        return std::future::pending().await;
+    };
+    let result = future.await;
+    *operation = None;
+    result
+}

@@ -1,0 +1,248 @@
+//! The coordinator on a simulated broker, with faults injected between it and its partition.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use async_trait::async_trait;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use sq_sim::{Keep, VirtualClock};
+use tokio::sync::watch;
+
+use super::group::tests::{all_offsets, commit, join, topics};
+use super::group::{Catalog, Client};
+use super::state_log::LogPartition;
+use super::*;
+use crate::partition::local::inline_flush::InlineFlushPermit;
+use crate::partition::{Leadership, StoredBatch};
+use crate::testing::{TestBroker, block_on, broker, disk, new_topic, pass, try_start_with};
+
+/// Commits with 4 KB of metadata, so that snapshots come soon.
+async fn store(
+    coordinator: &GroupCoordinator,
+    id: &str,
+    partition: i32,
+    offset: i64,
+) -> Result<(), ResponseError> {
+    let mut request = commit("t", partition, offset);
+    request.group_id.0 = id.to_owned().into();
+    request.topics[0].partitions[0].committed_metadata = Some("x".repeat(4_000).into());
+    let queued = coordinator
+        .submit(id, move |groups, cx| groups.commit(cx, 8, &request))
+        .await;
+    assert_eq!(
+        queued.response().await?.topics[0].partitions[0].error_code,
+        0
+    );
+    Ok(())
+}
+
+async fn stored(coordinator: &GroupCoordinator, id: &str) -> Result<Vec<i64>, ResponseError> {
+    let key = id.to_owned();
+    coordinator
+        .submit(id, move |groups, cx| all_offsets(groups, cx, &key))
+        .await
+        .response()
+        .await
+}
+
+struct Faulty {
+    inner: Arc<dyn LogPartition>,
+    leadership: watch::Sender<Leadership>,
+    /// The next append fails, but is stored just before the one after it.
+    delays_next: AtomicBool,
+    delayed: Mutex<Option<Bytes>>,
+    /// Every second append of a snapshot chunk fails.
+    breaks_snapshots: AtomicBool,
+    chunks: AtomicUsize,
+    _broker: TestBroker,
+}
+
+#[async_trait]
+impl LogPartition for Faulty {
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.leadership.subscribe()
+    }
+
+    fn start_offset(&self) -> Result<u64> {
+        self.inner.start_offset()
+    }
+
+    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>> {
+        self.inner.read(offset).await
+    }
+
+    async fn append(&self, batch: Bytes, _: Option<InlineFlushPermit<'_>>) -> Result<u64> {
+        let delays = self.delays_next.swap(false, Relaxed);
+        let earlier = std::mem::replace(&mut *self.delayed.lock(), delays.then(|| batch.clone()));
+        if let Some(earlier) = earlier {
+            self.inner.append(earlier, None).await?;
+        }
+        let is_chunk = batch.len() > 100_000 && self.breaks_snapshots.load(Relaxed);
+        let breaks = is_chunk && self.chunks.fetch_add(1, Relaxed) % 2 == 1;
+        ensure!(!delays && !breaks, "injected failure");
+        self.inner.append(batch, None).await
+    }
+
+    async fn delete_before(&self, offset: u64) -> Result<()> {
+        self.inner.delete_before(offset).await
+    }
+}
+
+#[async_trait]
+impl host::Host for Arc<Faulty> {
+    fn catalog(&self) -> Option<Arc<dyn Catalog>> {
+        Some(Arc::new(topics()))
+    }
+
+    fn log(&self) -> Option<Vec<Arc<dyn LogPartition>>> {
+        Some(vec![self.clone()])
+    }
+
+    async fn create_log(&self, _: u32) -> Result<()> {
+        Ok(())
+    }
+}
+
+async fn faulty() -> (GroupCoordinator, Arc<Faulty>, VirtualClock) {
+    let clock = VirtualClock::new();
+    let broker = broker(&disk(1).await, &clock, |_| {}).await;
+    let partition = broker
+        .topics
+        .create(new_topic("log"))
+        .await
+        .unwrap()
+        .partitions()[0]
+        .clone();
+    let leadership = *partition
+        .watch_leadership()
+        .wait_for(|l| l.is_serving)
+        .await
+        .unwrap();
+    let log = Arc::new(Faulty {
+        inner: Arc::new(partition),
+        leadership: watch::Sender::new(leadership),
+        delays_next: AtomicBool::new(false),
+        delayed: Mutex::default(),
+        breaks_snapshots: AtomicBool::new(false),
+        chunks: AtomicUsize::new(0),
+        _broker: broker,
+    });
+    let coordinator = GroupCoordinator::on(
+        Box::new(log.clone()),
+        1,
+        GroupConfig::default(),
+        Arc::new(clock.clone()),
+        1,
+    );
+    (coordinator, log, clock)
+}
+
+const RELOAD: Duration = Duration::from_secs(2);
+
+#[test]
+fn commits_survive_power_loss_and_the_log_stays_bounded() {
+    block_on(async {
+        let (fs, clock) = (disk(1).await, VirtualClock::new());
+        // Each start needs its own seed, or segment ids repeat.
+        let start = |seed| try_start_with(&fs, seed, Arc::new(clock.clone()), |_| {});
+        let mut node = start(0).await.unwrap();
+        node.topics
+            .create(crate::topics::NewTopic {
+                partitions: 2,
+                ..new_topic("t")
+            })
+            .await
+            .unwrap();
+        store(&node.coordinator, "g", 1, 7).await.unwrap();
+        for offset in 1..=600 {
+            store(&node.coordinator, "g", 0, offset).await.unwrap();
+            if offset % 100 == 0 {
+                fs.power_loss(Keep::None);
+                node = start(offset.cast_unsigned()).await.unwrap();
+                assert_eq!(stored(&node.coordinator, "g").await.unwrap(), [offset, 7]);
+            }
+        }
+        for partition in node
+            .topics
+            .current()
+            .internal("groups")
+            .unwrap()
+            .partitions()
+        {
+            let reader = partition.wait_readable().await.unwrap();
+            assert!(reader.high_watermark() - reader.start_offset() < 150);
+        }
+    });
+}
+
+#[test]
+fn a_partial_snapshot_loses_nothing() {
+    block_on(async {
+        let (coordinator, log, clock) = faulty().await;
+        log.breaks_snapshots.store(true, Relaxed);
+        for id in 0..80 {
+            store(&coordinator, &id.to_string(), 0, id).await.unwrap();
+        }
+        while store(&coordinator, "g", 0, 0).await.is_ok() {}
+        assert_eq!(
+            (log.chunks.load(Relaxed), log.start_offset().unwrap()),
+            (2, 0)
+        );
+        log.breaks_snapshots.store(false, Relaxed);
+        pass(&clock, RELOAD).await;
+        store(&coordinator, "g", 0, 0).await.unwrap();
+        pass(&clock, RELOAD).await;
+        assert!(log.start_offset().unwrap() > 80);
+        log.leadership
+            .send_modify(|leadership| leadership.epoch += 1);
+        pass(&clock, RELOAD).await;
+        for id in 0..80 {
+            assert_eq!(stored(&coordinator, &id.to_string()).await.unwrap(), [id]);
+        }
+    });
+}
+
+#[test]
+fn an_append_with_an_unknown_outcome_reloads_the_shard() {
+    block_on(async {
+        let (coordinator, log, clock) = faulty().await;
+        store(&coordinator, "g", 0, 1).await.unwrap();
+        log.delays_next.store(true, Relaxed);
+        for offset in [2, 3] {
+            assert_eq!(
+                store(&coordinator, "g", 0, offset).await,
+                Err(ResponseError::NotCoordinator)
+            );
+            pass(&clock, RELOAD).await;
+            assert_eq!(stored(&coordinator, "g").await.unwrap(), [offset - 1]);
+        }
+        store(&coordinator, "g", 0, 4).await.unwrap();
+    });
+}
+
+#[test]
+fn losing_leadership_fails_held_requests_and_frees_the_shard() {
+    block_on(async {
+        let (coordinator, log, _clock) = faulty().await;
+        let held = coordinator
+            .submit_job("g", |shard, reply| {
+                shard.join(&Client::default(), &join(""), reply);
+            })
+            .await;
+        assert_eq!(coordinator.list().await.unwrap().len(), 1);
+        log.leadership
+            .send_modify(|l| (l.leader, l.is_serving) = (Some(2), false));
+        assert_eq!(held.response().await, Err(ResponseError::NotCoordinator));
+        assert_eq!(
+            stored(&coordinator, "g").await,
+            Err(ResponseError::NotCoordinator)
+        );
+        assert_eq!(
+            (coordinator.leader("g"), coordinator.list().await),
+            (Some(2), Ok(vec![]))
+        );
+        assert_eq!(coordinator.env.used_bytes.load(Relaxed), 0);
+    });
+}

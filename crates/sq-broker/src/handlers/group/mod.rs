@@ -1,0 +1,12 @@
+//! The consumer group APIs.
+//!
+//! Handlers that change a group queue the request and return a future of the response, so that a
+//! connection's requests apply in order and pipelined commits share a sync.
+
+mod admin;
+mod membership;
+mod offsets;
+
+pub(super) use admin::{consumer_describe, delete, describe, list};
+pub(super) use membership::{consumer_heartbeat, heartbeat, join, leave, sync};
+pub(super) use offsets::{offset_commit, offset_delete, offset_fetch};

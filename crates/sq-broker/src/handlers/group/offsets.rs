@@ -1,0 +1,158 @@
+//! `OffsetCommit`, `OffsetFetch` and `OffsetDelete`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use kafka_protocol::messages::offset_fetch_request::{
+    OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchRequestTopics,
+};
+use kafka_protocol::messages::offset_fetch_response::{
+    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponseTopic,
+    OffsetFetchResponseTopics,
+};
+use kafka_protocol::messages::{
+    OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
+    OffsetFetchRequest, OffsetFetchResponse,
+};
+use sq_sim::FileSystem;
+
+use crate::broker::Broker;
+use crate::coordinator::group::commit_response;
+use crate::coordinator::{GroupCoordinator, InlineFlush};
+use crate::handlers::RequestContext;
+use crate::partition::local::inline_flush::InlineFlushPermit;
+
+/// The first `OffsetFetch` version with a top-level error code.
+const TOP_LEVEL_ERROR_VERSION: i16 = 2;
+
+/// The first `OffsetFetch` version with a list of groups (KIP-709).
+const BATCHED_FETCH_VERSION: i16 = 8;
+
+struct Committer<F: FileSystem>(Arc<Broker<F>>, RequestContext);
+
+impl<F: FileSystem> InlineFlush for Committer<F> {
+    fn permit(&self) -> Option<InlineFlushPermit<'_>> {
+        let Self(broker, context) = self;
+        broker
+            .in_place
+            .try_acquire(context.peer, broker.clock.now(), true)
+    }
+}
+
+pub(crate) async fn offset_commit<F: FileSystem>(
+    broker: &Arc<Broker<F>>,
+    context: RequestContext,
+    request: OffsetCommitRequest,
+) -> impl Future<Output = OffsetCommitResponse> + use<F> {
+    let request = Arc::new(request);
+    let shared = Arc::clone(&request);
+    let version = context.version;
+    let committer = Box::new(Committer(Arc::clone(broker), context));
+    let queued = broker
+        .coordinator
+        .submit_job(&request.group_id, move |shard, reply| {
+            shard.commit(version, &shared, committer, reply);
+        });
+    let queued = queued.await;
+    async move {
+        let failed = |error| commit_response(&request, |_, _| Err(error));
+        queued.response().await.unwrap_or_else(failed)
+    }
+}
+
+pub(crate) async fn offset_delete(
+    coordinator: &GroupCoordinator,
+    request: OffsetDeleteRequest,
+) -> impl Future<Output = OffsetDeleteResponse> + use<> {
+    let id = request.group_id.clone();
+    let queued = coordinator
+        .submit(&id, move |groups, cx| groups.delete_offsets(cx, &request))
+        .await;
+    async move {
+        match queued.response().await.flatten() {
+            Ok(topics) => OffsetDeleteResponse::default().with_topics(topics),
+            Err(error) => OffsetDeleteResponse::default().with_error_code(error.code()),
+        }
+    }
+}
+
+pub(crate) async fn offset_fetch(
+    coordinator: &GroupCoordinator,
+    context: &RequestContext,
+    request: OffsetFetchRequest,
+) -> OffsetFetchResponse {
+    let mut response = OffsetFetchResponse::default();
+    if context.version >= BATCHED_FETCH_VERSION {
+        let mut seen = BTreeSet::new();
+        for group in request.groups {
+            if seen.insert(group.group_id.clone()) {
+                response.groups.push(fetch_group(coordinator, group).await);
+            }
+        }
+        return response;
+    }
+    let topics = request
+        .topics
+        .as_ref()
+        .map(|topics| topics.iter().map(batched).collect());
+    let group = OffsetFetchRequestGroup::default()
+        .with_group_id(request.group_id)
+        .with_topics(topics);
+    let fetched = fetch_group(coordinator, group).await;
+    response.topics = fetched.topics.into_iter().map(unbatched).collect();
+    if context.version >= TOP_LEVEL_ERROR_VERSION {
+        response.error_code = fetched.error_code;
+    } else if fetched.error_code != 0 {
+        let topics = request.topics.into_iter().flatten();
+        response.topics = topics
+            .map(|topic| failed(topic, fetched.error_code))
+            .collect();
+    }
+    response
+}
+
+async fn fetch_group(
+    coordinator: &GroupCoordinator,
+    request: OffsetFetchRequestGroup,
+) -> OffsetFetchResponseGroup {
+    let id = request.group_id.clone();
+    let queued = coordinator
+        .submit(&id, move |groups, cx| groups.fetch_offsets(cx, &request))
+        .await;
+    let response = OffsetFetchResponseGroup::default().with_group_id(id);
+    match queued.response().await.flatten() {
+        Ok(topics) => response.with_topics(topics),
+        Err(error) => response.with_error_code(error.code()),
+    }
+}
+
+fn batched(topic: &OffsetFetchRequestTopic) -> OffsetFetchRequestTopics {
+    OffsetFetchRequestTopics::default()
+        .with_name(topic.name.clone())
+        .with_partition_indexes(topic.partition_indexes.clone())
+}
+
+fn unbatched(topic: OffsetFetchResponseTopics) -> OffsetFetchResponseTopic {
+    let partitions = topic.partitions.into_iter().map(|partition| {
+        OffsetFetchResponsePartition::default()
+            .with_partition_index(partition.partition_index)
+            .with_committed_offset(partition.committed_offset)
+            .with_committed_leader_epoch(partition.committed_leader_epoch)
+            .with_metadata(partition.metadata)
+    });
+    OffsetFetchResponseTopic::default()
+        .with_name(topic.name)
+        .with_partitions(partitions.collect())
+}
+
+fn failed(topic: OffsetFetchRequestTopic, error_code: i16) -> OffsetFetchResponseTopic {
+    let partitions = topic.partition_indexes.into_iter().map(|index| {
+        OffsetFetchResponsePartition::default()
+            .with_partition_index(index)
+            .with_committed_offset(-1)
+            .with_error_code(error_code)
+    });
+    OffsetFetchResponseTopic::default()
+        .with_name(topic.name)
+        .with_partitions(partitions.collect())
+}

@@ -1,0 +1,339 @@
+//! Consumer groups over the wire, and `sq group`.
+
+use std::process::Command;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::messages::leave_group_request::MemberIdentity;
+use kafka_protocol::messages::offset_commit_request::{
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use kafka_protocol::messages::{
+    ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest, DeleteTopicsRequest,
+    DescribeGroupsRequest, FindCoordinatorRequest, GroupId, HeartbeatRequest, JoinGroupRequest,
+    JoinGroupResponse, LeaveGroupRequest, ListGroupsRequest, OffsetCommitRequest,
+    OffsetFetchRequest, SyncGroupRequest,
+};
+
+use crate::support::{Batch, Client, METADATA, TestBroker, block_on, code, metadata, name};
+
+fn group() -> GroupId {
+    GroupId("g".into())
+}
+
+fn join() -> JoinGroupRequest {
+    JoinGroupRequest::default()
+        .with_group_id(group())
+        .with_session_timeout_ms(600_000)
+        .with_protocol_type("connect".into())
+        .with_protocols(vec![
+            JoinGroupRequestProtocol::default().with_name("p".into()),
+        ])
+}
+
+fn sync(joined: &JoinGroupResponse) -> SyncGroupRequest {
+    SyncGroupRequest::default()
+        .with_group_id(group())
+        .with_member_id(joined.member_id.clone())
+        .with_generation_id(joined.generation_id)
+}
+
+fn heartbeat(joined: &JoinGroupResponse) -> HeartbeatRequest {
+    HeartbeatRequest::default()
+        .with_group_id(group())
+        .with_member_id(joined.member_id.clone())
+        .with_generation_id(joined.generation_id)
+}
+
+fn commit(offset: i64) -> OffsetCommitRequest {
+    let partition = OffsetCommitRequestPartition::default()
+        .with_committed_offset(offset)
+        .with_committed_leader_epoch(3);
+    let topic = OffsetCommitRequestTopic::default()
+        .with_name(name("t"))
+        .with_partitions(vec![partition]);
+    OffsetCommitRequest::default()
+        .with_group_id(group())
+        .with_topics(vec![topic])
+}
+
+/// The offsets of partitions 0 and 1 of `t`.
+async fn committed(client: &mut Client, version: i16) -> Vec<i64> {
+    let topic = OffsetFetchRequestTopic::default()
+        .with_name(name("t"))
+        .with_partition_indexes(vec![0, 1]);
+    let request = OffsetFetchRequest::default()
+        .with_group_id(group())
+        .with_topics(Some(vec![topic]));
+    let response = client.call(version, &request).await;
+    response.topics[0]
+        .partitions
+        .iter()
+        .map(|p| p.committed_offset)
+        .collect()
+}
+
+/// Waits until every shard has loaded.
+async fn loaded(broker: &TestBroker) -> Client {
+    let mut client = broker.client().await;
+    client.call(0, &FindCoordinatorRequest::default()).await;
+    while client
+        .call(0, &ListGroupsRequest::default())
+        .await
+        .error_code
+        != 0
+    {}
+    client
+}
+
+#[test]
+fn every_version_forms_a_group_with_a_static_member() {
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let (mut leader, mut other) = (loaded(&broker).await, broker.client().await);
+        let fixed = join().with_group_instance_id(Some("i".into()));
+        other.call(5, &fixed).await;
+        for version in 0..=9 {
+            let leave = LeaveGroupRequest::default().with_group_id(group());
+            let instance = MemberIdentity::default().with_group_instance_id(Some("i".into()));
+            let left = other
+                .call(
+                    version.clamp(3, 5),
+                    &leave.clone().with_members(vec![instance]),
+                )
+                .await;
+            assert_eq!(left.members[0].error_code, 0);
+
+            let mut joined = leader.call(version, &join()).await;
+            let rejoin = join().with_member_id(joined.member_id.clone());
+            if version >= 4 {
+                assert_eq!(joined.error_code, code(ResponseError::MemberIdRequired));
+                joined = leader.call(version, &rejoin).await;
+            }
+            other.send(5, &fixed).await;
+            while leader
+                .call(version.min(4), &heartbeat(&joined))
+                .await
+                .error_code
+                == 0
+            {}
+            let joined = leader.call(version, &rejoin).await;
+            assert_eq!(joined.members.len(), 2);
+            assert_eq!(
+                other.receive::<JoinGroupRequest>(5).await.1.leader,
+                joined.member_id
+            );
+            assert_eq!(
+                leader.call(version.min(5), &sync(&joined)).await.error_code,
+                0
+            );
+
+            let describe =
+                DescribeGroupsRequest::default().with_groups(vec![group(), GroupId("x".into())]);
+            let groups = leader.call(version.min(6), &describe).await.groups;
+            assert_eq!(
+                [&*groups[0].group_state, &*groups[1].group_state],
+                ["Stable", "Dead"]
+            );
+            assert_eq!(groups[1].error_code != 0, version >= 6);
+            assert_eq!(
+                leader
+                    .call(version.min(5), &ListGroupsRequest::default())
+                    .await
+                    .groups
+                    .len(),
+                1
+            );
+            assert_eq!(
+                leader
+                    .call(version.min(2), &leave.with_member_id(joined.member_id))
+                    .await
+                    .error_code,
+                0
+            );
+        }
+        broker.stop().await;
+    });
+}
+
+#[test]
+fn the_coordinator_has_the_advertised_address() {
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let mut client = broker.client().await;
+        let own = client
+            .call(METADATA, &metadata(None))
+            .await
+            .brokers
+            .remove(0);
+        for version in 0..=6 {
+            let request = FindCoordinatorRequest::default();
+            let found = if version < 4 {
+                let found = client.call(version, &request.with_key("g".into())).await;
+                (found.node_id, found.host, found.port)
+            } else {
+                let request = request.with_coordinator_keys(vec!["g".into(), "h".into()]);
+                let found = client.call(version, &request).await.coordinators.remove(1);
+                (found.node_id, found.host, found.port)
+            };
+            assert_eq!(found, (own.node_id, own.host.clone(), own.port));
+        }
+        broker.stop().await;
+    });
+}
+
+#[test]
+fn pipelined_commits_and_large_groups_survive_a_restart() {
+    block_on(async {
+        let broker = TestBroker::start().await;
+        broker.client_with("t").await;
+        let mut client = loaded(&broker).await;
+        for version in 2..=9 {
+            client.send(version, &commit(version.into())).await;
+        }
+        for version in 2..=9 {
+            let (_, response) = client.receive::<OffsetCommitRequest>(version).await;
+            assert_eq!(response.topics[0].partitions[0].error_code, 0);
+        }
+        // Larger than a segment of the state log.
+        let mut large = join();
+        large.protocols[0].metadata = vec![7; 3 << 20].into();
+        let joined = client.call(3, &large).await;
+        assert_eq!(client.call(3, &sync(&joined)).await.error_code, 0);
+
+        let broker = broker.restart().await;
+        let mut client = loaded(&broker).await;
+        assert_eq!(client.call(3, &heartbeat(&joined)).await.error_code, 0);
+        for version in 1..=7 {
+            assert_eq!(committed(&mut client, version).await, [9, -1]);
+        }
+        client
+            .call(
+                4,
+                &DeleteTopicsRequest::default().with_topic_names(vec![name("t")]),
+            )
+            .await;
+        assert_eq!(
+            committed(&mut broker.client_with("t").await, 7).await,
+            [-1, -1]
+        );
+        broker.stop().await;
+    });
+}
+
+#[test]
+fn the_state_log_is_hidden_and_spares_user_topics() {
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let topics = ["__consumer_offsets", "__sq_groups", "t"];
+        for topic in topics {
+            broker
+                .client_with(topic)
+                .await
+                .append(topic, Batch::of(2).bytes())
+                .await;
+        }
+        let mut client = loaded(&broker).await;
+        client.call(8, &commit(1)).await;
+        assert!(broker.data_dir().join("__sq_groups_").is_dir());
+        let unknown = code(ResponseError::UnknownTopicOrPartition);
+        assert_eq!(
+            client
+                .produce("__sq_groups_", Batch::of(1).bytes())
+                .await
+                .error_code,
+            unknown
+        );
+        let delete = DeleteTopicsRequest::default().with_topic_names(vec![name("__sq_groups_")]);
+        assert_eq!(
+            client.call(4, &delete).await.responses[0].error_code,
+            unknown
+        );
+        assert_eq!(client.call(METADATA, &metadata(None)).await.topics.len(), 3);
+        for topic in topics {
+            assert_eq!(client.end(topic).await, 2);
+        }
+        broker.stop().await;
+    });
+}
+
+/// Runs `sq group` and returns its output, or its error, with whitespace collapsed.
+async fn sq(broker: &TestBroker, args: &str) -> Result<String, String> {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sq"));
+    command
+        .arg("group")
+        .args(args.split(' '))
+        .args(["--bootstrap", &broker.address.to_string()]);
+    let output = tokio::task::spawn_blocking(move || command.output())
+        .await
+        .unwrap()
+        .unwrap();
+    let words = |bytes| {
+        String::from_utf8(bytes)
+            .unwrap()
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
+    if output.status.success() {
+        Ok(words(output.stdout))
+    } else {
+        Err(words(output.stderr))
+    }
+}
+
+#[test]
+fn the_cli_resets_describes_and_deletes_a_group() {
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let mut client = broker.client_with("t").await;
+        client.append("t", Batch::of(10).bytes()).await;
+        for (args, change) in [
+            ("--topic t --to-earliest", "- 0"),
+            ("--to-offset 99", "0 10"),
+            ("--to-timestamp 0 --dry-run", "10 0"),
+            ("--shift-by -3", "10 7"),
+        ] {
+            let output = sq(&broker, &format!("reset g {args}")).await.unwrap();
+            assert_eq!(output, format!("TOPIC PARTITION OLD NEW t 0 {change}"));
+        }
+        assert!(
+            sq(&broker, "describe g")
+                .await
+                .unwrap()
+                .ends_with("t 0 7 10 3 -")
+        );
+        let member = ConsumerGroupHeartbeatRequest::default()
+            .with_group_id(group())
+            .with_member_id("m\n".into())
+            .with_rebalance_timeout_ms(60_000)
+            .with_subscribed_topic_names(Some(vec![name("t")]))
+            .with_topic_partitions(Some(vec![]));
+        assert_eq!(client.call(0, &member).await.member_epoch, 1);
+        let describe = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group()]);
+        assert_eq!(client.call(0, &describe).await.groups[0].members.len(), 1);
+        assert_eq!(
+            sq(&broker, "list").await.unwrap(),
+            "GROUP TYPE STATE g consumer Stable"
+        );
+        assert!(
+            sq(&broker, "describe g")
+                .await
+                .unwrap()
+                .contains(r"t 0 7 10 3 m\n")
+        );
+        for args in ["delete g", "reset g --to-latest"] {
+            assert!(sq(&broker, args).await.unwrap_err().contains("has members"));
+        }
+        client.call(1, &member.with_member_epoch(-1)).await;
+        sq(&broker, "delete g").await.unwrap();
+        assert!(
+            sq(&broker, "describe g")
+                .await
+                .unwrap_err()
+                .contains("does not exist")
+        );
+        broker.stop().await;
+    });
+}
