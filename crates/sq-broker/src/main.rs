@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use sq_broker::cli::{
     AlterTopicArgs, ClusterArgs, ConsumeArgs, DevArgs, GroupCommand, LogLines, ProduceArgs,
     RollCommand, SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand,
@@ -70,8 +70,34 @@ enum TopicSubcommand {
     Segments(SegmentsArgs),
 }
 
+/// Adds `topic create --replication-factor`, for which the public `TopicCommand` has no field.
+fn parse_arguments() -> Cli {
+    const FLAG: &str = "replication-factor";
+    let flag = clap::Arg::new(FLAG)
+        .long(FLAG)
+        .value_name("N")
+        .value_parser(clap::value_parser!(u8))
+        .help("Replicas of each partition [default: 3, or the number of brokers if fewer]");
+    let matches = Cli::command()
+        .mut_subcommand("topic", |topic| {
+            topic.mut_subcommand("create", |create| create.arg(flag))
+        })
+        .get_matches();
+    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    if let Command::Topic(TopicSubcommand::Basic(TopicCommand::Create { config, .. })) =
+        &mut cli.command
+        && let Some((_, create)) = matches
+            .subcommand()
+            .and_then(|(_, topic)| topic.subcommand())
+        && let Some(factor) = create.get_one::<u8>(FLAG)
+    {
+        config.push(("replication.factor".into(), factor.to_string()));
+    }
+    cli
+}
+
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = parse_arguments();
     let log = match LogLines::start(io::stderr()) {
         Ok(log) => log,
         Err(error) => {

@@ -24,6 +24,7 @@ use super::cluster_client::{
     Broker, ClusterClient, Route, TopicError, accepted, first, text, topic_name,
 };
 use super::{finish, key_value};
+use crate::config::REPLICATION_FACTOR;
 
 /// The `ConfigResource` type of a topic.
 const TOPIC: i8 = 2;
@@ -123,6 +124,9 @@ pub struct AlterTopicArgs {
     /// Set a topic setting (repeatable).
     #[arg(long, group = "change", value_name = "KEY=VALUE", value_parser = key_value)]
     config: Vec<(String, String)>,
+    /// New replication factor.
+    #[arg(long, group = "change", value_name = "N")]
+    replication_factor: Option<u8>,
     /// Reset a topic setting to its default (repeatable).
     #[arg(long, group = "change", value_name = "KEY")]
     delete_config: Vec<String>,
@@ -168,7 +172,10 @@ impl AlterTopicArgs {
             .delete_config
             .iter()
             .map(|key| edit(key).with_config_operation(DELETE));
-        let edits: Vec<_> = set.chain(deleted).collect();
+        let factor = self
+            .replication_factor
+            .map(|n| edit(REPLICATION_FACTOR).with_value(Some(n.to_string().into())));
+        let edits: Vec<_> = set.chain(factor).chain(deleted).collect();
         if !edits.is_empty() {
             let resource = AlterConfigsResource::default()
                 .with_resource_type(TOPIC)

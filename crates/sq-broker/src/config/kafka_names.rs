@@ -19,7 +19,6 @@ const TEXT: ConfigType = ConfigType::String;
 pub(crate) const BROKER: &[Row] = &[
     ("auto.create.topics.enable", Boolean, "Whether topics are created on first use.", |s| s.config.auto_create_topics.to_string()),
     ("compression.type", TEXT, "Default codec of stored batches.", |_| "producer".into()),
-    ("default.replication.factor", Int, "Default replication factor.", |_| "1".into()),
     ("delete.topic.enable", Boolean, "Whether topics can be deleted.", |_| "true".into()),
     ("fetch.max.bytes", Int, "Largest fetch response.", |s| s.config.limits.max_fetch_bytes.to_string()),
     ("listener.security.protocol.map", TEXT, "Security protocol of each listener.", |_| "PLAINTEXT:PLAINTEXT".into()),
@@ -30,7 +29,6 @@ pub(crate) const BROKER: &[Row] = &[
     ("log.retention.check.interval.ms", Long, "Interval between retention checks.", |s| s.config.retention_check_interval.as_millis().to_string()),
     ("log.retention.hours", Int, "log.retention.ms in whole hours.", |s| s.config.topic.retention_ms.map_or("-1".into(), |ms| (ms / 3_600_000).to_string())),
     ("max.connections", Int, "Maximum number of client connections.", |s| s.config.limits.max_connections.to_string()),
-    ("min.insync.replicas", Int, "Replicas that must store a write with acks=all.", |_| "1".into()),
     ("num.partitions", Int, "Default partition count.", |s| s.config.default_partitions.to_string()),
     ("producer.id.expiration.ms", Int, "How long an idle producer's state is kept.", |s| s.config.producer_id_expiry.as_millis().to_string()),
     ("queued.max.request.bytes", Long, "Request bytes in flight.", |s| s.config.limits.node_in_flight_bytes.to_string()),

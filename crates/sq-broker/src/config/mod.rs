@@ -32,6 +32,7 @@ pub use sq_roll::{Mode as RollMode, SoftMark};
 pub use topic::{ConfigType, TopicConfig, TopicConfigError, TopicKey, TopicOverrides};
 pub(crate) use topic_edit::{ConfigEdit, EditKind};
 pub use topic_options::{CompressionType, FixedSetting, TimestampType};
+pub(crate) use topic_options::{MIN_INSYNC_REPLICAS, REPLICATION_FACTOR};
 
 /// The maximum `sync_interval_ms`: one hour.
 pub const MAX_SYNC_INTERVAL_MS: u64 = 60 * 60 * 1000;

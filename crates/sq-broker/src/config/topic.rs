@@ -4,10 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sq_meta::placement::ReplicaCount;
 use sq_storage::{Retention, SyncPolicy};
 
 use super::nearest::{nearest, suggestion};
-use super::topic_options::{self, CompressionType, FixedSetting, TimestampType};
+use super::topic_options::{
+    self, CompressionType, FixedSetting, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, TimestampType,
+};
 use crate::util::quote::quote;
 
 /// A numeric topic setting with a broker-wide default.
@@ -258,6 +261,24 @@ impl TopicOverrides {
         }
     }
 
+    /// The replication factor and `min.insync.replicas`.
+    pub(crate) fn replicas(&self) -> ReplicaCount {
+        let number = |name| self.option(name)?.parse::<usize>().ok();
+        let wanted = number(REPLICATION_FACTOR).unwrap_or(1);
+        let least = number(MIN_INSYNC_REPLICAS).unwrap_or(if wanted >= 3 { 2 } else { 1 });
+        ReplicaCount { wanted, least }
+    }
+
+    /// Sets the replication factor unless one is set.
+    pub(crate) fn or_factor(mut self, factor: usize) -> Self {
+        if factor > 1 {
+            self.options
+                .entry(REPLICATION_FACTOR)
+                .or_insert_with(|| factor.to_string());
+        }
+        self
+    }
+
     /// The value of `message.timestamp.type`.
     pub fn timestamp_type(&self) -> TimestampType {
         match self.option("message.timestamp.type") {
@@ -477,7 +498,7 @@ mod tests {
             (
                 "min.insync.replicas",
                 None,
-                "min.insync.replicas: unsupported value; expected 1",
+                "min.insync.replicas: unsupported value; expected an integer from 1 to 15",
             ),
             (
                 "segment.ms",

@@ -3,6 +3,9 @@
 use super::topic::ConfigType::{self, Boolean, Int, List, Long};
 use super::topic::TopicConfigError;
 
+pub(crate) const REPLICATION_FACTOR: &str = "replication.factor";
+pub(crate) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+
 /// The source of record timestamps (`message.timestamp.type`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -69,10 +72,11 @@ enum Accepts {
     OneOf(&'static str),
     NonNegative,
     Ratio,
+    Replicas,
     KafkaVersion,
 }
 
-use Accepts::{DefaultOnly, KafkaVersion, NonNegative, OneOf, Ratio};
+use Accepts::{DefaultOnly, KafkaVersion, NonNegative, OneOf, Ratio, Replicas};
 
 const TEXT: ConfigType = ConfigType::String;
 const EITHER: Accepts = OneOf("true or false");
@@ -99,15 +103,16 @@ const fn option(
 
 /// A value is accepted if sq implements it or if ignoring it breaks no guarantee to clients.
 #[rustfmt::skip]
-const OPTIONS: [(FixedSetting, Accepts); 30] = [
+const OPTIONS: [(FixedSetting, Accepts); 31] = [
     option("cleanup.policy", "delete", List, DefaultOnly, "Old segments are deleted. Compaction is unsupported."),
     option("compression.type", "producer", TEXT, OneOf("producer or uncompressed or gzip or snappy or lz4 or zstd"), "The codec of stored batches."),
     option("message.downconversion.enable", "false", Boolean, EITHER, IGNORED),
     option("message.timestamp.before.max.ms", MAX, Long, NonNegative, "How far a record's timestamp may precede the broker's clock, in milliseconds."),
     option("message.timestamp.type", "CreateTime", TEXT, OneOf("CreateTime or LogAppendTime"), "Whether the producer or the broker sets record timestamps."),
-    option("min.insync.replicas", "1", Int, DefaultOnly, "Replicas that must store a write with acks=all."),
+    option(MIN_INSYNC_REPLICAS, "1", Int, Replicas, "Replicas that must store a write with acks=all."),
     option("remote.storage.enable", "false", Boolean, DefaultOnly, "Tiered storage is unsupported."),
     option("unclean.leader.election.enable", "false", Boolean, DefaultOnly, "A replica that lacks acknowledged records never becomes leader."),
+    option(REPLICATION_FACTOR, "1", Int, Replicas, "Replicas of each segment."),
     option("flush.messages", MAX, Long, NonNegative, "Maximum number of records between syncs."),
     option("flush.ms", MAX, Long, NonNegative, "Maximum time until a record is synced, in milliseconds."),
     option("compression.gzip.level", "-1", Int, DefaultOnly, IGNORED),
@@ -145,6 +150,7 @@ pub(super) fn parse(
         DefaultOnly => setting.value,
         OneOf(values) => values,
         NonNegative => "a non-negative integer",
+        Replicas => "an integer from 1 to 15",
         Ratio => "a number from 0 to 1",
         KafkaVersion => "a Kafka version such as 3.0-IV1",
     };
@@ -168,6 +174,9 @@ fn canonical(setting: FixedSetting, accepts: Accepts, value: &str) -> Option<Str
         OneOf(values) => return one_of(values),
         NonNegative if setting.config_type == Int => value.parse().is_ok_and(|n: i32| n >= 0),
         NonNegative => value.parse().is_ok_and(|n: i64| n >= 0),
+        Replicas => value
+            .parse()
+            .is_ok_and(|n: usize| (1..=sq_meta::MAX_REPLICAS).contains(&n)),
         Ratio => value.parse().is_ok_and(|n: f64| (0.0..=1.0).contains(&n)),
         KafkaVersion => {
             let mut parts = value.split("-IV").flat_map(|part| part.split('.'));

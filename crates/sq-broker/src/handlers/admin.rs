@@ -84,13 +84,16 @@ impl From<AlterError> for Refusal {
 pub(super) struct Deadline<'a> {
     clock: &'a dyn Clock,
     at: Option<Instant>,
+    is_clustered: bool,
 }
 
 impl<'a> Deadline<'a> {
-    pub(super) fn new(clock: &'a dyn Clock, timeout_ms: i32) -> Self {
+    pub(super) fn new<F: FileSystem>(broker: &'a Broker<F>, timeout_ms: i32) -> Self {
+        let clock = &*broker.clock;
         let timeout = Duration::from_millis(timeout_ms.unsigned_abs().into());
         Self {
             clock,
+            is_clustered: broker.topics.is_clustered(),
             at: (timeout_ms > 0).then(|| clock.now() + timeout),
         }
     }
@@ -100,6 +103,15 @@ impl<'a> Deadline<'a> {
         &self,
         change: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
+        let change = async {
+            match change.await {
+                // In a cluster, a failed commit means a missing quorum rather than a bad disk.
+                Err((ResponseError::KafkaStorageError, message)) if self.is_clustered => {
+                    Err((ResponseError::RequestTimedOut, message))
+                }
+                result => result,
+            }
+        };
         let Some(at) = self.at else {
             return change.await;
         };

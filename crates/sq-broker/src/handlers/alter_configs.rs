@@ -11,7 +11,7 @@ use kafka_protocol::protocol::StrBytes;
 use sq_sim::FileSystem;
 
 use super::admin::{
-    BROKER, GROUP, Refusal, TOPIC, distinct, error_fields, find_topic, invalid_request,
+    BROKER, Deadline, GROUP, Refusal, TOPIC, distinct, error_fields, find_topic, invalid_request,
 };
 use crate::broker::Broker;
 use crate::cluster::metadata::TopicId;
@@ -23,6 +23,7 @@ pub(super) async fn replace<F: FileSystem>(
     broker: &Broker<F>,
     request: AlterConfigsRequest,
 ) -> AlterConfigsResponse {
+    broker.topics.catch_up().await;
     let mut responses = Vec::new();
     for (resource, unique) in distinct(request.resources, |r| {
         (r.resource_type, r.resource_name.clone())
@@ -46,7 +47,8 @@ pub(super) async fn replace<F: FileSystem>(
                 .await?)
         };
         let mut response = alter_configs_response::AlterConfigsResourceResponse::default();
-        (response.error_code, response.error_message) = error_fields(result.await);
+        (response.error_code, response.error_message) =
+            error_fields(Deadline::new(broker, 0).run(result).await);
         responses.push(
             response
                 .with_resource_type(resource.resource_type)
@@ -60,6 +62,7 @@ pub(super) async fn incremental<F: FileSystem>(
     broker: &Broker<F>,
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
+    broker.topics.catch_up().await;
     let mut responses = Vec::new();
     for (resource, unique) in distinct(request.resources, |r| {
         (r.resource_type, r.resource_name.clone())
@@ -81,7 +84,8 @@ pub(super) async fn incremental<F: FileSystem>(
         };
         let mut response =
             incremental_alter_configs_response::AlterConfigsResourceResponse::default();
-        (response.error_code, response.error_message) = error_fields(result.await);
+        (response.error_code, response.error_message) =
+            error_fields(Deadline::new(broker, 0).run(result).await);
         responses.push(
             response
                 .with_resource_type(resource.resource_type)

@@ -14,7 +14,8 @@ pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
-    let deadline = Deadline::new(&*broker.clock, request.timeout_ms);
+    broker.topics.catch_up().await;
+    let deadline = Deadline::new(broker, request.timeout_ms);
     let mut results = Vec::new();
     for (topic, mut result) in distinct(request.topics, |topic| topic.name.clone()) {
         tokio::task::consume_budget().await;
@@ -41,13 +42,23 @@ async fn grow<F: FileSystem>(
         .saturating_sub(topic.partitions().len());
     // Some clients send an empty list instead of null.
     let assignments = wanted.assignments.as_deref().unwrap_or_default();
-    let id = broker.identity.broker_id;
-    let is_valid = assignments.len() == added && assignments.iter().all(|a| a.broker_ids == [id]);
-    if added > 0 && !assignments.is_empty() && !is_valid {
-        let message = format!("expected {added} assignments, each naming only broker {id}");
-        return Err((ResponseError::InvalidReplicaAssignment, message));
+    let invalid = |message| (ResponseError::InvalidReplicaAssignment, message);
+    if added > 0 && !assignments.is_empty() && assignments.len() != added {
+        return Err(invalid(format!(
+            "expected {added} assignments, one per new partition"
+        )));
     }
-    let alteration = Alteration::PartitionCount(wanted.count);
+    let mut assigned = Vec::new();
+    for assignment in assignments.iter().take(added) {
+        let replicas = assignment.broker_ids.iter().map(|id| id.0);
+        assigned.push(
+            broker
+                .topics
+                .assignment(replicas, topic.replicas.wanted)
+                .map_err(invalid)?,
+        );
+    }
+    let alteration = Alteration::PartitionCount(wanted.count, assigned);
     Ok(broker
         .topics
         .alter(topic.record.id, alteration, validate_only)

@@ -5,6 +5,7 @@ use kafka_protocol::messages::create_topics_response::{
     CreatableTopicConfigs, CreatableTopicResult,
 };
 use kafka_protocol::messages::{CreateTopicsRequest, CreateTopicsResponse, TopicName as WireName};
+use sq_meta::MAX_REPLICAS;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use uuid::Uuid;
@@ -14,9 +15,9 @@ use super::describe_configs::{Described, describe_topic};
 use super::{short, text};
 use crate::broker::Broker;
 use crate::cluster::metadata::MetaError;
-use crate::config::TopicOverrides;
+use crate::config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
 use crate::protocol::ResponseError;
-use crate::topics::{CreateTopicError, NewTopic};
+use crate::topics::{Assignment, CreateTopicError, NewTopic};
 
 /// "As the broker has it", for partitions and for replicas.
 const DEFAULT: i32 = -1;
@@ -25,7 +26,8 @@ pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: CreateTopicsRequest,
 ) -> CreateTopicsResponse {
-    let deadline = Deadline::new(&*broker.clock, request.timeout_ms);
+    broker.topics.catch_up().await;
+    let deadline = Deadline::new(broker, request.timeout_ms);
     let mut results = Vec::new();
     for (topic, unique) in distinct(request.topics, |topic| topic.name.clone()) {
         // Refusals never wait, so a long request would starve other tasks.
@@ -46,6 +48,7 @@ pub(super) async fn handle<F: FileSystem>(
 
 struct Created {
     id: Uuid,
+    factor: i16,
     partitions: u32,
     configs: Vec<CreatableTopicConfigs>,
 }
@@ -57,7 +60,7 @@ fn result(name: WireName, outcome: Result<Created, Refusal>) -> CreatableTopicRe
             .with_error_message(None)
             .with_topic_id(created.id)
             .with_num_partitions(created.partitions.cast_signed())
-            .with_replication_factor(1)
+            .with_replication_factor(created.factor)
             .with_configs(Some(created.configs)),
         Err((error, message)) => result
             .with_error_code(error.code())
@@ -70,7 +73,7 @@ fn result(name: WireName, outcome: Result<Created, Refusal>) -> CreatableTopicRe
 
 async fn create<F: FileSystem>(
     broker: &Broker<F>,
-    topic: CreatableTopic,
+    mut topic: CreatableTopic,
     validate_only: bool,
 ) -> Result<Created, Refusal> {
     let name = TopicName::new(&topic.name)
@@ -80,12 +83,16 @@ async fn create<F: FileSystem>(
         return Err(refusal(&MetaError::TopicExists(name).into()));
     }
     let partitions = partitions(broker, &topic)?;
+    let assigned = assigned(broker, &mut topic.assignments)
+        .map_err(|message| (ResponseError::InvalidReplicaAssignment, message))?;
     let pairs = topic
         .configs
         .iter()
         .map(|c| (c.name.as_str(), c.value.as_deref()));
     let overrides = TopicOverrides::from_pairs(pairs)
         .map_err(|e| (ResponseError::InvalidConfig, e.to_string()))?;
+    let overrides = with_factor(broker, &topic, overrides)?;
+    let factor = i16::try_from(overrides.replicas().wanted).unwrap_or(i16::MAX);
     let configs = describe_topic(&overrides, broker.topics.defaults());
     let configs = configs.into_iter().map(config).collect();
 
@@ -100,7 +107,7 @@ async fn create<F: FileSystem>(
     } else {
         broker
             .topics
-            .create(new)
+            .create_assigned(new, assigned)
             .await
             .map_err(|e| refusal(&e))?
             .record
@@ -109,6 +116,7 @@ async fn create<F: FileSystem>(
     };
     Ok(Created {
         id,
+        factor,
         partitions,
         configs,
     })
@@ -128,14 +136,7 @@ fn partitions<F: FileSystem>(broker: &Broker<F>, topic: &CreatableTopic) -> Resu
             let message = "with an assignment, partitions and replication factor must be -1";
             return Err((ResponseError::InvalidRequest, message.into()));
         }
-        return assigned(broker.identity.broker_id, &topic.assignments);
-    }
-    if !matches!(topic.replication_factor, 1 | -1) {
-        let message = format!(
-            "replication factor {}: there is one broker, so it can only be 1",
-            topic.replication_factor
-        );
-        return Err((ResponseError::InvalidReplicationFactor, message));
+        return Ok(u32::try_from(topic.assignments.len()).unwrap_or(u32::MAX));
     }
     match topic.num_partitions {
         DEFAULT => Ok(broker.config.default_partitions),
@@ -151,27 +152,45 @@ fn partitions<F: FileSystem>(broker: &Broker<F>, topic: &CreatableTopic) -> Resu
     }
 }
 
-/// An assignment by hand: every partition from 0 on, once, on the one broker there is.
-fn assigned(broker: i32, assignments: &[CreatableReplicaAssignment]) -> Result<u32, Refusal> {
-    let refuse = |message: String| (ResponseError::InvalidReplicaAssignment, message);
-    let mut numbers: Vec<i32> = assignments.iter().map(|a| a.partition_index).collect();
-    numbers.sort_unstable();
-    let count = u32::try_from(numbers.len()).unwrap_or(u32::MAX);
-    if !numbers.iter().copied().eq(0..count.cast_signed()) {
-        return Err(refuse(
-            "assignments must number the partitions consecutively from 0".into(),
-        ));
-    }
-    for assignment in assignments {
-        let replicas: Vec<i32> = assignment.broker_ids.iter().map(|id| id.0).collect();
-        if replicas != [broker] {
-            let partition = assignment.partition_index;
-            return Err(refuse(format!(
-                "partition {partition} is assigned to {replicas:?}, and there is only broker {broker}"
-            )));
+/// Validates a manual assignment and orders it by partition.
+fn assigned<F: FileSystem>(
+    broker: &Broker<F>,
+    assignments: &mut [CreatableReplicaAssignment],
+) -> Result<Vec<Assignment>, String> {
+    assignments.sort_by_key(|assignment| assignment.partition_index);
+    let factor = assignments
+        .first()
+        .map_or(0, |first| first.broker_ids.len());
+    let checked = (0..).zip(assignments).map(|(index, assignment)| {
+        if assignment.partition_index != index {
+            return Err("assignments must number the partitions consecutively from 0".into());
         }
+        broker
+            .topics
+            .assignment(assignment.broker_ids.iter().map(|id| id.0), factor)
+    });
+    checked.collect()
+}
+
+/// Adds the replication factor from the assignment, the request field or the default.
+fn with_factor<F: FileSystem>(
+    broker: &Broker<F>,
+    topic: &CreatableTopic,
+    overrides: TopicOverrides,
+) -> Result<TopicOverrides, Refusal> {
+    let factor = match (topic.assignments.first(), topic.replication_factor) {
+        (Some(first), _) => first.broker_ids.len(),
+        (None, -1) => return Ok(broker.topics.with_default_factor(overrides)),
+        (None, factor) => usize::try_from(factor).unwrap_or(0),
+    };
+    let overrides = overrides.or_factor(factor);
+    if factor > MAX_REPLICAS || overrides.replicas().wanted != factor {
+        let message = format!(
+            "the replication factor must be from 1 to {MAX_REPLICAS}, and equal {REPLICATION_FACTOR} if that is set"
+        );
+        return Err((ResponseError::InvalidReplicationFactor, message));
     }
-    Ok(count)
+    Ok(overrides)
 }
 
 fn config(described: Described) -> CreatableTopicConfigs {
@@ -186,6 +205,10 @@ fn refusal(error: &CreateTopicError) -> Refusal {
     let code = match error {
         CreateTopicError::Partitions(_) => ResponseError::InvalidPartitions,
         CreateTopicError::BrokerFull { .. } => ResponseError::PolicyViolation,
+        CreateTopicError::Config(TopicConfigError::Fixed {
+            name: REPLICATION_FACTOR,
+            ..
+        }) => ResponseError::InvalidReplicationFactor,
         CreateTopicError::Config(_) => ResponseError::InvalidConfig,
         CreateTopicError::Meta(MetaError::TopicExists(_)) => ResponseError::TopicAlreadyExists,
         CreateTopicError::Meta(_) | CreateTopicError::InTheWay(_) => {

@@ -27,9 +27,10 @@ pub(super) async fn handle<F: FileSystem>(
         let by_name = |name| DeleteTopicState::default().with_name(Some(name));
         request.topic_names.into_iter().map(by_name).collect()
     };
+    broker.topics.catch_up().await;
     let find = |topic| find(&broker.topics.current(), topic);
     let found: Vec<_> = asked.iter().map(find).collect();
-    let deadline = Deadline::new(&*broker.clock, request.timeout_ms);
+    let deadline = Deadline::new(broker, request.timeout_ms);
     let mut responses = Vec::new();
     for ((named, refusal), unique) in distinct(found, |(named, _)| named.clone()) {
         let id = TopicId::from_uuid(named.1);

@@ -14,7 +14,8 @@ use super::admin::{BROKER, Refusal, TOPIC, find_topic};
 use super::{short, text};
 use crate::broker::{BROKER_ID, Broker, Identity};
 use crate::config::{
-    ConfigType, FixedSetting, Settings, TopicConfig, TopicKey, TopicOverrides, kafka_names,
+    ConfigType, FixedSetting, MIN_INSYNC_REPLICAS, Settings, TopicConfig, TopicKey, TopicOverrides,
+    kafka_names,
 };
 use crate::protocol::ResponseError;
 
@@ -43,10 +44,19 @@ pub(super) struct Described {
     synonyms: Vec<(&'static str, String, Source)>,
 }
 
-pub(super) fn handle<F: FileSystem>(
+pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
+    if broker.topics.lacks_any(
+        request
+            .resources
+            .iter()
+            .filter(|r| r.resource_type == TOPIC)
+            .map(|r| r.resource_name.as_str()),
+    ) {
+        broker.topics.catch_up().await;
+    }
     let (synonyms, documentation) = (request.include_synonyms, request.include_documentation);
     let results = merged(request.resources).into_iter().map(|resource| {
         let result = DescribeConfigsResult::default()
@@ -133,7 +143,14 @@ pub(super) fn describe_topic(overrides: &TopicOverrides, defaults: &TopicConfig)
     let options = FixedSetting::accepted().filter_map(|option| {
         let value = overrides.option(option.name);
         (value.is_some() || FixedSetting::ALL.contains(&option)).then(|| {
-            let default = option.value.to_owned();
+            let default = match option.name {
+                MIN_INSYNC_REPLICAS => TopicOverrides::default()
+                    .or_factor(overrides.replicas().wanted)
+                    .replicas()
+                    .least
+                    .to_string(),
+                _ => option.value.to_owned(),
+            };
             let described = setting(
                 option.name,
                 option.config_type,
@@ -200,6 +217,22 @@ fn describe_broker<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
             BROKER_ID.to_string(),
         )
     }));
+    let replicas = broker
+        .topics
+        .with_default_factor(TopicOverrides::default())
+        .replicas();
+    for (name, value) in [
+        ("default.replication.factor", replicas.wanted),
+        (MIN_INSYNC_REPLICAS, replicas.least),
+    ] {
+        all.push(setting(
+            name,
+            ConfigType::Int,
+            "The default for new topics.",
+            value.to_string(),
+            value.to_string(),
+        ));
+    }
     let mut listen = broker.config.listen.clone();
     if listen.port == 0 {
         listen.port = advertised.port;

@@ -28,20 +28,35 @@ pub(super) async fn handle<F: FileSystem>(
     if let Some((total, usable)) = broker.topics.disk_space().await {
         (dir.total_bytes, dir.usable_bytes) = (total.cast_signed(), usable.cast_signed());
     }
+    let replica_sizes = match broker.meta.replicator() {
+        Some(replicator) => Some(replicator.sizes().await),
+        None => None,
+    };
     for topic in broker.topics.current().iter() {
         let wanted = wanted.get(topic.record.name.as_str());
         let mut described =
             DescribeLogDirsTopic::default().with_name(text(&topic.record.name).into());
         for (index, partition) in (0..).zip(topic.partitions()) {
-            // As in Kafka, offline partitions are omitted.
-            if (request.topics.is_none() || wanted.is_some_and(|wanted| wanted.contains(&index)))
-                && let Ok(reader) = partition.readable().await
-            {
-                let partition = DescribeLogDirsPartition::default().with_partition_index(index);
-                described
-                    .partitions
-                    .push(partition.with_partition_size(reader.size_bytes().cast_signed()));
+            if request.topics.is_some() && !wanted.is_some_and(|wanted| wanted.contains(&index)) {
+                continue;
             }
+            let id = sq_meta::PartitionId {
+                topic: topic.record.id,
+                partition: partition.id().partition,
+            };
+            // As in Kafka, offline partitions are omitted.
+            let size = match &replica_sizes {
+                Some(sizes) => sizes.get(&id).copied(),
+                None => partition
+                    .readable()
+                    .await
+                    .ok()
+                    .map(|reader| reader.size_bytes()),
+            };
+            let entry = DescribeLogDirsPartition::default().with_partition_index(index);
+            described
+                .partitions
+                .extend(size.map(|size| entry.with_partition_size(size.cast_signed())));
         }
         if !described.partitions.is_empty() {
             dir.topics.push(described);

@@ -18,10 +18,16 @@ use crate::protocol::ResponseError;
 /// Partitions per response: Kafka's `max.request.partition.size.limit`.
 const MAX_PAGE: i32 = 2_000;
 
-pub(super) fn handle<F: FileSystem>(
+pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: &DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
+    if broker
+        .topics
+        .lacks_any(request.topics.iter().map(|topic| topic.name.as_str()))
+    {
+        broker.topics.catch_up().await;
+    }
     let topics = broker.topics.current();
     let mut response = DescribeTopicPartitionsResponse::default();
     let mut names: BTreeSet<&str> = request

@@ -8,8 +8,9 @@ use kafka_protocol::protocol::StrBytes;
 use sq_sim::FileSystem;
 use tokio::sync::watch;
 
-use super::group;
-use super::{alter_configs, create_partitions, describe_log_dirs, describe_topic_partitions};
+use super::{
+    alter_configs, create_partitions, describe_log_dirs, describe_topic_partitions, elect_leaders, group,
+};
 use crate::broker::Broker;
 use crate::protocol::extended::{ExtendedRequest as R, ExtendedResponse};
 use crate::util::budget::MemoryPermit;
@@ -50,13 +51,16 @@ pub(crate) async fn dispatch<F: FileSystem>(
         R::CreatePartitions(r) => ready(create_partitions::handle(&broker, r).await),
         R::AlterConfigs(r) => ready(alter_configs::replace(&broker, r).await),
         R::IncrementalAlterConfigs(r) => ready(alter_configs::incremental(&broker, r).await),
+        R::ElectLeaders(r) => {
+            deferred(async move { elect_leaders::handle(&broker, &context, r).await })
+        }
         R::DescribeLogDirs(r) => deferred(async move {
             let _memory = context;
             describe_log_dirs::handle(&broker, r).await
         }),
         R::DescribeTopicPartitions(r) => deferred(async move {
             let _memory = context;
-            describe_topic_partitions::handle(&broker, &r)
+            describe_topic_partitions::handle(&broker, &r).await
         }),
 
         // Consumer groups.

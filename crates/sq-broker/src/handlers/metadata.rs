@@ -10,6 +10,7 @@ use kafka_protocol::messages::metadata_response::{
 use kafka_protocol::messages::{
     BrokerId, MetadataRequest, MetadataResponse, TopicName as WireName,
 };
+use sq_replication::membership::Cluster;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use uuid::Uuid;
@@ -42,6 +43,16 @@ pub(super) async fn handle<F: FileSystem>(
 ) -> MetadataResponse {
     let creates = broker.config.auto_create_topics
         && (version < AUTO_CREATE_FLAG_SINCE || request.allow_auto_topic_creation);
+    if broker.topics.is_clustered()
+        && !creates
+        && request
+            .topics
+            .iter()
+            .flatten()
+            .any(|topic| is_unknown(broker, topic))
+    {
+        broker.topics.catch_up().await;
+    }
     let mut topics = match request.topics {
         None => all(broker),
         Some(asked) if asked.is_empty() && version < EMPTY_IS_NONE => all(broker),
@@ -73,17 +84,53 @@ pub(super) async fn handle<F: FileSystem>(
         }
     }
     let with_cluster = operations::with_cluster(request.include_cluster_authorized_operations);
-    let identity = &broker.identity;
-    let this = MetadataResponseBroker::default()
-        .with_node_id(BrokerId(identity.broker_id))
-        .with_host(text(&identity.advertised.host))
-        .with_port(identity.advertised.port.into());
+    let controller = match broker.meta.cluster() {
+        Some(cluster) => cluster.controller().map_or(NO_LEADER, wire_id),
+        None => BrokerId(broker.identity.broker_id),
+    };
     MetadataResponse::default()
-        .with_brokers(vec![this])
-        .with_cluster_id(Some(text(&identity.cluster_id)))
-        .with_controller_id(BrokerId(identity.broker_id))
+        .with_brokers(brokers(broker))
+        .with_cluster_id(Some(text(&broker.identity.cluster_id)))
+        .with_controller_id(controller)
         .with_topics(topics)
         .with_cluster_authorized_operations(with_cluster)
+}
+
+fn is_unknown<F: FileSystem>(broker: &Broker<F>, topic: &MetadataRequestTopic) -> bool {
+    let topics = broker.topics.current();
+    let by_name = topic.name.as_ref().and_then(|name| topics.by_name(name));
+    by_name
+        .or(topics.by_id(TopicId::from_uuid(topic.topic_id)))
+        .is_none()
+}
+
+fn wire_id(id: sq_meta::BrokerId) -> BrokerId {
+    BrokerId(id.0.cast_signed())
+}
+
+/// The live brokers. A broker without a controller lists all, so that clients can try the others.
+fn brokers<F: FileSystem>(broker: &Broker<F>) -> Vec<MetadataResponseBroker> {
+    let entry = |id, host: &str, port: u16| {
+        MetadataResponseBroker::default()
+            .with_node_id(id)
+            .with_host(text(host))
+            .with_port(port.into())
+    };
+    let Some(cluster) = broker.meta.cluster() else {
+        let address = &broker.identity.advertised;
+        return vec![entry(
+            BrokerId(broker.identity.broker_id),
+            &address.host,
+            address.port,
+        )];
+    };
+    let (state, liveness) = (cluster.state(), cluster.liveness().borrow().clone());
+    state
+        .brokers()
+        .filter(|b| !state.is_removed(b.id))
+        .filter(|b| !liveness.in_session || b.id == cluster.id() || liveness.alive.contains(&b.id))
+        .map(|b| entry(wire_id(b.id), &b.host, b.port).with_rack(b.rack.as_ref().map(text)))
+        .collect()
 }
 
 fn all<F: FileSystem>(broker: &Broker<F>) -> Vec<MetadataResponseTopic> {
@@ -169,26 +216,76 @@ pub(super) fn describe<F: FileSystem>(
     broker: &Broker<F>,
     topic: &Topic<F>,
 ) -> MetadataResponseTopic {
-    let id = BrokerId(broker.identity.broker_id);
-    let partition = |partition: &Partition<F>| {
-        let (epoch, has_leader) = partition.leadership();
-        let described = MetadataResponsePartition::default()
-            .with_partition_index(partition.id().partition.cast_signed())
-            .with_leader_id(id)
-            .with_leader_epoch(epoch)
-            .with_replica_nodes(vec![id])
-            .with_isr_nodes(vec![id]);
-        if has_leader {
-            return described;
-        }
-        // Producers leave it out where a record may go to any partition: some go by the leader, and some by the error
-        // alone. One that is being opened is there soon.
-        described
-            .with_leader_id(NO_LEADER)
-            .with_error_code(ResponseError::LeaderNotAvailable.code())
-    };
+    let partition = |partition| describe_partition(broker, topic, partition);
     MetadataResponseTopic::default()
         .with_name(Some(WireName(text(&topic.record.name))))
         .with_topic_id(topic.record.id.uuid())
         .with_partitions(topic.partitions().iter().map(partition).collect())
+}
+
+pub(super) fn describe_partition<F: FileSystem>(
+    broker: &Broker<F>,
+    topic: &Topic<F>,
+    partition: &Partition<F>,
+) -> MetadataResponsePartition {
+    let index = partition.id().partition;
+    let mut described = if let Some(cluster) = broker.meta.cluster() {
+        let id = sq_meta::PartitionId {
+            topic: topic.record.id,
+            partition: index,
+        };
+        describe_replicas(cluster, id, topic.replicas.wanted)
+    } else {
+        let id = BrokerId(broker.identity.broker_id);
+        let (epoch, has_leader) = partition.leadership();
+        MetadataResponsePartition::default()
+            .with_leader_id(if has_leader { id } else { NO_LEADER })
+            .with_leader_epoch(epoch)
+            .with_replica_nodes(vec![id])
+            .with_isr_nodes(vec![id])
+    };
+    // Some producers avoid a partition by its leader, others by its error alone.
+    if described.leader_id == NO_LEADER {
+        described.error_code = ResponseError::LeaderNotAvailable.code();
+    }
+    described.with_partition_index(index.cast_signed())
+}
+
+/// The ISR is the live replicas of the active segment.
+fn describe_replicas(
+    cluster: &Cluster,
+    id: sq_meta::PartitionId,
+    factor: usize,
+) -> MetadataResponsePartition {
+    let (state, liveness) = (cluster.state(), cluster.liveness().borrow().clone());
+    let mut described = MetadataResponsePartition::default().with_leader_id(NO_LEADER);
+    let Some(chain) = state.partition(id) else {
+        return described;
+    };
+    let active = &chain.active.segment.replicas;
+    let mut replicas = vec![chain.leader];
+    replicas.extend(active.iter().filter(|id| *id != chain.leader));
+    // Tools read the factor from this list, so a degraded segment is padded with displaced brokers.
+    let previous = chain
+        .sealed
+        .back()
+        .into_iter()
+        .flat_map(|sealed| sealed.segment.replicas.iter());
+    for id in previous.chain(state.brokers().map(|broker| broker.id)) {
+        if replicas.len() < factor && !replicas.contains(&id) && !state.is_removed(id) {
+            replicas.push(id);
+        }
+    }
+    for id in replicas {
+        described.replica_nodes.push(wire_id(id));
+        if !liveness.alive.contains(&id) {
+            described.offline_replicas.push(wire_id(id));
+        } else if active.contains(id) || id == chain.leader {
+            described.isr_nodes.push(wire_id(id));
+        }
+    }
+    if liveness.in_session && liveness.alive.contains(&chain.leader) {
+        described.leader_id = wire_id(chain.leader);
+    }
+    described.with_leader_epoch(chain.epoch.cast_signed())
 }

@@ -16,6 +16,7 @@ mod describe_quorum;
 mod describe_rolls;
 mod describe_topic_partitions;
 mod dispatch;
+mod elect_leaders;
 mod fetch;
 mod find_coordinator;
 mod group;
@@ -171,7 +172,7 @@ pub async fn finish<F: FileSystem>(
             ResponseBody::InitProducerId(init_producer_id::handle(broker, &body).await)
         }
         RequestBody::DescribeConfigs(body) => {
-            ResponseBody::DescribeConfigs(describe_configs::handle(broker, body))
+            ResponseBody::DescribeConfigs(describe_configs::handle(broker, body).await)
         }
         RequestBody::DescribeCluster(body) => {
             ResponseBody::DescribeCluster(describe_cluster::handle(broker, &body))

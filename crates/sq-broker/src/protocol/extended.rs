@@ -102,6 +102,7 @@ apis! {
     DescribeLogDirs = 35, 0..=4, 2, DESCRIBE_LOG_DIRS, kafka::DescribeLogDirsRequest => kafka::DescribeLogDirsResponse;
     CreatePartitions = 37, 0..=3, 2, CREATE_PARTITIONS, kafka::CreatePartitionsRequest => kafka::CreatePartitionsResponse;
     DeleteGroups = 42, 0..=2, 2, DELETE_GROUPS, kafka::DeleteGroupsRequest => kafka::DeleteGroupsResponse;
+    ElectLeaders = 43, 0..=2, 2, ELECT_LEADERS, kafka::ElectLeadersRequest => kafka::ElectLeadersResponse;
     IncrementalAlterConfigs = 44, 0..=1, 1, INCREMENTAL_ALTER_CONFIGS,
         kafka::IncrementalAlterConfigsRequest => kafka::IncrementalAlterConfigsResponse;
     OffsetDelete = 47, 0..=0, NEVER, OFFSET_DELETE, kafka::OffsetDeleteRequest => kafka::OffsetDeleteResponse;

@@ -467,6 +467,12 @@ pub(super) static DESCRIBE_QUORUM: Struct = plain(&[structs!(
 
 pub(super) static CLUSTER_ADMIN: Struct = plain(&[bytes("command")]);
 
+pub(super) static ELECT_LEADERS: Struct = plain(&[
+    i8("election_type").since(1),
+    OPTIONAL_TOPICS,
+    i32("timeout_ms"),
+]);
+
 pub(super) static DESCRIBE_LOG_DIRS: Struct = plain(&[OPTIONAL_TOPICS]);
 
 pub(super) static DESCRIBE_TOPIC_PARTITIONS: Struct = plain(&[

@@ -127,6 +127,22 @@ struct Connection<F: FileSystem> {
     responses: ResponseQueue<F>,
 }
 
+/// Serves one Kafka connection over any byte stream, until it ends or `stop` turns true.
+///
+/// # Errors
+/// The stream failed or stalled, or carried an invalid request.
+pub async fn serve_connection<F: FileSystem>(
+    broker: &Arc<Broker<F>>,
+    peer: SocketAddr,
+    reader: impl AsyncRead + Unpin,
+    writer: impl AsyncWrite + Unpin,
+    stop: watch::Receiver<bool>,
+) -> io::Result<()> {
+    Box::pin(serve(broker, peer, reader, writer, stop))
+        .await
+        .map_err(io::Error::other)
+}
+
 /// Serves a connection until the client closes it, something is wrong, or the broker stops.
 pub(super) async fn serve<F, R, W>(
     broker: &Arc<Broker<F>>,

@@ -6,4 +6,5 @@ mod reply;
 mod response_queue;
 mod timeouts;
 
+pub use connection::serve_connection;
 pub use listener::Server;

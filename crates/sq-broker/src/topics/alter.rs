@@ -3,16 +3,16 @@
 use std::io;
 use std::sync::Arc;
 
-use sq_meta::{NewPartition, Operation};
+use sq_meta::Operation;
 use sq_sim::FileSystem;
 
-use super::{Changes, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
+use super::{Assignment, Changes, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
 use crate::cluster::metadata::{MetaError, TopicId};
 use crate::config::{ConfigEdit, TopicConfigError, TopicOverrides};
 
 #[derive(Debug)]
 pub(crate) enum Alteration {
-    PartitionCount(i32),
+    PartitionCount(i32, Vec<Assignment>),
     ReplaceConfigs(TopicOverrides),
     EditConfigs(Vec<ConfigEdit>),
 }
@@ -67,7 +67,9 @@ impl<F: FileSystem> Topics<F> {
         let current = self.current();
         let topic = current.by_id(id).ok_or(MetaError::UnknownTopic(id))?;
         let operation = match alteration {
-            Alteration::PartitionCount(count) => self.add_partitions(topic, count)?,
+            Alteration::PartitionCount(count, assigned) => {
+                self.add_partitions(topic, count, &assigned)?
+            }
             Alteration::ReplaceConfigs(overrides) => self.set_configs(topic, &overrides)?,
             Alteration::EditConfigs(edits) => {
                 self.set_configs(topic, &topic.overrides.edited(&edits)?)?
@@ -76,7 +78,7 @@ impl<F: FileSystem> Topics<F> {
         if validate_only {
             return Ok(());
         }
-        if matches!(operation, Operation::AddPartitions { .. }) {
+        if !self.is_clustered() && matches!(operation, Operation::AddPartitions { .. }) {
             self.quarantine_extra_partitions(id).await?;
         }
         let result = self.meta.propose(operation).await.map_err(MetaError::from);
@@ -85,7 +87,12 @@ impl<F: FileSystem> Topics<F> {
         Ok(())
     }
 
-    fn add_partitions(&self, topic: &Topic<F>, requested: i32) -> Result<Operation, AlterError> {
+    fn add_partitions(
+        &self,
+        topic: &Topic<F>,
+        requested: i32,
+        assigned: &[Assignment],
+    ) -> Result<Operation, AlterError> {
         let (current, count) = (
             topic.record.partitions,
             u32::try_from(requested).unwrap_or(0),
@@ -96,18 +103,20 @@ impl<F: FileSystem> Topics<F> {
         if self.current().partitions() + u64::from(count - current) > MAX_PARTITIONS {
             return Err(AlterError::BrokerFull);
         }
-        let empty = |_| NewPartition::empty(self.meta.broker(), self.meta.new_segment());
         Ok(Operation::AddPartitions {
             topic: topic.record.id,
             first_index: current,
-            partitions: (current..count).map(empty).collect(),
+            partitions: self.place(count - current, topic.replicas, assigned)?,
         })
     }
 
     fn set_configs(&self, topic: &Topic<F>, new: &TopicOverrides) -> Result<Operation, AlterError> {
-        // An open log cannot change its sync policy.
+        // Omitting the factor must not drop replicas.
+        let new = new.clone().or_factor(topic.replicas.wanted);
+        self.check_replication(&new, topic.replicas.wanted)?;
+        // An open log cannot change its sync policy. Replicas always sync.
         let running = topic.overrides.sync_policy(self.env.wal.sync);
-        if new.sync_policy(running) != running {
+        if !self.is_clustered() && new.sync_policy(running) != running {
             return Err(AlterError::SyncPolicy);
         }
         Ok(Operation::SetTopicConfigs {

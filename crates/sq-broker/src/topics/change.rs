@@ -5,12 +5,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rand::RngExt;
+use sq_meta::{BrokerId, Command, Operation};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use tokio::sync::MutexGuard;
 
+use super::placement::{Assignment, replica_count};
 use super::{Changes, INTERNAL_KEY, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
-use crate::cluster::metadata::{MetaError, TopicId, TopicRecord};
+use crate::cluster::metadata::{MetaError, TopicId};
 use crate::config::{TopicConfigError, TopicOverrides};
 use crate::partition::local::backoff;
 
@@ -75,6 +77,7 @@ impl<F: FileSystem> Topics<F> {
         if current.by_name.contains_key(&topic.name) {
             return Err(MetaError::TopicExists(topic.name.clone()).into());
         }
+        self.check_replication(&topic.overrides, 1)?;
         let present = current.partitions();
         if present + u64::from(topic.partitions) > MAX_PARTITIONS {
             return Err(CreateTopicError::BrokerFull { present });
@@ -90,8 +93,19 @@ impl<F: FileSystem> Topics<F> {
         self: &Arc<Self>,
         topic: NewTopic,
     ) -> Result<Arc<Topic<F>>, CreateTopicError> {
+        let overrides = self.with_default_factor(topic.overrides);
+        self.create_assigned(NewTopic { overrides, ..topic }, Vec::new())
+            .await
+    }
+
+    /// Creates a topic with exactly these overrides, on the `assigned` brokers if any.
+    pub(crate) async fn create_assigned(
+        self: &Arc<Self>,
+        topic: NewTopic,
+        assigned: Vec<Assignment>,
+    ) -> Result<Arc<Topic<F>>, CreateTopicError> {
         let topics = Arc::clone(self);
-        tokio::spawn(async move { topics.create_now(topic, None).await })
+        tokio::spawn(async move { topics.create_now(topic, None, &assigned).await })
             .await
             .unwrap_or(Err(CreateTopicError::Stopping))
     }
@@ -113,43 +127,54 @@ impl<F: FileSystem> Topics<F> {
             partitions,
             overrides,
         };
-        let (topics, kind) = (Arc::clone(self), kind.to_owned());
-        tokio::spawn(async move { topics.create_now(topic, Some(kind)).await })
-            .await
+        if let Some(existing) = self.current().internal(kind) {
+            return Ok(Arc::clone(existing));
+        }
+        let (topics, marker) = (Arc::clone(self), Some(kind.to_owned()));
+        let created =
+            tokio::spawn(async move { topics.create_now(topic, marker, &[]).await }).await;
+        // Another task or broker may have created it first.
+        created
             .unwrap_or(Err(CreateTopicError::Stopping))
+            .or_else(|error| self.current().internal(kind).cloned().ok_or(error))
     }
 
     async fn create_now(
         self: &Arc<Self>,
         topic: NewTopic,
         internal_kind: Option<String>,
+        assigned: &[Assignment],
     ) -> Result<Arc<Topic<F>>, CreateTopicError> {
         let mut changing = self
             .begin_change()
             .await
             .ok_or(CreateTopicError::Stopping)?;
-        if let Some(kind) = &internal_kind
-            && let Some(existing) = self.current().internal(kind)
+        if internal_kind
+            .as_ref()
+            .is_some_and(|kind| self.current().internal(kind).is_some())
         {
-            return Ok(Arc::clone(existing));
+            return Err(MetaError::TopicExists(topic.name).into());
         }
+        let is_internal = internal_kind.is_some();
         self.check(&topic)?;
         self.free_name(&topic.name).await?;
         let mut configs = topic.overrides.to_map();
         configs.extend(internal_kind.map(|kind| (INTERNAL_KEY.to_owned(), kind)));
         let id = TopicId::from_random(self.rng.lock().random());
-        let record = TopicRecord {
-            name: topic.name,
+        let replicas = replica_count(&self.meta.state(), &topic.overrides, is_internal);
+        let command = Command::CreateTopic(sq_meta::NewTopic {
             id,
-            partitions: topic.partitions,
+            name: topic.name.clone(),
             configs,
-        };
+            partitions: self.place(topic.partitions, replicas, assigned)?,
+        });
+        self.meta.register().await?;
         let asked_at = self.env.clock.now();
-        let created = self.meta.create_topic(record).await;
+        let created = self.meta.submit(command).await;
         let took = self.env.clock.now() - asked_at;
-        let record = self.end_change(&mut changing, created).await?;
+        self.end_change(&mut changing, created).await?;
         self.env.node.committed_in(took);
-        tracing::info!(name = %record.name, %id, partitions = record.partitions, "topic created");
+        tracing::info!(name = %topic.name, %id, partitions = topic.partitions, "topic created");
         let topic = self.current().by_id.get(&id).cloned();
         Ok(topic.ok_or(MetaError::UnknownTopic(id))?)
     }
@@ -158,7 +183,12 @@ impl<F: FileSystem> Topics<F> {
     /// topic's.
     async fn free_name(&self, name: &TopicName) -> Result<(), CreateTopicError> {
         let state = self.meta.state();
-        for (id, _) in state.deleted().filter(|(_, deleted)| deleted.name == *name) {
+        for (id, deleted) in state.deleted().filter(|(_, deleted)| deleted.name == *name) {
+            if self.is_clustered() {
+                return Ok(self
+                    .delete_replicated(id, deleted.holders.iter().copied().collect())
+                    .await?);
+            }
             let left = self.data_dir.move_deleted(name, id).await;
             let left = left.map_err(CreateTopicError::InTheWay)?;
             self.remove_moved(id, left).await?;
@@ -193,11 +223,37 @@ impl<F: FileSystem> Topics<F> {
             .ok_or(DeleteTopicError::Stopping)?;
         let current = self.current();
         let topic = current.by_id(id).ok_or(MetaError::UnknownTopic(id))?;
+        if self.is_clustered() {
+            let holders = self
+                .meta
+                .state()
+                .brokers()
+                .map(|broker| broker.id)
+                .collect();
+            let deleted = self.delete_replicated(id, holders).await;
+            return Ok(self.end_change(&mut changing, deleted).await?);
+        }
         let deleted = self.meta.delete_topic(id).await;
         if matches!(deleted, Err(MetaError::InDoubt(_))) {
             topic.close(false).await;
         }
         Ok(self.end_change(&mut changing, deleted).await?)
+    }
+
+    /// Replicas are stored by topic id and garbage collected, so the name is freed in the same commit.
+    async fn delete_replicated(
+        &self,
+        topic: TopicId,
+        holders: Vec<BrokerId>,
+    ) -> Result<(), MetaError> {
+        let mut batch = vec![Operation::from(Command::DeleteTopic { topic })];
+        batch.extend(
+            holders
+                .into_iter()
+                .map(|broker| Operation::from(Command::ForgetDeleted { topic, broker })),
+        );
+        self.meta.propose(Operation::Batch(batch)).await?;
+        Ok(())
     }
 
     /// Takes a topic that the metadata has deleted out of use, and its directory out of the way.
@@ -284,6 +340,8 @@ impl<F: FileSystem> Topics<F> {
         result: Result<T, MetaError>,
     ) -> Result<T, MetaError> {
         match result {
+            // A rejection may be due to another broker's change.
+            _ if self.is_clustered() => self.reconcile_locked(changes).await,
             Ok(_) => {
                 // A commit also decides everything submitted before it.
                 *changes = Changes::Accepted;

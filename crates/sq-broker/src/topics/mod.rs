@@ -5,6 +5,7 @@
 
 mod alter;
 mod change;
+mod placement;
 mod reconcile;
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use sq_storage::{MaintenanceMode, TopicName, WalConfig};
 
 pub(crate) use alter::{AlterError, Alteration};
 pub use change::{CreateTopicError, DeleteTopicError, NewTopic};
+pub(crate) use placement::Assignment;
 
 use crate::cluster::metadata::{Metadata, TopicId, TopicRecord};
 use crate::config::{
@@ -51,6 +53,7 @@ pub struct Topic<F: FileSystem> {
     pub timestamp_before_max_ms: Option<u64>,
     /// `compression.type`.
     pub compression: CompressionType,
+    pub(crate) replicas: sq_meta::placement::ReplicaCount,
     partitions: Vec<Partition<F>>,
 }
 
@@ -180,6 +183,8 @@ pub struct Topics<F: FileSystem> {
     current: RwLock<Arc<TopicMap<F>>>,
     /// Serializes changes.
     changing: tokio::sync::Mutex<Changes>,
+    /// In a cluster, serializes updates of the map without waiting for a change. False once closed.
+    following: Mutex<bool>,
     /// Serializes the removal of deleted topics' files.
     removing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -256,6 +261,7 @@ impl<F: FileSystem> Topics<F> {
             rng: Mutex::new(rng),
             current: RwLock::default(),
             changing: tokio::sync::Mutex::new(Changes::Accepted),
+            following: Mutex::new(true),
             removing: Arc::default(),
         });
         let mut map = TopicMap::default();
@@ -274,6 +280,10 @@ impl<F: FileSystem> Topics<F> {
         }
         for (name, id, error) in stuck {
             topics.retry_remove_directory(name, id, &error);
+        }
+        if topics.is_clustered() {
+            topics.follow_cluster();
+            return Ok(topics);
         }
         let tidying = Arc::clone(&topics);
         tokio::spawn(async move { tidying.quarantine_partitions().await });
@@ -333,6 +343,7 @@ impl<F: FileSystem> Topics<F> {
     /// acknowledged records that could not be synced.
     pub async fn close(&self) -> usize {
         *self.changing.lock().await = Changes::Stopped;
+        *self.following.lock() = false;
         let map = self.current();
         let mut closing = Vec::new();
         for partition in map.all().flat_map(|topic| topic.partitions()) {
@@ -343,6 +354,10 @@ impl<F: FileSystem> Topics<F> {
             not_durable += usize::from(!partition.closed().await);
         }
         not_durable
+    }
+
+    pub(crate) fn is_clustered(&self) -> bool {
+        self.meta.cluster().is_some()
     }
 
     fn replace(&self, map: TopicMap<F>) {

@@ -1,13 +1,18 @@
 //! Brings the topic map in line with the metadata. Every change is served through here.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use sq_meta::MetaState;
 use sq_sim::FileSystem;
 
-use super::{Changes, Topic, Topics, overrides_of, wal_config};
+use super::placement::replica_count;
+use super::{Changes, INTERNAL_KEY, Topic, TopicMap, Topics, overrides_of, wal_config};
 use crate::cluster::metadata::TopicRecord;
 use crate::config::TopicConfigError;
 use crate::partition::{Partition, PartitionId};
+
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<F: FileSystem> Topics<F> {
     /// Applies the current metadata: opens new topics and partitions, applies changed settings and
@@ -32,6 +37,7 @@ impl<F: FileSystem> Topics<F> {
     pub(super) async fn reconcile_locked(self: &Arc<Self>, changes: &mut Changes) {
         match changes {
             Changes::Stopped => return,
+            _ if self.is_clustered() => return self.reconcile_replicated(),
             Changes::Accepted => {}
             Changes::InDoubt => {
                 if let Err(error) = self.meta.settle().await {
@@ -41,22 +47,8 @@ impl<F: FileSystem> Topics<F> {
                 *changes = Changes::Accepted;
             }
         }
-        let (state, current) = (self.meta.state(), self.current());
-        let outdated: Vec<_> = state
-            .topics()
-            .filter(|topic| {
-                !current
-                    .by_id
-                    .get(&topic.id)
-                    .is_some_and(|served| served.serves(topic))
-            })
-            .map(|topic| TopicRecord::of(topic))
-            .collect();
-        let deleted: Vec<_> = current
-            .all()
-            .filter(|topic| state.topic(topic.record.id).is_none())
-            .collect();
-        drop(state);
+        let current = self.current();
+        let (deleted, outdated) = current.diff(&self.meta.state());
         for topic in deleted {
             self.finish_deletion(topic).await;
         }
@@ -70,10 +62,69 @@ impl<F: FileSystem> Topics<F> {
                 tracing::warn!(%name, %error, "cannot raise the leader epoch; the topic stays offline");
                 continue;
             }
-            match self.open(record, served.map_or(&[], |topic| topic.partitions())) {
-                Ok(topic) => self.replace(self.current().with(topic)),
-                Err(error) => tracing::error!(%name, %error, "cannot apply the topic's settings"),
+            self.publish(record, served);
+        }
+    }
+
+    /// Reconciles after every metadata change, until the topics are dropped.
+    pub(super) fn follow_cluster(self: &Arc<Self>) {
+        let (topics, mut states) = (Arc::downgrade(self), self.meta.watch());
+        states.mark_changed();
+        tokio::spawn(async move {
+            while states.changed().await.is_ok()
+                && let Some(topics) = topics.upgrade()
+            {
+                topics.reconcile_replicated();
             }
+        });
+    }
+
+    /// The replicator owns the files in a cluster, so this never waits.
+    fn reconcile_replicated(&self) {
+        let following = self.following.lock();
+        if !*following {
+            return;
+        }
+        let current = self.current();
+        let (deleted, outdated) = current.diff(&self.meta.state());
+        for topic in deleted {
+            self.replace(self.current().without(&topic.record));
+            tracing::info!(name = %topic.record.name, id = %topic.record.id, "topic deleted");
+            let topic = Arc::clone(topic);
+            tokio::spawn(async move { topic.close(true).await });
+        }
+        for record in outdated {
+            let served = current.by_id.get(&record.id);
+            self.publish(record, served);
+        }
+    }
+
+    /// In a cluster, waits briefly for changes that other brokers have committed. Costs one commit.
+    pub(crate) async fn catch_up(&self) {
+        if self
+            .meta
+            .cluster()
+            .is_some_and(|cluster| cluster.liveness().borrow().in_session)
+        {
+            tokio::select! {
+            biased;
+            _ = self.meta.settle() => self.reconcile_replicated(),
+            () = self.env.clock.sleep(CATCH_UP_TIMEOUT) => {}
+            }
+        }
+    }
+
+    /// Whether any of these topics is unknown here.
+    pub(crate) fn lacks_any<'a>(&self, mut names: impl Iterator<Item = &'a str>) -> bool {
+        let current = self.current();
+        names.any(|name| current.by_name(name).is_none())
+    }
+
+    fn publish(&self, record: TopicRecord, served: Option<&Arc<Topic<F>>>) {
+        let name = record.name.clone();
+        match self.open(record, served.map_or(&[], |topic| topic.partitions())) {
+            Ok(topic) => self.replace(self.current().with(topic)),
+            Err(error) => tracing::error!(%name, %error, "cannot apply the topic's settings"),
         }
     }
 
@@ -87,7 +138,10 @@ impl<F: FileSystem> Topics<F> {
         let config = overrides.over(&self.defaults);
         let mut wal = wal_config(&self.env.wal, &config);
         wal.sync = overrides.sync_policy(wal.sync);
+        let is_internal = record.configs.contains_key(INTERNAL_KEY);
+        let replicas = replica_count(&self.meta.state(), &overrides, is_internal);
         for partition in running {
+            partition.set_replicas(replicas);
             partition.reconfigure(&wal);
         }
         let leader_epoch = self.data_dir.leader_epoch();
@@ -96,7 +150,14 @@ impl<F: FileSystem> Topics<F> {
                 topic: record.name.clone(),
                 partition,
             };
-            Partition::start(Arc::clone(&self.env), id, wal.clone(), leader_epoch)
+            let Some(replicator) = self.meta.replicator() else {
+                return Partition::start(Arc::clone(&self.env), id, wal.clone(), leader_epoch);
+            };
+            let meta_id = sq_meta::PartitionId {
+                topic: record.id,
+                partition,
+            };
+            Partition::replicated(&self.env, replicator, id, meta_id, &wal, replicas)
         });
         Ok(Arc::new(Topic {
             partitions: running.iter().cloned().chain(started).collect(),
@@ -104,16 +165,40 @@ impl<F: FileSystem> Topics<F> {
             timestamp_before_max_ms: overrides.limit("message.timestamp.before.max.ms"),
             compression: overrides.compression(),
             record: Arc::new(record),
+            replicas,
             overrides,
             config,
         }))
     }
 }
 
+impl<F: FileSystem> TopicMap<F> {
+    /// The topics that `state` has deleted, and those that it has added or changed.
+    fn diff(&self, state: &MetaState) -> (Vec<&Arc<Topic<F>>>, Vec<TopicRecord>) {
+        let outdated: Vec<_> = state
+            .topics()
+            .filter(|topic| {
+                !self
+                    .by_id
+                    .get(&topic.id)
+                    .is_some_and(|served| served.serves(state, topic))
+            })
+            .map(|topic| TopicRecord::of(topic))
+            .collect();
+        let deleted: Vec<_> = self
+            .all()
+            .filter(|topic| state.topic(topic.record.id).is_none())
+            .collect();
+        (deleted, outdated)
+    }
+}
+
 impl<F: FileSystem> Topic<F> {
-    fn serves(&self, wanted: &sq_meta::Topic) -> bool {
+    fn serves(&self, state: &MetaState, wanted: &sq_meta::Topic) -> bool {
         self.partitions.len() == wanted.partitions.len()
             && self.record.configs == wanted.configs
+            && self.replicas
+                == replica_count(state, &self.overrides, self.internal_kind().is_some())
             && !self.is_closed()
     }
 }

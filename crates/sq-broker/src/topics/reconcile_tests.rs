@@ -12,7 +12,7 @@ use crate::testing::{block_on, broker, disk};
 fn reconcile_applies_changes_made_elsewhere() {
     block_on(async {
         let broker = broker(&disk(1).await, &VirtualClock::new(), |c| {
-            c.topic.segment_bytes = 1 << 20
+            c.topic.segment_bytes = 1 << 20;
         })
         .await;
         let topics = &broker.topics;
@@ -56,7 +56,7 @@ fn added_partitions_and_flushed_records_survive_a_power_loss() {
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let first = broker(&fs, &clock, |c| {
-            c.sync = SyncPolicy::Every(Duration::from_hours(1))
+            c.sync = SyncPolicy::Every(Duration::from_hours(1));
         })
         .await;
         let mut topic = new_topic("t");
@@ -68,7 +68,7 @@ fn added_partitions_and_flushed_records_survive_a_power_loss() {
         let id = first.topics.create(topic).await.unwrap().record.id;
         first
             .topics
-            .alter(id, Alteration::PartitionCount(3), false)
+            .alter(id, Alteration::PartitionCount(3, Vec::new()), false)
             .await
             .unwrap();
         append_to(&first.topics.current().by_id(id).unwrap().partitions[2], 20)
@@ -92,7 +92,7 @@ fn added_partitions_and_flushed_records_survive_a_power_loss() {
 fn an_internal_topic_is_hidden_and_avoids_user_topics() {
     block_on(async {
         let broker = broker(&disk(1).await, &VirtualClock::new(), |c| {
-            c.topic.segment_bytes = 1 << 20
+            c.topic.segment_bytes = 1 << 20;
         })
         .await;
         broker.topics.create(new_topic("__sq_x")).await.unwrap();

@@ -26,7 +26,7 @@ fn spawn(broker: SocketAddr, line: &str) -> Child {
 }
 
 /// Standard output on success, standard error on failure.
-fn sq(broker: SocketAddr, line: &str, input: &str) -> Result<String, String> {
+pub(crate) fn sq(broker: SocketAddr, line: &str, input: &str) -> Result<String, String> {
     let mut child = spawn(broker, line);
     child
         .stdin

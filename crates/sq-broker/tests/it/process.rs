@@ -17,9 +17,9 @@ use tempfile::TempDir;
 
 use crate::support::{Batch, Client, FETCH, LIST_OFFSETS, block_on, fetch, metadata, name};
 
-struct Process {
+pub(crate) struct Process {
     child: Child,
-    address: SocketAddr,
+    pub(crate) address: SocketAddr,
     greeting: Vec<String>,
 }
 
@@ -32,7 +32,7 @@ fn sq(arguments: &[&str]) -> Command {
     command
 }
 
-fn serve(data_dir: &Path) -> Command {
+pub(crate) fn serve(data_dir: &Path) -> Command {
     let data_dir = data_dir.to_str().unwrap();
     sq(&["serve", "--listen", "127.0.0.1:0", "--data-dir", data_dir])
 }
@@ -42,7 +42,7 @@ impl Process {
         Self::run(serve(data_dir).stderr(Stdio::null()))
     }
 
-    fn run(command: &mut Command) -> Self {
+    pub(crate) fn run(command: &mut Command) -> Self {
         let mut child = command.spawn().unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap());
         let mut greeting = Vec::new();

@@ -390,7 +390,7 @@ fn who_is_quoted_at_length_is_answered() {
                 ),
                 (
                     new_topic("t", -1, &[]).with_assignments(assign(&[(0, &everywhere)])),
-                    "there is only broker 1",
+                    "among brokers [1]",
                 ),
             ] {
                 let request = CreateTopicsRequest::default().with_topics(vec![topic]);

@@ -1,0 +1,131 @@
+//! Replication factors and the placement of new partitions.
+
+use std::collections::BTreeSet;
+
+use sq_meta::placement::{Placer, ReplicaCount};
+use sq_meta::{BrokerId, MemberState, MetaState, NewPartition, ReplicaSet};
+use sq_sim::FileSystem;
+
+use super::Topics;
+use crate::cluster::metadata::MetaError;
+use crate::config::{MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
+
+const DEFAULT_FACTOR: usize = 3;
+
+/// A partition's leader and replicas, chosen by the client.
+pub(crate) type Assignment = (BrokerId, ReplicaSet);
+
+/// The brokers that may receive replicas, running or not. Empty for a standalone broker.
+fn active_members(state: &MetaState) -> BTreeSet<BrokerId> {
+    let active = state
+        .members()
+        .filter(|m| m.state == MemberState::Active && state.broker(m.id).is_some());
+    active.map(|member| member.id).collect()
+}
+
+/// Internal topics always want the default factor, so that they follow a growing cluster.
+pub(super) fn replica_count(
+    state: &MetaState,
+    overrides: &TopicOverrides,
+    is_internal: bool,
+) -> ReplicaCount {
+    if !is_internal {
+        return overrides.replicas();
+    }
+    let least = if active_members(state).len() >= DEFAULT_FACTOR {
+        2
+    } else {
+        1
+    };
+    ReplicaCount {
+        wanted: DEFAULT_FACTOR,
+        least,
+    }
+}
+
+impl<F: FileSystem> Topics<F> {
+    fn eligible_brokers(&self) -> BTreeSet<BrokerId> {
+        match self.meta.cluster() {
+            Some(cluster) => active_members(&cluster.state()),
+            None => [self.meta.broker()].into(),
+        }
+    }
+
+    /// The overrides of a new topic, with the default replication factor unless they set one.
+    pub(crate) fn with_default_factor(&self, overrides: TopicOverrides) -> TopicOverrides {
+        overrides.or_factor(self.eligible_brokers().len().min(DEFAULT_FACTOR))
+    }
+
+    /// Checks the replication settings. A topic may keep its `current` factor in a shrunk cluster.
+    pub(super) fn check_replication(
+        &self,
+        overrides: &TopicOverrides,
+        current: usize,
+    ) -> Result<(), TopicConfigError> {
+        let ReplicaCount { wanted, least } = overrides.replicas();
+        let (name, only) = if wanted > self.eligible_brokers().len().max(current) {
+            (REPLICATION_FACTOR, "at most the number of brokers")
+        } else if least > wanted {
+            (MIN_INSYNC_REPLICAS, "at most the replication factor")
+        } else {
+            return Ok(());
+        };
+        Err(TopicConfigError::Fixed { name, only })
+    }
+
+    /// Validates a manual assignment of `factor` replicas. The first one leads.
+    pub(crate) fn assignment(
+        &self,
+        replicas: impl Iterator<Item = i32>,
+        factor: usize,
+    ) -> Result<Assignment, String> {
+        let eligible = self.eligible_brokers();
+        let ids: Vec<_> = replicas.map(|id| BrokerId(id.cast_unsigned())).collect();
+        let is_valid = ids.len() == factor && ids.iter().all(|id| eligible.contains(id));
+        let leader = ids.first().copied().filter(|_| is_valid);
+        leader.zip(ReplicaSet::new(ids).ok()).ok_or_else(|| {
+            let eligible: Vec<_> = eligible.iter().map(|id| id.0).collect();
+            format!(
+                "each partition needs {} distinct replicas among brokers {eligible:?}",
+                factor.max(1)
+            )
+        })
+    }
+
+    /// Places `count` partitions as `assigned`, or else on the least loaded live brokers.
+    pub(super) fn place(
+        &self,
+        count: u32,
+        replicas: ReplicaCount,
+        assigned: &[Assignment],
+    ) -> Result<Vec<NewPartition>, MetaError> {
+        let empty = |_| NewPartition::empty(self.meta.broker(), self.meta.new_segment());
+        let mut partitions: Vec<_> = (0..count).map(empty).collect();
+        let Some(cluster) = self.meta.cluster() else {
+            return Ok(partitions);
+        };
+        let (state, liveness) = (cluster.state(), cluster.liveness().borrow().clone());
+        if !liveness.in_session {
+            return Err(MetaError::Unavailable("no controller is reachable".into()));
+        }
+        let healthy = &(&active_members(&state) & &liveness.alive) - &liveness.stopping;
+        let excluded = state
+            .brokers()
+            .map(|broker| broker.id)
+            .filter(|id| !healthy.contains(id));
+        let mut placer = Placer::new(&state, &excluded.collect());
+        for (index, partition) in partitions.iter_mut().enumerate() {
+            if let Some(assignment) = assigned.get(index) {
+                (partition.leader, partition.active.replicas) = assignment.clone();
+                continue;
+            }
+            partition.leader = placer
+                .choose_leader(partition.active.id, |_| true)
+                .ok_or_else(|| MetaError::Unavailable("no broker is healthy".into()))?;
+            partition.active.replicas = placer
+                .place(partition.active.id, partition.leader, replicas)
+                .map_err(|error| MetaError::Unavailable(error.to_string()))?;
+        }
+        Ok(partitions)
+    }
+}
