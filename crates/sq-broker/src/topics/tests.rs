@@ -551,7 +551,7 @@ fn missing_metadata_beside_data_is_not_taken_for_a_beginning() {
             {
                 sq_sim::FileSystem::remove_file(&fs, file).await.unwrap();
             }
-            let (files, errors) = (fs.files(), "holds nothing|was lost|is missing");
+            let (files, errors) = (fs.files(), "is empty|was lost|is missing");
             let error = try_start(&fs, 2).await.unwrap_err().to_string();
             assert!(errors.split('|').any(|e| error.contains(e)), "{error}");
             let is_topics = |f: &&std::path::PathBuf| f.starts_with("/data/t");

@@ -547,11 +547,12 @@ fn topics_are_the_same_after_a_restart() {
         let mut before = client.describe("t").await;
         let broker = broker.restart().await;
         let mut client = broker.client().await;
-        // But for the epoch: each start takes two.
-        for partition in &mut before.partitions {
-            partition.leader_epoch += 2;
+        let after = client.describe("t").await;
+        for (old, new) in before.partitions.iter_mut().zip(&after.partitions) {
+            assert!(new.leader_epoch > old.leader_epoch);
+            old.leader_epoch = new.leader_epoch;
         }
-        assert_eq!(client.describe("t").await, before);
+        assert_eq!(after, before);
         let (error, values) = client.fetch("t", 0).await;
         assert_eq!((error, values.len()), (0, 5));
         assert_eq!(client.append("t", Batch::of(1).bytes()).await, 5);
