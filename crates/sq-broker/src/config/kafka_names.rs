@@ -6,7 +6,7 @@ use super::ConfigType::{self, Boolean, Int, List, Long};
 use super::Settings;
 
 /// Name, type, description and value.
-type Row = (
+pub(crate) type Row = (
     &'static str,
     ConfigType,
     &'static str,
@@ -21,6 +21,10 @@ pub(crate) const BROKER: &[Row] = &[
     ("compression.type", TEXT, "Default codec of stored batches.", |_| "producer".into()),
     ("delete.topic.enable", Boolean, "Whether topics can be deleted.", |_| "true".into()),
     ("fetch.max.bytes", Int, "Largest fetch response.", |s| s.config.limits.max_fetch_bytes.to_string()),
+    ("group.initial.rebalance.delay.ms", Int, "How long a new group waits for more members.", |s| s.group.initial_rebalance_delay_ms.to_string()),
+    ("group.max.session.timeout.ms", Int, "Longest allowed session timeout.", |s| s.group.max_session_timeout_ms.to_string()),
+    ("group.max.size", Int, "Maximum members of a group.", |s| s.group.max_size.to_string()),
+    ("group.min.session.timeout.ms", Int, "Shortest allowed session timeout.", |s| s.group.min_session_timeout_ms.to_string()),
     ("listener.security.protocol.map", TEXT, "Security protocol of each listener.", |_| "PLAINTEXT:PLAINTEXT".into()),
     ("log.cleanup.policy", List, "Default cleanup policy.", |_| "delete".into()),
     ("log.dirs", TEXT, "The data directory.", |s| s.config.data_dir.display().to_string()),
@@ -30,10 +34,18 @@ pub(crate) const BROKER: &[Row] = &[
     ("log.retention.hours", Int, "log.retention.ms in whole hours.", |s| s.config.topic.retention_ms.map_or("-1".into(), |ms| (ms / 3_600_000).to_string())),
     ("max.connections", Int, "Maximum number of client connections.", |s| s.config.limits.max_connections.to_string()),
     ("num.partitions", Int, "Default partition count.", |s| s.config.default_partitions.to_string()),
+    ("offsets.retention.minutes", Int, "How long unused offsets are kept.", |s| (s.group.offsets_retention_ms / 60_000).to_string()),
     ("producer.id.expiration.ms", Int, "How long an idle producer's state is kept.", |s| s.config.producer_id_expiry.as_millis().to_string()),
     ("queued.max.request.bytes", Long, "Request bytes in flight.", |s| s.config.limits.node_in_flight_bytes.to_string()),
     ("socket.request.max.bytes", Int, "Largest request.", |s| s.config.limits.max_frame_bytes.to_string()),
     ("unclean.leader.election.enable", Boolean, "Whether a lagging replica may become leader.", |_| "false".into()),
+];
+
+/// The same for every group.
+#[rustfmt::skip]
+pub(crate) const GROUP: &[Row] = &[
+    ("consumer.heartbeat.interval.ms", Int, "Heartbeat interval of KIP-848 members.", |s| s.group.consumer_heartbeat_interval_ms.to_string()),
+    ("consumer.session.timeout.ms", Int, "Session timeout of KIP-848 members.", |s| s.group.consumer_session_timeout_ms.to_string()),
 ];
 
 fn flush_interval_ms(settings: &Settings) -> String {

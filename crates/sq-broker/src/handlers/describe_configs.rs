@@ -10,7 +10,7 @@ use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
-use super::admin::{BROKER, Refusal, TOPIC, find_topic};
+use super::admin::{BROKER, GROUP, Refusal, TOPIC, find_topic};
 use super::{short, text};
 use crate::broker::{BROKER_ID, Broker, Identity};
 use crate::config::{
@@ -127,6 +127,7 @@ fn describe<F: FileSystem>(
             let message = format!("broker {this} cannot describe another broker's settings");
             Err((ResponseError::InvalidRequest, message))
         }
+        GROUP => Ok(describe_rows(kafka_names::GROUP, &broker.settings)),
         other => {
             let message = format!("resource type {other} is unsupported");
             Err((ResponseError::InvalidRequest, message))
@@ -187,22 +188,19 @@ fn broker_key(key: TopicKey, defaults: &TopicConfig) -> Described {
     )
 }
 
+fn describe_rows(rows: &[kafka_names::Row], settings: &Settings) -> Vec<Described> {
+    let built_in = Settings::default();
+    rows.iter()
+        .map(|&(name, kind, doc, value)| {
+            setting(name, kind, doc, value(settings), value(&built_in))
+        })
+        .collect()
+}
+
 fn describe_broker<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
     let built_in = Settings::default();
     let mut all = Vec::from(TopicKey::ALL.map(|key| broker_key(key, &broker.config.topic)));
-    all.extend(
-        kafka_names::BROKER
-            .iter()
-            .map(|&(name, kind, documentation, value)| {
-                setting(
-                    name,
-                    kind,
-                    documentation,
-                    value(&broker.settings),
-                    value(&built_in),
-                )
-            }),
-    );
+    all.extend(describe_rows(kafka_names::BROKER, &broker.settings));
     let Identity {
         broker_id,
         advertised,

@@ -9,7 +9,8 @@ use sq_sim::FileSystem;
 use tokio::sync::watch;
 
 use super::{
-    alter_configs, create_partitions, describe_log_dirs, describe_topic_partitions, elect_leaders, group,
+    alter_configs, create_partitions, describe_log_dirs, describe_topic_partitions, elect_leaders,
+    group,
 };
 use crate::broker::Broker;
 use crate::protocol::extended::{ExtendedRequest as R, ExtendedResponse};

@@ -149,6 +149,15 @@ fn only_what_is_asked_for_is_described() {
         assert_eq!(names, ["segment.ms"]);
         let result = describe(&mut client, 4, BROKER, "1", Some(&["num.partitions"])).await;
         assert_eq!(result.configs[0].value.as_deref(), Some("1"));
+        let group = describe(
+            &mut client,
+            4,
+            32,
+            "g",
+            Some(&["consumer.session.timeout.ms"]),
+        )
+        .await;
+        assert_eq!(group.configs[0].value.as_deref(), Some("45000"));
         let cluster = describe(&mut client, 4, BROKER, "", None).await;
         assert_eq!((cluster.error_code, cluster.configs.len()), (0, 0));
         for (kind, name, error) in [
