@@ -8,6 +8,7 @@ mod broker;
 mod cluster;
 mod fetch;
 mod floor;
+mod groups;
 mod librdkafka;
 mod machine;
 mod produce;
@@ -41,6 +42,8 @@ enum Command {
     Fetch(fetch::Args),
     /// Client latency during segment rolls.
     Roll(roll::Args),
+    /// Consumer groups: first record, commit cost, idle members and state log growth.
+    Groups(groups::Args),
     /// Rolls, failover and load on a local cluster of four brokers.
     Cluster(cluster::Args),
     /// The storage engine compared with the raw disk and other logs.
@@ -63,6 +66,7 @@ fn main() -> Result<()> {
         Command::Produce(args) => produce::run(&args),
         Command::Fetch(args) => fetch::run(&args),
         Command::Roll(args) => roll::run(&args),
+        Command::Groups(args) => groups::run(&args),
         Command::Cluster(args) => cluster::run(&args),
         Command::Wal(args) => wal::run(&args),
         Command::Validate => validate::run(),
