@@ -23,8 +23,7 @@ const THREAD_KEEP_ALIVE: Duration = Duration::from_hours(24 * 365);
 /// The environment variable that says what is logged.
 const LOG_VARIABLE: &str = "SQ_LOG";
 
-/// What is logged unless it does: of the steps of an election a user can make nothing.
-const DEFAULT_LOG_FILTER: &str = "info,openraft=off";
+const DEFAULT_LOG_FILTER: &str = "info";
 
 /// A segmented log broker that speaks the Kafka protocol.
 #[derive(Debug, Parser)]
@@ -106,7 +105,8 @@ fn main() -> ExitCode {
         }
     };
     let asked = std::env::var(LOG_VARIABLE).unwrap_or_else(|_| DEFAULT_LOG_FILTER.to_owned());
-    let filter = match EnvFilter::try_new(asked) {
+    // openraft logs every failed heartbeat as an error. A later directive overrides this one.
+    let filter = match EnvFilter::try_new(format!("openraft=off,{asked}")) {
         Ok(filter) => filter,
         Err(error) => {
             let _ = writeln!(io::stderr(), "sq: {LOG_VARIABLE}: {error}");
