@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import crc32c
+import lz4.frame
 from confluent_kafka import Consumer, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
 
@@ -48,7 +49,8 @@ class Connection(wire.Connection):
 def encode(records: list[Record], codec: str, producer: tuple[int, int, int]) -> bytes:
     plain = wire.encode_batch(records)
     body = struct.pack(">h", wire.CODECS[codec]) + plain[23:43] + struct.pack(">qhii", *producer, len(records))
-    body += wire.compress(codec, plain[61:])
+    # Kafka requires independent LZ4 blocks.
+    body += lz4.frame.compress(plain[61:], block_linked=False) if codec == "lz4" else wire.compress(codec, plain[61:])
     return bytes(struct.pack(">qiibI", 0, 9 + len(body), -1, 2, crc32c.crc32c(body)) + body)
 
 
@@ -174,8 +176,10 @@ class Workload:
         del self.groups["deleted"]
 
 
-def write_fixture(binary: Path, version: int, ending: str, directory: Path) -> None:
-    with Deployment(binary, directory, config=CONFIG) as sq:
+def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> None:
+    # One member, because a copy of several would look for its peers at their old addresses.
+    flags = ("--bootstrap-cluster",) if kind == "cluster" else ()
+    with Deployment(binary, directory, config=CONFIG, flags=flags) as sq:
         workload = Workload(sq)
         workload.write_logs()
         # The directory then holds files of an earlier clean stop as well as newer appends.
@@ -184,17 +188,16 @@ def write_fixture(binary: Path, version: int, ending: str, directory: Path) -> N
         if version >= 2:
             workload.write_altered_topic()
             workload.write_groups()
-        workload.write_recycled()
+        if kind != "cluster":
+            workload.write_recycled()
         workload.fill("rolled", 7)
         workload.write_idempotent()
-        if ending == "clean":
+        if kind == "clean":
             sq.stop()
     expected = {"written_at_ms": time.time_ns() // 1_000_000, "topics": workload.topics, "groups": workload.groups}
     (directory / "expected.json").write_text(json.dumps(expected, indent=1))
     # Mode "x": a committed fixture is never overwritten.
-    with tarfile.open(
-        HERE.parent / "fixtures" / f"v{version}-{ending}.tar.gz", "x:gz", format=tarfile.GNU_FORMAT
-    ) as tar:
+    with tarfile.open(HERE.parent / "fixtures" / f"v{version}-{kind}.tar.gz", "x:gz", format=tarfile.GNU_FORMAT) as tar:
         for name in ("data", "expected.json"):
             tar.add(directory / name, name)
 
@@ -203,10 +206,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--sq", type=Path, required=True, help="binary that writes the fixtures")
     parser.add_argument("--version", type=int, required=True, help="directory version that the binary writes")
+    parser.add_argument("kinds", nargs="+", choices=("clean", "killed", "cluster"))
     options = parser.parse_args()
-    for ending in ("clean", "killed"):
+    for kind in options.kinds:
         with tempfile.TemporaryDirectory() as directory:
-            write_fixture(options.sq, options.version, ending, Path(directory))
+            write_fixture(options.sq, options.version, kind, Path(directory))
 
 
 if __name__ == "__main__":

@@ -51,8 +51,11 @@ def reserve_ports() -> tuple[int, socket.socket]:
 class Deployment:
     """Keeps its data, configuration and log in `directory`. Addresses stay the same across restarts."""
 
-    def __init__(self, sq: Path, directory: Path, nodes: int = 1, config: str = "") -> None:
+    def __init__(
+        self, sq: Path, directory: Path, nodes: int = 1, config: str = "", flags: tuple[str, ...] = ()
+    ) -> None:
         self.sq, self.directory, self.nodes = sq.resolve(), directory, nodes
+        self._flags = flags
         self.data_dir = directory / "data"
         self.port, self._guard = reserve_ports()
         self.bootstrap = f"127.0.0.1:{self.port}"
@@ -77,7 +80,7 @@ class Deployment:
             command, ready = ["serve", "--listen", self.bootstrap], self.bootstrap
         else:
             command, ready = ["dev", "--nodes", str(self.nodes), "--base-port", str(self.port)], "ready\n"
-        command += ["--data-dir", str(self.data_dir), "--config", str(self.directory / "sq.toml")]
+        command += ["--data-dir", str(self.data_dir), "--config", str(self.directory / "sq.toml"), *self._flags]
         with self._output.open("wb") as output, (self.directory / "sq.log").open("ab") as log:
             self._process = subprocess.Popen([self.sq, *command], stdin=subprocess.DEVNULL, stdout=output, stderr=log)
 
