@@ -140,7 +140,10 @@ fn a_log_all_of_whose_records_expired_takes_the_next_one_at_once() {
     // append: on a topic that is written to seldom, each record waited for a commit and a file.
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
-        let slow = |config: &mut Config| config.meta.commit_delay = Duration::from_millis(50);
+        let slow = |config: &mut Config| {
+            config.meta.commit_delay = Duration::from_millis(50);
+            config.topic.segment_bytes = 1 << 20;
+        };
         let broker = in_time(&clock, Box::pin(broker(&fs, &clock, slow))).await;
         let topic = in_time(&clock, broker.topics.create(new_topic("t"))).await;
         let topic = topic.unwrap();
