@@ -2,8 +2,9 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sq_roll::{Epoch, LocalSource, Start};
 use sq_sim::FileSystem;
 use sq_storage::log::Executor;

@@ -1,8 +1,9 @@
 //! Recovers producer state and leader epochs from snapshots and log replay.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use sq_storage::frame::FrameKind;
 use sq_storage::{RecoveryVisitor, StateSnapshot, StoredFrame};
 
@@ -23,7 +24,7 @@ pub(crate) type SharedProducers = Arc<Mutex<Producers>>;
 
 /// Nobody ever waits for them for long: a sidecar is made of them between two turns' decisions.
 pub(crate) fn lock(producers: &SharedProducers) -> MutexGuard<'_, Producers> {
-    producers.lock().unwrap_or_else(PoisonError::into_inner)
+    producers.lock()
 }
 
 impl Producers {
