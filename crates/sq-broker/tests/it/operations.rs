@@ -2,18 +2,19 @@
 #![expect(clippy::disallowed_methods, reason = "these tests act as an operator")]
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kafka_protocol::messages::DeleteTopicsRequest;
+use kafka_protocol::messages::{DeleteTopicsRequest, InitProducerIdRequest};
 use sq_sim::{Clock, OsFileSystem, SystemClock};
 use sq_storage::{TopicName, WalConfig, WalWriter};
 use tempfile::TempDir;
 
-use crate::support::{Batch, TestBroker, block_on, forged, name};
+use crate::support::{Batch, Client, PRODUCE, TestBroker, block_on, forged, name, produce};
 
 const RECORDS: i64 = 20;
 
@@ -220,5 +221,124 @@ fn verify_finds_malformed_records_under_a_valid_checksum() {
         log.append_batches(&[batch]).await.unwrap();
         let (is_ok, output) = verify(&dir);
         assert!(!is_ok && output.contains("malformed"), "{output}");
+    });
+}
+
+#[test]
+fn a_restored_directory_reuses_no_producer_id_or_leader_epoch() {
+    block_on(async {
+        let original = filled().await;
+        let backup = copy(&original);
+        let mut last = (0, 0);
+        for dir in [&original, &original, &original, &backup] {
+            let broker = TestBroker::again(Arc::clone(dir)).await;
+            let mut client = broker.client().await;
+            let request = InitProducerIdRequest::default().with_transactional_id(None);
+            let id = client.call(4, &request).await.producer_id.0;
+            let epoch = client.describe("t").await.partitions[0].leader_epoch;
+            assert!(
+                id > last.0 && epoch > last.1,
+                "{id}, {epoch} after {last:?}"
+            );
+            last = (id, epoch);
+            broker.stop().await;
+        }
+    });
+}
+
+/// An `sq serve` process with a limit of 256 open files, killed when dropped.
+struct Process(Child);
+
+impl Process {
+    async fn start(dir: &TempDir, flags: &[&str]) -> (Self, Client) {
+        let mut process = Self(
+            Command::new("sh")
+                .args([
+                    "-c",
+                    r#"ulimit -n 256 && exec "$0" "$@""#,
+                    env!("CARGO_BIN_EXE_sq"),
+                ])
+                .args(["serve", "--listen", "127.0.0.1:0", "--data-dir", "data"])
+                .args(flags)
+                .current_dir(dir.path())
+                .env("SQ_LOG", "error")
+                .stdout(Stdio::piped())
+                .spawn()
+                .unwrap(),
+        );
+        let greeting = BufReader::new(process.0.stdout.as_mut().unwrap())
+            .lines()
+            .next()
+            .unwrap()
+            .unwrap();
+        let address = greeting.split(' ').nth(3).unwrap().parse().unwrap();
+        (process, Client::connect(address).await)
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Produces to topic `t`, retrying while the partition opens, and returns the base offset.
+async fn append_when_ready(client: &mut Client, partition: i32, batch: &Batch) -> i64 {
+    for _ in 0..300 {
+        let response = client
+            .call(PRODUCE, &produce("t", partition, -1, batch.bytes()))
+            .await;
+        let result = &response.responses[0].partition_responses[0];
+        if result.error_code == 0 {
+            return result.base_offset;
+        }
+        SystemClock.sleep(Duration::from_millis(100)).await;
+    }
+    panic!("partition {partition} accepts no records");
+}
+
+#[test]
+fn more_partitions_than_descriptors_keep_working() {
+    block_on(async {
+        let dir = TempDir::new().unwrap();
+        let (_process, mut client) = Process::start(&dir, &[]).await;
+        assert_eq!(
+            client.create("t", 300, &[("segment.bytes", "65536")]).await,
+            0
+        );
+        for offset in 0..2 {
+            for partition in 0..300 {
+                assert_eq!(
+                    append_when_ready(&mut client, partition, &Batch::of(1)).await,
+                    offset
+                );
+            }
+        }
+    });
+}
+
+#[test]
+fn bootstrapping_a_cluster_keeps_records_producers_and_epochs() {
+    block_on(async {
+        let broker = TestBroker::again(filled().await).await;
+        let mut client = broker.client().await;
+        let batch = Batch::of(1).by(7, 0, 0);
+        client.append("t", batch.bytes()).await;
+        let (_, records) = client.fetch("t", 0).await;
+        let epoch = client.describe("t").await.partitions[0].leader_epoch;
+        let dir = broker.stop().await;
+        for next in [RECORDS + 1, RECORDS + 2] {
+            let (_process, mut client) = Process::start(&dir, &["--bootstrap-cluster"]).await;
+            assert_eq!(append_when_ready(&mut client, 0, &batch).await, RECORDS);
+            assert_eq!(append_when_ready(&mut client, 0, &Batch::of(1)).await, next);
+            assert!(client.describe("t").await.partitions[0].leader_epoch > epoch);
+            for record in &records {
+                assert_eq!(client.fetch("t", record.0).await.1[0], *record);
+            }
+        }
+        assert!(!dir.path().join("data/t").exists());
+        let (is_ok, output) = verify(&dir);
+        assert!(is_ok && output.contains("@segments"), "{output}");
     });
 }
