@@ -103,7 +103,6 @@ pub(super) async fn recover<F: FileSystem>(
     let (topic, partition, limits) = (id.topic.clone(), id.partition, env.limits.producers);
     let directory = config.data_dir.join(topic.as_str());
     let directory = directory.join(partition.to_string());
-    let knows_start = has_manifest(&*env.fs, &directory).await;
     let evidence = Evidence::read(env, id, &config.data_dir)
         .await
         .map_err(|e| e.to_string())?;
@@ -111,6 +110,7 @@ pub(super) async fn recover<F: FileSystem>(
         .repair_if_accepted(env, id, &config, &directory)
         .await
         .map_err(|e| e.to_string())?;
+    let knows_start = has_manifest(&*env.fs, &directory).await;
     let decode = |bytes: &[u8]| {
         ProducerTable::decode_snapshot(bytes, limits).map(|(table, _, end)| (table, end))
     };
@@ -203,7 +203,7 @@ fn report_start<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId, writer: 
         && before < start
     {
         tracing::error!(%id, before, start,
-            "the manifest is missing and the log starts after its known start offset: acknowledged records may be lost; restore the legacy segments from a backup");
+            "the manifest is missing and the log starts after its known start offset: acknowledged records may be lost; restore the earlier segments from a backup");
     }
 }
 
