@@ -74,6 +74,7 @@ def python_clients():
 
 def java_client():
     source = HERE / "clients" / "java" / "SqClient.java"
+    member = HERE / "members" / "SqMember.java"
     lib, classes, wheels = (TOOLS / "java" / part for part in ("lib", "classes", "wheels"))
     done = once("jars", JAR_PACKAGE.encode())
     if done:
@@ -87,9 +88,9 @@ def java_client():
                 (lib / Path(name).name).write_bytes(archive.read(name))
         shutil.rmtree(wheels)
         done()
-    done = once("java", JAR_PACKAGE.encode(), source.read_bytes())
+    done = once("java", JAR_PACKAGE.encode(), source.read_bytes(), member.read_bytes())
     if done:
-        run("javac", "-Xlint:all", "-Werror", "-d", classes, "-cp", f"{lib}/*", source)
+        run("javac", "-Xlint:all", "-Werror", "-d", classes, "-cp", f"{lib}/*", source, member)
         done()
 
 

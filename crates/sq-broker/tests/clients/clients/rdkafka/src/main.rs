@@ -1,6 +1,7 @@
 //! The `rdkafka` adapter of the client suite; `../README.md` has the protocol that it speaks.
 
 mod lines;
+mod member;
 
 use std::error::Error;
 use std::io::{BufRead, Write};
@@ -205,6 +206,7 @@ fn main() -> Outcome<()> {
             produce(bootstrap, topic, codec, idempotent)
         }
         ["consume", bootstrap, topic, from, count] => consume(bootstrap, topic, from, count),
-        _ => Err("usage: create|delete|purge|produce|consume BOOTSTRAP TOPIC ...".into()),
+        ["member", bootstrap, topic, group, mode] => member::run(bootstrap, topic, group, mode),
+        _ => Err("usage: create|delete|purge|produce|consume|member BOOTSTRAP TOPIC ...".into()),
     }
 }

@@ -1,0 +1,1 @@
+"""Builds and selects librdkafka's broker tests for `librdkafka_tests.py`."""

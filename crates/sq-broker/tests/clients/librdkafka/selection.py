@@ -1,0 +1,118 @@
+"""Lists librdkafka's broker tests, and the reason for each one that is not run."""
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from .build import BUILD
+
+# Entries are test numbers, optionally followed by a subtest, or whole case names.
+EXCLUDED = {
+    "contacts an address other than the broker": ("0016", "0019", "0126"),
+    "needs transactions": ("0055", "0098", "0103", "0129", "0137 do_test_consume_batch_control_msgs"),
+    "needs compaction": (
+        "0077",
+        "0011 test_message_single_partition_record_fail",
+        "0081 do_test_IncrementalAlterConfigs",
+    ),
+    "needs TLS, SASL or ACLs": (
+        "0097",
+        "0115",
+        "0119",
+        "0135",
+        "0142",
+        "0081 do_test_CreateAcls",
+        "0081 do_test_DescribeAcls",
+        "0081 do_test_DeleteAcls",
+        "0081 do_test_DescribeConsumerGroups_with_authorized_ops",
+        "0081 do_test_UserScramCredentials",
+    ),
+    "alters a Kerberos setting of the broker": ("0081 do_test_AlterConfigs",),
+    "needs several brokers and fetching from followers": ("0101",),
+    "expects eager rebalances, which KIP-848 does not have": ("0045 noautocreate consumer",),
+    "needs Kafka's shell scripts": ("0113 o_java_interop",),
+    "uses only librdkafka's mock broker": ("0139", "0150"),
+    "disabled by librdkafka as a known issue": ("0028", "0047"),
+    "skips itself on Kafka 4, which has no message format v1": ("0092",),
+}
+# Tests of which only the subtests that match a filter run, and why the others do not.
+PARTIAL = {
+    "0061": ("without transactions", "the other subtest needs transactions"),
+    "0045 consumer": ("many_updates", "a regex subtest expects Kafka's delay in resolving a pattern"),
+}
+NEEDS_THREE_BROKERS = ("0107", "0111")
+# Tests that librdkafka runs under only one group protocol.
+ONLY_PROTOCOL = {
+    "0081 do_test_DescribeConsumerGroups": "classic",
+    "0084": "classic",
+    "0113 g_incremental_assign_call_eager": "classic",
+    "0132": "classic",
+    "0153": "consumer",
+}
+# The Kafka version that the tests are told to expect. From 2.1 on, 0109 adds cases that need ACLs.
+KAFKA_VERSION = "4.1.0"
+KAFKA_VERSION_OVERRIDES = {"0109": "2.0.0"}
+# Run one subtest at a time, so that an excluded subtest does not exclude the others. The value calls the subtests.
+SPLIT = {
+    "0011": "main_0011_produce_batch",
+    "0081": "do_test_apis",
+    "0113": "main_0113_cooperative_rebalance",
+    "0137": "main_0137_barrier_batch_consume",
+}
+# Left out by --quick: these are slow, or assert timings that a busy machine misses.
+NOT_QUICK = re.compile(r"00(01|26|38|60|75|76|82|84|86|88|89|91|93|94)|01(02|14|23|25|27)|0113 [tu]_")
+USES_GROUPS = re.compile(r"subscribe|commit|consume_msgs_easy")
+
+
+@dataclass(frozen=True)
+class Case:
+    number: str
+    subtest: str
+    scenario: str
+    protocol: str
+
+    @property
+    def test(self) -> str:
+        return f"{self.number} {self.subtest}".strip()
+
+    @property
+    def name(self) -> str:
+        return " ".join(part for part in (self.test, self.scenario, self.protocol) if part != "default")
+
+    @property
+    def partial(self) -> tuple[str, str] | None:
+        return PARTIAL.get(self.name) or PARTIAL.get(self.test)
+
+    @property
+    def subtest_filter(self) -> str:
+        return self.partial[0] if self.partial else self.subtest and f"{self.subtest}:"
+
+    def exclusion(self, nodes: int) -> str | None:
+        if self.number in NEEDS_THREE_BROKERS and nodes < 3:
+            return "needs three brokers"
+        return next((reason for reason, tests in EXCLUDED.items() if {self.test, self.name} & set(tests)), None)
+
+
+def broker_tests() -> list[tuple[str, str]]:
+    """Reads the number and scenario of each test that needs a broker from the runner's own table."""
+    table = (BUILD / "tests" / "test.c").read_text().split("struct test tests[]")[1].split("{NULL}")[0]
+    entries = (entry for entry in table.split("_TEST(")[1:] if not re.search("TEST_F_(LOCAL|MANUAL)", entry))
+    return sorted({(entry.strip()[:4], "noautocreate" if "noautocreate" in entry else "default") for entry in entries})
+
+
+def subtests(source: str, caller: str) -> list[str]:
+    bodies = dict(re.findall(r"^(?:static void |int )?(\w+)\([^;{]*\{(.*?)^}", source, re.MULTILINE | re.DOTALL))
+    called = dict.fromkeys(re.findall(r"(\w+)\(", bodies[caller]))
+    return [name for name in called if "SUB_TEST" in bodies.get(name, "")]
+
+
+def cases() -> Iterator[Case]:
+    for number, scenario in broker_tests():
+        (path,) = (BUILD / "tests").glob(f"{number}-*.c*")
+        source = path.read_text()
+        protocols = ("classic", "consumer") if USES_GROUPS.search(source) else ("classic",)
+        for subtest in subtests(source, SPLIT[number]) if number in SPLIT else [""]:
+            for protocol in protocols:
+                case = Case(number, subtest, scenario, protocol)
+                if ONLY_PROTOCOL.get(case.test, protocol) == protocol:
+                    yield case

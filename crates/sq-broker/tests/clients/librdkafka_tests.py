@@ -1,0 +1,85 @@
+#!/usr/bin/env python3
+"""Builds librdkafka's own broker tests and runs each against a fresh sq."""
+
+import argparse
+import os
+import re
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+
+from librdkafka import selection
+from librdkafka.build import BUILD, build
+from librdkafka.selection import Case
+from suite.clients import HERE
+from suite.deployment import CheckFailed, Deployment
+from suite.jobs import argument_parser, run_jobs
+
+TIMEOUT = 900
+COLOR = re.compile(r"\x1b\[[0-9;]*m")
+
+
+def environment(case: Case, sq: Deployment) -> dict[str, str]:
+    # Only PATH is inherited: variables such as RDKAFKA_TEST_CONF could point the tests at another cluster.
+    return {
+        "PATH": os.environ["PATH"],
+        "LD_LIBRARY_PATH": f"{BUILD}/src:{BUILD}/src-cpp",
+        "TESTS": case.number,
+        "SUBTESTS": case.subtest_filter,
+        "TEST_SCENARIO": case.scenario,
+        "TEST_CONSUMER_GROUP_PROTOCOL": case.protocol,
+        "TEST_KAFKA_VERSION": selection.KAFKA_VERSION_OVERRIDES.get(case.number, selection.KAFKA_VERSION),
+        "KAFKA_PATH": str(HERE / "librdkafka"),
+        "BROKERS": sq.bootstrap,
+        "SQ": str(sq.sq),
+    }
+
+
+def check_output(case: Case, exit_code: int, output: str) -> None:
+    """The runner also exits with 0 for skipped tests and known issues, so this reads its summary."""
+    results = re.findall(rf"^\| {case.number}\w+ +\| +(\w+) \|", output, re.MULTILINE)
+    if exit_code or "FAILED" in results:
+        failure = re.search(r"### Test .* failed at .*\n.*", output)
+        raise CheckFailed(failure[0] if failure else f"exit code {exit_code}\n{output[-1000:]}")
+    if "PASSED" not in results or not re.search(f"{case.subtest_filter}.*PASS", output):
+        raise CheckFailed("the test skipped itself")
+
+
+def run_case(case: Case, options: argparse.Namespace, directory: Path) -> None:
+    config = f"default_partitions = 4\nauto_create_topics = {str(case.scenario == 'default').lower()}\n"
+    # The tests look for ../src/statistics_schema.json.
+    (directory / "src").symlink_to(BUILD / "src")
+    cwd = directory / "tests"
+    cwd.mkdir()
+    log = directory / "test.log"
+    with Deployment(options.sq, directory, options.nodes, config) as sq, log.open("wb") as output:
+        (cwd / "test.conf").write_text(f"bootstrap.servers={sq.bootstrap}\n")
+        # -L leaves out the tests that need no broker; several of them connect to fixed local ports.
+        command = [str(BUILD / "tests" / "test-runner"), "-L"]
+        env = environment(case, sq)
+        result = subprocess.run(command, cwd=cwd, env=env, stdout=output, stderr=output, timeout=TIMEOUT, check=False)
+        sq.stop()
+    check_output(case, result.returncode, COLOR.sub("", log.read_text(errors="replace")))
+
+
+def main() -> int:
+    parser = argument_parser(__doc__, jobs=8)
+    parser.add_argument("--quick", action="store_true", help="run the five-minute subset")
+    parser.add_argument("--list", action="store_true", help="list the tests and exclusions instead of running them")
+    options = parser.parse_args()
+    build()
+    cases = [case for case in selection.cases() if not (options.quick and selection.NOT_QUICK.match(case.name))]
+    if options.list:
+        for case in cases:
+            if reason := case.exclusion(options.nodes):
+                print(f"{case.name}: excluded, {reason}")
+            else:
+                print(f"{case.name}: partly excluded, {case.partial[1]}" if case.partial else case.name)
+        return 0
+    jobs = {case.name: partial(run_case, case, options) for case in cases if not case.exclusion(options.nodes)}
+    return run_jobs(jobs, options)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
