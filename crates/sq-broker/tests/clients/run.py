@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """The client suite: every client library against a real broker with small segments.
 
-    run.py [--sq PATH] [--client NAME ...] [--codec NAME ...] [--seed N] [--records N]
+    run.py [--sq PATH] [--client NAME ...] [--codec NAME ...] [--seed N] [--records N] [--nodes N]
 
 Its last line is `N passed, N failed`; it exits with 1 where anything failed.
 """
@@ -20,6 +20,7 @@ from suite import lost_tail, self_check, wire
 from suite.broker import Broker, BrokerFailed
 from suite.cell import Cell
 from suite.clients import CODECS, KINDS, TOOLS
+from suite.dev_cluster import DevCluster
 from suite.process import ClientFailed
 from suite.purge import Purge
 
@@ -35,6 +36,7 @@ def arguments():
     parser.add_argument("--codec", action="append", choices=CODECS, help="only this one; may be repeated")
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(1 << 32))
     parser.add_argument("--records", type=int, default=10_000, help="records in each cell")
+    parser.add_argument("--nodes", type=int, default=1, help="brokers; more than one uses `sq dev`")
     return parser.parse_args()
 
 
@@ -135,7 +137,8 @@ def check_restart(broker, topics, tally):
     try:
         broker.stop()
         tally.check("stops at SIGTERM with exit code 0", [])
-        broker.tool("segment", "verify", str(broker.data_dir))
+        for data_dir in list(broker.data_dir.glob("broker-*")) or [broker.data_dir]:
+            broker.tool("segment", "verify", str(data_dir))
         tally.check("sq segment verify finds nothing", [])
         broker.start()
         problems = [f"{topic} differs" for topic in topics if digest(broker, topic) != before[topic]]
@@ -156,13 +159,18 @@ def main():
     tally.check(f"self-check: {noticed} comparisons judge rightly", missed)
     TOOLS.mkdir(parents=True, exist_ok=True)
     scratch = Path(tempfile.mkdtemp(prefix="run-", dir=TOOLS))
-    broker = Broker(str(options.sq), scratch / "data", scratch / "sq.log")
+    if options.nodes > 1:
+        broker = DevCluster(options.sq, scratch, options.nodes)
+    else:
+        broker = Broker(str(options.sq), scratch / "data", scratch / "sq.log")
     try:
         broker.start()
         outcomes = run_cells(broker, kinds, columns, options, scratch, tally)
         print_matrix(outcomes, kinds, columns)
         check_purges(broker, kinds, tally)
-        check_lost_tail(broker, kinds, tally)
+        # A cluster serves only what every replica has synced, so it has no tail to lose.
+        if options.nodes == 1:
+            check_lost_tail(broker, kinds, tally)
         topics = ["-".join(key) for key, outcome in outcomes.items() if not outcome.failed()]
         check_restart(broker, topics, tally)
     except BrokerFailed as error:

@@ -13,6 +13,7 @@ import cramjam
 import crc32c
 
 from .lines import Record
+from .routing import follow_leader
 
 CODECS = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
 _BATCH = struct.Struct(">qiibIhiqqqhii")
@@ -86,6 +87,14 @@ class Connection:
         rows = (struct.unpack_from(">hhh", answer, 6 + 6 * row) for row in range(count))
         return {api: (low, high) for api, low, high in rows}
 
+    def metadata(self, topic):
+        return self._call(3, 4, struct.pack(">i", 1) + _string(topic) + b"\0")
+
+    def reconnect(self, port):
+        self.close()
+        self.__init__(port, self._socket.gettimeout())
+
+    @follow_leader(WireError)
     def list_offset(self, topic, partition, timestamp):
         """ListOffsets 1; −2 asks for the earliest offset, −1 for the next one to be written."""
         body = struct.pack(">ii", -1, 1) + _string(topic) + struct.pack(">iiq", 1, partition, timestamp)
@@ -95,6 +104,7 @@ class Connection:
             raise WireError(f"ListOffsets of {topic}-{partition}: error {error}")
         return offset
 
+    @follow_leader(WireError)
     def produce(self, topic, partition, records):
         """Produce 3 with acks=all, one uncompressed batch without a producer id; returns its base offset."""
         batch = encode_batch(records)
@@ -106,6 +116,7 @@ class Connection:
             raise WireError(f"Produce to {topic}-{partition}: error {error}")
         return offset
 
+    @follow_leader(WireError)
     def fetch(self, topic, partition, offset, max_bytes=1 << 20, max_wait_ms=0):
         """Fetch 10, the lowest that Kafka itself may carry zstd in, without a session: high watermark and raw batches."""
         body = struct.pack(">iiiibiii", -1, max_wait_ms, 1, 50 << 20, 0, 0, -1, 1) + _string(topic)

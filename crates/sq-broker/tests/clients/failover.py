@@ -1,0 +1,102 @@
+#!/usr/bin/env python3
+"""Kills, pauses and restarts the brokers of a loaded cluster. No acknowledged record or commit may be lost."""
+
+import argparse
+import random
+import statistics
+import sys
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+from suite.cluster import Cluster
+from suite.jobs import argument_parser, run_jobs
+from suite.traffic import TOPIC, Traffic
+
+Fault = Callable[[Cluster, Traffic], None]
+
+
+def choose(cluster: Cluster, role: str) -> int:
+    controller = cluster.wait_healthy()
+    while role != "raft-leader":
+        # Leadership can be in transit; then ask again.
+        partition = cluster.partitions(TOPIC)[0]
+        leader = partition["leader"]
+        active = (each for each in partition["segments"] if each["state"] == "active")
+        followers = [broker for each in active for broker in each["replicas"] if broker != leader]
+        if leader and followers:
+            return leader if role == "leader" else random.choice(followers)
+    return controller
+
+
+def kill(role: str, cluster: Cluster, traffic: Traffic) -> None:
+    broker = choose(cluster, role)
+    cluster.kill(broker)
+    traffic.wait_progress()
+    traffic.check_commit()
+    cluster.start(broker)
+
+
+def pause(role: str, cluster: Cluster, traffic: Traffic) -> None:
+    broker = choose(cluster, role)
+    cluster.pause(broker)
+    traffic.wait_progress()
+    traffic.check_commit()
+    cluster.resume(broker)
+
+
+def kill_all(cluster: Cluster, _: Traffic) -> None:
+    brokers = cluster.live
+    cluster.kill(*brokers)
+    cluster.start(*brokers)
+
+
+def rolling_restart(cluster: Cluster, traffic: Traffic) -> None:
+    for broker in cluster.live:
+        cluster.stop(broker)
+        traffic.wait_progress()
+        cluster.start(broker)
+        cluster.wait_healthy()
+
+
+FAULTS: dict[str, Fault] = {
+    f"{fault.__name__} {role}": partial(fault, role)
+    for fault in (kill, pause)
+    for role in ("leader", "follower", "raft-leader")
+} | {"kill all": kill_all, "rolling restart": rolling_restart}
+
+
+def run_fault(name: str, options: argparse.Namespace, directory: Path) -> None:
+    pauses = []
+    with closing(Cluster(options.sq, directory)) as cluster:
+        for _ in range(options.nodes):
+            cluster.add()
+        cluster.wait_healthy()
+        with closing(Traffic(cluster)) as traffic:
+            for _ in range(options.rounds):
+                # Up to about a segment, so that faults hit every stage of a roll.
+                traffic.wait_progress(random.randint(10, 150))
+                traffic.commit()
+                traffic.take_longest_pause()
+                FAULTS[name](cluster, traffic)
+                cluster.wait_healthy()
+                traffic.wait_progress()
+                pauses.append(traffic.take_longest_pause())
+                traffic.check_commit()
+            traffic.finish()
+    print(f"{name}: write pause median {statistics.median(pauses):.2f} s, max {max(pauses):.2f} s", flush=True)
+
+
+def main() -> int:
+    parser = argument_parser(__doc__, jobs=1)
+    parser.add_argument("--rounds", type=int, default=20, help="times to inject each fault")
+    parser.set_defaults(nodes=4)
+    options = parser.parse_args()
+    if options.nodes < 3 or options.rounds < 1:
+        parser.error("needs at least 3 nodes and 1 round")
+    return run_jobs({name: partial(run_fault, name, options) for name in FAULTS}, options)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
