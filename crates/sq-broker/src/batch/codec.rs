@@ -99,13 +99,28 @@ impl Compression {
         }))
     }
 
-    /// Rejects streams that sq could decode but Kafka and its Java consumer cannot.
-    pub(super) fn check_portable(self, records: &[u8]) -> io::Result<()> {
-        let flags = records.strip_prefix(LZ4_MAGIC).and_then(<[u8]>::first);
-        if self == Self::Lz4 && flags.is_none_or(|flags| flags & LZ4_INDEPENDENT_BLOCKS == 0) {
-            return Err(invalid("expected an LZ4 frame with independent blocks"));
+    /// Like [`Self::decoder`], but rejects streams that Java or librdkafka consumers cannot read.
+    pub(super) fn strict_decoder(
+        self,
+        records: Bytes,
+        max_block_bytes: usize,
+        max_window_bytes: usize,
+    ) -> io::Result<Decoder> {
+        match self {
+            Self::Gzip => {
+                let member = flate2::bufread::GzDecoder::new(records.reader());
+                return Ok(BufReader::new(Box::new(GzipMember(member))));
+            }
+            Self::Snappy => check_snappy_framing(&records)?,
+            Self::Lz4 => {
+                let flags = records.strip_prefix(LZ4_MAGIC).and_then(<[u8]>::first);
+                if flags.is_none_or(|flags| flags & LZ4_INDEPENDENT_BLOCKS == 0) {
+                    return Err(invalid("expected an LZ4 frame with independent blocks"));
+                }
+            }
+            Self::None | Self::Zstd => {}
         }
-        Ok(())
+        self.decoder(records, max_block_bytes, max_window_bytes)
     }
 
     /// Compresses with the framing and default level of the Java producer.
@@ -138,6 +153,35 @@ impl Compression {
             Self::Zstd => zstd::bulk::compress(&plain, zstd::DEFAULT_COMPRESSION_LEVEL)?,
         }))
     }
+}
+
+/// Exactly one gzip member, because librdkafka silently skips the records of any others.
+struct GzipMember(flate2::bufread::GzDecoder<bytes::buf::Reader<Bytes>>);
+
+impl Read for GzipMember {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let read = self.0.read(out)?;
+        if read == 0 && !out.is_empty() && !self.0.get_ref().get_ref().is_empty() {
+            return Err(invalid("data after the first gzip member"));
+        }
+        Ok(read)
+    }
+}
+
+/// snappy-java refuses versions below 1, and librdkafka fails on a second stream header.
+fn check_snappy_framing(records: &[u8]) -> io::Result<()> {
+    let Some(mut rest) = records.strip_prefix(SNAPPY_FRAMING) else {
+        return Ok(());
+    };
+    let (version, _compatible_version) = (rest.try_get_i32()?, rest.try_get_i32()?);
+    if version < 1 {
+        return Err(invalid("unsupported snappy stream version"));
+    }
+    while let Ok(length) = rest.try_get_u32() {
+        let next = rest.get(length as usize..);
+        rest = next.ok_or_else(|| invalid("truncated snappy block or second snappy stream"))?;
+    }
+    Ok(())
 }
 
 /// Exactly one LZ4 frame; `None` after its end.
@@ -220,4 +264,25 @@ fn snappy_block(block: &[u8], max: usize) -> io::Result<Vec<u8>> {
 
 fn invalid(reason: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn streams_that_some_consumers_cannot_read_are_refused() {
+        let read = |codec: Compression, stream: &[u8]| {
+            let decoder = codec.strict_decoder(Bytes::copy_from_slice(stream), 1024, 1024);
+            decoder.and_then(io::read_to_string).ok()
+        };
+        for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4] {
+            let stream = codec.compress("a".into()).unwrap();
+            assert_eq!(read(codec, &stream).as_deref(), Some("a"), "{codec}");
+            assert_eq!(read(codec, &stream.repeat(2)), None, "{codec}");
+        }
+        let mut version_0 = Compression::Snappy.compress("a".into()).unwrap().to_vec();
+        version_0[SNAPPY_FRAMING.len() + 3] = 0;
+        assert_eq!(read(Compression::Snappy, &version_0), None);
+    }
 }

@@ -134,8 +134,7 @@ pub(super) fn validate_within(
     if codec == Compression::None {
         return Parser::new(header, &*body, usize::MAX).validate();
     }
-    codec.check_portable(&body)?;
-    let decoder = codec.decoder(body, max_block_bytes, max_bytes)?;
+    let decoder = codec.strict_decoder(body, max_block_bytes, max_bytes)?;
     Parser::new(header, decoder, max_bytes).validate()
 }
 
