@@ -256,6 +256,10 @@ impl ClassicGroup {
             return;
         }
         self.state = State::Completing;
+        // The log may hold an older member id for an instance, which would fence it after a reload.
+        if self.members.values().any(|m| m.instance_id().is_some()) {
+            cx.effects.records.push(self.to_record());
+        }
         let deadline_ms = self.rebalance_deadline_ms(cx.now_ms);
         for member in self.members.values_mut() {
             member.sync_deadline_ms = Some(deadline_ms);

@@ -144,3 +144,16 @@ fn commits_are_fenced_by_generation_and_state() {
     w.join(3, &join(""));
     assert_eq!(w.commit_as(&a.member_id, 1, 0), Ok(()));
 }
+
+#[test]
+fn a_reload_does_not_fence_a_static_member_that_left_and_returned() {
+    let mut w = World::new();
+    let [leader, _] = w.stable([join(""), join_static("i")]);
+    w.leave("", Some("i")).unwrap();
+    let [returned, _] = w.joined([join_static("i"), join(&leader.member_id)]);
+    w.reload();
+    assert_eq!(
+        w.heartbeat(&returned, Some("i")),
+        Err(E::RebalanceInProgress)
+    );
+}
