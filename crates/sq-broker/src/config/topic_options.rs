@@ -71,12 +71,14 @@ enum Accepts {
     /// Alternatives separated by `" or "`.
     OneOf(&'static str),
     NonNegative,
+    /// Applies only to tiered storage, in Kafka too.
+    LocalRetention,
     Ratio,
     Replicas,
     KafkaVersion,
 }
 
-use Accepts::{DefaultOnly, KafkaVersion, NonNegative, OneOf, Ratio, Replicas};
+use Accepts::{DefaultOnly, KafkaVersion, LocalRetention, NonNegative, OneOf, Ratio, Replicas};
 
 const TEXT: ConfigType = ConfigType::String;
 const EITHER: Accepts = OneOf("true or false");
@@ -123,8 +125,8 @@ const OPTIONS: [(FixedSetting, Accepts); 31] = [
     option("follower.replication.throttled.replicas", "", List, DefaultOnly, IGNORED),
     option("index.interval.bytes", "4096", Int, NonNegative, IGNORED),
     option("leader.replication.throttled.replicas", "", List, DefaultOnly, IGNORED),
-    option("local.retention.bytes", "-2", Long, DefaultOnly, IGNORED),
-    option("local.retention.ms", "-2", Long, DefaultOnly, IGNORED),
+    option("local.retention.bytes", "-2", Long, LocalRetention, IGNORED),
+    option("local.retention.ms", "-2", Long, LocalRetention, IGNORED),
     option("max.compaction.lag.ms", MAX, Long, NonNegative, IGNORED),
     option("message.format.version", "3.0-IV1", TEXT, KafkaVersion, IGNORED),
     option("message.timestamp.difference.max.ms", MAX, Long, DefaultOnly, IGNORED),
@@ -150,6 +152,7 @@ pub(super) fn parse(
         DefaultOnly => setting.value,
         OneOf(values) => values,
         NonNegative => "a non-negative integer",
+        LocalRetention => "an integer of at least -2",
         Replicas => "an integer from 1 to 15",
         Ratio => "a number from 0 to 1",
         KafkaVersion => "a Kafka version such as 3.0-IV1",
@@ -174,6 +177,7 @@ fn canonical(setting: FixedSetting, accepts: Accepts, value: &str) -> Option<Str
         OneOf(values) => return one_of(values),
         NonNegative if setting.config_type == Int => value.parse().is_ok_and(|n: i32| n >= 0),
         NonNegative => value.parse().is_ok_and(|n: i64| n >= 0),
+        LocalRetention => value.parse().is_ok_and(|n: i64| n >= -2),
         Replicas => value
             .parse()
             .is_ok_and(|n: usize| (1..=sq_meta::MAX_REPLICAS).contains(&n)),

@@ -231,6 +231,8 @@ fn settings_that_sq_satisfies_are_accepted() {
         let mut client = broker.client().await;
         let configs = [
             ("flush.messages", "1"),
+            ("local.retention.bytes", "-1"),
+            ("local.retention.ms", "1"),
             ("max.message.bytes", "2147483647"),
             ("message.format.version", "2.8-IV1"),
             ("retention.bytes", "9223372036854775807"),
