@@ -26,6 +26,7 @@ impl BackgroundTasks {
         clock: &Arc<dyn Clock>,
         settings: &Settings,
     ) -> Self {
+        let retention_changed = Arc::clone(&topics.retention_changed);
         let (topics, clock) = (|| Arc::downgrade(topics), || Arc::clone(clock));
         let (config, damage_found) = (&settings.config, Arc::default());
         let mut tasks = JoinSet::new();
@@ -38,6 +39,7 @@ impl BackgroundTasks {
             topics(),
             clock(),
             config.retention_check_interval,
+            retention_changed,
         ));
         tasks.spawn(scrub::run(
             topics(),

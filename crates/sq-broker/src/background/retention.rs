@@ -1,10 +1,11 @@
-//! Periodically applies each topic's retention settings.
+//! Applies each topic's retention settings, periodically and when they change.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sq_sim::{Clock, FileSystem, Instant};
+use tokio::sync::Notify;
 
 use crate::partition::Partition;
 use crate::topics::{Topic, Topics};
@@ -16,10 +17,15 @@ pub(super) async fn run<F: FileSystem>(
     topics: Weak<Topics<F>>,
     clock: Arc<dyn Clock>,
     interval: Duration,
+    changed: Arc<Notify>,
 ) {
     let mut took = Duration::ZERO;
     loop {
-        clock.sleep(interval.saturating_sub(took)).await;
+        tokio::select! {
+            biased;
+            () = changed.notified() => {}
+            () = clock.sleep(interval.saturating_sub(took)) => {}
+        }
         let started = clock.now();
         let Some(current) = topics.upgrade().map(|topics| topics.current()) else {
             return;

@@ -5,9 +5,11 @@ use std::time::Duration;
 use sq_sim::{Fault, FileSystem, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
 
 use crate::batch::BatchHeader;
+use crate::config::TopicOverrides;
+use crate::data_dir::offset_checkpoint;
 use crate::partition::{NewBatch, Partition};
 use crate::testing::{self, DIR, TestBroker, batch, block_on, disk, in_time, new_topic, pass};
-use crate::topics::{NewTopic, Topic};
+use crate::topics::{Alteration, NewTopic, Topic};
 
 async fn append(partition: &Partition<InMemoryFileSystem>) {
     let bytes = batch(None, 1, 100);
@@ -145,5 +147,41 @@ fn logs_that_expire_together_leave_the_metadata_to_others() {
             created = broker.topics.create(new_topic("other")) => drop(created.unwrap()),
             () = seconds(10) => panic!("not created"),
         }
+    });
+}
+
+#[test]
+fn a_retention_change_does_not_wait_for_the_next_check() {
+    block_on(async {
+        let (fs, clock) = (disk(1).await, VirtualClock::new());
+        let broker = testing::broker(&fs, &clock, |_| {}).await;
+        let topic = broker.topics.create(new_topic("t")).await.unwrap();
+        let partition = &topic.partitions()[0];
+        append(partition).await;
+        pass(&clock, Duration::from_secs(5)).await;
+        let overrides = TopicOverrides::from_pairs([("retention.ms", Some("1"))]).unwrap();
+        let alteration = Alteration::ReplaceConfigs(overrides);
+        broker
+            .topics
+            .alter(topic.record.id, alteration, false)
+            .await
+            .unwrap();
+        pass(&clock, Duration::from_secs(2)).await;
+        assert_eq!(partition.try_readable().unwrap().start_offset(), 1);
+    });
+}
+
+#[test]
+fn the_offset_checkpoint_of_an_idle_partition_catches_up() {
+    block_on(async {
+        let (fs, clock) = (disk(1).await, VirtualClock::new());
+        let broker = testing::broker(&fs, &clock, |_| {}).await;
+        let topic = broker.topics.create(new_topic("t")).await.unwrap();
+        for _ in 0..3 {
+            append(&topic.partitions()[0]).await;
+        }
+        pass(&clock, Duration::from_mins(6)).await;
+        let checkpoints = offset_checkpoint::read_all(&fs, Path::new(DIR)).await;
+        assert_eq!(checkpoints.unwrap(), [(Path::new(DIR).join("t/0"), 3)]);
     });
 }

@@ -185,6 +185,8 @@ pub struct Topics<F: FileSystem> {
     changing: tokio::sync::Mutex<Changes>,
     /// In a cluster, serializes updates of the map without waiting for a change. False once closed.
     following: Mutex<bool>,
+    /// Wakes the retention task.
+    pub(crate) retention_changed: Arc<tokio::sync::Notify>,
     /// Serializes the removal of deleted topics' files.
     removing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -262,6 +264,7 @@ impl<F: FileSystem> Topics<F> {
             current: RwLock::default(),
             changing: tokio::sync::Mutex::new(Changes::Accepted),
             following: Mutex::new(true),
+            retention_changed: Arc::default(),
             removing: Arc::default(),
         });
         let mut map = TopicMap::default();

@@ -123,7 +123,13 @@ impl<F: FileSystem> Topics<F> {
     fn publish(&self, record: TopicRecord, served: Option<&Arc<Topic<F>>>) {
         let name = record.name.clone();
         match self.open(record, served.map_or(&[], |topic| topic.partitions())) {
-            Ok(topic) => self.replace(self.current().with(topic)),
+            Ok(topic) => {
+                let retention = topic.config.retention();
+                self.replace(self.current().with(topic));
+                if served.is_some_and(|old| old.config.retention() != retention) {
+                    self.retention_changed.notify_one();
+                }
+            }
             Err(error) => tracing::error!(%name, %error, "cannot apply the topic's settings"),
         }
     }

@@ -53,8 +53,8 @@ impl<F: FileSystem> Checkpointer<F> {
         this
     }
 
-    /// Called after each append and sync. Only a partition's very first append waits for the
-    /// write: until then, a lost directory looks like a new partition.
+    /// Called on each append, sync and retention check. Only a partition's very first append waits
+    /// for the write: until then, a lost directory looks like a new partition.
     pub(super) async fn update(&mut self, log: &WalWriter<F>) {
         let end = log.durable_offset();
         let Some(recorded) = self.recorded else {

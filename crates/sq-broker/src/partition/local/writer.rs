@@ -59,6 +59,8 @@ impl<F: FileSystem> PartitionHead<F> {
         retention: &Retention,
         may_end: bool,
     ) -> Result<()> {
+        // An idle partition has no later append to checkpoint its last records.
+        self.checkpoint().await;
         self.writer.apply_retention(retention, may_end).await
     }
 
