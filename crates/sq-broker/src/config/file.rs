@@ -97,6 +97,7 @@ const SETTINGS: &[(&str, Setter)] = &[
     key!("group.max_size" => group.max_size = whole(1, i32::MAX.into())),
     key!("group.memory_bytes" => group.memory_bytes = whole(1024, MEMORY)),
     key!("group.log_partitions" => group.log_partitions = whole(1, 1_000)),
+    key!("group.skip_damaged_records" => group.skip_damaged_records = boolean()),
     key!("limits.max_frame_bytes" => config.limits.max_frame_bytes = whole(1024, FRAME)),
     ("limits.max_connections", |s, key, v| {
         s.config.limits.max_connections = whole(key, v, 1, 1_000_000)?;

@@ -24,6 +24,8 @@ pub struct GroupConfig {
     pub memory_bytes: usize,
     /// Partitions of the state log. Has no effect once the log exists.
     pub log_partitions: u32,
+    /// Whether to load a damaged state log without the lost records, which may hold offsets.
+    pub skip_damaged_records: bool,
 }
 
 impl Default for GroupConfig {
@@ -39,6 +41,7 @@ impl Default for GroupConfig {
             max_size: 10_000,
             memory_bytes: 1 << 30,
             log_partitions: 8,
+            skip_damaged_records: false,
         }
     }
 }

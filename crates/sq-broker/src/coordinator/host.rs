@@ -76,6 +76,10 @@ impl<F: FileSystem> LogPartition for Partition<F> {
         Ok(self.try_readable()?.read(offset, BATCH_BYTES).await?)
     }
 
+    async fn skip_damage(&self, offset: u64) -> Result<u64> {
+        Ok(self.try_readable()?.skip_damage(offset).await?)
+    }
+
     async fn append(&self, batch: Bytes, inline: Option<InlineFlushPermit<'_>>) -> Result<u64> {
         if inline.is_none() {
             return Ok(Partition::append(self, batch).await?.base_offset);

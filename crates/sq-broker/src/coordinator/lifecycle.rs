@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::shard::{Env, Job, Shard};
-use super::state_log::LogPartition;
+use super::state_log::{LogPartition, is_damage};
 use crate::partition::Leadership;
 use crate::util::log_throttle::LogThrottle;
 
@@ -18,6 +18,9 @@ use crate::util::log_throttle::LogThrottle;
 const LOAD_WAIT: Duration = Duration::from_secs(2);
 
 const RELOAD_BACKOFF: Duration = Duration::from_millis(500);
+
+const DAMAGE_REMEDY: &str = "restore the segment, or restart with group.skip_damaged_records = true \
+    to continue without the lost commits";
 
 const QUEUED_JOBS: usize = 256;
 
@@ -124,10 +127,12 @@ impl Lifecycle {
         self.status
             .send_replace(Some(Err(ResponseError::CoordinatorNotAvailable)));
         if let Some(suppressed) = self.errors.should_log(self.env.clock.now()) {
+            let remedy = is_damage(&error).then_some(DAMAGE_REMEDY);
             let (partition, error) = (self.index, format!("{error:#}"));
             tracing::error!(
                 partition,
                 error,
+                remedy,
                 suppressed,
                 "group state log failed; reloading it"
             );

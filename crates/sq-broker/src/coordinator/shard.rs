@@ -84,7 +84,8 @@ impl Shard {
             groups.replay(Record::from_value(value)?);
             Ok(())
         };
-        let log = StateLog::load(partition, Arc::clone(&env.clock), &mut replay).await?;
+        let (clock, skip_damaged) = (Arc::clone(&env.clock), env.config.skip_damaged_records);
+        let log = StateLog::load(partition, clock, skip_damaged, &mut replay).await?;
         env.used_bytes.fetch_add(groups.bytes(), Relaxed);
         let mut shard = Self {
             loaded_at: env.clock.now(),
@@ -101,6 +102,11 @@ impl Shard {
             syncs: BTreeMap::new(),
             responses: VecDeque::new(),
         };
+        if shard.log.has_gaps() {
+            shard.groups.clear_members(shard.env.clock.wall_ms());
+            // The barrier's commit starts the snapshot that deletes the damaged records.
+            shard.log.push(Vec::new());
+        }
         shard.transition(Groups::resume);
         Ok(shard)
     }
@@ -286,7 +292,8 @@ impl Shard {
         {
             send();
         }
-        let is_due = self.log.growth_bytes() > SNAPSHOT_AFTER_BYTES.max(self.groups.bytes());
+        let is_due = self.log.has_gaps()
+            || self.log.growth_bytes() > SNAPSHOT_AFTER_BYTES.max(self.groups.bytes());
         self.snapshot = match std::mem::replace(&mut self.snapshot, Snapshot::Idle) {
             Snapshot::Idle if is_due => self.write_snapshot(committed, None),
             Snapshot::Writing { start, last_group } => self.write_snapshot(start, last_group),

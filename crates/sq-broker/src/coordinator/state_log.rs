@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use crate::batch::{self, BatchBuilder};
 use crate::partition::local::inline_flush::InlineFlushPermit;
-use crate::partition::{Leadership, StoredBatch};
+use crate::partition::{Leadership, ReadError, StoredBatch};
 
 /// A batch takes no further record once it has this size.
 pub(super) const BATCH_BYTES: usize = 256 << 10;
@@ -35,6 +35,8 @@ pub(super) trait LogPartition: Send + Sync {
     fn start_offset(&self) -> Result<u64>;
     /// Committed batches from `offset` on; none at the end.
     async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>>;
+    /// The next offset to try after a read at `offset` found damage.
+    async fn skip_damage(&self, offset: u64) -> Result<u64>;
     /// Returns the batch's base offset once it is committed.
     async fn append(&self, batch: Bytes, inline: Option<InlineFlushPermit<'_>>) -> Result<u64>;
     async fn delete_before(&self, offset: u64) -> Result<()>;
@@ -57,6 +59,8 @@ pub(super) struct StateLog {
     committed_offset: u64,
     /// Bytes read or written since the last snapshot.
     growth_bytes: usize,
+    /// The load skipped damaged records, and no snapshot has replaced them yet.
+    has_gaps: bool,
     /// Resolves to the new committed offset.
     append: Operation<u64>,
     trim: Operation<()>,
@@ -68,10 +72,23 @@ impl StateLog {
     pub(super) async fn load(
         partition: Arc<dyn LogPartition>,
         clock: Arc<dyn Clock>,
+        skip_damaged: bool,
         replay: &mut (dyn FnMut(&[u8]) -> Result<()> + Send),
     ) -> Result<Self> {
         let (mut offset, mut growth_bytes) = (partition.start_offset()?, 0);
-        while let batches @ [_, ..] = &*partition.read(offset).await? {
+        let mut has_gaps = false;
+        loop {
+            let batches = match partition.read(offset).await {
+                Err(error) if skip_damaged && is_damage(&error) => {
+                    offset = partition.skip_damage(offset).await?;
+                    if !std::mem::replace(&mut has_gaps, true) {
+                        tracing::warn!(%error, "skipping damaged records of a state log");
+                    }
+                    continue;
+                }
+                Ok(batches) if batches.is_empty() => break,
+                batches => batches?,
+            };
             for stored in batches {
                 let bytes = stored.to_bytes();
                 replay_batch(&bytes, replay)
@@ -88,6 +105,7 @@ impl StateLog {
             next_offset: offset,
             committed_offset: offset,
             growth_bytes,
+            has_gaps,
             append: None,
             trim: None,
             inline: None,
@@ -125,9 +143,14 @@ impl StateLog {
         self.growth_bytes
     }
 
+    pub(super) fn has_gaps(&self) -> bool {
+        self.has_gaps
+    }
+
     /// Deletes the records before a committed snapshot that began at `offset`.
     pub(super) fn trim(&mut self, offset: u64) {
         self.growth_bytes = 0;
+        self.has_gaps = false;
         let partition = Arc::clone(&self.partition);
         self.trim = Some(Box::pin(
             async move { partition.delete_before(offset).await },
@@ -180,6 +203,11 @@ impl StateLog {
             Ok(end)
         }));
     }
+}
+
+/// Whether an error is due to corrupt or missing records.
+pub(super) fn is_damage(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(ReadError::Damaged(_)))
 }
 
 fn replay_batch(bytes: &Bytes, replay: &mut dyn FnMut(&[u8]) -> Result<()>) -> Result<()> {

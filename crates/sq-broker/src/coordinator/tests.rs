@@ -73,6 +73,10 @@ impl LogPartition for Faulty {
         self.inner.read(offset).await
     }
 
+    async fn skip_damage(&self, offset: u64) -> Result<u64> {
+        self.inner.skip_damage(offset).await
+    }
+
     async fn append(&self, batch: Bytes, _: Option<InlineFlushPermit<'_>>) -> Result<u64> {
         let delays = self.delays_next.swap(false, Relaxed);
         let earlier = std::mem::replace(&mut *self.delayed.lock(), delays.then(|| batch.clone()));
@@ -244,5 +248,53 @@ fn losing_leadership_fails_held_requests_and_frees_the_shard() {
             (Some(2), Ok(vec![]))
         );
         assert_eq!(coordinator.env.used_bytes.load(Relaxed), 0);
+    });
+}
+
+#[test]
+fn a_damaged_log_loads_only_on_request_and_is_then_repaired() {
+    block_on(async {
+        let (fs, clock) = (disk(1).await, VirtualClock::new());
+        let start = |seed| try_start_with(&fs, seed, Arc::new(clock.clone()), |_| {});
+        let node = start(0).await.unwrap();
+        node.topics.create(new_topic("t")).await.unwrap();
+        for offset in 1..=3 {
+            store(&node.coordinator, "g", 0, offset).await.unwrap();
+        }
+        let joined = node.coordinator.submit_job("g", |shard, reply| {
+            let request = join("").with_rebalance_timeout_ms(0);
+            shard.join(
+                &Client::default(),
+                &request.with_group_instance_id(Some("i".into())),
+                reply,
+            );
+        });
+        joined.await.response().await.unwrap();
+        fs.power_loss(Keep::None);
+        let partition = crc32c::crc32c(b"g") % GroupConfig::default().log_partitions;
+        let segment = format!("/data/__sq_groups/{partition}/{:020}.wal", 0);
+        // This byte is in the second commit.
+        fs.flip_bit(segment, 6_000, 0).unwrap();
+
+        let node = start(1).await.unwrap();
+        assert_eq!(
+            stored(&node.coordinator, "g").await,
+            Err(ResponseError::CoordinatorNotAvailable)
+        );
+        let config = GroupConfig {
+            skip_damaged_records: true,
+            ..GroupConfig::default()
+        };
+        let skipping = GroupCoordinator::start(&node.topics, 1, config, Arc::new(clock.clone()), 1);
+        assert_eq!(stored(&skipping, "g").await.unwrap(), [3]);
+        pass(&clock, RELOAD).await;
+
+        fs.power_loss(Keep::None);
+        let node = start(2).await.unwrap();
+        assert_eq!(stored(&node.coordinator, "g").await.unwrap(), [3]);
+        assert_eq!(
+            &*node.coordinator.list().await.unwrap()[0].group_state,
+            "Empty"
+        );
     });
 }

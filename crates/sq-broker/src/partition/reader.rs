@@ -82,6 +82,14 @@ impl<F: FileSystem> PartitionReader<F> {
         }
     }
 
+    /// The next offset to try after a read at `offset` found damage.
+    pub(crate) async fn skip_damage(&self, offset: u64) -> Result<u64, ReadError> {
+        match &self.0 {
+            Backend::Local(log) => Ok(log.skip_damage(offset).await?),
+            Backend::Replicated(_) => Ok(offset + 1),
+        }
+    }
+
     /// Finds the first batch whose max timestamp is at least `timestamp_ms`.
     ///
     /// # Errors

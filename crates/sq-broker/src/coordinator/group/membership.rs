@@ -68,6 +68,18 @@ impl Membership {
         either!(self, group => group.leave(cx, id, instance_id))
     }
 
+    pub(super) fn clear(&mut self, id: &str, wall_ms: u64) {
+        *self = match self {
+            Self::Classic(old) => {
+                let mut group = ClassicGroup::new(id);
+                group.protocol_type = std::mem::take(&mut old.protocol_type);
+                Self::Classic(group)
+            }
+            Self::Consumer(_) => Self::Consumer(ConsumerGroup::new(id)),
+        };
+        either!(self, group => group.empty_since_ms = wall_ms);
+    }
+
     pub(super) fn is_in_use(&self) -> bool {
         match self {
             Self::Classic(group) => group.is_in_use(),

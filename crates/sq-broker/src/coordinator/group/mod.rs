@@ -84,6 +84,13 @@ impl Groups {
         }
     }
 
+    /// Makes all members join again. A replay with gaps could give a partition two owners.
+    pub(crate) fn clear_members(&mut self, wall_ms: u64) {
+        for (id, group) in &mut self.by_id {
+            group.membership.clear(id, wall_ms);
+        }
+    }
+
     /// Starts the timers of replayed groups.
     pub(crate) fn resume(&mut self, cx: &mut Context<'_>) {
         self.retention_check_ms = cx.now_ms + offsets::check_interval_ms(cx.config);
