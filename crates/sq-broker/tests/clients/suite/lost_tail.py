@@ -36,6 +36,8 @@ def problems(broker, kinds):
         broker.kill()
         shutil.rmtree(log)
         before.rename(log)
+        # After a real power failure no offset checkpoint would cover the lost records.
+        shutil.rmtree(broker.data_dir / "@offsets", ignore_errors=True)
         broker.start()
         _produce(broker, written[KEPT + LOST :])
         # The new records begin where the lost ones did, in front of where the consumers stand.
