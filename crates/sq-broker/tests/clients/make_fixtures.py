@@ -163,7 +163,8 @@ class Workload:
         offset = 10 + len(self.groups)
         for each in (1, offset):
             consumer.commit(offsets=[TopicPartition("rolled", 0, each, f"by {group}")], asynchronous=False)
-        self.groups[group] = {"protocol": protocol, "state": "Stable", "offset": offset, "metadata": f"by {group}"}
+        # confluent-kafka sends the metadata with its terminating NUL.
+        self.groups[group] = {"protocol": protocol, "state": "Stable", "offset": offset, "metadata": f"by {group}\0"}
         return consumer
 
     def write_groups(self) -> None:

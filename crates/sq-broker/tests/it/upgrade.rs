@@ -9,7 +9,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::{Buf, Bytes};
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
-use kafka_protocol::messages::{DescribeConfigsRequest, InitProducerIdRequest};
+use kafka_protocol::messages::{
+    DescribeConfigsRequest, InitProducerIdRequest, ListGroupsRequest, OffsetFetchRequest,
+};
 use serde::Deserialize;
 use sq_broker::protocol::ResponseError;
 use sq_sim::{Clock, Instant, SystemClock};
@@ -24,6 +26,16 @@ use crate::support::{
 struct Expected {
     written_at_ms: u64,
     topics: BTreeMap<String, Topic>,
+    groups: BTreeMap<String, Group>,
+}
+
+/// A group with one committed offset, for partition 0 of `rolled`.
+#[derive(Deserialize)]
+struct Group {
+    protocol: String,
+    state: String,
+    offset: i64,
+    metadata: String,
 }
 
 #[derive(Deserialize)]
@@ -178,6 +190,29 @@ async fn check_producers(client: &mut Client, expected: &Expected) {
     assert!(!last.contains_key(&response.producer_id.0));
 }
 
+async fn check_groups(client: &mut Client, expected: &Expected) {
+    let listed = loop {
+        let response = client.call(5, &ListGroupsRequest::default()).await;
+        if response.error_code != code(ResponseError::CoordinatorLoadInProgress) {
+            break response.groups;
+        }
+        SystemClock.sleep(Duration::from_millis(10)).await;
+    };
+    assert_eq!(listed.len(), expected.groups.len());
+    for found in listed {
+        let group = &expected.groups[found.group_id.as_str()];
+        assert_eq!(found.group_type.to_lowercase(), group.protocol);
+        assert_eq!(found.group_state.as_str(), group.state);
+        let request = OffsetFetchRequest::default()
+            .with_group_id(found.group_id)
+            .with_topics(None);
+        let response = client.call(7, &request).await;
+        let commit = &response.topics[0].partitions[0];
+        assert_eq!(commit.committed_offset, group.offset);
+        assert_eq!(commit.metadata.as_deref(), Some(group.metadata.as_str()));
+    }
+}
+
 /// Appends enough to roll the segment.
 async fn extend(client: &mut Client, topic: &str, index: i32, expected: &mut Partition) {
     for _ in 0..3 {
@@ -192,6 +227,7 @@ async fn extend(client: &mut Client, topic: &str, index: i32, expected: &mut Par
 async fn check_and_extend(broker: &TestBroker, expected: &mut Expected) {
     let mut client = broker.client().await;
     check_metadata(&mut client, expected).await;
+    check_groups(&mut client, expected).await;
     check_time_lookups(&mut client, expected).await;
     check_producers(&mut client, expected).await;
     for (name, topic) in &mut expected.topics {
@@ -221,4 +257,14 @@ fn opens_version_1_after_a_clean_stop() {
 #[test]
 fn opens_version_1_after_a_kill() {
     check_fixture("v1-killed");
+}
+
+#[test]
+fn opens_version_2_after_a_clean_stop() {
+    check_fixture("v2-clean");
+}
+
+#[test]
+fn opens_version_2_after_a_kill() {
+    check_fixture("v2-killed");
 }
