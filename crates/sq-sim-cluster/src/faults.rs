@@ -1,0 +1,122 @@
+//! The faults of the network, processes and disks.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use rand::RngExt;
+use rand::seq::IndexedRandom;
+use sq_sim::{Effect, Errno, Fault, Keep, OpKind, Stop, SyncFailure};
+
+use crate::host::{SEGMENTS, empty_disk, name};
+use crate::world::World;
+
+impl World {
+    pub(crate) fn millis(&mut self, most: u64) -> Duration {
+        Duration::from_millis(self.rng.random_range(0..=most))
+    }
+
+    /// Injects one random fault, half the time on a partition's leader.
+    pub(crate) fn inject(&mut self) -> Result<()> {
+        let count = self.hosts.len();
+        let victim = if self.rng.random() {
+            self.host_of(self.partition(0)?.leader)?
+        } else {
+            self.rng.random_range(0..count)
+        };
+        let other = (victim + self.rng.random_range(1..count)) % count;
+        let (a, b, host) = (name(victim), name(other), self.host(victim)?);
+        let disk = host.disk.borrow().clone();
+        let (stop, down_for) = (
+            *Stop::ALL.choose(&mut self.rng).context("no stop")?,
+            self.millis(2500),
+        );
+        let syncs = [OpKind::SyncData, OpKind::SyncAll];
+        let kind = self.rng.random_range(0..18);
+        tracing::info!("fault {kind} on {a}, with {b}");
+        match kind {
+            0..=2 => self.crash(victim, stop, down_for)?,
+            3 => (0..count)
+                .try_for_each(|index| self.crash(index, Stop::Power(Keep::Mixed), down_for / 8))?,
+            4 => host.sigterm.notify_waiters(),
+            5 => self.isolate(victim),
+            6 => self.sim.partition(a, b),
+            7 => self.sim.partition_oneway(a, b),
+            8 => self.sim.hold(a, b),
+            9 => self.sim.set_link_latency(a, b, down_for / 10),
+            10 => disk.inject(Fault::delay(down_for).on(&syncs).times(3)),
+            11 => disk.inject(
+                Fault::new(Effect::FailSync(
+                    *SyncFailure::ALL
+                        .choose(&mut self.rng)
+                        .context("no failure")?,
+                ))
+                .on(&syncs)
+                .one_in(3)
+                .times(2),
+            ),
+            12 => disk.inject(Fault::new(Effect::Fail(Errno::Io)).one_in(10).times(5)),
+            13 => disk.set_free_space(Some(0)),
+            14 => self.spawn(|workload| workload.delete(1)),
+            // Two replicas may be all there is, so only one disk per run loses data.
+            15 if !self.hosts.iter().any(|host| host.lost_data.get()) => {
+                self.destroy(victim, down_for)?
+            }
+            _ => self.heal(),
+        }
+        Ok(())
+    }
+
+    fn destroy(&mut self, victim: usize, down_for: Duration) -> Result<()> {
+        let host = self.host(victim)?;
+        host.lost_data.set(true);
+        match self.rng.random_range(0..3) {
+            0 => self.crash(victim, Stop::Process, Duration::MAX),
+            1 => self.wipe_replicas(victim, down_for),
+            _ => {
+                self.crash(victim, Stop::Process, down_for)?;
+                tracing::info!("replacing the disk of {}", host.name);
+                host.disk.replace(empty_disk(self.rng.random()));
+                Ok(())
+            }
+        }
+    }
+
+    /// Deletes a broker's replicas, with or without the catalog, but keeps its identity.
+    pub(crate) fn wipe_replicas(&mut self, victim: usize, down_for: Duration) -> Result<()> {
+        self.crash(victim, Stop::Power(Keep::All), down_for)?;
+        let (host, keep_catalog) = (self.host(victim)?, self.rng.random::<bool>());
+        tracing::info!(keep_catalog, "wiping the replicas of {}", host.name);
+        host.lost_data.set(true);
+        let disk = host.disk.borrow();
+        for path in disk.files() {
+            if path
+                .strip_prefix(SEGMENTS)
+                .is_ok_and(|rest| !(keep_catalog && rest.starts_with("catalog")))
+            {
+                disk.delete_file(path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Cuts a broker off from its peers. Clients still reach it.
+    pub(crate) fn isolate(&self, victim: usize) {
+        for other in (0..self.hosts.len()).filter(|other| *other != victim) {
+            self.sim.partition(name(victim), name(other));
+        }
+    }
+
+    pub(crate) fn heal(&self) {
+        tracing::info!("healing");
+        for (a, host) in self.hosts.iter().enumerate() {
+            host.disk.borrow().clear_faults();
+            host.disk.borrow().set_free_space(None);
+            for b in 0..a {
+                self.sim.release(name(a), name(b));
+                self.sim.repair(name(a), name(b));
+                self.sim
+                    .set_link_latency(name(a), name(b), Duration::from_millis(2));
+            }
+        }
+    }
+}

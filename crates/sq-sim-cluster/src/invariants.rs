@@ -1,0 +1,145 @@
+//! Checks on metadata, disks and roll records, which clients cannot see.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use anyhow::{Context, Result, ensure};
+use bytes::{Buf, Bytes};
+use sq_meta::{MetaState, SegmentId};
+use sq_roll::{RollRecord, Trigger};
+use sq_storage::frame::Frame;
+use sq_storage::wal::segment::SEGMENT_HEADER_LEN;
+
+use crate::client::SEGMENT_BYTES;
+use crate::host::{Host, SEGMENTS};
+
+#[derive(Default)]
+pub(crate) struct Invariants {
+    sealed: BTreeMap<SegmentId, (u64, u64)>,
+}
+
+impl Invariants {
+    pub(crate) fn sealed_segments(&self) -> usize {
+        self.sealed.len()
+    }
+
+    /// Checks each new version of the metadata.
+    pub(crate) fn check(&mut self, state: &MetaState, hosts: &[Rc<Host>]) -> Result<()> {
+        state
+            .validate()
+            .context("safety: invalid metadata (I1, I6)")?;
+        for sealed in state
+            .topics()
+            .flat_map(|topic| &topic.partitions)
+            .flat_map(|chain| &chain.sealed)
+        {
+            let (id, offsets) = (sealed.segment.id, (sealed.base, sealed.end));
+            if let Some(before) = self.sealed.insert(id, offsets) {
+                ensure!(
+                    before == offsets,
+                    "safety: sealed segment {id} changed its offsets (I4)"
+                );
+                continue;
+            }
+            for broker in sealed
+                .segment
+                .replicas
+                .iter()
+                .filter_map(|id| state.broker(id))
+            {
+                let host = hosts
+                    .iter()
+                    .find(|host| host.name == broker.host)
+                    .context("unknown host")?;
+                let is_whole =
+                    host.lost_data.get() || durable_records(host, id) >= sealed.end - sealed.base;
+                ensure!(
+                    is_whole,
+                    "safety: segment {id} is sealed but not durable on {} (I2)",
+                    host.name
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+fn durable_records(host: &Host, segment: SegmentId) -> u64 {
+    let (disk, suffix) = (
+        host.disk.borrow(),
+        format!("{segment}/0/00000000000000000000.wal"),
+    );
+    let path = disk
+        .durable_files()
+        .into_iter()
+        .find(|path| path.to_string_lossy().ends_with(&suffix));
+    let mut bytes = Bytes::from(
+        path.and_then(|path| disk.read_durable(path).ok())
+            .unwrap_or_default(),
+    );
+    bytes.advance(SEGMENT_HEADER_LEN.min(bytes.len()));
+    let mut records = 0;
+    while let Ok(frame) = Frame::decode(&bytes) {
+        records = frame.header.end_offset();
+        bytes.advance(frame.encoded_len());
+    }
+    records
+}
+
+/// No append waits for a successor that was ready before the cap (I5).
+pub(crate) fn check_roll(roll: &RollRecord) -> Result<()> {
+    // Jitter lowers the cap, and the next batch must fit too.
+    let was_in_time = roll.topic.as_str() == crate::client::TOPIC
+        && roll.trigger == Trigger::Size
+        && roll.ready.bytes < SEGMENT_BYTES * 3 / 4;
+    ensure!(
+        !was_in_time || roll.waited.is_zero(),
+        "safety: an append waited for a ready successor (I5): {roll:?}"
+    );
+    Ok(())
+}
+
+/// Every segment is back at its replication factor, and no unused replica is left (I6).
+pub(crate) fn check_repaired(state: &MetaState, hosts: &[Rc<Host>], factor: usize) -> Result<()> {
+    let live: BTreeMap<_, _> = hosts
+        .iter()
+        .filter_map(|host| Some((host.broker()?.identity.broker_id.cast_unsigned(), host)))
+        .collect();
+    let mut listed = BTreeSet::new();
+    for link in state
+        .topics()
+        .flat_map(|topic| &topic.partitions)
+        .flat_map(|chain| chain.chain())
+    {
+        let records = if let sq_meta::LinkState::Sealed { base, end } = link.state {
+            end - base
+        } else {
+            0
+        };
+        let holders = link
+            .segment
+            .replicas
+            .iter()
+            .filter_map(|id| live.get(&id.0));
+        let whole = holders
+            .filter(|host| durable_records(host, link.segment.id) >= records)
+            .count();
+        ensure!(
+            whole >= factor.min(live.len()),
+            "{link:?} has {whole} intact replicas"
+        );
+        listed.insert(link.segment.id.to_string());
+    }
+    for path in live.values().flat_map(|host| host.disk.borrow().files()) {
+        let replica = path
+            .strip_prefix(SEGMENTS)
+            .ok()
+            .and_then(|path| path.iter().next()?.to_str()?.rsplit_once('-'));
+        ensure!(
+            replica.is_none_or(|(_, id)| listed.contains(id)),
+            "{} is unused",
+            path.display()
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,115 @@
+//! What a seed runs: random faults, or a directed sequence that chance rarely produces.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use rand::RngExt;
+use sq_sim::Stop;
+
+use crate::host::name;
+use crate::invariants::check_repaired;
+use crate::world::World;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Returns the numbers of records and of sealed segments.
+pub(crate) fn run(seed: u64) -> Result<(usize, usize)> {
+    let world = match seed % 50 {
+        0 => deposed_leader_meets_restarted_replica(seed)?,
+        1 => only_a_wiped_replica_answers(seed)?,
+        _ => random_faults(seed)?,
+    };
+    Ok((world.workload.records(), world.invariants.sealed_segments()))
+}
+
+fn random_faults(seed: u64) -> Result<World> {
+    let mut world = World::start(seed, 3 + (seed % 3) as usize, 2, 3)?;
+    for partition in [0, 0, 1] {
+        let pause = Duration::from_millis(10) + world.millis(200);
+        world.spawn(|workload| workload.produce(partition, pause));
+    }
+    for partition in [0, 1] {
+        world.spawn(|workload| workload.consume(partition));
+    }
+    world.spawn(crate::workload::Workload::commit);
+    world.run_for(SECOND / 2)?;
+    for _ in 0..8 {
+        // Short gaps put the next fault into the middle of a roll or a failover.
+        let most = if world.rng.random() { 100 } else { 2000 };
+        let gap = world.millis(most);
+        world.run_for(gap)?;
+        world.inject()?;
+    }
+    world.run_for(SECOND / 2)?;
+    verify(&mut world, 2)?;
+    // Full repair waits for suspicions to expire, which takes longer than the rest of a run.
+    if seed.is_multiple_of(7) {
+        for _ in 0..120 {
+            world.run_for(SECOND)?;
+            if check_repaired(&world.state, &world.hosts, 3).is_ok() {
+                break;
+            }
+        }
+        check_repaired(&world.state, &world.hosts, 3).context("liveness: repair did not finish")?;
+    }
+    Ok(world)
+}
+
+/// Heals the cluster, appends to every partition (I7) and reads everything back.
+fn verify(world: &mut World, partitions: i32) -> Result<()> {
+    world.heal();
+    world.workload.stopped.set(true);
+    for partition in 0..partitions {
+        world.spawn(|workload| workload.produce(partition, Duration::ZERO));
+    }
+    world.join("clients to finish after the faults (I7)")?;
+    for partition in 0..partitions {
+        world.spawn(|workload| workload.consume(partition));
+    }
+    world.spawn(crate::workload::Workload::verify);
+    world.join("the final read")?;
+    world.check_rolls()
+}
+
+/// Five brokers and one partition with two replicas; returns their hosts, the leader's first.
+fn pair(seed: u64) -> Result<(World, usize, usize)> {
+    let mut world = World::start(seed, 5, 1, 2)?;
+    world.run_for(SECOND)?;
+    let chain = world.partition(0)?;
+    let follower = chain
+        .active
+        .segment
+        .replicas
+        .iter()
+        .find(|id| *id != chain.leader)
+        .context("no follower")?;
+    let (leader, follower) = (world.host_of(chain.leader)?, world.host_of(follower)?);
+    Ok((world, leader, follower))
+}
+
+fn deposed_leader_meets_restarted_replica(seed: u64) -> Result<World> {
+    let (mut world, leader, follower) = pair(seed)?;
+    world.isolate(leader);
+    world.wait_for("a failover", |world| {
+        world
+            .partition(0)
+            .is_ok_and(|chain| chain.elected && chain.epoch > 0)
+    })?;
+    // The partition moves on, so that the restarted replica hears no newer epoch from its leader.
+    world.crash(follower, Stop::Process, 4 * SECOND)?;
+    let host = world.host(follower)?;
+    world.wait_for("the restart", |_| host.broker().is_some())?;
+    world.sim.repair(name(leader), name(follower));
+    world.spawn(|workload| workload.produce_to(leader, "to a deposed leader"));
+    world.join("the stale append")?;
+    verify(&mut world, 1).map(|()| world)
+}
+
+fn only_a_wiped_replica_answers(seed: u64) -> Result<World> {
+    let (mut world, leader, follower) = pair(seed)?;
+    world.spawn(|workload| workload.produce_to(leader, "before the wipe"));
+    world.join("the append")?;
+    world.crash(leader, Stop::Process, 6 * SECOND)?;
+    world.wipe_replicas(follower, Duration::ZERO)?;
+    verify(&mut world, 1).map(|()| world)
+}

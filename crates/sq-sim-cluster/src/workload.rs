@@ -1,0 +1,222 @@
+//! Producers, consumers and a committer, and the checks on what they observe.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use kafka_protocol::ResponseError;
+use sq_broker::batch::{BatchBuilder, BatchHeader, records};
+use sq_sim::Clock;
+
+use crate::client::Client;
+use crate::host::Turmoil;
+
+/// Repeats a request until some broker accepts it.
+macro_rules! retry {
+    ($client:ident . $($call:tt)+) => {
+        loop {
+            match $client.$($call)+.await {
+                Ok(value) => break value,
+                Err(error) => $client.recover(&retriable(error)?).await,
+            }
+        }
+    };
+}
+
+fn retriable(error: anyhow::Error) -> Result<anyhow::Error> {
+    use ResponseError::{DuplicateSequenceNumber, InvalidProducerEpoch, OutOfOrderSequenceNumber};
+    match error.downcast_ref() {
+        Some(OutOfOrderSequenceNumber | DuplicateSequenceNumber | InvalidProducerEpoch) => {
+            Err(error)
+        }
+        _ => Ok(error),
+    }
+}
+
+type Position = (i32, i64);
+
+/// Everything that clients were told.
+#[derive(Default)]
+pub(crate) struct Workload {
+    pub(crate) hosts: usize,
+    pub(crate) stopped: Cell<bool>,
+    values: RefCell<BTreeMap<Position, Bytes>>,
+    positions: RefCell<BTreeMap<Bytes, Position>>,
+    epochs: RefCell<BTreeMap<Position, i32>>,
+    /// Per partition, the highest offset that was ever sent in a `DeleteRecords` request.
+    deleted: RefCell<BTreeMap<i32, i64>>,
+    /// The number of acknowledged commits; commit `n` stores offset `n` in group `n`.
+    commits: Cell<i64>,
+}
+
+impl Workload {
+    pub(crate) fn new(hosts: usize) -> Rc<Self> {
+        Rc::new(Self {
+            hosts,
+            ..Self::default()
+        })
+    }
+
+    pub(crate) fn records(&self) -> usize {
+        self.values.borrow().len()
+    }
+
+    fn client(&self) -> Client {
+        Client::new(self.hosts, 0)
+    }
+
+    fn start(&self, partition: i32) -> i64 {
+        self.deleted.borrow().get(&partition).copied().unwrap_or(0)
+    }
+
+    fn end(&self, partition: i32) -> i64 {
+        self.values
+            .borrow()
+            .range((partition, 0)..(partition + 1, 0))
+            .next_back()
+            .map_or(0, |((_, last), _)| last + 1)
+    }
+
+    /// An offset has one value (I2, I3) and a value has one offset, for every observer.
+    fn observe(&self, position: Position, value: &Bytes) -> Result<()> {
+        let before = self.values.borrow_mut().insert(position, value.clone());
+        ensure!(
+            before.is_none_or(|before| before == value),
+            "safety: the record at {position:?} changed"
+        );
+        let before = self.positions.borrow_mut().insert(value.clone(), position);
+        ensure!(
+            before.is_none_or(|before| before == position),
+            "safety: the record at {position:?} was also at {before:?}"
+        );
+        Ok(())
+    }
+
+    pub(crate) async fn create(self: Rc<Self>, partitions: i32, factor: i16) -> Result<()> {
+        let mut client = self.client();
+        retry!(client.create_topic(partitions, factor));
+        retry!(client.find_coordinator());
+        Ok(())
+    }
+
+    /// Produces idempotently until stopped, and at least one batch.
+    pub(crate) async fn produce(self: Rc<Self>, partition: i32, pause: Duration) -> Result<()> {
+        let mut client = self.client();
+        let id = retry!(client.producer_id());
+        for sequence in (0..).step_by(2) {
+            let values = [sequence, sequence + 1].map(|n| Bytes::from(format!("{id}/{n:<100}")));
+            let mut batch = BatchBuilder::new();
+            batch.set_producer(id, 0, sequence);
+            for value in &values {
+                batch.push(1, None, Some(value), &[]);
+            }
+            let batch = batch.finish();
+            let base = retry!(client.produce(partition, batch.clone()));
+            tracing::info!(
+                "host{} acknowledged {id}/{sequence} at {partition}:{base}",
+                client.host
+            );
+            (base..)
+                .zip(&values)
+                .try_for_each(|(offset, value)| self.observe((partition, offset), value))?;
+            if self.stopped.get() {
+                break;
+            }
+            Turmoil.sleep(pause).await;
+        }
+        Ok(())
+    }
+
+    /// Sends one record to one broker, once.
+    pub(crate) async fn produce_to(self: Rc<Self>, host: usize, value: &'static str) -> Result<()> {
+        let mut batch = BatchBuilder::new();
+        batch.push(1, None, Some(value.as_bytes()), &[]);
+        let offset = Client::new(self.hosts, host)
+            .produce(0, batch.finish())
+            .await;
+        tracing::info!("host{host} answered {offset:?}");
+        offset.map_or(Ok(()), |offset| self.observe((0, offset), &value.into()))
+    }
+
+    /// Reads from the log start until stopped and past everything observed so far.
+    pub(crate) async fn consume(self: Rc<Self>, partition: i32) -> Result<()> {
+        let (mut client, mut next) = (self.client(), 0);
+        while !self.stopped.get() || next < self.end(partition) {
+            let mut batches = retry!(client.fetch(partition, {
+                next = next.max(self.start(partition));
+                next
+            }));
+            while let Some(header) = BatchHeader::parse(&batches) {
+                let batch = batches.split_to(12 + usize::try_from(header.batch_length)?);
+                let position = (partition, header.base_offset);
+                ensure!(
+                    header.base_offset <= next,
+                    "safety: offsets jump from {next} to {position:?} (I1)"
+                );
+                let before = self
+                    .epochs
+                    .borrow_mut()
+                    .insert(position, header.leader_epoch);
+                ensure!(
+                    before.is_none_or(|epoch| epoch == header.leader_epoch),
+                    "safety: the leader epoch at {position:?} changed"
+                );
+                for record in records(&batch, usize::MAX)? {
+                    let record = record?;
+                    self.observe(
+                        (partition, record.offset),
+                        &record.value.context("no value")?,
+                    )?;
+                    next = record.offset + 1;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn delete(self: Rc<Self>, partition: i32) -> Result<()> {
+        let (mut client, offset) = (
+            self.client(),
+            self.start(partition).max(self.end(partition) - 1),
+        );
+        self.deleted.borrow_mut().insert(partition, offset);
+        retry!(client.delete_records(partition, offset));
+        Ok(())
+    }
+
+    pub(crate) async fn commit(self: Rc<Self>) -> Result<()> {
+        let mut client = self.client();
+        while !self.stopped.get() {
+            let n = self.commits.get();
+            retry!(client.commit(&n.to_string(), n));
+            self.commits.set(n + 1);
+            Turmoil.sleep(Duration::from_millis(400)).await;
+        }
+        Ok(())
+    }
+
+    /// Checks that commits are still there and that deleted records stay deleted.
+    pub(crate) async fn verify(self: Rc<Self>) -> Result<()> {
+        let mut client = self.client();
+        // A commit proves that this coordinator is current.
+        retry!(client.commit("last", 0));
+        for n in 0..self.commits.get() {
+            ensure!(
+                retry!(client.committed(&n.to_string())) == Some(n),
+                "safety: acknowledged commit {n} is lost"
+            );
+        }
+        let deleted = self.deleted.borrow().clone();
+        for (partition, start) in deleted {
+            retry!(client.fetch(partition, self.end(partition) - 1));
+            ensure!(
+                client.fetch(partition, start - 1).await.is_err(),
+                "safety: deleted records of partition {partition} reappeared"
+            );
+        }
+        Ok(())
+    }
+}

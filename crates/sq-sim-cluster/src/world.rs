@@ -1,0 +1,205 @@
+//! A simulated cluster that a scenario steps through virtual time.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use sq_meta::{BrokerId, MetaState, Partition};
+use sq_sim::Stop;
+use tokio::sync::mpsc;
+
+use crate::client::TOPIC;
+use crate::host::{Host, name};
+use crate::invariants::{Invariants, check_roll};
+use crate::workload::Workload;
+
+const TICK: Duration = Duration::from_millis(4);
+/// The virtual time in which anything awaited must happen.
+const LIVENESS_LIMIT: Duration = Duration::from_secs(90);
+
+type Job = std::pin::Pin<Box<dyn Future<Output = ()>>>;
+
+pub(crate) struct World {
+    pub(crate) sim: turmoil::Sim<'static>,
+    pub(crate) rng: StdRng,
+    pub(crate) hosts: Vec<Rc<Host>>,
+    pub(crate) workload: Rc<Workload>,
+    /// The newest metadata that any broker has applied.
+    pub(crate) state: Arc<MetaState>,
+    pub(crate) invariants: Invariants,
+    /// When each host starts again if its process has ended.
+    restart_at: Vec<Option<Duration>>,
+    jobs: mpsc::UnboundedSender<Job>,
+    /// The first failure of a job. Each running job holds a reference.
+    failure: Rc<RefCell<Option<anyhow::Error>>>,
+}
+
+impl World {
+    /// Starts a cluster and creates the topic.
+    pub(crate) fn start(seed: u64, count: usize, partitions: i32, factor: i16) -> Result<Self> {
+        let mut rng = StdRng::seed_from_u64(seed);
+        sq_meta::simulation::set_seed(Some(rng.random()));
+        let mut sim = turmoil::Builder::new()
+            .rng_seed(rng.random())
+            .enable_random_order()
+            .tick_duration(TICK)
+            .max_message_latency(Duration::from_millis(10))
+            .tcp_capacity(4096)
+            .simulation_duration(Duration::MAX)
+            .build();
+        let hosts: Vec<_> = (0..count)
+            .map(|index| Rc::new(Host::new(index, count, rng.random())))
+            .collect();
+        for host in hosts.iter().cloned() {
+            sim.host(host.name.clone(), move || Rc::clone(&host).run());
+        }
+        let (jobs, mut queue) = mpsc::unbounded_channel();
+        sim.client("client", async move {
+            while let Some(job) = queue.recv().await {
+                tokio::task::spawn_local(job);
+            }
+            Ok(())
+        });
+        let mut world = Self {
+            sim,
+            rng,
+            hosts,
+            workload: Workload::new(count),
+            state: Arc::default(),
+            invariants: Invariants::default(),
+            restart_at: vec![None; count],
+            jobs,
+            failure: Rc::default(),
+        };
+        world.wait_for("all brokers to start", |world| {
+            world.hosts.iter().all(|host| host.broker().is_some())
+        })?;
+        world.run_for(Duration::from_millis(500))?;
+        world.spawn(|workload| workload.create(partitions, factor));
+        world.join("topic creation")?;
+        Ok(world)
+    }
+
+    pub(crate) fn spawn<T: Future<Output = Result<()>> + 'static>(
+        &self,
+        job: impl FnOnce(Rc<Workload>) -> T,
+    ) {
+        let (job, failure) = (job(Rc::clone(&self.workload)), Rc::clone(&self.failure));
+        let _ = self.jobs.send(Box::pin(async move {
+            if let Err(error) = job.await {
+                failure.borrow_mut().get_or_insert(error);
+            }
+        }));
+    }
+
+    /// Runs until all jobs have finished.
+    pub(crate) fn join(&mut self, what: &str) -> Result<()> {
+        self.wait_for(what, |world| Rc::strong_count(&world.failure) == 1)
+    }
+
+    pub(crate) fn run_for(&mut self, duration: Duration) -> Result<()> {
+        let until = self.sim.elapsed() + duration;
+        self.wait_for("time to pass", |world| world.sim.elapsed() >= until)
+    }
+
+    pub(crate) fn wait_for(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<()> {
+        let deadline = self.sim.elapsed() + LIVENESS_LIMIT;
+        while !is_done(self) {
+            ensure!(
+                self.sim.elapsed() < deadline,
+                "liveness: timed out waiting for {what}"
+            );
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    fn step(&mut self) -> Result<()> {
+        self.sim.step().map_err(|error| anyhow!("{error}"))?;
+        let now = self.sim.elapsed();
+        crate::trace::set_now(now);
+        for index in 0..self.hosts.len() {
+            let host = self.host(index)?;
+            match self.restart_at.get_mut(index).context("no such host")? {
+                at if at.is_some_and(|at| at <= now) => {
+                    tracing::info!("starting {}", host.name);
+                    *at = None;
+                    self.sim.bounce(&*host.name);
+                }
+                None if !self.sim.is_host_running(&*host.name) => {
+                    self.crash(index, Stop::Process, Duration::from_millis(500))?
+                }
+                _ => {}
+            }
+            let state = host
+                .broker()
+                .and_then(|broker| Some(broker.cluster()?.state()));
+            if let Some(state) = state.filter(|state| state.revision() > self.state.revision()) {
+                self.invariants.check(&state, &self.hosts)?;
+                self.state = state;
+            }
+        }
+        self.failure.take().map_or(Ok(()), Err)
+    }
+
+    pub(crate) fn host(&self, index: usize) -> Result<Rc<Host>> {
+        self.hosts.get(index).cloned().context("no such host")
+    }
+
+    pub(crate) fn crash(&mut self, index: usize, stop: Stop, down_for: Duration) -> Result<()> {
+        let host = self.host(index)?;
+        tracing::info!("crashing {} for {down_for:?}: {stop:?}", host.name);
+        host.broker.take();
+        // Only a running host can be crashed, and one that has exited may still own sockets.
+        self.sim.bounce(name(index));
+        self.sim.crash(name(index));
+        stop.strike(&host.disk.borrow());
+        let at = self.restart_at.get_mut(index).context("no such host")?;
+        *at = (*at).max(Some(self.sim.elapsed().saturating_add(down_for)));
+        Ok(())
+    }
+
+    pub(crate) fn partition(&self, index: usize) -> Result<Arc<Partition>> {
+        let topic = self
+            .state
+            .topics()
+            .find(|topic| topic.name.as_str() == TOPIC);
+        topic
+            .and_then(|topic| topic.partitions.get(index))
+            .cloned()
+            .context("no such partition")
+    }
+
+    pub(crate) fn host_of(&self, broker: BrokerId) -> Result<usize> {
+        let broker = self.state.broker(broker).context("no such broker")?;
+        self.hosts
+            .iter()
+            .position(|host| host.name == broker.host)
+            .context("no such host")
+    }
+
+    /// Checks the roll records of all running brokers.
+    pub(crate) fn check_rolls(&mut self) -> Result<()> {
+        for broker in self.hosts.iter().filter_map(|host| host.broker()) {
+            let Some(topic) = broker.topics.current().by_name(TOPIC).cloned() else {
+                continue;
+            };
+            self.spawn(|_| async move {
+                for partition in topic.partitions() {
+                    partition
+                        .rolls()
+                        .await
+                        .iter()
+                        .flatten()
+                        .try_for_each(|roll| check_roll(roll))?;
+                }
+                Ok(())
+            });
+        }
+        self.join("roll records")
+    }
+}
