@@ -165,27 +165,8 @@ impl<F: FileSystem> Broker<F> {
             clock,
             mut rng,
         } = surroundings;
-        let new_cluster_id = uuid::Builder::from_random_bytes(rng.random()).into_uuid();
-        let data_dir = DataDir::open_at(
-            Arc::clone(&fs),
-            &config.data_dir,
-            BROKER_ID,
-            new_cluster_id,
-            clock.wall_ms(),
-        )
-        .await?;
+        let (data_dir, wal) = open_storage(&config, &fs, &appends.fs, &clock, &mut rng).await?;
         let cluster_id = kafka_text(data_dir.stamp().cluster_id);
-        let wal = WalConfig {
-            segment_ids: SegmentIds::seeded(rng.random()),
-            tail_cache: TailCache::new(config.limits.tail_cache_bytes),
-            sync: config.sync,
-            // Whoever finds the disk full may be on a thread that must not wait for the runtime's pool. Where it is one of
-            // the runtime's own, it is held up for a moment, once a second at most.
-            reserve: reserve(&data_dir, &appends.fs, &clock, config.reserve_bytes).await?,
-            spares: Spares::new(config.spare_segment_bytes),
-            recovery_point_bytes: config.recovery_point_bytes,
-            ..WalConfig::new(data_dir.path())
-        };
         let setup = metadata::Setup {
             fs: Arc::clone(&fs),
             clock: Arc::clone(&clock),
@@ -313,7 +294,37 @@ impl<F: FileSystem> Broker<F> {
     }
 }
 
-/// Takes room for what must work on a full disk.
+/// Opens the data directory and builds the WAL settings that all partitions share.
+async fn open_storage<F: FileSystem>(
+    config: &Config,
+    fs: &Arc<F>,
+    append_fs: &Arc<F>,
+    clock: &Arc<dyn Clock>,
+    rng: &mut StdRng,
+) -> Result<(DataDir<F>, WalConfig), StartError> {
+    let new_cluster_id = uuid::Builder::from_random_bytes(rng.random()).into_uuid();
+    let data_dir = DataDir::open_at(
+        Arc::clone(fs),
+        &config.data_dir,
+        BROKER_ID,
+        new_cluster_id,
+        clock.wall_ms(),
+    )
+    .await?;
+    let wal = WalConfig {
+        segment_ids: SegmentIds::seeded(rng.random()),
+        tail_cache: TailCache::new(config.limits.tail_cache_bytes),
+        sync: config.sync,
+        // The reserve may be released on an append thread, which must not wait for the blocking pool.
+        reserve: reserve(&data_dir, append_fs, clock, config.reserve_bytes).await?,
+        spares: Spares::new(config.spare_segment_bytes),
+        recovery_point_bytes: config.recovery_point_bytes,
+        ..WalConfig::new(data_dir.path())
+    };
+    Ok((data_dir, wal))
+}
+
+/// Reserves space for deletion and shutdown on a full disk.
 async fn reserve<F: FileSystem>(
     data_dir: &DataDir<F>,
     fs: &Arc<F>,
