@@ -69,9 +69,21 @@ impl World {
     fn destroy(&mut self, victim: usize, down_for: Duration) -> Result<()> {
         let host = self.host(victim)?;
         host.lost_data.set(true);
-        match self.rng.random_range(0..3) {
+        match self.rng.random_range(0..4) {
             0 => self.crash(victim, Stop::Process, Duration::MAX),
             1 => self.wipe_replicas(victim, down_for),
+            2 => {
+                let disk = host.disk.borrow();
+                for path in disk
+                    .files()
+                    .iter()
+                    .filter(|path| path.starts_with(SEGMENTS))
+                {
+                    // The position may lie past the end, which leaves the file intact.
+                    let _ = disk.flip_bit(path, self.rng.random_range(0..4096), 0);
+                }
+                Ok(())
+            }
             _ => {
                 self.crash(victim, Stop::Process, down_for)?;
                 tracing::info!("replacing the disk of {}", host.name);

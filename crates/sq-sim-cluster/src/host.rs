@@ -31,6 +31,7 @@ group.log_partitions = 1
 cluster.peer_listen = "0.0.0.0:9093"
 cluster.secret_file = "/secret"
 cluster.repair_delay_ms = 2000
+scrub.pause_ms = 10000
 "#;
 
 /// A machine: its disk outlives the broker processes that run on it.

@@ -12,12 +12,20 @@ mod world;
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use sq_replication::mutants::{self, Mutant};
 use sq_sim::{Clock, SystemClock};
 
-const FULL_LOG: &str = "info,openraft=off,sq_sim_cluster=debug";
+const FULL_LOG: &str = "info,openraft=off,turmoil=off,sq_sim_cluster=debug";
+/// Planted bugs, with the first seed and the step of the seeds that look for each.
+const BUGS: [(Mutant, u64, usize); 5] = [
+    (Mutant::ReadLocalEnd, 2, 1),
+    (Mutant::EarlyDuplicateAck, 2, 1),
+    (Mutant::SealAtSwitch, 2, 1),
+    (Mutant::WipedReplicaVotes, 1, 50),
+    (Mutant::FenceInMemory, 0, 50),
+];
 
 #[derive(Parser)]
 enum Command {
@@ -36,6 +44,9 @@ enum Command {
         seed: u64,
         #[arg(long, default_value = FULL_LOG)]
         filter: String,
+        /// Plant the bug with this index
+        #[arg(long)]
+        bug: Option<usize>,
     },
     /// Check that seeds reproduce their runs and that planted bugs are caught
     SelfTest,
@@ -48,91 +59,81 @@ fn main() -> Result<()> {
             count,
             seconds,
         } => seeds(first, count, seconds.unwrap_or(u64::MAX)),
-        Command::Replay { seed, filter } => {
+        Command::Replay { seed, filter, bug } => {
             trace::install(&filter);
-            let (log, outcome) = run(seed, None);
-            print!("{log}");
-            outcome.map(drop)
+            let bug = bug
+                .map(|index| BUGS.get(index).context("no such bug"))
+                .transpose()?
+                .map(|bug| bug.0);
+            let endless_session = seed.is_multiple_of(5).then_some(Mutant::EndlessSession);
+            mutants::plant(bug.into_iter().chain(endless_session).collect());
+            let (records, segments) = scenarios::run(seed)?;
+            println!("checked {records} records and {segments} sealed segments");
+            Ok(())
         }
         Command::SelfTest => self_test(),
     }
 }
 
-/// Runs a seed, and returns its log and outcome.
-fn run(seed: u64, bug: Option<Mutant>) -> (String, Result<(usize, usize)>) {
-    let endless_session = seed.is_multiple_of(5).then_some(Mutant::EndlessSession);
-    mutants::plant(bug.into_iter().chain(endless_session).collect());
-    let outcome = std::panic::catch_unwind(|| scenarios::run(seed));
-    match (trace::take(), outcome) {
-        ((log, None), Ok(outcome)) => (log, outcome),
-        ((log, panic), _) => (log, Err(anyhow!(panic.unwrap_or_default()))),
-    }
+/// Runs a seed and returns its log. Each run is a process of its own, because tokio numbers tasks
+/// per process and drops those of a crashed host in an order that depends on their numbers.
+fn run(seed: u64, filter: &str, bug: Option<usize>) -> Result<Vec<u8>> {
+    let output = std::process::Command::new(std::env::current_exe()?)
+        .args(["replay", &seed.to_string(), "--filter", filter])
+        .args(bug.map(|bug| format!("--bug={bug}")))
+        .env("RUST_BACKTRACE", "0")
+        .output()?;
+    let error = String::from_utf8_lossy(&output.stderr).replace('\n', " ");
+    ensure!(
+        output.status.success() && error.is_empty(),
+        "{error}({})",
+        output.status
+    );
+    Ok(output.stdout)
 }
 
 fn seeds(first: u64, count: u64, seconds: u64) -> Result<()> {
-    trace::install("off");
     let (next, began) = (AtomicU64::new(0), SystemClock.now());
-    let [passed, failed, records, segments] = [0; 4].map(AtomicUsize::new);
+    let [passed, failed] = [0; 2].map(AtomicUsize::new);
     let work = || {
         while (SystemClock.now() - began).as_secs() < seconds
             && let index = next.fetch_add(1, Relaxed)
             && index < count
         {
             let seed = first.wrapping_add(index);
-            match run(seed, None).1 {
-                Ok(totals) => {
-                    passed.fetch_add(1, Relaxed);
-                    records.fetch_add(totals.0, Relaxed);
-                    segments.fetch_add(totals.1, Relaxed);
-                }
-                Err(error) => {
-                    failed.fetch_add(1, Relaxed);
-                    println!("{error:#}; reproduce with: bash .ci/simulate replay {seed}");
-                }
+            if let Err(error) = run(seed, "off", None) {
+                failed.fetch_add(1, Relaxed);
+                println!("{error:#}; reproduce with: bash .ci/simulate replay {seed}");
+            } else {
+                passed.fetch_add(1, Relaxed);
             }
         }
     };
     std::thread::scope(|scope| {
-        let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        (0..threads).try_for_each(|_| {
-            std::thread::Builder::new()
-                .stack_size(64 << 20)
-                .spawn_scoped(scope, work)
-                .map(drop)
-        })
-    })?;
-    println!(
-        "{records:?} records, {segments:?} sealed segments\n{passed:?} passed, {failed:?} failed"
-    );
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(work);
+        }
+    });
+    println!("{passed:?} passed, {failed:?} failed");
     ensure!(failed.into_inner() == 0, "some seeds failed");
     Ok(())
 }
 
 fn self_test() -> Result<()> {
-    trace::install(FULL_LOG);
     for seed in 0..20 {
-        let (first, second) = (run(seed, None).0, run(seed, None).0);
-        let difference = first.lines().zip(second.lines()).find(|(a, b)| a != b);
         ensure!(
-            !first.is_empty() && first == second,
-            "seed {seed} is not reproducible: {difference:#?}"
+            run(seed, FULL_LOG, None)? == run(seed, FULL_LOG, None)?,
+            "seed {seed} is not reproducible"
         );
     }
     println!("20 seeds reproduce their logs byte for byte");
-    for (bug, first, step) in [
-        (Mutant::ReadLocalEnd, 2, 1),
-        (Mutant::EarlyDuplicateAck, 2, 1),
-        (Mutant::SealAtSwitch, 2, 1),
-        (Mutant::WipedReplicaVotes, 1, 50),
-        (Mutant::FenceInMemory, 0, 50),
-    ] {
+    for (index, (bug, first, step)) in BUGS.into_iter().enumerate() {
         let violation = |seed| {
             Some((
                 seed,
-                run(seed, Some(bug))
-                    .1
+                run(seed, "off", Some(index))
                     .err()
-                    .filter(|error| error.to_string().starts_with("safety"))?,
+                    .filter(|error| error.to_string().contains("safety:"))?,
             ))
         };
         let (seed, error) = (first..)
@@ -140,8 +141,7 @@ fn self_test() -> Result<()> {
             .take(300)
             .find_map(violation)
             .with_context(|| format!("{bug:?} was not caught"))?;
-        run(seed, None)
-            .1
+        run(seed, "off", None)
             .with_context(|| format!("seed {seed} also fails without {bug:?}"))?;
         println!("{bug:?} caught by seed {seed}: {error}");
     }

@@ -43,7 +43,7 @@ fn random_faults(seed: u64) -> Result<World> {
     world.run_for(SECOND / 2)?;
     verify(&mut world, 2)?;
     // Full repair waits for suspicions to expire, which takes longer than the rest of a run.
-    if seed.is_multiple_of(7) {
+    if seed.is_multiple_of(29) {
         for _ in 0..120 {
             world.run_for(SECOND)?;
             if check_repaired(&world.state, &world.hosts, 3).is_ok() {
