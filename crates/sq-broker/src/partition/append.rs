@@ -19,6 +19,8 @@ pub struct NewBatch {
     /// The part that is stored unchanged, checksummed here to keep that work off the writer.
     rest: ChecksummedBytes,
     log_append_time: bool,
+    /// A replicated log refuses the batch unless it ends here.
+    pub(crate) expected_offset: Option<u64>,
     /// The number of records.
     pub record_count: u32,
     /// The largest record timestamp.
@@ -81,6 +83,7 @@ impl NewBatch {
             bytes,
             rest: ChecksummedBytes::new(rest),
             log_append_time,
+            expected_offset: None,
             record_count: u32::try_from(header.record_count).unwrap_or(0),
             max_timestamp_ms: header.max_timestamp,
             producer: ProducerStamp::of(header),

@@ -12,6 +12,7 @@ use sq_roll::{Epoch, Start};
 use super::shared::Shared;
 use crate::model::election::Ballot;
 use crate::model::entry::{Checkpoint, Entry};
+use crate::model::health::election_count;
 use crate::model::messages::{Append, Call, Prepare, ReplicaError};
 use crate::model::segment::{Location, SegmentKey};
 
@@ -45,13 +46,16 @@ pub(super) async fn run(log: &Shared, chain: &Partition) -> Result<Start, Replic
     }
 
     let (me, id) = (context.cluster.id(), SegmentId(context.segment_ids.draw()));
-    let mut config = *log.config.lock();
-    // Two copies of the tail are enough to serve reads; appends still need the configured minimum.
-    config.replicas.least = config.replicas.least.min(config.replicas.wanted).min(2);
+    let config = *log.config.lock();
     let health = context.health();
 
     let replicas = health
-        .place(&context.cluster.state(), id, me, config.replicas)
+        .place(
+            &context.cluster.state(),
+            id,
+            me,
+            election_count(config.replicas),
+        )
         .ok_or_else(|| ReplicaError::unavailable("too few healthy brokers for a new segment"))?;
     let key = SegmentKey::new(log.id, chain.epoch, id);
     let prepare = Call::Prepare(Prepare {

@@ -99,7 +99,15 @@ impl ReplicatedLog {
 
     /// Queues an entry, waiting for room. Entries are stored in the order in which calls return.
     /// `memory` is dropped once the entry is committed or refused.
-    pub async fn append(&self, entry: Entry, memory: impl Any + Send + Sync) -> PendingAppend {
+    ///
+    /// With `expected_offset`, the entry is refused unless the log ends there. That keeps a writer
+    /// with stale state from appending after another leader has.
+    pub async fn append(
+        &self,
+        entry: Entry,
+        expected_offset: Option<u64>,
+        memory: impl Any + Send + Sync,
+    ) -> PendingAppend {
         let context = &self.shared.context;
         let bytes = u32::try_from(entry.payload.len() + ENTRY_OVERHEAD_BYTES)
             .unwrap_or(u32::MAX)
@@ -113,6 +121,7 @@ impl ReplicatedLog {
         let (reply, outcome) = oneshot::channel();
         self.send(Command::Append(Proposal {
             entry,
+            expected_offset,
             arrived: context.node.now(),
             reply,
             _memory: Box::new((memory, own, node)),

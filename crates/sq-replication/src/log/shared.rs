@@ -41,6 +41,7 @@ pub(super) type Acknowledger = oneshot::Sender<Result<u64, AppendError>>;
 
 pub(super) struct Proposal {
     pub(super) entry: Entry,
+    pub(super) expected_offset: Option<u64>,
     pub(super) arrived: Duration,
     pub(super) reply: Acknowledger,
     /// Memory permits, held until the entry is committed or refused.

@@ -99,6 +99,18 @@ impl Health {
         matches!(self.of(broker), Condition::Draining | Condition::Lost)
     }
 
+    /// Whether `leader` should give up a partition, and another broker could be elected.
+    pub(crate) fn should_hand_over(&self, leader: BrokerId, count: ReplicaCount) -> bool {
+        let count = election_count(count);
+        matches!(
+            self.of(leader),
+            Condition::Draining | Condition::Failing | Condition::Stopping
+        ) && self
+            .with(Condition::Healthy)
+            .next()
+            .is_some_and(|other| self.pool(other, count).len() >= count.least)
+    }
+
     /// A healthy broker to take over from `leader`, preferably one of `replicas`.
     pub(crate) fn next_leader(
         &self,
@@ -146,6 +158,15 @@ impl Health {
         replicas.sort_by_key(|broker| (self.is_leaving(*broker), self.of(*broker)));
         replicas.truncate(factor);
         Some((target, ReplicaSet::new(replicas).ok()?))
+    }
+}
+
+/// The replicas that an election needs. Two copies of the tail are enough to serve reads; appends
+/// still need the configured minimum.
+pub(crate) fn election_count(count: ReplicaCount) -> ReplicaCount {
+    ReplicaCount {
+        least: count.least.min(count.wanted).min(2),
+        ..count
     }
 }
 

@@ -18,7 +18,7 @@ use crate::model::segment::SegmentKey;
 pub(super) struct Replica<F: FileSystem> {
     key: SegmentKey,
     /// Found on disk rather than written by this process. Such a replica takes no appends.
-    recovered: bool,
+    pub(super) recovered: bool,
     queue: Mutex<Queue>,
     writer: tokio::sync::Mutex<Writer<F>>,
     reader: OnceLock<LogReader<F>>,
@@ -113,7 +113,7 @@ impl<F: FileSystem> Replica<F> {
             config.maintenance = MaintenanceMode::Handed;
         });
         let mut wal = Box::new(wal.await?);
-        wal.take_no_step_alone();
+        wal.disable_auto_roll();
         // The file's own id stays secret, so that no record can imitate one of its frames.
         wal.begin(disk.config.segment_ids.draw()).await?;
         let (maintenance, clock) = (wal.maintenance(), wal.clock());

@@ -1,6 +1,5 @@
 //! Seals, installs, scrubs and removes whole replicas.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,10 +21,20 @@ const INCOMING: &str = "@incoming";
 
 impl<F: FileSystem> Store<F> {
     /// Every replica that exists here or is recorded in the catalog.
-    pub(crate) fn keys(&self) -> BTreeSet<SegmentKey> {
-        let mut keys = self.catalog.contents.lock().created.clone();
-        keys.extend(self.replicas.lock().keys());
-        keys
+    pub(crate) fn keys(&self) -> Vec<SegmentKey> {
+        self.replicas.lock().keys().copied().collect()
+    }
+
+    /// Marks the replicas whose files were lost while the broker was down.
+    pub(crate) async fn find_missing(&self) -> io::Result<()> {
+        for key in self.keys() {
+            if let Some(replica) = self.get(key).filter(|replica| replica.recovered)
+                && self.size_on_disk(key).await? == 0
+            {
+                replica.damaged.store(true, Ordering::Relaxed);
+            }
+        }
+        Ok(())
     }
 
     /// Whether the replica is known to be damaged; `None` if there is no replica.
@@ -49,7 +58,11 @@ impl<F: FileSystem> Store<F> {
             .await
         {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-            entries => Ok(entries?.iter().map(|entry| entry.len).sum()),
+            entries => Ok(entries?
+                .iter()
+                .filter(|entry| entry.name.as_encoded_bytes().ends_with(b".wal"))
+                .map(|entry| entry.len)
+                .sum()),
         }
     }
 

@@ -71,10 +71,11 @@ impl<F: FileSystem> Store<F> {
             assigned.extend(held.map(|segment| SegmentKey::of(id, segment)));
         }
         let disk = Disk::new(fs, clock, config);
+        let catalog = Catalog::open(&disk, assigned).await?;
+        let keys = keys.chain(catalog.contents.lock().created.clone());
         let replicas = keys
             .map(|key| (key, Arc::new(Replica::new(key, true))))
             .collect();
-        let catalog = Catalog::open(&disk, assigned).await?;
         let fences = partitions(state).map(|(id, chain)| (id, chain.epoch));
         #[cfg(feature = "mutants")]
         let fences = fences.filter(|_| !crate::mutants::Mutant::FenceInMemory.is_planted());
@@ -111,7 +112,7 @@ impl<F: FileSystem> Store<F> {
     }
 
     fn get_or_add(&self, key: SegmentKey) -> Arc<Replica<F>> {
-        let new = || Arc::new(Replica::new(key, self.was_created(key)));
+        let new = || Arc::new(Replica::new(key, false));
         Arc::clone(self.replicas.lock().entry(key).or_insert_with(new))
     }
 

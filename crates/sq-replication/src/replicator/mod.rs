@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use sq_meta::{BrokerId, MetaState, PartitionId, Segment, TopicId};
+use sq_meta::{BrokerId, Partition, PartitionId, Segment, TopicId};
 use sq_roll::Node;
 use sq_sim::{Clock, FileSystem};
 use sq_storage::{TopicName, WalConfig};
@@ -247,24 +247,14 @@ impl<F: FileSystem> Replicator<F> {
 
     /// Hands this broker's partitions to others. Keep serving clients until this returns.
     pub async fn hand_over(&self) {
-        let (context, me) = (&self.context, self.context.cluster.id());
-        let is_needed = |state: &MetaState| {
-            partitions(state).any(|(_, chain)| {
-                chain.leader == me || !chain.elected && chain.active.segment.replicas.contains(me)
-            })
-        };
+        let context = &self.context;
         context.cluster.announce_stopping();
         let handed_over = async {
-            loop {
-                // Also gives other leaders a moment to roll off this broker.
+            while self.is_handing_over() {
                 context.clock.sleep(HANDOVER_POLL).await;
-                let health = context.health();
-                let has_peers =
-                    health.in_session && health.with(Condition::Healthy).any(|broker| broker != me);
-                if !has_peers || !is_needed(&context.cluster.state()) {
-                    return;
-                }
             }
+            // Gives other leaders a moment to roll off this broker.
+            context.clock.sleep(HANDOVER_POLL).await;
         };
         if context
             .within(HANDOVER_TIMEOUT, handed_over)
@@ -275,6 +265,22 @@ impl<F: FileSystem> Replicator<F> {
                 "leadership transfer timed out; the remaining partitions will fail over"
             );
         }
+    }
+
+    fn is_handing_over(&self) -> bool {
+        let (me, health) = (self.context.cluster.id(), self.context.health());
+        let is_moving = |(id, chain): (_, &Partition)| {
+            let is_needed =
+                chain.leader == me || !chain.elected && chain.active.segment.replicas.contains(me);
+            is_needed
+                && self
+                    .logs
+                    .get(id)
+                    .is_some_and(|log| health.should_hand_over(me, log.config().replicas))
+        };
+        health.in_session
+            && (health.of(me) < Condition::Stopping && self.context.cluster.controller().is_some()
+                || partitions(&self.context.cluster.state()).any(is_moving))
     }
 
     /// Stops all logs and closes the replicas. Everything acknowledged is already synced.

@@ -12,6 +12,7 @@ use sq_storage::Scrub;
 use super::registry::Registry;
 use crate::context::Context;
 use crate::membership::ProposeError;
+use crate::model::health::Condition;
 use crate::model::leadership::partitions;
 use crate::model::messages::{Call, ReplicaError};
 use crate::model::segment::{Location, SegmentKey};
@@ -44,9 +45,10 @@ impl<F: FileSystem> Repair<F> {
 
     /// Restores damaged replicas here, and adds the missing ones that fall to this broker.
     pub(super) async fn copy_replicas(self: Arc<Self>, bytes_per_second: u64) {
-        let mut failed = BTreeMap::new();
+        let (mut failed, mut is_checked) = (BTreeMap::new(), false);
         loop {
             self.context.clock.sleep(INTERVAL).await;
+            is_checked = is_checked || self.store.find_missing().await.is_ok();
             failed.retain(|_, retry_at| *retry_at > self.context.node.now());
             let state = self.context.cluster.state();
             for (id, chain) in partitions(&state).collect::<Vec<_>>() {
@@ -211,9 +213,10 @@ impl<F: FileSystem> Repair<F> {
         };
         // A displaced copy stays for as long as any listed one is in doubt.
         let health = self.context.health();
-        link.segment.replicas.iter().all(|broker| {
-            broker != me && health.of(broker) == crate::model::health::Condition::Healthy
-        })
+        link.segment
+            .replicas
+            .iter()
+            .all(|broker| broker != me && health.of(broker) == Condition::Healthy)
     }
 
     pub(super) async fn scrub(self: Arc<Self>, rate: NonZeroU64, pause: Duration) {

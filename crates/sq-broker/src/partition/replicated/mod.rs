@@ -100,7 +100,10 @@ impl ReplicatedPartition {
         Ok(ReplicatedAppend {
             // An idempotent batch may turn out to duplicate one with an earlier time.
             append_time_ms: batch.producer.is_none().then_some(now_ms),
-            pending: self.log.append(entry, batch.memory).await,
+            pending: self
+                .log
+                .append(entry, batch.expected_offset, batch.memory)
+                .await,
             partition: Arc::clone(self),
         })
     }

@@ -39,7 +39,12 @@ impl Leader {
         self.update_limits();
         let now = self.now();
         while let Some(proposal) = self.waiting.pop_front() {
-            if let Some(error) = self.replica_shortage() {
+            if proposal
+                .expected_offset
+                .is_some_and(|offset| offset != self.roll.next_offset())
+            {
+                self.log.refuse(proposal, AppendError::NotLeader);
+            } else if let Some(error) = self.replica_shortage() {
                 self.log.refuse(proposal, error);
             } else if self.has_room(&proposal.entry, now) {
                 if let Some(since) = self.blocked_since.take() {
@@ -89,7 +94,7 @@ impl Leader {
         entry.leader_epoch = self.roll.epoch().0;
         entry.append_time_ms = self.context.clock.wall_ms();
         match self.log.machine.admit(entry) {
-            Err(error) => drop(proposal.reply.send(Err(AppendError::Rejected(error)))),
+            Err(error) => self.reject(proposal, AppendError::Rejected(error)),
             Ok(Some(original)) if original < self.roll.committed() => {
                 drop(proposal.reply.send(Ok(original)));
             }
@@ -104,6 +109,28 @@ impl Leader {
                 self.uncommitted.push_back(proposal);
             }
         }
+    }
+
+    /// A rejection is fatal to the producer, and a deposed leader's state is stale. So it is
+    /// reported only once the replicas confirm that this leader has not been fenced.
+    fn reject(&mut self, proposal: Proposal, error: AppendError) {
+        let call = self.append_call(Vec::new());
+        let location = &self.active.location;
+        let confirmed = self
+            .context
+            .write_all(&location.replicas, location.key, &call);
+        let segment = self.active.id();
+        self.calls.push(Box::pin(async move {
+            // Moved as a whole, so that its memory permits bound these calls.
+            let proposal = proposal;
+            let is_leader = confirmed.await.is_ok();
+            let _ = proposal.reply.send(Err(if is_leader {
+                error
+            } else {
+                AppendError::NotLeader
+            }));
+            (!is_leader).then_some(Completion::Failed(segment))
+        }));
     }
 
     /// Sends all unsent entries to the active segment's replicas, without waiting for earlier ones.

@@ -216,9 +216,7 @@ impl Leader {
         match command {
             Command::Append(proposal) => self.waiting.push_back(proposal),
             Command::Checkpoint(reply) => self.checkpoint(Some(reply)),
-            Command::Roll(segment) if segment == self.active.id().0 => {
-                self.on(Event::SealRequested);
-            }
+            Command::Roll(segment) if segment == self.active.id().0 => self.roll_now(),
             Command::Roll(_) => {}
             Command::Transfer(to) => self.hand_over(to, DRAIN_TIMEOUT),
         }
@@ -301,11 +299,9 @@ impl Leader {
         }
         self.config = config;
         self.update_limits();
-        if matches!(
-            health.of(me),
-            Condition::Draining | Condition::Failing | Condition::Stopping
-        ) && let Some(to) =
-            health.next_leader(me, self.active.id().0, &self.active.location.replicas)
+        if health.should_hand_over(me, config.replicas)
+            && let Some(to) =
+                health.next_leader(me, self.active.id().0, &self.active.location.replicas)
         {
             self.hand_over(
                 to,

@@ -98,16 +98,21 @@ impl Leader {
         {
             self.fail(self.active.id());
         } else if health.is_misplaced(replicas, me, count, busy) {
-            // Only a failure ends an empty segment. Appends go on there until the switch either way.
-            let is_empty = self.roll.next_offset() == self.roll.active_base();
-            self.on(if is_empty {
-                Event::ReplicaFailed {
-                    segment: self.active.id(),
-                }
-            } else {
-                Event::SealRequested
-            });
+            self.roll_now();
         }
+    }
+
+    /// Ends the active segment as soon as a successor is ready.
+    pub(super) fn roll_now(&mut self) {
+        // Only a failure ends an empty segment. Appends go on there until the switch either way.
+        let is_empty = self.roll.next_offset() == self.roll.active_base();
+        self.on(if is_empty {
+            Event::ReplicaFailed {
+                segment: self.active.id(),
+            }
+        } else {
+            Event::SealRequested
+        });
     }
 
     /// Gives up on an open segment or on the successor.
