@@ -9,7 +9,7 @@ use sq_replication::membership::{
     Cluster, ClusterConfig, StartError, StartMode, has_replica_store, is_member,
     record_replica_store,
 };
-use sq_replication::peer::Secret;
+use sq_replication::peer::{MAX_FRAME_BYTES, Secret};
 use sq_replication::{Replicator, ReplicatorConfig};
 use sq_sim::{FileSystem, Network};
 use sq_storage::WalConfig;
@@ -22,6 +22,9 @@ use crate::data_dir::layout::SEGMENTS_DIR;
 use crate::partition::PartitionEnv;
 use crate::partition::local::import::import_standalone;
 use crate::util::atomic_file;
+
+/// The largest batch in a cluster. It must fit a peer message together with a read's other entries.
+pub(crate) const MAX_REPLICATED_BATCH_BYTES: usize = 100 << 20;
 
 const MIN_SECRET_BYTES: usize = 16;
 const MAX_SECRET_BYTES: usize = 4096;
@@ -152,6 +155,8 @@ async fn open_replicator<F: FileSystem>(
     let (fs, dir, scrub) = (&env.fs, data_dir.path(), &settings.config.scrub);
     let wal = WalConfig {
         data_dir: dir.join(SEGMENTS_DIR),
+        // Replicas of all topics share this limit, and a refused write counts as a disk failure.
+        max_frame_bytes: MAX_FRAME_BYTES,
         ..env.wal.clone()
     };
     let mut config = ReplicatorConfig::new(wal, !has_replica_store(&**fs, dir).await?);

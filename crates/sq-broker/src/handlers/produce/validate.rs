@@ -10,6 +10,7 @@ use crate::batch::{
     validate_produced,
 };
 use crate::broker::Broker;
+use crate::cluster::membership::MAX_REPLICATED_BATCH_BYTES;
 use crate::config::{CompressionType, TimestampType};
 use crate::protocol::ResponseError;
 use crate::topics::Topic;
@@ -21,7 +22,10 @@ pub(super) async fn validate<F: FileSystem>(
     version: i16,
     batch: &Bytes,
 ) -> Result<(Bytes, BatchHeader), Rejection> {
-    let max = topic.config.max_message_bytes as usize;
+    let mut max = topic.config.max_message_bytes as usize;
+    if broker.topics.is_clustered() {
+        max = max.min(MAX_REPLICATED_BATCH_BYTES);
+    }
     let max_decompressed = broker.config.limits.max_decompressed_bytes;
     let panicked = || Rejection::new(ResponseError::UnknownServerError, "batch validation failed");
 
