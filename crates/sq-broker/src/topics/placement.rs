@@ -113,6 +113,11 @@ impl<F: FileSystem> Topics<F> {
             .brokers()
             .map(|broker| broker.id)
             .filter(|id| !healthy.contains(id));
+        // As in an election, two replicas suffice. Writes still need `min.insync.replicas`.
+        let replicas = ReplicaCount {
+            least: replicas.least.min(2),
+            ..replicas
+        };
         let mut placer = Placer::new(&state, &excluded.collect());
         for (index, partition) in partitions.iter_mut().enumerate() {
             if let Some(assignment) = assigned.get(index) {
