@@ -26,6 +26,7 @@ mod order;
 mod process;
 mod produce;
 mod public_paths;
+mod replication;
 mod retention;
 mod support;
 mod topics;

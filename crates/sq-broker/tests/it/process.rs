@@ -64,11 +64,11 @@ impl Process {
         }
     }
 
-    fn signal(&self, signal: Signal) {
+    pub(crate) fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    fn wait(&mut self) -> Option<i32> {
+    pub(crate) fn wait(&mut self) -> Option<i32> {
         self.child.wait().unwrap().code()
     }
 }
@@ -86,7 +86,7 @@ fn output(arguments: &[&str]) -> Output {
 }
 
 /// Deletes the records of topic `t` up to an offset, -1 for all: the error code, and where the log begins then.
-async fn delete_records(client: &mut Client, to: i64) -> (i16, i64) {
+pub(crate) async fn delete_records(client: &mut Client, to: i64) -> (i16, i64) {
     let partition = DeleteRecordsPartition::default().with_offset(to);
     let topic = DeleteRecordsTopic::default().with_name(name("t"));
     let request = DeleteRecordsRequest::default()
