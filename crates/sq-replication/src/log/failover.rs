@@ -131,7 +131,7 @@ async fn fence(log: &Shared, chain: &Partition) -> Result<(Decision, Checkpoint)
         };
         awaited -= usize::from(health.is_alive(broker));
         match reply {
-            Ok(response) => ballot.record(segment, broker, response),
+            Ok(response) => ballot.record(chain, segment, broker, response),
             Err(error @ ReplicaError::Fenced(_)) => return Err(error),
             Err(error) => failures.push(format!("broker {broker}: {error}")),
         }

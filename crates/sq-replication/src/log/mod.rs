@@ -10,6 +10,7 @@ mod task;
 
 use std::any::Any;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_meta::{BrokerId, PartitionId};
@@ -25,6 +26,9 @@ use shared::{Command, Proposal, Shared, View};
 
 /// Uncommitted bytes of one partition. This bounds the tail that a failover copies.
 const UNCOMMITTED_BYTES: u32 = 16 << 20;
+/// How long a leader serves reads without hearing from the controller; less than the silence after
+/// which it is replaced.
+const READ_LEASE: Duration = Duration::from_secs(2);
 /// What an entry is charged on top of its payload.
 const ENTRY_OVERHEAD_BYTES: usize = 1024;
 
@@ -129,9 +133,15 @@ impl ReplicatedLog {
         PendingAppend(outcome)
     }
 
-    /// The current role and offsets.
+    /// The current role and offsets. A leader that may have been replaced reports as a follower.
     pub fn status(&self) -> Status {
-        self.shared.status()
+        let mut status = self.shared.status();
+        if status.role == Role::Leader
+            && self.shared.context.cluster.time_without_controller() >= READ_LEASE
+        {
+            status.role = Role::Follower;
+        }
+        status
     }
 
     /// The status once this broker is no longer a candidate, which takes two seconds at most.

@@ -98,7 +98,7 @@ impl ReplicatedLog {
         let chain = self
             .shared
             .chain()
-            .filter(|_| status.role == Role::Leader)
+            .filter(|_| status.role == Role::Leader && self.status().role == Role::Leader)
             .ok_or(LogError::NotLeader)?;
         status.log_start = chain.log_start;
         let (from, open_from) = (

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use super::ReplicatedLog;
 use super::api::LogError;
 use super::shared::Command;
+use crate::model::health::Condition;
 use crate::model::messages::{ReplicaError, Summary};
 
 /// A timestamp this far past its append is taken to be in the wrong unit.
@@ -74,6 +75,14 @@ impl ReplicatedLog {
             .iter()
             .filter(|_| retention.max_age.is_some() || retention.max_bytes.is_some())
         {
+            let health = self.shared.context.health();
+            if location
+                .replicas
+                .iter()
+                .all(|broker| health.of(broker) == Condition::Lost)
+            {
+                continue;
+            }
             match self.summary(location, location.offsets.start).await {
                 // A segment without an intact replica goes with the next one.
                 Err(LogError::Replica(ReplicaError::Damaged(_))) => {}

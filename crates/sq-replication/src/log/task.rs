@@ -14,7 +14,6 @@ use super::api::{AppendError, Role};
 use super::failover;
 use super::leader::Leader;
 use super::shared::{Command, Shared};
-use crate::model::health::Condition;
 
 /// How long requests wait for an election before they are refused.
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
@@ -109,10 +108,11 @@ impl Task {
         let active = &chain.active.segment;
         let other = health
             .next_leader(me, active.id.0, &active.replicas)
-            .filter(|_| health.of(me) != Condition::Healthy);
+            .filter(|_| health.should_hand_over(me, log.config.lock().replicas));
         self.back_off().await;
-        if let Some(other) = other {
-            self.nominate(chain.epoch, other).await;
+        // A new epoch now and then lets replicas delete the tail copies of failed attempts.
+        if let Some(next) = other.or(self.failures.is_multiple_of(16).then_some(me)) {
+            self.nominate(chain.epoch, next).await;
         }
     }
 

@@ -20,16 +20,31 @@ pub(crate) struct Ballot {
 }
 
 impl Ballot {
-    pub(crate) fn record(&mut self, segment: u64, broker: BrokerId, response: Response) {
+    pub(crate) fn record(
+        &mut self,
+        chain: &Partition,
+        segment: u64,
+        broker: BrokerId,
+        response: Response,
+    ) {
         if let Some(newer) = response
             .checkpoint
             .filter(|c| c.offset > self.checkpoint.offset)
         {
             self.checkpoint = newer;
         }
-        let Some(extent) = response.extent else {
+        let Some(mut extent) = response.extent else {
             return;
         };
+        if extent.damaged {
+            let active = &chain.active;
+            if segment != active.segment.id.0 || active.segment.replicas.len() > 1 {
+                return;
+            }
+            // There is no better copy. Its offsets stay taken and read as damaged.
+            extent.end += active.base;
+            extent.high_watermark = extent.end;
+        }
         self.committed = self.committed.max(extent.high_watermark);
         let longest = self.longest.entry(segment).or_insert((broker, extent));
         if extent.end > longest.1.end {

@@ -102,13 +102,16 @@ impl Health {
     /// Whether `leader` should give up a partition, and another broker could be elected.
     pub(crate) fn should_hand_over(&self, leader: BrokerId, count: ReplicaCount) -> bool {
         let count = election_count(count);
-        matches!(
-            self.of(leader),
-            Condition::Draining | Condition::Failing | Condition::Stopping
-        ) && self
-            .with(Condition::Healthy)
-            .next()
-            .is_some_and(|other| self.pool(other, count).len() >= count.least)
+        let is_unfit = match self.of(leader) {
+            Condition::Draining => true,
+            Condition::Failing | Condition::Stopping => count.wanted > 1,
+            _ => false,
+        };
+        is_unfit
+            && self
+                .with(Condition::Healthy)
+                .next()
+                .is_some_and(|other| self.pool(other, count).len() >= count.least)
     }
 
     /// A healthy broker to take over from `leader`, preferably one of `replicas`.
@@ -143,7 +146,7 @@ impl Health {
             if segment.replicas.len() <= factor {
                 return None;
             }
-            staying.sort_by_key(|broker| !self.is_alive(*broker));
+            staying.sort_by_key(|broker| (!self.is_alive(*broker), rank(segment.id.0, *broker)));
             staying.truncate(factor);
             return Some((*staying.first()?, ReplicaSet::new(staying).ok()?));
         }

@@ -69,7 +69,11 @@ pub(crate) fn rebalance(state: &MetaState, health: &Health) -> Vec<(PartitionId,
             let (Some(&from), Some((&target, &to))) = (counts.get(&chain.leader), least) else {
                 continue;
             };
-            if chain.elected && from > (to.0 + 1, to.1 + 1) {
+            // Moving a single replica's leader would make its consumers depend on several brokers.
+            if chain.elected
+                && chain.active.segment.replicas.len() > 1
+                && from > (to.0 + 1, to.1 + 1)
+            {
                 counts.insert(chain.leader, (from.0 - 1, from.1 - 1));
                 counts.insert(target, (to.0 + 1, to.1 + 1));
                 transfers.push((

@@ -116,6 +116,9 @@ pub(crate) struct Extent {
     pub(crate) end: u64,
     #[prost(uint64, tag = "3")]
     pub(crate) high_watermark: u64,
+    /// The last entry is unreadable, so the base is unknown and `end` counts from zero.
+    #[prost(bool, tag = "4")]
+    pub(crate) damaged: bool,
 }
 
 /// The inputs of retention and timestamp lookups.

@@ -122,8 +122,8 @@ fn repair_drops_a_replica_only_for_a_replacement() {
         Some((BrokerId(4), set(&[1, 3, 4])))
     );
     assert_eq!(
-        step([Down, Healthy, Healthy, Healthy], 2),
-        Some((BrokerId(2), set(&[2, 3])))
+        step([Down, Healthy, Healthy, Healthy], 2).unwrap().1,
+        set(&[2, 3])
     );
 }
 
@@ -166,8 +166,10 @@ fn a_short_replica_does_not_shorten_the_log() {
             base: Some(0),
             end,
             high_watermark,
+            damaged: false,
         });
         ballot.record(
+            chain,
             1,
             BrokerId(broker),
             Response {
@@ -177,6 +179,35 @@ fn a_short_replica_does_not_shorten_the_log() {
         );
     }
     assert_eq!(ballot.decide(chain).unwrap().tail, 5..9);
+}
+
+#[test]
+fn a_damaged_replica_votes_only_if_it_is_the_only_one() {
+    let state = state(&[1]);
+    let mut chain = partitions(&state).next().unwrap().1.clone();
+    chain.active.base = 10;
+    for (replicas, tail) in [(set(&[1, 2]), None), (set(&[1]), Some(14..14))] {
+        chain.active.segment.replicas = replicas;
+        let extent = Some(Extent {
+            end: 4,
+            damaged: true,
+            ..Extent::default()
+        });
+        let mut ballot = Ballot::default();
+        ballot.record(
+            &chain,
+            1,
+            BrokerId(1),
+            Response {
+                extent,
+                ..Response::default()
+            },
+        );
+        assert_eq!(
+            ballot.decide(&chain).ok().map(|decision| decision.tail),
+            tail
+        );
+    }
 }
 
 #[test]

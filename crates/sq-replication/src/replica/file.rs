@@ -1,12 +1,12 @@
 //! This broker's copy of one segment: ordered appends with group commit, and lazy recovery.
 
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_sim::FileSystem;
-use sq_storage::{Batch, LogReader, MaintenanceMode, WalWriter};
+use sq_storage::{Batch, LogReader, MaintenanceMode, ReadError, WalWriter};
 
 use super::catalog::{Catalog, Record};
 use super::disk::{Disk, append_all};
@@ -38,6 +38,8 @@ struct Writer<F: FileSystem> {
     wal: Option<Box<WalWriter<F>>>,
     /// Also set for the duration of each write, so that a cancelled write closes the replica.
     closed: bool,
+    /// Calls of `mark_if_idle` since the last append.
+    idle_checks: u8,
 }
 
 impl<F: FileSystem> Replica<F> {
@@ -49,6 +51,7 @@ impl<F: FileSystem> Replica<F> {
             writer: Writer {
                 wal: None,
                 closed: recovered,
+                idle_checks: 0,
             }
             .into(),
             reader: OnceLock::new(),
@@ -97,7 +100,25 @@ impl<F: FileSystem> Replica<F> {
             none => none.insert(Box::pin(self.create(disk, catalog, segment_bytes)).await?),
         };
         append_all(wal, &batches).await?;
-        writer.closed = false;
+        (writer.closed, writer.idle_checks) = (false, 0);
+        Ok(())
+    }
+
+    /// Writes a sync marker once appends have paused, so that later damage to the last entry is
+    /// not mistaken for a torn write.
+    pub(super) async fn mark_if_idle(&self) -> Result<(), ReplicaError> {
+        let Ok(mut writer) = self.writer.try_lock() else {
+            return Ok(());
+        };
+        writer.idle_checks = writer.idle_checks.saturating_add(1);
+        if let Writer {
+            wal: Some(wal),
+            closed: false,
+            idle_checks: 2,
+        } = &mut *writer
+        {
+            wal.mark().await?;
+        }
         Ok(())
     }
 
@@ -144,7 +165,7 @@ impl<F: FileSystem> Replica<F> {
         self.reader.get().ok_or_else(|| missing(self.key))
     }
 
-    /// The synced offsets. Fails if the replica's end cannot be trusted.
+    /// The synced offsets.
     pub(super) async fn extent(&self, disk: &Disk<F>) -> Result<Extent, ReplicaError> {
         if !self.recovered {
             let records = self.reader.get().map_or(0, LogReader::end_offset);
@@ -160,17 +181,25 @@ impl<F: FileSystem> Replica<F> {
         let Some(last) = reader.end_offset().checked_sub(1) else {
             return Ok(Extent::default());
         };
-        let frame = reader
-            .read(last, 1)
-            .await?
-            .pop()
-            .ok_or_else(|| missing(self.key))?;
+        let frame = match reader.read(last, 1).await {
+            Err(ReadError::Damaged(error)) => {
+                tracing::error!(segment = %self.key, %error, "the last entry of a replica is damaged");
+                self.damaged.store(true, Ordering::Relaxed);
+                return Ok(Extent {
+                    end: last + 1,
+                    damaged: true,
+                    ..Extent::default()
+                });
+            }
+            frames => frames?.pop().ok_or_else(|| missing(self.key))?,
+        };
         let (entry, high_watermark) =
             envelope::decode_envelope(&frame).ok_or_else(|| missing(self.key))?;
         Ok(Extent {
             base: entry.offset.checked_sub(frame.base_offset),
             end: entry.end(),
             high_watermark,
+            damaged: false,
         })
     }
 

@@ -66,6 +66,13 @@ impl<F: FileSystem> Store<F> {
         }
     }
 
+    pub(crate) async fn mark_if_idle(&self, key: SegmentKey) -> Result<(), ReplicaError> {
+        self.get(key)
+            .ok_or_else(|| missing(key))?
+            .mark_if_idle()
+            .await
+    }
+
     /// Ends appends, writes the index and releases the file. Returns whether it was still open.
     pub(crate) async fn seal(&self, key: SegmentKey) -> Result<bool, ReplicaError> {
         let Some(replica) = self.get(key) else {

@@ -21,6 +21,8 @@ use crate::replica::Store;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a segment whose repair failed is left alone.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// The same when every replica is damaged in one place.
+const RETRY_DAMAGED_AFTER: Duration = Duration::from_hours(1);
 const COPY_BYTES: u64 = 1 << 20;
 /// The longest wait for the first scrub, so that a broker restarted daily still runs one.
 const FIRST_SCRUB_WITHIN: Duration = Duration::from_mins(10);
@@ -66,7 +68,16 @@ impl<F: FileSystem> Repair<F> {
                     }
                     if let Err(error) = self.repair(&state, id, sealed, bytes_per_second).await {
                         tracing::warn!(segment = %key, %error, "cannot repair segment; will retry");
-                        failed.insert(key, self.context.node.now() + RETRY_AFTER);
+                        let is_damaged = matches!(error, ReplicaError::Damaged(_));
+                        failed.insert(
+                            key,
+                            self.context.node.now()
+                                + if is_damaged {
+                                    RETRY_DAMAGED_AFTER
+                                } else {
+                                    RETRY_AFTER
+                                },
+                        );
                     }
                     self.busy.lock().remove(&key);
                 }
@@ -107,6 +118,13 @@ impl<F: FileSystem> Repair<F> {
             return Ok(());
         }
         if !is_intact {
+            if !segment
+                .replicas
+                .iter()
+                .any(|b| b != me && health.is_alive(b))
+            {
+                return Ok(());
+            }
             let location = &Location::sealed(id, sealed);
             let source = |offset| async move {
                 let entries = context.read(location, offset, COPY_BYTES).await?;
@@ -166,6 +184,9 @@ impl<F: FileSystem> Repair<F> {
             match assigned.get(&key) {
                 Some(LinkState::Sealed { .. }) => {
                     outcome = outcome.and(self.store.seal(key).await.map(drop));
+                }
+                Some(LinkState::Active { .. }) => {
+                    outcome = outcome.and(self.store.mark_if_idle(key).await);
                 }
                 None if self.is_garbage(key) => garbage.push(key),
                 _ => {}

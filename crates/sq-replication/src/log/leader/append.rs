@@ -12,11 +12,14 @@ use super::{Completion, Leader};
 use crate::log::api::{AppendError, LogError};
 use crate::log::shared::Proposal;
 use crate::model::entry::{Checkpoint, Entry};
+use crate::model::health::Condition;
 use crate::model::messages::{Append, Call, Prepare, ReplicaError};
 use crate::replica::envelope::ENVELOPE_LEN;
 
 /// Committed bytes between checkpoints: about the most that a failover replays.
 pub(super) const CHECKPOINT_BYTES: u64 = 8 << 20;
+/// An append message takes no more entries beyond this size, so that slow links show progress.
+const MESSAGE_BYTES: u64 = 512 << 10;
 /// A follower is evicted after this long behind the leader's copy with no progress anywhere.
 const SILENT_FOLLOWER: Duration = Duration::from_secs(1);
 /// The same for a follower that still makes progress on other partitions.
@@ -135,19 +138,24 @@ impl Leader {
 
     /// Sends all unsent entries to the active segment's replicas, without waiting for earlier ones.
     pub(super) fn send(&mut self) {
-        let end = self.uncommitted.back().map_or(0, |last| last.entry.end());
-        if end <= self.sent || self.active.broken {
-            return;
-        }
-        let first = self
+        let mut next = self
             .uncommitted
             .partition_point(|proposal| proposal.entry.offset < self.sent);
-        let call = self.append_call(
-            self.uncommitted
-                .range(first..)
-                .map(|proposal| proposal.entry.clone())
-                .collect(),
-        );
+        while next < self.uncommitted.len() && !self.active.broken {
+            let (mut entries, mut bytes) = (Vec::new(), 0);
+            while let Some(proposal) = self.uncommitted.get(next).filter(|_| bytes < MESSAGE_BYTES)
+            {
+                bytes += stored_bytes(&proposal.entry);
+                entries.push(proposal.entry.clone());
+                next += 1;
+            }
+            self.send_entries(entries);
+        }
+    }
+
+    fn send_entries(&mut self, entries: Vec<Entry>) {
+        let end = entries.last().map_or(self.sent, Entry::end);
+        let call = self.append_call(entries);
         self.sent = end;
         let (segment, location) = (self.active.id(), &self.active.location);
         for (broker, reply) in self
@@ -239,6 +247,12 @@ impl Leader {
 
     pub(super) fn evict_slow_followers(&mut self) {
         let (me, now) = (self.context.cluster.id(), self.now());
+        // A very large entry gets a second for every 4 MiB.
+        let oldest = self
+            .uncommitted
+            .front()
+            .map_or(0, |proposal| stored_bytes(&proposal.entry));
+        let transfer = Duration::from_secs(oldest >> 22);
         let mut slow = Vec::new();
         for stream in self
             .old
@@ -253,10 +267,19 @@ impl Leader {
             {
                 let since = *stream.lagging.entry(*broker).or_insert(now);
                 let silent_since = since.max(self.context.last_progress(*broker));
-                if now >= (silent_since + SILENT_FOLLOWER).min(since + BUSY_FOLLOWER) {
+                if now >= (silent_since + SILENT_FOLLOWER).min(since + BUSY_FOLLOWER) + transfer {
                     slow.push((SegmentId(stream.location.key.id), *broker));
                 }
             }
+        }
+        // Eviction gains nothing if too few brokers would remain; a dead one fails by itself.
+        let health = self.context.health();
+        let is_usable = |broker: &&BrokerId| {
+            health.of(**broker) <= Condition::Suspect
+                && slow.iter().all(|(_, slow)| slow != *broker)
+        };
+        if health.brokers.keys().filter(is_usable).count() < self.config.replicas.least {
+            return;
         }
         for (_, broker) in &slow {
             self.context.report_failure(

@@ -217,8 +217,11 @@ impl Leader {
             Command::Append(proposal) => self.waiting.push_back(proposal),
             Command::Checkpoint(reply) => self.checkpoint(Some(reply)),
             Command::Roll(segment) if segment == self.active.id().0 => self.roll_now(),
-            Command::Roll(_) => {}
-            Command::Transfer(to) => self.hand_over(to, DRAIN_TIMEOUT),
+            // The controller does not know whose writes fail.
+            Command::Transfer(to) if self.context.health().of(to) == Condition::Healthy => {
+                self.hand_over(to, DRAIN_TIMEOUT);
+            }
+            Command::Roll(_) | Command::Transfer(_) => {}
         }
     }
 
@@ -260,9 +263,11 @@ impl Leader {
             None => self.announce(),
             Some(oldest) if self.now().saturating_sub(oldest.arrived) > COMMIT_TIMEOUT => {
                 tracing::warn!(partition = %self.log.id, "no append committed for {COMMIT_TIMEOUT:?}; resigning leadership");
-                if !self.active.broken {
+                let me = self.context.cluster.id();
+                if !self.active.broken && self.active.synced.get(&me) <= Some(&oldest.entry.offset)
+                {
                     self.context.report_failure(
-                        self.context.cluster.id(),
+                        me,
                         &ReplicaError::unavailable("the disk is not responding"),
                     );
                     self.refresh();

@@ -178,13 +178,17 @@ impl Leader {
             return;
         }
         let prepared = self.log.chain().and_then(|chain| chain.prepared.clone());
-        let Some(segment) = prepared.filter(|segment| segment.id == meta_id(successor.segment))
-        else {
+        let Some(segment) = prepared else {
             return self.on(Event::PrepareFailed {
                 successor,
                 failure: PrepareFailure::Retry,
             });
         };
+        if segment.id != meta_id(successor.segment) {
+            // A successor that this leader gave up on has committed late; a failover drops it.
+            self.resigned = true;
+            return;
+        }
         // A forced roll of an idle partition creates no files.
         let is_planned = matches!(trigger, Trigger::Size | Trigger::Age);
         let size = (is_planned || self.announced < self.roll.next_offset())
