@@ -1,5 +1,6 @@
 //! The state machine of a replicated partition: producer sequences and leader epochs.
 
+use std::collections::VecDeque;
 use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,11 +12,15 @@ use sq_sim::Clock;
 use tokio::sync::watch;
 
 use crate::batch::BatchHeader;
-use crate::partition::Leadership;
 use crate::partition::append::{Placement, deduplicate};
 use crate::partition::state::leader_epochs::LeaderEpochs;
 use crate::partition::state::producers::{Admission, ProducerLimits, ProducerStamp, ProducerTable};
 use crate::partition::waiters::Waiters;
+use crate::partition::{AppendError, Leadership};
+
+/// How many refused batches a partition remembers, and for how long.
+const MAX_REFUSALS: usize = 1024;
+const REFUSAL_TTL_MS: u64 = 30_000;
 
 /// Receives the log's callbacks and notifies fetches and leadership watchers.
 #[derive(Debug)]
@@ -35,6 +40,8 @@ pub(crate) struct Derived {
     pub(crate) table: ProducerTable,
     pub(crate) epochs: LeaderEpochs,
     in_flight: Admission,
+    /// Batches refused with a retriable error, and when.
+    refused: VecDeque<(ProducerStamp, u64)>,
     applied_bytes: u64,
 }
 
@@ -53,6 +60,7 @@ impl ReplicatedState {
                 table: ProducerTable::new(limits),
                 epochs: LeaderEpochs::default(),
                 in_flight: Admission::default(),
+                refused: VecDeque::new(),
                 applied_bytes: 0,
             }),
             appended_bytes: AtomicU64::new(0),
@@ -69,9 +77,10 @@ impl ReplicatedState {
     }
 
     pub(crate) fn record_failure(&self, producer: &ProducerStamp) {
-        self.lock()
-            .table
-            .record_failure(producer, self.clock.wall_ms());
+        let (mut state, now_ms) = (self.lock(), self.clock.wall_ms());
+        state.table.record_failure(producer, now_ms);
+        state.refused.truncate(MAX_REFUSALS - 1);
+        state.refused.push_front((*producer, now_ms));
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -135,15 +144,29 @@ impl StateMachine for ReplicatedState {
             return Ok(None);
         };
         let Derived {
-            table, in_flight, ..
+            table,
+            in_flight,
+            refused,
+            ..
         } = &mut *self.lock();
         in_flight.set_time(entry.append_time_ms);
-        Ok(
-            match deduplicate(Some(&producer), table, in_flight, entry.offset)? {
-                Placement::Append => None,
-                Placement::Committed(offset) | Placement::InFlight(offset) => Some(offset),
-            },
-        )
+        let was_refused = |sequence| {
+            refused.iter().any(|(batch, at_ms)| {
+                (batch.producer_id, batch.epoch, batch.first_sequence)
+                    == (producer.producer_id, producer.epoch, sequence)
+                    && self.clock.wall_ms().saturating_sub(*at_ms) < REFUSAL_TTL_MS
+            })
+        };
+        match deduplicate(Some(&producer), table, in_flight, entry.offset) {
+            Ok(Placement::Append) => Ok(None),
+            Ok(Placement::Committed(offset) | Placement::InFlight(offset)) => Ok(Some(offset)),
+            // This broker caused the gap. On a sequence error librdkafka bumps its epoch and
+            // resends every unacknowledged batch, which duplicates those already stored.
+            Err(AppendError::OutOfOrder { expected, .. }) if was_refused(expected) => {
+                Err(AppendError::Opening.into())
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 
     fn refused(&self, entry: &Entry) {
@@ -212,6 +235,26 @@ mod tests {
             assert_eq!(retries, [Some(0), Some(1), None]);
             assert_eq!(leader.lock().epochs.end_of(3, &(0..2)).unwrap().offset, 2);
         }
+    }
+
+    #[test]
+    fn a_gap_after_a_refused_batch_is_retriable() {
+        let state = state();
+        let error = |sequence| {
+            *state
+                .admit(&entry(sequence, 9))
+                .unwrap_err()
+                .downcast::<AppendError>()
+                .unwrap()
+        };
+        state.apply(&entry(0, 0));
+        state.refused(&entry(1, 0));
+        assert_eq!(error(2), AppendError::Opening);
+        state.apply(&entry(1, 1));
+        assert!(matches!(
+            error(3),
+            AppendError::OutOfOrder { expected: 2, .. }
+        ));
     }
 
     #[test]
