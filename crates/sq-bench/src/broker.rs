@@ -164,7 +164,10 @@ fn create(path: &Path) -> Result<File> {
 
 /// Reads where the broker listens from what it says when it does.
 fn greeting(process: &mut Child) -> Result<SocketAddr> {
-    let stdout = process.stdout.take().context("no output to read")?;
+    let stdout = process
+        .stdout
+        .take()
+        .context("the child process has no stdout")?;
     let mut line = String::new();
     BufReader::new(stdout.take(1 << 10)).read_line(&mut line)?;
     let address = line

@@ -79,18 +79,12 @@ fn status_kib(status: &str, key: &str) -> Option<f64> {
     line.split_whitespace().nth(1)?.parse().ok()
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "what the kernel says of a process has no simulated twin"
-)]
+#[expect(clippy::disallowed_methods, reason = "reads /proc")]
 fn read(path: &str) -> Result<String> {
     std::fs::read_to_string(path).with_context(|| path.to_owned())
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "what the kernel says of a process has no simulated twin"
-)]
+#[expect(clippy::disallowed_methods, reason = "reads /proc")]
 fn names(path: &str) -> Result<Vec<String>> {
     let entries = std::fs::read_dir(path).with_context(|| path.to_owned())?;
     Ok(entries

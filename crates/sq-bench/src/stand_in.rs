@@ -8,8 +8,8 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -18,6 +18,7 @@ use kafka_protocol::messages::{
     ApiKey, FetchRequest, FetchResponse, MetadataResponse, RequestHeader, ResponseHeader,
 };
 use kafka_protocol::protocol::{Decodable, Encodable as _, HeaderVersion, StrBytes};
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 
 use crate::floor::{self, Floor};
@@ -119,7 +120,7 @@ impl Client {
         let offset = partition.context("empty fetch request")?.fetch_offset;
         let offset = u64::try_from(offset)?;
         let left = self.end.saturating_sub(offset);
-        let mut ready = self.ready.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ready = self.ready.lock();
         if let Some(ready) = ready.as_mut().filter(|ready| ready.records <= left) {
             return ready.send(asked.correlation_id, offset, &mut self.stream);
         }
@@ -369,7 +370,7 @@ impl Copies {
         while at < end {
             let left = usize::try_from(end - at)?;
             match rustix::fs::sendfile(&*client, &self.file, Some(&mut at), left) {
-                Ok(0) => bail!("the file of answers was cut"),
+                Ok(0) => bail!("the response file is truncated"),
                 Ok(_) => {}
                 Err(e) => return unless_gone(Err(e.into())),
             }
@@ -409,7 +410,11 @@ impl StandIn {
             process,
             address: String::new(),
         };
-        let stdout = this.process.stdout.take().context("no output to read")?;
+        let stdout = this
+            .process
+            .stdout
+            .take()
+            .context("the child process has no stdout")?;
         BufReader::new(stdout).read_line(&mut this.address)?;
         this.address = this.address.trim().to_owned();
         ensure!(!this.address.is_empty(), "the stand-in did not start");

@@ -14,9 +14,9 @@ pub(crate) enum Target {
 /// How numbers of a row are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unit {
-    /// Times the floor, or times whatever the row names.
+    /// A ratio to the row's baseline.
     Times,
-    /// A second.
+    /// Operations per second.
     PerSecond,
     /// 10^6 bytes a second.
     MegabytesPerSecond,
@@ -24,7 +24,7 @@ pub(crate) enum Unit {
     Microseconds,
     Mebibytes,
     Percent,
-    /// How many.
+    /// A count.
     Count,
 }
 

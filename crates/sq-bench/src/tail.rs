@@ -41,7 +41,11 @@ impl Tail {
 
     /// Waits until it has read all, and gives the processor time that it took.
     pub(crate) fn finish(mut self) -> Result<Duration> {
-        let stdout = self.0.stdout.take().context("no output to read")?;
+        let stdout = self
+            .0
+            .stdout
+            .take()
+            .context("the child process has no stdout")?;
         let mut line = String::new();
         BufReader::new(stdout).read_line(&mut line)?;
         let status = self.0.wait()?;

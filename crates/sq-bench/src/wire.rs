@@ -171,17 +171,17 @@ fn fetched(mut answer: &[u8]) -> Result<Fetched> {
     let from = &mut answer;
     let _correlation_id = from.try_get_i32()?;
     let _throttle_time_ms = from.try_get_i32()?;
-    ensure!(from.try_get_i32()? == 1, "not one topic");
+    ensure!(from.try_get_i32()? == 1, "expected one topic");
     let name = usize::try_from(from.try_get_i16()?)?;
     *from = from.get(name..).context("no name")?;
-    ensure!(from.try_get_i32()? == 1, "not one partition");
+    ensure!(from.try_get_i32()? == 1, "expected one partition");
     let _index = from.try_get_i32()?;
     let error = from.try_get_i16()?;
     ensure!(error == 0, "fetch failed with error {error}");
     let _high_watermark = from.try_get_i64()?;
     let _last_stable_offset = from.try_get_i64()?;
     let aborted = from.try_get_i32()?;
-    ensure!(aborted <= 0, "aborted transactions where there are none");
+    ensure!(aborted <= 0, "unexpected aborted transactions");
     let length = usize::try_from(from.try_get_i32()?.max(0))?;
     let last = batches(from.get(..length).context("no batches")?)?.pop();
     Ok(Fetched {

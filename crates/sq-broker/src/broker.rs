@@ -30,9 +30,9 @@ use crate::util::budget::Budget;
 use crate::util::log_throttle::LogThrottle;
 use crate::util::request_memory::RequestMemory;
 
-pub use self::BrokerEnv as Surroundings;
+pub use crate::compat::Surroundings;
 
-/// The id of the one broker of a cluster of one.
+/// The id of a standalone broker.
 pub const BROKER_ID: i32 = 1;
 
 /// Partitions that are opened at a time.
@@ -41,9 +41,9 @@ const OPENING_AT_A_TIME: usize = 16;
 /// The broker's identity, as reported to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster's id, as Kafka writes one.
+    /// The cluster id, in Kafka's format.
     pub cluster_id: String,
-    /// The broker's number in it.
+    /// The broker id.
     pub broker_id: i32,
     /// The address returned to clients.
     pub advertised: HostPort,
@@ -58,11 +58,11 @@ pub struct Broker<F: FileSystem> {
     pub settings: Settings,
     /// The broker's identity, as reported to clients.
     pub identity: Identity,
-    /// Time.
+    /// The clock.
     pub clock: Arc<dyn Clock>,
     /// The topics.
     pub topics: Arc<Topics<F>>,
-    /// Producer ids to give out.
+    /// The producer id allocator.
     pub producer_ids: ProducerIds<F>,
     /// Bytes of requests in flight.
     pub request_memory: RequestMemory,
@@ -99,10 +99,10 @@ pub enum StartError {
         #[source]
         error: io::Error,
     },
-    /// The metadata cannot be trusted.
+    /// The metadata log failed to open.
     #[error(transparent)]
     Meta(#[from] OpenError),
-    /// The topics could not be brought up.
+    /// The topics failed to start.
     #[error(transparent)]
     Topics(#[from] TopicsError),
 }
@@ -116,9 +116,9 @@ pub struct BrokerEnv<F: FileSystem> {
     pub appends: Appends<F>,
     /// Decides which batches are flushed on the network thread.
     pub in_place: InlineFlushPolicy,
-    /// Time.
+    /// The clock.
     pub clock: Arc<dyn Clock>,
-    /// Randomness: for the ids of the cluster and of topics and segments.
+    /// Generates cluster, topic and segment ids.
     pub rng: StdRng,
 }
 
@@ -398,7 +398,7 @@ mod tests {
     use super::kafka_text;
     use crate::testing::{DIR, TestBroker, block_on, try_start_with};
 
-    /// A broker, and what its start synced before it could answer anybody. The metadata's log can't begin
+    /// A broker, and what its start synced before it could answer anybody. The metadata log can't begin
     /// to run meanwhile.
     async fn start(fs: &InMemoryFileSystem, clock: &VirtualClock) -> (TestBroker, Vec<String>) {
         let never = Fault::delay(Duration::from_hours(1)).on(&[OpKind::ListDir]);

@@ -1,5 +1,8 @@
 //! Aliases that keep the public paths of version 0.1.0 working.
 
+pub use crate::broker::BrokerEnv as Surroundings;
+pub use crate::data_dir::DirectoryIdentity as Stamp;
+
 pub(crate) mod modules {
     pub use crate::batch::decoding;
     pub use crate::cluster::producer_ids;

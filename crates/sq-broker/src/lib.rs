@@ -3,6 +3,7 @@
 //! - [`server`] accepts connections, [`protocol`] decodes requests and [`handlers`] executes them.
 //! - [`batch`] parses and validates Kafka record batches.
 //! - [`topics`] maps topic metadata to open [`partition`]s.
+//! - `coordinator` runs consumer groups; `background` runs retention and scrub.
 //! - [`cluster`] holds the metadata log; [`data_dir`] locks and identifies the data directory.
 //! - [`config`] parses `sq.toml` and topic settings; [`cli`] implements the `sq` commands.
 

@@ -1,4 +1,4 @@
-//! What unit tests on the simulated disk share.
+//! Shared unit test fixtures on the simulated disk.
 
 use std::future::Future;
 use std::io::{self, Write};
@@ -92,7 +92,7 @@ pub(crate) fn new_topic(name: &str) -> NewTopic {
     }
 }
 
-/// Every write and sync of the metadata's log fails, and so do those of the next ones.
+/// Every write and sync of the metadata log fails, and so do those of the next ones.
 pub(crate) fn failing_metadata() -> Fault {
     Fault::new(Effect::Fail(Errno::Io))
         .on(&[OpKind::WriteAt, OpKind::SyncData, OpKind::CreateNew])

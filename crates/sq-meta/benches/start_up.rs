@@ -1,7 +1,7 @@
 //! How long a log of one voter takes to start and to commit, on a real disk: prints a table.
 //!
 //! `cargo bench -p sq-meta --bench start_up -- [DIRECTORY]`
-#![expect(clippy::print_stdout, reason = "it is what the program is for")]
+#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -196,26 +196,26 @@ pub enum Command {
 /// The result of a successful command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Applied {
-    /// The broker is known.
+    /// The broker is registered.
     BrokerRegistered,
     /// The topic exists.
     TopicCreated {
         /// Whether this was a retry.
         repeated: bool,
     },
-    /// The topic is gone.
+    /// The topic is deleted.
     TopicDeleted {
         /// The brokers that may still hold files of it.
         holders: BTreeSet<BrokerId>,
     },
-    /// The broker's part of a deleted topic is forgotten.
+    /// The broker confirmed removal of a deleted topic's files.
     DeletedForgotten {
         /// The topic's name is free again.
         name_is_free: bool,
     },
     /// The allocated producer ids.
     ProducerIds(Range<i64>),
-    /// No lower producer id will be given.
+    /// Lower producer ids will not be allocated.
     ProducerIdsSkipped,
     /// The active segment has this successor.
     Prepared {
@@ -229,7 +229,7 @@ pub enum Applied {
         /// Whether this was a retry.
         repeated: bool,
     },
-    /// The successor is gone.
+    /// The successor is abandoned.
     Abandoned,
     /// A failover has started. The open segments are frozen until `ElectLeader`.
     FailoverBegun {
@@ -271,7 +271,7 @@ pub enum Refusal {
     /// The id is, or was, another topic's.
     #[error("topic id {0} is taken")]
     TopicIdTaken(TopicId),
-    /// No such topic, or no longer.
+    /// The topic does not exist.
     #[error("no topic has the id {0}")]
     UnknownTopic(TopicId),
     /// The topic has no partition of that number.
@@ -289,13 +289,13 @@ pub enum Refusal {
     /// The broker id is out of range.
     #[error("broker id {0} exceeds the maximum of {MAX_BROKER_ID}")]
     BrokerId(u32),
-    /// A broker's host or rack has no characters, or too many.
+    /// A broker's host or rack is empty or too long.
     #[error("the {0} of a broker must have 1 to 255 bytes")]
     BrokerAddress(&'static str),
     /// The broker never registered.
     #[error("broker {0} is not registered")]
     UnknownBroker(BrokerId),
-    /// Not a set of replicas.
+    /// The replica set is invalid.
     #[error(transparent)]
     Replicas(#[from] InvalidReplicaSet),
     /// The leader must be a replica of its open segments.
@@ -320,7 +320,7 @@ pub enum Refusal {
     /// A failover is in progress.
     #[error("epoch {0} has no elected leader yet")]
     NotElected(u32),
-    /// The epoch has its leader.
+    /// The epoch already has a leader.
     #[error("{leader} is elected in epoch {epoch}, with segment {segment}")]
     AlreadyElected {
         /// The epoch.

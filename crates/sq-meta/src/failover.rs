@@ -23,7 +23,7 @@ use crate::state::{ActiveSegment, Segment};
 /// A broker's copy of a prepared successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SuccessorCopy {
-    /// It never got a frame: nothing in the successor was ever acknowledged.
+    /// The copy is empty, so no record in the successor was acknowledged.
     Unbegun,
     /// It holds these offsets.
     Begun {
@@ -42,7 +42,7 @@ pub struct FenceAnswer {
     pub active_end: Option<u64>,
     /// Its copy of the successor; `None` if it is no replica, or as above.
     pub successor: Option<SuccessorCopy>,
-    /// It knows every offset below this one to be committed.
+    /// The broker's high watermark.
     pub committed_before: u64,
 }
 
@@ -59,14 +59,14 @@ pub struct Decision {
     pub active_holders: Vec<BrokerId>,
     /// The same for the successor.
     pub successor_holders: Vec<BrokerId>,
-    /// Copies that lack what another broker knows to be committed. They did not count.
+    /// Copies ignored because they lack committed records.
     pub damaged: Vec<(BrokerId, SegmentId)>,
 }
 
 /// The reason no decision is possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Undecided {
-    /// No broker answered with a sound copy of this segment. One more answer may help.
+    /// No response has an intact copy of this segment. Retry with more responses.
     #[error("no intact replica of segment {0} has responded")]
     NoCopy(SegmentId),
     /// The successor's copies report inconsistent offsets.

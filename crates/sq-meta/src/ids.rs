@@ -22,12 +22,12 @@ impl TopicId {
         Self(uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid())
     }
 
-    /// The id as the protocol carries it.
+    /// Converts from the protocol's UUID.
     pub fn from_uuid(id: Uuid) -> Self {
         Self(id)
     }
 
-    /// The id as the protocol carries it.
+    /// Converts to the protocol's UUID.
     pub fn uuid(self) -> Uuid {
         self.0
     }
@@ -82,7 +82,7 @@ impl fmt::Debug for SegmentId {
     }
 }
 
-/// A broker's number, at most [`MAX_BROKER_ID`].
+/// A broker id, at most [`MAX_BROKER_ID`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BrokerId(pub u32);
 

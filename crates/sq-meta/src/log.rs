@@ -26,13 +26,13 @@ pub const MAX_OPERATION_BYTES: usize = 8 << 20;
 /// Settings of a [`MetaLog`].
 #[derive(Clone, Debug)]
 pub struct MetaLogConfig {
-    /// Which broker this is.
+    /// This broker's id.
     pub broker: BrokerId,
-    /// Where the log is.
+    /// Storage settings.
     pub store: StoreConfig,
     /// The number of entries between snapshots.
     pub snapshot_every: u64,
-    /// The other voters; `None` for a log that has this broker as its only one.
+    /// The other voters; `None` if this broker is the only voter.
     pub peers: Option<MetaLogPeers>,
     /// An artificial delay before each proposal, for tests and benchmarks.
     pub commit_delay: Duration,
@@ -90,7 +90,7 @@ pub enum SubmitError {
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// This node is not serving as leader. The command was not proposed.
-    #[error("the metadata log is led by {}", leader.map_or_else(|| "nobody".to_owned(), |b| b.to_string()))]
+    #[error("the metadata leader is {}", leader.map_or_else(|| "unknown".to_owned(), |b| b.to_string()))]
     NotLeader {
         /// The leader, if known.
         leader: Option<BrokerId>,
@@ -146,10 +146,10 @@ struct Inner<F: FileSystem> {
 
 /// What there is of the node.
 enum Slot<F: FileSystem> {
-    /// Its files were read, and nothing runs yet.
+    /// Opened, but Raft has not started.
     Read(LogStore<F>),
     Runs(Arc<Node<F>>),
-    /// It stopped, and did not start again.
+    /// Stopped and failed to restart.
     Failed,
     ShutDown,
 }

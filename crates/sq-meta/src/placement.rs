@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::ids::{BrokerId, MAX_REPLICAS, ReplicaSet, SegmentId};
 use crate::state::{Broker, Load, MetaState};
 
-/// How many replicas a segment is to have.
+/// The desired and minimum replica counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaCount {
     /// The replication factor.

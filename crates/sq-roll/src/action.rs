@@ -20,8 +20,8 @@ pub enum Action {
     Refuse(Refusal),
     /// Appends that were refused for [`Refusal::Backpressure`] can be tried again.
     Resume,
-    /// Prepare a successor: commit its placement, make its files, connect. Repeated with the same
-    /// ticket until it is answered.
+    /// Prepare a successor: commit its placement, create its files and connect. Retried with the same ticket
+    /// until it completes.
     Request {
         /// Identifies the request in its response.
         successor: Ticket,
@@ -41,7 +41,7 @@ pub enum Action {
         /// Frames to rewrite there, with unchanged offsets and payloads.
         reissue: Range<u64>,
     },
-    /// Ask the metadata to forget a successor. Repeated until it is answered.
+    /// Remove a successor from the metadata. Retried until it completes.
     Abandon {
         /// Identifies the request in its response.
         successor: Ticket,
@@ -86,7 +86,7 @@ pub struct Switch {
     pub reissue: Range<u64>,
     /// The cause of the roll.
     pub trigger: Trigger,
-    /// By how much `from` passed its cap.
+    /// Bytes written to `from` beyond its cap.
     pub overrun_bytes: u64,
 }
 
@@ -119,7 +119,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Whether the same append, made again to the same leader, can succeed.
+    /// Whether retrying on the same leader can succeed.
     pub fn is_retriable(self) -> bool {
         self == Self::Backpressure
     }

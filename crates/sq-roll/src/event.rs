@@ -5,9 +5,8 @@ use crate::{Epoch, SegmentId, Ticket};
 /// An input to [`Roll::on`](crate::Roll::on).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
-    /// A group of records is about to be written, as one frame, or as several that fit
-    /// [`Roll::room`](crate::Roll::room) together. Answered by
-    /// [`Action::Write`](crate::Action::Write), possibly behind a switch, or by
+    /// Records are about to be written, as one frame or several that fit [`Roll::room`](crate::Roll::room).
+    /// Yields [`Action::Write`](crate::Action::Write), possibly after a switch, or
     /// [`Action::Refuse`](crate::Action::Refuse).
     Append {
         /// The encoded size.

@@ -5,13 +5,13 @@ use std::time::Duration;
 /// Segment size and age limits. All values are valid; a soft mark above the cap is clamped to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Limits {
-    /// The size at which a successor is asked for, in bytes.
+    /// The size at which a successor is requested, in bytes.
     pub soft_bytes: u64,
     /// The maximum size once a successor is ready.
     pub cap_bytes: u64,
     /// How far appends may exceed the cap while no successor is ready.
     pub overrun_bytes: u64,
-    /// The age at which a successor is asked for.
+    /// The age at which a successor is requested.
     pub soft_age: Duration,
     /// The age at which appends switch to a ready successor. Age never causes an append to be rejected.
     pub cap_age: Duration,
@@ -20,7 +20,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// A cap in bytes, with a soft mark at nine tenths, a tenth of overrun, and no limit of age.
+    /// A size cap with a soft mark at 90%, a 10% overrun allowance and no age limit.
     pub fn bytes(cap_bytes: u64) -> Self {
         Self {
             soft_bytes: cap_bytes - cap_bytes / 10,
@@ -32,8 +32,7 @@ impl Limits {
         }
     }
 
-    /// Adds a limit of age, with a soft mark at nine tenths. A segment that was idle for a quarter of
-    /// it prepares nothing.
+    /// Adds an age limit with a soft mark at 90%. A segment idle for a quarter of it prepares no successor.
     #[must_use]
     pub fn with_age(self, cap_age: Duration) -> Self {
         Self {

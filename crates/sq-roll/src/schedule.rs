@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Keeps the preparations of a node to a number at a time. Those that wait begin in the order in which
-/// their segments will be at their caps.
+/// Limits a node's concurrent preparations. The segment due to reach its cap first has priority.
 ///
 /// ```
 /// use std::time::Duration;
@@ -25,7 +24,7 @@ pub struct Preparations<K> {
 }
 
 impl<K: Ord + Clone> Preparations<K> {
-    /// At most `limit` at a time, and at least one.
+    /// Allows `limit` concurrent preparations, at least one.
     pub fn new(limit: usize) -> Self {
         Self {
             limit: limit.max(1),

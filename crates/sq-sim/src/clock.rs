@@ -28,28 +28,19 @@ pub struct SystemClock;
 
 #[async_trait]
 impl Clock for SystemClock {
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "this is the clock the others are told to take"
-    )]
+    #[expect(clippy::disallowed_methods, reason = "implements the Clock trait")]
     fn now(&self) -> Instant {
         Instant::now()
     }
 
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "this is the clock the others are told to take"
-    )]
+    #[expect(clippy::disallowed_methods, reason = "implements the Clock trait")]
     fn wall_ms(&self) -> u64 {
         std::time::SystemTime::now()
             .duration_since(std::time::UNIX_EPOCH)
             .map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
     }
 
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "this is the clock the others are told to take"
-    )]
+    #[expect(clippy::disallowed_methods, reason = "implements the Clock trait")]
     async fn sleep(&self, duration: Duration) {
         tokio::time::sleep(duration).await;
     }

@@ -158,7 +158,7 @@ pub trait ReadAhead: Debug + Send {
 #[async_trait]
 #[expect(
     clippy::len_without_is_empty,
-    reason = "a length that can fail; nobody asks for emptiness"
+    reason = "a fallible file length, not a collection's"
 )]
 pub trait FileHandle: Debug + Send + Sync {
     /// Reads `len` bytes, or fewer at the end of the file. Allocates no more than the file holds after

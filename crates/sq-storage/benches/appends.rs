@@ -1,8 +1,8 @@
-//! How many durable appends of 1 KiB a log takes, as ratios to one at a time on the bare disk.
+//! Durable 1 KiB append throughput, relative to the raw disk.
 //!
 //! `cargo bench -p sq-storage --bench appends -- [window|callers|batches] [COUNT] [SECONDS]`
 //!
-//! One producer that keeps COUNT appends on their way (256 unless told otherwise), COUNT threads that each wait
+//! One producer that keeps COUNT appends on their way (256 by default), COUNT threads that each wait
 //! for theirs, or one that appends COUNT records with each call. The bare disk, a write and a sync to a file of
 //! zeros, is measured before and after. Under `perf stat` or `time -v` it tells what an append costs in processor
 //! time and switches, which other load on the machine does not change.
@@ -36,7 +36,9 @@ fn main() -> Result<(), Failure> {
     let executor = match job.as_str() {
         "window" => Executor::Threads(AppendThreads::start(1)?),
         "callers" | "batches" => Executor::Inline,
-        other => return Err(format!("{other}: there are window, callers and batches").into()),
+        other => {
+            return Err(format!("unknown job {other}; expected window, callers or batches").into());
+        }
     };
     let (log, chores) = runtime.block_on(open(dir.path(), executor.clone()))?;
     let chores = std::thread::Builder::new()
@@ -48,7 +50,9 @@ fn main() -> Result<(), Failure> {
         _ => runtime.block_on(window(&log, count, time))?,
     };
     runtime.block_on(log.close())?;
-    chores.join().map_err(|_| "the chores panicked")??;
+    chores
+        .join()
+        .map_err(|_| "the maintenance thread panicked")??;
     let after = runtime.block_on(floor(dir.path()))?;
     let floor = f64::midpoint(before, after);
     let rate = f64::from(records) / took.as_secs_f64();

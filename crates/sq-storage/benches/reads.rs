@@ -2,7 +2,7 @@
 //!
 //! `cargo bench -p sq-storage --bench reads -- [MIB]`
 //!
-//! Writes a segment of 1 KiB records (1 GiB unless told otherwise) to the temporary directory, leaves it
+//! Writes a segment of 1 KiB records (1 GiB by default) to the temporary directory, leaves it
 //! as a crash would, and times, in turn and warm: the plain read, opening the log, reading it from its
 //! start to its end. Prints the medians of the rounds.
 

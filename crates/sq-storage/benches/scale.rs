@@ -1,4 +1,4 @@
-//! What an append costs beside many partitions, and behind many segments, as ratios to one alone.
+//! Append latency with many partitions or segments, relative to one.
 //!
 //! `cargo bench -p sq-storage --bench scale -- [MOST]`
 //!

@@ -108,7 +108,7 @@ pub enum Error {
     #[error("the timestamp {0} does not fit 63 bits")]
     Timestamp(u64),
     /// The partition has run out of offsets.
-    #[error("no offset is left after {0}")]
+    #[error("offset overflow after {0}")]
     OffsetsExhausted(u64),
     /// The record cannot be encoded.
     #[error(transparent)]

@@ -62,7 +62,7 @@ pub struct FrameHeader {
     pub segment_id: u64,
     /// The first record's offset. For a sync marker, the next offset to be assigned.
     pub base_offset: u64,
-    /// The writer knew every offset below this one to be committed when it wrote the frame.
+    /// The committed offset (exclusive) when the frame was written.
     pub committed_before: u64,
     /// The greatest timestamp of its records in milliseconds since the epoch, -1 for none.
     pub max_timestamp_ms: i64,

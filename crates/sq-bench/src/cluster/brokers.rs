@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::{Bench, TOPIC};
 use crate::broker::{self, ANY_PORT, Broker};
-use crate::librdkafka::PATIENCE;
+use crate::librdkafka::CLIENT_TIMEOUT;
 use crate::time::{now, sleep};
 use crate::wire::Connection;
 
@@ -192,7 +192,7 @@ impl Cluster {
 }
 
 fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let deadline = now() + PATIENCE;
+    let deadline = now() + CLIENT_TIMEOUT;
     loop {
         match attempt() {
             Err(_) if now() < deadline => sleep(Duration::from_millis(100)),

@@ -16,7 +16,7 @@ use sq_sim::Instant;
 use super::brokers::Cluster;
 use super::{Bench, RECORD_BYTES, TOPIC, at_most};
 use crate::batch::value;
-use crate::librdkafka::{PATIENCE, config};
+use crate::librdkafka::{CLIENT_TIMEOUT, config};
 use crate::stats::{float, median};
 use crate::table::{Row, Unit};
 use crate::time::{now, sleep};
@@ -198,7 +198,7 @@ fn send(
         sleep(SEND_INTERVAL);
     }
     // `flush` would spin, and take a core from the brokers.
-    let deadline = now() + PATIENCE;
+    let deadline = now() + CLIENT_TIMEOUT;
     while producer.in_flight_count() > 0 {
         ensure!(now() < deadline, "timed out waiting for delivery reports");
         sleep(SEND_INTERVAL);

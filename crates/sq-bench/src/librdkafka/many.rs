@@ -65,7 +65,7 @@ impl<'a> Messages<'a> {
             if outcome.is_ok() {
                 outcome = match error {
                     c::rd_kafka_resp_err_t::RD_KAFKA_RESP_ERR_NO_ERROR => each(offset, len),
-                    error => Err(anyhow::anyhow!("a message brings error {error:?}")),
+                    error => Err(anyhow::anyhow!("consume failed with {error:?}")),
                 };
             }
         }

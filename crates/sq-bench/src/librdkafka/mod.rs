@@ -26,7 +26,7 @@ use crate::time::now;
 use many::Messages;
 
 /// How long an answer is waited for before a run counts as failed.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
+pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// How long a producer with a full queue rests. The library's own polling would spin instead: it
 /// rounds less than a millisecond down to nothing.
@@ -125,7 +125,7 @@ pub(crate) fn one_at_a_time(
             .payload(value);
         let begun = now();
         producer.send(record).map_err(|(error, _)| error)?;
-        let (done, stored) = reported.recv_timeout(PATIENCE)?;
+        let (done, stored) = reported.recv_timeout(CLIENT_TIMEOUT)?;
         ensure!(stored, "a record failed");
         Ok(done.duration_since(begun))
     };
@@ -157,7 +157,9 @@ pub(crate) fn batched(
         // stored is known when the queue is empty and none has failed.
         .set("delivery.report.only.error", "true")
         .create_with_context(Failures::default())?;
-    producer.client().fetch_metadata(Some(topic), PATIENCE)?;
+    producer
+        .client()
+        .fetch_metadata(Some(topic), CLIENT_TIMEOUT)?;
     let begun = now();
     let mut partition = 0;
     for sent in 0..records {
@@ -181,7 +183,7 @@ pub(crate) fn batched(
     }
     while producer.in_flight_count() > 0 {
         ensure!(
-            now().duration_since(begun) < 10 * PATIENCE,
+            now().duration_since(begun) < 10 * CLIENT_TIMEOUT,
             "timed out flushing the producer"
         );
         // A failed record counts as in flight until its report is polled.
@@ -217,7 +219,10 @@ pub(crate) fn arrivals(bootstrap: &str, topic: &str, end: &AtomicU64) -> Result<
     while (arrived.len() as u64) < end.load(Ordering::Relaxed) {
         let polled = consumer.poll(Duration::from_millis(100));
         let at = now();
-        ensure!(at.duration_since(last) < PATIENCE, "no message received");
+        ensure!(
+            at.duration_since(last) < CLIENT_TIMEOUT,
+            "no message received"
+        );
         let Some(message) = polled else { continue };
         let message = message?;
         last = at;
@@ -262,7 +267,7 @@ pub(crate) fn consume(
     let mut begun = None;
     let (mut next, mut bytes) = (from, 0);
     while next < end {
-        messages.take(PATIENCE, |offset, len| {
+        messages.take(CLIENT_TIMEOUT, |offset, len| {
             begun.get_or_insert_with(now);
             ensure!(
                 u64::try_from(offset)? == next,

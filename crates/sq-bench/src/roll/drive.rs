@@ -14,7 +14,7 @@ use sq_sim::Instant;
 
 use super::RECORD_BYTES;
 use crate::batch::value;
-use crate::librdkafka::{PATIENCE, arrivals, config};
+use crate::librdkafka::{CLIENT_TIMEOUT, arrivals, config};
 use crate::time::now;
 
 /// How many appends are made at the end of a run with a pause before each.
@@ -81,7 +81,9 @@ pub(crate) fn run(bootstrap: &str, topic: &str, load: Load) -> Result<Seen> {
         // Every error is to be seen, not only those that outlast the client's patience.
         .set("retries", "0")
         .create_with_context(Reports(reports))?;
-    producer.client().fetch_metadata(Some(topic), PATIENCE)?;
+    producer
+        .client()
+        .fetch_metadata(Some(topic), CLIENT_TIMEOUT)?;
     let payload = value(RECORD_BYTES);
     let total = load.records + IDLE_APPENDS as u64;
     let end = Arc::new(AtomicU64::new(total));
@@ -112,7 +114,7 @@ pub(crate) fn run(bootstrap: &str, topic: &str, load: Load) -> Result<Seen> {
     let mut answered = 0;
     while answered < load.records {
         let report = reported
-            .recv_timeout(PATIENCE)
+            .recv_timeout(CLIENT_TIMEOUT)
             .context("timed out waiting for a delivery report")?;
         answered += 1;
         let Some(sent_at) = begun_at.get(report.sequence) else {
@@ -131,7 +133,7 @@ pub(crate) fn run(bootstrap: &str, topic: &str, load: Load) -> Result<Seen> {
         wait_until(now() + IDLE);
         send(&mut begun_at)?;
         let report = reported
-            .recv_timeout(PATIENCE)
+            .recv_timeout(CLIENT_TIMEOUT)
             .context("timed out waiting for a delivery report")?;
         ensure!(report.offset.is_some(), "a record failed");
         let sent_at = begun_at.last().context("nothing sent")?;

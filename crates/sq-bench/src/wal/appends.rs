@@ -57,28 +57,28 @@ struct Round {
 /// What is done in files of one kind, slice by slice.
 struct Side {
     logs: Vec<[Jobs; Subject::ALL.len()]>,
-    one_async: Vec<Beside>,
-    one_batch: Vec<Beside>,
-    window: Vec<Beside>,
+    one_async: Vec<Paired>,
+    one_batch: Vec<Paired>,
+    window: Vec<Paired>,
     /// Beside half a window at a time.
-    window_halves: Vec<Beside>,
-    large: Vec<Beside>,
-    large_window: Vec<Beside>,
+    window_halves: Vec<Paired>,
+    large: Vec<Paired>,
+    large_window: Vec<Paired>,
 }
 
 /// What every log does, in records a second.
 struct Jobs {
-    one: Beside,
+    one: Paired,
     /// In microseconds.
-    one_p99: Beside,
-    eight: Beside,
-    sixty_four: Beside,
-    batches: Beside,
+    one_p99: Paired,
+    eight: Paired,
+    sixty_four: Paired,
+    batches: Paired,
 }
 
 /// A figure, and what the floor was a moment before.
 #[derive(Clone, Copy)]
-struct Beside {
+struct Paired {
     ours: f64,
     floor: f64,
 }
@@ -152,7 +152,7 @@ fn side(bench: &Bench, disk: &mut Floor, files: Files, threads: &AppendThreads) 
         ..LogConfig::default()
     };
     let dir = bench.dir("threads")?;
-    let (handed, chores) = own(dir.path(), config, files)?;
+    let (handed, background) = own(dir.path(), config, files)?;
     step("asynchronous");
     let one_async = slices.take(record, 1, || one_async(bench, time, &handed))?;
     step("a window of records");
@@ -161,10 +161,10 @@ fn side(bench: &Bench, disk: &mut Floor, files: Files, threads: &AppendThreads) 
     let window = slices.take(record, 1, window)?;
     step("a window of 1 MiB");
     let large_window = slices.take(LARGE_BYTES, 1, || large_window(time, &handed))?;
-    drop((handed, chores));
+    drop((handed, background));
     step("opened again");
     let dir = bench.dir("inline")?;
-    let (inline, _chores) = own(dir.path(), LogConfig::default(), files)?;
+    let (inline, _background) = own(dir.path(), LogConfig::default(), files)?;
     step("batches of 100 in one frame");
     let one_batch = || one_batch(bench, time, &inline);
     let one_batch = slices.take(BATCH_RECORDS * record, BATCH_RECORDS, one_batch)?;
@@ -199,11 +199,11 @@ impl<'a> Slices<'a> {
         bytes: usize,
         count: usize,
         mut job: impl FnMut() -> Result<f64>,
-    ) -> Result<Vec<Beside>> {
+    ) -> Result<Vec<Paired>> {
         let slice = |_| {
             let floor = self.floor(bytes)?.appends_per_second * float(count as u64);
             let ours = job()?;
-            Ok(Beside { ours, floor })
+            Ok(Paired { ours, floor })
         };
         (0..SLICES).map(slice).collect()
     }
@@ -267,7 +267,7 @@ fn jobs(bench: &Bench, slices: &mut Slices<'_>, log: &dyn DurableLog) -> Result<
     let floor_batch = slices.floor(BATCH_RECORDS * record)?.appends_per_second;
     let batches = repeat(time, || log.append_all(0, &records))?;
     let all = float(BATCH_RECORDS as u64);
-    let beside = |ours, floor| Beside { ours, floor };
+    let beside = |ours, floor| Paired { ours, floor };
     Ok(Jobs {
         one: beside(one.per_second, before.appends_per_second),
         one_p99: beside(one.latency.p99, before.latency.p99),
@@ -364,7 +364,7 @@ fn floors(rounds: &[Round], table: &mut Table) {
 
 fn no_log(rounds: &[Round], table: &mut Table) {
     for (at, callers) in [8, 64].into_iter().enumerate() {
-        let beside = |round: &Round| Beside {
+        let beside = |round: &Round| Paired {
             ours: round.no_log.get(at).copied().unwrap_or(f64::NAN),
             floor: round.floor.appends_per_second,
         };
@@ -375,7 +375,7 @@ fn no_log(rounds: &[Round], table: &mut Table) {
 }
 
 /// A row of medians, and the median of the ratios.
-fn row(job: String, rounds: impl Iterator<Item = Beside> + Clone, unit: Unit) -> (Row, f64) {
+fn row(job: String, rounds: impl Iterator<Item = Paired> + Clone, unit: Unit) -> (Row, f64) {
     let row = Row::new(job)
         .beside(median(rounds.clone().map(|b| b.floor)), unit)
         .figure(median(rounds.clone().map(|b| b.ours)), unit);
@@ -406,7 +406,7 @@ impl<'a> Rows<'a> {
         &self,
         table: &mut Table,
         job: &str,
-        get: fn(&Jobs) -> Beside,
+        get: fn(&Jobs) -> Paired,
         to_floor: f64,
         to_best: Option<f64>,
     ) {
@@ -432,7 +432,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    fn judge(&self, table: &mut Table, job: &str, get: fn(&Side) -> &[Beside], target: f64) {
+    fn judge(&self, table: &mut Table, job: &str, get: fn(&Side) -> &[Paired], target: f64) {
         let slices = self.sides().flat_map(get).copied();
         let (row, ratio) = row(self.name(job), slices, Unit::PerSecond);
         table.push(row.judge(ratio, Unit::Times, Target::AtLeast(target)));
@@ -487,7 +487,7 @@ impl<'a> Rows<'a> {
     fn beside_fresh(
         &self,
         table: &mut Table,
-        get: fn(&Side) -> &[Beside],
+        get: fn(&Side) -> &[Paired],
         floor: impl Fn(&Round) -> f64,
     ) {
         if self.files == Files::New {

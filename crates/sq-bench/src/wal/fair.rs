@@ -195,12 +195,12 @@ impl Node {
                 let fs = Arc::new(OsFileSystem::inline().with_direct_writes());
                 let topic = TopicName::new("fair")?;
                 let writer = WalWriter::new(fs, wal.clone(), topic, partition).await?;
-                let chores = writer.maintenance();
+                let background = writer.maintenance();
                 // It ends with the runtime.
                 drop(runtime.spawn(async move {
-                    while chores.wait().await {
+                    while background.wait().await {
                         // It is said where it fails; what is left is tried again.
-                        let _ = chores.run().await;
+                        let _ = background.run().await;
                     }
                 }));
                 let counts = Arc::<Counts>::default();

@@ -1,12 +1,13 @@
 //! A group commit baseline with no log, which isolates the cost of waking threads.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Thread};
 
 use anyhow::Result;
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::subject::DurableLog;
 use crate::floor::Floor;
@@ -66,13 +67,13 @@ impl HandOver {
 
     /// Writes and syncs for all who wait.
     fn lead(&self, me: &Arc<Caller>, len: usize) -> Result<()> {
-        let group = std::mem::take(&mut lock(&self.front).waiting);
-        let mut disk = lock(&self.disk);
+        let group = std::mem::take(&mut self.front.lock().waiting);
+        let mut disk = self.disk.lock();
         let Disk { floor, block } = &mut *disk;
         block.resize(group.len() * len, 0x5a);
         let written = floor.append(block);
         drop(disk);
-        let mut front = lock(&self.front);
+        let mut front = self.front.lock();
         let next = front.waiting.first().cloned();
         front.is_led = next.is_some();
         drop(front);
@@ -89,7 +90,7 @@ impl DurableLog for HandOver {
     fn append(&self, _: usize, record: &[u8]) -> Result<()> {
         let me = ME.with(Arc::clone);
         me.told.store(NOTHING, Ordering::Relaxed);
-        let mut front = lock(&self.front);
+        let mut front = self.front.lock();
         front.waiting.push(Arc::clone(&me));
         let leads = !std::mem::replace(&mut front.is_led, true);
         drop(front);
@@ -108,8 +109,4 @@ impl DurableLog for HandOver {
     fn append_all(&self, caller: usize, records: &[Bytes]) -> Result<()> {
         records.iter().try_for_each(|r| self.append(caller, r))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

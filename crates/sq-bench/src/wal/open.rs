@@ -65,7 +65,10 @@ fn written(bench: &Bench, subject: Subject, dir: &Path, segment_bytes: u64) -> R
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;
-    let stdout = process.stdout.take().context("no output to read")?;
+    let stdout = process
+        .stdout
+        .take()
+        .context("the child process has no stdout")?;
     let mut line = String::new();
     BufReader::new(stdout).read_line(&mut line)?;
     process.kill()?;

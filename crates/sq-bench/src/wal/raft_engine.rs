@@ -1,10 +1,10 @@
 //! raft-engine, the log of `TiKV`'s Raft groups. Each caller is a group of its own, as there.
 
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::Result;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use protobuf::descriptor::UninterpretedOption;
 use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};
 
@@ -88,7 +88,7 @@ impl RaftEngine {
         let Some(state) = self.callers.get(at) else {
             return Ok(());
         };
-        let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = state.lock();
         let Caller {
             batch,
             entries,

@@ -182,10 +182,10 @@ async fn write(path: &Path, bytes: u64) -> Result<()> {
 
 /// As a driver of rolls goes about a successor that nothing waits for.
 #[derive(Debug)]
-struct Unhurried;
+struct Throttled;
 
 #[async_trait]
-impl Pace for Unhurried {
+impl Pace for Throttled {
     async fn pause(&self, _pieces: u64) {
         SystemClock.sleep(Duration::from_millis(40)).await;
     }
@@ -201,7 +201,7 @@ fn prepare(bench: &Bench, sq: &Sq, latencies: &mut Latencies) -> Result<()> {
         .context("the log is closed")?;
     let mut prepared = None;
     beside(bench, sq, latencies, || {
-        let preparation = preparation.paced_by(Arc::new(Unhurried));
+        let preparation = preparation.paced_by(Arc::new(Throttled));
         prepared = Some(runtime()?.block_on(preparation.run())?);
         Ok(())
     })?;

@@ -23,7 +23,7 @@ const TIMESTAMP_MS: u64 = 1_700_000_000_000;
 #[derive(Debug)]
 pub(super) struct Sq {
     pub(super) log: Log<OsFileSystem>,
-    _chores: Chores,
+    _background: BackgroundThread,
 }
 
 impl Sq {
@@ -33,10 +33,10 @@ impl Sq {
 
     pub(super) fn open_with(dir: &Path, config: LogConfig, segment_bytes: u64) -> Result<Self> {
         let writer = writer(dir, segment_bytes)?;
-        let chores = Chores::start(writer.maintenance())?;
+        let background = BackgroundThread::start(writer.maintenance())?;
         Ok(Self {
             log: Log::new(writer, config),
-            _chores: chores,
+            _background: background,
         })
     }
 }
@@ -107,17 +107,17 @@ impl DurableLog for Sq {
 
 /// A thread that does a log's chores until it is dropped.
 #[derive(Debug)]
-pub(super) struct Chores {
+pub(super) struct BackgroundThread {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Chores {
-    fn start(chores: Maintenance<OsFileSystem>) -> Result<Self> {
+impl BackgroundThread {
+    fn start(background: Maintenance<OsFileSystem>) -> Result<Self> {
         Self::spawn(async move {
-            while chores.wait().await {
+            while background.wait().await {
                 // It is said where it fails; what is left is tried again.
-                let _ = chores.run().await;
+                let _ = background.run().await;
             }
         })
     }
@@ -126,7 +126,7 @@ impl Chores {
         let runtime = runtime()?;
         let (stop, stopped) = oneshot::channel();
         let thread = thread::Builder::new()
-            .name("chores".to_owned())
+            .name("background".to_owned())
             .spawn(move || {
                 runtime.block_on(async {
                     tokio::select! {
@@ -143,7 +143,7 @@ impl Chores {
     }
 }
 
-impl Drop for Chores {
+impl Drop for BackgroundThread {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {

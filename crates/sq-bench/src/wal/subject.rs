@@ -24,9 +24,9 @@ pub(super) const FILLED_BYTES: u64 = 384 << 20;
 /// What was in a log's files when it was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Files {
-    /// Nothing: the log makes them, and their space was never written.
+    /// Newly allocated files.
     New,
-    /// They were written before, like the floor's: those of a log that has been there for a while.
+    /// Previously written files, as in a long-running log.
     Written,
 }
 
@@ -44,8 +44,7 @@ pub(super) trait DurableLog: Sync {
     /// Appends one record for one of the callers.
     fn append(&self, caller: usize, record: &[u8]) -> Result<()>;
 
-    /// Appends records with one sync, for one of the callers. They are somewhere in memory: who needs them elsewhere
-    /// copies them.
+    /// Appends records with one sync. Any copy counts toward the measured time.
     fn append_all(&self, caller: usize, records: &[Bytes]) -> Result<()>;
 }
 

@@ -9,7 +9,7 @@ use sq_sim::{Clock as _, OsFileSystem, SystemClock};
 use sq_storage::log::{Log, LogConfig};
 use sq_storage::{Maintenance, Preparation, Removal, Spares, WalWriter};
 
-use super::sq::{Chores, batch, writer_with};
+use super::sq::{BackgroundThread, batch, writer_with};
 use super::subject::DurableLog;
 
 /// Bytes of a segment of a log that keeps little.
@@ -21,7 +21,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// What becomes of the segments behind the last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Past {
-    /// Nothing.
+    /// Closed segments are kept.
     Kept,
     /// They are purged as soon as they are closed, and their files removed.
     Removed,
@@ -33,7 +33,7 @@ pub(super) enum Past {
 #[derive(Debug)]
 pub(super) struct Turning {
     pub(super) log: Log<OsFileSystem>,
-    _turns: Chores,
+    _turns: BackgroundThread,
 }
 
 impl Turning {
@@ -48,12 +48,12 @@ impl Turning {
             Past::WrittenAgain => Spares::default(),
         };
         let writer = writer_with(dir, segment_bytes, spares)?;
-        let (chores, removal) = (writer.maintenance(), writer.removal());
+        let (background, removal) = (writer.maintenance(), writer.removal());
         let log = Log::new(writer, config);
-        let turns = turn(log.clone(), chores, removal, past);
+        let turns = turn(log.clone(), background, removal, past);
         Ok(Self {
             log,
-            _turns: Chores::spawn(turns)?,
+            _turns: BackgroundThread::spawn(turns)?,
         })
     }
 
@@ -88,13 +88,13 @@ impl DurableLog for Turning {
 /// Has a log go on in prepared segments, and does what is to become of those behind it.
 async fn turn(
     log: Log<OsFileSystem>,
-    chores: Maintenance<OsFileSystem>,
+    background: Maintenance<OsFileSystem>,
     removal: Removal<OsFileSystem>,
     past: Past,
 ) {
     loop {
         // What fails is said where it does, and tried again.
-        let _ = chores.run().await;
+        let _ = background.run().await;
         let looked = log.with_writer(move |writer, _| Box::pin(look(writer.as_mut(), past)));
         let Ok(preparation) = looked.await else {
             return;

@@ -1,5 +1,4 @@
-//! Frames from a stream of anything: each as long as it says, none beyond the bound, and what is
-//! not a frame is an error. The first byte says how many bytes a read gives.
+//! Fuzzes request framing and its size limit. The first byte sets the size of each read.
 #![no_main]
 
 use bytes::BytesMut;

@@ -1,6 +1,5 @@
-//! Requests from anything. The walk must let nothing through that the decoder would stumble over:
-//! where lengths are right, all that may still be wrong is text that is not UTF-8, or a tag out of
-//! place. Run with a limit on single allocations, which is what a lying count would ask for.
+//! Fuzzes request validation: a validated request may fail to decode only for invalid UTF-8 or a misplaced tag.
+//! Run with an allocation limit to catch unchecked counts.
 #![no_main]
 
 use bytes::Bytes;

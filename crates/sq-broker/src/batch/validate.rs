@@ -12,7 +12,7 @@ const ZSTD_SINCE: i16 = 7;
 /// Why a produced batch is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// No records at all.
+    /// The request has no record data.
     #[error("the request has no record batch for this partition")]
     Missing,
     /// A message format other than version 2.
@@ -83,7 +83,7 @@ pub enum BatchError {
         /// The codec's number.
         codec: i16,
     },
-    /// A codec that is newer than the request.
+    /// The request version does not support zstd.
     #[error("zstd needs Produce version {ZSTD_SINCE}, this is version {version}")]
     ZstdTooEarly {
         /// The request's version.

@@ -77,7 +77,7 @@ pub enum ServeError {
     /// The settings are invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The address can't be listened on.
+    /// Binding the listen address failed.
     #[error("can't listen on {address}: {error}")]
     Listen {
         /// The address.
@@ -86,16 +86,16 @@ pub enum ServeError {
         #[source]
         error: io::Error,
     },
-    /// The system gives no entropy.
+    /// The system random source failed.
     #[error("can't read system randomness: {0}")]
     Entropy(String),
     /// The threads that write to the disk can't be started.
     #[error("can't start threads: {0}")]
     Threads(#[source] io::Error),
-    /// Signals can't be waited for.
-    #[error("can't wait for signals: {0}")]
+    /// Installing signal handlers failed.
+    #[error("cannot install signal handlers: {0}")]
     Signals(#[source] io::Error),
-    /// The data can't be used.
+    /// The broker failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
     /// Acknowledged records could not be synced at shutdown.

@@ -78,7 +78,7 @@ pub enum ConfigError {
         key: &'static str,
     },
     /// A path that is empty.
-    #[error("{key}: a path is needed")]
+    #[error("{key}: a path is required")]
     EmptyPath {
         /// The key.
         key: &'static str,

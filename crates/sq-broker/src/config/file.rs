@@ -374,7 +374,7 @@ mod tests {
             ("zzz = 1", "unknown key zzz"),
             ("listen = 9092", "listen: expected a string, found integer"),
             ("listen = \"9092\"", "listen: \"9092\" is not HOST:PORT"),
-            ("data_dir = \"\"", "data_dir: a path is needed"),
+            ("data_dir = \"\"", "data_dir: a path is required"),
             (
                 "auto_create_topics = 1",
                 "auto_create_topics: expected true or false, found integer",

@@ -70,7 +70,7 @@ pub struct Config {
     pub scrub: ScrubConfig,
     /// Segment roll settings (`roll.*`).
     pub roll: RollConfig,
-    /// The metadata's log (`meta.*`).
+    /// The metadata log (`meta.*`).
     pub meta: MetaConfig,
     /// Topic defaults (`topic.*`).
     pub topic: TopicConfig,
@@ -85,11 +85,11 @@ pub struct RollConfig {
     pub mode: RollMode,
     /// The position in a segment at which preparation starts (`roll.soft_mark`).
     pub soft_mark: SoftMark,
-    /// Segments that are prepared at a time, over all partitions (`roll.preparations`).
+    /// Concurrent segment preparations across all partitions (`roll.preparations`).
     pub preparations: usize,
     /// How long an append waits for a new segment before a retriable error (`roll.longest_wait_ms`).
     pub longest_wait: Duration,
-    /// How many of a partition's last rolls are remembered (`roll.kept_records`).
+    /// Roll records kept per partition (`roll.kept_records`).
     pub kept_records: usize,
 }
 
@@ -105,7 +105,7 @@ impl Default for RollConfig {
     }
 }
 
-/// The metadata's log.
+/// Metadata log settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MetaConfig {
     /// An artificial commit delay for tests and benchmarks (`meta.commit_delay_ms`).
@@ -135,7 +135,7 @@ impl Default for ScrubConfig {
 pub struct Limits {
     /// The largest request, in bytes (`limits.max_frame_bytes`).
     pub max_frame_bytes: usize,
-    /// Connections at a time (`limits.max_connections`).
+    /// Maximum client connections (`limits.max_connections`).
     pub max_connections: usize,
     /// Request bytes in flight per connection (`limits.connection_in_flight_bytes`).
     pub connection_in_flight_bytes: usize,

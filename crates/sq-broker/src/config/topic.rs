@@ -22,7 +22,7 @@ pub enum TopicKey {
     TimestampAfterMaxMs,
     /// `retention.bytes`: bytes of a partition to keep; −1 for all.
     RetentionBytes,
-    /// `retention.ms`: how long to keep records, in ms; −1 for ever.
+    /// `retention.ms`: how long to keep records, in ms; −1 is unlimited.
     RetentionMs,
     /// `segment.bytes`: bytes at which a segment is full.
     SegmentBytes,
@@ -36,7 +36,7 @@ pub enum TopicKey {
 pub enum ConfigType {
     /// `true` or `false`.
     Boolean = 1,
-    /// A text.
+    /// A string.
     String = 2,
     /// A 32-bit integer.
     Int = 3,
@@ -57,7 +57,7 @@ impl TopicKey {
         Self::SegmentMs,
     ];
 
-    /// The name, Kafka's own.
+    /// The Kafka setting name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::MaxMessageBytes => "max.message.bytes",
@@ -77,9 +77,7 @@ impl TopicKey {
                 "How far ahead of the broker's clock a record's timestamp may be, in milliseconds."
             }
             Self::RetentionBytes => "Bytes of a partition to keep; -1 keeps all.",
-            Self::RetentionMs => {
-                "How long records are kept, in milliseconds; -1 keeps them for ever."
-            }
+            Self::RetentionMs => "How long records are kept, in milliseconds; -1 is unlimited.",
             Self::SegmentBytes => "Bytes at which a segment is full.",
             Self::SegmentMs => {
                 "Age at which a segment that is not full is closed, in milliseconds."
@@ -174,7 +172,7 @@ pub enum TopicConfigError {
         value: String,
     },
     /// There is no value.
-    #[error("{}: a value is needed", key.name())]
+    #[error("{}: a value is required", key.name())]
     NoValue {
         /// The setting.
         key: TopicKey,
@@ -328,7 +326,7 @@ pub struct TopicConfig {
     pub timestamp_after_max_ms: u64,
     /// Bytes of a partition to keep (`retention.bytes`); `None` for all.
     pub retention_bytes: Option<u64>,
-    /// How long to keep records, in ms (`retention.ms`); `None` for ever.
+    /// How long to keep records, in ms (`retention.ms`); `None` is unlimited.
     pub retention_ms: Option<u64>,
     /// Bytes at which a segment is full (`segment.bytes`).
     pub segment_bytes: u64,
@@ -505,7 +503,7 @@ mod tests {
                 Some("soon"),
                 "segment.ms: \"soon\" is not an integer",
             ),
-            ("segment.ms", None, "segment.ms: a value is needed"),
+            ("segment.ms", None, "segment.ms: a value is required"),
             (
                 "segment.ms",
                 Some("0"),

@@ -28,7 +28,7 @@ pub struct DirectoryIdentity {
     pub broker_id: i32,
 }
 
-/// Why a stamp cannot be read.
+/// Damage to the directory identity file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StampDamage {
     /// The length is wrong.

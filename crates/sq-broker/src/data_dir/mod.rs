@@ -33,7 +33,8 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use sq_sim::{DirEntry, EntryKind, FileLock, FileSystem, create_dir_durably};
 use uuid::Uuid;
 
-pub use identity::{DirectoryIdentity, DirectoryIdentity as Stamp, StampDamage};
+pub use crate::compat::Stamp;
+pub use identity::{DirectoryIdentity, StampDamage};
 
 use crate::util::atomic_file::{self, TEMPORARY_SUFFIX};
 use identity::STAMP_LEN;

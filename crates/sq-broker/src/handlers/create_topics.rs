@@ -1,4 +1,4 @@
-//! `CreateTopics`.
+//! The `CreateTopics` handler.
 
 use kafka_protocol::messages::create_topics_request::{CreatableReplicaAssignment, CreatableTopic};
 use kafka_protocol::messages::create_topics_response::{

@@ -1,4 +1,4 @@
-//! `DescribeRolls`: sq's own, for `sq roll log`.
+//! The handler for `DescribeRolls`, an sq extension used by `sq roll log`.
 
 use std::time::Duration;
 

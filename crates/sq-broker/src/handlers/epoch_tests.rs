@@ -1,4 +1,4 @@
-//! A consumer that has read what a power failure took.
+//! Truncation detection by consumers after a power loss.
 
 use std::time::Duration;
 

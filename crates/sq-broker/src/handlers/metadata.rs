@@ -23,7 +23,7 @@ use crate::partition::Partition;
 use crate::protocol::ResponseError;
 use crate::topics::{CreateTopicError, NewTopic, Topic};
 
-/// "Nobody", where a partition's leader is named.
+/// The leader id of a partition that has no leader.
 const NO_LEADER: BrokerId = BrokerId(-1);
 
 /// The first version in which an empty list means no topic, and a null one all of them.

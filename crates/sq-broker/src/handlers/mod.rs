@@ -47,9 +47,9 @@ use crate::util::budget::MemoryPermit;
 /// The sender of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Sender {
-    /// The other end of the connection.
+    /// The client address.
     pub peer: SocketAddr,
-    /// Whether it waits for each answer before it sends more.
+    /// Whether the client waits for each response before its next request.
     pub waits: bool,
 }
 
@@ -58,7 +58,7 @@ pub struct Sender {
 pub struct Caller {
     /// Turns true when the client disconnects or the broker stops: respond without further waiting.
     pub hurry: watch::Receiver<bool>,
-    /// Turns true when every answer before this request's has been written.
+    /// Becomes true once all earlier responses are written.
     pub turn: watch::Receiver<bool>,
     /// Where the connection's next fetch begins.
     pub cursor: Arc<Mutex<FetchCursor>>,
@@ -74,12 +74,12 @@ impl Caller {
     }
 }
 
-/// An answer, and the memory that it may hold until it is written.
+/// A response and its memory reservation.
 #[derive(Debug)]
 pub struct Answer {
     /// The response's body.
     pub body: ResponseBody,
-    /// The part of the fetch memory that its batches take.
+    /// Fetch memory reserved for the batches.
     pub memory: MemoryPermit,
 }
 
@@ -88,7 +88,7 @@ pub struct Answer {
 pub enum Begun<F: FileSystem> {
     /// A produce request whose batches are queued.
     Produce(Produced<F>),
-    /// Any other request, with nothing done yet.
+    /// Any other request, not yet started.
     Later(Box<Request>, MemoryPermit),
 }
 

@@ -1,4 +1,4 @@
-//! Requests that name a partition which is still being opened, beside another.
+//! Requests that mix open and still-opening partitions.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! Readers that go on over any crash, where what was acknowledged is synced later.
+//! Leader epochs across crashes with a sync interval.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Idempotent producers with pipelines and retries, on a machine that fails at random: in the end
-//! every record is in the log once, in order, at the offset that was acknowledged.
+//! Model test: under random faults, each idempotent record is stored once, in order, at its acknowledged
+//! offset.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

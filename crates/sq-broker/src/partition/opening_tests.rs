@@ -1,4 +1,4 @@
-//! What becomes of batches that come before their partition's log is open.
+//! Appends that arrive before the log is open.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -16,7 +16,7 @@ struct Registered {
     waiters: BTreeMap<u64, Arc<Notify>>,
 }
 
-/// Takes the waiter off the list when dropped.
+/// Unregisters the waiter on drop.
 #[derive(Debug)]
 pub struct WaitGuard<'a> {
     waiters: &'a Waiters,

@@ -24,7 +24,7 @@ pub enum Api {
     DeleteTopics = 20,
     /// Deletes the records below an offset.
     DeleteRecords = 21,
-    /// Gives out producer ids.
+    /// Allocates producer ids.
     InitProducerId = 22,
     /// Looks up where a leader epoch ends.
     OffsetForLeaderEpoch = 23,
@@ -70,7 +70,7 @@ impl Api {
         self as i16
     }
 
-    /// The versions that a request is decoded and served in.
+    /// The supported versions.
     pub const fn served(self) -> RangeInclusive<i16> {
         match self {
             Self::Produce => 3..=12,
@@ -89,9 +89,9 @@ impl Api {
         }
     }
 
-    /// The versions that `ApiVersions` names, of an API that Kafka has.
+    /// The versions advertised by `ApiVersions`.
     ///
-    /// They are the served ones but for Produce 0 to 2, which are answered `UNSUPPORTED_VERSION`:
+    /// These are the supported versions plus Produce 0 to 2, which are answered `UNSUPPORTED_VERSION`:
     /// librdkafka sends everything uncompressed to a broker whose lowest Produce is above 0, and
     /// Apache Kafka advertises 0 for the same reason (KIP-896).
     pub const fn advertised(self) -> RangeInclusive<i16> {

@@ -11,7 +11,7 @@ use super::Api;
 use super::chunks::Chunks;
 use super::response::EncodeError;
 
-/// A Fetch response, without what only a cluster or a transaction would fill in.
+/// A Fetch response that shares its record buffers with the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FetchResponse {
     /// How long the request was delayed by a quota, in ms.

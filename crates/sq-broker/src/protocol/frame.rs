@@ -27,13 +27,13 @@ const WRITE_SLICES: usize = 64;
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
     /// The announced length is negative.
-    #[error("a frame announces a negative length, {length}{}", hint(*length))]
+    #[error("negative frame length {length}{}", hint(*length))]
     Negative {
         /// The declared length.
         length: i32,
     },
     /// The announced length is more than is allowed.
-    #[error("a frame announces {length} bytes, more than the {max} that are allowed{}", hint(*length))]
+    #[error("frame length {length} exceeds the limit of {max} bytes{}", hint(*length))]
     TooLarge {
         /// The declared length.
         length: i32,
@@ -56,7 +56,7 @@ pub enum FrameError {
 /// Names the protocols that are most often spoken to a Kafka port by mistake.
 fn hint(length: i32) -> &'static str {
     match length.to_be_bytes() {
-        [0x16, 0x03, _, _] => " (a TLS client? this listener speaks plain text)",
+        [0x16, 0x03, _, _] => " (a TLS client? this listener uses plain text)",
         [b'G', b'E', b'T', b' '] | [b'P', b'O', b'S', b'T'] | [b'H', b'E', b'A', b'D'] => {
             " (an HTTP client? this is a Kafka port)"
         }
@@ -171,7 +171,7 @@ pub struct Unsent<'a> {
 }
 
 impl<'a> Unsent<'a> {
-    /// All of a response.
+    /// Starts sending `response`.
     pub fn of(response: &'a Encoded) -> Self {
         Self {
             rest: response.chunks(),
@@ -180,7 +180,7 @@ impl<'a> Unsent<'a> {
         }
     }
 
-    /// Bytes that are written.
+    /// Bytes written so far.
     pub fn sent_bytes(&self) -> usize {
         self.sent
     }

@@ -19,7 +19,7 @@ pub struct Request {
     pub version: i16,
     /// The id that the response echoes.
     pub correlation_id: i32,
-    /// The client's name for itself.
+    /// The client id.
     pub client_id: Option<StrBytes>,
     /// The message.
     pub body: RequestBody,
@@ -61,7 +61,7 @@ pub enum RequestBody {
     DescribeConfigs(kafka::DescribeConfigsRequest),
     /// Asks about the cluster.
     DescribeCluster(kafka::DescribeClusterRequest),
-    /// Asks how a log rolled.
+    /// Asks for a partition's recent rolls.
     DescribeRolls(DescribeRollsRequest),
 }
 
@@ -140,7 +140,7 @@ const ITEM_BYTES: usize = 256;
 /// A request of no more elements than these weighs nothing: most have two or three.
 const FEW_ITEMS: usize = 16;
 
-/// A request frame, without the length before it, whose every length and count was checked.
+/// A request frame, without its length prefix, with all lengths and counts validated.
 #[derive(Debug)]
 pub struct Checked {
     frame: Bytes,
@@ -157,7 +157,7 @@ struct Head {
 }
 
 impl Checked {
-    /// Checks a frame. Allocates no more than an answer to a version that is not served.
+    /// Validates a frame. Allocates only for an `UNSUPPORTED_VERSION` response.
     pub fn new(frame: Bytes) -> Self {
         let outcome = check(&frame);
         Self { frame, outcome }
@@ -197,7 +197,7 @@ impl Checked {
     }
 }
 
-/// Checks a frame and decodes it: [`Checked`] in one.
+/// Validates and decodes a frame. See [`Checked`].
 ///
 /// # Errors
 /// As for [`Checked::decode`].

@@ -45,7 +45,7 @@ pub enum ResponseBody {
     DescribeRolls(DescribeRollsResponse),
 }
 
-/// A response ready to be written, its length before it.
+/// An encoded response, including its length prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Encoded {
     chunks: Vec<Bytes>,
@@ -63,7 +63,7 @@ impl Encoded {
         self.chunks
     }
 
-    /// Bytes in all, the length's own four included. Never 0.
+    /// Total bytes, including the length prefix. Never 0.
     #[expect(clippy::len_without_is_empty, reason = "a response is never empty")]
     pub fn len(&self) -> usize {
         self.len
@@ -74,7 +74,7 @@ impl Encoded {
 #[derive(Debug, thiserror::Error)]
 pub enum EncodeError {
     /// A length exceeds the protocol's range.
-    #[error("{length} bytes or elements are more than the protocol can express")]
+    #[error("{length} bytes or elements exceed the protocol's limit")]
     TooLarge {
         /// Bytes or elements.
         length: usize,

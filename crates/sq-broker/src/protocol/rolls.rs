@@ -20,7 +20,7 @@ use super::Api;
 /// The one version.
 const VERSIONS: VersionRange = VersionRange { min: 0, max: 0 };
 
-/// The most rolls in one answer.
+/// Maximum rolls per response.
 pub const MOST_ROLLS: usize = 1_000;
 
 /// Requests a partition's recent rolls.
@@ -46,40 +46,40 @@ pub struct DescribeRollsResponse {
 /// Trigger names, indexed by [`RollEntry::trigger`].
 pub const TRIGGERS: [&str; 4] = ["size", "age", "asked", "failure"];
 
-/// One roll. Times are in microseconds, and −1 stands for one that is not known.
+/// One roll. Times are in microseconds; −1 means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RollEntry {
     /// The id of the segment that ended, an unsigned number.
     pub from: i64,
-    /// The id of the one that followed it.
+    /// The successor's id.
     pub to: i64,
-    /// The first offset of the new one.
+    /// The successor's base offset.
     pub end: i64,
     /// The cause of the roll, as an index into [`TRIGGERS`].
     pub trigger: i64,
-    /// When appends went to the new one, in milliseconds since the Unix epoch.
+    /// The switch time, in milliseconds since the Unix epoch.
     pub switch_wall_ms: i64,
-    /// How long before that the soft mark was passed.
+    /// Time from the soft mark to the switch.
     pub soft_mark_us: i64,
-    /// How long before the switch a successor was asked for.
+    /// Time from the successor request to the switch.
     pub request_us: i64,
-    /// How long before the switch it was ready.
+    /// Time from successor readiness to the switch.
     pub ready_us: i64,
-    /// How long after the switch the old one's end was committed.
+    /// Time from the switch to the seal's commit.
     pub sealed_us: i64,
-    /// The old one's size at the soft mark, in bytes.
+    /// Segment size at the soft mark, in bytes.
     pub soft_mark_bytes: i64,
     /// Its size at the switch.
     pub switch_bytes: i64,
-    /// By how much it passed its cap, in bytes.
+    /// Bytes written beyond the cap.
     pub overrun_bytes: i64,
     /// How long appends waited for this roll.
     pub waited_us: i64,
-    /// From the last acknowledgement in the old one to the first in the new.
+    /// The acknowledgement interval across the roll.
     pub producer_gap_us: i64,
     /// From that acknowledgement until a tail reader was notified of the next record.
     pub tail_gap_us: i64,
-    /// The median of the times between two acknowledgements.
+    /// The median acknowledgement interval.
     pub usual_gap_us: i64,
 }
 

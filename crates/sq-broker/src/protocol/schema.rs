@@ -40,19 +40,19 @@ pub enum Problem {
         /// The declared length.
         length: i32,
     },
-    /// Null where a value has to be.
+    /// Null in a non-nullable field.
     #[error("null is not allowed here")]
     Null,
     /// A varint of more than 32 bits.
     #[error("a varint of more than 32 bits")]
     Varint,
-    /// Tags not in ascending order, or one twice.
-    #[error("tag {tag} does not come in order")]
+    /// Unsorted or duplicate tags.
+    #[error("tag {tag} is out of order")]
     TagOrder {
         /// The tag out of order.
         tag: u32,
     },
-    /// A tagged field whose content is not as long as it says.
+    /// A tagged field with a wrong length.
     #[error("a tagged field of {announced} bytes holds {held}")]
     TagLength {
         /// The declared length.
@@ -81,13 +81,13 @@ impl Versions {
 /// What a field holds.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
-    /// So many bytes: an integer, a boolean, a UUID.
+    /// A fixed-size value.
     Fixed(usize),
     /// A string. Its length is an `i16`, or a varint.
     Text,
     /// Bytes. Their length is an `i32`, or a varint.
     Blob,
-    /// An array of what one such field holds.
+    /// An array of this element type.
     List(&'static Kind),
     /// A structure.
     Nested(&'static Struct),
@@ -147,7 +147,7 @@ pub(super) struct Struct {
 /// Checks a whole request frame, header and body, against its API's table, and counts its array elements
 /// and tagged fields.
 ///
-/// `frame` is what comes behind the length. The version must be one that the table has: the served
+/// `frame` excludes the length prefix. The version must be one that the table has: the served
 /// ones, and Produce 0 to 2.
 ///
 /// # Errors

@@ -64,7 +64,7 @@ pub(super) enum ConnectionError {
         /// How long its last part took.
         taken: Duration,
     },
-    /// Nothing came.
+    /// The idle timeout expired.
     #[error("idle for {} s", MAX_IDLE.as_secs())]
     Idle,
     /// A failure that no response can report.

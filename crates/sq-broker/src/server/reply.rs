@@ -21,15 +21,15 @@ pub(super) struct Reply {
 /// Why a request can't be answered. All that is left is to close the connection.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReplyError {
-    /// The response has no encoding.
+    /// Encoding the response failed.
     #[error(transparent)]
     Encode(#[from] EncodeError),
     #[error("cannot encode the response to {0}")]
     Codec(#[from] CodecError),
-    /// The client wanted no response, and would take silence for success.
+    /// An `acks=0` produce failed. Closing the connection is the only way to report it.
     #[error("a batch sent with acks=0 was not stored: {0}")]
     Silent(#[from] ProduceFailed),
-    /// Our own code failed.
+    /// The handler task failed.
     #[error("the request handler failed: {0}")]
     Ended(String),
 }

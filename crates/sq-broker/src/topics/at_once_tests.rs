@@ -1,4 +1,4 @@
-//! Openings, rolls, deleted records, deleted topics and stops that meet.
+//! Concurrent opens, rolls, deletions and shutdowns.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -48,7 +48,7 @@ pub enum CreateTopicError {
     /// An existing directory of that name could not be moved away.
     #[error("cannot move away an existing directory of that name: {0}")]
     InTheWay(#[source] io::Error),
-    /// The broker stops.
+    /// The broker is shutting down.
     #[error("the broker is stopping")]
     Stopping,
 }
@@ -59,7 +59,7 @@ pub enum DeleteTopicError {
     /// The metadata change failed, or the topic does not exist.
     #[error(transparent)]
     Meta(#[from] MetaError),
-    /// The broker stops.
+    /// The broker is shutting down.
     #[error("the broker is stopping")]
     Stopping,
 }

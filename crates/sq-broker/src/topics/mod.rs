@@ -45,7 +45,7 @@ pub struct Topic<F: FileSystem> {
     pub record: Arc<TopicRecord>,
     /// The settings set explicitly on the topic.
     pub overrides: TopicOverrides,
-    /// Its settings, all of them.
+    /// The effective settings.
     pub config: TopicConfig,
     /// `message.timestamp.type`.
     pub timestamp_type: TimestampType,
@@ -88,7 +88,7 @@ impl<F: FileSystem> Topic<F> {
     }
 }
 
-/// The topics at one moment.
+/// A snapshot of the topics.
 #[derive(Debug)]
 pub struct TopicMap<F: FileSystem> {
     by_name: BTreeMap<TopicName, Arc<Topic<F>>>,
@@ -97,7 +97,7 @@ pub struct TopicMap<F: FileSystem> {
 }
 
 impl<F: FileSystem> TopicMap<F> {
-    /// The topic of this name, which may be any text.
+    /// Looks up a topic by an unvalidated name.
     pub fn by_name(&self, name: &str) -> Option<&Arc<Topic<F>>> {
         self.by_name
             .get(name)
@@ -205,7 +205,7 @@ pub enum TopicsError {
     /// Cleaning up the data directory failed.
     #[error("cannot clean up the data directory: {0}")]
     Tidy(#[from] std::io::Error),
-    /// A topic's settings in the metadata are not ones this version knows.
+    /// A topic's stored settings are unsupported.
     #[error("topic {topic}: {error}")]
     Config {
         /// The topic.

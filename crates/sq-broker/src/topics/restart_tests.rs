@@ -1,4 +1,4 @@
-//! What a start knows of producers, and how much it reads for that.
+//! Producer state recovery and its read cost.
 
 use std::path::Path;
 use std::time::Duration;

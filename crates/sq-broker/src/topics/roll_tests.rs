@@ -1,4 +1,4 @@
-//! Rolls through the metadata, as a broker's producers meet them.
+//! Segment rolls as seen by producers.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -338,7 +338,7 @@ fn a_deletion_has_the_reserves_room_for_its_directorys_name() {
 
 #[test]
 fn a_topic_whose_deletion_is_in_doubt_takes_nothing_more() {
-    // The deletion may be in the metadata's log or not: whoever finds it there later removes the topic,
+    // The deletion may be in the metadata log or not: whoever finds it there later removes the topic,
     // and what it acknowledged until then would be gone.
     block_on(async {
         let fs = disk(1).await;

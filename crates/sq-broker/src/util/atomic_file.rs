@@ -87,7 +87,7 @@ impl From<ReplaceError> for io::Error {
     }
 }
 
-/// Puts `content` at `path`, over whatever is there. On `Ok` the new content is durable.
+/// Atomically and durably replaces the file at `path`.
 ///
 /// # Errors
 /// [`ReplaceError::Unchanged`] if the new content could not be written and synced,
@@ -120,7 +120,7 @@ async fn write_temporary<F: FileSystem>(
     Ok(temporary)
 }
 
-/// Unlinks a file; one that is not there is fine.
+/// Removes a file if it exists.
 ///
 /// # Errors
 /// An I/O error.

@@ -47,7 +47,7 @@ impl Budget {
         )
     }
 
-    /// Takes `bytes` if they are free now.
+    /// Reserves `bytes` without waiting.
     pub fn try_take(&self, bytes: usize) -> Option<MemoryPermit> {
         let permits = self.permits(bytes);
         Arc::clone(&self.free)
@@ -56,7 +56,7 @@ impl Budget {
             .map(|permit| MemoryPermit(Some(permit)))
     }
 
-    /// Takes `bytes` if they are free now and as much as `rest` is left to others.
+    /// Reserves `bytes` without waiting, if at least `rest` would remain free.
     pub fn try_take_leaving(&self, bytes: usize, rest: usize) -> Option<MemoryPermit> {
         (self.free_bytes() >= bytes.saturating_add(rest))
             .then(|| self.try_take(bytes))
@@ -110,7 +110,7 @@ impl MemoryPermit {
         self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }
 
-    /// Gives back all but `bytes`.
+    /// Releases all but `bytes`.
     pub fn shrink_to(&mut self, bytes: usize) {
         let excess = self.bytes().saturating_sub(bytes);
         if let Some(permit) = &mut self.0 {

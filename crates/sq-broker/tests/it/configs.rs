@@ -1,4 +1,4 @@
-//! What is said about settings.
+//! Describing settings.
 
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;

@@ -1,4 +1,4 @@
-//! Records that are deleted, and what everybody sees of it.
+//! The `DeleteRecords` API.
 
 use kafka_protocol::messages::delete_records_request::{
     DeleteRecordsPartition, DeleteRecordsTopic,

@@ -1,4 +1,4 @@
-//! What consumers get.
+//! The Fetch API.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Clients that mean no good, or are broken.
+//! Malformed and abusive client traffic.
 
 use std::sync::Arc;
 use std::time::Duration;

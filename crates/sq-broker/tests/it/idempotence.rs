@@ -1,4 +1,4 @@
-//! Idempotent producers: nothing twice, nothing lost, nobody stuck.
+//! Idempotent producers.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What one connection can take from the others.
+//! Resource isolation between connections.
 
 use std::future::Future;
 use std::sync::Arc;

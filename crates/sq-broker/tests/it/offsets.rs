@@ -1,4 +1,4 @@
-//! Offsets by time, and the times that stand for something else.
+//! The `ListOffsets` API.
 
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::offset_for_leader_epoch_request::{

@@ -1,4 +1,4 @@
-//! The order of answers, and of what is done.
+//! Request execution and response order.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What producers may send, and what they are told.
+//! The Produce API.
 
 use std::path::Path;
 use std::sync::{Arc, mpsc};

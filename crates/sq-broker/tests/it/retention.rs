@@ -1,4 +1,4 @@
-//! What a topic keeps, and what becomes of the rest.
+//! Topic retention.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A broker in this process, and a client that says exactly what it is told to.
+//! An in-process broker and a raw protocol client.
 
 use std::future::Future;
 use std::net::SocketAddr;

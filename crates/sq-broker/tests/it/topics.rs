@@ -1,4 +1,4 @@
-//! Topics: how they come, what is said of them, and how they go.
+//! Creating, describing and deleting topics.
 
 use kafka_protocol::messages::create_topics_request::CreatableReplicaAssignment;
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;

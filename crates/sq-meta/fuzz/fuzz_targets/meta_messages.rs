@@ -1,5 +1,4 @@
-//! Records of the journal, and what brokers send each other, from anything: what is read encodes to
-//! what was read. The input goes through as it is.
+//! Fuzzes journal records and Raft messages. Accepted input must round-trip.
 #![no_main]
 
 use bytes::Bytes;

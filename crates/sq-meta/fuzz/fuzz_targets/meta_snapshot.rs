@@ -1,5 +1,5 @@
-//! Snapshots from anything, as they are and with a right beginning and a right checksum: what is read
-//! is a valid state, and encodes to what was read.
+//! Fuzzes snapshots, raw and with a corrected header and checksum. Accepted input must be a valid state and
+//! round-trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -4,7 +4,7 @@
 //!   version = 1   1
 //!   kind          1   as in `Kind`
 //!   fields        …   in the order of `Command`'s; texts with their length in 4 bytes, lists with
-//!                     their count in 4, replicas with theirs in 1, what may be missing behind a 0 or 1
+//!                     their count in 4, replicas with theirs in 1, optional values after a 0 or 1
 //! ```
 //!
 //! It carries no checksum: the frame that holds it does.
@@ -38,7 +38,7 @@ mod kind {
     pub(super) const ADVANCE_LOG_START: u8 = 12;
 }
 
-/// The bytes of a command.
+/// Encodes a command.
 pub fn encode(command: &Command) -> Bytes {
     let mut out = BytesMut::with_capacity(64);
     out.put_u8(VERSION);
@@ -191,7 +191,7 @@ pub(super) fn put_partitions(out: &mut BytesMut, partitions: &[NewPartition]) {
     }
 }
 
-/// The command in these bytes.
+/// Decodes a command.
 ///
 /// # Errors
 /// [`Damage`].
@@ -260,7 +260,7 @@ pub(super) fn read_command(kind: u8, reader: &mut Reader<'_>) -> Result<Command,
             epoch: reader.u32()?,
             log_start: reader.u64()?,
         },
-        _ => return Err(Damage::Content("a command is of an unknown kind")),
+        _ => return Err(Damage::Content("unknown command type")),
     })
 }
 

@@ -49,7 +49,7 @@ const CRC_LEN: usize = 4;
 const MIN_SEGMENT_LEN: usize = 8 + 1 + 4 + 1 + 4;
 const MIN_PARTITION_LEN: usize = 4 + 1 + 4 + 8 + 4 + 4 + MIN_SEGMENT_LEN + 8 + 1;
 
-/// The snapshot of a state.
+/// Encodes a snapshot.
 pub fn encode(state: &MetaState) -> Bytes {
     let mut out = BytesMut::with_capacity(1 << 12);
     out.put_slice(MAGIC);
@@ -155,7 +155,7 @@ fn put_segment(out: &mut BytesMut, segment: &Segment) {
     out.put_u32(segment.writer_epoch);
 }
 
-/// The state in a snapshot. It was [validated](MetaState::validate).
+/// Decodes and [validates](MetaState::validate) a snapshot.
 ///
 /// # Errors
 /// [`Damage`]: any flipped bit, any other length, and any content that no commands lead to.

@@ -139,7 +139,7 @@ pub(super) fn read_entry(reader: &mut Reader<'_>) -> Result<Entry, Damage> {
             EntryPayload::Normal(Proposal { id, operation })
         }
         MEMBERSHIP => EntryPayload::Membership(read_membership(reader)?),
-        _ => return Err(Damage::Content("an entry is of an unknown kind")),
+        _ => return Err(Damage::Content("unknown entry type")),
     };
     Ok(Entry { log_id, payload })
 }

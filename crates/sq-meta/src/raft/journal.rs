@@ -50,7 +50,7 @@ pub enum JournalError {
     /// The journal was closed.
     #[error("the metadata journal is closed")]
     Retired,
-    /// Entries were purged, and no snapshot holds what they did.
+    /// Purged entries are not covered by a snapshot.
     #[error("{dir}: the log was purged up to entry {purged}, but its snapshot is missing")]
     SnapshotLost {
         /// The node's directory.

@@ -72,14 +72,14 @@ type StoredMembership = openraft::StoredMembership<u64, openraft::BasicNode>;
 type SnapshotMeta = openraft::SnapshotMeta<u64, openraft::BasicNode>;
 type StorageError = openraft::StorageError<u64>;
 
-/// Where the log of a node is kept.
+/// Storage settings of a Raft node.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     /// A dedicated directory, created if missing.
     pub dir: PathBuf,
     /// The size of a journal file, which is the unit of deletion.
     pub segment_bytes: u64,
-    /// Where the ids of the journal's segments come from.
+    /// The journal's segment id generator.
     pub segment_ids: SegmentIds,
     /// The clock.
     pub clock: Arc<dyn Clock>,

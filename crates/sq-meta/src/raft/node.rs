@@ -1,4 +1,4 @@
-//! A node: openraft on our storage.
+//! A Raft node backed by the journal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -72,8 +72,8 @@ impl NodeError {
 /// Why a command has no outcome.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteError {
-    /// Another node leads, or none. The command was not taken.
-    #[error("this node does not lead")]
+    /// This node is not the leader. The command was not accepted.
+    #[error("this node is not the leader")]
     NotLeader { leader: Option<u64> },
     /// The entry may or may not commit.
     #[error("{0}")]

@@ -4,7 +4,7 @@
 //!   version = 1   1
 //!   kind          1
 //!   committed     1 (+ 24)   the log id up to which the log was known to be committed
-//!   entry:        log id 24, kind 1, then nothing, or a command behind its length, or a membership
+//!   entry:        log id 24, kind 1, then nothing, or a length-prefixed command, or a membership
 //!   truncated:    index 8    entries from there on are gone
 //!   purged:       log id 24  entries up to there are gone
 //!   committed:    nothing
@@ -100,7 +100,7 @@ impl Record {
             },
             COMMITTED => Body::Committed,
             SNAPSHOT => Body::Snapshot(Piece::read(&mut reader, bytes)?),
-            _ => return Err(Damage::Content("a record is of an unknown kind")),
+            _ => return Err(Damage::Content("unknown record type")),
         };
         reader.end()?;
         Ok(Self { committed, body })

@@ -115,7 +115,7 @@ impl Request {
                 let len = reader.count(1)?;
                 Self::Snapshot(vote, meta, bytes.slice_ref(reader.bytes(len)?))
             }
-            _ => return Err(Damage::Content("a request is of an unknown kind")),
+            _ => return Err(Damage::Content("unknown request type")),
         };
         reader.end()?;
         Ok(request)
@@ -178,7 +178,7 @@ impl Answer {
                 }
                 CONFLICT => AppendEntriesResponse::Conflict,
                 HIGHER_VOTE => AppendEntriesResponse::HigherVote(read_vote(&mut reader)?),
-                _ => return Err(Damage::Content("an answer is of an unknown kind")),
+                _ => return Err(Damage::Content("unknown response type")),
             }),
             PRE_VOTED => Self::PreVote(reader.bool()?),
             VOTED => Self::Vote(VoteResponse {
@@ -187,7 +187,7 @@ impl Answer {
                 last_log_id: reader.option(read_log_id)?,
             }),
             INSTALLED => Self::Snapshot(SnapshotResponse::new(read_vote(&mut reader)?)),
-            _ => return Err(Damage::Content("an answer is of an unknown kind")),
+            _ => return Err(Damage::Content("unknown response type")),
         };
         reader.end()?;
         Ok(answer)

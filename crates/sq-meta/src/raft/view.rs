@@ -68,9 +68,7 @@ impl View {
         // are gone with their files, since they, and with them this one, were truncated later.
         let last = self.entries.back().map(|(last, _)| last.log_id.index);
         if last.is_some_and(|last| last.checked_add(1) != Some(entry.log_id.index)) {
-            return Err(Damage::Content(
-                "an entry does not follow the one before it",
-            ));
+            return Err(Damage::Content("entry indexes are not consecutive"));
         }
         self.entries.push_back((entry, offset));
         Ok(())
@@ -104,9 +102,9 @@ impl View {
     pub(super) fn check_begin(&self) -> Result<(), Damage> {
         let first = self.entries.front().map(|(first, _)| first.log_id.index);
         match (self.purged, first) {
-            (Some(purged), Some(first)) if purged.index.checked_add(1) != Some(first) => Err(
-                Damage::Content("an entry does not follow what was purged before it"),
-            ),
+            (Some(purged), Some(first)) if purged.index.checked_add(1) != Some(first) => {
+                Err(Damage::Content("entry does not follow the purged prefix"))
+            }
             _ => Ok(()),
         }
     }
@@ -149,7 +147,7 @@ impl View {
             return Ok(());
         }
         if partial.next_piece != piece.number {
-            return Err(Damage::Content("a piece of a snapshot is missing"));
+            return Err(Damage::Content("a snapshot chunk is missing"));
         }
         partial.bytes.extend_from_slice(&piece.bytes);
         partial.next_piece += 1;

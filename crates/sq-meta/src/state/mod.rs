@@ -49,12 +49,12 @@ pub struct MetaState {
 }
 
 impl MetaState {
-    /// How many commands changed something.
+    /// The number of commands that changed the state.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The first producer id that was never given out.
+    /// The first unallocated producer id.
     pub fn next_producer_id(&self) -> i64 {
         self.next_producer_id
     }

@@ -37,20 +37,20 @@ pub struct Topic {
 pub struct Deleted {
     /// Its name.
     pub name: TopicName,
-    /// The brokers that may still hold files of it; never none.
+    /// The brokers that may still hold its files. Never empty.
     pub holders: BTreeSet<BrokerId>,
 }
 
 /// A broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broker {
-    /// Its number.
+    /// The broker id.
     pub id: BrokerId,
     /// A random value, new for each process start.
     pub incarnation: u64,
-    /// The host at which others reach it.
+    /// The advertised host.
     pub host: String,
-    /// The port there.
+    /// The advertised port.
     pub port: u16,
     /// Its failure domain.
     pub rack: Option<String>,

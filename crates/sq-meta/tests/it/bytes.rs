@@ -1,4 +1,4 @@
-//! Bytes that come back, and bytes that do not.
+//! Codec round trips and corrupt input.
 
 use proptest::prelude::*;
 use sq_meta::codec::{Damage, command, snapshot};

@@ -1,4 +1,4 @@
-//! Terms begin and end.
+//! Partition leader elections.
 
 use sq_meta::{Applied, BrokerId, Command, Refusal, SegmentId};
 

@@ -1,4 +1,4 @@
-//! What a failover keeps, over all that a leader and its replicas can have done.
+//! Failover decisions over all leader and replica states.
 
 use std::collections::BTreeMap;
 

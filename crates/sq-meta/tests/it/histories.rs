@@ -1,4 +1,4 @@
-//! Random commands, most of them meant, some repeated, some long out of date.
+//! Random command histories, including duplicate and stale commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 

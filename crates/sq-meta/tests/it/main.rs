@@ -1,4 +1,4 @@
-//! The metadata along histories: what holds of every state, and of every step from one to the next.
+//! Integration tests of the metadata state machine and log.
 #![expect(
     clippy::unwrap_used,
     clippy::panic,

@@ -1,4 +1,4 @@
-//! The metadata of the world: sq-meta's state machine, with one topic of one partition.
+//! Adapts the metadata state machine to the roll model.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};

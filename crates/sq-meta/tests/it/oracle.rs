@@ -1,5 +1,5 @@
-//! The rules of the model that was searched exhaustively, written down once more as it has them: each
-//! segment a slot that keeps its last state for ever, ends inclusive, and nothing shared with the crate.
+//! An independent implementation of the roll model's rules. Each segment keeps its last state; end offsets are
+//! inclusive.
 
 use sq_meta::{Applied, Command, Ends, LinkState, MetaState, Partition, PartitionId, Refusal};
 

@@ -1,4 +1,4 @@
-//! Where segments go.
+//! Replica placement.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Prepare, seal, abandon, and what may come late or twice of them.
+//! Prepare, seal and abandon commands, including late and duplicate ones.
 
 use sq_meta::{Applied, BrokerId, Command, Refusal, SegmentId};
 

@@ -95,7 +95,7 @@ struct Old {
 /// A leader's initial state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Start {
-    /// The epoch that it was elected in.
+    /// The leader epoch.
     pub epoch: Epoch,
     /// The segment that it writes: a fresh one after a failover; on one broker, after a restart, the
     /// last one that holds a frame.
@@ -148,8 +148,7 @@ pub enum State {
 }
 
 impl Roll {
-    /// A leader that was just elected, or that goes on after a restart. `now` is measured from any
-    /// fixed point, here and in [`Roll::on`].
+    /// Creates the state of a new or restarted leader. `now` must share its origin with [`Roll::on`].
     pub fn new(start: Start, limits: Limits, patience: RetryPolicy, now: Duration) -> Self {
         let mut active = Segment::new(start.active, start.base);
         active.bytes = start.bytes;
@@ -364,7 +363,7 @@ impl Roll {
         self.old.as_ref().map(|old| (old.segment.id, old.end))
     }
 
-    /// A successor that was asked for, is ready, or is being abandoned.
+    /// The successor that is requested, ready or being abandoned.
     pub fn successor(&self) -> Option<SegmentId> {
         self.successor.id()
     }

@@ -41,10 +41,9 @@ struct Pending<F: FileSystem> {
 }
 
 enum Answer<F: FileSystem> {
-    /// With how long this call took. Those before it that failed or got no answer say nothing of how long a
-    /// preparation takes: no soft mark is early enough for an outage.
+    /// Placement finished. The duration excludes failed attempts, so outages do not skew the soft mark.
     Placed(Ticket, Duration, Result<(), SourceError>),
-    /// The same, without the pauses for the sake of appends.
+    /// File creation finished. The duration excludes throttling.
     File(Ticket, Duration, sq_storage::Result<Prepared<F>>),
     Sealed(Ticket, Result<(), SourceError>),
     Abandoned(Ticket, Result<(), SourceError>),

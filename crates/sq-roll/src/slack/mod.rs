@@ -12,7 +12,7 @@ pub use settings::{InvalidSoftMark, SlackSettings, SoftMark};
 
 use crate::{Limits, SegmentId};
 
-/// Places the marks of one partition's segments.
+/// Computes the soft marks and caps of one partition's segments.
 ///
 /// The slack between soft mark and cap has to cover the time that a preparation takes, at the rate at
 /// which the segment is written by then. Both are measured: the rate here, how long preparations take

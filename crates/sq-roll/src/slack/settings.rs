@@ -6,7 +6,7 @@ use std::str::FromStr;
 /// Where the soft mark is: `auto`, or a fraction of the cap.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum SoftMark {
-    /// As near to the cap as the write rate and the time that preparations take allow.
+    /// Derived from the write rate and the preparation latency.
     Auto,
     /// At this fraction of the cap, above 0 and up to 1.
     Fraction(f64),

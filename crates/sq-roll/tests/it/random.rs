@@ -1,4 +1,4 @@
-//! Rules that hold whatever happens, in whatever order.
+//! Invariants under random event orders.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

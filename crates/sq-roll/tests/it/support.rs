@@ -1,4 +1,4 @@
-//! A leader under test, and what it asked for.
+//! A test leader that records its actions.
 
 use std::time::Duration;
 

@@ -9,9 +9,9 @@ use crate::draws::Draws;
 /// Presets for the unsynced data that survives a [`PowerLoss`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Keep {
-    /// Nothing un-synced.
+    /// No unsynced change survives.
     None,
-    /// Everything.
+    /// All changes survive.
     All,
     /// A random prefix of each file's writes, and random directory changes.
     Prefix,

@@ -55,7 +55,7 @@ pub(super) fn start(
                 piece_len,
                 pieces: VecDeque::new(),
             };
-            pool.go_on();
+            pool.advance();
             Some(Box::new(pool))
         }
     }
@@ -153,7 +153,7 @@ struct OnPool {
 
 impl OnPool {
     /// Has the next pieces read.
-    fn go_on(&mut self) {
+    fn advance(&mut self) {
         while self.pieces.len() < DEPTH && !self.rest.is_empty() {
             let start = self.rest.start;
             let left = usize::try_from(self.rest.end - start).unwrap_or(usize::MAX);
@@ -169,7 +169,7 @@ impl OnPool {
 #[async_trait]
 impl ReadAhead for OnPool {
     async fn next(&mut self) -> Piece {
-        self.go_on();
+        self.advance();
         let Some((wanted, piece)) = self.pieces.front_mut() else {
             return Ok(Bytes::new());
         };

@@ -1,4 +1,4 @@
-//! A run is its seed.
+//! The same seed gives the same run.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Operations that fail, do half of it, do something else, or take long.
+//! Injected failures, partial operations and delays.
 
 use std::io::ErrorKind;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What a power loss does to the bytes of a file.
+//! File contents after a power loss.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What the simulated file system, the real one and the clocks do, each fault shown to happen.
+//! Integration tests of the file systems and clocks.
 
 #![expect(clippy::unwrap_used, reason = "a function that fails fails its test")]
 

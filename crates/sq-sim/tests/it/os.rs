@@ -1,4 +1,4 @@
-//! The machine's file system, in both executors, beside the simulated one.
+//! The real file system compared with the simulated one, on both executors.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

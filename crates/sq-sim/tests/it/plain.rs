@@ -1,4 +1,4 @@
-//! Without faults it is a file system like any other.
+//! The simulated file system without faults.
 
 use std::io::ErrorKind;
 

@@ -1,8 +1,6 @@
-//! Reads a log that has anything as the index of its sealed segment, or as the recovery point of the one that
-//! it goes on in: whatever it says, each offset gives its record, and what is looked for by time is a record of
-//! the log.
+//! Fuzzes index and checkpoint files. Offset and timestamp lookups must still return the log's records.
 //!
-//! The first byte says what is made right about the input.
+//! The first byte selects which input fields are corrected.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -1,5 +1,4 @@
-//! Frames from anything, as it is and with the checksum made right: what is decoded is what the bytes
-//! say, and encodes to them again.
+//! Fuzzes frames, raw and with a corrected checksum. Accepted input must round-trip.
 #![no_main]
 
 use bytes::{Bytes, BytesMut};

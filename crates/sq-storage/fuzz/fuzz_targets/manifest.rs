@@ -1,5 +1,4 @@
-//! Manifests from anything, as they are and with a right header and right checksums: no line is lost
-//! without being counted, and what is read encodes to what was read.
+//! Fuzzes manifests, raw and with corrected checksums. Skipped lines must be counted, and the rest round-trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! Records from anything: what is decoded encodes to the same bytes.
+//! Fuzzes records. Accepted input must round-trip.
 #![no_main]
 
 use bytes::Bytes;

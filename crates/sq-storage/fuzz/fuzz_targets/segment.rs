@@ -1,9 +1,7 @@
-//! Opens a partition whose segment file, and now and then whose manifest, holds anything. Nothing is
-//! served that has no frame with a right checksum in the file, and memory stays within a small
-//! multiple of the input. It takes an append and opens again, and without a manifest, which may rightly
-//! say anything here, serves then what it served before.
+//! Fuzzes recovery with arbitrary segment and manifest files. Only checksummed frames are served, memory stays
+//! proportional to the input, and a log without a manifest keeps its records after an append and reopen.
 //!
-//! The first byte says what is made right about the input, the second how long the manifest is.
+//! The first byte selects which input fields are corrected, the second how long the manifest is.
 #![no_main]
 
 use std::alloc::{GlobalAlloc, Layout, System};

@@ -1,8 +1,6 @@
-//! Opens a log that has anything as the sidecar of its sealed segment, or of a segment that was purged in
-//! front of the open one. The layer above is shown what it holds if it is one of that segment at its end,
-//! and otherwise all frames, as if it were not there.
+//! Fuzzes state snapshot files. Recovery must use a matching snapshot, and otherwise replay all frames.
 //!
-//! The first byte says what is made right about the input.
+//! The first byte selects which input fields are corrected.
 #![no_main]
 
 use std::sync::LazyLock;

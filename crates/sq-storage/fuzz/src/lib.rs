@@ -1,5 +1,4 @@
-//! What several targets begin with: a log of one sealed segment and an open one behind it, as the files of a
-//! disk.
+//! Shared fuzz fixtures: a log with one sealed and one active segment.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -21,7 +21,7 @@ use super::writer::LogWriter;
 enum Driver<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     Idle(Box<Flusher<F, I, H>>),
     Turning(TurnFuture<F, I, H>),
-    /// A turn panicked.
+    /// A group commit panicked.
     Gone,
 }
 
@@ -58,7 +58,7 @@ pub(super) struct Size {
 
 /// What is left to do once the next turn may begin.
 #[derive(Default)]
-struct Afterwards {
+struct Deferred {
     wakers: Vec<Waker>,
     /// Dropped last.
     garbage: Vec<Append>,
@@ -297,10 +297,10 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
     /// Goes on with the turn under way, or takes one. The caller leads; it does no more afterwards.
     fn take_turn(self: &Arc<Self>, own: Option<SlotId>, may_wait: bool) -> Poll<()> {
         let poison = PoisonGuard(self);
-        let mut afterwards = Afterwards::default();
+        let mut deferred = Deferred::default();
         let (polled, successors) = {
             let mut driver = self.driver.lock();
-            let polled = self.poll_driver(&mut driver, may_wait, &mut afterwards);
+            let polled = self.poll_driver(&mut driver, may_wait, &mut deferred);
             let mut front = self.front.lock();
             let woken = front.phase == (Phase::Running { again: true });
             let pending = polled.is_pending();
@@ -318,7 +318,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
             (polled, successors)
         };
         successors.into_iter().for_each(Waker::wake);
-        afterwards.wakers.into_iter().for_each(Waker::wake);
+        deferred.wakers.into_iter().for_each(Waker::wake);
         std::mem::forget(poison);
         polled
     }
@@ -327,7 +327,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         self: &Arc<Self>,
         driver: &mut Driver<F, I, H>,
         may_wait: bool,
-        afterwards: &mut Afterwards,
+        deferred: &mut Deferred,
     ) -> Poll<()> {
         let (mut turning, is_noted) = match std::mem::replace(driver, Driver::Gone) {
             Driver::Gone => return Poll::Ready(()),
@@ -358,11 +358,11 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
                 return Poll::Pending;
             }
         };
-        afterwards.garbage = flusher.settle();
+        deferred.garbage = flusher.settle();
         let mut front = self.front.lock();
         for (slot, answer) in flusher.answers.drain(..) {
             let waker = front.slots.answer(slot, answer);
-            afterwards.wakers.extend(waker);
+            deferred.wakers.extend(waker);
         }
         let queued = front.queue.len();
         drop(front);
@@ -419,10 +419,10 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Turns for Core<F, I, H> {
     fn take_one(self: Arc<Self>) -> bool {
         self.front.lock().phase = Phase::Running { again: false };
         let poison = PoisonGuard(&*self);
-        let mut afterwards = Afterwards::default();
+        let mut deferred = Deferred::default();
         let again = {
             let mut driver = self.driver.lock();
-            let polled = self.poll_driver(&mut driver, false, &mut afterwards);
+            let polled = self.poll_driver(&mut driver, false, &mut deferred);
             let mut front = self.front.lock();
             let woken = front.phase == (Phase::Running { again: true });
             let more = is_under_way(&driver) || !front.queue.is_empty();
@@ -434,9 +434,9 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Turns for Core<F, I, H> {
             };
             woken || more
         };
-        match afterwards.wakers.pop() {
-            Some(only) if afterwards.wakers.is_empty() && !again => wake_the_only_one(only),
-            last => afterwards
+        match deferred.wakers.pop() {
+            Some(only) if deferred.wakers.is_empty() && !again => wake_the_only_one(only),
+            last => deferred
                 .wakers
                 .into_iter()
                 .chain(last)

@@ -52,7 +52,7 @@ pub(super) fn take_turn_of<T: Turns + ?Sized>(turns: &Arc<T>) -> bool {
 
 /// Something that takes turns.
 pub(super) trait Turns: Send + Sync {
-    /// Takes one turn. Whether there is something for another.
+    /// Runs one group commit. Returns whether work remains.
     fn take_one(self: Arc<Self>) -> bool;
 }
 

@@ -28,16 +28,16 @@ pub(super) enum Work<E, J> {
 /// Where a log is on its way to its next turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Nobody is about to take a turn.
+    /// No group commit is scheduled.
     Idle,
-    /// The executor was told that there is something to do.
+    /// Scheduled on the executor.
     Scheduled,
-    /// A turn is being polled.
+    /// A group commit is being polled.
     Running {
         /// It is to be polled again.
         again: bool,
     },
-    /// A turn waits for its file system.
+    /// A group commit is waiting for I/O.
     Suspended,
 }
 

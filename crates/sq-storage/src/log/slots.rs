@@ -17,7 +17,7 @@ pub(super) struct Slots<A> {
 #[derive(Debug)]
 enum Slot<A> {
     Waiting(Option<Waker>),
-    /// Nobody waits any more; the place is free once the answer is there.
+    /// The caller is gone; the slot is freed when the result arrives.
     Abandoned,
     Answered(Answered<A>),
 }
@@ -25,11 +25,11 @@ enum Slot<A> {
 /// What became of an entry of the queue.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Answered<A> {
-    /// An append was answered.
+    /// An append completed.
     Append(A),
     /// A job was run.
     Job,
-    /// The log was closed, or its turn panicked, before it came to the job.
+    /// The log closed or panicked before the job ran.
     Closed,
 }
 

@@ -27,7 +27,7 @@ impl Zeroing {
         }))
     }
 
-    /// The bytes that are zeroed, or about to be, and not written yet.
+    /// Bytes reserved for zero-fill and not yet appended to.
     pub fn used_bytes(&self) -> u64 {
         self.0.used.load(Ordering::Acquire)
     }
@@ -124,7 +124,7 @@ impl Spares {
         Self::new(0)
     }
 
-    /// The bytes of the files that are kept.
+    /// Total size of the files kept for reuse.
     pub fn used_bytes(&self) -> u64 {
         self.0.used_bytes()
     }

@@ -48,13 +48,13 @@ const MAX_POSTPONED: usize = 64;
 /// of a run that was dropped. It opens files by their paths, through the file system of whoever runs it.
 #[derive(Clone, Debug)]
 pub(super) enum MaintenanceJob {
-    /// Give the prepared file that became a segment its name, durably.
+    /// Durably rename a prepared file that became a segment.
     Name(Arc<Segment>),
-    /// Remove a prepared file that nobody wants any more.
+    /// Remove an abandoned prepared file.
     Discard(PathBuf),
-    /// Remove what a failed preparation left under its name, unless another has the same id by then.
+    /// Remove a failed preparation's file, unless its id was reused.
     Sweep(u64, PathBuf),
-    /// Close the file of a segment that takes no further write, and cut it down to its first `length` bytes.
+    /// Close a finished segment's file and truncate it to `length` bytes.
     Trim {
         /// The segment.
         segment: Arc<Segment>,
@@ -64,19 +64,17 @@ pub(super) enum MaintenanceJob {
         /// close that.
         written_through: WrittenThrough,
     },
-    /// Write the index of a segment that takes no more records, and let go of it in memory.
+    /// Write a finished segment's index and release it from memory.
     WriteIndex(Arc<Segment>, SegmentCache),
-    /// Write the sidecar of a segment that takes no more records, durably: what the layer above knew
-    /// at its end.
+    /// Durably write a finished segment's state snapshot.
     WriteSidecar(Arc<Segment>, StateSnapshot),
-    /// Write the recovery point that an active segment waits for.
+    /// Write the active segment's pending checkpoint.
     WritePoint(Arc<Segment>),
-    /// Tell the manifest of a segment that began.
+    /// Record a new segment in the manifest.
     ListCreated(Arc<Segment>),
-    /// Tell the manifest where the log ends that is about to be closed: in a segment that goes on, and all of it
-    /// durable. What is lost of that since is damage, no write that was cut short.
+    /// Record the durable log end at a clean close, so later loss is reported as damage.
     ListClosed(Arc<Segment>),
-    /// Tell the manifest of a segment that ended.
+    /// Record a sealed segment in the manifest.
     ListSealed(Arc<Segment>),
 }
 

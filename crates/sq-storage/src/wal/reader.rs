@@ -57,9 +57,9 @@ pub struct LogReader<F: FileSystem> {
     state: Arc<LogState>,
 }
 
-/// What tells the greatest timestamp of a segment.
+/// The source of a segment's maximum timestamp.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Told {
+enum TimestampSource {
     Seals,
     Indexes,
 }
@@ -415,12 +415,19 @@ impl<F: FileSystem> LogReader<F> {
         // What is told of may not be there yet, or any more: an index has a record a moment before readers do, and the
         // log's start moves. That is over with the next look. But a seal can say too much: then indexes alone tell,
         // and frames, where it is not about all of a segment.
-        for trusted in [Told::Seals, Told::Seals, Told::Indexes] {
+        for trusted in [
+            TimestampSource::Seals,
+            TimestampSource::Seals,
+            TimestampSource::Indexes,
+        ] {
             let start = self.start_offset().max(from);
             let mut greatest = None;
             for segment in self.state.segments().iter() {
                 let begins_before = segment.name.base_offset < start;
-                let of_segment = match segment.times().filter(|_| trusted == Told::Seals) {
+                let of_segment = match segment
+                    .times()
+                    .filter(|_| trusted == TimestampSource::Seals)
+                {
                     Some(times) => Some(times.max_timestamp_ms),
                     None if begins_before => {
                         let frame = self.greatest_in(segment, &(start..u64::MAX)).await?;

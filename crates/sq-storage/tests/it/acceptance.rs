@@ -1,4 +1,4 @@
-//! What a user of the writer relies on, a test for each promise.
+//! The writer's guarantees, one test each.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! What a disk can be in: full, failing, read-only, out of handles. A log says so, loses nothing, and
-//! goes on without a restart when it is over.
+//! Full, failing and read-only disks and descriptor exhaustion: no data loss, and recovery without a restart.
 
 use std::sync::Arc;
 use std::time::Duration;

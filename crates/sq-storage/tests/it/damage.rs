@@ -1,5 +1,4 @@
-//! Bytes that are not what was written: torn, stale, flipped, missing. What was acknowledged is
-//! there or its loss is reported; what was not is never invented.
+//! Torn, stale, flipped and missing bytes: acknowledged records are served or reported lost.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! The simulated disk as one process sees it, with the habits of a careless program where a test
-//! wants to know whether they would be noticed.
+//! A simulated disk wrapper that can introduce I/O bugs for mutation tests.
 
 use std::ffi::OsStr;
 use std::future::Future;

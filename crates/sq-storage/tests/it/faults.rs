@@ -1,4 +1,4 @@
-//! Operations that fail: the writer says so, loses nothing, and works again when the cause is gone.
+//! Writer recovery from failed operations.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! The indexes of sealed segments: what is wrong with one never shows in what is read.
+//! Damaged indexes never affect read results.
 
 use std::path::PathBuf;
 

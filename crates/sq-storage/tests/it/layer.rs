@@ -1,4 +1,4 @@
-//! A layer above the log that remembers of every frame where it was and what it held.
+//! Test application state that records every frame.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,4 +1,4 @@
-//! Many callers on one log: everyone is answered, rightly, whatever happens to the others.
+//! Concurrent appends to one log.
 
 use std::collections::VecDeque;
 use std::ops::Range;

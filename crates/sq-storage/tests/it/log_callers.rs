@@ -1,5 +1,5 @@
-//! Random callers on one log, on threads and as tasks, that give up when they like: whatever becomes of the
-//! others, every call ends. A failure prints its seed; without threads, the seed repeats it.
+//! Random threads and tasks with cancellation: every call completes. A failure prints its seed, which
+//! reproduces runs without threads.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};

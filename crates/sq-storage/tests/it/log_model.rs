@@ -1,5 +1,4 @@
-//! Random callers, faults and crashes on a log for many callers, under both policies: a model beside
-//! that of the writer, for what lies between a writer and those who append. A failure prints its seed.
+//! Model test of group commit under faults and both sync policies. A failure prints its seed.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};

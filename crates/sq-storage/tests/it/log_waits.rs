@@ -1,4 +1,4 @@
-//! Who waits for a log is told when it is their turn, whoever else was told and never came.
+//! No wake-up is lost when waiters are cancelled.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};

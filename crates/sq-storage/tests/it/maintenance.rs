@@ -1,4 +1,4 @@
-//! What a roll leaves to be done behind the appends, whoever does it and however often it is cut short.
+//! Background work after a roll, including interruptions.
 
 use std::future::poll_fn;
 use std::path::{Path, PathBuf};

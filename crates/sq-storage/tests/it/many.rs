@@ -1,4 +1,4 @@
-//! Many partitions and many segments: what they cost while nobody uses them.
+//! Resource use of idle partitions and segments.
 
 use sq_sim::OpKind;
 use sq_storage::{Batch, SegmentCache};

@@ -1,5 +1,4 @@
-//! What the log guards against, taken away one by one: each time the model test, or a generator made
-//! for it, notices within so many seeds. With everything in place the same seeds pass.
+//! Checks that the model tests detect each disabled guard, and pass on the same seeds with all enabled.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};

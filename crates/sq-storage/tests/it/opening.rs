@@ -1,4 +1,4 @@
-//! What can happen while a partition is opened, and what its files can hold when it is.
+//! Faults and unexpected files during recovery.
 
 use std::future::{Future, poll_fn};
 use std::path::PathBuf;

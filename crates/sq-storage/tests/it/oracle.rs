@@ -1,4 +1,4 @@
-//! What a log must hold: what was acknowledged, and what may be there or not.
+//! The expected log contents: acknowledged and in-doubt records.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,5 +1,4 @@
-//! Recovery points: opening reads what is behind the last one, and nothing is lost by one that is missing, old
-//! or wrong.
+//! Checkpoints bound the recovery scan; missing, stale or damaged ones lose no data.
 
 use std::ops::Range;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Reading beside the writer.
+//! Reads concurrent with writes.
 
 use std::cmp::Reverse;
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! Files of purged segments that are written again: what they held before is never seen, and nothing
-//! that is under way ever reaches them.
+//! Recycled segment files never expose old data or receive stale I/O.
 
 use std::future::{Future, poll_fn};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! What a log keeps, and for how long.
+//! Size and time retention.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Whole rolls to prepared successors, and what they cost and survive.
+//! Cost and crash safety of rolls to prepared successors.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

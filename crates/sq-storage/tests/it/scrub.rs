@@ -1,4 +1,4 @@
-//! The check of what nobody reads.
+//! Background checksum verification.
 
 use std::num::NonZeroU64;
 use std::ops::Range;

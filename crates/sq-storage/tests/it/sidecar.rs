@@ -1,4 +1,4 @@
-//! The layer above, brought back by what it left beside a segment and by what opening reads.
+//! Application state recovery from snapshots and replay.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! Recovery points of a log that brings a layer above back with it: they come with what that knew there.
+//! Checkpoints that include a state snapshot.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};

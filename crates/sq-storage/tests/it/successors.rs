@@ -1,5 +1,4 @@
-//! Successors that fail to be made, are thrown away, or are found by an opening that must say what
-//! they are.
+//! Failed, discarded and recovered successors.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

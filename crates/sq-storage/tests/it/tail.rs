@@ -1,4 +1,4 @@
-//! What was appended last, read from memory.
+//! The tail cache.
 
 use std::path::PathBuf;
 

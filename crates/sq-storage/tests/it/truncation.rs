@@ -1,4 +1,4 @@
-//! Records taken out of a log, at its end and at its start.
+//! Prefix and suffix truncation.
 
 use std::collections::HashMap;
 use std::io::ErrorKind::AlreadyExists;

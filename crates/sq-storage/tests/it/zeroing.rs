@@ -1,5 +1,4 @@
-//! Zeros in front of the write head: that appends find them, that nothing that was written is ever
-//! zeroed, and that there are never more of them than allowed.
+//! Zero-fill stays ahead of appends, within its budget, and never overwrites data.
 
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};

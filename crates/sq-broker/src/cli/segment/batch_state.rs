@@ -15,13 +15,13 @@ const MAX_BLOCK_BYTES: usize = 128 << 20;
 /// What is wrong with a batch although its frame is right.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BatchProblem {
-    /// No header of format 2, or another length than the frame's body.
+    /// The batch is not format 2, or its length differs from the frame's.
     #[error("the frame holds no whole record batch of format 2")]
     NoBatch,
     /// The records do not match the header or cannot be decoded.
     #[error("the record batch is malformed: {0}")]
     Records(RecordError),
-    /// The batch has other offsets than its frame.
+    /// The batch and frame offsets differ.
     #[error("the record batch starts at offset {base_offset} and holds {count} records")]
     Offsets {
         /// What the batch says.

@@ -1,6 +1,6 @@
 //! `sq segment`: read-only inspection of segment files.
 //!
-//! Beside a running broker, a write in progress may look like a torn tail.
+//! While a broker runs, a write in progress may look like a torn tail.
 
 mod batch_state;
 mod dump;

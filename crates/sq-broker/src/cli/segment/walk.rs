@@ -23,10 +23,10 @@ pub(super) enum NoFrame {
     /// Nothing was ever written here.
     #[error("nothing was written")]
     End,
-    /// The bytes are no frame.
+    /// An invalid frame.
     #[error(transparent)]
     Bytes(FrameError),
-    /// A frame, and another segment's: what a file held before would look like this.
+    /// A frame of another segment, as found in a recycled file.
     #[error("a frame of segment {0:016x}")]
     Foreign(u64),
 }
@@ -50,7 +50,7 @@ pub(super) enum Part {
         /// What it says.
         frame: Frame,
     },
-    /// Something else, and then another frame of the segment.
+    /// Invalid bytes followed by a valid frame.
     Hole {
         /// Where it starts.
         position: u64,

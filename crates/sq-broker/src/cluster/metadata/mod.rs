@@ -59,20 +59,20 @@ pub enum MetaError {
     /// The name is taken.
     #[error("topic {0} already exists")]
     TopicExists(TopicName),
-    /// No such topic, or no longer.
+    /// The topic does not exist.
     #[error("no topic has the id {0}")]
     UnknownTopic(TopicId),
-    /// A topic of that name was deleted and its directory is still in the way.
+    /// A deleted topic with this name still has files.
     #[error("topic {0} is still being deleted")]
     BeingDeleted(TopicName),
-    /// All 63 bits of producer ids are given out.
+    /// Producer ids are exhausted.
     #[error("producer ids are exhausted")]
     ProducerIdsExhausted,
-    /// The command is refused, and always will be.
+    /// The command was rejected; do not retry.
     #[error(transparent)]
     Refused(Refusal),
-    /// The log takes no commands now. Nothing was changed.
-    #[error("the metadata can't be changed now: {0}")]
+    /// The metadata log is unavailable. Nothing was changed.
+    #[error("the metadata log is unavailable: {0}")]
     Unavailable(String),
     /// The change may or may not have been applied.
     #[error("the outcome of the metadata change is unknown: {0}")]
@@ -200,7 +200,7 @@ impl<F: FileSystem> Metadata<F> {
         Some(PartitionId { topic, partition })
     }
 
-    /// Which broker this is.
+    /// This broker's id.
     pub fn broker(&self) -> BrokerId {
         self.inner.broker.id
     }
@@ -233,7 +233,7 @@ impl<F: FileSystem> Metadata<F> {
     /// Creates an empty topic.
     ///
     /// # Errors
-    /// [`MetaError::TopicExists`], [`MetaError::BeingDeleted`], or that the metadata can't be changed.
+    /// [`MetaError::TopicExists`], [`MetaError::BeingDeleted`], or an unavailable metadata log.
     pub async fn create_topic(&self, topic: TopicRecord) -> Result<Arc<TopicRecord>, MetaError> {
         let partitions = (0..topic.partitions)
             .map(|_| NewPartition::empty(self.broker(), self.new_segment()))
@@ -260,7 +260,7 @@ impl<F: FileSystem> Metadata<F> {
     /// Deletes a topic. Its name stays reserved until [`forget_deleted`](Self::forget_deleted).
     ///
     /// # Errors
-    /// [`MetaError::UnknownTopic`], or that the metadata can't be changed.
+    /// [`MetaError::UnknownTopic`], or an unavailable metadata log.
     pub async fn delete_topic(&self, topic: TopicId) -> Result<(), MetaError> {
         self.submit(Command::DeleteTopic { topic }).await.map(drop)
     }
@@ -268,7 +268,7 @@ impl<F: FileSystem> Metadata<F> {
     /// Confirms that a deleted topic's files are gone. Idempotent.
     ///
     /// # Errors
-    /// That the metadata can't be changed.
+    /// The metadata log is unavailable.
     pub async fn forget_deleted(&self, topic: TopicId) -> Result<(), MetaError> {
         let broker = self.broker();
         self.submit(Command::ForgetDeleted { topic, broker })
@@ -279,18 +279,20 @@ impl<F: FileSystem> Metadata<F> {
     /// Allocates `count` unused producer ids.
     ///
     /// # Errors
-    /// [`MetaError::ProducerIdsExhausted`], or that the metadata can't be changed.
+    /// [`MetaError::ProducerIdsExhausted`], or an unavailable metadata log.
     pub async fn allocate_producer_ids(&self, count: u32) -> Result<Range<i64>, MetaError> {
         match self.submit(Command::AllocateProducerIds { count }).await? {
             Applied::ProducerIds(ids) => Ok(ids),
-            other => Err(MetaError::Unavailable(format!("it answered {other:?}"))),
+            other => Err(MetaError::Unavailable(format!(
+                "unexpected result {other:?}"
+            ))),
         }
     }
 
     /// Waits until all earlier changes are applied or discarded.
     ///
     /// # Errors
-    /// The log does not run, so that it is not known.
+    /// The metadata log is not running, so the outcome is unknown.
     pub async fn settle(&self) -> Result<(), MetaError> {
         let nothing = Command::SkipProducerIds { below: 0 };
         self.submit(nothing).await.map(drop)

@@ -17,7 +17,7 @@ use super::{MetaError, Metadata, TopicRecord};
 use crate::data_dir::DataDir;
 use crate::migrate::metadata_v1::{self, MetaImage};
 
-/// The directory of the metadata's log, in the data directory.
+/// The directory of the metadata log, in the data directory.
 pub const META_LOG_DIR: &str = "@raft";
 
 /// Why the metadata could not be opened. No topic's data was changed.

@@ -15,7 +15,7 @@ use super::{MetaError, Metadata};
 
 /// How long the opening of a log waits for the metadata to follow. Others wait for their turn to be opened
 /// meanwhile, and requests for the log.
-const PATIENCE: Duration = Duration::from_secs(1);
+const SUBMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A reconciliation error.
 #[derive(Debug, thiserror::Error)]
@@ -236,8 +236,8 @@ pub async fn resume<F: FileSystem>(
     let brought = tokio::select! {
         biased;
         brought = bringing => brought,
-        () = clock.sleep(PATIENCE) => {
-            let late = format!("no answer within {PATIENCE:?}");
+        () = clock.sleep(SUBMIT_TIMEOUT) => {
+            let late = format!("no answer within {SUBMIT_TIMEOUT:?}");
             Err(MetaError::InDoubt(late).into())
         }
     };

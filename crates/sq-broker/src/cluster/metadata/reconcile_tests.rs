@@ -1,4 +1,4 @@
-//! Rolls whose metadata comes behind, cut short anywhere, and what the next opening makes of them.
+//! Reconciliation after a crash at each step of a roll.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

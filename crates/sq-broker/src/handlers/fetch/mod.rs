@@ -148,6 +148,7 @@ async fn pass<F: FileSystem>(
     fetch: &Fetch<F>,
     deadline: Instant,
 ) -> Pass {
+    // `Caller::cursor` is public, so it stays a standard mutex.
     let cursor = || caller.cursor.lock().unwrap_or_else(PoisonError::into_inner);
     let start = fetch.start_at(&cursor());
     let pass = Pass::run(broker, &caller.ahead, fetch, start, deadline).await;

@@ -1,4 +1,4 @@
-//! Record batches: what a producer may send, and what the broker writes into it.
+//! Record batch validation and broker-assigned fields.
 
 use std::io::Write;
 

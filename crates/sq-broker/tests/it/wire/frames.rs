@@ -1,4 +1,4 @@
-//! Frames on a stream that comes, and goes, in pieces.
+//! Framing under partial reads and writes.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -167,15 +167,12 @@ fn a_stream_that_takes_nothing_is_an_error() {
 #[test]
 fn lengths_that_cannot_be_are_named() {
     for (length, message) in [
-        (-1, "a frame announces a negative length, -1"),
-        (i32::MIN, "a frame announces a negative length, -2147483648"),
-        (
-            1001,
-            "a frame announces 1001 bytes, more than the 1000 that are allowed",
-        ),
+        (-1, "negative frame length -1"),
+        (i32::MIN, "negative frame length -2147483648"),
+        (1001, "frame length 1001 exceeds the limit of 1000 bytes"),
         (
             i32::MAX,
-            "a frame announces 2147483647 bytes, more than the 1000 that are allowed",
+            "frame length 2147483647 exceeds the limit of 1000 bytes",
         ),
     ] {
         let (frames, error) = read_all(length.to_be_bytes().to_vec(), 9, 1000);

@@ -1,4 +1,4 @@
-//! Requests: what the encoder of every version makes is accepted, and comes out as it went in.
+//! Request round trips in every version.
 
 use bytes::Bytes;
 use kafka_protocol::messages as kafka;

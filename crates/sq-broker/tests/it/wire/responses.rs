@@ -1,4 +1,4 @@
-//! Responses: what is encoded is what `kafka-protocol` reads, in every version.
+//! Response encoding, checked against `kafka-protocol` in every version.
 
 use bytes::{Buf, Bytes};
 use kafka_protocol::messages as kafka;

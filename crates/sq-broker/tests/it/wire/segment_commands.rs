@@ -1,4 +1,4 @@
-//! `sq segment` on what the writer writes, and on what can become of it.
+//! `sq segment` on intact and damaged files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -456,7 +456,7 @@ fn a_log_that_was_emptied_lacks_nothing() {
     });
 }
 
-/// Of the metadata's log every frame was reported, since it holds no record batch; and with all that a broker has
+/// Of the metadata log every frame was reported, since it holds no record batch; and with all that a broker has
 /// it was passed over.
 #[test]
 fn the_log_of_the_metadata_is_checked_as_what_it_is() {

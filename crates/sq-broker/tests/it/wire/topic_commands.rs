@@ -1,4 +1,4 @@
-//! `sq topic` against a broker that says what each test wants.
+//! `sq topic` against a mock broker.
 
 use std::sync::{Arc, Mutex};
 

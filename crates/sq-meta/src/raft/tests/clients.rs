@@ -1,4 +1,4 @@
-//! Clients of a log, each of which knows what its topic has to be.
+//! Test clients that track their topic's expected state.
 
 use std::collections::{BTreeMap, BTreeSet};
 

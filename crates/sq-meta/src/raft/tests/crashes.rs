@@ -1,4 +1,4 @@
-//! A crash after every operation of the storage, and after every operation of the opening behind it.
+//! A crash after every storage operation, including those of recovery.
 
 use openraft::storage::RaftLogStorage;
 use sq_sim::{InMemoryFileSystem, Keep};

@@ -1,4 +1,4 @@
-//! Disks that fail while the process lives.
+//! Disk faults without a restart.
 
 use proptest::prelude::*;
 use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, Keep, OpKind, SyncFailure};

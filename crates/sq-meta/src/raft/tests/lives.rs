@@ -1,4 +1,4 @@
-//! A log of one voter, as a broker runs it, through lives that end in every way.
+//! A single voter across shutdowns, crashes and power losses.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

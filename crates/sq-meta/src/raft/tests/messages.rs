@@ -1,4 +1,4 @@
-//! What nodes say to each other.
+//! Raft RPC encoding.
 
 use ::bytes::Bytes;
 use openraft::raft::{

@@ -1,4 +1,4 @@
-//! The storage under openraft, and openraft on it.
+//! Tests of the Raft storage and node.
 
 mod clients;
 mod crashes;

@@ -1,4 +1,4 @@
-//! What an opening finds, and when it refuses.
+//! Recovery and rejection of damaged Raft storage.
 
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{EntryPayload, Snapshot};

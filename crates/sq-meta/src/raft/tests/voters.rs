@@ -1,4 +1,4 @@
-//! Three voters on a network that loses, delays and repeats, through storms that follow from a seed.
+//! Three voters under seeded message loss, delay and duplication.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,4 @@
-//! A new leader, and what it keeps.
+//! Modelled failover.
 
 use sq_roll::{Epoch, Start};
 

@@ -1,4 +1,4 @@
-//! What holds in every world.
+//! Safety invariants.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! Each guard is taken away once, and the search notices.
+//! Checks that the search detects each disabled guard.
 
 use sq_roll::mutants::Guard;
 use stateright::{Checker, HasDiscoveries, Model};

@@ -1,4 +1,4 @@
-//! What can happen next.
+//! State transitions.
 
 use sq_roll::{Epoch, Event, PrepareFailure, State};
 

@@ -1,4 +1,4 @@
-//! Brokers, leaders and what is on its way between them.
+//! Model state: brokers, leaders and in-flight messages.
 
 use std::sync::Arc;
 use std::time::Duration;

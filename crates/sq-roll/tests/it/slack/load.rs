@@ -1,4 +1,4 @@
-//! What partitions are written with, and how long preparations take.
+//! Simulated write rates and preparation latencies.
 
 use std::fmt;
 use std::time::Duration;

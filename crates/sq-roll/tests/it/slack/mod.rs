@@ -1,4 +1,4 @@
-//! The slack, measured in a simulation: what ships, in virtual time.
+//! Slack sizing, simulated in virtual time.
 
 mod load;
 mod sizing;

@@ -1,4 +1,4 @@
-//! Where the marks are.
+//! Soft mark and cap placement.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Partitions of one node in virtual time: the state machine, the slack and the schedule that ship.
+//! A simulated node that runs the real state machine, slack and scheduler.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

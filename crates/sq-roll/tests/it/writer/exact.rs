@@ -1,4 +1,4 @@
-//! What a roll costs, in operations and in virtual time, exactly.
+//! The exact cost of a roll in operations and virtual time.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;

@@ -1,4 +1,4 @@
-//! What goes wrong around a roll, one thing at a time.
+//! Single faults during a roll.
 
 use std::future::poll_fn;
 use std::pin::pin;

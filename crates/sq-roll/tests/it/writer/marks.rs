@@ -1,4 +1,4 @@
-//! Where the caps and soft marks of a log's segments are, by what was measured of those before.
+//! Adaptation of caps and soft marks across segments.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Logs of very different rates on one node, some of which the metadata don't answer.
+//! Isolation between logs with different rates and stalled metadata calls.
 
 use std::sync::Arc;
 use std::time::Duration;

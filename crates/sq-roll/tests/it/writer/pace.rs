@@ -1,4 +1,4 @@
-//! How a preparation shares the disk with appends, and its turn with other logs.
+//! Preparation throttling and scheduling.
 
 use std::future::poll_fn;
 use std::pin::pin;

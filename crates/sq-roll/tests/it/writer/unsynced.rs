@@ -1,4 +1,4 @@
-//! What is acknowledged and not synced yet, while something goes wrong.
+//! Faults while acknowledged records are unsynced.
 
 use std::sync::mpsc;
 use std::time::Duration;

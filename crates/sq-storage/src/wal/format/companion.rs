@@ -13,11 +13,11 @@ use crate::wal::segment::SegmentName;
 /// What lies beside a segment's file and goes with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Companion {
-    /// Where its frames stand.
+    /// Frame positions.
     Index,
-    /// What the layer above knew at its end, or at its recovery point.
+    /// Application state at the segment's end or checkpoint.
     StateSnapshot,
-    /// From where on opening has to read it.
+    /// The position where recovery starts scanning.
     Checkpoint,
 }
 

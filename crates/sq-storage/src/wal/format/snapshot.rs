@@ -172,7 +172,7 @@ pub(crate) async fn write<F: FileSystem>(
 /// ```
 /// # use std::sync::Arc;
 /// # use sq_sim::{OsFileSystem, SystemClock};
-/// # use sq_storage::{RecoveryVisitor, Sidecar, StoredFrame, TopicName, WalConfig, WalWriter};
+/// # use sq_storage::{RecoveryVisitor, StateSnapshot, StoredFrame, TopicName, WalConfig, WalWriter};
 /// # use std::sync::atomic::{AtomicU64, Ordering};
 /// /// Counts the bytes that a log ever took, and where it stands.
 /// #[derive(Default)]
@@ -182,9 +182,9 @@ pub(crate) async fn write<F: FileSystem>(
 /// }
 ///
 /// impl RecoveryVisitor for Total {
-///     fn begin(&mut self, sidecar: Option<&Sidecar>) -> Option<u64> {
+///     fn begin(&mut self, sidecar: Option<&StateSnapshot>) -> Option<u64> {
 ///         *self = Self::default();
-///         if let Some(Sidecar { end_offset, content }) = sidecar {
+///         if let Some(StateSnapshot { end_offset, content }) = sidecar {
 ///             self.bytes = u64::from_be_bytes(content.as_ref().try_into().ok()?);
 ///             self.offset = *end_offset;
 ///         }

@@ -41,9 +41,9 @@ enum Shown {
 enum Began {
     /// With the log's first segment.
     AtStart,
-    /// Behind the segment with this id, whose sidecar it was given.
+    /// After this segment, whose snapshot was restored.
     Behind(u64),
-    /// Within the segment with this id, at the end of the sidecar that came with its recovery point.
+    /// Within this segment, at the end offset of its checkpoint's snapshot.
     Within(u64, u64),
 }
 

@@ -200,7 +200,7 @@ impl Reading<'_> {
         let listed_ordinal = candidate.entry.map(|e| e.ordinal);
         let mut cut = Cut::default();
         let limit = file.len().await?;
-        let mut seen_so_far = SoFar::new(self.resumed.take().filter(|_| found.is_ok()));
+        let mut seen_so_far = ScanProgress::new(self.resumed.take().filter(|_| found.is_ok()));
         let resumed_at = seen_so_far.resumed_at;
         let scope = Scope {
             file: &*file,
@@ -239,7 +239,7 @@ impl Reading<'_> {
         } else {
             runs
         };
-        let SoFar {
+        let ScanProgress {
             first,
             committed_before,
             recorded_commit,
@@ -271,7 +271,7 @@ impl Reading<'_> {
 
 /// What the frames say that were seen so far, or that a recovery point speaks for.
 #[derive(Default)]
-struct SoFar {
+struct ScanProgress {
     resumed_at: Option<(u64, u64)>,
     first: Option<First>,
     committed_before: u64,
@@ -281,7 +281,7 @@ struct SoFar {
     last_position: u64,
 }
 
-impl SoFar {
+impl ScanProgress {
     fn new(resumed: Option<Resumed>) -> Self {
         let Some(Resumed { point, last }) = resumed else {
             return Self::default();

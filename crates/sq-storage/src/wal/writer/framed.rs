@@ -15,7 +15,7 @@ pub(crate) trait Framed {
         FRAME_HEADER_LEN + self.parts().iter().map(Bytes::len).sum::<usize>()
     }
 
-    /// What there is to say of the payload.
+    /// The payload's frame header fields.
     fn summary(&self) -> Summary;
 }
 

@@ -51,7 +51,7 @@ pub enum SnapshotDamage {
     /// The checksum does not match.
     #[error("the checksum does not match")]
     Checksum,
-    /// The checksum matches, but the content makes no sense.
+    /// The checksum matches, but the content is invalid.
     #[error("malformed snapshot entries")]
     Content,
 }
