@@ -1,5 +1,7 @@
 //! Broker start-up and the state shared by all connections.
 
+mod replication;
+
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,9 +16,10 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
+use self::replication::start_replication;
 use crate::background::{self, BackgroundTasks};
 use crate::batch::decoding::Decoding;
-use crate::cluster::membership::{Membership, start_replication};
+use crate::cluster::membership::Membership;
 use crate::cluster::metadata::{self, Metadata, OpenError};
 use crate::cluster::producer_ids::ProducerIds;
 use crate::config::{Config, HostPort, Settings};

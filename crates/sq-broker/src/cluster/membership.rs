@@ -1,26 +1,19 @@
-//! Start-up: opens the metadata, standalone or as a cluster member, and starts replication.
+//! Start-up: opens the metadata, standalone or as a cluster member.
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use sq_meta::MetaLogConfig;
-use sq_replication::membership::{
-    Cluster, ClusterConfig, StartError, StartMode, has_replica_store, is_member,
-    record_replica_store,
-};
-use sq_replication::peer::{MAX_FRAME_BYTES, Secret};
-use sq_replication::{Replicator, ReplicatorConfig};
+use sq_replication::membership::{Cluster, ClusterConfig, StartError, StartMode, is_member};
+use sq_replication::peer::Secret;
 use sq_sim::{FileSystem, Network};
 use sq_storage::WalConfig;
 
 use super::metadata::{self, META_LOG_DIR, Metadata, OpenError, Setup, TopicRecord};
 use super::seeds::SeedNetwork;
-use crate::config::{ClusterSettings, Settings};
+use crate::config::ClusterSettings;
 use crate::data_dir::DataDir;
-use crate::data_dir::layout::SEGMENTS_DIR;
-use crate::partition::PartitionEnv;
-use crate::partition::local::import::import_standalone;
 use crate::util::atomic_file;
 
 /// The largest batch in a cluster. It must fit a peer message together with a read's other entries.
@@ -118,64 +111,6 @@ impl Membership<'_> {
         config.link_delay = settings.peer_delay;
         Ok(config)
     }
-}
-
-/// Opens a member's replicas and starts serving its peers. Closes the metadata on failure.
-pub(crate) async fn start_replication<F: FileSystem>(
-    meta: &Metadata<F>,
-    env: &PartitionEnv<F>,
-    data_dir: &DataDir<F>,
-    settings: &Settings,
-) -> Result<(), OpenError> {
-    let Some(cluster) = meta.cluster() else {
-        return Ok(());
-    };
-    match Box::pin(open_replicator(cluster.clone(), env, data_dir, settings)).await {
-        Ok(replicator) => {
-            replicator.start();
-            meta.set_replicator(replicator);
-            Ok(())
-        }
-        Err(error) => {
-            meta.close().await;
-            Err(OpenError::Io {
-                path: data_dir.path().to_owned(),
-                error,
-            })
-        }
-    }
-}
-
-async fn open_replicator<F: FileSystem>(
-    cluster: Cluster,
-    env: &PartitionEnv<F>,
-    data_dir: &DataDir<F>,
-    settings: &Settings,
-) -> io::Result<Replicator<F>> {
-    let (fs, dir, scrub) = (&env.fs, data_dir.path(), &settings.config.scrub);
-    let wal = WalConfig {
-        data_dir: dir.join(SEGMENTS_DIR),
-        // Replicas of all topics share this limit, and a refused write counts as a disk failure.
-        max_frame_bytes: MAX_FRAME_BYTES,
-        ..env.wal.clone()
-    };
-    let mut config = ReplicatorConfig::new(wal, !has_replica_store(&**fs, dir).await?);
-    config.repair_delay = settings.cluster.repair_delay;
-    config.repair_bytes_per_second = settings.cluster.repair_bytes_per_second;
-    config.scrub = scrub.bytes_per_second.map(|rate| (rate, scrub.pause));
-    let opening = Replicator::open(
-        Arc::clone(fs),
-        Arc::clone(&env.clock),
-        cluster,
-        env.node.clone(),
-        config,
-    );
-    let replicator = opening.await.map_err(io::Error::other)?;
-    import_standalone(env, data_dir, &replicator)
-        .await
-        .map_err(io::Error::other)?;
-    record_replica_store(&**fs, dir).await?;
-    Ok(replicator)
 }
 
 async fn read_secret<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Secret> {

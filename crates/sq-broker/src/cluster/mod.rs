@@ -1,4 +1,4 @@
-//! Cluster-wide state: the metadata log and producer id allocation.
+//! Cluster-wide state: membership, the metadata log and producer id allocation.
 
 pub(crate) mod membership;
 pub mod metadata;

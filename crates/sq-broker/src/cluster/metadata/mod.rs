@@ -176,7 +176,7 @@ impl<F: FileSystem> Metadata<F> {
         }
     }
 
-    pub(super) fn set_replicator(&self, replicator: Replicator<F>) {
+    pub(crate) fn set_replicator(&self, replicator: Replicator<F>) {
         if let Backend::Clustered(_, slot) = &*self.backend {
             let _ = slot.set(Arc::new(replicator));
         }

@@ -1,0 +1,75 @@
+//! Starts a cluster member's replication service.
+
+use std::io;
+use std::sync::Arc;
+
+use sq_replication::membership::{Cluster, has_replica_store, record_replica_store};
+use sq_replication::peer::MAX_FRAME_BYTES;
+use sq_replication::{Replicator, ReplicatorConfig};
+use sq_sim::FileSystem;
+use sq_storage::WalConfig;
+
+use crate::cluster::metadata::{Metadata, OpenError};
+use crate::config::Settings;
+use crate::data_dir::DataDir;
+use crate::data_dir::layout::SEGMENTS_DIR;
+use crate::partition::PartitionEnv;
+use crate::partition::local::import::import_standalone;
+
+/// Opens a member's replicas and starts serving its peers. Closes the metadata on failure.
+pub(super) async fn start_replication<F: FileSystem>(
+    meta: &Metadata<F>,
+    env: &PartitionEnv<F>,
+    data_dir: &DataDir<F>,
+    settings: &Settings,
+) -> Result<(), OpenError> {
+    let Some(cluster) = meta.cluster() else {
+        return Ok(());
+    };
+    match Box::pin(open_replicator(cluster.clone(), env, data_dir, settings)).await {
+        Ok(replicator) => {
+            replicator.start();
+            meta.set_replicator(replicator);
+            Ok(())
+        }
+        Err(error) => {
+            meta.close().await;
+            Err(OpenError::Io {
+                path: data_dir.path().to_owned(),
+                error,
+            })
+        }
+    }
+}
+
+async fn open_replicator<F: FileSystem>(
+    cluster: Cluster,
+    env: &PartitionEnv<F>,
+    data_dir: &DataDir<F>,
+    settings: &Settings,
+) -> io::Result<Replicator<F>> {
+    let (fs, dir, scrub) = (&env.fs, data_dir.path(), &settings.config.scrub);
+    let wal = WalConfig {
+        data_dir: dir.join(SEGMENTS_DIR),
+        // Replicas of all topics share this limit, and a refused write counts as a disk failure.
+        max_frame_bytes: MAX_FRAME_BYTES,
+        ..env.wal.clone()
+    };
+    let mut config = ReplicatorConfig::new(wal, !has_replica_store(&**fs, dir).await?);
+    config.repair_delay = settings.cluster.repair_delay;
+    config.repair_bytes_per_second = settings.cluster.repair_bytes_per_second;
+    config.scrub = scrub.bytes_per_second.map(|rate| (rate, scrub.pause));
+    let opening = Replicator::open(
+        Arc::clone(fs),
+        Arc::clone(&env.clock),
+        cluster,
+        env.node.clone(),
+        config,
+    );
+    let replicator = opening.await.map_err(io::Error::other)?;
+    import_standalone(env, data_dir, &replicator)
+        .await
+        .map_err(io::Error::other)?;
+    record_replica_store(&**fs, dir).await?;
+    Ok(replicator)
+}
