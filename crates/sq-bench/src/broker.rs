@@ -1,10 +1,9 @@
 //! Runs the broker as a subprocess.
 
 use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,6 +12,7 @@ use rustix::process::{self, Signal};
 
 use crate::machine::Pid;
 use crate::run::Run;
+use crate::subprocess::Subprocess;
 use crate::time::now;
 use crate::wire::Connection;
 
@@ -40,7 +40,7 @@ impl Args {
 /// A running broker; killed when dropped.
 #[derive(Debug)]
 pub(crate) struct Broker {
-    process: Child,
+    process: Subprocess,
     address: SocketAddr,
     /// From before the process was started to the first answer.
     pub(crate) start_up: Duration,
@@ -87,19 +87,17 @@ impl Broker {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
+            .map(Subprocess)
             .with_context(|| format!("{} can't be started", command.get_program().display()))?;
-        let address = greeting(&mut process);
-        let mut broker = Self {
-            process,
-            address: SocketAddr::from(([127, 0, 0, 1], 0)),
-            start_up: Duration::ZERO,
-        };
-        // From here on an error ends the process.
-        broker.address = address?;
-        let versions = Connection::open(broker.address)?.call(&ApiVersionsRequest::default(), 0)?;
-        broker.start_up = now().duration_since(begun);
+        let address = greeting(&mut process)?;
+        let versions = Connection::open(address)?.call(&ApiVersionsRequest::default(), 0)?;
+        let start_up = now().duration_since(begun);
         ensure!(versions.error_code == 0, "no versions: {versions:?}");
-        Ok(broker)
+        Ok(Self {
+            process,
+            address,
+            start_up,
+        })
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
@@ -107,30 +105,22 @@ impl Broker {
     }
 
     pub(crate) fn pid(&self) -> Pid {
-        Pid(self.process.id())
+        Pid(self.process.0.id())
     }
 
     /// Sends SIGTERM and waits for a clean exit.
     pub(crate) fn stop(mut self) -> Result<()> {
-        process::kill_process(process::Pid::from_child(&self.process), Signal::TERM)?;
-        let status = self.process.wait()?;
+        process::kill_process(process::Pid::from_child(&self.process.0), Signal::TERM)?;
+        let status = self.process.0.wait()?;
         ensure!(status.success(), "the broker stopped with {status}");
         Ok(())
     }
 
     /// Ends it as a crash would: `kill -9`.
     pub(crate) fn kill(mut self) -> Result<()> {
-        self.process.kill()?;
-        self.process.wait()?;
+        self.process.0.kill()?;
+        self.process.0.wait()?;
         Ok(())
-    }
-}
-
-impl Drop for Broker {
-    fn drop(&mut self) {
-        // An error means that it has ended already.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 
@@ -162,14 +152,9 @@ fn create(path: &Path) -> Result<File> {
     File::create(path).with_context(|| path.display().to_string())
 }
 
-/// Reads where the broker listens from what it says when it does.
-fn greeting(process: &mut Child) -> Result<SocketAddr> {
-    let stdout = process
-        .stdout
-        .take()
-        .context("the child process has no stdout")?;
-    let mut line = String::new();
-    BufReader::new(stdout.take(1 << 10)).read_line(&mut line)?;
+/// Parses the listen address from the start-up line.
+fn greeting(process: &mut Subprocess) -> Result<SocketAddr> {
+    let line = process.first_line()?;
     let address = line
         .strip_prefix("sq listens on ")
         .and_then(|rest| rest.split(' ').next())

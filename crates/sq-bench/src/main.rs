@@ -16,6 +16,7 @@ mod roll;
 mod run;
 mod stand_in;
 mod stats;
+mod subprocess;
 mod table;
 mod tail;
 mod time;

@@ -3,11 +3,11 @@
 //!
 //! Responses come from one buffer in the CPU cache, or from a larger file through `sendfile(2)`.
 
-use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
+use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread;
@@ -23,6 +23,7 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::floor::{self, Floor};
 use crate::machine::Pid;
+use crate::subprocess::Subprocess;
 use crate::wire::{Connection, PREFIX, batches};
 
 /// The longest request, in bytes.
@@ -382,7 +383,7 @@ impl Copies {
 /// The stand-in, from outside; killed when dropped.
 #[derive(Debug)]
 pub(crate) struct StandIn {
-    process: Child,
+    process: Subprocess,
     pub(crate) address: String,
 }
 
@@ -398,39 +399,21 @@ impl StandIn {
     }
 
     fn with(broker: SocketAddr, end: u64, dir: &Path, flags: &[&str]) -> Result<Self> {
-        let process = Command::new(std::env::current_exe()?)
+        let mut process = Command::new(std::env::current_exe()?)
             .args(["stand-in", &broker.to_string(), &end.to_string()])
             .arg(dir)
             .args(flags)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
-            .spawn()?;
-        // From here on an error ends the process.
-        let mut this = Self {
-            process,
-            address: String::new(),
-        };
-        let stdout = this
-            .process
-            .stdout
-            .take()
-            .context("the child process has no stdout")?;
-        BufReader::new(stdout).read_line(&mut this.address)?;
-        this.address = this.address.trim().to_owned();
-        ensure!(!this.address.is_empty(), "the stand-in did not start");
-        Ok(this)
+            .spawn()
+            .map(Subprocess)?;
+        let address = process.first_line()?;
+        ensure!(!address.is_empty(), "the stand-in did not start");
+        Ok(Self { process, address })
     }
 
     pub(crate) fn pid(&self) -> Pid {
-        Pid(self.process.id())
-    }
-}
-
-impl Drop for StandIn {
-    fn drop(&mut self) {
-        // An error means that it has ended already.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        Pid(self.process.0.id())
     }
 }
 

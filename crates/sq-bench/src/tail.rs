@@ -1,13 +1,14 @@
 //! A consumer subprocess, so that its CPU time is counted separately.
 
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::process::{Child, Command, Stdio};
+use std::io::Write as _;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 
 use crate::librdkafka;
 use crate::machine::Pid;
+use crate::subprocess::Subprocess;
 
 /// Arguments of the consumer.
 #[derive(Debug, clap::Args)]
@@ -27,7 +28,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
 /// The consumer, from outside.
 #[derive(Debug)]
-pub(crate) struct Tail(Child);
+pub(crate) struct Tail(Subprocess);
 
 impl Tail {
     pub(crate) fn start(bootstrap: &str, topic: &str, end: u64) -> Result<Self> {
@@ -35,29 +36,16 @@ impl Tail {
             .args(["tail", bootstrap, topic, &end.to_string()])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
-            .spawn()?;
+            .spawn()
+            .map(Subprocess)?;
         Ok(Self(process))
     }
 
     /// Waits until it has read all, and gives the processor time that it took.
     pub(crate) fn finish(mut self) -> Result<Duration> {
-        let stdout = self
-            .0
-            .stdout
-            .take()
-            .context("the child process has no stdout")?;
-        let mut line = String::new();
-        BufReader::new(stdout).read_line(&mut line)?;
-        let status = self.0.wait()?;
+        let line = self.0.first_line()?;
+        let status = self.0.0.wait()?;
         ensure!(status.success(), "the consumer failed");
-        Ok(Duration::from_micros(line.trim().parse()?))
-    }
-}
-
-impl Drop for Tail {
-    fn drop(&mut self) {
-        // An error means that it has ended already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        Ok(Duration::from_micros(line.parse()?))
     }
 }

@@ -1,10 +1,10 @@
 //! Recovery time after a kill, with a warm page cache.
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 
 use sq_sim::Instant;
@@ -16,6 +16,7 @@ use super::sq::{SEGMENT_BYTES, Sq, runtime, writer};
 use super::subject::{BATCH_RECORDS, Subject};
 use crate::batch::value;
 use crate::stats::median;
+use crate::subprocess::Subprocess;
 use crate::table::{Row, Table, Target, Unit};
 use crate::time::now;
 
@@ -64,16 +65,11 @@ fn written(bench: &Bench, subject: Subject, dir: &Path, segment_bytes: u64) -> R
         .args([bench.bytes.to_string(), segment_bytes.to_string()])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .spawn()?;
-    let stdout = process
-        .stdout
-        .take()
-        .context("the child process has no stdout")?;
-    let mut line = String::new();
-    BufReader::new(stdout).read_line(&mut line)?;
-    process.kill()?;
-    process.wait()?;
-    ensure!(line == "written\n", "{} wrote nothing", subject.name());
+        .spawn()
+        .map(Subprocess)?;
+    let line = process.first_line()?;
+    drop(process);
+    ensure!(line == "written", "{} wrote nothing", subject.name());
     warm(dir)
 }
 

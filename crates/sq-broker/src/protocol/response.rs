@@ -205,29 +205,27 @@ impl ResponseBody {
     /// Bytes of the body, without the batches of a Fetch response.
     fn own_size(&self, version: i16) -> Result<usize, EncodeError> {
         let api = self.api();
-        let refused = |reason| EncodeError::Body {
-            api,
-            version,
-            reason,
-        };
         each_body!(
             self,
-            own => own.compute_size(version).map_err(|e| refused(format!("{e:#}"))),
+            own => own.compute_size(version).map_err(|e| body_error(api, version, &e)),
             fetch => Ok(fetch.own_size()),
         )
     }
 
     fn append_to(self, out: &mut Chunks, version: i16) -> Result<(), EncodeError> {
         let api = self.api();
-        let refused = |reason| EncodeError::Body {
-            api,
-            version,
-            reason,
-        };
         each_body!(
             self,
-            own => own.encode(out.own(), version).map_err(|e| refused(format!("{e:#}"))),
+            own => own.encode(out.own(), version).map_err(|e| body_error(api, version, &e)),
             fetch => fetch.encode(out, version),
         )
+    }
+}
+
+fn body_error(api: Api, version: i16, error: &impl std::fmt::Display) -> EncodeError {
+    EncodeError::Body {
+        api,
+        version,
+        reason: format!("{error:#}"),
     }
 }

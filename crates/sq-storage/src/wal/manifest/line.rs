@@ -132,6 +132,20 @@ struct Fields {
 }
 
 impl Fields {
+    /// Reads the fields common to both versions.
+    fn read(kind: u8, flags: u8, rest: &mut &[u8]) -> Self {
+        Self {
+            kind,
+            flags,
+            ordinal: rest.get_u32(),
+            id: rest.get_u64(),
+            base_offset: rest.get_u64(),
+            end_offset: rest.get_u64(),
+            length: rest.get_u64(),
+            ..Self::default()
+        }
+    }
+
     fn segment(entry: &ManifestEntry, kind: u8) -> Self {
         let seal = entry.seal;
         let seal = seal.unwrap_or(Seal::new(entry.closed_at.unwrap_or(0), 0));
@@ -225,16 +239,7 @@ impl ManifestLine {
     pub fn decode(line: &[u8]) -> Option<Self> {
         let mut rest = covered(line, MANIFEST_LINE_LEN)?;
         let (kind, flags, _) = (rest.get_u8(), rest.get_u8(), rest.get_u16());
-        let mut fields = Fields {
-            kind,
-            flags,
-            ordinal: rest.get_u32(),
-            id: rest.get_u64(),
-            base_offset: rest.get_u64(),
-            end_offset: rest.get_u64(),
-            length: rest.get_u64(),
-            ..Fields::default()
-        };
+        let mut fields = Fields::read(kind, flags, &mut rest);
         let times = SegmentTimes {
             max_timestamp_ms: rest.get_i64(),
             last_append_ms: rest.get_u64(),
@@ -273,17 +278,8 @@ pub(super) fn decode_v1(line: &[u8]) -> Option<ManifestEntry> {
     if zero != 0 || flags & !NAMED != 0 || !matches!(kind, CREATED | SEALED) {
         return None;
     }
-    let fields = Fields {
-        kind,
-        flags,
-        ordinal: rest.get_u32(),
-        id: rest.get_u64(),
-        base_offset: rest.get_u64(),
-        end_offset: rest.get_u64(),
-        length: rest.get_u64(),
-        times: None,
-        index_checksum: rest.get_u32(),
-    };
+    let mut fields = Fields::read(kind, flags, &mut rest);
+    fields.index_checksum = rest.get_u32();
     fields.entry(kind == SEALED)
 }
 
