@@ -284,6 +284,7 @@ impl Drop for Process {
 }
 
 /// Produces to topic `t`, retrying while the partition opens, and returns the base offset.
+#[expect(clippy::panic, reason = "fails the calling test")]
 async fn append_when_ready(client: &mut Client, partition: i32, batch: &Batch) -> i64 {
     for _ in 0..300 {
         let response = client

@@ -1,6 +1,6 @@
 //! The encoding of an [`Operation`].
 //!
-//! A [`Command`](crate::Command) is encoded as in [`command`](super::command). Other operations use
+//! A [`Command`](crate::Command) is encoded as in [`command`]. Other operations use
 //! the same layout with kinds from 32 up. A batch is a 4-byte count followed by its operations.
 
 use bytes::{BufMut, Bytes, BytesMut};
