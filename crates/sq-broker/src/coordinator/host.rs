@@ -80,12 +80,20 @@ impl<F: FileSystem> LogPartition for Partition<F> {
         Ok(self.try_readable()?.skip_damage(offset).await?)
     }
 
-    async fn append(&self, batch: Bytes, inline: Option<InlineFlushPermit<'_>>) -> Result<u64> {
-        if inline.is_none() {
-            return Ok(Partition::append(self, batch).await?.base_offset);
-        }
+    async fn append(
+        &self,
+        batch: Bytes,
+        expected: u64,
+        inline: Option<InlineFlushPermit<'_>>,
+    ) -> Result<u64> {
         let header = BatchHeader::parse(&batch).context("malformed state batch")?;
-        let pending = self.submit_inline(NewBatch::new(batch, &header)).await?;
+        let mut batch = NewBatch::new(batch, &header);
+        batch.expected_offset = Some(expected);
+        let pending = if inline.is_some() {
+            self.submit_inline(batch).await?
+        } else {
+            self.submit(batch).await?
+        };
         drop(inline);
         Ok(pending.committed().await?.base_offset)
     }

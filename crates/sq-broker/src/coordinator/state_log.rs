@@ -37,8 +37,14 @@ pub(super) trait LogPartition: Send + Sync {
     async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>>;
     /// The next offset to try after a read at `offset` found damage.
     async fn skip_damage(&self, offset: u64) -> Result<u64>;
-    /// Returns the batch's base offset once it is committed.
-    async fn append(&self, batch: Bytes, inline: Option<InlineFlushPermit<'_>>) -> Result<u64>;
+    /// Returns the batch's base offset once it is committed. A replicated log refuses the batch
+    /// unless that offset would be `expected`.
+    async fn append(
+        &self,
+        batch: Bytes,
+        expected: u64,
+        inline: Option<InlineFlushPermit<'_>>,
+    ) -> Result<u64>;
     async fn delete_before(&self, offset: u64) -> Result<()>;
 }
 
@@ -192,7 +198,7 @@ impl StateLog {
             let permit = inline.as_deref().and_then(InlineFlush::permit);
             let offset = tokio::select! {
                 biased;
-                offset = partition.append(batch, permit) => offset?,
+                offset = partition.append(batch, expected, permit) => offset?,
                 () = clock.sleep(APPEND_TIMEOUT) => bail!("append timed out"),
             };
             // Otherwise the log holds records that the loaded state lacks.

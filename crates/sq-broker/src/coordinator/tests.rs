@@ -77,16 +77,21 @@ impl LogPartition for Faulty {
         self.inner.skip_damage(offset).await
     }
 
-    async fn append(&self, batch: Bytes, _: Option<InlineFlushPermit<'_>>) -> Result<u64> {
+    async fn append(
+        &self,
+        batch: Bytes,
+        expected: u64,
+        _: Option<InlineFlushPermit<'_>>,
+    ) -> Result<u64> {
         let delays = self.delays_next.swap(false, Relaxed);
         let earlier = std::mem::replace(&mut *self.delayed.lock(), delays.then(|| batch.clone()));
         if let Some(earlier) = earlier {
-            self.inner.append(earlier, None).await?;
+            self.inner.append(earlier, expected, None).await?;
         }
         let is_chunk = batch.len() > 100_000 && self.breaks_snapshots.load(Relaxed);
         let breaks = is_chunk && self.chunks.fetch_add(1, Relaxed) % 2 == 1;
         ensure!(!delays && !breaks, "injected failure");
-        self.inner.append(batch, None).await
+        self.inner.append(batch, expected, None).await
     }
 
     async fn delete_before(&self, offset: u64) -> Result<()> {

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use sq_meta::placement::ReplicaCount;
 use sq_replication::Replicator;
 use sq_roll::RollRecord;
@@ -19,7 +18,6 @@ use super::{
     AppendError, Appended, Committed, DeleteError, DeleteTo, Leadership, NewBatch, PartitionEnv,
     PartitionId, PartitionReader, Unavailable, WaitGuard, WriteError,
 };
-use crate::batch::BatchHeader;
 
 /// A handle to a partition. Cheap to clone.
 ///
@@ -205,9 +203,11 @@ impl<F: FileSystem> Partition<F> {
         }
     }
 
-    /// Appends a batch that the broker built, and waits until it is committed.
-    pub(crate) async fn append(&self, batch: Bytes) -> Result<Committed, WriteError> {
-        let header = BatchHeader::parse(&batch).filter(|header| header.record_count > 0);
+    /// Appends a batch and waits until it is committed.
+    #[cfg(test)]
+    pub(crate) async fn append(&self, batch: bytes::Bytes) -> Result<Committed, WriteError> {
+        let header =
+            crate::batch::BatchHeader::parse(&batch).filter(|header| header.record_count > 0);
         let batch = NewBatch::new(batch, &header.ok_or(WriteError::InvalidBatch)?);
         self.submit(batch).await?.committed().await
     }
