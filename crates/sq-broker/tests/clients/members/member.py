@@ -4,11 +4,13 @@ See ../README.md for the output format. Each client is imported only when used, 
 """
 
 import asyncio
+import contextlib
 import os
 import re
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterable
 from typing import Any
 
@@ -58,6 +60,7 @@ def run_confluent(bootstrap: str, topic: str, group: str, mode: str) -> None:
 def run_kafka_python(bootstrap: str, topic: str, group: str, mode: str) -> None:
     from kafka import ConsumerRebalanceListener, KafkaConsumer
     from kafka.coordinator.assignors.cooperative_sticky import CooperativeStickyAssignor
+    from kafka.errors import KafkaConnectionError
 
     class RebalanceListener(Listener, ConsumerRebalanceListener):
         pass
@@ -68,9 +71,11 @@ def run_kafka_python(bootstrap: str, topic: str, group: str, mode: str) -> None:
     consumer = KafkaConsumer(bootstrap_servers=bootstrap, group_id=group, **settings)
     consumer.subscribe([topic], listener=RebalanceListener())
     while not stopping.is_set():
-        for records in consumer.poll(timeout_ms=1000).values():
-            for record in records:
-                emit("record", record.partition, record.offset, record.value.decode())
+        # poll can raise while every broker is down.
+        with contextlib.suppress(KafkaConnectionError):
+            for records in consumer.poll(timeout_ms=1000).values():
+                for record in records:
+                    emit("record", record.partition, record.offset, record.value.decode())
     consumer.close()
 
 
@@ -120,6 +125,9 @@ def run_kcat(bootstrap: str, topic: str, group: str, mode: str) -> None:
 def watch_input() -> None:
     os.read(sys.stdin.fileno(), 1)
     stopping.set()
+    # If the test was interrupted, the broker is gone and closing may never return.
+    time.sleep(120)
+    os._exit(1)
 
 
 CLIENTS = {
