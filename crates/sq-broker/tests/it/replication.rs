@@ -13,7 +13,7 @@ use kafka_protocol::messages::offset_for_leader_epoch_request::{
     OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
 use kafka_protocol::messages::{
-    BrokerId, CreateTopicsRequest, ElectLeadersRequest, OffsetForLeaderEpochRequest,
+    BrokerId, CreateTopicsRequest, ElectLeadersRequest, FetchRequest, OffsetForLeaderEpochRequest,
 };
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -23,7 +23,9 @@ use tempfile::TempDir;
 
 use crate::commands;
 use crate::process::{Process, delete_records, serve};
-use crate::support::{Batch, CREATE_TOPICS, Client, LIST_OFFSETS, block_on, name, new_topic};
+use crate::support::{
+    Batch, CREATE_TOPICS, Client, FETCH, LIST_OFFSETS, block_on, fetch, name, new_topic,
+};
 
 const CONFIG: &str = "retention_check_interval_ms = 200
 cluster.repair_delay_ms = 500
@@ -451,5 +453,23 @@ fn a_large_batch_is_stored_or_refused_as_too_large() {
         let too_large = batch(2).sized(50 << 20).bytes();
         let refused = cluster.leader().await.1.produce("t", too_large).await;
         assert_eq!(refused.error_code, ResponseError::MessageTooLarge.code());
+    });
+}
+
+#[test]
+fn a_leader_replaced_during_a_pause_serves_no_stale_reads() {
+    block_on(async {
+        let mut cluster = Cluster::start().await;
+        cluster.sq("topic create t");
+        cluster.write(0..2).await;
+        let (id, mut client) = cluster.leader().await;
+        let paused = cluster.brokers.remove(&id).unwrap();
+        paused.signal(Signal::STOP);
+        cluster.write(2..4).await;
+        client.send(FETCH, &fetch("t", 0, 3)).await;
+        paused.signal(Signal::CONT);
+        let (_, response) = client.receive::<FetchRequest>(FETCH).await;
+        // OFFSET_OUT_OF_RANGE would reset the consumer.
+        assert_eq!(response.responses[0].partitions[0].error_code, NOT_LEADER);
     });
 }
