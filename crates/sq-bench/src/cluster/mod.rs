@@ -26,7 +26,7 @@ pub(crate) struct Args {
     /// Jobs to run [default: all].
     #[arg(long, value_delimiter = ',')]
     jobs: Vec<Job>,
-    /// Rolls per series; each takes about 250 ms.
+    /// Rolls per series (40 at most in reactive mode); each takes about 250 ms.
     #[arg(long, default_value_t = 300, value_parser = value_parser!(u64).range(1..))]
     rolls: u64,
     /// Roll series, as metadata commit delay and one-way peer delay in milliseconds.

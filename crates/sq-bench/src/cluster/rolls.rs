@@ -48,7 +48,13 @@ pub(super) fn run(bench: &Bench<'_>) -> Result<Vec<Row>> {
 
 fn series(bench: &Bench<'_>, mode: Mode, delays: Delays) -> Result<(Series, Row)> {
     let Delays { commit_ms, peer_ms } = delays;
-    let plan = Plan::new(mode, commit_ms, RECORDS_PER_SECOND, bench.args.rolls);
+    // Every reactive roll stalls, so a few are enough.
+    let rolls = if matches!(mode, Mode::Reactive) {
+        bench.args.rolls.min(40)
+    } else {
+        bench.args.rolls
+    };
+    let plan = Plan::new(mode, commit_ms, RECORDS_PER_SECOND, rolls);
     let settings = format!(
         "{}[cluster]\npeer_delay_ms = {peer_ms}\n",
         plan.broker_settings
