@@ -1,4 +1,4 @@
-//! What all replicated logs of a broker share: calls to replicas, and the health of their brokers.
+//! State shared by all replicated logs of a broker: calls to replicas, and broker health.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
