@@ -10,7 +10,6 @@ mod task;
 
 use std::any::Any;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_meta::{BrokerId, PartitionId};
@@ -26,9 +25,6 @@ use shared::{Command, Proposal, Shared, View};
 
 /// Uncommitted bytes of one partition. This bounds the tail that a failover copies.
 const UNCOMMITTED_BYTES: u32 = 16 << 20;
-/// How long a leader serves reads without hearing from the controller; less than the silence after
-/// which it is replaced.
-const READ_LEASE: Duration = Duration::from_secs(2);
 /// What an entry is charged on top of its payload.
 const ENTRY_OVERHEAD_BYTES: usize = 1024;
 
@@ -136,9 +132,14 @@ impl ReplicatedLog {
     /// The current role and offsets. A leader that may have been replaced reports as a follower.
     pub fn status(&self) -> Status {
         let mut status = self.shared.status();
-        if status.role == Role::Leader
-            && self.shared.context.cluster.time_without_controller() >= READ_LEASE
-        {
+        let is_current = || {
+            self.shared.context.cluster.has_read_lease()
+                && self
+                    .shared
+                    .chain()
+                    .is_some_and(|chain| chain.epoch == status.epoch)
+        };
+        if status.role == Role::Leader && !is_current() {
             status.role = Role::Follower;
         }
         status

@@ -84,6 +84,7 @@ impl Cluster {
                     version,
                     alive,
                     stopping,
+                    revision: 0,
                 });
             }
             changed
@@ -101,7 +102,11 @@ impl Cluster {
                 .await;
         };
         timeout(self.clock(), HEARTBEAT_INTERVAL, changed).await;
-        self.inner.view.borrow().clone()
+        let view = self.inner.view.borrow().clone()?;
+        Some(View {
+            revision: self.state().revision(),
+            ..view
+        })
     }
 
     fn registered_members(&self) -> BTreeSet<BrokerId> {

@@ -95,6 +95,9 @@ pub(super) struct View {
     pub(super) alive: Vec<u32>,
     #[prost(uint32, repeated, tag = "3")]
     pub(super) stopping: Vec<u32>,
+    /// The controller's metadata revision when it answered.
+    #[prost(uint64, tag = "4")]
+    pub(super) revision: u64,
 }
 
 #[derive(Message)]

@@ -18,6 +18,7 @@ mod voters;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -39,6 +40,8 @@ use messages::{Request, Response, View};
 /// How long a broker stays in session without hearing from a controller that has a quorum.
 pub const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Shorter than the silence after which the controller replaces a leader.
+const READ_LEASE: Duration = Duration::from_secs(2);
 /// How long [`Cluster::propose`] retries.
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -70,6 +73,8 @@ struct Inner {
     liveness: watch::Sender<Arc<Liveness>>,
     /// The controller that last answered a heartbeat, and when.
     contact: Mutex<Option<(BrokerId, Instant)>>,
+    /// The metadata revision to reach before a lapsed lease counts again.
+    lease_revision: AtomicU64,
     /// Both are `Some` only while this broker is the controller.
     detector: Mutex<Option<detector::Detector>>,
     view: watch::Sender<Option<View>>,
@@ -124,6 +129,13 @@ impl Cluster {
     /// Whether this broker leads Raft and is in contact with a quorum.
     pub fn is_controller(&self) -> bool {
         self.controller() == Some(self.id())
+    }
+
+    /// Whether this broker's metadata is recent enough to serve reads as a leader.
+    pub(crate) fn has_read_lease(&self) -> bool {
+        self.time_without_controller() < READ_LEASE
+            && self.inner.state.borrow().revision()
+                >= self.inner.lease_revision.load(Ordering::Acquire)
     }
 
     /// The time since a controller last answered a heartbeat.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sq_meta::{BrokerId, Member, MemberState};
@@ -107,6 +108,11 @@ impl Cluster {
     fn renew_session(&self, controller: BrokerId, at: Instant, view: &View) {
         if self.clock().now() - at >= SESSION_TIMEOUT {
             return;
+        }
+        if self.time_without_controller() >= super::READ_LEASE {
+            self.inner
+                .lease_revision
+                .store(view.revision, Ordering::Release);
         }
         let mut contact = self.inner.contact.lock();
         let is_new = contact

@@ -187,6 +187,7 @@ impl Cluster {
             leader: log.watch_leader(),
             liveness: watch::Sender::default(),
             contact: Mutex::default(),
+            lease_revision: 0.into(),
             detector: Mutex::default(),
             view: watch::Sender::default(),
             proposals,

@@ -134,6 +134,7 @@ impl Health {
     pub(crate) fn repair_step(
         &self,
         state: &MetaState,
+        leader: BrokerId,
         segment: &Segment,
         factor: usize,
     ) -> Option<(BrokerId, ReplicaSet)> {
@@ -146,7 +147,13 @@ impl Health {
             if segment.replicas.len() <= factor {
                 return None;
             }
-            staying.sort_by_key(|broker| (!self.is_alive(*broker), rank(segment.id.0, *broker)));
+            staying.sort_by_key(|broker| {
+                (
+                    !self.is_alive(*broker),
+                    *broker != leader,
+                    rank(segment.id.0, *broker),
+                )
+            });
             staying.truncate(factor);
             return Some((*staying.first()?, ReplicaSet::new(staying).ok()?));
         }

@@ -114,7 +114,8 @@ fn an_idle_partition_waits_out_a_short_outage() {
 fn repair_drops_a_replica_only_for_a_replacement() {
     let state = state(&[1]);
     let segment = &partitions(&state).next().unwrap().1.active.segment;
-    let step = |conditions, factor| health(conditions).repair_step(&state, segment, factor);
+    let step =
+        |conditions, factor| health(conditions).repair_step(&state, BrokerId(1), segment, factor);
     assert_eq!(step([Healthy, Down, Healthy, Healthy], 3), None);
     assert_eq!(step([Healthy, Lost, Healthy, Down], 3), None);
     assert_eq!(

@@ -98,10 +98,14 @@ impl<F: FileSystem> Repair<F> {
             context.health(),
             SegmentKey::of(id, segment),
         );
-        let step = self
-            .logs
-            .get(id)
-            .and_then(|log| health.repair_step(state, segment, log.config().replicas.wanted));
+        let step = self.logs.get(id).and_then(|log| {
+            health.repair_step(
+                state,
+                state.partition(id)?.leader,
+                segment,
+                log.config().replicas.wanted,
+            )
+        });
         let step = step.filter(|(broker, _)| *broker == me);
         let is_listed = segment.replicas.contains(me);
         let is_intact =
