@@ -105,8 +105,9 @@ fn first_record(broker: &Broker, frame: &[u8]) -> Result<Row> {
     Connection::open(broker.address())?.produce(frame)?;
     let begun = now();
     let consumer = subscribe(broker, "first", TOPIC)?;
-    consumer
-        .poll(Duration::from_secs(30))
+    // A poll also returns early for a rebalance event.
+    (0..300)
+        .find_map(|_| consumer.poll(Duration::from_millis(100)))
         .context("no record within 30 s")??;
     let ms = (now() - begun).as_secs_f64() * 1e3;
     let row = Row::new("first record of a new group").figure(ms, Unit::Milliseconds);
