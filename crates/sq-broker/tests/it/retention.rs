@@ -269,6 +269,8 @@ fn a_timestamp_in_microseconds_expires_by_its_append_time() {
                 );
             }
             clock.advance(Duration::from_mins(11));
+            // The first connection has now exceeded its idle timeout.
+            client = broker.client().await;
             for topic in ["max", "micros"] {
                 until(&clock, async || earliest(&mut client, topic).await == 1).await;
             }
