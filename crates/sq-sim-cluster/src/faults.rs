@@ -59,7 +59,7 @@ impl World {
             14 => self.spawn(|workload| workload.delete(1)),
             // Two replicas may be all there is, so only one disk per run loses data.
             15 if !self.hosts.iter().any(|host| host.lost_data.get()) => {
-                self.destroy(victim, down_for)?
+                self.destroy(victim, down_for)?;
             }
             _ => self.heal(),
         }

@@ -131,7 +131,7 @@ impl World {
                     self.sim.bounce(&*host.name);
                 }
                 None if !self.sim.is_host_running(&*host.name) => {
-                    self.crash(index, Stop::Process, Duration::from_millis(500))?
+                    self.crash(index, Stop::Process, Duration::from_millis(500))?;
                 }
                 _ => {}
             }

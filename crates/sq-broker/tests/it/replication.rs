@@ -1,5 +1,10 @@
 //! Replication, failover and repair of topic `t` on real processes.
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "inspects the files of real brokers"
+)]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;

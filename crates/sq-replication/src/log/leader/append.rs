@@ -50,12 +50,7 @@ impl Leader {
             } else if let Some(error) = self.replica_shortage() {
                 self.log.refuse(proposal, error);
             } else if self.has_room(&proposal.entry, now) {
-                if let Some(since) = self.blocked_since.take() {
-                    self.log
-                        .history
-                        .lock()
-                        .waited(now.saturating_sub(since), false);
-                }
+                self.end_wait(now);
                 self.admit(proposal, now);
             } else if now.saturating_sub(proposal.arrived) >= self.config.roll.longest_wait {
                 self.log.refuse(proposal, AppendError::NoSegment);
@@ -66,6 +61,16 @@ impl Leader {
                 self.waiting.push_front(proposal);
                 return;
             }
+        }
+    }
+
+    /// Charges the time that appends were blocked to the roll in progress.
+    pub(super) fn end_wait(&mut self, now: Duration) {
+        if let Some(since) = self.blocked_since.take() {
+            self.log
+                .history
+                .lock()
+                .waited(now.saturating_sub(since), false);
         }
     }
 
@@ -103,7 +108,7 @@ impl Leader {
             }
             #[cfg(feature = "mutants")]
             Ok(Some(original)) if crate::mutants::Mutant::EarlyDuplicateAck.is_planted() => {
-                drop(proposal.reply.send(Ok(original)))
+                drop(proposal.reply.send(Ok(original)));
             }
             Ok(Some(original)) => self.duplicates.push((original, proposal.reply)),
             Ok(None) => {

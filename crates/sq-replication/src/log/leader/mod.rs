@@ -107,6 +107,7 @@ impl Leader {
             ..config.roll.patience
         };
         let location = Location::new(log.id, &chain.active.segment, start.base..u64::MAX);
+        log.history.lock().abandoned();
         log.machine.elected(chain.epoch, start.next);
         log.publish(|view| {
             view.open = vec![location.clone()];

@@ -233,6 +233,7 @@ impl Leader {
         ));
         self.slack.switched(switch.to);
         self.update_limits();
+        self.end_wait(mark.at);
         self.log.history.lock().switched(switch, mark);
         self.publish_segments();
         let entries = self.uncommitted.iter().map(|proposal| &proposal.entry);
