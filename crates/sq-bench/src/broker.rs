@@ -20,6 +20,7 @@ pub(crate) const ANY_PORT: &str = "127.0.0.1:0";
 
 /// Broker binary and scratch directory.
 #[derive(Debug, clap::Args)]
+#[group(skip)]
 pub(crate) struct Args {
     /// The broker to run [default: this tree's, built for release].
     #[arg(long, value_name = "PATH")]
