@@ -1,5 +1,6 @@
 //! Takes over a partition: fence the old leader, rebuild the state, copy the tail, get elected.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -20,10 +21,30 @@ use crate::model::segment::{Location, SegmentKey};
 const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
 const READ_BYTES: u64 = 1 << 20;
 
+/// Replicas, by segment id and broker, whose tail cannot be read.
+type Unreadable = BTreeSet<(u64, BrokerId)>;
+
 /// Runs the failover that `chain` nominates this broker for. Safe to repeat after any failure.
 pub(super) async fn run(log: &Shared, chain: &Partition) -> Result<Start, ReplicaError> {
+    // A replica whose extra entries are unreadable loses its vote. Any other intact replica holds
+    // everything that was acknowledged.
+    let mut unreadable = Unreadable::new();
+    loop {
+        let known = unreadable.len();
+        match attempt(log, chain, &mut unreadable).await {
+            Err(_) if unreadable.len() > known => {}
+            outcome => return outcome,
+        }
+    }
+}
+
+async fn attempt(
+    log: &Shared,
+    chain: &Partition,
+    unreadable: &mut Unreadable,
+) -> Result<Start, ReplicaError> {
     let context = &log.context;
-    let (decision, checkpoint) = fence(log, chain).await?;
+    let (decision, checkpoint) = fence(log, chain, unreadable).await?;
     let Range {
         start: base,
         end: next,
@@ -39,7 +60,7 @@ pub(super) async fn run(log: &Shared, chain: &Partition) -> Result<Start, Replic
         offset: base,
         state: log.machine.snapshot(base),
     };
-    let tail = read_tail(log, chain, &decision).await?;
+    let tail = read_tail(log, chain, &decision, unreadable).await?;
     let bytes = tail.iter().map(super::leader::stored_bytes).sum();
     for entry in &tail {
         log.machine.apply(entry);
@@ -100,7 +121,11 @@ pub(super) async fn run(log: &Shared, chain: &Partition) -> Result<Start, Replic
     }))
 }
 
-async fn fence(log: &Shared, chain: &Partition) -> Result<(Decision, Checkpoint), ReplicaError> {
+async fn fence(
+    log: &Shared,
+    chain: &Partition,
+    unreadable: &Unreadable,
+) -> Result<(Decision, Checkpoint), ReplicaError> {
     let context = &log.context;
     let health = context.health();
     let mut replies = FuturesUnordered::new();
@@ -131,6 +156,9 @@ async fn fence(log: &Shared, chain: &Partition) -> Result<(Decision, Checkpoint)
         };
         awaited -= usize::from(health.is_alive(broker));
         match reply {
+            Ok(_) if unreadable.contains(&(segment, broker)) => {
+                failures.push(format!("broker {broker}: its tail is damaged"));
+            }
             Ok(response) => ballot.record(chain, segment, broker, response),
             Err(error @ ReplicaError::Fenced(_)) => return Err(error),
             Err(error) => failures.push(format!("broker {broker}: {error}")),
@@ -205,6 +233,7 @@ async fn read_tail(
     log: &Shared,
     chain: &Partition,
     decision: &Decision,
+    unreadable: &mut Unreadable,
 ) -> Result<Vec<Entry>, ReplicaError> {
     let (mut tail, mut next) = (Vec::new(), decision.tail.start);
     for (location, holders) in open_segments(log, chain, decision, decision.tail.end) {
@@ -224,7 +253,10 @@ async fn read_tail(
                 .await
             {
                 Err(ReplicaError::Damaged(_)) => {
-                    log.context.read(&location, next, READ_BYTES).await?
+                    let fallback = log.context.read(&location, next, READ_BYTES).await;
+                    fallback.inspect_err(|_| {
+                        unreadable.extend(holders.iter().map(|broker| (location.key.id, *broker)));
+                    })?
                 }
                 entries => entries?,
             };
