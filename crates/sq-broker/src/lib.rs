@@ -1,6 +1,7 @@
 //! The sq broker: the Kafka protocol on top of `sq-storage`.
 //!
 //! - [`server`] accepts connections, [`protocol`] decodes requests and [`handlers`] executes them.
+//! - [`security`] encrypts connections, authenticates clients and evaluates ACLs.
 //! - [`batch`] parses and validates Kafka record batches.
 //! - [`topics`] maps topic metadata to open [`partition`]s.
 //! - `coordinator` runs consumer groups; `background` runs retention and scrub.
@@ -20,6 +21,7 @@ pub mod handlers;
 mod migrate;
 pub mod partition;
 pub mod protocol;
+pub mod security;
 pub mod server;
 #[cfg(test)]
 mod testing;

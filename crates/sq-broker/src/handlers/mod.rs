@@ -42,6 +42,7 @@ pub use produce::{ProduceFailed, Produced};
 use crate::broker::Broker;
 use crate::partition::{Partition, Unavailable};
 use crate::protocol::{Request, RequestBody, ResponseBody, ResponseError};
+use crate::security::Session;
 use crate::util::budget::MemoryPermit;
 
 /// The sender of a request.
@@ -118,6 +119,18 @@ pub async fn begin<F: FileSystem>(
 /// Executes a request. `memory` is released as in [`begin`]; a fetch releases it before waiting.
 pub async fn finish<F: FileSystem>(
     broker: &Broker<F>,
+    caller: &Caller,
+    request: Request,
+    memory: MemoryPermit,
+) -> Answer {
+    let session = Session::anonymous(([0, 0, 0, 0], 0).into());
+    execute(broker, &session, caller, request, memory).await
+}
+
+/// Like [`finish`], for the client of `session`.
+pub(crate) async fn execute<F: FileSystem>(
+    broker: &Broker<F>,
+    _session: &Session,
     caller: &Caller,
     request: Request,
     memory: MemoryPermit,

@@ -163,6 +163,11 @@ impl Header {
         })
     }
 
+    /// The API of the request.
+    pub fn api(self) -> ExtendedApi {
+        self.api
+    }
+
     /// Checks every length and count in the frame, without allocating.
     ///
     /// # Errors

@@ -214,7 +214,7 @@ pub(super) fn weight(items: usize) -> usize {
 }
 
 /// The API key, version and correlation id of a frame.
-pub(super) fn peek_header(mut frame: &[u8]) -> Option<(i16, i16, i32)> {
+pub(crate) fn peek_header(mut frame: &[u8]) -> Option<(i16, i16, i32)> {
     (frame.len() >= 8).then(|| (frame.get_i16(), frame.get_i16(), frame.get_i32()))
 }
 

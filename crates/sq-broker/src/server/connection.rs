@@ -23,6 +23,7 @@ use crate::handlers::{self, Begun, Caller, FetchCursor, ReadAhead, RequestContex
 use crate::protocol::extended::{CheckedFrame, CodecError, Header};
 use crate::protocol::frame::{self, FrameError, Unsent};
 use crate::protocol::{Checked, DecodeError};
+use crate::security::Session;
 use crate::util::budget::{Budget, MemoryPermit};
 use crate::util::request_memory::SMALL_BYTES;
 
@@ -118,7 +119,7 @@ enum Frame {
 /// What the halves of a connection share.
 struct Connection<F: FileSystem> {
     broker: Arc<Broker<F>>,
-    peer: SocketAddr,
+    session: Arc<Session>,
     hurry: watch::Sender<bool>,
     cursor: Arc<Mutex<FetchCursor>>,
     ahead: Arc<ReadAhead>,
@@ -138,15 +139,21 @@ pub async fn serve_connection<F: FileSystem>(
     writer: impl AsyncWrite + Unpin,
     stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    Box::pin(serve(broker, peer, reader, writer, stop))
-        .await
-        .map_err(io::Error::other)
+    Box::pin(serve(
+        broker,
+        Session::anonymous(peer),
+        reader,
+        writer,
+        stop,
+    ))
+    .await
+    .map_err(io::Error::other)
 }
 
 /// Serves a connection until the client closes it, something is wrong, or the broker stops.
 pub(super) async fn serve<F, R, W>(
     broker: &Arc<Broker<F>>,
-    peer: SocketAddr,
+    session: Session,
     reader: R,
     writer: W,
     stop: watch::Receiver<bool>,
@@ -158,7 +165,7 @@ where
 {
     let connection = Connection {
         broker: Arc::clone(broker),
-        peer,
+        session: Arc::new(session),
         hurry: watch::Sender::new(false),
         cursor: Arc::new(Mutex::new(FetchCursor::default())),
         ahead: Arc::default(),
@@ -337,7 +344,7 @@ impl<F: FileSystem> Connection<F> {
         let context = RequestContext {
             version: decoded.request_api_version,
             client_id: decoded.client_id.unwrap_or_default(),
-            peer: self.peer,
+            peer: self.session.peer,
             hurry: self.hurry.subscribe(),
             _memory: memory,
         };
@@ -365,7 +372,7 @@ impl<F: FileSystem> Connection<F> {
                     answer: Some(_), ..
                 },
             ) => {
-                tracing::info!(peer = %self.peer, %error, "unsupported API version; sent UNSUPPORTED_VERSION");
+                tracing::info!(peer = %self.session.peer, %error, "unsupported API version; sent UNSUPPORTED_VERSION");
                 return error
                     .into_answer()
                     .map(PendingResponse::ready)
@@ -381,7 +388,7 @@ impl<F: FileSystem> Connection<F> {
         }
         let (version, correlation_id) = (request.version, request.correlation_id);
         let sender = Sender {
-            peer: self.peer,
+            peer: self.session.peer,
             waits,
         };
         let begun = handlers::begin(&self.broker, sender, request, memory, stop).await;
@@ -390,7 +397,7 @@ impl<F: FileSystem> Connection<F> {
                 PendingResponse::produced(produced, version, correlation_id)
             }
             Begun::Later(request, memory) => {
-                let broker = Arc::clone(&self.broker);
+                let (broker, session) = (Arc::clone(&self.broker), Arc::clone(&self.session));
                 let (turn_sender, turn) = watch::channel(false);
                 let caller = Caller {
                     hurry: self.hurry.subscribe(),
@@ -400,7 +407,8 @@ impl<F: FileSystem> Connection<F> {
                 };
                 let is_a_change = handlers::is_a_change(&request.body);
                 let execution = async move {
-                    let answer = handlers::finish(&broker, &caller, *request, memory).await;
+                    let answer =
+                        handlers::execute(&broker, &session, &caller, *request, memory).await;
                     Reply::encode(version, correlation_id, answer)
                 };
                 if is_a_change {

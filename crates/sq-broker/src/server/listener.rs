@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 
 use super::connection;
 use crate::broker::Broker;
+use crate::security::Session;
 use crate::util::log_throttle::LogThrottle;
 
 /// How long the listener rests when it cannot accept: out of file descriptors, most often.
@@ -120,7 +121,8 @@ async fn serve<F: FileSystem>(
         tracing::debug!(%peer, %error, "TCP_NODELAY not set");
     }
     let (mut reader, writer) = stream.into_split();
-    let outcome = connection::serve(&broker, peer, &mut reader, writer, stop).await;
+    let outcome =
+        connection::serve(&broker, Session::anonymous(peer), &mut reader, writer, stop).await;
     if outcome.is_ok() {
         discard_unread(reader.as_ref());
     }

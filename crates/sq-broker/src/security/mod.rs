@@ -1,0 +1,5 @@
+//! Encryption, authentication and authorization.
+
+mod session;
+
+pub use session::{Principal, Session};

@@ -1,0 +1,58 @@
+//! The identity of a client connection.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// An identity in Kafka's form, such as `User:alice`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Principal(Arc<str>);
+
+impl Principal {
+    /// The principal of a SASL user name or a certificate subject.
+    pub fn user(name: &str) -> Self {
+        Self(format!("User:{name}").into())
+    }
+
+    /// The principal of a client that has not authenticated.
+    pub fn anonymous() -> Self {
+        Self::user("ANONYMOUS")
+    }
+
+    /// The principal as ACLs spell it.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.escape_debug().fmt(f)
+    }
+}
+
+/// Who a client is and how it reached the broker.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Session {
+    /// The name of the listener; `None` for the default listener.
+    pub listener: Option<Arc<str>>,
+    /// Whether the client must complete SASL before any other request.
+    pub requires_sasl: bool,
+    /// The client address.
+    pub peer: SocketAddr,
+    /// Anonymous or the client certificate's subject, until SASL replaces it.
+    pub principal: Principal,
+}
+
+impl Session {
+    /// An anonymous session on the default listener.
+    pub fn anonymous(peer: SocketAddr) -> Self {
+        Self {
+            listener: None,
+            requires_sasl: false,
+            peer,
+            principal: Principal::anonymous(),
+        }
+    }
+}
