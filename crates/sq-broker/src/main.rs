@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use sq_broker::cli::{
-    AlterTopicArgs, ClusterArgs, ConsumeArgs, DevArgs, GroupCommand, LogLines, ProduceArgs,
-    RollCommand, SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand,
+    AlterTopicArgs, ClusterArgs, ConfigArgs, ConsumeArgs, DevArgs, GroupCommand, LogLines,
+    ProduceArgs, RollCommand, SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand,
 };
 use sq_sim::OsFileSystem;
 use tracing_subscriber::EnvFilter;
@@ -37,6 +37,8 @@ struct Cli {
 enum Command {
     /// Run a broker.
     Serve(ServeArgs),
+    /// Show or check the settings that `sq serve` would use.
+    Config(ConfigArgs),
     /// Run a cluster of brokers on this machine.
     Dev(DevArgs),
     /// Show the cluster; drain and decommission brokers.
@@ -137,6 +139,7 @@ fn main() -> ExitCode {
 async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
     match command {
         Command::Serve(args) => args.run(log).await,
+        Command::Config(args) => args.run().await,
         Command::Dev(args) => args.run(log).await,
         Command::Cluster(args) => args.run().await,
         Command::Topic(TopicSubcommand::Segments(args)) => args.run().await,

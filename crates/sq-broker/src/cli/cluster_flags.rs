@@ -10,7 +10,7 @@ use sq_replication::membership::{Cluster, is_member};
 use sq_sim::OsFileSystem;
 use tokio::sync::watch;
 
-use crate::config::{ClusterSettings, HostPort, Settings};
+use crate::config::{HostPort, Loader, Settings};
 
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Cluster")]
@@ -39,15 +39,20 @@ pub(super) struct ClusterFlags {
 }
 
 impl ClusterFlags {
-    pub(super) fn apply(self, settings: &mut ClusterSettings) {
-        settings.bootstrap = self.bootstrap_cluster;
-        if !self.join.is_empty() {
-            settings.join = self.join;
-        }
-        settings.peer_listen = self.peer_listen.or(settings.peer_listen.take());
-        settings.peer_advertise = self.peer_advertise.or(settings.peer_advertise.take());
-        settings.secret_file = self.secret_file.or(settings.secret_file.take());
-        settings.rack = self.rack.or(settings.rack.take());
+    pub(super) fn apply(self, loader: &mut Loader) {
+        loader.settings.cluster.bootstrap = self.bootstrap_cluster;
+        let join = Some(self.join).filter(|join| !join.is_empty());
+        loader.flag("cluster.join", join, |s, v| s.cluster.join = v);
+        loader.flag("cluster.peer_listen", self.peer_listen, |s, v| {
+            s.cluster.peer_listen = Some(v);
+        });
+        loader.flag("cluster.peer_advertise", self.peer_advertise, |s, v| {
+            s.cluster.peer_advertise = Some(v);
+        });
+        loader.flag("cluster.secret_file", self.secret_file, |s, v| {
+            s.cluster.secret_file = Some(v);
+        });
+        loader.flag("cluster.rack", self.rack, |s, v| s.cluster.rack = Some(v));
         if self.exit_with_parent {
             #[cfg(target_os = "linux")]
             let _ = rustix::process::set_parent_process_death_signal(Some(

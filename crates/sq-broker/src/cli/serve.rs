@@ -19,7 +19,7 @@ use super::LogLines;
 use super::cluster_flags::{self, ClusterFlags};
 use super::open_files::{self, DescriptorBudget};
 use crate::broker::{Broker, BrokerEnv, StartError};
-use crate::config::{ConfigError, HostPort, MAX_SYNC_INTERVAL_MS, Settings};
+use crate::config::{ConfigError, HostPort, Loader, MAX_SYNC_INTERVAL_MS, Settings, decode_text};
 use crate::partition::Appends;
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::server::Server;
@@ -28,7 +28,7 @@ use crate::util::atomic_file;
 /// The largest settings file that is read, in bytes.
 const MAX_CONFIG_BYTES: usize = 1 << 20;
 
-/// Arguments of `sq serve`. Flags override the configuration file.
+/// Arguments of `sq serve`. Flags override `SQ_*` variables, which override the file.
 #[derive(Clone, Debug, Args)]
 pub struct ServeArgs {
     /// Address to listen on [default: 127.0.0.1:9092].
@@ -45,7 +45,10 @@ pub struct ServeArgs {
     sync_interval_ms: Option<u64>,
     /// Configuration file (TOML).
     #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
+    pub(super) config: Option<PathBuf>,
+    /// Set any key of the configuration file (repeatable).
+    #[arg(long, value_name = "KEY=VALUE", value_parser = super::key_value)]
+    set: Vec<(String, String)>,
     /// Allow settings meant only for tests and benchmarks.
     #[arg(long)]
     unsafe_test_settings: bool,
@@ -65,10 +68,10 @@ pub enum ServeError {
         #[source]
         error: io::Error,
     },
-    /// The configuration file is invalid.
+    /// The configuration file, a variable or `--set` has an invalid setting.
     #[error("{path}: {error}")]
     Settings {
-        /// The file.
+        /// The file, or the name of the variable or flag.
         path: PathBuf,
         /// The cause.
         #[source]
@@ -125,7 +128,8 @@ impl ServeArgs {
     }
 
     async fn serve(self, log: &Arc<LogLines>) -> Result<(), ServeError> {
-        let mut settings = self.settings(&OsFileSystem::blocking_pool()).await?;
+        let mut settings = self.clone().load().await?.settings;
+        self.validate(&settings)?;
         let max_connections = &mut settings.config.limits.max_connections;
         let configured = (!settings.derive_max_connections).then_some(*max_connections);
         let budget = DescriptorBudget::new(open_files::raise_limit(), configured);
@@ -187,35 +191,40 @@ impl ServeArgs {
         }
     }
 
-    async fn settings(self, fs: &OsFileSystem) -> Result<Settings, ServeError> {
-        let mut settings = match &self.config {
-            None => Settings::default(),
-            Some(path) => {
-                let config = Settings::from_toml(&read_text(fs, path).await?);
-                config.map_err(|error| ServeError::Settings {
-                    path: path.clone(),
-                    error,
-                })?
-            }
-        };
-        let config = &mut settings.config;
-        if let Some(listen) = self.listen {
-            config.listen = listen;
+    /// Reads the file, then the environment, then the flags.
+    pub(super) async fn load(self) -> Result<Loader, ServeError> {
+        let mut loader = Loader::default();
+        let invalid = |path: PathBuf| |error| ServeError::Settings { path, error };
+        if let Some(path) = self.config {
+            let text = read_text(&OsFileSystem::blocking_pool(), &path).await?;
+            loader.file(&text).map_err(invalid(path))?;
         }
-        if let Some(data_dir) = self.data_dir {
-            config.data_dir = data_dir;
+        for (name, value) in std::env::vars_os() {
+            let applied = loader.variable(&name.to_string_lossy(), value);
+            applied.map_err(invalid(name.into()))?;
         }
-        if let Some(interval_ms) = self.sync_interval_ms {
-            config.sync_every_ms(interval_ms);
+        for (key, value) in &self.set {
+            loader.set(key, value).map_err(invalid("--set".into()))?;
         }
-        config.advertise = self.advertise.or(config.advertise.take());
-        self.cluster.apply(&mut settings.cluster);
+        loader.flag("listen", self.listen, |s, v| s.config.listen = v);
+        loader.flag("advertise", self.advertise, |s, v| {
+            s.config.advertise = Some(v);
+        });
+        loader.flag("data_dir", self.data_dir, |s, v| s.config.data_dir = v);
+        loader.flag("sync_interval_ms", self.sync_interval_ms, |s, v| {
+            s.config.sync_every_ms(v);
+        });
+        self.cluster.apply(&mut loader);
+        Ok(loader)
+    }
+
+    pub(super) fn validate(&self, settings: &Settings) -> Result<(), ConfigError> {
         settings.validate()?;
         if !self.unsafe_test_settings {
             settings.config.refuse_test_settings()?;
             settings.cluster.refuse_test_settings()?;
         }
-        Ok(settings)
+        Ok(())
     }
 }
 
@@ -228,8 +237,7 @@ async fn read_text(fs: &OsFileSystem, path: &Path) -> Result<String, ServeError>
         .await
         .map_err(failed)?
         .ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
-    String::from_utf8(bytes.into())
-        .map_err(|error| failed(io::Error::new(io::ErrorKind::InvalidData, error)))
+    decode_text(&bytes).map_err(failed)
 }
 
 /// Where Linux tells what a process does at signals.

@@ -15,11 +15,11 @@ pub struct HostPort {
 
 /// A string that is not `HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is not HOST:PORT{}", if *.bare_ipv6 { " (an IPv6 address goes in brackets)" } else { "" })]
+#[error("{text:?} is not HOST:PORT{hint}")]
 pub struct AddressError {
     /// The rejected input.
     pub text: String,
-    bare_ipv6: bool,
+    hint: &'static str,
 }
 
 impl HostPort {
@@ -57,18 +57,43 @@ impl FromStr for HostPort {
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let error = || AddressError {
             text: text.to_owned(),
-            bare_ipv6: text.matches(':').count() > 1 && !text.starts_with('['),
+            hint: hint(text),
         };
-        let (host, port) = text.rsplit_once(':').ok_or_else(error)?;
+        let (host, port) = without_scheme(text).rsplit_once(':').ok_or_else(error)?;
         let port = port.parse().map_err(|_| error())?;
         let host = match host.strip_prefix('[').map(|h| h.strip_suffix(']')) {
             Some(inner) => inner
                 .filter(|h| h.parse::<std::net::Ipv6Addr>().is_ok())
                 .ok_or_else(error)?,
+            None if host.is_empty() => "0.0.0.0",
             None if is_name(host) => host,
             None => return Err(error()),
         };
         Ok(Self::new(host, port))
+    }
+}
+
+/// Removes a scheme that means plaintext. Ignoring one such as `SSL://` would drop encryption.
+fn without_scheme(text: &str) -> &str {
+    let text = text.trim();
+    match text.split_once("://") {
+        Some((scheme, rest))
+            if ["plaintext", "tcp", "kafka"].contains(&scheme.to_ascii_lowercase().as_str()) =>
+        {
+            rest.trim_end_matches('/')
+        }
+        _ => text,
+    }
+}
+
+fn hint(text: &str) -> &'static str {
+    match without_scheme(text) {
+        text if text.contains(',') => " (give a single address)",
+        text if text.contains("://") => " (the only protocol prefix allowed here is PLAINTEXT://)",
+        text if text.matches(':').count() > 1 && !text.starts_with('[') => {
+            " (an IPv6 address goes in brackets)"
+        }
+        _ => "",
     }
 }
 
@@ -107,7 +132,6 @@ mod tests {
             "",
             ":",
             "localhost",
-            ":9092",
             "localhost:",
             "localhost:65536",
             "localhost:-1",
@@ -117,7 +141,7 @@ mod tests {
             "[]:1",
             "a b:1",
             "http://x:1",
-            "localhost:9092 ",
+            "SSL://localhost:9092",
         ] {
             let error = text.parse::<HostPort>().unwrap_err();
             assert!(error.to_string().contains("is not HOST:PORT"), "{text}");

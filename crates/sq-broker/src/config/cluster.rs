@@ -5,7 +5,23 @@ use std::time::Duration;
 
 use toml::Value;
 
+use super::key::{Key, key};
+use super::value::{
+    MAX_BYTES, address, delay, integer, list, millis, neither, path, string, whole,
+};
 use super::{ConfigError, HostPort};
+
+pub(super) const KEYS: &[Key] = &[
+    key!("cluster.join" => cluster.join = list(address)),
+    key!("cluster.peer_listen" => cluster.peer_listen = Some(address())),
+    key!("cluster.peer_advertise" => cluster.peer_advertise = Some(address())),
+    key!("cluster.secret_file" => cluster.secret_file = Some(path())),
+    key!("cluster.rack" => cluster.rack = Some(string())),
+    key!("cluster.voters" => cluster.voters = voters()),
+    key!("cluster.repair_delay_ms" => cluster.repair_delay = millis()),
+    key!("cluster.repair_bytes_per_second" => cluster.repair_bytes_per_second = whole(1024, MAX_BYTES)),
+    key!("cluster.peer_delay_ms" => cluster.peer_delay = delay(200)),
+];
 
 /// Cluster membership settings. With the defaults, a new data directory is standalone.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,14 +110,10 @@ impl ClusterSettings {
     }
 }
 
-pub(super) fn voters(key: &'static str, value: &Value) -> Result<usize, ConfigError> {
-    match value.as_integer() {
-        Some(3) => Ok(3),
-        Some(5) => Ok(5),
-        _ => Err(ConfigError::UnknownValue {
-            key,
-            found: value.to_string(),
-            known: "3 nor 5",
-        }),
+fn voters(key: &'static str, value: &Value) -> Result<usize, ConfigError> {
+    match integer(key, value)? {
+        3 => Ok(3),
+        5 => Ok(5),
+        other => Err(neither(key, &other.to_string(), "3 nor 5")),
     }
 }

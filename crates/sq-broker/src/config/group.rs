@@ -1,5 +1,22 @@
 //! The `[group]` section of `sq.toml`.
 
+use super::key::{Key, key};
+use super::value::{MAX_BYTES, boolean, whole};
+
+pub(super) const KEYS: &[Key] = &[
+    key!("group.initial_rebalance_delay_ms" => group.initial_rebalance_delay_ms = whole(0, i32::MAX.into())),
+    key!("group.min_session_timeout_ms" => group.min_session_timeout_ms = whole(1, i32::MAX.into())),
+    key!("group.max_session_timeout_ms" => group.max_session_timeout_ms = whole(1, i32::MAX.into())),
+    key!("group.consumer_session_timeout_ms" => group.consumer_session_timeout_ms = whole(100, i32::MAX.into())),
+    key!("group.consumer_heartbeat_interval_ms" => group.consumer_heartbeat_interval_ms = whole(1, i32::MAX.into())),
+    key!("group.offsets_retention_ms" => group.offsets_retention_ms = whole(1, i64::MAX)),
+    key!("group.offset_metadata_max_bytes" => group.offset_metadata_max_bytes = whole(0, 32_767)),
+    key!("group.max_size" => group.max_size = whole(1, i32::MAX.into())),
+    key!("group.memory_bytes" => group.memory_bytes = whole(1024, MAX_BYTES)),
+    key!("group.log_partitions" => group.log_partitions = whole(1, 1_000)),
+    key!("group.skip_damaged_records" => group.skip_damaged_records = boolean()),
+];
+
 /// Group coordinator settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

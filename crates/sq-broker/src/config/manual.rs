@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use super::{ConfigError, FixedSetting, Settings, TopicKey, file};
+use super::{ConfigError, FixedSetting, Settings, TopicKey, keys};
 
 const MANUAL: &str = include_str!("../../../../sq/docs/configuration.md");
 
@@ -13,7 +13,7 @@ pub(crate) fn assert_limit(name: &str, value: impl Display) {
 
 #[test]
 fn every_key_is_documented() {
-    let keys = file::known_keys().map(|key| key.trim_start_matches("topic."));
+    let keys = keys::all().map(|key| key.name.trim_start_matches("topic."));
     for key in keys.chain(FixedSetting::accepted().map(|setting| setting.name)) {
         assert!(
             MANUAL.contains(&format!("`{key}`")),

@@ -4,17 +4,24 @@
 
 mod address;
 mod cluster;
+mod core_keys;
 mod error;
 mod file;
 mod group;
 pub(crate) mod kafka_names;
+mod key;
+mod keys;
+mod loader;
 #[cfg(test)]
 pub(crate) mod manual;
 mod nearest;
+mod properties;
 mod settings;
 mod topic;
 mod topic_edit;
 mod topic_options;
+mod units;
+mod value;
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -26,13 +33,18 @@ pub use address::{AddressError, HostPort};
 pub use cluster::ClusterSettings;
 pub use error::ConfigError;
 pub use file::EXAMPLE;
+pub(crate) use file::decode_text;
 pub use group::GroupConfig;
+pub(crate) use key::variable_name;
+pub(crate) use loader::Loader;
 pub use settings::Settings;
 pub use sq_roll::{Mode as RollMode, SoftMark};
 pub use topic::{ConfigType, TopicConfig, TopicConfigError, TopicKey, TopicOverrides};
 pub(crate) use topic_edit::{ConfigEdit, EditKind};
 pub use topic_options::{CompressionType, FixedSetting, TimestampType};
 pub(crate) use topic_options::{MIN_INSYNC_REPLICAS, REPLICATION_FACTOR};
+pub(crate) use units::Unit;
+pub use value::Secret;
 
 /// The maximum `sync_interval_ms`: one hour.
 pub const MAX_SYNC_INTERVAL_MS: u64 = 60 * 60 * 1000;
@@ -199,7 +211,7 @@ impl Config {
     /// # Errors
     /// [`ConfigError`], naming the key.
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
-        file::parse(text).map(|settings| settings.config)
+        Settings::from_toml(text).map(|settings| settings.config)
     }
 
     /// Sets the sync interval. 0 syncs before every acknowledgement.

@@ -1,6 +1,6 @@
 //! The complete set of `sq.toml` settings.
 
-use super::{Config, ConfigError, GroupConfig, file};
+use super::{Config, ConfigError, GroupConfig, Loader};
 
 /// All broker settings. New keys are added here, because [`Config`] cannot gain fields.
 #[derive(Clone, Debug, PartialEq)]
@@ -50,7 +50,9 @@ impl Settings {
     /// # Errors
     /// [`ConfigError`], naming the key.
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
-        file::parse(text)
+        let mut loader = Loader::default();
+        loader.file(text)?;
+        Ok(loader.settings)
     }
 
     /// Checks constraints that span several keys.

@@ -1,0 +1,83 @@
+//! `sq config`: shows and checks the settings that `sq serve` would use.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use serde_json::Value;
+
+use super::output::{Cell, Format, FormatFlag, Table};
+use super::{ServeArgs, finish};
+use crate::config::{Unit, variable_name};
+
+/// The `sq config` commands.
+#[derive(Clone, Debug, Args)]
+pub struct ConfigArgs {
+    #[command(subcommand)]
+    command: ConfigCommand,
+    #[command(flatten)]
+    format: FormatFlag,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum ConfigCommand {
+    /// Show every setting with its value, source and environment variable.
+    Show(Sources),
+    /// Check the settings without starting a broker.
+    Check(Sources),
+}
+
+#[derive(Clone, Debug, Args)]
+struct Sources {
+    /// Configuration file; the same as --config.
+    #[arg(conflicts_with = "config")]
+    file: Option<std::path::PathBuf>,
+    #[command(flatten)]
+    serve: ServeArgs,
+}
+
+impl ConfigArgs {
+    /// Runs the command.
+    pub async fn run(self) -> ExitCode {
+        let mut out = String::new();
+        let result = self.execute(&mut out).await;
+        finish(out.as_bytes(), result)
+    }
+
+    async fn execute(self, out: &mut String) -> Result<()> {
+        let shows = matches!(self.command, ConfigCommand::Show(_));
+        let (ConfigCommand::Show(sources) | ConfigCommand::Check(sources)) = self.command;
+        let mut serve = sources.serve;
+        serve.config = sources.file.or(serve.config);
+        let loader = serve.clone().load().await?;
+        let format = self.format.get();
+        // Settings that conflict are still shown, since their sources explain the conflict.
+        let checked = serve.validate(&loader.settings);
+        if shows {
+            let mut table = Table::new(["key", "value", "source", "variable"]);
+            for (key, value, source) in loader.describe() {
+                let value = setting_cell(key, serde_json::to_value(value)?);
+                table.row([key.into(), value, source.into(), variable_name(key).into()]);
+            }
+            *out = table.render(format);
+        } else if checked.is_ok() {
+            out.push_str(match format {
+                Format::Json => "{\"valid\":true}\n",
+                _ => "the configuration is valid\n",
+            });
+        }
+        Ok(checked?)
+    }
+}
+
+/// A setting's value, with its unit on a terminal.
+pub(super) fn setting_cell(key: &str, value: Value) -> Cell {
+    Cell::from(value).readable(|value| {
+        let number = value.as_i64().or_else(|| value.as_str()?.parse().ok())?;
+        Some(match Unit::of(key) {
+            Unit::Count => return None,
+            _ if number == -1 || number == i64::MAX => "unlimited".to_owned(),
+            unit => unit.format(number),
+        })
+    })
+}

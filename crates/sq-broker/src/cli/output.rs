@@ -1,0 +1,237 @@
+//! Tables for terminals, pipes and `--json`.
+
+use std::io::{self, IsTerminal as _};
+use std::time::{Duration, UNIX_EPOCH};
+
+use clap::Args;
+use serde_json::Value;
+use unicode_width::UnicodeWidthStr as _;
+
+/// One very long id should not widen every row.
+const MAX_COLUMN_WIDTH: usize = 100;
+
+/// The output format of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Format {
+    /// For pipes. Scripts depend on it.
+    Plain,
+    Terminal,
+    Json,
+}
+
+/// The `--json` flag.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct FormatFlag {
+    /// Print JSON.
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+impl FormatFlag {
+    pub(super) fn get(self) -> Format {
+        if self.json {
+            Format::Json
+        } else if io::stdout().is_terminal() {
+            Format::Terminal
+        } else {
+            Format::Plain
+        }
+    }
+}
+
+/// A value, and its text on a terminal if that differs.
+#[derive(Clone, Debug)]
+pub(super) struct Cell {
+    value: Value,
+    readable: Option<String>,
+}
+
+impl<T: Into<Value>> From<T> for Cell {
+    fn from(value: T) -> Self {
+        Self {
+            value: value.into(),
+            readable: None,
+        }
+    }
+}
+
+impl Cell {
+    pub(super) fn bytes(bytes: impl Into<Value>) -> Self {
+        let units = ["B", "KiB", "MiB", "GiB", "TiB"];
+        Self::from(bytes).readable(|value| Some(scaled(value.as_f64()?, 1024.0, &units)))
+    }
+
+    pub(super) fn micros(micros: impl Into<Value>) -> Self {
+        Self::from(micros).readable(|value| match value.as_u64()? / 1_000_000 {
+            ..60 => Some(scaled(value.as_f64()?, 1000.0, &["µs", "ms", "s"])),
+            seconds => Some(humantime::format_duration(Duration::from_secs(seconds)).to_string()),
+        })
+    }
+
+    /// A Unix time in milliseconds.
+    pub(super) fn time_ms(time_ms: impl Into<Value>) -> Self {
+        const YEAR_10000_MS: u64 = 253_402_300_800_000;
+        Self::from(time_ms).readable(|value| {
+            let ms = value.as_u64().filter(|ms| *ms < YEAR_10000_MS)?;
+            Some(
+                humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms))
+                    .to_string(),
+            )
+        })
+    }
+
+    pub(super) fn readable(mut self, text: impl FnOnce(&Value) -> Option<String>) -> Self {
+        self.readable = text(&self.value);
+        self
+    }
+
+    pub(super) fn text(&self, format: Format) -> String {
+        let readable = self.readable.clone().filter(|_| format == Format::Terminal);
+        let text = readable.unwrap_or_else(|| plain(&self.value));
+        if text.is_empty() {
+            "-".to_owned()
+        } else {
+            text
+        }
+    }
+}
+
+/// Clients choose many of the strings, so they are escaped.
+fn plain(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.escape_debug().to_string(),
+        Value::Array(items) => items.iter().map(plain).collect::<Vec<_>>().join(","),
+        other => other.to_string(),
+    }
+}
+
+fn scaled(mut number: f64, step: f64, units: &[&str]) -> String {
+    let mut index = 0;
+    while number >= step - 0.05 && index + 1 < units.len() {
+        number /= step;
+        index += 1;
+    }
+    format!(
+        "{number:.*} {}",
+        index.min(1),
+        units.get(index).unwrap_or(&"")
+    )
+}
+
+/// A listing whose columns are named by their JSON fields.
+#[derive(Debug)]
+pub(super) struct Table<const N: usize> {
+    fields: [&'static str; N],
+    rows: Vec<[Cell; N]>,
+}
+
+impl<const N: usize> Table<N> {
+    pub(super) fn new(fields: [&'static str; N]) -> Self {
+        Self {
+            fields,
+            rows: Vec::new(),
+        }
+    }
+
+    pub(super) fn row(&mut self, cells: [Cell; N]) {
+        self.rows.push(cells);
+    }
+
+    /// An array with one object per row.
+    pub(super) fn json(&self) -> Value {
+        let object = |row: &[Cell; N]| -> Value {
+            let values = row.iter().map(|cell| cell.value.clone());
+            self.fields.into_iter().zip(values).collect()
+        };
+        self.rows.iter().map(object).collect()
+    }
+
+    pub(super) fn render(&self, format: Format) -> String {
+        if format == Format::Json {
+            return format!("{}\n", self.json());
+        }
+        let is_terminal = format == Format::Terminal;
+        let width_of = |text: &str| {
+            if is_terminal {
+                text.width()
+            } else {
+                text.chars().count()
+            }
+        };
+        let mut lines = vec![String::new(); self.rows.len() + 1];
+        for (index, field) in self.fields.into_iter().enumerate() {
+            let cells = || self.rows.iter().filter_map(|row| row.get(index));
+            let aligns_right = is_terminal
+                && cells().any(|cell| cell.value.is_number())
+                && cells().all(|cell| cell.value.is_number() || cell.value.is_null());
+            let mut texts = vec![heading(field)];
+            texts.extend(cells().map(|cell| cell.text(format)));
+            let width = texts.iter().map(|text| width_of(text)).max().unwrap_or(0);
+            for (line, text) in lines.iter_mut().zip(&texts) {
+                let padding =
+                    &" ".repeat(width.min(MAX_COLUMN_WIDTH).saturating_sub(width_of(text)));
+                let (left, right) = if aligns_right {
+                    (padding, text)
+                } else {
+                    (text, padding)
+                };
+                line.extend([left.as_str(), right, "  "]);
+            }
+        }
+        lines
+            .iter()
+            .flat_map(|line| [line.trim_end(), "\n"])
+            .collect()
+    }
+}
+
+fn heading(field: &str) -> String {
+    let name = ["_bytes", "_ms", "_us"]
+        .iter()
+        .find_map(|unit| field.strip_suffix(unit));
+    name.unwrap_or(field).replace('_', "-").to_uppercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Cell, Format, Table};
+
+    #[test]
+    fn a_table_renders_in_each_format() {
+        let mut table = Table::new(["name", "size_bytes"]);
+        table.row(["注文表".into(), Cell::bytes(1536)]);
+        table.row(["a\n".into(), Cell::bytes(None::<u64>)]);
+        assert_eq!(
+            table.render(Format::Terminal),
+            "NAME       SIZE\n注文表  1.5 KiB\na\\n           -\n"
+        );
+        assert_eq!(
+            table.render(Format::Plain),
+            "NAME  SIZE\n注文表   1536\na\\n   -\n"
+        );
+        assert_eq!(
+            table.render(Format::Json).trim_end(),
+            r#"[{"name":"注文表","size_bytes":1536},{"name":"a\n","size_bytes":null}]"#
+        );
+    }
+
+    #[test]
+    fn terminal_cells_have_units() {
+        for (cell, text) in [
+            (Cell::bytes(1023), "1023 B"),
+            (Cell::bytes((1 << 20) - 1), "1.0 MiB"),
+            (Cell::micros(999), "999 µs"),
+            (Cell::micros(12_340), "12.3 ms"),
+            (Cell::micros(90_000_000), "1m 30s"),
+            (
+                Cell::time_ms(1_700_000_000_123_i64),
+                "2023-11-14T22:13:20.123Z",
+            ),
+            (Cell::time_ms(i64::MAX), "9223372036854775807"),
+            (Cell::time_ms(-1), "-1"),
+        ] {
+            assert_eq!(cell.text(Format::Terminal), text);
+        }
+    }
+}
