@@ -130,6 +130,7 @@ pub use operation::{MAX_BATCH_DEPTH, Operation, Outcome, ProposalId, Rejection};
 pub use quorum::{QuorumChange, QuorumStatus};
 pub use raft::{JournalError, OpenError, StoreConfig, Transport, VoteFileError};
 pub use state::{
-    ActiveSegment, Broker, Deleted, Link, LinkState, Load, MAX_PARTITIONS_PER_TOPIC, Member,
-    MemberState, MetaState, Partition, SealedSegment, Segment, Topic, Violation,
+    AccessChange, AccessControl, Acl, ActiveSegment, Broker, Credential, DecoyKey, Deleted, Link,
+    LinkState, Load, MAX_PARTITIONS_PER_TOPIC, Member, MemberState, MetaState, Partition,
+    SealedSegment, Segment, Topic, Violation,
 };

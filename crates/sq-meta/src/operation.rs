@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use crate::command::{Applied, Command, NewPartition, Refusal};
 use crate::ids::{BrokerId, PartitionId, ReplicaSet, SegmentId, TopicId};
-use crate::state::{Broker, MemberState};
+use crate::state::{AccessChange, Broker, MemberState};
 
 /// The maximum nesting depth of [`Operation::Batch`].
 pub const MAX_BATCH_DEPTH: usize = 8;
@@ -103,6 +103,8 @@ pub enum Operation {
     /// Applies operations in order. Each succeeds or fails independently. Returns
     /// [`Outcome::Batch`].
     Batch(Vec<Operation>),
+    /// Changes credentials and ACLs atomically.
+    ChangeAccess(Vec<AccessChange>),
 }
 
 impl From<Command> for Operation {

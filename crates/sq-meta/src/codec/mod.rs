@@ -2,6 +2,7 @@
 //!
 //! Integers are big-endian and encodings are canonical. Allocations are bounded by the input size.
 
+mod access;
 pub mod command;
 pub mod operation;
 pub mod snapshot;

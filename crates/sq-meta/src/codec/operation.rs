@@ -10,7 +10,7 @@ use super::command::{
     self, VERSION, put_broker, put_configs, put_head, put_partitions, read_broker, read_command,
     read_configs, read_partition_id, read_partitions,
 };
-use super::{Damage, Reader, put_bool, put_count, put_replicas, put_text, put_topic_id};
+use super::{Damage, Reader, access, put_bool, put_count, put_replicas, put_text, put_topic_id};
 use crate::ids::{BrokerId, SegmentId};
 use crate::operation::{MAX_BATCH_DEPTH, Operation, ProposalId};
 use crate::state::MemberState;
@@ -25,6 +25,7 @@ const ADD_MEMBER: u8 = 38;
 const REGISTER_MEMBER: u8 = 39;
 const SET_MEMBER_STATE: u8 = 40;
 const BATCH: u8 = 41;
+const CHANGE_ACCESS: u8 = 42;
 
 /// Encodes an operation.
 pub fn encode(operation: &Operation) -> Bytes {
@@ -110,6 +111,10 @@ fn put(out: &mut BytesMut, operation: &Operation) {
             put_member_state(out, *state);
             put_bool(out, *force);
         }
+        Operation::ChangeAccess(changes) => {
+            out.put_u8(CHANGE_ACCESS);
+            access::put_changes(out, changes);
+        }
         Operation::Batch(operations) => {
             out.put_u8(BATCH);
             put_count(out, operations.len());
@@ -180,6 +185,7 @@ fn read(reader: &mut Reader<'_>, depth: usize) -> Result<Operation, Damage> {
             state: read_member_state(reader)?,
             force: reader.bool()?,
         },
+        CHANGE_ACCESS => Operation::ChangeAccess(access::read_changes(reader)?),
         BATCH if depth == 0 => return Err(Damage::Content("batches are nested too deeply")),
         BATCH => {
             let operations = (0..reader.count(5)?).map(|_| read(reader, depth - 1));

@@ -1,8 +1,8 @@
-//! The snapshot format. Version 2 adds two cluster tables, and is written when either has entries.
+//! The snapshot format. The lowest version whose tables can hold the state is written.
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 or 2      2
+//!   4  version = 1 to 3      2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -22,6 +22,7 @@
 //!   …  being deleted         4   then for each, sorted by id: id 16, name 4 + n, holders 4 + 4 n sorted
 //!   …  members (v2)          4   then for each, sorted by id: id 4, directory 16, address 4 + n, state 1
 //!   …  last proposals (v2)   4   then for each, sorted by broker: broker 4, session 8, sequence 8
+//!   …  access (v3)           4   then the decoy key, credentials and ACLs, sorted, as in `access.rs`
 //!   …  CRC-32 of all before  4   and nothing behind it
 //! ```
 
@@ -33,16 +34,18 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
-    Damage, Reader, put_bool, put_count, put_option, put_replicas, put_text, put_topic_id,
+    Damage, Reader, access, put_bool, put_count, put_option, put_replicas, put_text, put_topic_id,
 };
 use crate::ids::{BrokerId, SegmentId};
 use crate::state::{
-    ActiveSegment, Broker, Deleted, Member, MetaState, Partition, SealedSegment, Segment, Topic,
+    AccessControl, ActiveSegment, Broker, Deleted, Member, MetaState, Partition, SealedSegment,
+    Segment, Topic,
 };
 
 const MAGIC: &[u8; 4] = b"SQMS";
 const STANDALONE_VERSION: u16 = 1;
 const CLUSTER_VERSION: u16 = 2;
+const SECURITY_VERSION: u16 = 3;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -74,8 +77,11 @@ pub fn encode(state: &MetaState) -> Bytes {
             out.put_u32(holder.0);
         }
     }
-    if version_for(state) == CLUSTER_VERSION {
+    if version_for(state) >= CLUSTER_VERSION {
         put_cluster_tables(&mut out, state);
+    }
+    if version_for(state) >= SECURITY_VERSION {
+        access::put_changes(&mut out, &state.access.to_changes());
     }
     let crc = crc32fast::hash(&out);
     out.put_u32(crc);
@@ -83,7 +89,9 @@ pub fn encode(state: &MetaState) -> Bytes {
 }
 
 fn version_for(state: &MetaState) -> u16 {
-    if state.members.is_empty() && state.last_proposals.is_empty() {
+    if *state.access != AccessControl::default() {
+        SECURITY_VERSION
+    } else if state.members.is_empty() && state.last_proposals.is_empty() {
         STANDALONE_VERSION
     } else {
         CLUSTER_VERSION
@@ -168,7 +176,7 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
         return Err(Damage::Magic);
     }
     let version = reader.u16()?;
-    if !matches!(version, STANDALONE_VERSION | CLUSTER_VERSION) {
+    if !matches!(version, STANDALONE_VERSION..=SECURITY_VERSION) {
         return Err(Damage::Version(version));
     }
     let (stored, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(content));
@@ -179,12 +187,15 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
         return Err(Damage::Content("a reserved field is not zero"));
     }
     let mut state = read_state(&mut reader)?;
-    if version == CLUSTER_VERSION {
+    if version >= CLUSTER_VERSION {
         read_cluster_tables(&mut reader, &mut state)?;
+    }
+    if version >= SECURITY_VERSION {
+        state.access = Arc::new(access::read_state(&mut reader)?);
     }
     if version != version_for(&state) {
         return Err(Damage::Content(
-            "a version 2 snapshot has empty cluster tables",
+            "the tables that the snapshot version adds are empty",
         ));
     }
     reader.end()?;

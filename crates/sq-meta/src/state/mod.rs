@@ -2,6 +2,7 @@
 //!
 //! Commands are validated first, so a refused one changes nothing.
 
+mod access;
 mod failover;
 mod load;
 mod member;
@@ -18,6 +19,7 @@ use std::sync::Arc;
 
 use sq_storage::TopicName;
 
+pub use access::{AccessChange, AccessControl, Acl, Credential, DecoyKey};
 pub use load::Load;
 pub use member::{Member, MemberState};
 pub use partition::{ActiveSegment, Link, LinkState, Partition, SealedSegment, Segment};
@@ -42,6 +44,7 @@ pub struct MetaState {
     pub(crate) members: BTreeMap<BrokerId, Arc<Member>>,
     /// The last proposal applied for each broker, to skip duplicates.
     pub(crate) last_proposals: BTreeMap<BrokerId, ProposalId>,
+    pub(crate) access: Arc<AccessControl>,
     /// The topics by name; follows from `topics`.
     names: BTreeMap<TopicName, TopicId>,
     /// What each broker carries; follows from `topics`.
@@ -207,6 +210,10 @@ impl MetaState {
                 state,
                 force,
             } => self.set_member_state(*broker, *state, *force).map(done)?,
+            Operation::ChangeAccess(changes) => {
+                self.change_access(changes);
+                Outcome::Done
+            }
             Operation::Batch(all) => {
                 Outcome::Batch(all.iter().map(|one| self.execute(one)).collect())
             }

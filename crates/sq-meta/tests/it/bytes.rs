@@ -94,8 +94,8 @@ fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
 fn a_snapshot_of_another_version_is_named_and_one_of_an_impossible_state_refused() {
     let bytes = snapshot::encode(&state()).to_vec();
     let mut later = bytes.clone();
-    later[5] = 3;
-    assert_eq!(snapshot::decode(&sealed(later)), Err(Damage::Version(3)));
+    later[5] = 4;
+    assert_eq!(snapshot::decode(&sealed(later)), Err(Damage::Version(4)));
     // Whatever byte of it is another, with a right checksum: it decodes to a valid state or not at all.
     let mut refused = 0;
     for at in 8..bytes.len() - 4 {

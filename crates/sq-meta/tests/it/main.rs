@@ -6,6 +6,7 @@
     reason = "a test stops where something is not as it must be"
 )]
 
+mod access;
 mod bytes;
 mod election;
 mod failover;
