@@ -1,19 +1,20 @@
 //! System call wrappers that retry on `EINTR`.
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use bytes::Bytes;
-use rustix::fs::{self, AtFlags, FallocateFlags, FileType, FlockOperation, Mode, OFlags};
-use rustix::io::{Errno, ReadWriteFlags, retry_on_intr};
+use rustix::fs::{self, AtFlags, FileType, FlockOperation, Mode, OFlags};
+use rustix::io::{Errno, retry_on_intr};
 
 use super::buffers::{self, Buffer};
+use super::platform;
 use crate::fs::{DirEntry, EntryKind, PathInfo};
 
-/// The most buffers that one call takes: `IOV_MAX` of Linux, see writev(2).
+/// The most buffers that one call takes: `IOV_MAX` on Linux and macOS, see writev(2).
 const MAX_BUFFERS: usize = 1024;
 
 pub(super) fn open(path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
@@ -68,7 +69,7 @@ pub(super) fn create_dir_all(path: &Path) -> io::Result<()> {
 
 pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
     let dir = open(path, OFlags::RDONLY | OFlags::DIRECTORY)?;
-    Ok(retry_on_intr(|| fs::fsync(&dir))?)
+    fsync(dir)
 }
 
 pub(super) fn list(path: &Path) -> io::Result<Vec<DirEntry>> {
@@ -105,15 +106,8 @@ pub(super) fn path_info(path: &Path) -> io::Result<PathInfo> {
     let stat = retry_on_intr(|| fs::lstat(path))?;
     let is_symlink = FileType::from_raw_mode(stat.st_mode) == FileType::Symlink;
     // Inode numbers are reused, so the id includes the creation time where there is one.
-    let created = fs::statx(
-        fs::CWD,
-        path,
-        AtFlags::SYMLINK_NOFOLLOW,
-        fs::StatxFlags::BTIME,
-    )
-    .map_or(0, |s| {
-        s.stx_btime.tv_sec.cast_unsigned() << 30 | u64::from(s.stx_btime.tv_nsec)
-    });
+    let created =
+        platform::created(path).map_or(0, |(seconds, nanos)| seconds << 30 | u64::from(nanos));
     Ok(PathInfo {
         is_symlink,
         is_shared: is_symlink || kind_of(&stat) == EntryKind::File && stat.st_nlink > 1,
@@ -152,12 +146,7 @@ pub(super) fn read(fd: impl AsFd, offset: u64, wanted: usize) -> io::Result<Byte
 /// system can't tell. See `RWF_NOWAIT` in preadv2(2).
 pub(super) fn read_cached(fd: impl AsFd, offset: u64, wanted: usize) -> Option<Bytes> {
     read_by(&fd, offset, wanted, |room, position| {
-        let mut rooms = [IoSliceMut::new(room)];
-        match rustix::io::preadv2(&fd, &mut rooms, position, ReadWriteFlags::NOWAIT) {
-            // The file was longer a moment ago. Linux 5.9 and 5.10 say 0 where they mean `EAGAIN`: preadv2(2), BUGS.
-            Ok(0) => Err(Errno::AGAIN),
-            read => read,
-        }
+        platform::read_cached(&fd, room, position)
     })
     .ok()
 }
@@ -224,11 +213,11 @@ pub(super) fn write(fd: impl AsFd, offset: u64, data: &[Bytes]) -> io::Result<()
 }
 
 pub(super) fn fdatasync(fd: impl AsFd) -> io::Result<()> {
-    Ok(retry_on_intr(|| fs::fdatasync(&fd))?)
+    Ok(retry_on_intr(|| platform::sync_data(&fd))?)
 }
 
 pub(super) fn fsync(fd: impl AsFd) -> io::Result<()> {
-    Ok(retry_on_intr(|| fs::fsync(&fd))?)
+    Ok(retry_on_intr(|| platform::sync_all(&fd))?)
 }
 
 pub(super) fn set_len(fd: impl AsFd, len: u64) -> io::Result<()> {
@@ -241,7 +230,7 @@ pub(super) fn allocate(fd: impl AsFd, offset: u64, wanted: u64) -> io::Result<()
     if wanted == 0 {
         return Ok(());
     }
-    match retry_on_intr(|| fs::fallocate(&fd, FallocateFlags::empty(), offset, wanted)) {
+    match retry_on_intr(|| platform::allocate(&fd, offset, wanted)) {
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
             let end = offset
                 .checked_add(wanted)

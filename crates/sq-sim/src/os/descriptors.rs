@@ -11,7 +11,7 @@ use std::{fmt, io};
 
 use lru::LruCache;
 use parking_lot::{Mutex, RwLock};
-use rustix::fs::{OFlags, Stat, fstat, stat};
+use rustix::fs::{Dev, OFlags, Stat, fstat, stat};
 use rustix::io::Errno;
 
 use super::calls;
@@ -43,7 +43,7 @@ pub(super) struct CachedFile {
     cache: &'static DescriptorCache,
     id: u64,
     mode: OFlags,
-    inode: (u64, u64),
+    inode: (Dev, u64),
     path: Mutex<PathBuf>,
     state: Mutex<FileState>,
 }
@@ -266,7 +266,7 @@ impl Drop for CachedFile {
     }
 }
 
-fn inode(stat: &Stat) -> (u64, u64) {
+fn inode(stat: &Stat) -> (Dev, u64) {
     (stat.st_dev, stat.st_ino)
 }
 

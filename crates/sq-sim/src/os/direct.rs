@@ -5,18 +5,16 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::path::PathBuf;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rustix::fs::OFlags;
 use rustix::io::{Errno, retry_on_intr};
 
-use super::calls;
 use super::pages::Room;
+use super::{calls, platform};
 use crate::error::is_out_of_handles;
 
 /// What direct access is aligned to, in memory and in the file: no device asks for more.
@@ -117,11 +115,8 @@ impl Access {
     fn descriptor(&mut self, Direct(slot, ring): &Direct, file: impl AsFd) -> Option<Arc<OwnedFd>> {
         slot.is_used.store(true, Ordering::Relaxed);
         if matches!(self.descriptor, Descriptor::Closed) {
-            let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()));
-            // For no more than the first is for: by this path the system would allow it.
-            let mode = rustix::fs::fcntl_getfl(&file).map(|flags| flags & OFlags::RWMODE);
-            let mode = mode.unwrap_or(OFlags::RDONLY);
-            self.descriptor = match calls::open(&path, mode | OFlags::DIRECT) {
+            let opened = retry_on_intr(|| platform::reopen_direct(&file));
+            self.descriptor = match opened.map_err(io::Error::from) {
                 Ok(fd) => {
                     ring.lock().admit(slot);
                     Descriptor::Open(Arc::new(fd))
@@ -281,6 +276,8 @@ fn write_pages(fd: &OwnedFd, mut start: u64, mut pages: &[u8]) -> io::Result<boo
 
 #[cfg(test)]
 mod tests {
+    use rustix::fs::OFlags;
+
     use super::*;
 
     impl Default for Direct {

@@ -7,6 +7,7 @@ mod descriptors;
 mod direct;
 mod file;
 mod pages;
+mod platform;
 mod zero;
 
 use std::io;
@@ -26,7 +27,7 @@ use crate::fs::{DirEntry, FileHandle, FileLock, FileSystem, PathInfo};
 static DEFAULT_CACHE: LazyLock<DescriptorCache> =
     LazyLock::new(|| DescriptorCache::with_limits(None, direct::MAX_OPEN));
 
-/// The operating system's file system, for Linux.
+/// The operating system's file system. Direct I/O and preallocation need Linux.
 ///
 /// Errors include their path. Use [`os_error_number`](crate::os_error_number) for the error number.
 #[derive(Clone, Copy, Debug)]

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use memmap2::{Advice, MmapMut};
+use memmap2::MmapMut;
 use parking_lot::Mutex;
 
 use super::buffers::Buffer;
@@ -74,8 +74,7 @@ impl HugePage {
             return None;
         }
         let memory = MmapMut::map_anon(2 * HUGE).ok()?;
-        // Where there are no huge pages it is memory as any other.
-        let _ = memory.advise(Advice::HugePage);
+        super::platform::prefer_huge_pages(&memory);
         pool.made += 1;
         Some(Self(Some(memory)))
     }

@@ -160,6 +160,7 @@ fn a_dropped_write_on_the_pool_still_takes_place() {
 
 /// A consumer that caught up had each megabyte handed to another thread and back, to copy it from memory.
 #[test]
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
 fn what_is_in_the_page_cache_is_read_without_the_pool() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a");
@@ -462,4 +463,17 @@ fn what_is_opened_for_reading_is_not_written_to() {
             assert_eq!(file.read_at(0, usize::MAX).await.unwrap(), sevens);
         });
     }
+}
+
+#[test]
+fn allocation_never_shortens_a_file() {
+    let dir = tempfile::tempdir().unwrap();
+    block_on(async {
+        let path = dir.path().join("a");
+        let file = OsFileSystem::inline().create_new(&path).await.unwrap();
+        file.write_at(0, &[Bytes::from("record")]).await.unwrap();
+        file.allocate(0, 2).await.unwrap();
+        file.allocate(4, 4).await.unwrap();
+        assert_eq!(file.read_at(0, 99).await.unwrap(), "record\0\0");
+    });
 }

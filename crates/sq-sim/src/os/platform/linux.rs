@@ -1,0 +1,53 @@
+//! The Linux calls.
+
+use std::io::IoSliceMut;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::path::Path;
+
+use memmap2::{Advice, MmapMut};
+use rustix::fs::{self, AtFlags, FallocateFlags, Mode, OFlags, StatxFlags};
+pub(crate) use rustix::fs::{fdatasync as sync_data, fsync as sync_all};
+use rustix::io::{Errno, ReadWriteFlags, Result};
+
+/// Reads from the page cache, and fails rather than wait for the disk.
+pub(crate) fn read_cached(fd: impl AsFd, buffer: &mut [u8], offset: u64) -> Result<usize> {
+    match rustix::io::preadv2(
+        fd,
+        &mut [IoSliceMut::new(buffer)],
+        offset,
+        ReadWriteFlags::NOWAIT,
+    ) {
+        // Linux 5.9 and 5.10 return 0 instead of `EAGAIN`: preadv2(2), BUGS.
+        Ok(0) => Err(Errno::AGAIN),
+        read => read,
+    }
+}
+
+pub(crate) fn allocate(fd: impl AsFd, offset: u64, len: u64) -> Result<()> {
+    fs::fallocate(fd, FallocateFlags::empty(), offset, len)
+}
+
+/// Opens a second descriptor with `O_DIRECT`, even if the file was renamed.
+pub(crate) fn reopen_direct(fd: impl AsFd) -> Result<OwnedFd> {
+    let path = format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd());
+    // This path would also grant write access through a read-only descriptor.
+    let access = fs::fcntl_getfl(&fd)? & OFlags::RWMODE;
+    fs::open(
+        path,
+        access | OFlags::DIRECT | OFlags::CLOEXEC,
+        Mode::empty(),
+    )
+}
+
+pub(crate) fn prefer_huge_pages(memory: &MmapMut) {
+    let _ = memory.advise(Advice::HugePage);
+}
+
+/// A file's creation time in Unix seconds and nanoseconds.
+pub(crate) fn created(path: &Path) -> Option<(u64, u32)> {
+    let stat = fs::statx(fs::CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BTIME).ok()?;
+    Some((
+        stat.stx_btime.tv_sec.cast_unsigned(),
+        stat.stx_btime.tv_nsec,
+    ))
+}
