@@ -5,10 +5,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use sq_broker::cli::{
-    AlterTopicArgs, ClusterArgs, ConfigArgs, ConsumeArgs, DevArgs, GroupCommand, LogLines,
-    ProduceArgs, RollCommand, SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand,
+    AlterTopicArgs, ClusterArgs, CompletionsArgs, ConfigArgs, ConsumeArgs, DevArgs, FormatFlag,
+    GroupCommand, LogLines, ProduceArgs, RollCommand, SegmentCommand, SegmentsArgs, ServeArgs,
+    TopicCommand,
 };
 use sq_sim::OsFileSystem;
 use tracing_subscriber::EnvFilter;
@@ -44,21 +45,28 @@ enum Command {
     /// Show the cluster; drain and decommission brokers.
     Cluster(ClusterArgs),
     /// Create, list, describe, alter and delete topics.
-    #[command(subcommand)]
-    Topic(TopicSubcommand),
+    Topic(WithFormat<TopicSubcommand>),
     /// Write each line of standard input to a topic.
     Produce(ProduceArgs),
     /// Print the records of a topic.
     Consume(ConsumeArgs),
     /// Inspect segment rolls.
-    #[command(subcommand)]
-    Roll(RollCommand),
+    Roll(WithFormat<RollCommand>),
     /// List, describe, reset and delete consumer groups.
-    #[command(subcommand)]
-    Group(GroupCommand),
+    Group(WithFormat<GroupCommand>),
     /// Inspect segment files.
+    Segment(WithFormat<SegmentCommand>),
+    /// Print a shell completion script.
+    Completions(CompletionsArgs),
+}
+
+// Adds `--json`, for which the public subcommand enums have no field.
+#[derive(Debug, Args)]
+struct WithFormat<C: Subcommand> {
     #[command(subcommand)]
-    Segment(SegmentCommand),
+    command: C,
+    #[command(flatten)]
+    format: FormatFlag,
 }
 
 #[derive(Debug, Subcommand)]
@@ -71,26 +79,29 @@ enum TopicSubcommand {
     Segments(SegmentsArgs),
 }
 
+const FACTOR_FLAG: &str = "replication-factor";
+
 /// Adds `topic create --replication-factor`, for which the public `TopicCommand` has no field.
-fn parse_arguments() -> Cli {
-    const FLAG: &str = "replication-factor";
-    let flag = clap::Arg::new(FLAG)
-        .long(FLAG)
+fn command_line() -> clap::Command {
+    let flag = clap::Arg::new(FACTOR_FLAG)
+        .long(FACTOR_FLAG)
         .value_name("N")
         .value_parser(clap::value_parser!(u8))
         .help("Replicas of each partition [default: 3, or the number of brokers if fewer]");
-    let matches = Cli::command()
-        .mut_subcommand("topic", |topic| {
-            topic.mut_subcommand("create", |create| create.arg(flag))
-        })
-        .get_matches();
+    Cli::command().mut_subcommand("topic", |topic| {
+        topic.mut_subcommand("create", |create| create.arg(flag))
+    })
+}
+
+fn parse_arguments() -> Cli {
+    let matches = command_line().get_matches();
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    if let Command::Topic(TopicSubcommand::Basic(TopicCommand::Create { config, .. })) =
-        &mut cli.command
+    if let Command::Topic(topic) = &mut cli.command
+        && let TopicSubcommand::Basic(TopicCommand::Create { config, .. }) = &mut topic.command
         && let Some((_, create)) = matches
             .subcommand()
             .and_then(|(_, topic)| topic.subcommand())
-        && let Some(factor) = create.get_one::<u8>(FLAG)
+        && let Some(factor) = create.get_one::<u8>(FACTOR_FLAG)
     {
         config.push(("replication.factor".into(), factor.to_string()));
     }
@@ -142,13 +153,20 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         Command::Config(args) => args.run().await,
         Command::Dev(args) => args.run(log).await,
         Command::Cluster(args) => args.run().await,
-        Command::Topic(TopicSubcommand::Segments(args)) => args.run().await,
-        Command::Topic(TopicSubcommand::Basic(command)) => command.run().await,
-        Command::Topic(TopicSubcommand::Alter(args)) => args.run().await,
+        Command::Topic(args) => match args.command {
+            TopicSubcommand::Basic(command) => command.run_with(args.format).await,
+            TopicSubcommand::Alter(args) => args.run().await,
+            TopicSubcommand::Segments(args) => args.run().await,
+        },
         Command::Produce(args) => args.run().await,
         Command::Consume(args) => args.run().await,
-        Command::Group(command) => command.run().await,
-        Command::Roll(command) => command.run().await,
-        Command::Segment(command) => command.run(Arc::new(OsFileSystem::inline())).await,
+        Command::Group(args) => args.command.run(args.format).await,
+        Command::Roll(args) => args.command.run_with(args.format).await,
+        Command::Segment(args) => {
+            args.command
+                .run_with(&OsFileSystem::inline(), args.format)
+                .await
+        }
+        Command::Completions(args) => args.run(command_line()),
     }
 }

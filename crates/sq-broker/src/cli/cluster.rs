@@ -13,6 +13,7 @@ use sq_sim::{Clock, SystemClock};
 
 use super::cluster_client::{Broker, ClusterClient, Route};
 use super::finish;
+use super::output::{Cell, Format, FormatFlag, Table};
 use crate::protocol::cluster_admin::{
     AdminCommand, ClusterAdminRequest, ClusterStatus, TopicSegments,
 };
@@ -59,9 +60,8 @@ enum ClusterCommand {
 
 #[derive(Clone, Debug, Args)]
 struct Options {
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    format: FormatFlag,
     #[command(flatten)]
     broker: Broker,
 }
@@ -88,7 +88,7 @@ impl ClusterArgs {
         match self.command {
             ClusterCommand::Status(options) => {
                 let status = options.call(&AdminCommand::Status).await?;
-                options.print(&status, &status_table(&status))
+                options.print(&status, &status_table(&status, options.format.get()))
             }
             ClusterCommand::Drain {
                 id,
@@ -128,7 +128,9 @@ impl SegmentsArgs {
             .await;
         finish(
             &[],
-            segments.and_then(|segments| options.print(&segments, &segments_table(&segments))),
+            segments.and_then(|segments| {
+                options.print(&segments, &segments_table(&segments, options.format.get()))
+            }),
         )
     }
 }
@@ -143,10 +145,10 @@ impl Options {
     }
 
     fn print(&self, value: &impl Serialize, text: &str) -> Result<()> {
-        let line = if self.json {
+        let line = if self.format.get() == Format::Json {
             &serde_json::to_string(value)?
         } else {
-            text
+            text.trim_end()
         };
         match writeln!(io::stdout(), "{line}") {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
@@ -193,10 +195,13 @@ async fn wait_until_drained(options: &Options, id: u32) -> Result<()> {
     }
 }
 
-fn status_table(status: &ClusterStatus) -> String {
+fn status_table(status: &ClusterStatus, format: Format) -> String {
     let summary = match status.controller {
         _ if status.standalone => "standalone".to_owned(),
-        Some(id) => format!("controller {id}, term {}", cell(status.term)),
+        Some(id) => format!(
+            "controller {id}, term {}",
+            Cell::from(status.term).text(format)
+        ),
         None => format!("broker {} cannot reach a controller", status.reported_by),
     };
     let rows = status.brokers.iter().map(|broker| {
@@ -206,84 +211,52 @@ fn status_table(status: &ClusterStatus) -> String {
             false => "learner",
         });
         [
-            broker.id.to_string(),
-            cell(broker.address.as_ref()),
-            cell(broker.peer_address.as_ref()),
-            cell(broker.rack.as_ref()),
-            broker.state.clone(),
-            cell(broker.alive.map(|alive| if alive { "yes" } else { "no" })),
-            cell(role),
-            cell(broker.metadata_lag),
-            broker.leaders.to_string(),
-            broker.segments.to_string(),
+            broker.id.into(),
+            Cell::from(broker.address.as_deref()),
+            Cell::from(broker.peer_address.as_deref()),
+            Cell::from(broker.rack.as_deref()),
+            broker.state.as_str().into(),
+            Cell::from(broker.alive.map(|alive| if alive { "yes" } else { "no" })),
+            Cell::from(role),
+            Cell::from(broker.metadata_lag),
+            broker.leaders.into(),
+            broker.segments.into(),
         ]
     });
     let header = [
-        "ID", "ADDRESS", "PEER", "RACK", "STATE", "ALIVE", "ROLE", "LAG", "LEADERS", "SEGMENTS",
+        "id", "address", "peer", "rack", "state", "alive", "role", "lag", "leaders", "segments",
     ];
     format!(
         "cluster {}: {summary}\n{}",
         status.cluster_id,
-        table(header, rows)
+        Table::new(header).with_rows(rows).render(format)
     )
 }
 
-fn segments_table(topic: &TopicSegments) -> String {
+fn segments_table(topic: &TopicSegments, format: Format) -> String {
     let rows = topic.partitions.iter().flat_map(|partition| {
         partition.segments.iter().map(|segment| {
-            let replicas: Vec<_> = segment.replicas.iter().map(u32::to_string).collect();
             [
-                partition.partition.to_string(),
-                cell(partition.leader),
-                segment.id.clone(),
-                segment.state.clone(),
-                cell(segment.base_offset),
-                cell(segment.end_offset),
-                segment.epoch.to_string(),
-                replicas.join(","),
+                partition.partition.into(),
+                Cell::from(partition.leader),
+                segment.id.as_str().into(),
+                segment.state.as_str().into(),
+                Cell::from(segment.base_offset),
+                Cell::from(segment.end_offset),
+                segment.epoch.into(),
+                segment.replicas.as_slice().into(),
             ]
         })
     });
-    table(
-        [
-            "PARTITION",
-            "LEADER",
-            "SEGMENT",
-            "STATE",
-            "BASE",
-            "END",
-            "EPOCH",
-            "REPLICAS",
-        ],
-        rows,
-    )
-}
-
-fn cell(value: Option<impl ToString>) -> String {
-    value.map_or_else(
-        || "-".to_owned(),
-        |value| value.to_string().escape_debug().to_string(),
-    )
-}
-
-fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
-    let rows: Vec<_> = std::iter::once(header.map(str::to_owned))
-        .chain(rows)
-        .collect();
-    let widths: [usize; N] = std::array::from_fn(|column| {
-        rows.iter()
-            .filter_map(|row| row.get(column))
-            .map(String::len)
-            .max()
-            .unwrap_or(0)
-    });
-    let lines = rows.iter().map(|row| {
-        let cells: Vec<_> = row
-            .iter()
-            .zip(widths)
-            .map(|(cell, width)| format!("{cell:width$}"))
-            .collect();
-        cells.join("  ").trim_end().to_owned()
-    });
-    lines.collect::<Vec<_>>().join("\n")
+    let header = [
+        "partition",
+        "leader",
+        "segment",
+        "state",
+        "base",
+        "end",
+        "epoch",
+        "replicas",
+    ];
+    Table::new(header).with_rows(rows).render(format)
 }

@@ -54,12 +54,29 @@ impl ClusterFlags {
         });
         loader.flag("cluster.rack", self.rack, |s, v| s.cluster.rack = Some(v));
         if self.exit_with_parent {
-            #[cfg(target_os = "linux")]
-            let _ = rustix::process::set_parent_process_death_signal(Some(
-                rustix::process::Signal::KILL,
-            ));
+            exit_with_parent();
         }
     }
+}
+
+#[cfg(target_os = "linux")]
+fn exit_with_parent() {
+    let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
+}
+
+#[cfg(not(target_os = "linux"))]
+fn exit_with_parent() {
+    use sq_sim::{Clock, SystemClock};
+
+    let parent = rustix::process::getppid();
+    tokio::spawn(async move {
+        while rustix::process::getppid() == parent {
+            SystemClock
+                .sleep(std::time::Duration::from_millis(200))
+                .await;
+        }
+        std::process::exit(1);
+    });
 }
 
 /// Whether start-up may wait for other brokers, so that a signal must be able to interrupt it.

@@ -4,11 +4,10 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use serde_json::Value;
 
 use super::output::{Cell, Format, FormatFlag, Table};
 use super::{ServeArgs, finish};
-use crate::config::{Unit, variable_name};
+use crate::config::variable_name;
 
 /// The `sq config` commands.
 #[derive(Clone, Debug, Args)]
@@ -56,7 +55,7 @@ impl ConfigArgs {
         if shows {
             let mut table = Table::new(["key", "value", "source", "variable"]);
             for (key, value, source) in loader.describe() {
-                let value = setting_cell(key, serde_json::to_value(value)?);
+                let value = Cell::setting(key, serde_json::to_value(value)?);
                 table.row([key.into(), value, source.into(), variable_name(key).into()]);
             }
             *out = table.render(format);
@@ -68,16 +67,4 @@ impl ConfigArgs {
         }
         Ok(checked?)
     }
-}
-
-/// A setting's value, with its unit on a terminal.
-pub(super) fn setting_cell(key: &str, value: Value) -> Cell {
-    Cell::from(value).readable(|value| {
-        let number = value.as_i64().or_else(|| value.as_str()?.parse().ok())?;
-        Some(match Unit::of(key) {
-            Unit::Count => return None,
-            _ if number == -1 || number == i64::MAX => "unlimited".to_owned(),
-            unit => unit.format(number),
-        })
-    })
 }

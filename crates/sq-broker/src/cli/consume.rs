@@ -7,10 +7,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{Args, ValueEnum};
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::{FetchRequest, FetchResponse};
+use serde_json::{Value, json};
 use sq_sim::{Clock, SystemClock};
 
 use super::cluster_client::{
@@ -34,7 +36,7 @@ pub struct ConsumeArgs {
     #[arg(short, long, value_parser = clap::value_parser!(i32).range(0..))]
     partition: Option<i32>,
     /// Start position in each partition: earliest, latest, an offset, -N (the last N records) or
-    /// @MS (a Unix time in milliseconds).
+    /// @TIME (Unix milliseconds or 2026-01-31T12:00:00Z).
     #[arg(long, value_name = "POSITION", default_value = "earliest", allow_negative_numbers = true, value_parser = position)]
     from: Position,
     /// Wait for new records instead of exiting at the end.
@@ -47,10 +49,14 @@ pub struct ConsumeArgs {
     #[arg(
         long,
         value_name = "FIELDS",
+        ignore_case = true,
         value_delimiter = ',',
         default_value = "value"
     )]
     print: Vec<Field>,
+    /// Print each record as a line of JSON. Bytes that are not UTF-8 become {"base64": "..."}.
+    #[arg(long, conflicts_with = "print")]
+    json: bool,
     #[command(flatten)]
     broker: Broker,
 }
@@ -74,15 +80,16 @@ enum Field {
 }
 
 fn position(text: &str) -> Result<Position, &'static str> {
+    let text = &*text.trim().to_ascii_lowercase();
     let number = |digits: &str| digits.parse().ok().filter(|number: &i64| *number >= 0);
     let position = match (text, text.split_at_checked(1)) {
         ("earliest" | "beginning", _) => Some(Position::Earliest),
         ("latest" | "end", _) => Some(Position::BeforeEnd(0)),
         (_, Some(("-", digits))) => number(digits).map(Position::BeforeEnd),
-        (_, Some(("@", digits))) => number(digits).map(Position::Timestamp),
+        (_, Some(("@", time))) => Some(Position::Timestamp(super::flags::time_ms(time)?)),
         _ => number(text).map(Position::Offset),
     };
-    position.ok_or("expected earliest, latest, an offset, -N or @MS")
+    position.ok_or("expected earliest, latest, an offset, -N or @TIME")
 }
 
 impl ConsumeArgs {
@@ -109,6 +116,9 @@ impl ConsumeArgs {
     }
 
     fn print(&self, partition: i32, record: &Record, out: &mut impl Write) -> io::Result<()> {
+        if self.json {
+            return writeln!(out, "{}", record_json(partition, record));
+        }
         for (column, field) in self.print.iter().enumerate() {
             out.write_all(if column == 0 { b"" } else { b"\t" })?;
             match field {
@@ -127,6 +137,25 @@ impl ConsumeArgs {
         }
         writeln!(out)
     }
+}
+
+fn record_json(partition: i32, record: &Record) -> Value {
+    let text = |bytes: &[u8]| match str::from_utf8(bytes) {
+        Ok(text) => json!(text),
+        Err(_) => json!({ "base64": BASE64_STANDARD.encode(bytes) }),
+    };
+    let headers = record
+        .headers
+        .iter()
+        .map(|(key, value)| json!({ "key": text(key), "value": value.as_deref().map(text) }));
+    json!({
+        "partition": partition,
+        "offset": record.offset,
+        "timestamp_ms": record.timestamp,
+        "key": record.key.as_deref().map(text),
+        "headers": headers.collect::<Value>(),
+        "value": record.value.as_deref().map(text),
+    })
 }
 
 struct Consumer<'a> {

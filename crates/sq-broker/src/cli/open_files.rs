@@ -37,14 +37,10 @@ impl DescriptorBudget {
 
 /// Raises the soft limit, often only 1,024, to the hard limit. Returns the limit in effect.
 pub(super) fn raise_limit() -> usize {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    if let Err(error) = setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    ) {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    // macOS reports no hard limit, but may refuse a soft limit above OPEN_MAX.
+    let current = maximum.or(current.map(|current| current.max(10_240)));
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current, maximum }) {
         tracing::warn!(%error, "cannot raise the open-file limit");
     }
     let limit = getrlimit(Resource::Nofile)

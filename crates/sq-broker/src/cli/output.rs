@@ -7,6 +7,8 @@ use clap::Args;
 use serde_json::Value;
 use unicode_width::UnicodeWidthStr as _;
 
+use crate::config::Unit;
+
 /// One very long id should not widen every row.
 const MAX_COLUMN_WIDTH: usize = 100;
 
@@ -17,6 +19,16 @@ pub(super) enum Format {
     Plain,
     Terminal,
     Json,
+}
+
+impl Format {
+    /// Reports a completed change: "created orders".
+    pub(super) fn done(self, verb: &str, name: &str) -> String {
+        match self {
+            Self::Json => format!("{}\n", serde_json::json!({ verb: name })),
+            _ => format!("{verb} {name}\n"),
+        }
+    }
 }
 
 /// The `--json` flag.
@@ -80,6 +92,18 @@ impl Cell {
         })
     }
 
+    /// A setting's value, with its unit on a terminal.
+    pub(super) fn setting(key: &str, value: Value) -> Self {
+        Self::from(value).readable(|value| {
+            let number = value.as_i64().or_else(|| value.as_str()?.parse().ok())?;
+            Some(match Unit::of(key) {
+                Unit::Count => return None,
+                _ if number == -1 || number == i64::MAX => "unlimited".to_owned(),
+                unit => unit.format(number),
+            })
+        })
+    }
+
     pub(super) fn readable(mut self, text: impl FnOnce(&Value) -> Option<String>) -> Self {
         self.readable = text(&self.value);
         self
@@ -87,7 +111,10 @@ impl Cell {
 
     pub(super) fn text(&self, format: Format) -> String {
         let readable = self.readable.clone().filter(|_| format == Format::Terminal);
-        let text = readable.unwrap_or_else(|| plain(&self.value));
+        let mut text = readable.unwrap_or_else(|| plain(&self.value));
+        if format == Format::Terminal {
+            text = text.replace("\\'", "'").replace("\\\"", "\"");
+        }
         if text.is_empty() {
             "-".to_owned()
         } else {
@@ -134,6 +161,11 @@ impl<const N: usize> Table<N> {
         }
     }
 
+    pub(super) fn with_rows(mut self, rows: impl IntoIterator<Item = [Cell; N]>) -> Self {
+        self.rows.extend(rows);
+        self
+    }
+
     pub(super) fn row(&mut self, cells: [Cell; N]) {
         self.rows.push(cells);
     }
@@ -145,6 +177,17 @@ impl<const N: usize> Table<N> {
             self.fields.into_iter().zip(values).collect()
         };
         self.rows.iter().map(object).collect()
+    }
+
+    /// The rows, without a header.
+    pub(super) fn tab_separated(&self) -> String {
+        let line = |row: &[Cell; N]| {
+            row.each_ref()
+                .map(|cell| cell.text(Format::Plain))
+                .join("\t")
+                + "\n"
+        };
+        self.rows.iter().map(line).collect()
     }
 
     pub(super) fn render(&self, format: Format) -> String {

@@ -7,14 +7,23 @@ use clap::Subcommand;
 
 use super::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, topic_name};
 use super::finish;
+use super::output::{Cell, Format, FormatFlag, Table};
 use crate::protocol::rolls::{DescribeRollsRequest, MOST_ROLLS, RollEntry, TRIGGERS};
+
+const PLAIN_HEADER: &str = "partition\tswitched ms\tend\ttrigger\tbytes\tsoft mark bytes\t\
+    soft mark before\tasked before\tready before\tsealed after\toverrun\twaited\t\
+    producer gap\ttail gap\tusual gap\tfrom\tto\n";
 
 /// The `sq roll` subcommands.
 #[derive(Clone, Debug, Subcommand)]
 pub enum RollCommand {
     /// Show a topic's most recent rolls since the broker started
     ///
-    /// Prints one roll per line, tab-separated. Durations are in µs; "-" means unknown. Columns:
+    /// On a terminal, LEAD is how long before the switch the new segment was ready, OVERRUN the bytes
+    /// over the cap, WAITED how long appends waited, and GAP the time between the acknowledgements
+    /// before and after the roll.
+    ///
+    /// A pipe and --json get every column. Durations are in µs; "-" means unknown:
     ///
     /// - partition, switch time (Unix ms), first offset of the new segment
     /// - trigger (size, age, asked, failure); old segment's bytes at the switch and at the soft mark
@@ -47,11 +56,22 @@ impl RollCommand {
         finish(&out, result)
     }
 
+    /// Runs the command, with output for a terminal, a pipe or `--json`.
+    pub async fn run_with(self, format: FormatFlag) -> ExitCode {
+        let mut out = Vec::new();
+        let result = self.write(format.get(), &mut out).await;
+        finish(&out, result)
+    }
+
     /// Runs the command, writing its output to `out`.
     ///
     /// # Errors
     /// [`TopicError`].
     pub async fn execute(self, out: &mut impl Write) -> Result<(), TopicError> {
+        self.write(Format::Plain, out).await
+    }
+
+    async fn write(self, format: Format, out: &mut impl Write) -> Result<(), TopicError> {
         let Self::Log {
             topic: name,
             partition,
@@ -65,11 +85,7 @@ impl RollCommand {
             let all = client.topic(&name, false).await?.partitions;
             all.iter().map(|p| p.partition_index).collect()
         };
-        writeln!(
-            out,
-            "partition\tswitched ms\tend\ttrigger\tbytes\tsoft mark bytes\tsoft mark before\tasked before\tready before\tsealed after\t\
-             overrun\twaited\tproducer gap\ttail gap\tusual gap\tfrom\tto"
-        )?;
+        let mut rolls = Vec::new();
         let mut refused = Ok(());
         for partition in partitions {
             let request = DescribeRollsRequest {
@@ -84,7 +100,11 @@ impl RollCommand {
                     refused = refused.and(Err(error));
                     continue;
                 }
-                answer => answer?,
+                Err(error) => {
+                    refused = Err(error);
+                    break;
+                }
+                Ok(answer) => answer,
             };
             // One whose log can't be opened hides no other.
             refused = refused.and(accepted(
@@ -92,43 +112,99 @@ impl RollCommand {
                 answer.error_code,
                 None,
             ));
-            for roll in &answer.rolls {
-                write_roll(partition, roll, out)?;
-            }
+            rolls.extend(answer.rolls.into_iter().map(|roll| (partition, roll)));
         }
+        let text = match format {
+            Format::Plain => PLAIN_HEADER.to_owned() + &all_columns(&rolls).tab_separated(),
+            Format::Terminal => main_columns(&rolls).render(format),
+            Format::Json => all_columns(&rolls).render(format),
+        };
+        out.write_all(text.as_bytes())?;
         refused
     }
 }
 
-fn write_roll(partition: i32, roll: &RollEntry, out: &mut impl Write) -> Result<(), TopicError> {
-    let trigger = usize::try_from(roll.trigger).ok();
-    let trigger = trigger.and_then(|place| TRIGGERS.get(place));
-    let columns = [
-        partition.to_string(),
-        roll.switch_wall_ms.to_string(),
-        roll.end.to_string(),
-        (*trigger.unwrap_or(&"?")).to_owned(),
-        roll.switch_bytes.to_string(),
-        roll.soft_mark_bytes.to_string(),
-        known(roll.soft_mark_us),
-        known(roll.request_us),
-        known(roll.ready_us),
-        known(roll.sealed_us),
-        roll.overrun_bytes.to_string(),
-        roll.waited_us.to_string(),
-        known(roll.producer_gap_us),
-        known(roll.tail_gap_us),
-        known(roll.usual_gap_us),
-        format!("{:016x}", roll.from),
-        format!("{:016x}", roll.to),
-    ];
-    writeln!(out, "{}", columns.join("\t"))?;
-    Ok(())
+fn main_columns(rolls: &[(i32, RollEntry)]) -> Table<9> {
+    let mut table = Table::new([
+        "partition",
+        "time",
+        "offset",
+        "trigger",
+        "size",
+        "lead",
+        "overrun",
+        "waited",
+        "gap",
+    ]);
+    for (partition, roll) in rolls {
+        table.row([
+            (*partition).into(),
+            Cell::time_ms(roll.switch_wall_ms),
+            roll.end.into(),
+            trigger(roll),
+            Cell::bytes(roll.switch_bytes),
+            micros(roll.ready_us),
+            Cell::bytes(roll.overrun_bytes),
+            micros(roll.waited_us),
+            micros(roll.producer_gap_us),
+        ]);
+    }
+    table
 }
 
-fn known(number: i64) -> String {
-    match number {
-        ..0 => "-".to_owned(),
-        known => known.to_string(),
+fn all_columns(rolls: &[(i32, RollEntry)]) -> Table<17> {
+    let mut table = Table::new([
+        "partition",
+        "time_ms",
+        "offset",
+        "trigger",
+        "size_bytes",
+        "soft_mark_bytes",
+        "soft_mark_before_us",
+        "requested_before_us",
+        "ready_before_us",
+        "sealed_after_us",
+        "overrun_bytes",
+        "waited_us",
+        "producer_gap_us",
+        "tail_gap_us",
+        "median_gap_us",
+        "old_segment",
+        "new_segment",
+    ]);
+    for (partition, roll) in rolls {
+        table.row([
+            (*partition).into(),
+            roll.switch_wall_ms.into(),
+            roll.end.into(),
+            trigger(roll),
+            roll.switch_bytes.into(),
+            roll.soft_mark_bytes.into(),
+            micros(roll.soft_mark_us),
+            micros(roll.request_us),
+            micros(roll.ready_us),
+            micros(roll.sealed_us),
+            roll.overrun_bytes.into(),
+            roll.waited_us.into(),
+            micros(roll.producer_gap_us),
+            micros(roll.tail_gap_us),
+            micros(roll.usual_gap_us),
+            format!("{:016x}", roll.from).into(),
+            format!("{:016x}", roll.to).into(),
+        ]);
     }
+    table
+}
+
+fn trigger(roll: &RollEntry) -> Cell {
+    let index = usize::try_from(roll.trigger).ok();
+    index
+        .and_then(|index| TRIGGERS.get(index).copied())
+        .unwrap_or("?")
+        .into()
+}
+
+/// A negative duration is unknown.
+fn micros(micros: i64) -> Cell {
+    Cell::micros(u64::try_from(micros).ok())
 }

@@ -19,7 +19,7 @@ use super::LogLines;
 use super::cluster_flags::{self, ClusterFlags};
 use super::open_files::{self, DescriptorBudget};
 use crate::broker::{Broker, BrokerEnv, StartError};
-use crate::config::{ConfigError, HostPort, Loader, MAX_SYNC_INTERVAL_MS, Settings, decode_text};
+use crate::config::{ConfigError, HostPort, Loader, Settings, decode_text};
 use crate::partition::Appends;
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::server::Server;
@@ -41,7 +41,7 @@ pub struct ServeArgs {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Maximum time from acknowledgement to sync; 0 syncs before acknowledging [default: 0].
-    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=MAX_SYNC_INTERVAL_MS))]
+    #[arg(long, value_name = "MS", value_parser = super::flags::sync_interval_ms)]
     sync_interval_ms: Option<u64>,
     /// Configuration file (TOML).
     #[arg(long, value_name = "FILE")]

@@ -19,6 +19,7 @@ mod properties;
 mod settings;
 mod topic;
 mod topic_edit;
+pub(crate) mod topic_input;
 mod topic_options;
 mod units;
 mod value;

@@ -9,9 +9,11 @@ use kafka_protocol::messages::{
     DescribeGroupsResponse,
 };
 use kafka_protocol::protocol::StrBytes;
+use serde_json::json;
 
-use super::{ByPartition, LATEST, check_group, committed_offsets, number, table};
+use super::{ByPartition, LATEST, check_group, committed_offsets};
 use crate::cli::cluster_client::{ClusterClient, Route, text};
+use crate::cli::output::{Format, Table};
 use crate::coordinator::group::embedded::{CONSUMER, assigned_partitions};
 
 /// A group of either type.
@@ -24,7 +26,7 @@ struct Description {
     owners: ByPartition<StrBytes>,
 }
 
-pub(super) async fn run(client: &mut ClusterClient, group: &str) -> Result<String> {
+pub(super) async fn run(client: &mut ClusterClient, group: &str, format: Format) -> Result<String> {
     let Description {
         summary,
         members,
@@ -34,7 +36,8 @@ pub(super) async fn run(client: &mut ClusterClient, group: &str) -> Result<Strin
         None => describe_consumer(client, group).await?,
     };
     let offsets = committed_offsets(client, group).await?;
-    let (mut rows, mut total_lag) = (Vec::new(), None);
+    let mut partitions = Table::new(["topic", "partition", "committed", "end", "lag", "member"]);
+    let mut total_lag = None;
     for key @ (topic, partition) in offsets.keys().chain(owners.keys()).collect::<BTreeSet<_>>() {
         // An offline or deleted partition should not hide the others.
         let end = client.list_offset(topic, *partition, LATEST).await;
@@ -48,42 +51,45 @@ pub(super) async fn run(client: &mut ClusterClient, group: &str) -> Result<Strin
             .zip(committed)
             .map(|(end, committed)| end.saturating_sub(committed).max(0));
         total_lag = total_lag.into_iter().chain(lag).reduce(i64::saturating_add);
-        let owner = owners.get(key).map(ToString::to_string).unwrap_or_default();
-        rows.push([
-            topic.clone(),
-            partition.to_string(),
-            number(committed),
-            number(end),
-            number(lag),
-            owner,
+        let owner = owners.get(key).map(StrBytes::as_str);
+        partitions.row([
+            topic.as_str().into(),
+            (*partition).into(),
+            committed.into(),
+            end.into(),
+            lag.into(),
+            owner.into(),
         ]);
     }
-    let [kind, state, assignor] = summary.map(|cell| cell.to_string());
-    let summary = [
-        group.to_owned(),
-        kind,
-        state,
-        assignor,
-        members.len().to_string(),
-        number(total_lag),
-    ];
-    let mut tables = vec![
-        table(
-            ["GROUP", "TYPE", "STATE", "ASSIGNOR", "MEMBERS", "LAG"],
-            [summary],
-        ),
-        table(
-            ["TOPIC", "PARTITION", "COMMITTED", "END", "LAG", "MEMBER"],
-            rows,
-        ),
-    ];
-    if !members.is_empty() {
-        let rows = members
-            .into_iter()
-            .map(|row| row.map(|cell| cell.to_string()));
-        tables.push(table(["MEMBER", "INSTANCE", "CLIENT", "HOST"], rows));
+    let rows = members
+        .iter()
+        .map(|row| row.each_ref().map(|name| present(name).into()));
+    let member_table = Table::new(["member", "instance", "client", "host"]).with_rows(rows);
+    let [kind, state, assignor] = summary.each_ref().map(present);
+    if format == Format::Json {
+        let object = json!({
+            "group": group, "type": kind, "state": state, "assignor": assignor, "lag": total_lag,
+            "partitions": partitions.json(), "members": member_table.json(),
+        });
+        return Ok(format!("{object}\n"));
     }
+    let mut summary = Table::new(["group", "type", "state", "assignor", "members", "lag"]);
+    summary.row([
+        group.into(),
+        kind.into(),
+        state.into(),
+        assignor.into(),
+        members.len().into(),
+        total_lag.into(),
+    ]);
+    let mut tables = vec![summary.render(format), partitions.render(format)];
+    tables.extend((!members.is_empty()).then(|| member_table.render(format)));
     Ok(tables.join("\n"))
+}
+
+/// The protocol sends an absent name as an empty string.
+fn present(name: &StrBytes) -> Option<&str> {
+    Some(name.as_str()).filter(|name| !name.is_empty())
 }
 
 /// `None` if there is no classic group with this id.

@@ -4,7 +4,6 @@ mod describe;
 mod reset;
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
@@ -18,6 +17,7 @@ pub use reset::ResetArgs;
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, text};
 use super::finish;
+use super::output::{Cell, Format, FormatFlag, Table};
 
 /// `ListOffsets` timestamps for the start and the end of a partition.
 const EARLIEST: i64 = -2;
@@ -58,29 +58,29 @@ pub enum GroupCommand {
 
 impl GroupCommand {
     /// Runs the command and returns its exit code.
-    pub async fn run(self) -> ExitCode {
-        match self.output().await {
+    pub async fn run(self, format: FormatFlag) -> ExitCode {
+        match self.output(format.get()).await {
             Ok(output) => finish::<String>(output.as_bytes(), Ok(())),
             Err(error) => finish(&[], Err(error)),
         }
     }
 
-    async fn output(&self) -> Result<String> {
+    async fn output(&self, format: Format) -> Result<String> {
         let (Self::List { broker }
         | Self::Describe { broker, .. }
         | Self::Reset(ResetArgs { broker, .. })
         | Self::Delete { broker, .. }) = self;
         let client = &mut ClusterClient::connect(broker).await?;
         match self {
-            Self::List { .. } => list(client).await,
-            Self::Describe { group, .. } => describe::run(client, group).await,
-            Self::Reset(args) => args.run(client).await,
-            Self::Delete { group, .. } => delete(client, group).await,
+            Self::List { .. } => list(client, format).await,
+            Self::Describe { group, .. } => describe::run(client, group, format).await,
+            Self::Reset(args) => args.run(client, format).await,
+            Self::Delete { group, .. } => delete(client, group, format).await,
         }
     }
 }
 
-async fn list(client: &mut ClusterClient) -> Result<String> {
+async fn list(client: &mut ClusterClient, format: Format) -> Result<String> {
     let brokers = client.metadata(Some(&[])).await?.brokers;
     let mut rows = Vec::new();
     for broker in &brokers {
@@ -105,17 +105,23 @@ async fn list(client: &mut ClusterClient) -> Result<String> {
         );
     }
     rows.sort();
-    Ok(table(["GROUP", "TYPE", "STATE"], rows))
+    let rows = rows.into_iter().map(|row| row.map(Cell::from));
+    Ok(Table::new(["group", "type", "state"])
+        .with_rows(rows)
+        .render(format))
 }
 
-async fn delete(client: &mut ClusterClient, group: &str) -> Result<String> {
+async fn delete(client: &mut ClusterClient, group: &str, format: Format) -> Result<String> {
     let request = DeleteGroupsRequest::default().with_groups_names(vec![text(group).into()]);
     let code = |r: &DeleteGroupsResponse| r.results.first().map_or(-1, |result| result.error_code);
     let response = client
         .call(Route::Coordinator(group), 2, &request, code)
         .await?;
     check_group(group, code(&response))?;
-    Ok(format!("deleted group {group:?}\n"))
+    Ok(match format {
+        Format::Json => format.done("deleted", group),
+        _ => format!("deleted group {group:?}\n"),
+    })
 }
 
 async fn committed_offsets(client: &mut ClusterClient, group: &str) -> Result<ByPartition<i64>> {
@@ -147,37 +153,4 @@ fn check_group(group: &str, code: i16) -> Result<()> {
         }
         _ => check(&format!("group {group:?}"), code, None),
     }
-}
-
-fn number(value: Option<i64>) -> String {
-    value.map(|value| value.to_string()).unwrap_or_default()
-}
-
-/// Aligns columns and shows empty cells as `-`. Clients choose the ids, so cells are escaped.
-fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
-    let show = |cell: String| {
-        if cell.is_empty() {
-            "-".to_owned()
-        } else {
-            cell.escape_debug().to_string()
-        }
-    };
-    let rows = [header.map(str::to_owned)].into_iter().chain(rows);
-    let rows: Vec<_> = rows.map(|row| row.map(show)).collect();
-    let mut widths = [0; N];
-    for row in &rows {
-        for (width, cell) in widths.iter_mut().zip(row) {
-            // One very long id should not widen every row.
-            *width = cell.chars().count().clamp(*width, 100);
-        }
-    }
-    let mut output = String::new();
-    for row in &rows {
-        for (width, cell) in widths.iter().zip(row) {
-            let _ = write!(output, "{cell:width$}  ");
-        }
-        output.truncate(output.trim_end().len());
-        output.push('\n');
-    }
-    output
 }

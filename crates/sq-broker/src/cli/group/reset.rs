@@ -9,8 +9,9 @@ use kafka_protocol::messages::offset_commit_request::{
 };
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse};
 
-use super::{ByPartition, EARLIEST, LATEST, check_group, committed_offsets, number, table};
+use super::{ByPartition, EARLIEST, LATEST, check_group, committed_offsets};
 use crate::cli::cluster_client::{Broker, ClusterClient, Route, text, topic_name};
+use crate::cli::output::{Format, Table};
 
 /// Arguments of `sq group reset`.
 #[derive(Clone, Debug, Args)]
@@ -44,8 +45,8 @@ struct Position {
     /// Move to this offset, or to the nearest one that exists.
     #[arg(long, value_name = "OFFSET", value_parser = value_parser!(i64).range(0..))]
     to_offset: Option<i64>,
-    /// Move to the first record at or after this Unix time in milliseconds.
-    #[arg(long, value_name = "MS", value_parser = value_parser!(i64).range(0..))]
+    /// Move to the first record at or after this time: Unix milliseconds or 2026-01-31T12:00:00Z.
+    #[arg(long, value_name = "TIME", value_parser = crate::cli::flags::time_ms)]
     to_timestamp: Option<i64>,
     /// Move by this many offsets; a negative number moves back.
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
@@ -53,7 +54,7 @@ struct Position {
 }
 
 impl ResetArgs {
-    pub(super) async fn run(&self, client: &mut ClusterClient) -> Result<String> {
+    pub(super) async fn run(&self, client: &mut ClusterClient, format: Format) -> Result<String> {
         let group = &self.group;
         let committed = committed_offsets(client, group).await?;
         let mut request = OffsetCommitRequest::default().with_group_id(text(group).into());
@@ -62,10 +63,10 @@ impl ResetArgs {
             let old = committed.get(key).copied();
             let new = self.position.resolve(client, topic, *index, old).await?;
             rows.push([
-                topic.clone(),
-                index.to_string(),
-                number(old),
-                new.to_string(),
+                topic.as_str().into(),
+                (*index).into(),
+                old.into(),
+                new.into(),
             ]);
             let partition = OffsetCommitRequestPartition::default()
                 .with_partition_index(*index)
@@ -86,7 +87,9 @@ impl ResetArgs {
                 .await?;
             check_group(group, first_error(&response))?;
         }
-        Ok(table(["TOPIC", "PARTITION", "OLD", "NEW"], rows))
+        Ok(Table::new(["topic", "partition", "old", "new"])
+            .with_rows(rows)
+            .render(format))
     }
 
     async fn partitions(

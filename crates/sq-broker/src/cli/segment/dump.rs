@@ -1,8 +1,10 @@
 //! `sq segment dump`: prints a segment's header and frames.
 
+use std::fmt::Display;
 use std::io::Write;
 use std::path::Path;
 
+use serde_json::{Value, json};
 use sq_sim::FileSystem;
 use sq_storage::frame::{Frame, FrameHeader};
 use sq_storage::wal::segment::SegmentHeader;
@@ -11,10 +13,25 @@ use super::SegmentError;
 use super::batch_state::LogKind;
 use super::walk::{Part, Walk};
 use crate::batch::BatchHeader;
+use crate::cli::output::{Cell, Format};
+
+/// The heading in a pipe, and the heading and width on a terminal.
+const COLUMNS: [(&str, &str, usize); 9] = [
+    ("position", "POSITION", 10),
+    ("offsets", "OFFSETS", 20),
+    ("kind", "KIND", 6),
+    ("records", "RECORDS", 7),
+    ("body", "BODY", 10),
+    ("max timestamp", "MAX-TIMESTAMP", 24),
+    ("append time", "APPEND-TIME", 24),
+    ("epoch", "EPOCH", 9),
+    ("committed before", "COMMITTED", 9),
+];
 
 pub(super) async fn dump<F: FileSystem>(
     fs: &F,
     path: &Path,
+    format: Format,
     out: &mut impl Write,
 ) -> Result<(), SegmentError> {
     let io = |source| SegmentError::Io {
@@ -27,10 +44,20 @@ pub(super) async fn dump<F: FileSystem>(
         path: path.to_owned(),
         source,
     })?;
-    write_segment_header(&header, walk.length(), out)?;
+    write_segment_header(&header, walk.length(), format, out)?;
     let kind = LogKind::of(path);
+    let mut separator = "";
+    // A segment may hold millions of frames, so every format is streamed.
     while let Some(part) = walk.next().await.map_err(io)? {
-        write_part(&part, kind, out)?;
+        if format == Format::Json {
+            write!(out, "{separator}{}", part_json(&part, kind))?;
+            separator = ",";
+        } else {
+            write_part(&part, kind, format, out)?;
+        }
+    }
+    if format == Format::Json {
+        writeln!(out, "]}}")?;
     }
     Ok(())
 }
@@ -38,6 +65,7 @@ pub(super) async fn dump<F: FileSystem>(
 fn write_segment_header(
     header: &SegmentHeader,
     length: u64,
+    format: Format,
     out: &mut impl Write,
 ) -> Result<(), SegmentError> {
     let name: Vec<u8> = header
@@ -52,28 +80,35 @@ fn write_segment_header(
     } else {
         ""
     };
+    if format == Format::Json {
+        let (version, partition) = (header.version(), header.partition);
+        let topic = json!(format!("{name}{cut}"));
+        return Ok(write!(
+            out,
+            r#"{{"version":{version},"topic":{topic},"partition":{partition},"length_bytes":{length},"frames":["#
+        )?);
+    }
     writeln!(out, "version    {}", header.version())?;
     writeln!(out, "topic      {name}{cut} ({} bytes)", header.topic_len)?;
     writeln!(out, "partition  {}", header.partition)?;
-    writeln!(out, "length     {length}")?;
-    writeln!(
-        out,
-        "position\toffsets\tkind\trecords\tbody\tmax timestamp\tappend time\tepoch\tcommitted before\tcrc"
-    )?;
-    Ok(())
+    writeln!(out, "length     {}", Cell::bytes(length).text(format))?;
+    match format {
+        Format::Plain => write_line(&COLUMNS.map(|column| column.0), "crc", format, out),
+        _ => write_line(&COLUMNS.map(|column| column.1), "CRC", format, out),
+    }
 }
 
-fn write_part(part: &Part, kind: LogKind, out: &mut impl Write) -> Result<(), SegmentError> {
+fn write_part(
+    part: &Part,
+    kind: LogKind,
+    format: Format,
+    out: &mut impl Write,
+) -> Result<(), SegmentError> {
     match part {
         Part::Frame { position, frame } => {
             let state = format!("ok{}", batch_words(frame, kind));
-            write_frame(
-                *position,
-                &frame.header,
-                Some(frame.body.len()),
-                &state,
-                out,
-            )?;
+            let body = Some(frame.body.len());
+            write_frame(*position, &frame.header, body, &state, format, out)
         }
         Part::Hole {
             position,
@@ -82,36 +117,27 @@ fn write_part(part: &Part, kind: LogKind, out: &mut impl Write) -> Result<(), Se
             header,
         } => {
             match header {
-                Some(header) => write_frame(*position, header, None, "BAD", out)?,
-                None => writeln!(out, "{position}\tno frame")?,
+                Some(header) => write_frame(*position, header, None, "BAD", format, out)?,
+                None => write_line(&[position], "no frame", format, out)?,
             }
             let hole = until - position;
-            writeln!(
-                out,
-                "\t{error}; the segment goes on {hole} bytes further, at {until}"
-            )?;
-        }
-        Part::Rest {
-            position,
-            length,
-            has_data: false,
-            ..
-        } => {
-            writeln!(out, "{position}\tend, and {length} bytes behind it")?;
+            let text = format!("{error}; the segment goes on {hole} bytes further, at {until}");
+            write_line(&[""], &text, format, out)
         }
         Part::Rest {
             position,
             length,
             error,
-            ..
+            has_data,
         } => {
-            writeln!(
-                out,
-                "{position}\tend: {error}; {length} bytes hold no further frame"
-            )?;
+            let text = if *has_data {
+                format!("end: {error}; {length} bytes hold no further frame")
+            } else {
+                format!("end, and {length} bytes behind it")
+            };
+            write_line(&[position], &text, format, out)
         }
     }
-    Ok(())
 }
 
 fn write_frame(
@@ -119,29 +145,101 @@ fn write_frame(
     header: &FrameHeader,
     body: Option<usize>,
     state: &str,
+    format: Format,
     out: &mut impl Write,
 ) -> Result<(), SegmentError> {
-    let FrameHeader {
-        base_offset,
-        record_count,
-        max_timestamp_ms,
-        append_time_ms,
-        ..
-    } = header;
-    let FrameHeader {
-        leader_epoch,
-        committed_before,
-        ..
-    } = header;
-    let kind = format!("{:?}", header.kind).to_lowercase();
-    let body = body.map_or("?".to_owned(), |body| body.to_string());
-    writeln!(
-        out,
-        "{position}\t{base_offset}..{}\t{kind}\t{record_count}\t{body}\t{max_timestamp_ms}\t\
-         {append_time_ms}\t{leader_epoch}\t{committed_before}\t{state}",
-        header.end_offset(),
-    )?;
-    Ok(())
+    let body = body.map_or("?".into(), Cell::bytes);
+    let cells: [Cell; 9] = [
+        position.into(),
+        format!("{}..{}", header.base_offset, header.end_offset()).into(),
+        frame_kind(header).into(),
+        header.record_count.into(),
+        body,
+        Cell::time_ms(header.max_timestamp_ms),
+        Cell::time_ms(header.append_time_ms),
+        header.leader_epoch.into(),
+        header.committed_before.into(),
+    ];
+    write_line(&cells.map(|cell| cell.text(format)), state, format, out)
+}
+
+/// Writes the leading columns, then free text.
+fn write_line(
+    cells: &[impl Display],
+    rest: &str,
+    format: Format,
+    out: &mut impl Write,
+) -> Result<(), SegmentError> {
+    let is_plain = format == Format::Plain;
+    for (cell, (_, _, width)) in cells.iter().zip(COLUMNS) {
+        if is_plain {
+            write!(out, "{cell}\t")?;
+        } else {
+            write!(out, "{cell:>width$}  ")?;
+        }
+    }
+    let rest = if is_plain {
+        rest
+    } else {
+        &rest.replace('\t', "; ")
+    };
+    Ok(writeln!(out, "{rest}")?)
+}
+
+fn frame_kind(header: &FrameHeader) -> String {
+    format!("{:?}", header.kind).to_lowercase()
+}
+
+fn part_json(part: &Part, kind: LogKind) -> Value {
+    match part {
+        Part::Frame { position, frame } => {
+            let (header, batch) = (&frame.header, kind.batch_in(frame).transpose());
+            json!({
+                "position": position,
+                "kind": frame_kind(header),
+                "base_offset": header.base_offset,
+                "records": header.record_count,
+                "body_bytes": frame.body.len(),
+                "max_timestamp_ms": header.max_timestamp_ms,
+                "append_time_ms": header.append_time_ms,
+                "epoch": header.leader_epoch,
+                "committed_before": header.committed_before,
+                "error": batch.as_ref().err().map(ToString::to_string),
+                "batch": batch.ok().flatten().map(|batch| json!({
+                    "base_offset": batch.base_offset,
+                    "compression": codec(&batch),
+                    "producer_id": batch.producer_id,
+                    "producer_epoch": batch.producer_epoch,
+                    "base_sequence": batch.base_sequence,
+                })),
+            })
+        }
+        Part::Hole {
+            position,
+            until,
+            error,
+            ..
+        } => json!({
+            "position": position, "kind": "hole", "length_bytes": until - position,
+            "error": error.to_string(),
+        }),
+        Part::Rest {
+            position,
+            length,
+            error,
+            has_data,
+        } => json!({
+            "position": position, "kind": "end", "length_bytes": length,
+            "error": has_data.then(|| error.to_string()),
+        }),
+    }
+}
+
+fn codec(batch: &BatchHeader) -> String {
+    batch
+        .attributes
+        .compression()
+        .map_or("?".to_owned(), |codec| codec.to_string())
 }
 
 /// What there is to say about a frame's batch.
@@ -151,15 +249,12 @@ fn batch_words(frame: &Frame, kind: LogKind) -> String {
         Some(Err(problem)) => format!("\tBAD: {problem}"),
         Some(Ok(batch)) => {
             let BatchHeader {
-                attributes,
                 producer_id,
                 producer_epoch,
                 base_sequence,
                 ..
             } = batch;
-            let codec = attributes
-                .compression()
-                .map_or("?".to_owned(), |codec| codec.to_string());
+            let codec = codec(&batch);
             let producer = if batch.is_idempotent() {
                 format!(", producer {producer_id} epoch {producer_epoch} sequence {base_sequence}")
             } else {

@@ -4,6 +4,7 @@
 
 mod batch_state;
 mod dump;
+mod report;
 mod verify;
 mod walk;
 
@@ -13,10 +14,14 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Subcommand;
+use indicatif::{ProgressBar, ProgressStyle};
 use sq_sim::FileSystem;
 use sq_storage::wal::segment::SegmentHeaderError;
 
 use super::finish;
+use super::output::{Format, FormatFlag};
+
+const PROGRESS: &str = "verifying {wide_bar} {bytes} of {total_bytes}, {eta} left";
 
 /// The subcommands of `sq segment`.
 #[derive(Clone, Debug, Subcommand)]
@@ -72,8 +77,28 @@ pub enum SegmentError {
 impl SegmentCommand {
     /// Runs the command, printing to standard output and standard error.
     pub async fn run<F: FileSystem>(self, fs: Arc<F>) -> ExitCode {
+        self.print(&*fs, Format::Plain, &ProgressBar::hidden())
+            .await
+    }
+
+    /// Runs the command, with output for a terminal, a pipe or `--json`. Shows progress if
+    /// standard error is a terminal.
+    pub async fn run_with<F: FileSystem>(self, fs: &F, format: FormatFlag) -> ExitCode {
+        let progress = ProgressBar::no_length();
+        if let Ok(style) = ProgressStyle::with_template(PROGRESS) {
+            progress.set_style(style);
+        }
+        self.print(fs, format.get(), &progress).await
+    }
+
+    async fn print<F: FileSystem>(
+        self,
+        fs: &F,
+        format: Format,
+        progress: &ProgressBar,
+    ) -> ExitCode {
         let mut out = BufWriter::new(io::stdout());
-        let result = self.execute(&*fs, &mut out).await;
+        let result = self.write(fs, format, progress, &mut out).await;
         let result = result.and_then(|()| Ok(out.flush()?));
         match result {
             // A reader that has read enough (`| head`) is no failure.
@@ -96,9 +121,20 @@ impl SegmentCommand {
         fs: &F,
         out: &mut impl Write,
     ) -> Result<(), SegmentError> {
+        self.write(fs, Format::Plain, &ProgressBar::hidden(), out)
+            .await
+    }
+
+    async fn write<F: FileSystem>(
+        self,
+        fs: &F,
+        format: Format,
+        progress: &ProgressBar,
+        out: &mut impl Write,
+    ) -> Result<(), SegmentError> {
         match self {
-            Self::Dump { file } => dump::dump(fs, &file, out).await,
-            Self::Verify { dir } => verify::verify(fs, &dir, out).await,
+            Self::Dump { file } => dump::dump(fs, &file, format, out).await,
+            Self::Verify { dir } => verify::verify(fs, &dir, format, progress, out).await,
         }
     }
 }

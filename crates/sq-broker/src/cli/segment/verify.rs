@@ -12,6 +12,7 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use indicatif::ProgressBar;
 use sq_sim::{DirEntry, EntryKind, FileSystem};
 use sq_storage::TopicName;
 use sq_storage::frame::Frame;
@@ -21,7 +22,9 @@ use sq_storage::wal::segment::{SegmentHeader, SegmentName};
 
 use super::SegmentError;
 use super::batch_state::LogKind;
+use super::report::Report;
 use super::walk::{Part, Walk};
+use crate::cli::output::Format;
 use crate::cluster::metadata::META_LOG_DIR;
 use crate::data_dir::{layout, offset_checkpoint};
 
@@ -60,8 +63,8 @@ struct Findings {
     segments: Vec<Segment>,
     /// Segments that should be there, each with that for its problem.
     missing: Vec<Segment>,
-    /// What there is to say of successors without a record.
-    prepared: Vec<String>,
+    /// Successors without a record.
+    prepared: Vec<Segment>,
 }
 
 /// What was found in one segment file.
@@ -98,51 +101,47 @@ struct Gap {
     reason: String,
 }
 
-/// Sums over all that was looked at.
-#[derive(Debug, Default)]
-struct Totals {
-    partitions: usize,
-    segments: usize,
-    records: u64,
-    problems: usize,
-}
-
 pub(super) async fn verify<F: FileSystem>(
     fs: &F,
     dir: &Path,
+    format: Format,
+    progress: &ProgressBar,
     out: &mut impl Write,
 ) -> Result<(), SegmentError> {
-    let mut totals = Totals::default();
-    for (partition, checkpoint) in partitions_below(fs, dir).await? {
-        totals.partitions += 1;
-        match verify_partition(fs, &partition, checkpoint, &mut totals, out).await {
-            // One unreadable partition must not hide the state of the others.
-            Err(SegmentError::Io { path, source }) => {
-                totals.problems += 1;
-                writeln!(out, "DAMAGED\t{}\t{source}", path.display())?;
-            }
-            verified => verified?,
-        }
-    }
-    let Totals {
-        partitions,
-        segments,
-        records,
-        problems,
-    } = totals;
-    if partitions == 0 {
+    let partitions = partitions_below(fs, dir).await?;
+    if partitions.is_empty() {
         return Err(SegmentError::NothingThere {
             path: dir.to_owned(),
         });
     }
-    writeln!(
-        out,
-        "{partitions} partitions, {segments} segments, {records} records, {problems} problems"
-    )?;
-    match problems {
+    if !progress.is_hidden() {
+        progress.set_length(segment_bytes(fs, partitions.keys()).await);
+    }
+    let mut report = Report::new(out, format, dir);
+    for (partition, checkpoint) in &partitions {
+        match verify_partition(fs, partition, *checkpoint, progress, &mut report).await {
+            // One unreadable partition must not hide the state of the others.
+            Err(SegmentError::Io { path, source }) => report.problem(&path, &source.to_string())?,
+            verified => verified?,
+        }
+    }
+    progress.finish_and_clear();
+    match report.finish(partitions.len())? {
         0 => Ok(()),
         count => Err(SegmentError::Damage { count }),
     }
+}
+
+async fn segment_bytes<F: FileSystem>(fs: &F, dirs: impl Iterator<Item = &PathBuf>) -> u64 {
+    let mut bytes = 0;
+    for dir in dirs {
+        for entry in fs.list_dir(dir).await.unwrap_or_default() {
+            if SegmentName::parse(&entry.name).is_some() || prepared_id(&entry.name).is_some() {
+                bytes += entry.len;
+            }
+        }
+    }
+    bytes
 }
 
 /// Finds the partition directories under `root`, each with its checkpointed end offset or 0.
@@ -199,27 +198,25 @@ async fn verify_partition<F: FileSystem>(
     fs: &F,
     dir: &Path,
     checkpoint: u64,
-    totals: &mut Totals,
-    out: &mut impl Write,
+    progress: &ProgressBar,
+    report: &mut Report<'_, impl Write>,
 ) -> Result<(), SegmentError> {
-    let mut found = look(fs, dir, checkpoint).await?;
+    let start = progress.position();
+    let mut found = look(fs, dir, checkpoint, progress).await?;
     let problems = found.problems();
     if !problems.is_empty() {
-        found = look(fs, dir, checkpoint).await?;
+        progress.inc_length(progress.position() - start);
+        found = look(fs, dir, checkpoint, progress).await?;
         found.keep(&problems);
     }
     for successor in &found.prepared {
-        writeln!(out, "{successor}")?;
+        report.note("prepared", &successor.path, &successor.without_a_record())?;
     }
     for segment in &found.segments {
-        totals.segments += 1;
-        totals.records += segment.records;
-        totals.problems += segment.problems.len();
-        segment.report(out)?;
+        segment.report(report)?;
     }
     for segment in &found.missing {
-        totals.problems += segment.problems.len();
-        segment.report_problems(out)?;
+        segment.report_problems(report)?;
     }
     Ok(())
 }
@@ -229,6 +226,7 @@ async fn look<F: FileSystem>(
     fs: &F,
     dir: &Path,
     checkpoint: u64,
+    progress: &ProgressBar,
 ) -> Result<Findings, SegmentError> {
     let manifest = read_manifest(fs, dir).await.map_err(io_error(dir))?;
     let entries = unless_gone(fs.list_dir(dir).await, dir)?;
@@ -238,15 +236,15 @@ async fn look<F: FileSystem>(
     for (name, id) in &files.prepared {
         let mut successor = Segment::new(dir.join(name), 0);
         successor.is_unnamed = true;
-        match successor.read(fs, dir, Some(*id)).await? {
+        match successor.read(fs, dir, Some(*id), progress).await? {
             Some(segment) if segment.frames > 0 => segments.push(segment),
-            Some(segment) => prepared.push(segment.without_a_record()),
+            Some(segment) => prepared.push(segment),
             None => {}
         }
     }
     files.segments.sort_unstable();
     for name in files.segments.iter().rev() {
-        segments.extend(read_segment(fs, dir, *name, &manifest).await?);
+        segments.extend(read_segment(fs, dir, *name, &manifest, progress).await?);
     }
     segments.sort_by_key(|segment| (segment.base_offset, segment.ordinal));
     let acknowledged = acknowledged(&segments, &manifest).max(checkpoint);
@@ -287,6 +285,7 @@ async fn read_segment<F: FileSystem>(
     dir: &Path,
     name: SegmentName,
     manifest: &ManifestContent,
+    progress: &ProgressBar,
 ) -> Result<Option<Segment>, SegmentError> {
     let listed = manifest.entries.iter().find(|entry| entry.name == name);
     // What retention let go of may be half gone.
@@ -296,7 +295,7 @@ async fn read_segment<F: FileSystem>(
     let id = name.id.or(listed.map(|entry| entry.id));
     let mut segment = Segment::new(dir.join(name.file_name()), name.base_offset);
     segment.ordinal = listed.map_or(0, |entry| entry.ordinal);
-    segment.read(fs, dir, id).await
+    segment.read(fs, dir, id, progress).await
 }
 
 impl Findings {
@@ -378,6 +377,7 @@ impl Segment {
         fs: &F,
         dir: &Path,
         id: Option<u64>,
+        progress: &ProgressBar,
     ) -> Result<Option<Self>, SegmentError> {
         let path = self.path.clone();
         let Some(file) = unless_gone(fs.open_read_only(&path).await, &path)? else {
@@ -385,9 +385,14 @@ impl Segment {
         };
         let started = Walk::start(file, id).await;
         let (mut walk, header) = started.map_err(io_error(&path))?;
+        let start = progress.position();
         while let Some(part) = walk.next().await.map_err(io_error(&path))? {
+            if let Part::Frame { position, .. } = part {
+                progress.set_position(start + position);
+            }
             self.take(part);
         }
+        progress.set_position(start + walk.length());
         match header {
             Ok(header) => self.problems.extend(misplaced(&header, dir)),
             Err(error) => self.problems.push(error.to_string()),
@@ -479,32 +484,29 @@ impl Segment {
 
     /// What there is to say of a successor without a record.
     fn without_a_record(&self) -> String {
-        let state = match &self.stop {
+        match &self.stop {
             Some(stop) => format!("no frame, and yet something {stop}"),
             None => "no record yet".to_owned(),
-        };
-        format!("prepared\t{}\t{state}", self.path.display())
+        }
     }
 
-    fn report(&self, out: &mut impl Write) -> io::Result<()> {
-        let path = self.path.display();
+    fn report(&self, report: &mut Report<'_, impl Write>) -> io::Result<()> {
         for tail in &self.tails {
-            writeln!(out, "tail\t{path}\t{tail}")?;
+            report.note("tail", &self.path, tail)?;
         }
-        self.report_problems(out)?;
+        self.report_problems(report)?;
         let state = if self.problems.is_empty() {
             "ok"
         } else {
             "read"
         };
-        let (from, to) = (self.base_offset, self.end_offset);
-        let counts = format!("{} frames, {} records", self.frames, self.records);
-        writeln!(out, "{state}\t{path}\toffsets {from}..{to}, {counts}")
+        let offsets = self.base_offset..self.end_offset;
+        report.segment(state, &self.path, offsets, self.frames, self.records)
     }
 
-    fn report_problems(&self, out: &mut impl Write) -> io::Result<()> {
+    fn report_problems(&self, report: &mut Report<'_, impl Write>) -> io::Result<()> {
         for problem in &self.problems {
-            writeln!(out, "DAMAGED\t{}\t{problem}", self.path.display())?;
+            report.problem(&self.path, problem)?;
         }
         Ok(())
     }

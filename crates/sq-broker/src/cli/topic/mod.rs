@@ -1,7 +1,7 @@
 //! `sq topic`: creates, lists, describes, alters and deletes topics.
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
+mod describe;
+
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -10,21 +10,20 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
-use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
-use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
 use kafka_protocol::messages::incremental_alter_configs_request::{
     AlterConfigsResource, AlterableConfig,
 };
 use kafka_protocol::messages::{
-    CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest,
+    CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest,
     IncrementalAlterConfigsRequest,
 };
 
 use super::cluster_client::{
     Broker, ClusterClient, Route, TopicError, accepted, first, text, topic_name,
 };
+use super::output::{Format, FormatFlag};
 use super::{finish, key_value};
-use crate::config::REPLICATION_FACTOR;
+use crate::config::{REPLICATION_FACTOR, topic_input};
 
 /// The `ConfigResource` type of a topic.
 const TOPIC: i8 = 2;
@@ -39,7 +38,7 @@ pub enum TopicCommand {
         /// Partition count [default: the broker's].
         #[arg(long, value_parser = clap::value_parser!(i32).range(1..))]
         partitions: Option<i32>,
-        /// Set a topic setting (repeatable).
+        /// Set a topic setting, such as retention.ms=7d (repeatable).
         #[arg(long, value_name = "KEY=VALUE", value_parser = key_value)]
         config: Vec<(String, String)>,
         /// Connection options.
@@ -78,12 +77,23 @@ impl TopicCommand {
         finish(&out, result)
     }
 
+    /// Runs the command, with output for a terminal, a pipe or `--json`.
+    pub async fn run_with(self, format: FormatFlag) -> ExitCode {
+        let mut out = Vec::new();
+        let result = self.write(format.get(), &mut out).await;
+        finish(&out, result)
+    }
+
     /// Runs the command, writing its output to `out`.
     ///
     /// # Errors
     /// [`TopicError`].
     pub async fn execute(self, out: &mut impl Write) -> Result<(), TopicError> {
-        match self {
+        self.write(Format::Plain, out).await
+    }
+
+    async fn write(self, format: Format, out: &mut impl Write) -> Result<(), TopicError> {
+        let output = match self {
             Self::Create {
                 name,
                 partitions,
@@ -91,24 +101,16 @@ impl TopicCommand {
                 broker,
             } => {
                 create(&name, partitions, &config, &broker).await?;
-                writeln!(out, "created {name}")?;
+                format.done("created", &name)
             }
-            Self::List { broker } => {
-                let mut client = ClusterClient::connect(&broker).await?;
-                let mut topics = client.metadata(None).await?.topics;
-                topics.sort_by(|a, b| a.name.cmp(&b.name));
-                for topic in topics {
-                    let name = topic.name.as_deref().map_or("", |name| name.as_str());
-                    writeln!(out, "{name}\t{} partitions", topic.partitions.len())?;
-                }
-            }
-            Self::Describe { name, broker } => describe(&name, &broker, out).await?,
+            Self::List { broker } => describe::list(&broker, format).await?,
+            Self::Describe { name, broker } => describe::describe(&name, &broker, format).await?,
             Self::Delete { name, broker } => {
                 delete(&name, &broker).await?;
-                writeln!(out, "deleted {name}")?;
+                format.done("deleted", &name)
             }
-        }
-        Ok(())
+        };
+        Ok(out.write_all(output.as_bytes())?)
     }
 }
 
@@ -121,7 +123,7 @@ pub struct AlterTopicArgs {
     /// New partition count. It can only grow.
     #[arg(long, group = "change", value_parser = clap::value_parser!(i32).range(1..))]
     partitions: Option<i32>,
-    /// Set a topic setting (repeatable).
+    /// Set a topic setting, such as retention.ms=7d (repeatable).
     #[arg(long, group = "change", value_name = "KEY=VALUE", value_parser = key_value)]
     config: Vec<(String, String)>,
     /// New replication factor.
@@ -133,6 +135,8 @@ pub struct AlterTopicArgs {
     /// Check the changes without applying them.
     #[arg(long)]
     validate_only: bool,
+    #[command(flatten)]
+    format: FormatFlag,
     #[command(flatten)]
     broker: Broker,
 }
@@ -149,11 +153,13 @@ impl AlterTopicArgs {
         let mut client = ClusterClient::connect(&self.broker).await?;
         // Validate both changes first, so that a mistake in one does not leave the other applied.
         self.send(&mut client, true).await?;
-        if self.validate_only {
-            return Ok(writeln!(out, "validated {}", self.name)?);
-        }
-        self.send(&mut client, false).await?;
-        Ok(writeln!(out, "altered {}", self.name)?)
+        let verb = if self.validate_only {
+            "validated"
+        } else {
+            self.send(&mut client, false).await?;
+            "altered"
+        };
+        Ok(write!(out, "{}", self.format.get().done(verb, &self.name))?)
     }
 
     async fn send(
@@ -164,14 +170,14 @@ impl AlterTopicArgs {
         const DELETE: i8 = 1;
         let name = &self.name;
         let edit = |key: &str| AlterableConfig::default().with_name(text(key));
-        let set = self
-            .config
+        let config = canonical(name, &self.config)?;
+        let set = config
             .iter()
             .map(|(key, value)| edit(key).with_value(Some(text(value))));
         let deleted = self
             .delete_config
             .iter()
-            .map(|key| edit(key).with_config_operation(DELETE));
+            .map(|key| edit(topic_input::name(key)).with_config_operation(DELETE));
         let factor = self
             .replication_factor
             .map(|n| edit(REPLICATION_FACTOR).with_value(Some(n.to_string().into())));
@@ -216,6 +222,7 @@ async fn create(
     broker: &Broker,
 ) -> Result<(), TopicError> {
     let mut client = ClusterClient::connect(broker).await?;
+    let config = canonical(name, config)?;
     let configs = config.iter().map(|(key, value)| {
         CreatableTopicConfig::default()
             .with_name(text(key))
@@ -261,64 +268,19 @@ async fn delete(name: &str, broker: &Broker) -> Result<(), TopicError> {
     accepted(name, result.error_code, result.error_message.as_deref())
 }
 
-async fn describe(name: &str, broker: &Broker, out: &mut impl Write) -> Result<(), TopicError> {
-    let mut client = ClusterClient::connect(broker).await?;
-    let topic = client.topic(name, false).await?;
-    writeln!(
-        out,
-        "topic\t{name}\nid\t{}\npartitions\t{}",
-        topic.topic_id,
-        topic.partitions.len()
-    )?;
-    for partition in &topic.partitions {
-        let replicas: Vec<_> = partition
-            .replica_nodes
-            .iter()
-            .map(|id| id.0.to_string())
-            .collect();
-        // There is none where the partition's log can't be opened.
-        let leader = match partition.leader_id.0 {
-            ..0 => "none".to_owned(),
-            id => id.to_string(),
-        };
-        let mut line = format!("partition {}\tleader {leader}", partition.partition_index);
-        let _ = write!(line, "\treplicas {}", replicas.join(","));
-        if let Some(error) = ResponseError::try_from_code(partition.error_code) {
-            let _ = write!(line, "\t{error}");
-        }
-        writeln!(out, "{line}")?;
-    }
-    for (key, (value, source)) in settings(name, &mut client).await? {
-        writeln!(out, "{key}={value}\t({source})")?;
-    }
-    Ok(())
-}
-
-/// A topic's settings by name: the value, and where it comes from.
-async fn settings(
-    name: &str,
-    client: &mut ClusterClient,
-) -> Result<BTreeMap<String, (String, &'static str)>, TopicError> {
-    let resource = DescribeConfigsResource::default()
-        .with_resource_type(TOPIC)
-        .with_resource_name(text(name))
-        .with_configuration_keys(None);
-    let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
-    let response = client.call(Route::Any, 4, &request, |r| {
-        r.results.first().map_or(0, |r| r.error_code)
+/// Converts units and spellings in `--config`, which brokers do not accept.
+fn canonical<'a>(
+    topic: &str,
+    config: &'a [(String, String)],
+) -> Result<Vec<(&'a str, String)>, TopicError> {
+    let pairs = config.iter().map(|(key, value)| {
+        topic_input::value(key, value).map(|value| (topic_input::name(key), value))
     });
-    let result = first(name, response.await?.results)?;
-    accepted(name, result.error_code, result.error_message.as_deref())?;
-    let entry = |config: DescribeConfigsResourceResult| {
-        let value = config
-            .value
-            .map_or_else(String::new, |value| value.to_string());
-        let source = if config.config_source == 1 {
-            "set for this topic"
-        } else {
-            "default"
-        };
-        (config.name.to_string(), (value, source))
-    };
-    Ok(result.configs.into_iter().map(entry).collect())
+    pairs
+        .collect::<Result<_, _>>()
+        .map_err(|error| TopicError::Refused {
+            topic: topic.to_owned(),
+            error: ResponseError::InvalidConfig,
+            detail: Some(error.to_string()),
+        })
 }

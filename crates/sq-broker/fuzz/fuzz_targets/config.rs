@@ -1,0 +1,12 @@
+//! Configuration files, and the sizes, durations and addresses in them.
+
+#![no_main]
+
+use sq_broker::config::Settings;
+
+libfuzzer_sys::fuzz_target!(|text: &str| {
+    let _ = Settings::from_toml(text).map(|settings| settings.validate());
+    for key in ["scrub.bytes_per_second", "idle_mark_ms", "cluster.join"] {
+        let _ = Settings::from_toml(&format!("{key} = '{text}'"));
+    }
+});

@@ -1,0 +1,30 @@
+//! Converts a topic setting as typed on the command line to the form that the Kafka APIs take.
+
+use super::key::variable_name;
+use super::value::{integer, parse_boolean, unquote};
+use super::{ConfigError, ConfigType, FixedSetting, TopicKey};
+
+fn find(name: &str) -> Option<(&'static str, ConfigType)> {
+    let numeric = TopicKey::ALL.map(|key| (key.name(), key.config_type()));
+    let others = FixedSetting::accepted().map(|setting| (setting.name, setting.config_type));
+    let wanted = variable_name(name.trim());
+    others
+        .chain(numeric)
+        .find(|(known, _)| variable_name(known) == wanted)
+}
+
+/// An unknown name is left for the broker to judge.
+pub(crate) fn name(typed: &str) -> &str {
+    find(typed).map_or(typed, |(name, _)| name)
+}
+
+pub(crate) fn value(name: &str, typed: &str) -> Result<String, ConfigError> {
+    let text = unquote(typed);
+    Ok(match (find(name), parse_boolean(text)) {
+        (Some((name, ConfigType::Int | ConfigType::Long)), _) => {
+            integer(name, &text.into())?.to_string()
+        }
+        (Some((_, ConfigType::Boolean)), Some(value)) => value.to_string(),
+        _ => text.to_owned(),
+    })
+}
