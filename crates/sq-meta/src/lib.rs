@@ -131,6 +131,6 @@ pub use quorum::{QuorumChange, QuorumStatus};
 pub use raft::{JournalError, OpenError, StoreConfig, Transport, VoteFileError};
 pub use state::{
     AccessChange, AccessControl, Acl, ActiveSegment, Broker, Credential, DecoyKey, Deleted, Link,
-    LinkState, Load, MAX_PARTITIONS_PER_TOPIC, Member, MemberState, MetaState, Partition,
-    SealedSegment, Segment, Topic, Violation,
+    LinkState, Load, MAX_LISTENERS, MAX_PARTITIONS_PER_TOPIC, Member, MemberState, MetaState,
+    Partition, SealedSegment, Segment, Topic, Violation,
 };

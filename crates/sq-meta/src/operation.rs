@@ -105,6 +105,13 @@ pub enum Operation {
     Batch(Vec<Operation>),
     /// Changes credentials and ACLs atomically.
     ChangeAccess(Vec<AccessChange>),
+    /// Replaces a member's named client listeners.
+    SetListeners {
+        /// The member.
+        broker: BrokerId,
+        /// The advertised `host:port` of each listener, by name.
+        listeners: BTreeMap<String, String>,
+    },
 }
 
 impl From<Command> for Operation {

@@ -26,6 +26,7 @@ const REGISTER_MEMBER: u8 = 39;
 const SET_MEMBER_STATE: u8 = 40;
 const BATCH: u8 = 41;
 const CHANGE_ACCESS: u8 = 42;
+const SET_LISTENERS: u8 = 43;
 
 /// Encodes an operation.
 pub fn encode(operation: &Operation) -> Bytes {
@@ -115,6 +116,11 @@ fn put(out: &mut BytesMut, operation: &Operation) {
             out.put_u8(CHANGE_ACCESS);
             access::put_changes(out, changes);
         }
+        Operation::SetListeners { broker, listeners } => {
+            out.put_u8(SET_LISTENERS);
+            out.put_u32(broker.0);
+            put_configs(out, listeners);
+        }
         Operation::Batch(operations) => {
             out.put_u8(BATCH);
             put_count(out, operations.len());
@@ -186,6 +192,10 @@ fn read(reader: &mut Reader<'_>, depth: usize) -> Result<Operation, Damage> {
             force: reader.bool()?,
         },
         CHANGE_ACCESS => Operation::ChangeAccess(access::read_changes(reader)?),
+        SET_LISTENERS => Operation::SetListeners {
+            broker: BrokerId(reader.u32()?),
+            listeners: read_configs(reader)?,
+        },
         BATCH if depth == 0 => return Err(Damage::Content("batches are nested too deeply")),
         BATCH => {
             let operations = (0..reader.count(5)?).map(|_| read(reader, depth - 1));

@@ -23,6 +23,7 @@
 //!   …  members (v2)          4   then for each, sorted by id: id 4, directory 16, address 4 + n, state 1
 //!   …  last proposals (v2)   4   then for each, sorted by broker: broker 4, session 8, sequence 8
 //!   …  access (v3)           4   then the decoy key, credentials and ACLs, sorted, as in `access.rs`
+//!   …  listeners (v3)            for each member: count 4, each name 4 + n and address 4 + n, sorted
 //!   …  CRC-32 of all before  4   and nothing behind it
 //! ```
 
@@ -82,6 +83,9 @@ pub fn encode(state: &MetaState) -> Bytes {
     }
     if version_for(state) >= SECURITY_VERSION {
         access::put_changes(&mut out, &state.access.to_changes());
+        for member in state.members() {
+            put_configs(&mut out, &member.listeners);
+        }
     }
     let crc = crc32fast::hash(&out);
     out.put_u32(crc);
@@ -89,7 +93,8 @@ pub fn encode(state: &MetaState) -> Bytes {
 }
 
 fn version_for(state: &MetaState) -> u16 {
-    if *state.access != AccessControl::default() {
+    let has_listeners = state.members().any(|member| !member.listeners.is_empty());
+    if *state.access != AccessControl::default() || has_listeners {
         SECURITY_VERSION
     } else if state.members.is_empty() && state.last_proposals.is_empty() {
         STANDALONE_VERSION
@@ -119,6 +124,7 @@ fn read_cluster_tables(reader: &mut Reader<'_>, state: &mut MetaState) -> Result
             directory: uuid::Uuid::from_u128(reader.u128()?),
             peer_address: reader.text()?.to_owned(),
             state: read_member_state(reader)?,
+            listeners: BTreeMap::new(),
         };
         insert(&mut state.members, member.id, Arc::new(member))?;
     }
@@ -192,6 +198,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= SECURITY_VERSION {
         state.access = Arc::new(access::read_state(&mut reader)?);
+        for member in state.members.values_mut() {
+            Arc::make_mut(member).listeners = read_configs(&mut reader)?;
+        }
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

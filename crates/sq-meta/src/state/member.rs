@@ -11,6 +11,9 @@ use crate::command::Refusal;
 use crate::ids::{BrokerId, MAX_BROKER_ID};
 use crate::operation::Rejection;
 
+/// The maximum number of client listeners of a broker.
+pub const MAX_LISTENERS: usize = 64;
+
 /// A broker that joined the cluster. Entries are never deleted, so ids are never reused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -23,6 +26,8 @@ pub struct Member {
     pub peer_address: String,
     /// Its administrative state.
     pub state: MemberState,
+    /// The advertised `host:port` of each named client listener. Empty if it has only the default.
+    pub listeners: BTreeMap<String, String>,
 }
 
 /// The administrative state of a [`Member`].
@@ -137,6 +142,21 @@ impl MetaState {
         Ok(())
     }
 
+    pub(super) fn set_listeners(
+        &mut self,
+        broker: BrokerId,
+        listeners: &BTreeMap<String, String>,
+    ) -> Result<(), Rejection> {
+        let mut texts = listeners.keys().chain(listeners.values());
+        if listeners.len() > MAX_LISTENERS || texts.any(|text| check_address(text).is_err()) {
+            return Err(Refusal::BrokerAddress("listener").into());
+        }
+        let mut member = self.current_member(broker)?.clone();
+        member.listeners.clone_from(listeners);
+        self.put_member(member);
+        Ok(())
+    }
+
     fn current_member(&self, id: BrokerId) -> Result<&Member, Rejection> {
         match self.member(id) {
             None => Err(Rejection::UnknownMember(id)),
@@ -150,6 +170,10 @@ impl MetaState {
             id,
             directory,
             peer_address: address.to_owned(),
+            listeners: self
+                .member(id)
+                .map(|member| member.listeners.clone())
+                .unwrap_or_default(),
             state: self
                 .member(id)
                 .map_or(MemberState::Active, |member| member.state),

@@ -21,7 +21,7 @@ use sq_storage::TopicName;
 
 pub use access::{AccessChange, AccessControl, Acl, Credential, DecoyKey};
 pub use load::Load;
-pub use member::{Member, MemberState};
+pub use member::{MAX_LISTENERS, Member, MemberState};
 pub use partition::{ActiveSegment, Link, LinkState, Partition, SealedSegment, Segment};
 pub use topic::{Broker, Deleted, MAX_PARTITIONS_PER_TOPIC, Topic};
 pub use validate::Violation;
@@ -205,6 +205,9 @@ impl MetaState {
             } => self
                 .register_member(broker, *directory, peer_address)
                 .map(done)?,
+            Operation::SetListeners { broker, listeners } => {
+                self.set_listeners(*broker, listeners).map(done)?
+            }
             Operation::SetMemberState {
                 broker,
                 state,

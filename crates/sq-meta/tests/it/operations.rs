@@ -131,6 +131,29 @@ fn sealed_segments_change_replicas_and_expire() {
 }
 
 #[test]
+fn listeners_survive_snapshots_and_registration() {
+    let mut cluster = Cluster::new();
+    let register = Operation::RegisterMember {
+        broker: broker(0),
+        directory: Uuid::from_u128(1),
+        peer_address: "a:1".into(),
+    };
+    let set = |address: &str| Operation::SetListeners {
+        broker: BrokerId(0),
+        listeners: [("SSL".into(), address.into())].into(),
+    };
+    run(&mut cluster, &set("a:2")).unwrap_err();
+    run(&mut cluster, &register).unwrap();
+    run(&mut cluster, &set("a:2")).unwrap();
+    run(&mut cluster, &set("")).unwrap_err();
+    run(&mut cluster, &register).unwrap();
+    assert_eq!(
+        cluster.meta.member(BrokerId(0)).unwrap().listeners["SSL"],
+        "a:2"
+    );
+}
+
+#[test]
 fn member_ids_are_bound_to_a_directory_and_never_reused() {
     let mut cluster = Cluster::new();
     let add = |n| Operation::AddMember {

@@ -1,5 +1,6 @@
 //! Startup: bootstrapping a cluster, joining one, or resuming as a member.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -51,6 +52,8 @@ pub struct ClusterConfig {
     pub log: MetaLogConfig,
     /// The registration. `id` is used only to bootstrap, and `incarnation` must be new.
     pub broker: Broker,
+    /// The advertised `host:port` of each named client listener.
+    pub listeners: BTreeMap<String, String>,
     /// The network.
     pub network: Arc<dyn Network>,
     /// The network for the join request, which may redirect seed addresses. Defaults to `network`.
@@ -82,6 +85,7 @@ impl ClusterConfig {
             data_dir: data_dir.into(),
             log,
             broker,
+            listeners: BTreeMap::new(),
             seed_network: Arc::clone(&network),
             network,
             mode: StartMode::Resume,
@@ -160,6 +164,7 @@ impl Cluster {
         let registering = async {
             let directory = Uuid::from_slice(&identity.directory).map_err(io::Error::other)?;
             cluster.register(&config.broker, directory).await?;
+            cluster.advertise(&config.listeners).await?;
             identity.has_registered = true;
             Ok(identity.store(&*fs, &config.data_dir).await?)
         };
@@ -220,6 +225,27 @@ impl Cluster {
         let closer = Closer(service);
         tokio::spawn(async move { closer.close_on_stop().await });
         cluster
+    }
+
+    /// Runs after registration, when the local state is current.
+    async fn advertise(&self, listeners: &BTreeMap<String, String>) -> Result<(), Rejection> {
+        let broker = self.id();
+        while self
+            .state()
+            .member(broker)
+            .is_some_and(|member| member.listeners != *listeners)
+        {
+            let listeners = listeners.clone();
+            match self
+                .propose(Operation::SetListeners { broker, listeners })
+                .await
+            {
+                Ok(_) => break,
+                Err(ProposeError::Rejected(rejection)) => return Err(rejection),
+                Err(_) => self.clock().sleep(TICK).await,
+            }
+        }
+        Ok(())
     }
 
     async fn register(&self, broker: &Broker, directory: Uuid) -> Result<(), Rejection> {
