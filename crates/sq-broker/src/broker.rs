@@ -22,7 +22,7 @@ use crate::batch::decoding::Decoding;
 use crate::cluster::membership::Membership;
 use crate::cluster::metadata::{self, Metadata, OpenError};
 use crate::cluster::producer_ids::ProducerIds;
-use crate::config::{Config, HostPort, Settings};
+use crate::config::{Config, DEFAULT_LISTENER, HostPort, Settings};
 use crate::coordinator::GroupCoordinator;
 use crate::data_dir::{DataDir, DataDirError};
 use crate::partition::local::inline_flush::InlineFlushPolicy;
@@ -186,6 +186,7 @@ impl<F: FileSystem> Broker<F> {
         };
         let membership = Membership {
             settings: &settings.cluster,
+            listeners: settings.listeners.advertised(),
             network,
             cluster_id: cluster_id.clone(),
         };
@@ -278,14 +279,26 @@ impl<F: FileSystem> Broker<F> {
         self.background.damage_found()
     }
 
-    /// The address at which clients reach a broker of the cluster.
-    pub(crate) fn advertised_address(&self, broker_id: i32) -> Option<HostPort> {
+    /// A broker's address on a listener (`None` is the default one), if it has that listener.
+    pub(crate) fn advertised_address(
+        &self,
+        broker_id: i32,
+        listener: Option<&str>,
+    ) -> Option<HostPort> {
+        let name = listener.unwrap_or(DEFAULT_LISTENER);
         // After a restart the metadata holds the old address until this broker has registered.
         if broker_id == self.identity.broker_id {
-            return Some(self.identity.advertised.clone());
+            let named = self.settings.listeners.iter().find(|l| l.name == name);
+            return Some(named.map_or_else(|| self.identity.advertised.clone(), |l| l.advertised));
         }
-        let state = self.meta.state();
-        let broker = state.broker(sq_meta::BrokerId(broker_id.try_into().ok()?))?;
+        let (state, id) = (
+            self.meta.state(),
+            sq_meta::BrokerId(broker_id.try_into().ok()?),
+        );
+        if let Some(member) = state.member(id).filter(|m| !m.listeners.is_empty()) {
+            return member.listeners.get(name)?.parse().ok();
+        }
+        let broker = state.broker(id).filter(|_| name == DEFAULT_LISTENER)?;
         Some(HostPort::new(&broker.host, broker.port))
     }
 

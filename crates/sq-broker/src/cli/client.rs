@@ -8,18 +8,25 @@ use bytes::{Bytes, BytesMut};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{
     ApiVersionsRequest, ApiVersionsResponse, RequestHeader, ResponseHeader,
+    SaslAuthenticateRequest, SaslHandshakeRequest,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Message, Request, StrBytes};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time;
+use tokio_util::either::Either;
 
+use super::credentials::{Credentials, Login};
 use crate::config::HostPort;
 use crate::protocol::extended::FIRST_PRIVATE_KEY;
 use crate::protocol::{FrameError, read_frame};
+use crate::security::SaslClient;
+use crate::security::tls::{self, ClientStream};
 
 /// The largest response that is read, in bytes.
 const MAX_RESPONSE: usize = 1 << 30;
+
+type Transport = Either<TcpStream, Box<ClientStream<TcpStream>>>;
 
 /// A request that got no valid response.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +56,9 @@ pub enum ClientError {
         source: FrameError,
     },
     /// The connection was closed instead of an answer.
-    #[error("{broker} closed the connection without an answer")]
+    #[error(
+        "{broker} closed the connection without an answer (a SASL listener needs --sasl-username)"
+    )]
     Closed {
         /// The broker's address.
         broker: HostPort,
@@ -76,7 +85,7 @@ pub enum ClientError {
 #[derive(Debug)]
 pub struct Client {
     broker: HostPort,
-    stream: TcpStream,
+    stream: Transport,
     received: BytesMut,
     timeout: Duration,
     correlation_id: i32,
@@ -89,8 +98,15 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub async fn connect(broker: &HostPort, timeout: Duration) -> Result<Self, ClientError> {
-        let address = (broker.host.as_str(), broker.port);
-        let stream = time::timeout(timeout, TcpStream::connect(address))
+        Self::connect_with(broker, timeout, &Credentials::default()).await
+    }
+
+    pub(super) async fn connect_with(
+        broker: &HostPort,
+        timeout: Duration,
+        credentials: &Credentials,
+    ) -> Result<Self, ClientError> {
+        let stream = time::timeout(timeout, Box::pin(open(broker, credentials)))
             .await
             .map_err(|_| ClientError::Timeout {
                 broker: broker.clone(),
@@ -118,7 +134,49 @@ impl Client {
             .iter()
             .map(|k| (k.api_key, (k.min_version, k.max_version)))
             .collect();
+        if let Some(login) = &credentials.sasl {
+            Box::pin(client.log_in(login)).await?;
+        }
         Ok(client)
+    }
+
+    async fn log_in(&mut self, login: &Login) -> Result<(), ClientError> {
+        let name = login.mechanism.name();
+        let broker = self.broker.clone();
+        let denied = |reason: &dyn std::fmt::Display| ClientError::Connect {
+            broker: broker.clone(),
+            source: io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                format!("{name} login as {:?} failed: {reason}", login.username)
+                    .replace(char::is_control, "?"),
+            ),
+        };
+        let request = SaslHandshakeRequest::default().with_mechanism(name.into());
+        let offer = self.call(&request).await?;
+        match ResponseError::try_from_code(offer.error_code) {
+            None => {}
+            Some(ResponseError::UnsupportedSaslMechanism) => {
+                return Err(denied(&format!("the broker offers {:?}", offer.mechanisms)));
+            }
+            Some(_) => return Err(denied(&"this listener does not use SASL")),
+        }
+        let (mut sasl, first) =
+            SaslClient::start(login.mechanism, &login.username, &login.password)
+                .map_err(|error| denied(&error))?;
+        let mut next = Some(first);
+        while let Some(token) = next {
+            let request = SaslAuthenticateRequest::default().with_auth_bytes(token.into());
+            let reply = self.call(&request).await?;
+            if reply.error_code != 0 {
+                return Err(denied(
+                    &reply.error_message.as_deref().unwrap_or("rejected"),
+                ));
+            }
+            next = sasl
+                .step(&reply.auth_bytes)
+                .map_err(|error| denied(&error))?;
+        }
+        Ok(())
     }
 
     /// Sends a request in the highest version that both sides support.
@@ -241,11 +299,30 @@ fn encode<R: Request>(
     Ok(frame)
 }
 
+async fn open(broker: &HostPort, credentials: &Credentials) -> io::Result<Transport> {
+    let stream = TcpStream::connect((broker.host.as_str(), broker.port)).await?;
+    stream.set_nodelay(true)?;
+    Ok(match &credentials.tls {
+        Some(tls) => Either::Right(Box::new(tls.connect(&broker.host, stream).await?)),
+        None => Either::Left(stream),
+    })
+}
+
 async fn exchange(
-    stream: &mut TcpStream,
+    stream: &mut Transport,
     received: &mut BytesMut,
     frame: &[u8],
 ) -> Result<Option<Bytes>, FrameError> {
     stream.write_all(frame).await?;
-    read_frame(stream, received, MAX_RESPONSE).await
+    stream.flush().await?;
+    let response = read_frame(stream, received, MAX_RESPONSE).await;
+    response.map_err(|error| match error {
+        // A TLS alert record.
+        _ if matches!(**received, [0x15, 3, _, 0, 2, ..]) => {
+            io::Error::other("this is a TLS listener; set --tls or --tls-ca").into()
+        }
+        // In TLS 1.3, a rejected client certificate shows at the first read.
+        FrameError::Io(error) => tls::explain(error).into(),
+        other => other,
+    })
 }

@@ -1,6 +1,7 @@
 //! A Kafka client that routes requests to the right broker and retries transient failures.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -17,6 +18,7 @@ use kafka_protocol::protocol::{Request, StrBytes};
 use sq_sim::{Clock, SystemClock};
 
 use super::client::{Client, ClientError};
+use super::credentials::{Credentials, SecurityFlags};
 use crate::config::HostPort;
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
@@ -26,13 +28,15 @@ pub(super) type CommandError = anyhow::Error;
 /// Connection options shared by the client commands.
 #[derive(Clone, Debug, Args)]
 pub struct Broker {
-    /// Address of any broker.
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9092")]
-    bootstrap: HostPort,
+    /// Address of any broker [default: 127.0.0.1:9092].
+    #[arg(long, value_name = "HOST:PORT", env = "SQ_BOOTSTRAP")]
+    bootstrap: Option<HostPort>,
     /// How long to wait for a response, and to retry, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 10_000,
         value_parser = clap::value_parser!(u32).range(1..))]
     timeout_ms: u32,
+    #[command(flatten)]
+    security: Box<SecurityFlags>,
 }
 
 /// A failed client command.
@@ -77,6 +81,7 @@ pub(super) struct ClusterClient {
     /// The broker for [`Route::Any`]: the bootstrap address until it fails.
     current: HostPort,
     timeout: Duration,
+    credentials: Credentials,
     connections: BTreeMap<String, Client>,
     brokers: BTreeMap<i32, HostPort>,
     leaders: BTreeMap<(String, i32), i32>,
@@ -84,14 +89,25 @@ pub(super) struct ClusterClient {
 
 impl ClusterClient {
     pub(super) async fn connect(broker: &Broker) -> Result<Self, ClientError> {
+        let address = |in_file| {
+            let configured = broker.bootstrap.clone().or(in_file);
+            configured.unwrap_or_else(|| HostPort::new("127.0.0.1", 9092))
+        };
+        let loaded = Box::pin(broker.security.load()).await;
+        let (credentials, in_file) = loaded.map_err(|error| ClientError::Connect {
+            broker: address(None),
+            source: io::Error::other(format!("{error:#}")),
+        })?;
         let mut client = Self {
-            current: broker.bootstrap.clone(),
+            current: address(in_file),
+            credentials,
             timeout: Duration::from_millis(broker.timeout_ms.into()),
             connections: BTreeMap::new(),
             brokers: BTreeMap::new(),
             leaders: BTreeMap::new(),
         };
-        let connection = Client::connect(&client.current, client.timeout).await?;
+        let connection =
+            Client::connect_with(&client.current, client.timeout, &client.credentials).await?;
         client
             .connections
             .insert(client.current.to_string(), connection);
@@ -279,7 +295,7 @@ impl ClusterClient {
             // A failed connection is not put back.
             let mut client = match self.connections.remove(&address.to_string()) {
                 Some(client) => client,
-                None => Client::connect(&address, self.timeout).await?,
+                None => Client::connect_with(&address, self.timeout, &self.credentials).await?,
             };
             let response = client.call_up_to(request, version).await?;
             self.connections.insert(address.to_string(), client);

@@ -135,6 +135,13 @@ impl ServeArgs {
         let budget = DescriptorBudget::new(open_files::raise_limit(), configured);
         *max_connections = budget.connections;
         tracing::info!(budget.connections, budget.files, "file descriptor limits");
+        // Before anything is opened: a signal during a long recovery ends it in order, too.
+        let mut stop =
+            stop_signal(Arc::clone(log), may_take_hangups()).map_err(ServeError::Signals)?;
+        let fs = Arc::new(OsFileSystem::blocking_pool());
+        let (server, advertised) = Server::bind_all(&mut settings, fs, Arc::new(SystemClock))
+            .await
+            .map_err(|(address, error)| ServeError::Listen { address, error })?;
         let config = &settings.config;
         let descriptors = &*Box::leak(Box::new(DescriptorCache::new(budget.files)));
         let disk = |disk: OsFileSystem| {
@@ -145,17 +152,6 @@ impl ServeArgs {
                 disk
             })
         };
-        // Before anything is opened: a signal during a long recovery ends it in order, too.
-        let mut stop =
-            stop_signal(Arc::clone(log), may_take_hangups()).map_err(ServeError::Signals)?;
-        let listen = |error| ServeError::Listen {
-            address: config.listen.clone(),
-            error,
-        };
-        let server = Server::bind(&config.listen.to_string())
-            .await
-            .map_err(listen)?;
-        let advertised = config.advertised(server.address().port());
         let rng = StdRng::try_from_rng(&mut SysRng)
             .map_err(|error| ServeError::Entropy(error.to_string()))?;
         let threads = AppendThreads::start(APPEND_THREADS).map_err(ServeError::Threads)?;
@@ -170,14 +166,13 @@ impl ServeArgs {
             clock: Arc::new(SystemClock),
             rng,
         };
-        let data_dir = config.data_dir.clone();
         let may_wait = cluster_flags::waits_for_peers(&settings).await;
         let broker = tokio::select! {
             biased;
             started = Box::pin(Broker::start_with(settings, advertised.clone(), env)) => started?,
             _ = stop.wait_for(|stop| *stop), if may_wait => return Ok(()),
         };
-        greet(&server, &advertised, &data_dir);
+        greet(&server, &advertised, &broker.settings);
         if let Some(replicator) = broker.replicator() {
             cluster_flags::greet(replicator.cluster());
             stop = cluster_flags::stop_after_handover(stop, Arc::clone(replicator));
@@ -299,14 +294,24 @@ async fn hung_up(hangup: &mut Option<Signal>) {
     }
 }
 
-fn greet(server: &Server, advertised: &HostPort, data_dir: &Path) {
-    let text = format!(
-        "sq listens on {} and tells clients {advertised}\n\
-         data is in {}\n\
-         try it: echo hello | kcat -P -b {advertised} -t demo; kcat -C -e -b {advertised} -t demo\n",
-        server.address(),
-        data_dir.display(),
-    );
+fn greet(server: &Server, advertised: &HostPort, settings: &Settings) {
+    let mut lines = vec![
+        format!(
+            "sq listens on {} and tells clients {advertised}",
+            server.address()
+        ),
+        format!("data is in {}", settings.config.data_dir.display()),
+    ];
+    lines.extend(settings.listeners.iter().map(|l| {
+        format!(
+            "listener {}: {} on {}, advertised as {}",
+            l.name, l.protocol, l.listen, l.advertised
+        )
+    }));
+    if settings.listeners.is_empty() {
+        lines.push(format!("try it: echo hello | kcat -P -b {advertised} -t demo; kcat -C -e -b {advertised} -t demo"));
+    }
+    let text = lines.join("\n") + "\n";
     // Whoever closed standard output wants no greeting.
     let _ = io::stdout()
         .write_all(text.as_bytes())

@@ -1,5 +1,6 @@
 //! Start-up: opens the metadata, standalone or as a cluster member.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use super::metadata::{self, META_LOG_DIR, Metadata, OpenError, Setup, TopicRecor
 use super::seeds::SeedNetwork;
 use crate::config::ClusterSettings;
 use crate::data_dir::DataDir;
+use crate::security::tls::TlsNetwork;
 use crate::util::atomic_file;
 
 /// The largest batch in a cluster. It must fit a peer message together with a read's other entries.
@@ -25,6 +27,8 @@ const MAX_SECRET_BYTES: usize = 4096;
 /// The inputs that only a cluster member needs.
 pub(crate) struct Membership<'a> {
     pub(crate) settings: &'a ClusterSettings,
+    /// The advertised address of each named listener.
+    pub(crate) listeners: BTreeMap<String, String>,
     pub(crate) network: Arc<dyn Network>,
     /// The directory's own cluster id, which a cluster bootstrapped from it keeps.
     pub(crate) cluster_id: String,
@@ -81,9 +85,22 @@ impl Membership<'_> {
     ) -> Result<ClusterConfig, OpenError> {
         let Self {
             settings,
-            network,
+            listeners,
+            mut network,
             cluster_id,
         } = self;
+        if settings.tls.is_set() {
+            let tls = TlsNetwork::start(
+                network,
+                &settings.tls,
+                setup.fs.clone(),
+                setup.clock.clone(),
+            );
+            network = Arc::new(Box::pin(tls).await.map_err(|error| OpenError::Io {
+                path: "cluster.tls".into(),
+                error,
+            })?);
+        }
         let mut log = MetaLogConfig::new(setup.broker.id, dir.join(META_LOG_DIR));
         log.store.segment_ids = setup.segment_ids.clone();
         log.store.clock = Arc::clone(&setup.clock);
@@ -107,6 +124,7 @@ impl Membership<'_> {
             })?);
         }
         config.advertise = settings.peer_advertise.as_ref().map(ToString::to_string);
+        config.listeners = listeners;
         config.voters = settings.voters;
         config.link_delay = settings.peer_delay;
         Ok(config)

@@ -47,6 +47,7 @@ async fn ask_for_peer_address(mut stream: Box<dyn Stream>) -> anyhow::Result<Clu
     ClusterAdminRequest::of(&AdminCommand::PeerAddress).encode(&mut request, 0)?;
     stream.write_u32(request.len().try_into()?).await?;
     stream.write_all(&request).await?;
+    stream.flush().await?;
     let response = read_frame(&mut stream, &mut BytesMut::new(), MAX_RESPONSE_BYTES).await?;
     let mut response = response.unwrap_or_default();
     let _correlation_id = response.try_get_i32()?;

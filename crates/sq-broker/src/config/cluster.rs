@@ -38,6 +38,8 @@ pub struct ClusterSettings {
     pub peer_advertise: Option<HostPort>,
     /// The file that holds the shared secret (`cluster.secret_file`).
     pub secret_file: Option<PathBuf>,
+    /// Certificates for mutual TLS between brokers (`cluster.tls.*`).
+    pub tls: super::TlsFiles,
     /// The broker's failure domain (`cluster.rack`).
     pub rack: Option<String>,
     /// The number of Raft voters, 3 or 5 (`cluster.voters`).
@@ -58,6 +60,7 @@ impl Default for ClusterSettings {
             peer_listen: None,
             peer_advertise: None,
             secret_file: None,
+            tls: super::TlsFiles::default(),
             rack: None,
             voters: 3,
             repair_delay: Duration::from_secs(30),
@@ -75,10 +78,14 @@ impl ClusterSettings {
             || self.peer_listen.is_some()
             || self.peer_advertise.is_some()
             || self.secret_file.is_some()
+            || self.tls.is_set()
     }
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         let invalid = |key, wanted, found| Err(ConfigError::WrongType { key, wanted, found });
+        if self.tls.is_set() && (self.tls.cert_file.is_none() || self.tls.ca_file.is_none()) {
+            return invalid("cluster.tls", "cert_file and ca_file", "one missing");
+        }
         if self
             .rack
             .as_ref()

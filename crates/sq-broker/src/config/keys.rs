@@ -8,6 +8,7 @@ use crate::util::quote::quote;
 const AREAS: &[&[Key]] = &[
     super::core_keys::KEYS,
     super::core_keys::TOPIC_KEYS,
+    super::listeners::KEYS,
     super::cluster::KEYS,
     super::group::KEYS,
 ];

@@ -8,6 +8,8 @@ use super::{Config, ConfigError, GroupConfig, Loader};
 pub struct Settings {
     /// Listener, storage, topic and memory settings.
     pub config: Config,
+    /// Named listeners and their certificates.
+    pub listeners: super::ListenerSettings,
     /// Group coordinator settings.
     pub group: GroupConfig,
     /// Cluster membership (`cluster.*`).
@@ -26,6 +28,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             config: Config::default(),
+            listeners: super::ListenerSettings::default(),
             group: GroupConfig::default(),
             cluster: super::ClusterSettings::default(),
             inline_decoding: false,
@@ -60,6 +63,7 @@ impl Settings {
     /// # Errors
     /// [`ConfigError`], naming the keys.
     pub fn validate(&self) -> Result<(), ConfigError> {
+        self.listeners.validate(&self.config)?;
         self.cluster.validate()?;
         self.config.validate()
     }

@@ -13,6 +13,7 @@ const CONTROLLERS: i8 = 2;
 
 pub(super) fn handle<F: FileSystem>(
     broker: &Broker<F>,
+    listener: Option<&str>,
     request: &DescribeClusterRequest,
 ) -> DescribeClusterResponse {
     let identity = &broker.identity;
@@ -27,7 +28,7 @@ pub(super) fn handle<F: FileSystem>(
     let refusal = match request.endpoint_type {
         BROKERS => {
             return response
-                .with_brokers(brokers(broker, request.include_fenced_brokers))
+                .with_brokers(brokers(broker, listener, request.include_fenced_brokers))
                 .with_cluster_authorized_operations(operations);
         }
         CONTROLLERS => (
@@ -46,22 +47,29 @@ pub(super) fn handle<F: FileSystem>(
 }
 
 /// Dead brokers are reported as fenced (KIP-1073).
-fn brokers<F: FileSystem>(broker: &Broker<F>, include_fenced: bool) -> Vec<DescribeClusterBroker> {
-    let describe = |broker: &sq_meta::Broker| {
-        DescribeClusterBroker::default()
-            .with_broker_id(BrokerId(broker.id.0.cast_signed()))
-            .with_host(text(&broker.host))
-            .with_port(broker.port.into())
-            .with_rack(broker.rack.as_deref().map(text))
+fn brokers<F: FileSystem>(
+    broker: &Broker<F>,
+    listener: Option<&str>,
+    include_fenced: bool,
+) -> Vec<DescribeClusterBroker> {
+    let describe = |registered: &sq_meta::Broker| {
+        let id = registered.id.0.cast_signed();
+        broker.advertised_address(id, listener).map(|address| {
+            DescribeClusterBroker::default()
+                .with_broker_id(BrokerId(id))
+                .with_host(text(&address.host))
+                .with_port(address.port.into())
+                .with_rack(registered.rack.as_deref().map(text))
+        })
     };
     let Some(cluster) = broker.cluster() else {
-        return vec![describe(broker.meta.registration())];
+        return Vec::from_iter(describe(broker.meta.registration()));
     };
     let (state, liveness) = (cluster.state(), cluster.liveness().borrow().clone());
     state
         .brokers()
         .filter(|broker| !state.is_removed(broker.id))
-        .map(|broker| describe(broker).with_is_fenced(!liveness.alive.contains(&broker.id)))
+        .filter_map(|b| Some(describe(b)?.with_is_fenced(!liveness.alive.contains(&b.id))))
         .filter(|broker| include_fenced || !broker.is_fenced)
         .collect()
 }

@@ -14,8 +14,8 @@ use super::admin::{BROKER, GROUP, Refusal, TOPIC, find_topic};
 use super::{short, text};
 use crate::broker::{BROKER_ID, Broker, Identity};
 use crate::config::{
-    ConfigType, FixedSetting, MIN_INSYNC_REPLICAS, Settings, TopicConfig, TopicKey, TopicOverrides,
-    kafka_names,
+    ConfigType, FixedSetting, ListenerConfig, MIN_INSYNC_REPLICAS, Settings, TopicConfig, TopicKey,
+    TopicOverrides, kafka_names,
 };
 use crate::protocol::ResponseError;
 
@@ -198,14 +198,9 @@ fn describe_rows(rows: &[kafka_names::Row], settings: &Settings) -> Vec<Describe
 }
 
 fn describe_broker<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
-    let built_in = Settings::default();
     let mut all = Vec::from(TopicKey::ALL.map(|key| broker_key(key, &broker.config.topic)));
     all.extend(describe_rows(kafka_names::BROKER, &broker.settings));
-    let Identity {
-        broker_id,
-        advertised,
-        ..
-    } = &broker.identity;
+    let Identity { broker_id, .. } = &broker.identity;
     all.extend(["broker.id", "node.id"].map(|name| {
         setting(
             name,
@@ -231,30 +226,44 @@ fn describe_broker<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
             value.to_string(),
         ));
     }
-    let mut listen = broker.config.listen.clone();
+    all.extend(describe_listeners(broker));
+    all.sort_by_key(|described| described.name);
+    all
+}
+
+fn describe_listeners<F: FileSystem>(broker: &Broker<F>) -> [Described; 2] {
+    let (mut listen, advertised) = (broker.config.listen.clone(), &broker.identity.advertised);
     if listen.port == 0 {
         listen.port = advertised.port;
     }
-    for (name, address, documentation) in [
-        ("listeners", &listen, "The address the broker listens on."),
-        (
-            "advertised.listeners",
-            advertised,
-            "The address returned to clients.",
-        ),
-    ] {
-        let [value, default] =
-            [address, &built_in.config.listen].map(|a| format!("PLAINTEXT://{a}"));
-        all.push(setting(
+    let describe = |name, documentation, single, show: fn(ListenerConfig) -> String| {
+        let mut entries: Vec<_> = broker.settings.listeners.iter().map(show).collect();
+        if entries.is_empty() {
+            entries.push(format!("PLAINTEXT://{single}"));
+        }
+        let default = format!("PLAINTEXT://{}", Settings::default().config.listen);
+        setting(
             name,
             ConfigType::String,
             documentation,
-            value,
+            entries.join(","),
             default,
-        ));
-    }
-    all.sort_by_key(|described| described.name);
-    all
+        )
+    };
+    [
+        describe(
+            "listeners",
+            "The addresses the broker listens on.",
+            &listen,
+            |l| format!("{}://{}", l.name, l.listen),
+        ),
+        describe(
+            "advertised.listeners",
+            "The addresses returned to clients.",
+            advertised,
+            |l| format!("{}://{}", l.name, l.advertised),
+        ),
+    ]
 }
 
 fn setting(

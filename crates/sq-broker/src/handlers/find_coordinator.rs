@@ -19,6 +19,7 @@ const SHARE: i8 = 2;
 
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
+    listener: Option<&str>,
     version: i16,
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
@@ -32,7 +33,9 @@ pub(super) async fn handle<F: FileSystem>(
         broker.coordinator.ensure_log().await;
     }
     let coordinators = keys.into_iter().map(|key| {
-        let found = is_group.then(|| group_coordinator(broker, &key)).flatten();
+        let found = is_group
+            .then(|| group_coordinator(broker, listener, &key))
+            .flatten();
         found
             .unwrap_or_else(|| not_found(request.key_type))
             .with_key(key)
@@ -40,9 +43,13 @@ pub(super) async fn handle<F: FileSystem>(
     FindCoordinatorResponse::default().with_coordinators(coordinators.collect())
 }
 
-fn group_coordinator<F: FileSystem>(broker: &Broker<F>, group_id: &str) -> Option<Coordinator> {
+fn group_coordinator<F: FileSystem>(
+    broker: &Broker<F>,
+    listener: Option<&str>,
+    group_id: &str,
+) -> Option<Coordinator> {
     let leader = broker.coordinator.leader(group_id)?;
-    let address = broker.advertised_address(leader)?;
+    let address = broker.advertised_address(leader, listener)?;
     let found = Coordinator::default()
         .with_node_id(BrokerId(leader))
         .with_error_message(None);

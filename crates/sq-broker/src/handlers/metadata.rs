@@ -38,6 +38,7 @@ const PARTITION_ERRORS: i16 = 7;
 
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
+    listener: Option<&str>,
     version: i16,
     request: MetadataRequest,
 ) -> MetadataResponse {
@@ -74,11 +75,20 @@ pub(super) async fn handle<F: FileSystem>(
             topics
         }
     };
+    let brokers = brokers(broker, listener);
     let with_topic = operations::with_topic(request.include_topic_authorized_operations);
     for topic in &mut topics {
         topic.topic_authorized_operations = with_topic;
-        if version < PARTITION_ERRORS {
-            for partition in &mut topic.partitions {
+        for partition in &mut topic.partitions {
+            let leader = partition.leader_id;
+            if leader != NO_LEADER
+                && brokers.iter().all(|listed| listed.node_id != leader)
+                && broker.advertised_address(leader.0, listener).is_none()
+            {
+                partition.leader_id = NO_LEADER;
+                partition.error_code = ResponseError::ListenerNotFound.code();
+            }
+            if version < PARTITION_ERRORS {
                 partition.error_code = 0;
             }
         }
@@ -89,7 +99,7 @@ pub(super) async fn handle<F: FileSystem>(
         None => BrokerId(broker.identity.broker_id),
     };
     MetadataResponse::default()
-        .with_brokers(brokers(broker))
+        .with_brokers(brokers)
         .with_cluster_id(Some(text(&broker.identity.cluster_id)))
         .with_controller_id(controller)
         .with_topics(topics)
@@ -109,27 +119,27 @@ fn wire_id(id: sq_meta::BrokerId) -> BrokerId {
 }
 
 /// The live brokers. A broker without a controller lists all, so that clients can try the others.
-fn brokers<F: FileSystem>(broker: &Broker<F>) -> Vec<MetadataResponseBroker> {
-    let entry = |id, host: &str, port: u16| {
-        MetadataResponseBroker::default()
-            .with_node_id(id)
-            .with_host(text(host))
-            .with_port(port.into())
+fn brokers<F: FileSystem>(
+    broker: &Broker<F>,
+    listener: Option<&str>,
+) -> Vec<MetadataResponseBroker> {
+    let entry = |id: BrokerId| {
+        broker.advertised_address(id.0, listener).map(|address| {
+            MetadataResponseBroker::default()
+                .with_node_id(id)
+                .with_host(text(&address.host))
+                .with_port(address.port.into())
+        })
     };
     let Some(cluster) = broker.meta.cluster() else {
-        let address = &broker.identity.advertised;
-        return vec![entry(
-            BrokerId(broker.identity.broker_id),
-            &address.host,
-            address.port,
-        )];
+        return Vec::from_iter(entry(BrokerId(broker.identity.broker_id)));
     };
     let (state, liveness) = (cluster.state(), cluster.liveness().borrow().clone());
     state
         .brokers()
         .filter(|b| !state.is_removed(b.id))
         .filter(|b| !liveness.in_session || b.id == cluster.id() || liveness.alive.contains(&b.id))
-        .map(|b| entry(wire_id(b.id), &b.host, b.port).with_rack(b.rack.as_ref().map(text)))
+        .filter_map(|b| Some(entry(wire_id(b.id))?.with_rack(b.rack.as_ref().map(text))))
         .collect()
 }
 

@@ -130,7 +130,7 @@ pub async fn finish<F: FileSystem>(
 /// Like [`finish`], for the client of `session`.
 pub(crate) async fn execute<F: FileSystem>(
     broker: &Broker<F>,
-    _session: &Session,
+    session: &Session,
     caller: &Caller,
     request: Request,
     memory: MemoryPermit,
@@ -139,6 +139,7 @@ pub(crate) async fn execute<F: FileSystem>(
     if waits_for_its_turn(&request.body) {
         caller.turn().await;
     }
+    let listener = session.listener.as_deref();
     let body = match request.body {
         RequestBody::Fetch(body) => {
             return fetch::handle(broker, caller, version, body, memory).await;
@@ -164,11 +165,11 @@ pub(crate) async fn execute<F: FileSystem>(
             ResponseBody::OffsetForLeaderEpoch(response)
         }
         RequestBody::Metadata(body) => {
-            ResponseBody::Metadata(metadata::handle(broker, version, body).await)
+            ResponseBody::Metadata(metadata::handle(broker, listener, version, body).await)
         }
-        RequestBody::FindCoordinator(body) => {
-            ResponseBody::FindCoordinator(find_coordinator::handle(broker, version, body).await)
-        }
+        RequestBody::FindCoordinator(body) => ResponseBody::FindCoordinator(
+            find_coordinator::handle(broker, listener, version, body).await,
+        ),
         RequestBody::ApiVersions(body) => {
             ResponseBody::ApiVersions(api_versions::handle(version, &body))
         }
@@ -188,7 +189,7 @@ pub(crate) async fn execute<F: FileSystem>(
             ResponseBody::DescribeConfigs(describe_configs::handle(broker, body).await)
         }
         RequestBody::DescribeCluster(body) => {
-            ResponseBody::DescribeCluster(describe_cluster::handle(broker, &body))
+            ResponseBody::DescribeCluster(describe_cluster::handle(broker, listener, &body))
         }
         RequestBody::DescribeRolls(body) => {
             ResponseBody::DescribeRolls(describe_rolls::handle(broker, &body).await)

@@ -2,6 +2,7 @@
 
 pub(crate) mod sasl;
 mod session;
+pub(crate) mod tls;
 
 pub use sasl::{Mechanism, SaslClient, SaslError};
 pub use session::{Principal, Session};

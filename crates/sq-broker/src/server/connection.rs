@@ -103,6 +103,8 @@ impl ConnectionError {
                 io::ErrorKind::ConnectionReset
                     | io::ErrorKind::BrokenPipe
                     | io::ErrorKind::ConnectionAborted
+                    // Many TLS clients leave without a `close_notify`.
+                    | io::ErrorKind::UnexpectedEof
             ),
             Self::Idle => true,
             _ => false,

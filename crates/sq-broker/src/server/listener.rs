@@ -3,47 +3,87 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
-use sq_sim::FileSystem;
+use sq_sim::{Clock, FileSystem};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
-use super::connection;
+use super::endpoint::Endpoint;
 use crate::broker::Broker;
-use crate::security::Session;
+use crate::config::{ClientAuth, HostPort, ListenerConfig, Settings};
+use crate::security::tls::Acceptor;
 use crate::util::log_throttle::LogThrottle;
 
 /// How long the listener rests when it cannot accept: out of file descriptors, most often.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Reads of what is left in a socket when it is closed, of up to 16 KiB each.
-const MAX_DISCARDS: usize = 1024;
-
 /// How long connections have to write what they owe once the broker stops.
 const DRAIN: Duration = Duration::from_secs(10);
 
-/// A listener that is bound.
+/// The bound client listeners.
 #[derive(Debug)]
 pub struct Server {
-    listener: TcpListener,
+    listeners: Vec<(TcpListener, Arc<Endpoint>)>,
     address: SocketAddr,
 }
 
 impl Server {
-    /// Binds `HOST:PORT`, preferring the host's IPv4 addresses.
+    /// Binds a plaintext listener to `HOST:PORT`, preferring the host's IPv4 addresses.
     ///
     /// # Errors
     /// The name does not resolve or none of its addresses can be bound.
     pub async fn bind(address: &str) -> io::Result<Self> {
-        let addresses = in_order(lookup_host(address).await?);
-        let listener = TcpListener::bind(&*addresses).await?;
-        let address = listener.local_addr()?;
-        Ok(Self { listener, address })
+        let (listener, address) = bind(address).await?;
+        let listeners = vec![(listener, Arc::default())];
+        Ok(Self { listeners, address })
     }
 
-    /// The listen address.
+    /// Loads the certificates, binds every listener, and replaces port 0 in `settings.listeners`.
+    /// Also returns the first listener's advertised address, for [`Broker::start_with`].
+    ///
+    /// # Errors
+    /// The address of the listener that failed, and the cause.
+    pub async fn bind_all<F: FileSystem>(
+        settings: &mut Settings,
+        fs: Arc<F>,
+        clock: Arc<dyn Clock>,
+    ) -> Result<(Self, HostPort), (HostPort, io::Error)> {
+        let mut listeners = Vec::new();
+        let mut first_address = None;
+        for config in settings.listeners.clone().iter() {
+            let failed = |error| (config.listen.clone(), error);
+            let mut endpoint = Endpoint {
+                name: Some(config.name.as_str().into()),
+                requires_sasl: config.protocol.uses_sasl(),
+                ..Endpoint::default()
+            };
+            if config.protocol.uses_tls() {
+                let files = &settings.listeners.tls;
+                let acceptor =
+                    Acceptor::start(files, config.client_auth, fs.clone(), clock.clone());
+                endpoint.tls = Some(acceptor.await.map_err(failed)?);
+            }
+            let (listener, address) = bind(&config.listen.to_string()).await.map_err(failed)?;
+            warn_if_exposed(address, Some(&config));
+            settings.listeners.set_port(&config.name, address.port());
+            first_address.get_or_insert(address);
+            listeners.push((listener, Arc::new(endpoint)));
+        }
+        if let Some((address, first)) = first_address.zip(settings.listeners.iter().next()) {
+            return Ok((Self { listeners, address }, first.advertised));
+        }
+        let listen = &settings.config.listen;
+        let server = Self::bind(&listen.to_string()).await;
+        let server = server.map_err(|error| (listen.clone(), error))?;
+        warn_if_exposed(server.address, None);
+        let advertised = settings.config.advertised(server.address.port());
+        Ok((server, advertised))
+    }
+
+    /// The address of the first listener.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -51,7 +91,7 @@ impl Server {
     /// Serves until `stop` turns true, then drains connections and closes the broker. Returns the
     /// number of partitions with acknowledged records that could not be synced.
     pub async fn run<F: FileSystem>(
-        self,
+        mut self,
         broker: Arc<Broker<F>>,
         mut stop: watch::Receiver<bool>,
     ) -> usize {
@@ -59,12 +99,12 @@ impl Server {
         let mut connections = JoinSet::new();
         let (failures, refusals) = (LogThrottle::default(), LogThrottle::default());
         loop {
-            let accepted = tokio::select! {
+            let (accepted, endpoint) = tokio::select! {
                 biased;
                 // An error means that nobody is left who could say stop.
                 _ = stop.wait_for(|stop| *stop) => break,
                 Some(_) = connections.join_next(), if !connections.is_empty() => continue,
-                accepted = self.listener.accept() => accepted,
+                accepted = self.accept() => accepted,
             };
             let (stream, peer) = match accepted {
                 Ok(accepted) => accepted,
@@ -86,10 +126,10 @@ impl Server {
             let (broker, stop) = (Arc::clone(&broker), stop.clone());
             connections.spawn(async move {
                 let _slot = slot;
-                serve(broker, stream, peer, stop).await;
+                endpoint.serve(&broker, stream, peer, stop).await;
             });
         }
-        drop(self.listener);
+        drop(self.listeners);
         let drained = async { while connections.join_next().await.is_some() {} };
         tokio::select! {
             biased;
@@ -101,6 +141,42 @@ impl Server {
         connections.shutdown().await;
         broker.close().await
     }
+
+    async fn accept(&mut self) -> (io::Result<(TcpStream, SocketAddr)>, Arc<Endpoint>) {
+        // A busy listener must not starve the others.
+        self.listeners.rotate_left(1);
+        std::future::poll_fn(|context| {
+            for (listener, endpoint) in &self.listeners {
+                if let Poll::Ready(accepted) = listener.poll_accept(context) {
+                    return Poll::Ready((accepted, Arc::clone(endpoint)));
+                }
+            }
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+async fn bind(address: &str) -> io::Result<(TcpListener, SocketAddr)> {
+    let addresses = in_order(lookup_host(address).await?);
+    let listener = TcpListener::bind(&*addresses).await?;
+    let address = listener.local_addr()?;
+    Ok((listener, address))
+}
+
+fn warn_if_exposed(address: SocketAddr, config: Option<&ListenerConfig>) {
+    if address.ip().to_canonical().is_loopback() {
+        return;
+    }
+    match config.filter(|c| c.protocol.uses_sasl() || c.client_auth == ClientAuth::Required) {
+        None => {
+            tracing::warn!(%address, "this listener accepts anyone on the network without authentication; consider SASL_SSL");
+        }
+        Some(config) if config.protocol.uses_tls() => {}
+        Some(_) => {
+            tracing::warn!(%address, "this listener sends records and PLAIN passwords unencrypted; consider SASL_SSL");
+        }
+    }
 }
 
 /// The addresses of a name, those of IPv4 first: Java clients try the addresses of one family only, and that is it.
@@ -108,53 +184,6 @@ fn in_order(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut addresses: Vec<_> = addresses.collect();
     addresses.sort_by_key(SocketAddr::is_ipv6);
     addresses
-}
-
-async fn serve<F: FileSystem>(
-    broker: Arc<Broker<F>>,
-    stream: TcpStream,
-    peer: SocketAddr,
-    stop: watch::Receiver<bool>,
-) {
-    // A response is one write: there is nothing that waiting could put together.
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%peer, %error, "TCP_NODELAY not set");
-    }
-    let (mut reader, writer) = stream.into_split();
-    let outcome =
-        connection::serve(&broker, Session::anonymous(peer), &mut reader, writer, stop).await;
-    if outcome.is_ok() {
-        discard_unread(reader.as_ref());
-    }
-    match outcome {
-        Ok(()) => tracing::debug!(%peer, "connection closed"),
-        Err(error) if error.is_disconnect() => {
-            tracing::debug!(%peer, %error, "connection lost");
-        }
-        Err(error) => {
-            // Who looks for open ports comes again and again, and is not to hide what befalls a client.
-            let throttle = if error.is_malformed() {
-                &broker.nonsense
-            } else {
-                &broker.cut_off
-            };
-            if let Some(left_out) = throttle.should_log(broker.clock.now()) {
-                tracing::warn!(%peer, %error, left_out, "connection closed");
-            }
-        }
-    }
-}
-
-/// Takes what a client sent and nobody will read: closing a socket that holds unread bytes resets the
-/// connection, and takes away answers that were written to it.
-fn discard_unread(stream: &TcpStream) {
-    let mut nowhere = [0; 16 * 1024];
-    for _ in 0..MAX_DISCARDS {
-        // Not through the runtime, which may not have heard yet of what came last.
-        if !matches!(rustix::io::read(stream, &mut nowhere), Ok(1..)) {
-            return;
-        }
-    }
 }
 
 #[cfg(test)]
@@ -168,6 +197,7 @@ mod tests {
     use super::*;
     use crate::batch::validate_produced;
     use crate::partition::NewBatch;
+    use crate::server::endpoint::discard_unread;
     use crate::testing::{self, Logged, batch, block_on, disk, in_time, new_topic};
 
     /// Where `localhost` is an address of both kinds, the broker listened on that of IPv6 alone. Java clients never
@@ -244,7 +274,7 @@ mod tests {
         block_on(async {
             let server = Server::bind("127.0.0.1:0").await.unwrap();
             let mut client = std::net::TcpStream::connect(server.address()).unwrap();
-            let (mut stream, _) = server.listener.accept().await.unwrap();
+            let (mut stream, _) = server.listeners[0].0.accept().await.unwrap();
             client.write_all(b"a").unwrap();
             assert_eq!(stream.read(&mut [0; 2]).await.unwrap(), 1);
             client.write_all(b"b").unwrap();
@@ -252,6 +282,20 @@ mod tests {
             drop(stream);
             assert_eq!(client.read(&mut [0]).unwrap(), 0);
         });
+    }
+
+    #[test]
+    fn exposed_listeners_warn() {
+        let text = "listeners = 'SSL://a:1, SASL_PLAINTEXT://a:2, SASL_SSL://a:3'";
+        let settings = Settings::from_toml(text).unwrap();
+        let log = Logged::begin();
+        for config in settings.listeners.iter().map(Some).chain([None]) {
+            for address in ["0.0.0.0:1", "127.0.0.1:1", "[::1]:1"] {
+                warn_if_exposed(address.parse().unwrap(), config.as_ref());
+            }
+        }
+        assert_eq!(log.lines_with("without authentication").len(), 2);
+        assert_eq!(log.lines_with("unencrypted").len(), 1);
     }
 
     #[test]

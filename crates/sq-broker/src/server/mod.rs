@@ -1,6 +1,7 @@
 //! The TCP server for Kafka clients.
 
 mod connection;
+mod endpoint;
 mod listener;
 mod reply;
 mod response_queue;

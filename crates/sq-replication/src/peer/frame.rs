@@ -99,6 +99,8 @@ pub(super) async fn write_frames(
                     written => IoSlice::advance_slices(&mut rest, written),
                 }
             }
+            // TLS holds back what did not fit in the socket.
+            stream.flush().await?;
         }
         frames.clear();
     }

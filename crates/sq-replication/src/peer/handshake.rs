@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Each message is `SQPR`, a 2-byte protocol version, a 2-byte length and a protobuf body. Without
-//! a secret the key is empty. Frames after the handshake are neither encrypted nor signed.
+//! a secret the key is empty. Encryption is left to the network.
 
 use std::io;
 use std::time::Duration;
@@ -179,15 +179,26 @@ async fn write(
     out.put_u16(VERSION);
     out.put_u16(u16::try_from(message.encoded_len()).unwrap_or(u16::MAX));
     out.extend(message.encode_to_vec());
-    let written = stream.write_all(&out).await;
-    written.map_err(|error| PeerError::Unreachable(error.to_string()))
+    let written = async {
+        stream.write_all(&out).await?;
+        stream.flush().await
+    };
+    written
+        .await
+        .map_err(|error| PeerError::Unreachable(error.to_string()))
 }
 
 async fn read<M: Message + Default>(stream: &mut (impl AsyncRead + Unpin)) -> Result<M, PeerError> {
     let closed =
         |error: io::Error| PeerError::Unreachable(format!("handshake interrupted: {error}"));
-    if stream.read_u32().await.map_err(closed)? != MAGIC {
-        return Err(other_protocol());
+    match stream.read_u32().await.map_err(closed)? {
+        MAGIC => {}
+        // A TLS alert or handshake record.
+        other if matches!(other >> 16, 0x1503 | 0x1603) => {
+            let reason = "the other side uses TLS; set cluster.tls on every broker or on none";
+            return Err(PeerError::Handshake(reason.to_owned()));
+        }
+        _ => return Err(other_protocol()),
     }
     let version = stream.read_u16().await.map_err(closed)?;
     let len = stream.read_u16().await.map_err(closed)?;

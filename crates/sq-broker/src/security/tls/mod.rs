@@ -1,0 +1,33 @@
+//! TLS for client listeners, peer connections and the CLI.
+
+mod acceptor;
+mod connector;
+mod errors;
+mod network;
+mod pem;
+mod reload;
+mod subject;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+
+pub(crate) use acceptor::{Acceptor, ServerStream};
+pub(crate) use connector::{ClientStream, Connector};
+pub(crate) use errors::{explain, is_disconnect};
+pub(crate) use network::TlsNetwork;
+pub(crate) use pem::PemFiles;
+pub(crate) use subject::client_subject;
+
+/// rustls reads 4 KiB at a time, which would take four system calls per record.
+const READ_BUFFER_BYTES: usize = 64 << 10;
+
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but SCRAM already uses it and it builds quickly"
+)]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}

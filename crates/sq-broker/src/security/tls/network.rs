@@ -1,0 +1,116 @@
+//! Mutual TLS between brokers.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use sq_sim::{Clock, FileSystem, Listener, Network, Stream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::reload::watch_files;
+use super::{Acceptor, Connector, is_disconnect};
+use crate::config::{ClientAuth, HostPort, TlsFiles};
+use crate::util::log_throttle::LogThrottle;
+
+/// Further connections wait in the socket's backlog.
+const MAX_HANDSHAKES: usize = 256;
+
+/// Wraps every connection of another network in mutual TLS.
+#[derive(Clone, Debug)]
+pub(crate) struct TlsNetwork {
+    inner: Arc<dyn Network>,
+    acceptor: Acceptor,
+    connector: watch::Receiver<Connector>,
+    clock: Arc<dyn Clock>,
+    failures: Arc<LogThrottle>,
+}
+
+impl TlsNetwork {
+    pub(crate) async fn start<F: FileSystem>(
+        inner: Arc<dyn Network>,
+        files: &TlsFiles,
+        fs: Arc<F>,
+        clock: Arc<dyn Clock>,
+    ) -> io::Result<Self> {
+        Ok(Self {
+            inner,
+            acceptor: Acceptor::start(files, ClientAuth::Required, fs.clone(), clock.clone())
+                .await?,
+            connector: watch_files(files.clone(), fs, clock.clone(), Connector::new).await?,
+            clock,
+            failures: Arc::default(),
+        })
+    }
+
+    fn log_failure(&self, peer: &str, error: &io::Error) {
+        if !is_disconnect(error)
+            && let Some(left_out) = self.failures.should_log(self.clock.now())
+        {
+            tracing::warn!(peer, %error, left_out, "TLS handshake with a peer failed");
+        }
+    }
+}
+
+#[async_trait]
+impl Network for TlsNetwork {
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
+        Ok(Box::new(TlsListener {
+            inner: self.inner.listen(address).await?,
+            network: self.clone(),
+            handshakes: JoinSet::new(),
+        }))
+    }
+
+    async fn connect(&self, address: &str) -> io::Result<Box<dyn Stream>> {
+        let HostPort { host, .. } = address.parse().map_err(io::Error::other)?;
+        let stream = self.inner.connect(address).await?;
+        let connector = self.connector.borrow().clone();
+        match connector.connect(&host, stream).await {
+            Ok(stream) => Ok(Box::new(stream)),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                self.log_failure(address, &error);
+                // A joining broker does not retry this kind.
+                Err(io::Error::new(io::ErrorKind::Unsupported, error))
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+type Accepted = (Box<dyn Stream>, SocketAddr);
+
+/// Runs handshakes concurrently, so that a silent connection delays no other.
+struct TlsListener {
+    inner: Box<dyn Listener>,
+    network: TlsNetwork,
+    handshakes: JoinSet<Option<Accepted>>,
+}
+
+#[async_trait]
+impl Listener for TlsListener {
+    async fn accept(&mut self) -> io::Result<Accepted> {
+        loop {
+            let has_room = self.handshakes.len() < MAX_HANDSHAKES;
+            let (stream, peer) = tokio::select! {
+                biased;
+                Some(finished) = self.handshakes.join_next() => match finished {
+                    Ok(Some(accepted)) => return Ok(accepted),
+                    _ => continue,
+                },
+                accepted = self.inner.accept(), if has_room => accepted?,
+            };
+            let network = self.network.clone();
+            self.handshakes.spawn(async move {
+                let stream = network.acceptor.accept(stream).await;
+                let stream = stream.inspect_err(|e| network.log_failure(&peer.to_string(), e));
+                Some((Box::new(stream.ok()?) as Box<dyn Stream>, peer))
+            });
+        }
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.inner.local_addr()
+    }
+}

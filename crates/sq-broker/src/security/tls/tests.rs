@@ -1,0 +1,296 @@
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, IsCa, Issuer, KeyPair,
+};
+use sq_sim::{Clock, InMemoryFileSystem, Network, TcpNetwork, VirtualClock};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+use super::*;
+use crate::config::{ClientAuth, TlsFiles};
+use crate::testing::{Logged, block_on, disk, in_time, pass};
+use crate::util::atomic_file;
+
+struct Identity {
+    cert: String,
+    key: String,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+impl Identity {
+    fn new(name: &str, parent: Option<&Self>, edit: impl FnOnce(&mut CertificateParams)) -> Self {
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::CommonName, name);
+        edit(&mut params);
+        let key = KeyPair::generate().unwrap();
+        let cert = match parent {
+            Some(parent) => params.signed_by(&key, &parent.issuer),
+            None => params.self_signed(&key),
+        };
+        Self {
+            cert: cert.unwrap().pem(),
+            key: key.serialize_pem(),
+            issuer: Issuer::new(params, key),
+        }
+    }
+
+    fn ca(name: &str, parent: Option<&Self>) -> Self {
+        Self::new(name, parent, |p| {
+            p.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        })
+    }
+
+    fn issue(&self, name: &str) -> String {
+        Self::new(name, Some(self), |_| {}).pem()
+    }
+
+    fn pem(&self) -> String {
+        [&*self.cert, &self.key].concat()
+    }
+}
+
+struct Fixture {
+    fs: Arc<InMemoryFileSystem>,
+    clock: Arc<VirtualClock>,
+    ca: Identity,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        Self {
+            fs: Arc::new(disk(1).await),
+            clock: Arc::new(VirtualClock::new()),
+            ca: Identity::ca("ca", None),
+        }
+    }
+
+    async fn write(&self, name: &str, pem: impl AsRef<[u8]>, ca: &Identity) -> TlsFiles {
+        let [cert_file, ca_file] =
+            ["pem", "ca"].map(|e| Path::new("/data").join(name).with_extension(e));
+        for (path, bytes) in [(&cert_file, pem.as_ref()), (&ca_file, ca.cert.as_bytes())] {
+            atomic_file::replace(&*self.fs, path, bytes.to_vec().into())
+                .await
+                .unwrap();
+        }
+        TlsFiles {
+            cert_file: (!pem.as_ref().is_empty()).then_some(cert_file),
+            key_file: None,
+            ca_file: Some(ca_file),
+        }
+    }
+
+    async fn server(&self, pem: impl AsRef<[u8]>, auth: ClientAuth) -> io::Result<Acceptor> {
+        let files = self.write("server", pem, &self.ca).await;
+        Acceptor::start(&files, auth, self.fs.clone(), self.clock.clone()).await
+    }
+
+    /// Returns the client's subject, or the error of the side that failed first.
+    async fn connect(
+        &self,
+        server: &Acceptor,
+        pem: &str,
+        ca: &Identity,
+    ) -> Result<Option<String>, String> {
+        let files = self.write("client", pem, ca).await;
+        let pem = PemFiles::read(&*self.fs, &files).await.unwrap();
+        let connector = Connector::new(&pem, self.clock.wall_ms()).unwrap();
+        let (near, far) = duplex(1 << 16);
+        let client = async {
+            let _ = connector.connect("127.0.0.1", near).await?.read_u8().await;
+            Ok(())
+        };
+        let server = async { client_subject(&server.accept(far).await?) };
+        let (client, server) = tokio::join!(Box::pin(client), Box::pin(server));
+        client.and(server).map_err(|error| error.to_string())
+    }
+}
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(result: Result<T, impl ToString>, expected: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(expected), "{error}");
+}
+
+#[test]
+fn accepts_pem_as_tools_write_it() {
+    block_on(async {
+        let f = Fixture::new().await;
+        let middle = Identity::ca("intermediate", Some(&f.ca));
+        let leaf = middle.issue("server");
+        let chain = format!("{leaf}{}", middle.cert);
+        for pem in [
+            format!("\u{feff}{}", chain.replace('\n', "\r\n")),
+            format!("Bag Attributes\n{}", chain.replace('\n', " \n  ")),
+            format!("{}{}", leaf.trim(), middle.cert.trim()),
+            format!("{}{}{leaf}", f.ca.cert, middle.cert),
+        ] {
+            let server = f.server(pem, ClientAuth::None).await.unwrap();
+            assert_eq!(f.connect(&server, "", &f.ca).await, Ok(None));
+        }
+        let server = f.server(leaf, ClientAuth::None).await.unwrap();
+        assert_fails(f.connect(&server, "", &f.ca).await, "intermediates");
+    });
+}
+
+#[test]
+fn explains_unusable_files() {
+    block_on(async {
+        let f = Fixture::new().await;
+        let old = Identity::new("old", None, |p| {
+            p.not_after = rcgen::date_time_ymd(1980, 1, 1);
+        });
+        for (bytes, expected) in [
+            (old.pem().as_bytes(), "expired at 1980"),
+            (old.cert.as_bytes(), "no complete private key"),
+            (old.key.as_bytes(), "no certificate"),
+            (&old.cert.as_bytes()[..99], "truncated"),
+            (
+                [&*f.ca.cert, &old.key].concat().as_bytes(),
+                "matches no certificate",
+            ),
+            (
+                old.pem().replace("PRIVATE", "ENCRYPTED PRIVATE").as_bytes(),
+                "openssl pkey",
+            ),
+            (b"\xfe\xed\xfe\xed\0\0\0\x02", "JKS"),
+            (b"\x30\x82\x09\x00\x02\x01\x03", "PKCS#12"),
+            (b"\x30\x82\x01\x00\x30", "/data/server.pem: is DER"),
+        ] {
+            assert_fails(f.server(bytes, ClientAuth::None).await, expected);
+        }
+    });
+}
+
+#[test]
+fn verifies_the_server() {
+    block_on(async {
+        let f = Fixture::new().await;
+        let server = f.server(f.ca.pem(), ClientAuth::None).await.unwrap();
+        assert_eq!(f.connect(&server, "", &f.ca).await, Ok(None));
+        assert_fails(
+            f.connect(&server, "", &Identity::ca("ca", None)).await,
+            "self-signed",
+        );
+        let unnamed = Identity::new("127.0.0.1", Some(&f.ca), |p| p.subject_alt_names.clear());
+        let server = f.server(unnamed.pem(), ClientAuth::None).await.unwrap();
+        for trusted in [&f.ca, &unnamed] {
+            assert_fails(f.connect(&server, "", trusted).await, "subjectAltName");
+        }
+    });
+}
+
+#[test]
+fn verifies_the_client_and_names_it_as_kafka_does() {
+    block_on(async {
+        let f = Fixture::new().await;
+        let client = Identity::new(" Zoë,O=x ", Some(&f.ca), |p| {
+            let email = DnType::CustomDnType(vec![1, 2, 840, 113_549, 1, 9, 1]);
+            p.distinguished_name
+                .push(email, DnValue::Ia5String("a@b".try_into().unwrap()));
+            p.distinguished_name
+                .push(DnType::StateOrProvinceName, "a b");
+        });
+        let subject = r"ST=a b,1.2.840.113549.1.9.1=#1603614062,CN=\ Zoë\,O\=x\ ";
+        let stranger = Identity::ca("ca", None).issue("admin");
+        for auth in [ClientAuth::Requested, ClientAuth::Required] {
+            let server = f.server(f.ca.issue("server"), auth).await.unwrap();
+            assert_eq!(
+                f.connect(&server, &client.pem(), &f.ca).await,
+                Ok(Some(subject.into()))
+            );
+            assert_fails(f.connect(&server, &stranger, &f.ca).await, "trusted CA");
+            let anonymous = f.connect(&server, "", &f.ca).await;
+            assert_eq!(
+                anonymous.ok(),
+                (auth == ClientAuth::Requested).then_some(None)
+            );
+        }
+    });
+}
+
+#[test]
+fn reloads_and_keeps_the_old_certificates_after_a_bad_reload() {
+    block_on(async {
+        let (f, log) = (Fixture::new().await, Logged::begin());
+        let server = f
+            .server(f.ca.issue("server"), ClientAuth::Required)
+            .await
+            .unwrap();
+        let (old, new) = (&f.ca, &Identity::ca("new", None));
+        f.write("server", [&*new.cert, &old.key].concat(), new)
+            .await;
+        pass(&f.clock, 4 * reload::POLL_INTERVAL).await;
+        assert_eq!(log.lines_with("TLS reload failed").len(), 1);
+        f.connect(&server, &old.issue("c"), old).await.unwrap();
+        f.write("server", new.issue("server"), new).await;
+        pass(&f.clock, 4 * reload::POLL_INTERVAL).await;
+        f.connect(&server, &new.issue("c"), new).await.unwrap();
+        assert_fails(f.connect(&server, &old.issue("c"), new).await, "trusted CA");
+    });
+}
+
+#[test]
+fn drops_silent_and_plaintext_clients() {
+    block_on(async {
+        let f = Fixture::new().await;
+        let server = f.server(f.ca.pem(), ClientAuth::None).await.unwrap();
+        for (sent, expected) in [
+            (&b"\x16\x03"[..], "timed out"),
+            (b"\0\0\0\x0a\0\x12", "plaintext"),
+        ] {
+            let (mut near, far) = duplex(1024);
+            near.write_all(sent).await.unwrap();
+            assert_fails(
+                in_time(&f.clock, Box::pin(server.accept(far))).await,
+                expected,
+            );
+        }
+    });
+}
+
+#[test]
+fn peers_need_a_certificate_and_do_not_wait_for_each_other() {
+    block_on(async {
+        let f = Fixture::new().await;
+        let start = async |name, issuer: &Identity| {
+            let files = f.write(name, issuer.issue(name), &f.ca).await;
+            TlsNetwork::start(Arc::new(TcpNetwork), &files, f.fs.clone(), f.clock.clone())
+                .await
+                .unwrap()
+        };
+        let member = start("member", &f.ca).await;
+        let stranger = start("stranger", &Identity::ca("other", None)).await;
+        let mut listener = member.listen("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        tokio::spawn(async move { listener.accept().await?.0.write_u8(7).await });
+        let _silent = TcpNetwork.connect(&address).await.unwrap();
+        assert_fails(
+            stranger.connect(&address).await.unwrap().read_u8().await,
+            "UnknownCA",
+        );
+        assert_eq!(
+            member
+                .connect(&address)
+                .await
+                .unwrap()
+                .read_u8()
+                .await
+                .unwrap(),
+            7
+        );
+    });
+}
+
+#[test]
+fn limits_match_the_manual() {
+    use crate::config::manual::assert_limit;
+    assert_limit(
+        "TLS handshake, seconds",
+        acceptor::HANDSHAKE_TIMEOUT.as_secs(),
+    );
+    assert_limit("Certificate or key file, bytes", pem::MAX_FILE_BYTES);
+    assert_limit("Listeners per broker", sq_meta::MAX_LISTENERS);
+}

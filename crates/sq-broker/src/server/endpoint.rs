@@ -1,0 +1,154 @@
+//! Serves an accepted socket: the TLS handshake, the initial identity and the close.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sq_sim::FileSystem;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+
+use super::connection::{self, ConnectionError};
+use crate::broker::Broker;
+use crate::security::tls::{self, Acceptor, ServerStream};
+use crate::security::{Principal, Session};
+use crate::util::log_throttle::LogThrottle;
+
+/// Reads of what is left in a socket when it is closed, of up to 16 KiB each.
+const MAX_DISCARDS: usize = 1024;
+
+/// How long a closing connection tries to send TLS's `close_notify`.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How a listener serves its connections. The default is anonymous plaintext.
+#[derive(Debug, Default)]
+pub(super) struct Endpoint {
+    pub(super) name: Option<Arc<str>>,
+    pub(super) requires_sasl: bool,
+    pub(super) tls: Option<Acceptor>,
+    pub(super) failures: FailureLog,
+}
+
+/// Throttles each cause separately, so that a port scan does not hide a rejected certificate.
+#[derive(Debug, Default)]
+pub(super) struct FailureLog([LogThrottle; 32]);
+
+impl FailureLog {
+    fn throttle(&self, cause: &str) -> Option<&LogThrottle> {
+        self.0
+            .get(crc32c::crc32c(cause.as_bytes()) as usize % self.0.len())
+    }
+}
+
+impl Endpoint {
+    pub(super) async fn serve<F: FileSystem>(
+        &self,
+        broker: &Arc<Broker<F>>,
+        stream: TcpStream,
+        peer: SocketAddr,
+        stop: watch::Receiver<bool>,
+    ) {
+        // A response is one write, so Nagle's algorithm would only delay it.
+        if let Err(error) = stream.set_nodelay(true) {
+            tracing::debug!(%peer, %error, "TCP_NODELAY not set");
+        }
+        let session = Session {
+            listener: self.name.clone(),
+            requires_sasl: self.requires_sasl,
+            ..Session::anonymous(peer)
+        };
+        let outcome = if let Some(acceptor) = &self.tls {
+            Box::pin(self.serve_tls(broker, acceptor, stream, session, stop)).await
+        } else {
+            let (mut reader, writer) = stream.into_split();
+            let outcome = connection::serve(broker, session, &mut reader, writer, stop).await;
+            outcome.inspect(|()| discard_unread(reader.as_ref()))
+        };
+        log_outcome(broker, peer, outcome);
+    }
+
+    async fn serve_tls<F: FileSystem>(
+        &self,
+        broker: &Arc<Broker<F>>,
+        acceptor: &Acceptor,
+        stream: TcpStream,
+        mut session: Session,
+        mut stop: watch::Receiver<bool>,
+    ) -> Result<(), ConnectionError> {
+        let accepted = tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return Ok(()),
+            accepted = handshake(acceptor, stream, &mut session) => accepted,
+        };
+        let mut stream = match accepted {
+            Ok(stream) => stream,
+            Err(error) => {
+                if !tls::is_disconnect(&error)
+                    && let Some(throttle) = self.failures.throttle(&error.to_string())
+                    && let Some(left_out) = throttle.should_log(broker.clock.now())
+                {
+                    let (listener, peer) = (self.name.as_deref(), session.peer);
+                    tracing::warn!(listener, %peer, %error, left_out, "TLS handshake failed");
+                }
+                return Ok(());
+            }
+        };
+        let (reader, writer) = tokio::io::split(&mut stream);
+        let outcome = connection::serve(broker, session, reader, writer, stop).await;
+        tokio::select! {
+            biased;
+            _ = stream.shutdown() => {}
+            () = broker.clock.sleep(CLOSE_TIMEOUT) => {}
+        }
+        outcome.inspect(|()| discard_unread(stream.get_ref().0.get_ref()))
+    }
+}
+
+async fn handshake(
+    acceptor: &Acceptor,
+    stream: TcpStream,
+    session: &mut Session,
+) -> io::Result<ServerStream<TcpStream>> {
+    let stream = acceptor.accept(stream).await?;
+    if let Some(subject) = tls::client_subject(&stream)? {
+        session.principal = Principal::user(&subject);
+    }
+    Ok(stream)
+}
+
+fn log_outcome<F: FileSystem>(
+    broker: &Broker<F>,
+    peer: SocketAddr,
+    outcome: Result<(), ConnectionError>,
+) {
+    match outcome {
+        Ok(()) => tracing::debug!(%peer, "connection closed"),
+        Err(error) if error.is_disconnect() => {
+            tracing::debug!(%peer, %error, "connection lost");
+        }
+        Err(error) => {
+            // Port scans must not hide the errors of real clients.
+            let throttle = if error.is_malformed() {
+                &broker.nonsense
+            } else {
+                &broker.cut_off
+            };
+            if let Some(left_out) = throttle.should_log(broker.clock.now()) {
+                tracing::warn!(%peer, %error, left_out, "connection closed");
+            }
+        }
+    }
+}
+
+/// Closing a socket with unread bytes resets the connection, which drops responses in transit.
+pub(super) fn discard_unread(stream: &TcpStream) {
+    let mut buffer = [0; 16 * 1024];
+    for _ in 0..MAX_DISCARDS {
+        // Bypasses the runtime, whose readiness state may be stale.
+        if !matches!(rustix::io::read(stream, &mut buffer), Ok(1..)) {
+            return;
+        }
+    }
+}
