@@ -12,6 +12,9 @@ pub(crate) struct Request {
     pub(crate) key: SegmentKey,
     #[prost(oneof = "Call", tags = "2, 3, 4, 5, 6, 7")]
     pub(crate) call: Option<Call>,
+    /// In place of a call, a message for the query handler.
+    #[prost(bytes = "bytes", optional, tag = "8")]
+    pub(crate) query: Option<Bytes>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -38,6 +41,7 @@ impl Call {
         Request {
             key,
             call: Some(self),
+            query: None,
         }
         .encode_to_vec()
         .into()

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use prost::Message;
 use sq_meta::{BrokerId, Partition, PartitionId, Segment, TopicId};
 use sq_roll::Node;
 use sq_sim::{Clock, FileSystem};
@@ -25,10 +26,11 @@ use crate::membership::Cluster;
 use crate::model::entry::{Checkpoint, Entry};
 use crate::model::health::Condition;
 use crate::model::leadership::{partitions, rebalance};
-use crate::model::messages::{Call, Prepare, ReplicaError};
+use crate::model::messages::{Call, Prepare, ReplicaError, Request};
 use crate::model::segment::SegmentKey;
+use crate::peer::{Handler, Lane, PeerError};
 use crate::replica::Store;
-use registry::Registry;
+use registry::{QueryHandler, Registry};
 use repair::Repair;
 
 /// How long a stopping broker waits for others to take over its partitions.
@@ -70,6 +72,7 @@ pub struct Replicator<F: FileSystem> {
     context: Arc<Context>,
     store: Arc<Store<F>>,
     logs: Arc<Registry>,
+    queries: QueryHandler,
     config: ReplicatorConfig,
     /// Partition counts at start-up. An earlier process may have led these partitions.
     inherited: BTreeMap<TopicId, usize>,
@@ -111,6 +114,7 @@ impl<F: FileSystem> Replicator<F> {
         ));
         Ok(Self {
             logs: Arc::default(),
+            queries: QueryHandler::default(),
             inherited: state
                 .topics()
                 .map(|topic| (topic.id, topic.partitions.len()))
@@ -174,9 +178,10 @@ impl<F: FileSystem> Replicator<F> {
     /// Starts serving peers, and the controller, repair and scrub tasks.
     pub fn start(&self) {
         let context = &self.context;
-        context
-            .cluster
-            .set_handler(self.logs.handler(Arc::clone(&context.store)));
+        context.cluster.set_handler(
+            self.logs
+                .handler(Arc::clone(&context.store), self.queries.clone()),
+        );
         self.spawn(Arc::clone(&self.logs).follow(Arc::clone(context)));
         self.spawn(controller::replace_dead_leaders(Arc::clone(context)));
         self.spawn(controller::balance_leaders(Arc::clone(context)));
@@ -224,6 +229,34 @@ impl<F: FileSystem> Replicator<F> {
     /// The cluster that this broker belongs to.
     pub fn cluster(&self) -> &Cluster {
         &self.context.cluster
+    }
+
+    /// Sets the handler for other brokers' calls of [`query`](Self::query). Only the first is kept.
+    pub fn set_query_handler(&self, handler: Arc<dyn Handler>) {
+        let _ = self.queries.0.set(handler);
+    }
+
+    /// Sends an opaque message to a broker's query handler. Without one, the response is empty.
+    ///
+    /// # Errors
+    /// The broker is unreachable. The caller sets the timeout.
+    pub async fn query(&self, to: BrokerId, query: Bytes) -> Result<Bytes, PeerError> {
+        let request = Request {
+            query: Some(query),
+            ..Request::default()
+        };
+        self.cluster()
+            .call(to, Lane::Bulk, vec![request.encode_to_vec().into()])
+            .await
+    }
+
+    /// The number of local replicas that are known to be damaged and not yet repaired.
+    pub fn damaged_replicas(&self) -> usize {
+        self.store
+            .keys()
+            .into_iter()
+            .filter(|key| self.store.is_damaged(*key) == Some(true))
+            .count()
     }
 
     /// The bytes that this broker stores of each partition.

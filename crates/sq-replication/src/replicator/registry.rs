@@ -1,7 +1,7 @@
 //! Routes peer requests and cluster changes to the running logs.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,9 +35,14 @@ impl Registry {
         self.0.lock().entry(id).or_insert_with(start).clone()
     }
 
-    pub(super) fn handler(self: &Arc<Self>, store: Arc<dyn Replicas>) -> Arc<dyn Handler> {
+    pub(super) fn handler(
+        self: &Arc<Self>,
+        store: Arc<dyn Replicas>,
+        queries: QueryHandler,
+    ) -> Arc<dyn Handler> {
         Arc::new(Service {
             logs: Arc::downgrade(self),
+            queries,
             store,
         })
     }
@@ -80,15 +85,24 @@ impl Registry {
     }
 }
 
+#[derive(Clone, Default)]
+pub(super) struct QueryHandler(pub(super) Arc<OnceLock<Arc<dyn Handler>>>);
+
+impl std::fmt::Debug for QueryHandler {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("QueryHandler")
+    }
+}
+
 #[derive(Debug)]
 struct Service {
+    queries: QueryHandler,
     logs: Weak<Registry>,
     store: Arc<dyn Replicas>,
 }
 
 impl Service {
-    fn dispatch(&self, request: Bytes) -> Result<Reply, ReplicaError> {
-        let Request { key, call } = Request::decode(request).map_err(ReplicaError::unavailable)?;
+    fn dispatch(&self, Request { key, call, .. }: Request) -> Result<Reply, ReplicaError> {
         let call = call.ok_or_else(|| ReplicaError::unavailable("unknown replication request"))?;
         let log = || {
             self.logs
@@ -106,8 +120,19 @@ impl Service {
 }
 
 impl Handler for Service {
-    fn handle(&self, _from: BrokerId, request: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
-        let reply = self.dispatch(request);
+    fn handle(&self, from: BrokerId, request: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
+        let reply = match Request::decode(request) {
+            Ok(Request {
+                query: Some(query), ..
+            }) => {
+                return match self.queries.0.get() {
+                    Some(handler) => handler.handle(from, query),
+                    None => Box::pin(async { Vec::new() }),
+                };
+            }
+            Ok(request) => self.dispatch(request),
+            Err(error) => Err(ReplicaError::unavailable(error)),
+        };
         Box::pin(async move {
             let response = async { reply?.await }.await;
             let response = response.unwrap_or_else(|error| Response {
