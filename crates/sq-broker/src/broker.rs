@@ -25,6 +25,7 @@ use crate::cluster::producer_ids::ProducerIds;
 use crate::config::{Config, DEFAULT_LISTENER, HostPort, Settings};
 use crate::coordinator::GroupCoordinator;
 use crate::data_dir::{DataDir, DataDirError};
+use crate::metrics::Metrics;
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::partition::state::producers::ProducerLimits;
 use crate::partition::{Appends, PartitionEnv, PartitionLimits};
@@ -83,6 +84,8 @@ pub struct Broker<F: FileSystem> {
     /// Throttles warnings about other closed connections.
     pub cut_off: LogThrottle,
     pub(crate) meta: Metadata<F>,
+    /// `None` without `http.listen`.
+    pub(crate) metrics: Option<Arc<Metrics>>,
     background: BackgroundTasks,
     pub(crate) coordinator: GroupCoordinator,
 }
@@ -211,6 +214,7 @@ impl<F: FileSystem> Broker<F> {
         });
         start_replication(&meta, &env, &data_dir, &settings).await?;
         time_a_commit(&meta, &env);
+        let metrics = Metrics::start(&settings.http, &env.node);
         let topic_rng = StdRng::from_rng(&mut rng);
         let defaults = config.topic.clone();
         let topics = Topics::start(env, meta.clone(), data_dir, defaults, topic_rng).await;
@@ -238,6 +242,7 @@ impl<F: FileSystem> Broker<F> {
             clock,
             topics,
             meta,
+            metrics,
             request_memory: RequestMemory::new(
                 config.limits.node_in_flight_bytes,
                 config.limits.max_frame_bytes,

@@ -6,6 +6,7 @@
 //! - [`topics`] maps topic metadata to open [`partition`]s.
 //! - `coordinator` runs consumer groups; `background` runs retention and scrub.
 //! - [`cluster`] holds the metadata log; [`data_dir`] locks and identifies the data directory.
+//! - `metrics` records measurements; `http` serves them with health checks and the console.
 //! - [`config`] parses `sq.toml` and topic settings; [`cli`] implements the `sq` commands.
 
 mod background;
@@ -18,6 +19,8 @@ pub mod config;
 mod coordinator;
 pub mod data_dir;
 pub mod handlers;
+mod http;
+mod metrics;
 mod migrate;
 pub mod partition;
 pub mod protocol;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use sq_broker::cli::{
     AlterTopicArgs, ClusterArgs, CompletionsArgs, ConfigArgs, ConsumeArgs, DevArgs, FormatFlag,
-    GroupCommand, LogLines, ProduceArgs, RollCommand, SegmentCommand, SegmentsArgs, ServeArgs,
-    TopicCommand,
+    GroupCommand, LogFormat, LogLines, ProduceArgs, RollCommand, SegmentCommand, SegmentsArgs,
+    ServeArgs, TopicCommand,
 };
 use sq_sim::OsFileSystem;
 use tracing_subscriber::EnvFilter;
@@ -30,6 +30,17 @@ const DEFAULT_LOG_FILTER: &str = "info";
 #[derive(Debug, Parser)]
 #[command(name = "sq", version)]
 struct Cli {
+    /// Format of the log on standard error.
+    #[arg(
+        long,
+        global = true,
+        value_name = "FORMAT",
+        env = "SQ_LOG_FORMAT",
+        default_value = "text",
+        ignore_case = true,
+        help_heading = "Logging"
+    )]
+    log_format: LogFormat,
     #[command(subcommand)]
     command: Command,
 }
@@ -110,7 +121,7 @@ fn parse_arguments() -> Cli {
 
 fn main() -> ExitCode {
     let cli = parse_arguments();
-    let log = match LogLines::start(io::stderr()) {
+    let log = match LogLines::start_with(io::stderr(), cli.log_format) {
         Ok(log) => log,
         Err(error) => {
             let _ = writeln!(io::stderr(), "sq: can't start a thread: {error}");
@@ -126,11 +137,14 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    tracing_subscriber::fmt()
+    let logger = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(Arc::clone(&log))
-        .with_ansi(io::stderr().is_terminal())
-        .init();
+        .with_writer(Arc::clone(&log));
+    if cli.log_format == LogFormat::Json {
+        logger.json().init();
+    } else {
+        logger.with_ansi(io::stderr().is_terminal()).init();
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .max_blocking_threads(BLOCKING_THREADS)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use clap::Args;
 use sq_replication::Replicator;
 use sq_replication::membership::{Cluster, is_member};
-use sq_sim::OsFileSystem;
+use sq_sim::{FileSystem, OsFileSystem};
 use tokio::sync::watch;
 
 use crate::config::{HostPort, Loader, Settings};
@@ -100,7 +100,7 @@ pub(super) fn greet(cluster: &Cluster) {
 /// Stops the listener after a signal or a decommission, once other brokers lead its partitions.
 pub(super) fn stop_after_handover(
     mut signal: watch::Receiver<bool>,
-    replicator: Arc<Replicator<OsFileSystem>>,
+    replicator: Arc<Replicator<impl FileSystem>>,
 ) -> watch::Receiver<bool> {
     let (stop, stopped) = watch::channel(false);
     tokio::spawn(async move {

@@ -17,12 +17,25 @@ use sq_sim::{Clock, OsFileSystem, SystemClock};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::net::unix::pipe;
 use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
 
+use super::demo::{self, Demo};
 use super::serve::{may_take_hangups, stop_signal};
-use super::{Client, LogLines};
+use super::{Client, LogFormat, LogLines, http_flags};
 use crate::config::HostPort;
 use crate::protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterStatus};
 
+const DEFAULT_HTTP_PORT: u16 = 9080;
+/// Settings that cannot be the same for every broker.
+const PER_BROKER_VARIABLES: [&str; 7] = [
+    "SQ_ADVERTISE",
+    "SQ_ADVERTISED_LISTENERS",
+    "SQ_CLUSTER_JOIN",
+    "SQ_CLUSTER_PEER_ADVERTISE",
+    "SQ_CLUSTER_PEER_LISTEN",
+    "SQ_HTTP_LISTEN",
+    "SQ_LISTENERS",
+];
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -30,8 +43,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Arguments of `sq dev`.
 #[derive(Clone, Debug, Args)]
 pub struct DevArgs {
-    /// Number of brokers.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
+    /// Number of brokers; 4 with --demo, so that three replicas have room to move.
+    #[arg(long, value_name = "N", default_value_t = 3, default_value_if("demo", "true", "4"), value_parser = clap::value_parser!(u16).range(1..=64))]
     nodes: u16,
     /// Parent of the data directories broker-1, broker-2, ... A later run resumes the cluster.
     #[arg(long, value_name = "DIR", default_value = "./sq-dev-data")]
@@ -39,6 +52,15 @@ pub struct DevArgs {
     /// Client port of the first broker; the others follow. 0 picks free ports.
     #[arg(long, value_name = "PORT", default_value_t = 9092)]
     base_port: u16,
+    /// HTTP address of the first broker; the others follow [default: 127.0.0.1:9080, or free ports].
+    #[arg(long, value_name = "HOST:PORT")]
+    http: Option<HostPort>,
+    /// Serve no console or metrics.
+    #[arg(long, conflicts_with = "http")]
+    no_http: bool,
+    /// Write a light load to the topic sq-demo, whose segments roll every few seconds.
+    #[arg(long)]
+    demo: bool,
     /// Configuration file (TOML) for every broker.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -53,8 +75,15 @@ struct Supervisor {
     log: Arc<LogLines>,
     children: BTreeMap<u16, Child>,
     addresses: BTreeMap<u16, HostPort>,
-    starting: JoinSet<(u16, Option<HostPort>)>,
+    consoles: BTreeMap<u16, String>,
+    starting: JoinSet<(u16, Option<Greeting>)>,
     log_copiers: JoinSet<()>,
+}
+
+/// The addresses that a broker prints once it has started.
+struct Greeting {
+    address: HostPort,
+    console: Option<String>,
 }
 
 impl DevArgs {
@@ -65,6 +94,7 @@ impl DevArgs {
             log: Arc::clone(log),
             children: BTreeMap::new(),
             addresses: BTreeMap::new(),
+            consoles: BTreeMap::new(),
             starting: JoinSet::new(),
             log_copiers: JoinSet::new(),
         };
@@ -84,6 +114,25 @@ impl DevArgs {
         ExitCode::FAILURE
     }
 
+    fn http_flags(&self, node: u16) -> Vec<String> {
+        let flag =
+            |host: &str, first| format!("--http={}", HostPort::new(host, nth_port(first, node)));
+        match &self.http {
+            Some(first) => vec![flag(&first.host, first.port)],
+            None if self.no_http => Vec::new(),
+            None if self.base_port == 0 => vec![flag("127.0.0.1", 0)],
+            None => {
+                // The default must not take a port that a later broker needs for its clients.
+                let offset = nth_port(DEFAULT_HTTP_PORT, node).checked_sub(self.base_port);
+                let is_needed = offset.is_some_and(|offset| offset < self.nodes);
+                vec![
+                    flag("127.0.0.1", if is_needed { 0 } else { DEFAULT_HTTP_PORT }),
+                    "--http-fallback".to_owned(),
+                ]
+            }
+        }
+    }
+
     fn dir(&self, node: u16) -> PathBuf {
         self.data_dir.join(format!("broker-{node}"))
     }
@@ -100,11 +149,30 @@ impl Supervisor {
             let id = wait_for_cluster(address, self.children.len()).await?;
             let _ = writeln!(io::stdout(), "broker {id} pid {} {address}", child.id());
         }
+        for url in self.consoles.values() {
+            let _ = writeln!(io::stdout(), "console {url}");
+        }
+        let _demo = self.start_demo().await.context("cannot start the demo")?;
         let _ = writeln!(io::stdout(), "ready");
         loop {
             SystemClock.sleep(POLL_INTERVAL).await;
             self.reap();
         }
+    }
+
+    async fn start_demo(&self) -> Result<Option<AbortOnDropHandle<()>>> {
+        let Some(address) = self.addresses.values().next().filter(|_| self.args.demo) else {
+            return Ok(None);
+        };
+        let load = tokio::spawn(Demo::prepare(address).await?.run());
+        if let Some(url) = self.consoles.values().next() {
+            let _ = writeln!(
+                io::stdout(),
+                "watch the rolls at {url}/#/partition?name={}",
+                demo::TOPIC
+            );
+        }
+        Ok(Some(AbortOnDropHandle::new(load)))
     }
 
     async fn start_all(&mut self) -> Result<()> {
@@ -115,6 +183,12 @@ impl Supervisor {
             base_port.checked_add(nodes - 1).is_some(),
             "--base-port {base_port} leaves no room for {nodes} ports"
         );
+        if let Some(http) = &self.args.http {
+            ensure!(
+                http.port.checked_add(nodes - 1).is_some(),
+                "--http {http} leaves no room for {nodes} ports"
+            );
+        }
         ensure!(
             !self.args.is_member(nodes + 1).await?,
             "{} holds a cluster of more than {nodes} brokers; raise --nodes or use another --data-dir",
@@ -145,11 +219,7 @@ impl Supervisor {
 
     fn spawn(&mut self, node: u16, flag: Option<&str>) -> Result<()> {
         let args = &self.args;
-        let port = if args.base_port == 0 {
-            0
-        } else {
-            args.base_port + (node - 1)
-        };
+        let port = nth_port(args.base_port, node);
         let mut command = Command::new(std::env::current_exe()?);
         command
             .args([
@@ -160,6 +230,11 @@ impl Supervisor {
             ])
             .arg(args.dir(node))
             .args(flag)
+            .args(args.http_flags(node))
+            .arg(match self.log.format() {
+                LogFormat::Text => "--log-format=text",
+                LogFormat::Json => "--log-format=json",
+            })
             .args(
                 args.unsafe_test_settings
                     .then_some("--unsafe-test-settings"),
@@ -169,6 +244,13 @@ impl Supervisor {
             .stderr(Stdio::piped())
             // Otherwise Ctrl-C would signal each broker twice, which skips its clean shutdown.
             .process_group(0);
+        for name in PER_BROKER_VARIABLES {
+            command.env_remove(name);
+        }
+        // A line for every roll would scroll the console's address away.
+        if args.demo && std::env::var_os("SQ_LOG").is_none() {
+            command.env("SQ_LOG", "warn");
+        }
         if let Some(config) = &args.config {
             command.arg("--config").arg(config);
         }
@@ -176,20 +258,13 @@ impl Supervisor {
             .children
             .entry(node)
             .or_insert(command.spawn().context("cannot start a broker")?);
-        let (mut stdout, mut stderr) = (lines(child.stdout.take())?, lines(child.stderr.take())?);
-        self.starting.spawn(async move {
-            let greeting = stdout.next_line().await.ok().flatten().unwrap_or_default();
-            (
-                node,
-                greeting
-                    .split_whitespace()
-                    .find_map(|word| word.parse().ok()),
-            )
-        });
+        let (stdout, mut stderr) = (lines(child.stdout.take())?, lines(child.stderr.take())?);
+        let greeting = read_greeting(stdout, !args.no_http);
+        self.starting.spawn(async move { (node, greeting.await) });
         let log = Arc::clone(&self.log);
         self.log_copiers.spawn(async move {
             while let Ok(Some(line)) = stderr.next_line().await {
-                log.push(format!("[broker-{node}] {line}\n").as_bytes());
+                log.forward(&format!("broker-{node}"), &line);
             }
         });
         Ok(())
@@ -197,10 +272,12 @@ impl Supervisor {
 
     async fn wait_until_listening(&mut self) -> Result<()> {
         while let Some(started) = self.starting.join_next().await {
-            match started? {
-                (node, Some(address)) => self.addresses.insert(node, address),
-                (node, None) => bail!("broker-{node} did not start; see its log above"),
-            };
+            let (node, greeting) = started?;
+            let greeting = greeting
+                .with_context(|| format!("broker-{node} did not start; see its log above"))?;
+            self.addresses.insert(node, greeting.address);
+            self.consoles
+                .extend(greeting.console.map(|url| (node, url)));
         }
         Ok(())
     }
@@ -211,7 +288,7 @@ impl Supervisor {
                 return true;
             };
             self.log
-                .push(format!("[broker-{node}] ended with {status}\n").as_bytes());
+                .forward(&format!("broker-{node}"), &format!("ended with {status}"));
             false
         });
     }
@@ -235,6 +312,31 @@ impl Supervisor {
             let _ = kill_process(Pid::from_child(child), signal);
         }
     }
+}
+
+/// Ports count up from `first`, unless it is 0.
+fn nth_port(first: u16, node: u16) -> u16 {
+    if first == 0 { 0 } else { first + (node - 1) }
+}
+
+async fn read_greeting(
+    mut stdout: Lines<BufReader<pipe::Receiver>>,
+    has_http: bool,
+) -> Option<Greeting> {
+    let first = stdout.next_line().await.ok()??;
+    let address = first
+        .split_whitespace()
+        .find_map(|word| word.parse().ok())?;
+    let mut console = None;
+    while has_http && console.is_none() {
+        console = stdout
+            .next_line()
+            .await
+            .ok()??
+            .strip_prefix(http_flags::GREETING)
+            .map(str::to_owned);
+    }
+    Some(Greeting { address, console })
 }
 
 fn lines(output: Option<impl Into<OwnedFd>>) -> Result<Lines<BufReader<pipe::Receiver>>> {

@@ -3,17 +3,46 @@
 use std::io::{self, Write};
 use std::panic::{self, AssertUnwindSafe, RefUnwindSafe, UnwindSafe};
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use sq_sim::{Clock, SystemClock};
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder};
 
 /// Lines queued before new ones are dropped.
 const MAX_LINES: usize = 8192;
 
+/// The format of log lines.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+#[non_exhaustive]
+pub enum LogFormat {
+    /// Plain text.
+    #[default]
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+impl LogFormat {
+    /// Formats a line that did not come from `tracing`.
+    fn wrap(self, level: &str, line: &[u8]) -> Vec<u8> {
+        if self == Self::Text {
+            return line.to_vec();
+        }
+        let now = UNIX_EPOCH + Duration::from_millis(SystemClock.wall_ms());
+        let object = serde_json::json!({
+            "timestamp": humantime::format_rfc3339_micros(now).to_string(),
+            "level": level,
+            "fields": { "message": String::from_utf8_lossy(line).trim_end() },
+            "target": "sq",
+        });
+        format!("{object}\n").into_bytes()
+    }
+}
+
 /// A log writer that never blocks or fails. Each write is one line.
 #[derive(Debug, Default)]
-pub struct LogLines(Mutex<Option<Queue>>);
+pub struct LogLines(Mutex<Option<Queue>>, LogFormat);
 
 impl UnwindSafe for LogLines {}
 impl RefUnwindSafe for LogLines {}
@@ -31,6 +60,17 @@ impl LogLines {
     /// # Errors
     /// The thread cannot be started.
     pub fn start(out: impl Write + Send + 'static) -> io::Result<Arc<Self>> {
+        Self::start_with(out, LogFormat::Text)
+    }
+
+    /// Like [`start`](Self::start), with the format for [`push`](Self::push).
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub fn start_with(
+        out: impl Write + Send + 'static,
+        format: LogFormat,
+    ) -> io::Result<Arc<Self>> {
         let (flushed, on_flush) = mpsc::sync_channel(1);
         let builder = NonBlockingBuilder::default()
             .buffered_lines_limit(MAX_LINES)
@@ -46,21 +86,44 @@ impl LogLines {
             reported_drops: 0,
             on_flush,
         };
-        Ok(Arc::new(Self(Mutex::new(Some(queue)))))
+        Ok(Arc::new(Self(Mutex::new(Some(queue)), format)))
     }
 
-    /// Queues a line, which ends with a line feed.
+    pub(super) fn format(&self) -> LogFormat {
+        self.1
+    }
+
+    /// Queues a line, which ends with a line feed. In JSON it becomes the message of an error.
     pub fn push(&self, line: &[u8]) {
+        self.enqueue(&self.1.wrap("ERROR", line));
+    }
+
+    /// Queues a line from or about a child process, tagged with its name.
+    pub(super) fn forward(&self, process: &str, line: &str) {
+        let line = match (self.1, line.strip_prefix('{')) {
+            (LogFormat::Json, Some(fields)) => {
+                format!("{{\"process\":\"{process}\",{fields}\n").into_bytes()
+            }
+            (format, _) => format.wrap("WARN", format!("[{process}] {line}\n").as_bytes()),
+        };
+        self.enqueue(&line);
+    }
+
+    fn enqueue(&self, line: &[u8]) {
         let Some(queue) = &mut *self.0.lock() else {
             return;
         };
         let counter = queue.writer.error_counter();
         let dropped = counter.dropped_lines();
         let notice = match dropped - queue.reported_drops {
-            0 => String::new(),
-            lines => format!("sq: {lines} log lines dropped because the output was blocked\n"),
+            0 => Vec::new(),
+            lines => {
+                let notice =
+                    format!("sq: {lines} log lines dropped because the output was blocked\n");
+                self.1.wrap("WARN", notice.as_bytes())
+            }
         };
-        let _ = queue.writer.write_all(&[notice.as_bytes(), line].concat());
+        let _ = queue.writer.write_all(&[&notice, line].concat());
         if counter.dropped_lines() == dropped {
             queue.reported_drops = dropped;
         }
@@ -79,7 +142,7 @@ impl LogLines {
 
 impl Write for &LogLines {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.push(line);
+        self.enqueue(line);
         Ok(line.len())
     }
 

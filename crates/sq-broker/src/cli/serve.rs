@@ -17,9 +17,12 @@ use tokio::sync::watch;
 
 use super::LogLines;
 use super::cluster_flags::{self, ClusterFlags};
+use super::http_flags::{self, HttpFlags};
 use super::open_files::{self, DescriptorBudget};
 use crate::broker::{Broker, BrokerEnv, StartError};
 use crate::config::{ConfigError, HostPort, Loader, Settings, decode_text};
+use crate::http::Inspector;
+use crate::metrics::{DiskMetrics, MeteredFileSystem};
 use crate::partition::Appends;
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::server::Server;
@@ -52,6 +55,8 @@ pub struct ServeArgs {
     /// Allow settings meant only for tests and benchmarks.
     #[arg(long)]
     unsafe_test_settings: bool,
+    #[command(flatten)]
+    http: HttpFlags,
     #[command(flatten)]
     cluster: ClusterFlags,
 }
@@ -144,14 +149,22 @@ impl ServeArgs {
             .map_err(|(address, error)| ServeError::Listen { address, error })?;
         let config = &settings.config;
         let descriptors = &*Box::leak(Box::new(DescriptorCache::new(budget.files)));
+        let disk_metrics = DiskMetrics::new(Arc::new(SystemClock));
         let disk = |disk: OsFileSystem| {
             let disk = disk.with_descriptor_cache(descriptors);
-            Arc::new(if config.direct_writes {
+            let disk = if config.direct_writes {
                 disk.with_direct_writes()
             } else {
                 disk
-            })
+            };
+            let metrics = settings
+                .http
+                .listen
+                .as_ref()
+                .map(|_| Arc::clone(&disk_metrics));
+            Arc::new(MeteredFileSystem::new(disk, metrics))
         };
+        let http = self.http.start(&settings, stop.clone()).await?;
         let rng = StdRng::try_from_rng(&mut SysRng)
             .map_err(|error| ServeError::Entropy(error.to_string()))?;
         let threads = AppendThreads::start(APPEND_THREADS).map_err(ServeError::Threads)?;
@@ -176,6 +189,11 @@ impl ServeArgs {
         if let Some(replicator) = broker.replicator() {
             cluster_flags::greet(replicator.cluster());
             stop = cluster_flags::stop_after_handover(stop, Arc::clone(replicator));
+        }
+        let inspector = Inspector::start(&broker);
+        if let Some(http) = &http {
+            http.attach(Arc::clone(&inspector), move |out| disk_metrics.export(out));
+            http_flags::greet(http.url());
         }
         match server.run(broker, stop).await {
             0 => {
@@ -208,6 +226,9 @@ impl ServeArgs {
         loader.flag("data_dir", self.data_dir, |s, v| s.config.data_dir = v);
         loader.flag("sync_interval_ms", self.sync_interval_ms, |s, v| {
             s.config.sync_every_ms(v);
+        });
+        loader.flag("http.listen", self.http.http, |s, v| {
+            s.http.listen = Some(v);
         });
         self.cluster.apply(&mut loader);
         Ok(loader)

@@ -11,6 +11,7 @@ const AREAS: &[&[Key]] = &[
     super::listeners::KEYS,
     super::cluster::KEYS,
     super::group::KEYS,
+    super::http::KEYS,
 ];
 
 pub(super) fn all() -> impl Iterator<Item = &'static Key> {

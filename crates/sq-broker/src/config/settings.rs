@@ -12,6 +12,8 @@ pub struct Settings {
     pub listeners: super::ListenerSettings,
     /// Group coordinator settings.
     pub group: GroupConfig,
+    /// Health checks, metrics and the console.
+    pub http: super::HttpSettings,
     /// Cluster membership (`cluster.*`).
     pub cluster: super::ClusterSettings,
     /// Validates and decompresses batches on the calling thread, for deterministic simulation. Not
@@ -30,6 +32,7 @@ impl Default for Settings {
             config: Config::default(),
             listeners: super::ListenerSettings::default(),
             group: GroupConfig::default(),
+            http: super::HttpSettings::default(),
             cluster: super::ClusterSettings::default(),
             inline_decoding: false,
             derive_max_connections: true,
@@ -65,6 +68,7 @@ impl Settings {
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.listeners.validate(&self.config)?;
         self.cluster.validate()?;
+        self.http.validate(&self.listeners.tls)?;
         self.config.validate()
     }
 }

@@ -195,6 +195,27 @@ impl GroupCoordinator {
         }
         Ok(listed)
     }
+
+    /// Reads from every shard that is loaded here, without waiting for the state log.
+    pub(crate) async fn inspect<T: Send + 'static>(
+        &self,
+        read: impl Fn(&Groups, &Context<'_>) -> Vec<T> + Clone + Send + 'static,
+    ) -> Vec<T> {
+        let mut all = Vec::new();
+        for shard in self.shards() {
+            if shard.leader() != Some(self.env.broker_id) {
+                continue;
+            }
+            let (read, (reply, response)) = (read.clone(), oneshot::channel());
+            let job = move |shard: &mut Shard| {
+                shard.transition(|groups, cx| drop(reply.send(read(groups, cx))));
+            };
+            if shard.send(Box::new(job)).await.is_ok() {
+                all.extend(response.await.unwrap_or_default());
+            }
+        }
+        all
+    }
 }
 
 fn durable<T: Send + 'static>(

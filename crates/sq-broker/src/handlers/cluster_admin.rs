@@ -67,7 +67,7 @@ fn success(value: impl Serialize) -> ClusterAdminResponse {
     ClusterAdminResponse::of(&Ok::<_, ()>(value))
 }
 
-async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
+pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
     let quorum = this.meta.quorum().await;
     let liveness = this
         .cluster()
@@ -156,7 +156,7 @@ fn segments(state: &MetaState, topic: String, only: Option<u32>) -> anyhow::Resu
     Ok(TopicSegments { topic, partitions })
 }
 
-fn segment(link: Link<'_>) -> SegmentStatus {
+pub(crate) fn segment(link: Link<'_>) -> SegmentStatus {
     let (state, base_offset, end_offset) = match link.state {
         LinkState::Sealed { base, end } => ("sealed", Some(base), Some(end)),
         LinkState::Active { base } => ("active", Some(base), None),

@@ -4,7 +4,7 @@
 mod admin;
 mod alter_configs;
 mod api_versions;
-mod cluster_admin;
+pub(crate) mod cluster_admin;
 mod create_partitions;
 mod create_topics;
 mod delete_records;

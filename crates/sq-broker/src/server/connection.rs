@@ -20,6 +20,7 @@ use super::response_queue::{InFlight, ResponseQueue};
 use super::timeouts::ProgressTimeout;
 use crate::broker::Broker;
 use crate::handlers::{self, Begun, Caller, FetchCursor, ReadAhead, RequestContext, Sender};
+use crate::metrics::{Metrics, RequestStart};
 use crate::protocol::extended::{CheckedFrame, CodecError, Header};
 use crate::protocol::frame::{self, FrameError, Unsent};
 use crate::protocol::{Checked, DecodeError};
@@ -118,6 +119,14 @@ enum Frame {
     Extended(CheckedFrame),
 }
 
+/// A complete request and the memory that it holds.
+struct Arrived {
+    frame: Frame,
+    start: Option<RequestStart>,
+    bytes: MemoryPermit,
+    memory: (MemoryPermit, MemoryPermit),
+}
+
 /// What the halves of a connection share.
 struct Connection<F: FileSystem> {
     broker: Arc<Broker<F>>,
@@ -174,6 +183,7 @@ where
         memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
         responses: ResponseQueue::new(MAX_IN_FLIGHT),
     };
+    let _open = broker.metrics.as_deref().map(Metrics::track_connection);
     let reading = async {
         let outcome = connection.read_all(reader, stop).await;
         // Nothing more will come: whoever waits for data is answered with what there is.
@@ -220,7 +230,12 @@ impl<F: FileSystem> Connection<F> {
                 next = self.next_length(&mut reader, &mut buffer) => next?,
             };
             let Some(length) = next else { return Ok(()) };
-            let (frame, bytes, memory) = tokio::select! {
+            let Arrived {
+                frame,
+                start,
+                bytes,
+                memory,
+            } = tokio::select! {
                 biased;
                 arrived = self.read_request(&mut reader, &mut buffer, length) => arrived?,
                 _ = stop.wait_for(|stop| *stop) => return Ok(()),
@@ -244,7 +259,11 @@ impl<F: FileSystem> Connection<F> {
                 self.hurry.send_replace(true);
                 room.await;
             }
-            self.responses.push(InFlight { pending, memory });
+            self.responses.push(InFlight {
+                pending,
+                start,
+                memory,
+            });
         }
     }
 
@@ -275,7 +294,7 @@ impl<F: FileSystem> Connection<F> {
         reader: &mut R,
         buffer: &mut BytesMut,
         length: usize,
-    ) -> Result<(Frame, MemoryPermit, (MemoryPermit, MemoryPermit)), ConnectionError> {
+    ) -> Result<Arrived, ConnectionError> {
         let own = self.memory.take(length).await;
         let (node, clock) = (&self.broker.request_memory, &*self.broker.clock);
         let mut bytes = MemoryPermit::nothing();
@@ -287,6 +306,8 @@ impl<F: FileSystem> Connection<F> {
             self.part(reader, buffer, (length, part), &bytes).await?;
         }
         let frame = frame::take_body(buffer, length);
+        let metrics = self.broker.metrics.as_ref();
+        let start = metrics.and_then(|metrics| metrics.start_request(&frame));
         node.grow(clock, &mut bytes, length, length).await;
         let frame = match Header::peek(&frame) {
             Some(header) => Frame::Extended(header.check(frame)?),
@@ -298,13 +319,23 @@ impl<F: FileSystem> Connection<F> {
         };
         let elements = node.take_for_elements(weight).await;
         if weight == 0 {
-            return Ok((frame, bytes, (own, elements)));
+            return Ok(Arrived {
+                frame,
+                start,
+                bytes,
+                memory: (own, elements),
+            });
         }
         // Nobody else takes of this connection's memory, so no more than its own answers is waited
         // for.
         drop(own);
         let own = self.memory.take(length.saturating_add(weight)).await;
-        Ok((frame, bytes, (own, elements)))
+        Ok(Arrived {
+            frame,
+            start,
+            bytes,
+            memory: (own, elements),
+        })
     }
 
     /// Reads the first `part` bytes of a request of `length` bytes.
@@ -424,11 +455,19 @@ impl<F: FileSystem> Connection<F> {
     }
 
     async fn write_all<W: AsyncWrite + Unpin>(&self, mut writer: W) -> Result<(), ConnectionError> {
-        while let Some(InFlight { pending, memory }) = self.responses.pop().await {
+        while let Some(InFlight {
+            pending,
+            start,
+            memory,
+        }) = self.responses.pop().await
+        {
             let reply = pending.reply().await?;
             // A client that takes its time over answers holds no request's memory for it.
             drop(memory);
             self.responses.answered();
+            if let (Some(metrics), Some(start)) = (&self.broker.metrics, start) {
+                metrics.finish_request(start, reply.as_ref().map_or(0, |r| r.encoded.len()));
+            }
             let Some(reply) = reply else { continue };
             self.deliver(&mut writer, &reply).await?;
             self.ahead.go();

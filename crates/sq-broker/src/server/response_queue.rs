@@ -7,11 +7,14 @@ use parking_lot::Mutex;
 use sq_sim::FileSystem;
 
 use super::reply::PendingResponse;
+use crate::metrics::RequestStart;
 use crate::util::budget::MemoryPermit;
 
 /// An answer to come, and what its request holds until then.
 pub(super) struct InFlight<F: FileSystem> {
     pub(super) pending: PendingResponse<F>,
+    /// Set if metrics are enabled.
+    pub(super) start: Option<RequestStart>,
     /// Of the connection's memory, and of the node's for elements.
     pub(super) memory: (MemoryPermit, MemoryPermit),
 }

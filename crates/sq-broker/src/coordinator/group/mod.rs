@@ -11,6 +11,7 @@ mod membership;
 mod offsets;
 mod record;
 mod requests;
+mod summary;
 #[cfg(test)]
 pub(super) mod tests;
 
@@ -22,6 +23,7 @@ pub(crate) use consumer::HeartbeatError;
 pub(crate) use context::{Catalog, Client, Context, Effects, Ticket, TopicInfo, error_code};
 pub(crate) use offsets::commit_response;
 pub(crate) use record::Record;
+pub(crate) use summary::GroupSummary;
 
 use classic::ClassicGroup;
 use consumer::ConsumerGroup;

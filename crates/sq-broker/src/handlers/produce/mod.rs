@@ -22,6 +22,7 @@ use super::{text, wire_offset};
 use crate::batch::{BatchError, BatchHeader};
 use crate::broker::Broker;
 use crate::config::TimestampType;
+use crate::metrics::{BatchSize, Metrics};
 use crate::partition::local::inline_flush::InlineFlushPermit;
 use crate::partition::state::producers::ProducerStamp;
 use crate::partition::{AppendError, Committed, NewBatch, Partition, PendingAppend, WriteError};
@@ -54,6 +55,8 @@ pub struct Produced<F: FileSystem> {
     silent: bool,
     clock: Arc<dyn Clock>,
     deadline: Option<Instant>,
+    /// The metrics, if enabled, and the arrival time on their clock.
+    metrics: Option<(Arc<Metrics>, Duration)>,
 }
 
 /// Results by partition index.
@@ -62,6 +65,7 @@ type Partitions<F> = Vec<(i32, Result<Queued<F>, Rejection>)>;
 #[derive(Debug)]
 struct Queued<F: FileSystem> {
     pending: PendingAppend<F>,
+    size: BatchSize,
     /// The partition, if its topic uses log append time.
     stamped_by: Option<Partition<F>>,
 }
@@ -145,6 +149,7 @@ pub(super) async fn begin<F: FileSystem>(
     stop: &mut watch::Receiver<bool>,
 ) -> Produced<F> {
     let memory = Arc::new(memory);
+    let metrics = broker.metrics.as_ref().map(|m| (Arc::clone(m), m.now()));
     let rejection = check_request(&request).err();
     let timeout_ms = u64::try_from(request.timeout_ms).ok();
     let timeout_ms = timeout_ms.filter(|ms| *ms > 0 && request.acks != ACKS_NONE);
@@ -192,6 +197,7 @@ pub(super) async fn begin<F: FileSystem>(
         silent: request.acks == ACKS_NONE,
         clock: Arc::clone(&broker.clock),
         deadline,
+        metrics,
     }
 }
 
@@ -239,6 +245,14 @@ async fn queue<F: FileSystem>(
         }
     };
     let records = detached(records, memory.bytes());
+    let size = BatchSize {
+        partition: sq_meta::PartitionId {
+            topic: topic.record.id,
+            partition: partition.id().partition,
+        },
+        records: header.record_count.try_into().unwrap_or(0),
+        bytes: records.len() as u64,
+    };
     let log_append_time = topic.timestamp_type == TimestampType::LogAppendTime;
     let batch = NewBatch::with_timestamp_type(records, &header, log_append_time).holding(memory);
     let pending = if partition.is_replicated() {
@@ -262,6 +276,7 @@ async fn queue<F: FileSystem>(
     let stamped_by = log_append_time.then(|| partition.clone());
     Ok(Queued {
         pending,
+        size,
         stamped_by,
     })
 }
@@ -300,6 +315,7 @@ impl<F: FileSystem> Produced<F> {
         for (name, partitions) in self.topics {
             let mut partition_responses = Vec::with_capacity(partitions.len());
             for (index, queued) in partitions {
+                let size = queued.as_ref().ok().map(|queued| queued.size);
                 let outcome = match queued {
                     Ok(queued) => tokio::select! {
                         biased;
@@ -309,6 +325,13 @@ impl<F: FileSystem> Produced<F> {
                     },
                     Err(rejection) => Err(rejection),
                 };
+                match (&self.metrics, &outcome, size) {
+                    (Some((metrics, _)), Err(rejection), _) => {
+                        metrics.batch_rejected(rejection.code);
+                    }
+                    (Some((metrics, at)), _, Some(size)) => metrics.batch_acknowledged(size, *at),
+                    _ => {}
+                }
                 if let (true, Err(rejection)) = (self.silent, &outcome) {
                     silent_failure.get_or_insert_with(|| ProduceFailed {
                         topic: quote(&name),

@@ -1,0 +1,71 @@
+//! The HTTP flags of `sq serve`.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use clap::Args;
+use sq_sim::{FileSystem, OsFileSystem, SystemClock};
+use tokio::net::{TcpListener, lookup_host};
+use tokio::sync::watch;
+
+use super::ServeError;
+use crate::config::{ClientAuth, HostPort, Settings};
+use crate::http::HttpServer;
+use crate::security::tls::Acceptor;
+
+/// Precedes the URL on standard output, where `sq dev` reads it.
+pub(super) const GREETING: &str = "console and metrics at ";
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct HttpFlags {
+    /// Serve the console, /metrics, /healthz and /readyz on this address [default: off].
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(super) http: Option<HostPort>,
+    /// Use a free port if that one is taken. For `sq dev`.
+    #[arg(long, hide = true)]
+    http_fallback: bool,
+}
+
+impl HttpFlags {
+    pub(super) async fn start<F: FileSystem>(
+        &self,
+        settings: &Settings,
+        stopping: watch::Receiver<bool>,
+    ) -> Result<Option<HttpServer<F>>, ServeError> {
+        let Some(address) = &settings.http.listen else {
+            return Ok(None);
+        };
+        let started = async {
+            let socket = match bind(&address.host, address.port).await {
+                Err(_) if self.http_fallback => bind(&address.host, 0).await?,
+                socket => socket?,
+            };
+            let clock = Arc::new(SystemClock);
+            let tls = if settings.http.tls {
+                let fs = Arc::new(OsFileSystem::blocking_pool());
+                Some(
+                    Acceptor::start(&settings.listeners.tls, ClientAuth::None, fs, clock.clone())
+                        .await?,
+                )
+            } else {
+                None
+            };
+            HttpServer::start(socket, tls, clock, stopping).map(Some)
+        };
+        started.await.map_err(|error| ServeError::Listen {
+            address: address.clone(),
+            error,
+        })
+    }
+}
+
+/// Prefers IPv4, as the client listeners do.
+async fn bind(host: &str, port: u16) -> io::Result<TcpListener> {
+    let mut addresses: Vec<_> = lookup_host((host, port)).await?.collect();
+    addresses.sort_by_key(std::net::SocketAddr::is_ipv6);
+    TcpListener::bind(&*addresses).await
+}
+
+pub(super) fn greet(url: &str) {
+    let _ = writeln!(io::stdout(), "{GREETING}{url}");
+}

@@ -1,0 +1,120 @@
+// Routing, polling and login. URLs are relative, so the console works behind a path prefix.
+
+import * as pages from './pages.js'
+import { amend, empty, html, link, patch, route, title } from './ui.js'
+
+const TIMEOUT_MS = 20_000
+const SECTIONS = { overview: '#/', topic: '#/topics', partition: '#/topics', group: '#/groups' }
+/** The padding and border on both sides of a card. */
+const CARD_INSET = 34
+
+const [main, notice, login, logout, pause, identity] =
+  ['main', '#notice', '#login', '#logout', '#pause', '#identity'].map((selector) => document.querySelector(selector))
+let timer, request, shown
+let isPaused = false
+
+// No header without a token: it would replace the credentials for a reverse proxy.
+const authorization = () => (sessionStorage.token ? { Authorization: `Bearer ${sessionStorage.token}` } : {})
+
+function notify(message) {
+  notice.hidden = !message
+  if (notice.textContent !== message) notice.textContent = message
+}
+
+function draw() {
+  if (!shown) return
+  const { view, params, body } = shown
+  const width = main.clientWidth - 2 * parseFloat(getComputedStyle(main).paddingLeft) - CARD_INSET
+  patch(main, html('main', {}, pages[view](body, params, width)))
+  const filter = main.querySelector('input')
+  if (filter && filter !== document.activeElement) filter.value = params.filter ?? ''
+}
+
+function clear(...content) {
+  shown = null
+  notify('')
+  main.replaceChildren(...content)
+}
+
+function show(view, params, body) {
+  if (shown?.view !== view) scrollTo(0, 0)
+  shown = { view, params, body }
+  document.title = `${params.name ?? view} · sq`
+  identity.textContent = `${body.user ?? 'Connected'} via broker ${body.broker}`
+  logout.hidden = body.user == null
+  if (!body.has_controller) notify('This broker cannot reach a controller. What it shows may be out of date.')
+  else if (body.silent_brokers.length) notify(`No answer from broker ${body.silent_brokers.join(', ')}. Some data is missing.`)
+  else notify('')
+  draw()
+}
+
+function askForLogin() {
+  sessionStorage.removeItem('token')
+  clear()
+  identity.textContent = ''
+  logout.hidden = true
+  login.elements.user.focus()
+}
+
+async function load(view, params, signal) {
+  const url = `api/${encodeURIComponent(view)}?${new URLSearchParams(params)}`
+  const response = await fetch(url, { headers: authorization(), signal })
+  login.hidden = response.status !== 401
+  pause.hidden = !login.hidden
+  if (response.ok) return show(view, params, await response.json())
+  if (response.status === 401) return askForLogin()
+  if (response.status >= 500) throw new Error((await response.text()).trim().slice(0, 200))
+  clear(title('Not found'), empty('It does not exist, or you may not describe it. ', link('Go to the overview', '')))
+}
+
+async function refresh() {
+  clearTimeout(timer)
+  request?.abort()
+  const { signal } = (request = new AbortController())
+  const { view, params } = route()
+  for (const tab of document.querySelectorAll('nav a')) {
+    tab.ariaCurrent = tab.hash === (SECTIONS[view] ?? `#/${view}`) ? 'page' : null
+  }
+  try {
+    await load(view, params, AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]))
+  } catch (error) {
+    if (!signal.aborted) notify(`Cannot refresh (${error.message}). Retrying.`)
+  }
+  if (!signal.aborted && !isPaused && !document.hidden && login.hidden) {
+    timer = setTimeout(refresh, view === 'partition' ? 500 : 2000)
+  }
+}
+
+login.addEventListener('submit', async (event) => {
+  event.preventDefault()
+  const { user, password, error } = login.elements
+  const encoded = btoa(String.fromCharCode(...new TextEncoder().encode(`${user.value}:${password.value}`)))
+  const response = await fetch('api/session', { method: 'POST', headers: { Authorization: `Basic ${encoded}` } })
+    .catch(() => null)
+  if (response?.ok) {
+    sessionStorage.token = (await response.json()).token
+    login.reset()
+    refresh()
+  } else {
+    error.value = response?.status === 401 ? 'Wrong user name or password.' : 'The broker is unavailable.'
+  }
+})
+
+logout.addEventListener('click', async () => {
+  await fetch('api/session', { method: 'DELETE', headers: authorization() }).catch(() => null)
+  askForLogin()
+  refresh()
+})
+
+pause.addEventListener('click', () => {
+  isPaused = !isPaused
+  pause.textContent = isPaused ? 'Resume' : 'Pause'
+  if (isPaused) clearTimeout(timer)
+  else refresh()
+})
+
+main.addEventListener('input', ({ target }) => location.replace(amend({ filter: target.value || null, page: null })))
+document.addEventListener('visibilitychange', () => document.hidden || isPaused || !login.hidden || refresh())
+addEventListener('hashchange', refresh)
+addEventListener('resize', draw)
+refresh()

@@ -1,0 +1,202 @@
+// One function per page. Each takes the response of /api/VIEW, the parameters and the chart width.
+
+import { chainChart, timelineChart, visibleSegments } from './charts.js'
+import {
+  UNKNOWN, amend, badge, button, bytes, card, count, duration, empty, filterBox, html, link, pager, sum, table, tiles,
+  title,
+} from './ui.js'
+
+const SECOND = 1e6
+const WINDOWS = [5, 30, 60]
+const HEALTH = {
+  'online': ['Online', 'good'],
+  'under-replicated': ['Under-replicated', 'warn'],
+  'under-min-isr': ['Below min. ISR', 'bad'],
+  'offline': ['Offline', 'bad'],
+}
+const NO_MATCH = 'Nothing matches the filter.'
+
+const healthBadge = ({ health }) => health && badge(...HEALTH[health])
+const groupBadge = ({ state }) => badge(state, { Stable: 'good', Empty: 'neutral' }[state] ?? 'warn')
+const brokerName = (id) => (id == null ? UNKNOWN : `Broker ${id}`)
+const leaderName = ({ health, leader }) => brokerName(health === 'offline' ? null : leader)
+const flagged = (value, tone, format = count) => html('span', { class: value > 0 && tone }, format(value))
+
+const healthTiles = (health) => ({
+  'Partitions': count(sum(Object.values(health))),
+  'Under-replicated': flagged((health['under-replicated'] ?? 0) + (health['under-min-isr'] ?? 0), 'warn'),
+  'Offline': flagged(health.offline ?? 0, 'bad'),
+})
+
+function brokerBadge({ alive, state }) {
+  if (alive == null) return badge('Unknown', 'neutral')
+  if (!alive) return badge('Down', 'bad')
+  return state === 'active' ? badge('Online', 'good') : badge(state[0].toUpperCase() + state.slice(1), 'warn')
+}
+
+function brokersCard({ status, disks }) {
+  if (!status) return card({ name: 'Brokers' }, empty('Broker details require Describe on the cluster.'))
+  const role = ({ id, voter }) => (id === status.controller ? 'Controller' : { true: 'Voter', false: 'Observer' }[voter])
+  return card({ name: 'Brokers', hint: `Cluster ${status.cluster_id}` }, table(status.brokers, {
+    'Broker': (broker) => brokerName(broker.id),
+    'State': brokerBadge,
+    'Role': (broker) => (status.standalone ? 'Standalone' : role(broker)),
+    'Address': (broker) => broker.address,
+    'Rack': (broker) => broker.rack,
+    '#Leads': (broker) => count(broker.leaders),
+    '#Segments': (broker) => count(broker.segments),
+    '#Disk free': ({ id }) => disks[id] && `${bytes(disks[id][1])} of ${bytes(disks[id][0])}`,
+  }))
+}
+
+function topicsTable(rows, user, filter) {
+  const hint = ['No topics yet. Try ', html('code', {}, 'echo hello | sq produce demo')]
+  return table(rows, {
+    'Topic': ({ name }) => link(name, 'topic', { name }),
+    'State': healthBadge,
+    '#Partitions': (row) => count(row.partitions),
+    '#Replicas': (row) => row.replicas,
+    '#Records': (row) => count(row.records),
+    '#Size of all replicas': (row) => bytes(row.bytes),
+  }, filter ? NO_MATCH : user ? 'There are no topics that you may describe.' : hint)
+}
+
+export function overview({ data, paging, user }) {
+  const brokers = data.status?.controller != null && data.status.brokers
+  return [
+    title('Overview'),
+    tiles({
+      'Brokers online': brokers ? `${brokers.filter((broker) => broker.alive).length} of ${brokers.length}` : UNKNOWN,
+      'Topics': count(paging.total),
+      ...healthTiles(data.health),
+    }),
+    brokersCard(data),
+    card({ name: 'Topics' }, topicsTable(data.topics, user), pager(paging)),
+  ]
+}
+
+export const topics = ({ data, paging, user }, { filter }) => [
+  title('Topics'),
+  card({ name: 'All topics', controls: filterBox('Filter by name') }, topicsTable(data, user, filter), pager(paging)),
+]
+
+export function topic({ data, paging }, { name }) {
+  const hint = 'Open a partition to see its segment chain and rolls. Unhealthy partitions come first.'
+  return [
+    title(link('Topics', 'topics'), name),
+    tiles({ ...healthTiles(data.health), 'Replication factor': data.replicas }),
+    card({ name: 'Partitions', hint, controls: filterBox('Partition number') }, table(data.partitions, {
+      'Partition': (row) => link(`Partition ${row.partition}`, 'partition', { name, partition: row.partition }),
+      'State': healthBadge,
+      'Leader': leaderName,
+      'Active replicas': (row) => row.replicas.join(', '),
+      '#Segments': (row) => count(row.segments),
+      '#Start offset': (row) => count(row.offsets?.[0]),
+      '#End offset': (row) => count(row.offsets?.[1]),
+    }, NO_MATCH), pager(paging)),
+  ]
+}
+
+function chainCard(data, skip, width) {
+  const segments = visibleSegments(data.segments, width)
+  const hint = 'Each column is a segment, drawn on the brokers that store it. ★ marks the leader.'
+  const controls = [
+    ['Sealed', 'Active', 'Prepared'].map((state) => html('span', { class: `key ${state.toLowerCase()}` }, state)),
+    html('div', { class: 'controls' },
+      button('Older', skip + segments.length < data.segment_count && { skip: skip + segments.length }),
+      button('Newest', skip > 0 && { skip: null })),
+  ]
+  return card({ name: 'Segment chain', hint, controls }, chainChart(segments, data, width))
+}
+
+function rollSpan({ soft_mark_us, switch_us, seal_us }) {
+  const end = seal_us ?? switch_us
+  const margin = Math.max(SECOND / 10, (end - soft_mark_us) / 3)
+  return { from: soft_mark_us - margin, to: end + margin, origin: switch_us, originName: 'switch' }
+}
+
+function timelineCard({ timeline, leader }, params, width) {
+  const name = 'Acknowledgement latency'
+  if (!timeline) return card({ name }, empty('The partition has no reachable leader.'))
+  if (!timeline.latency) return card({ name }, empty(`Start broker ${leader} with --http to record latencies.`))
+  const roll = timeline.rolls.find((each) => String(each.switch_us) === params.roll)
+  const seconds = WINDOWS.find((each) => String(each) === params.window) ?? 30
+  const now = timeline.latency.now_us
+  const span = roll ? rollSpan(roll) : { from: now - seconds * SECOND, to: now, origin: now, originName: 'now' }
+  const controls = WINDOWS.map((each) => button(`${each} s`, { window: each, roll: null }, !roll && each === seconds))
+  const hint = roll
+    ? `Around the roll at offset ${count(roll.end)}.`
+    : 'The next segment is requested at the soft mark. If it is ready before the switch, no append waits.'
+  return card({ name, hint, controls }, timelineChart(timeline, span, width))
+}
+
+function rollsCard({ rolls }) {
+  const time = (roll) => new Date(roll.wall_ms).toLocaleString('sv')
+  return card({ name: 'Recent rolls', hint: 'Select a roll to zoom the timeline.' }, table(rolls.slice(0, 10), {
+    'Time': (roll) => html('a', { href: amend({ roll: roll.switch_us }) }, time(roll)),
+    'Trigger': (roll) => roll.trigger,
+    '#Offset': (roll) => count(roll.end),
+    '#Prepared in': (roll) => duration(roll.preparation_us),
+    '#Ready ahead by': (roll) => duration(Math.max(0, roll.switch_us - roll.ready_us)),
+    '#Sealed after': (roll) => roll.seal_us && duration(Math.max(0, roll.seal_us - roll.switch_us)),
+    '#Overrun': (roll) => (roll.overrun_bytes ? flagged(roll.overrun_bytes, 'warn', bytes) : 'none'),
+    '#Stall': (roll) => (roll.stall_us ? flagged(roll.stall_us, 'bad', duration) : 'none'),
+  }, 'No rolls on this leader yet. A segment rolls when it reaches segment.bytes or segment.ms.'))
+}
+
+export function partition({ data }, params, width) {
+  const { offsets, rolls, latency } = data.timeline ?? {}
+  const total = (field) => sum(latency?.buckets.map((bucket) => bucket[field]) ?? [])
+  const topicLink = link(params.name, 'topic', { name: params.name })
+  return [
+    title(link('Topics', 'topics'), topicLink, [`Partition ${params.partition ?? 0} `, healthBadge(data)]),
+    tiles({
+      'Leader': leaderName(data),
+      'Start offset': count(offsets?.[0]),
+      'End offset': count(offsets?.[1]),
+      'Segments': count(data.segment_count),
+      'Mean latency, 1 min': duration(total(1) ? total(2) / total(1) : null),
+      'Rolls that stalled': rolls?.length ? `${rolls.filter((roll) => roll.stall_us).length} of ${rolls.length}` : UNKNOWN,
+    }),
+    chainCard(data, Number(params.skip ?? 0), width),
+    timelineCard(data, params, width),
+    data.timeline && rollsCard(data.timeline),
+  ]
+}
+
+export function groups({ data, paging, user }, { filter }) {
+  const hint = user ? 'There are no groups that you may describe.' : 'No consumer has joined a group or committed yet.'
+  return [
+    title('Groups'),
+    card({ name: 'Consumer groups', controls: filterBox('Filter by id') }, table(data, {
+      'Group': ({ id }) => link(id || '(empty id)', 'group', { name: id }),
+      'State': groupBadge,
+      '#Lag': (row) => count(row.lag),
+      '#Members': (row) => count(row.members),
+      '#Topics': (row) => count(row.topics),
+      '#Protocol': (row) => row.protocol,
+      '#Coordinator': (row) => brokerName(row.coordinator),
+    }, filter ? NO_MATCH : hint), pager(paging)),
+  ]
+}
+
+export function group({ data: { summary, offsets, members }, paging }, { filter }) {
+  const field = (index) => (member) => html('span', { title: member[index] }, member[index])
+  return [
+    title(link('Groups', 'groups'), [html('bdi', {}, summary.id), ' ', groupBadge(summary)]),
+    tiles({
+      'Lag': count(summary.lag),
+      'Members': count(summary.members),
+      'Protocol': summary.protocol,
+      'Coordinator': brokerName(summary.coordinator),
+    }),
+    card({ name: 'Offsets', controls: filterBox('Filter by topic') }, table(offsets, {
+      'Partition': (row) => link(`${row.topic} / ${row.partition}`, 'partition', { name: row.topic, partition: row.partition }),
+      '#Committed offset': (row) => count(row.committed),
+      '#End offset': (row) => count(row.end),
+      '#Lag': (row) => count(row.lag),
+    }, filter ? NO_MATCH : 'No committed offsets.'), pager(paging)),
+    card({ name: 'Members', hint: members.length < summary.members && `The first ${members.length}.` },
+      table(members, { 'Client id': field(1), 'Host': field(2), 'Member id': field(0) }, 'No active members.')),
+  ]
+}

@@ -1,0 +1,94 @@
+// DOM helpers, formats and shared components. Strings always become text nodes, never markup.
+
+function fill(node, attributes, children) {
+  for (const [name, value] of Object.entries(attributes)) {
+    if (value != null && value !== false) node.setAttribute(name, value)
+  }
+  node.append(...children.flat(Infinity).filter((child) => child != null && child !== false))
+  return node
+}
+
+export const html = (tag, attributes, ...children) => fill(document.createElement(tag), attributes, children)
+export const svg = (tag, attributes, ...children) =>
+  fill(document.createElementNS('http://www.w3.org/2000/svg', tag), attributes, children)
+
+/** Makes `node` equal `wanted` in place, so that a refresh keeps focus, selection and scrolling. */
+export function patch(node, wanted) {
+  if (node.isEqualNode(wanted)) return
+  if (node.nodeName !== wanted.nodeName || !node.attributes) return node.replaceWith(wanted)
+  for (const name of node.getAttributeNames()) if (!wanted.hasAttribute(name)) node.removeAttribute(name)
+  for (const { name, value } of wanted.attributes) node.setAttribute(name, value)
+  const [present, children] = [[...node.childNodes], [...wanted.childNodes]]
+  children.forEach((child, index) => (present[index] ? patch(present[index], child) : node.append(child)))
+  present.slice(children.length).forEach((child) => child.remove())
+}
+
+/** Parses `#/view?key=value`. */
+export function route() {
+  const [view, query] = location.hash.slice(2).split('?')
+  return { view: view || 'overview', params: Object.fromEntries(new URLSearchParams(query)) }
+}
+
+export function href(view, params = {}) {
+  const query = String(new URLSearchParams(Object.entries(params).filter(([, value]) => value != null)))
+  return `#/${view}${query && '?'}${query}`
+}
+
+/** The current page with some parameters changed. */
+export const amend = (changes) => href(route().view, { ...route().params, ...changes })
+
+export const UNKNOWN = '–'
+export const count = (value) => value?.toLocaleString('en-US') ?? UNKNOWN
+export const sum = (values) => values.reduce((total, value) => total + value, 0)
+
+function scaled(value, step, units) {
+  if (value == null) return UNKNOWN
+  let unit = 0
+  for (; value >= step && unit < units.length - 1; unit++) value /= step
+  return `${Number(value.toFixed(value < 100 ? 1 : 0))} ${units[unit]}`
+}
+
+export const bytes = (value) => scaled(value, 1024, ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'])
+export const duration = (micros) => scaled(micros, 1000, ['µs', 'ms', 's'])
+
+export const link = (text, view, params) => html('a', { href: href(view, params), title: text }, text)
+export const badge = (text, tone) => html('span', { class: `badge ${tone}` }, text)
+export const empty = (...content) => html('p', { class: 'empty' }, content)
+export const title = (...parts) =>
+  html('h1', {}, parts.map((part, index) => [index > 0 && html('span', { class: 'separator' }, ' / '), part]))
+
+/** A link that changes parameters; disabled without `changes`. */
+export const button = (text, changes, isCurrent) =>
+  html(changes ? 'a' : 'span', { class: 'button', href: changes && amend(changes), 'aria-current': isCurrent }, text)
+
+export function tiles(values) {
+  const tile = ([name, value]) => html('div', { class: 'card' }, html('dt', {}, name), html('dd', {}, value))
+  return html('dl', { class: 'tiles' }, Object.entries(values).map(tile))
+}
+
+export function card({ name, hint, controls }, ...content) {
+  const label = html('div', {}, html('h2', {}, name), hint && html('p', {}, hint))
+  const heading = html('div', { class: 'heading' }, label, html('div', { class: 'controls' }, controls))
+  return html('section', { class: 'card' }, heading, content)
+}
+
+/** `columns` maps headings to cell functions. A heading that starts with `#` is right-aligned. */
+export function table(rows, columns, ...ifEmpty) {
+  if (rows.length === 0) return empty(ifEmpty)
+  const line = (tag, content) =>
+    html('tr', {}, Object.keys(columns).map((key) => html(tag, { class: key[0] === '#' && 'number' }, content(key))))
+  const head = html('thead', {}, line('th', (key) => key.replace('#', '')))
+  const body = html('tbody', {}, rows.map((row) => line('td', (key) => columns[key](row) ?? UNKNOWN)))
+  return html('div', { class: 'scroll' }, html('table', {}, head, body))
+}
+
+export const filterBox = (label) =>
+  html('input', { type: 'search', placeholder: label, 'aria-label': label, value: route().params.filter })
+
+export function pager({ page, size, total }) {
+  const last = Math.min(total, (page + 1) * size)
+  return total > size && html('div', { class: 'controls pager' },
+    html('p', {}, `${count(page * size + 1)}–${count(last)} of ${count(total)}`),
+    button('Previous', page > 0 && { page: page - 1 }),
+    button('Next', last < total && { page: page + 1 }))
+}

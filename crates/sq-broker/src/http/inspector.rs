@@ -1,0 +1,280 @@
+//! Reads the state that only one broker has, from this broker or over the peer connection.
+//!
+//! A broker answers its peers even without an HTTP port. The asking broker applies the ACLs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use sq_meta::{BrokerId, PartitionId};
+use sq_replication::peer::Handler;
+use sq_roll::RollRecord;
+use sq_sim::{FileSystem, Instant};
+
+use super::health::ClusterView;
+use crate::broker::Broker;
+use crate::coordinator::group::GroupSummary;
+use crate::metrics::{WINDOW, micros, trigger_name};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_ROLLS: usize = 200;
+/// Sizes may need directory listings, so they are reused for this multiple of the time they took.
+const USAGE_REUSE_FACTOR: u32 = 100;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Query {
+    /// The [`Offsets`] of these topics' partitions that the broker leads.
+    Offsets(BTreeSet<String>),
+    /// The broker's [`Usage`].
+    Usage,
+    /// The ids of the groups that the broker coordinates.
+    GroupIds,
+    /// A [`GroupSummary`] for each of these that it coordinates.
+    Groups(Vec<String>),
+    /// The offsets, rolls and latencies of a partition that it leads.
+    Timeline(String, u32),
+}
+
+/// Log start offsets and high watermarks, by topic and partition.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Offsets(BTreeMap<String, BTreeMap<u32, (u64, u64)>>);
+
+impl Offsets {
+    pub(super) fn get(&self, topic: &str, partition: u32) -> Option<(u64, u64)> {
+        self.0.get(topic)?.get(&partition).copied()
+    }
+
+    /// The total lag of some commits; `None` if any of their partitions has no reachable leader.
+    pub(super) fn lag(&self, topic: &str, commits: &[(u32, u64)]) -> Option<u64> {
+        let lag =
+            |&(partition, committed)| Some(self.get(topic, partition)?.1.saturating_sub(committed));
+        commits.iter().map(lag).sum()
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Usage {
+    /// Total and free bytes.
+    pub(super) disk: Option<(u64, u64)>,
+    pub(super) topic_bytes: BTreeMap<String, u64>,
+}
+
+pub(crate) struct Inspector<F: FileSystem> {
+    pub(super) broker: Arc<Broker<F>>,
+    /// The last result and when it expires.
+    usage: tokio::sync::Mutex<(Usage, Instant)>,
+}
+
+impl<F: FileSystem> Inspector<F> {
+    /// Answers the queries of other brokers until it is dropped.
+    pub(crate) fn start(broker: &Arc<Broker<F>>) -> Arc<Self> {
+        let inspector = Arc::new(Self {
+            broker: Arc::clone(broker),
+            usage: (Usage::default(), broker.clock.now()).into(),
+        });
+        if let Some(replicator) = broker.replicator() {
+            replicator.set_query_handler(Arc::new(PeerHandler(Arc::downgrade(&inspector))));
+        }
+        inspector
+    }
+
+    /// `None` if the broker does not answer in time.
+    pub(super) async fn ask<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        to: BrokerId,
+        query: &Query,
+    ) -> Option<T> {
+        let query = encode(query);
+        let answer = match self.broker.replicator() {
+            Some(replicator) if to != self.broker.meta.broker() => {
+                self.in_time(replicator.query(to, query)).await?.ok()?
+            }
+            // A task, so that a slow answer still fills the cache.
+            _ => self
+                .in_time(tokio::spawn(Arc::clone(self).answer(query)))
+                .await?
+                .ok()??,
+        };
+        serde_json::from_slice(&answer).ok()
+    }
+
+    /// Asks every live broker.
+    pub(super) async fn ask_all<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        query: &Query,
+    ) -> BTreeMap<BrokerId, Option<T>> {
+        let cluster = ClusterView::of(&self.broker);
+        let mut ids: BTreeSet<_> = cluster
+            .brokers()
+            .filter(|id| cluster.is_alive(*id))
+            .collect();
+        ids.insert(self.broker.meta.broker());
+        let answers = join_all(ids.iter().map(|id| self.ask(*id, query))).await;
+        ids.into_iter().zip(answers).collect()
+    }
+
+    pub(super) async fn offsets(self: &Arc<Self>, topics: BTreeSet<String>) -> Offsets {
+        let mut all = Offsets::default();
+        if !topics.is_empty() {
+            let answers = self.ask_all::<Offsets>(&Query::Offsets(topics)).await;
+            for (topic, partitions) in answers
+                .into_values()
+                .flatten()
+                .flat_map(|offsets| offsets.0)
+            {
+                all.0.entry(topic).or_default().extend(partitions);
+            }
+        }
+        all
+    }
+
+    pub(super) async fn in_time<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            output = future => Some(output),
+            () = self.broker.clock.sleep(QUERY_TIMEOUT) => None,
+        }
+    }
+
+    async fn answer(self: Arc<Self>, query: Bytes) -> Option<Bytes> {
+        Some(match serde_json::from_slice(&query).ok()? {
+            Query::Offsets(topics) => encode(&self.local_offsets(topics)),
+            Query::Usage => encode(&self.local_usage().await),
+            Query::GroupIds => encode(
+                &self
+                    .broker
+                    .coordinator
+                    .inspect(|groups, _| groups.ids())
+                    .await,
+            ),
+            Query::Groups(ids) => encode(&self.local_groups(Some(ids)).await),
+            Query::Timeline(topic, partition) => {
+                encode(&self.local_timeline(&topic, partition).await?)
+            }
+        })
+    }
+
+    pub(super) async fn local_groups(&self, ids: Option<Vec<String>>) -> Vec<GroupSummary> {
+        self.broker
+            .coordinator
+            .inspect(move |groups, cx| groups.summarize(cx, ids.as_deref()))
+            .await
+    }
+
+    fn local_offsets(&self, names: BTreeSet<String>) -> Offsets {
+        let topics = self.broker.topics.current();
+        let offsets = names.into_iter().filter_map(|name| {
+            let led = topics
+                .by_name(&name)?
+                .partitions()
+                .iter()
+                .filter_map(|partition| {
+                    let reader = partition.try_readable().ok()?;
+                    Some((
+                        partition.id().partition,
+                        (reader.start_offset(), reader.high_watermark()),
+                    ))
+                });
+            Some((name, led.collect()))
+        });
+        Offsets(offsets.collect())
+    }
+
+    async fn local_usage(&self) -> Usage {
+        let (broker, mut cached) = (&self.broker, self.usage.lock().await);
+        let started = broker.clock.now();
+        if started >= cached.1 {
+            let usage = Usage {
+                topic_bytes: self.topic_bytes().await,
+                disk: broker.topics.disk_space().await,
+            };
+            let reuse = (broker.clock.now() - started) * USAGE_REUSE_FACTOR;
+            *cached = (
+                usage,
+                broker.clock.now() + reuse.min(Duration::from_mins(1)),
+            );
+        }
+        cached.0.clone()
+    }
+
+    async fn topic_bytes(&self) -> BTreeMap<String, u64> {
+        let mut replica_bytes = BTreeMap::<_, u64>::new();
+        if let Some(replicator) = self.broker.replicator() {
+            for (id, bytes) in replicator.sizes().await {
+                *replica_bytes.entry(id.topic).or_default() += bytes;
+            }
+        }
+        let topics = self.broker.topics.current();
+        let sizes = topics.iter().map(|topic| {
+            let local = topic
+                .partitions()
+                .iter()
+                .filter_map(|p| Some(p.try_readable().ok()?.size_bytes()));
+            let bytes = replica_bytes
+                .get(&topic.record.id)
+                .copied()
+                .unwrap_or_else(|| local.sum());
+            (topic.record.name.to_string(), bytes)
+        });
+        sizes.collect()
+    }
+
+    async fn local_timeline(&self, topic: &str, index: u32) -> Option<Value> {
+        let topic = Arc::clone(self.broker.topics.current().by_name(topic)?);
+        let partition = topic.partition(index.try_into().ok()?)?;
+        let reader = partition.try_readable().ok()?;
+        let rolls = partition.rolls().await.ok()?;
+        let latency = self.broker.metrics.as_ref().map(|metrics| {
+            let buckets = metrics.timeline(PartitionId { topic: topic.record.id, partition: index });
+            let buckets: Vec<_> = buckets.iter().map(|b| [b.at_us, b.batches, b.total_us, b.max_us]).collect();
+            json!({ "now_us": micros(metrics.now()), "window_us": micros(WINDOW), "buckets": buckets })
+        });
+        Some(json!({
+            "offsets": [reader.start_offset(), reader.high_watermark()],
+            "rolls": rolls.iter().rev().take(MAX_ROLLS).map(|record| roll(record)).collect::<Value>(),
+            "latency": latency,
+        }))
+    }
+}
+
+fn roll(record: &RollRecord) -> Value {
+    json!({
+        "end": record.end,
+        "trigger": trigger_name(record.trigger),
+        "wall_ms": record.switch_wall_ms,
+        "soft_mark_us": micros(record.soft_mark.at),
+        "ready_us": micros(record.ready.at),
+        "switch_us": micros(record.switch.at),
+        "seal_us": record.sealed.map(|mark| micros(mark.at)),
+        "preparation_us": micros(record.prepared_in()),
+        "stall_us": micros(record.waited),
+        "overrun_bytes": record.overrun_bytes,
+    })
+}
+
+fn encode(value: &impl Serialize) -> Bytes {
+    // Serializing plain data cannot fail.
+    serde_json::to_vec(value).unwrap_or_default().into()
+}
+
+/// Weak, because the broker owns its handler.
+struct PeerHandler<F: FileSystem>(Weak<Inspector<F>>);
+
+impl<F: FileSystem> Handler for PeerHandler<F> {
+    fn handle(&self, _from: BrokerId, query: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
+        let inspector = self.0.upgrade();
+        let answer = async move {
+            let inspector = inspector?;
+            inspector
+                .in_time(tokio::spawn(Arc::clone(&inspector).answer(query)))
+                .await?
+                .ok()?
+        };
+        Box::pin(async move { answer.await.into_iter().collect() })
+    }
+}

@@ -1,0 +1,73 @@
+//! Accepts HTTP connections, bounded in number and time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::{Extension, Router};
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use sq_sim::{Clock, Stream};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+use crate::security::tls::Acceptor;
+
+/// Fits in the descriptors that `sq serve` reserves. Further connections wait in the backlog.
+const MAX_CONNECTIONS: usize = 64;
+const MAX_HEADER_BYTES: usize = 128 << 10;
+/// Also ends idle connections.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Frees the slot of a client that never reads its response.
+const MAX_AGE: Duration = Duration::from_mins(1);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+pub(super) async fn run(
+    socket: TcpListener,
+    tls: Option<Acceptor>,
+    router: Router,
+    clock: Arc<dyn Clock>,
+) {
+    let mut connections = JoinSet::new();
+    loop {
+        let accepted = tokio::select! {
+            biased;
+            Some(_) = connections.join_next() => continue,
+            accepted = socket.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
+        };
+        let Ok((stream, peer)) = accepted else {
+            clock.sleep(ACCEPT_BACKOFF).await;
+            continue;
+        };
+        let _ = stream.set_nodelay(true);
+        let (tls, clock) = (tls.clone(), Arc::clone(&clock));
+        let router = router.clone().layer(Extension(peer));
+        connections.spawn(async move {
+            let stream: Box<dyn Stream> = match tls {
+                None => Box::new(stream),
+                Some(tls) => match tls.accept(stream).await {
+                    Ok(stream) => Box::new(stream),
+                    Err(error) => return tracing::debug!(%peer, %error, "HTTPS handshake failed"),
+                },
+            };
+            serve(stream, router, &*clock).await;
+        });
+    }
+}
+
+async fn serve(stream: Box<dyn Stream>, router: Router, clock: &dyn Clock) {
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(MAX_HEADER_BYTES)
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    let mut connection = std::pin::pin!(connection);
+    // The second period lets a response in progress finish.
+    for _ in 0..2 {
+        tokio::select! {
+            biased;
+            _ = &mut connection => return,
+            () = clock.sleep(MAX_AGE) => connection.as_mut().graceful_shutdown(),
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! HTTP authentication with the broker's users, and authorization with its ACLs.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use axum::http::header::{AUTHORIZATION, HeaderMap};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use parking_lot::Mutex;
+use ring::rand::{SystemRandom, generate};
+use sq_sim::{FileSystem, Instant};
+use subtle::ConstantTimeEq;
+
+use crate::broker::Broker;
+use crate::config::Settings;
+use crate::coordinator::group::GroupSummary;
+use crate::security::Session;
+
+const MAX_LOGINS_PER_USER: usize = 32;
+const LOGIN_LIFETIME: Duration = Duration::from_hours(12);
+
+pub(super) fn is_required(settings: &Settings) -> bool {
+    settings.authenticates_clients()
+}
+
+/// The sender of an HTTP request.
+pub(super) struct Viewer<'a, F: FileSystem> {
+    broker: &'a Broker<F>,
+    session: Session,
+    pub(super) user: Option<String>,
+}
+
+impl<F: FileSystem> Viewer<'_, F> {
+    pub(super) fn sees_cluster(&self) -> bool {
+        self.sees("")
+    }
+
+    pub(super) fn sees_topic(&self, name: &str) -> bool {
+        self.sees(name)
+    }
+
+    pub(super) fn sees_group(&self, id: &str) -> bool {
+        self.sees(id)
+    }
+
+    /// Removes the offsets of hidden topics. Returns whether the group itself is visible.
+    pub(super) fn filter_group(&self, group: &mut GroupSummary) -> bool {
+        group.offsets.retain(|topic, _| self.sees_topic(topic));
+        self.sees_group(&group.id)
+    }
+
+    fn sees(&self, _name: &str) -> bool {
+        let _ = &self.session;
+        !is_required(&self.broker.settings)
+    }
+}
+
+/// Console logins, oldest first.
+#[derive(Default)]
+pub(super) struct Logins(Mutex<VecDeque<Login>>);
+
+struct Login {
+    token: String,
+    user: String,
+    /// Changing the password or deleting the user changes the salts, which ends the login.
+    salts: Vec<Vec<u8>>,
+    session: Session,
+    expires_at: Instant,
+}
+
+impl Login {
+    fn has_token(&self, token: &str) -> bool {
+        self.token.as_bytes().ct_eq(token.as_bytes()).into()
+    }
+}
+
+impl Logins {
+    /// Authenticates a request by its bearer token or its password.
+    pub(super) async fn viewer<'a, F: FileSystem>(
+        &self,
+        broker: &'a Broker<F>,
+        headers: &HeaderMap,
+        peer: SocketAddr,
+    ) -> Option<Viewer<'a, F>> {
+        let (mut session, user) = if !is_required(&broker.settings) {
+            (Session::anonymous(peer), None)
+        } else if let Some(token) = credentials(headers, "Bearer") {
+            let logins = self.0.lock();
+            let login = logins.iter().find(|login| login.has_token(token))?;
+            let is_valid =
+                broker.clock.now() < login.expires_at && login.salts == salts(broker, &login.user);
+            is_valid.then(|| (login.session.clone(), Some(login.user.clone())))?
+        } else {
+            let (user, password) = basic(headers)?;
+            (verify_password(&user, &password, peer).await?, Some(user))
+        };
+        // Host ACLs apply to the current address, not that of the login.
+        session.peer = peer;
+        Some(Viewer {
+            broker,
+            session,
+            user,
+        })
+    }
+
+    /// Exchanges a password for a bearer token, so that the page need not keep the password.
+    pub(super) async fn log_in<F: FileSystem>(
+        &self,
+        broker: &Broker<F>,
+        headers: &HeaderMap,
+        peer: SocketAddr,
+    ) -> Option<String> {
+        let (user, password) = basic(headers)?;
+        let salts = salts(broker, &user);
+        let session = verify_password(&user, &password, peer).await?;
+        let token =
+            BASE64_STANDARD.encode(generate::<[u8; 32]>(&SystemRandom::new()).ok()?.expose());
+        let (now, mut logins) = (broker.clock.now(), self.0.lock());
+        logins.retain(|login| now < login.expires_at);
+        let mut own = logins
+            .iter()
+            .enumerate()
+            .filter(|(_, login)| login.user == user);
+        if let Some((oldest, _)) = own.nth_back(MAX_LOGINS_PER_USER - 1) {
+            logins.remove(oldest);
+        }
+        logins.push_back(Login {
+            token: token.clone(),
+            user,
+            salts,
+            session,
+            expires_at: now + LOGIN_LIFETIME,
+        });
+        Some(token)
+    }
+
+    pub(super) fn log_out(&self, headers: &HeaderMap) {
+        if let Some(token) = credentials(headers, "Bearer") {
+            self.0.lock().retain(|login| !login.has_token(token));
+        }
+    }
+}
+
+/// Without SASL users, every login fails.
+fn verify_password(_: &str, _: &str, _: SocketAddr) -> impl Future<Output = Option<Session>> {
+    std::future::ready(None)
+}
+
+fn salts<F: FileSystem>(broker: &Broker<F>, user: &str) -> Vec<Vec<u8>> {
+    let state = broker.meta.state();
+    let mechanisms = (user.to_owned(), i8::MIN)..=(user.to_owned(), i8::MAX);
+    state
+        .access()
+        .credentials()
+        .range(mechanisms)
+        .map(|(_, credential)| credential.salt.clone())
+        .collect()
+}
+
+fn credentials<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
+    let (given, value) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    given.eq_ignore_ascii_case(scheme).then_some(value.trim())
+}
+
+fn basic(headers: &HeaderMap) -> Option<(String, String)> {
+    let decoded = BASE64_STANDARD
+        .decode(credentials(headers, "Basic")?)
+        .ok()?;
+    let (user, password) = str::from_utf8(&decoded).ok()?.split_once(':')?;
+    Some((user.to_owned(), password.to_owned()))
+}

@@ -1,0 +1,87 @@
+//! The HTTP port: health checks, metrics and the console.
+//!
+//! `listener` accepts connections and `routes` dispatches them. `scrape` and `views` read the state
+//! of all brokers through `inspector`, limited to what the `login` may see.
+
+mod health;
+mod inspector;
+mod listener;
+mod login;
+mod routes;
+mod scrape;
+mod views;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use sq_sim::{Clock, FileSystem};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+pub(crate) use inspector::Inspector;
+
+use crate::metrics::Exposition;
+use crate::security::tls::Acceptor;
+use routes::App;
+
+/// Serves until it is dropped. It starts before the broker, to answer health checks meanwhile.
+pub(crate) struct HttpServer<F: FileSystem> {
+    app: Arc<App<F>>,
+    url: String,
+    address: SocketAddr,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl<F: FileSystem> HttpServer<F> {
+    pub(crate) fn start(
+        socket: TcpListener,
+        tls: Option<Acceptor>,
+        clock: Arc<dyn Clock>,
+        stopping: watch::Receiver<bool>,
+    ) -> io::Result<Self> {
+        let address = socket.local_addr()?;
+        let app = Arc::new(App {
+            inspector: OnceLock::new(),
+            storage_metrics: OnceLock::new(),
+            readiness: health::Readiness::new(stopping),
+            logins: login::Logins::default(),
+        });
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let task = tokio::spawn(listener::run(
+            socket,
+            tls,
+            routes::router(Arc::clone(&app)),
+            clock,
+        ));
+        Ok(Self {
+            app,
+            url: format!("{scheme}://{address}"),
+            address,
+            _task: AbortOnDropHandle::new(task),
+        })
+    }
+
+    /// Supplies the started broker, and the metrics of the layers below it.
+    pub(crate) fn attach(
+        &self,
+        inspector: Arc<Inspector<F>>,
+        storage_metrics: impl Fn(&mut Exposition) + Send + Sync + 'static,
+    ) {
+        let (settings, address) = (&inspector.broker.settings, self.address);
+        if !address.ip().is_loopback() {
+            if !login::is_required(settings) {
+                tracing::warn!(%address, "the HTTP port shows topic and group names without a login");
+            } else if !settings.http.tls {
+                tracing::warn!(%address, "console passwords are sent unencrypted; set http.tls");
+            }
+        }
+        let _ = self.app.storage_metrics.set(Box::new(storage_metrics));
+        let _ = self.app.inspector.set(inspector);
+    }
+
+    pub(crate) fn url(&self) -> &str {
+        &self.url
+    }
+}

@@ -1,0 +1,179 @@
+//! Maps paths to responses.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::http::header::{self, HeaderMap, HeaderValue};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Extension, Json, Router, middleware};
+use serde_json::{Value, json};
+use sq_sim::FileSystem;
+
+use super::health::Readiness;
+use super::inspector::Inspector;
+use super::login::Logins;
+use super::scrape;
+use super::views::{Params, View};
+use crate::metrics::Exposition;
+
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
+const CONTENT_POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+
+const ASSETS: [(&str, &str, &str); 7] = [
+    (
+        "/",
+        "text/html; charset=utf-8",
+        include_str!("console/index.html"),
+    ),
+    ("/style.css", "text/css", include_str!("console/style.css")),
+    (
+        "/icon.svg",
+        "image/svg+xml",
+        include_str!("console/icon.svg"),
+    ),
+    ("/app.js", JAVASCRIPT, include_str!("console/app.js")),
+    ("/charts.js", JAVASCRIPT, include_str!("console/charts.js")),
+    ("/pages.js", JAVASCRIPT, include_str!("console/pages.js")),
+    ("/ui.js", JAVASCRIPT, include_str!("console/ui.js")),
+];
+
+type Failure = (StatusCode, &'static str);
+type Exporter = Box<dyn Fn(&mut Exposition) + Send + Sync>;
+
+const UNAUTHORIZED: Failure = (
+    StatusCode::UNAUTHORIZED,
+    "a valid user name and password are required\n",
+);
+
+pub(super) struct App<F: FileSystem> {
+    pub(super) inspector: OnceLock<Arc<Inspector<F>>>,
+    pub(super) storage_metrics: OnceLock<Exporter>,
+    pub(super) readiness: Readiness,
+    pub(super) logins: Logins,
+}
+
+impl<F: FileSystem> App<F> {
+    fn inspector(&self) -> Result<&Arc<Inspector<F>>, Failure> {
+        self.inspector
+            .get()
+            .ok_or((StatusCode::SERVICE_UNAVAILABLE, "the broker is starting\n"))
+    }
+}
+
+pub(super) fn router<F: FileSystem>(app: Arc<App<F>>) -> Router {
+    let mut router = Router::new()
+        .route("/healthz", get("ok\n"))
+        .route("/readyz", get(ready::<F>))
+        .route("/metrics", get(metrics::<F>))
+        .route("/api/session", post(log_in::<F>).delete(log_out::<F>))
+        .route("/api/{view}", get(view::<F>))
+        .fallback((
+            StatusCode::NOT_FOUND,
+            "not found; try /, /metrics, /healthz or /readyz\n",
+        ));
+    for (path, content_type, body) in ASSETS {
+        router = router.route(path, get(([(header::CONTENT_TYPE, content_type)], body)));
+    }
+    router
+        .layer(middleware::map_response(add_headers))
+        .with_state(app)
+}
+
+async fn add_headers(mut response: Response) -> Response {
+    for (name, value) in [
+        (header::CONTENT_SECURITY_POLICY, CONTENT_POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::CACHE_CONTROL, "no-store"),
+    ] {
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+async fn ready<F: FileSystem>(State(app): State<Arc<App<F>>>) -> Result<&'static str, Failure> {
+    match app.readiness.check(&app.inspector()?.broker) {
+        Ok(()) => Ok("ready\n"),
+        Err(reason) => Err((StatusCode::SERVICE_UNAVAILABLE, reason)),
+    }
+}
+
+async fn metrics<F: FileSystem>(
+    State(app): State<Arc<App<F>>>,
+    Extension(peer): Extension<SocketAddr>,
+    headers: HeaderMap,
+) -> Result<Response, Failure> {
+    let inspector = app.inspector()?;
+    let Some(viewer) = app.logins.viewer(&inspector.broker, &headers, peer).await else {
+        // Only here: on the console's paths a challenge would open the browser's own dialog.
+        let challenge = [(
+            header::WWW_AUTHENTICATE,
+            "Basic realm=\"sq\", charset=\"UTF-8\"",
+        )];
+        return Ok((challenge, UNAUTHORIZED).into_response());
+    };
+    if !viewer.sees_cluster() {
+        return Err((
+            StatusCode::FORBIDDEN,
+            "metrics require Describe on the cluster\n",
+        ));
+    }
+    let mut out = scrape::collect(inspector, &viewer).await;
+    out.gauge(
+        "ready",
+        "Whether /readyz succeeds",
+        app.readiness.check(&inspector.broker).is_ok(),
+    );
+    if let Some(export) = app.storage_metrics.get() {
+        export(&mut out);
+    }
+    // Browsers would download the OpenMetrics type instead of showing it.
+    let accept = headers
+        .get(header::ACCEPT)
+        .and_then(|value| value.to_str().ok());
+    if accept.is_some_and(|accept| accept.starts_with("text/html")) {
+        return Ok(out.finish().into_response());
+    }
+    Ok(([(header::CONTENT_TYPE, OPEN_METRICS)], out.finish()).into_response())
+}
+
+async fn log_in<F: FileSystem>(
+    State(app): State<Arc<App<F>>>,
+    Extension(peer): Extension<SocketAddr>,
+    headers: HeaderMap,
+) -> Result<Json<Value>, Failure> {
+    let token = app
+        .logins
+        .log_in(&app.inspector()?.broker, &headers, peer)
+        .await;
+    Ok(Json(json!({ "token": token.ok_or(UNAUTHORIZED)? })))
+}
+
+async fn log_out<F: FileSystem>(State(app): State<Arc<App<F>>>, headers: HeaderMap) {
+    app.logins.log_out(&headers);
+}
+
+async fn view<F: FileSystem>(
+    State(app): State<Arc<App<F>>>,
+    Extension(peer): Extension<SocketAddr>,
+    Path(name): Path<String>,
+    Query(params): Query<Params>,
+    headers: HeaderMap,
+) -> Result<Json<Value>, Failure> {
+    let inspector = app.inspector()?;
+    let viewer = app
+        .logins
+        .viewer(&inspector.broker, &headers, peer)
+        .await
+        .ok_or(UNAUTHORIZED)?;
+    let body = View::new(inspector, viewer, params).render(&name).await;
+    body.map(Json).ok_or((
+        StatusCode::NOT_FOUND,
+        "it does not exist, is unavailable, or is hidden by ACLs\n",
+    ))
+}

@@ -1,0 +1,263 @@
+//! `/metrics`: the recorded metrics, and gauges read from the broker's state.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use sq_replication::membership::Quorum;
+use sq_sim::FileSystem;
+
+use super::health::{ClusterView, Health};
+use super::inspector::{Inspector, Offsets, Query, Usage};
+use super::login::Viewer;
+use crate::broker::Broker;
+use crate::coordinator::group::GroupSummary;
+use crate::metrics::Exposition;
+
+pub(super) async fn collect<F: FileSystem>(
+    inspector: &Arc<Inspector<F>>,
+    viewer: &Viewer<'_, F>,
+) -> Exposition {
+    let broker = &*inspector.broker;
+    let groups = async {
+        let mut groups = inspector
+            .in_time(inspector.local_groups(None))
+            .await
+            .unwrap_or_default();
+        groups.retain_mut(|group| viewer.filter_group(group));
+        let topics = groups
+            .iter()
+            .flat_map(|group| group.offsets.keys().cloned())
+            .collect();
+        (inspector.offsets(topics).await, groups)
+    };
+    let ((offsets, groups), usage, quorum) = tokio::join!(
+        groups,
+        inspector.ask::<Usage>(broker.meta.broker(), &Query::Usage),
+        inspector.in_time(broker.meta.quorum()),
+    );
+    let mut scrape = Scrape {
+        broker,
+        cluster: ClusterView::of(broker),
+        out: Exposition::new(),
+        omitted: 0,
+    };
+    scrape.broker();
+    scrape.partitions();
+    scrape.raft(quorum.flatten());
+    scrape.groups(&groups, &offsets);
+    if let Some(usage) = usage {
+        scrape.storage(usage, viewer);
+    }
+    scrape.out.gauge(
+        "omitted_series",
+        "Series beyond http.max_series",
+        scrape.omitted,
+    );
+    scrape.out
+}
+
+struct Scrape<'a, F: FileSystem> {
+    broker: &'a Broker<F>,
+    cluster: ClusterView,
+    out: Exposition,
+    omitted: usize,
+}
+
+impl<F: FileSystem> Scrape<'_, F> {
+    fn broker(&mut self) {
+        let (broker, out) = (self.broker, &mut self.out);
+        let identity = [
+            env!("CARGO_PKG_VERSION").to_owned(),
+            broker.identity.cluster_id.clone(),
+            broker.identity.broker_id.to_string(),
+        ];
+        out.gauges(
+            "broker_info",
+            "The broker's identity",
+            ["version", "cluster_id", "broker"],
+            [(identity, 1)],
+        );
+        if let Some(metrics) = &broker.metrics {
+            metrics.export(out);
+        }
+        out.gauge(
+            "max_connections",
+            "The limit on client connections",
+            broker.config.limits.max_connections,
+        );
+
+        out.counter(
+            "scrub_damage",
+            "Damaged ranges found in standalone logs",
+            broker.damage_found(),
+        );
+        let damaged = broker
+            .replicator()
+            .map_or(0, |replicator| replicator.damaged_replicas());
+        out.gauge(
+            "damaged_replicas",
+            "Local replicas awaiting repair",
+            damaged,
+        );
+    }
+
+    fn partitions(&mut self) {
+        let (cluster, out, topics) = (&self.cluster, &mut self.out, self.broker.topics.current());
+        let (mut led, mut offline, mut segments) = (Vec::new(), 0, 0);
+        for topic in topics.all() {
+            for partition in cluster.partitions(topic) {
+                if partition.health == Health::Offline {
+                    offline += 1;
+                } else if partition.chain.leader == self.broker.meta.broker() {
+                    led.push(partition.health);
+                    let sealed = partition.chain.sealed.iter();
+                    segments += sealed
+                        .filter(|s| s.base < s.end && cluster.lacks_replicas(topic, &s.segment))
+                        .count();
+                }
+            }
+        }
+        let count = |least| led.iter().filter(|health| **health >= least).count();
+        out.gauge("topics", "Topics in the cluster", topics.iter().count());
+        out.gauge(
+            "offline_partitions",
+            "Partitions in the cluster without a leader",
+            offline,
+        );
+        out.gauge(
+            "leader_partitions",
+            "Partitions led by this broker",
+            led.len(),
+        );
+        out.gauge(
+            "under_replicated_partitions",
+            "Led partitions below their replication factor",
+            count(Health::UnderReplicated),
+        );
+        out.gauge(
+            "under_min_isr_partitions",
+            "Led partitions below min.insync.replicas",
+            count(Health::UnderMinIsr),
+        );
+        out.gauge(
+            "under_replicated_segments",
+            "Sealed segments of led partitions that lack a live replica",
+            segments,
+        );
+    }
+
+    fn raft(&mut self, quorum: Option<Quorum>) {
+        let (cluster, out, me) = (&self.cluster, &mut self.out, self.broker.meta.broker().0);
+        out.gauge(
+            "brokers",
+            "Brokers in the cluster",
+            cluster.brokers().count(),
+        );
+        out.gauge(
+            "brokers_alive",
+            "Brokers with a session",
+            cluster.brokers().filter(|id| cluster.is_alive(*id)).count(),
+        );
+        let quorum = quorum.filter(|_| cluster.has_controller());
+        out.gauge(
+            "raft_has_leader",
+            "Whether the controller answers",
+            quorum.is_some(),
+        );
+        out.gauge(
+            "raft_is_leader",
+            "Whether this broker is the controller",
+            quorum.as_ref().is_some_and(|q| q.leader == me),
+        );
+        let Some(quorum) = quorum else { return };
+        out.gauge("raft_term", "The controller's term", quorum.term);
+        out.gauge(
+            "raft_committed_entries",
+            "Committed metadata entries",
+            quorum.high_watermark,
+        );
+        out.gauge(
+            "raft_voters",
+            "Voters in the metadata quorum",
+            quorum.nodes.iter().filter(|node| node.is_voter).count(),
+        );
+        if let Some(end) = quorum
+            .nodes
+            .iter()
+            .find(|node| node.id == me)
+            .and_then(|node| node.log_end)
+        {
+            out.gauge(
+                "raft_lag_entries",
+                "Committed entries that this broker lacks",
+                quorum.high_watermark.saturating_sub(end),
+            );
+        }
+    }
+
+    fn groups(&mut self, groups: &[GroupSummary], offsets: &Offsets) {
+        self.out
+            .gauge("groups", "Groups coordinated by this broker", groups.len());
+        let members = self.largest(
+            groups
+                .iter()
+                .map(|group| ([&*group.id], group.members.len() as u64)),
+        );
+        self.out
+            .gauges("group_members", "Members of a group", ["group"], members);
+        let lags = self.largest(groups.iter().flat_map(|group| {
+            group.offsets.iter().filter_map(|(topic, commits)| {
+                Some(([&*group.id, topic], offsets.lag(topic, commits)?))
+            })
+        }));
+        self.out.gauges(
+            "group_lag_records",
+            "Records after the committed offsets",
+            ["group", "topic"],
+            lags,
+        );
+    }
+
+    fn storage(&mut self, mut usage: Usage, viewer: &Viewer<'_, F>) {
+        if let Some((total, free)) = usage.disk {
+            self.out
+                .gauge("disk_size_bytes", "Size of the data file system", total);
+            self.out
+                .gauge("disk_free_bytes", "Space available to sq", free);
+        }
+        self.out.gauge(
+            "log_size_bytes",
+            "Bytes of all topics on this broker",
+            usage.topic_bytes.values().sum::<u64>(),
+        );
+        usage
+            .topic_bytes
+            .retain(|topic, _| viewer.sees_topic(topic));
+        let sizes = self.largest(
+            usage
+                .topic_bytes
+                .iter()
+                .map(|(topic, bytes)| ([&**topic], *bytes)),
+        );
+        self.out.gauges(
+            "topic_size_bytes",
+            "Bytes of a topic on this broker",
+            ["topic"],
+            sizes,
+        );
+    }
+
+    /// Keeps the `http.max_series` largest values, which are those that alerts need.
+    fn largest<'r, const N: usize>(
+        &mut self,
+        rows: impl Iterator<Item = ([&'r str; N], u64)>,
+    ) -> Vec<([String; N], u64)> {
+        let (mut rows, limit): (Vec<_>, _) = (rows.collect(), self.broker.settings.http.max_series);
+        rows.sort_unstable_by_key(|(labels, value)| (Reverse(*value), *labels));
+        self.omitted += rows.len().saturating_sub(limit);
+        rows.into_iter()
+            .take(limit)
+            .map(|(labels, value)| (labels.map(str::to_owned), value))
+            .collect()
+    }
+}

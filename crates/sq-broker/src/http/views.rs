@@ -1,0 +1,333 @@
+//! The JSON behind each console page. It is private to the console and may change in any release.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use sq_meta::BrokerId;
+use sq_sim::FileSystem;
+
+use super::health::{ClusterView, Health};
+use super::inspector::{Inspector, Offsets, Query, Usage};
+use super::login::Viewer;
+use crate::coordinator::group::GroupSummary;
+use crate::handlers::cluster_admin;
+use crate::topics::{Topic, TopicMap};
+
+const PAGE_ROWS: usize = 50;
+const MAX_MEMBERS: usize = 500;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Params {
+    /// The topic or group.
+    name: String,
+    partition: u32,
+    filter: String,
+    page: usize,
+    /// The number of newest segments to skip.
+    skip: usize,
+}
+
+pub(super) struct View<'a, F: FileSystem> {
+    inspector: &'a Arc<Inspector<F>>,
+    viewer: Viewer<'a, F>,
+    params: Params,
+    cluster: ClusterView,
+    topics: Arc<TopicMap<F>>,
+    /// Live brokers that did not answer.
+    silent: BTreeSet<u32>,
+    paging: Value,
+}
+
+impl<'a, F: FileSystem> View<'a, F> {
+    pub(super) fn new(
+        inspector: &'a Arc<Inspector<F>>,
+        viewer: Viewer<'a, F>,
+        mut params: Params,
+    ) -> Self {
+        params.filter = params.filter.trim().to_lowercase();
+        let broker = &inspector.broker;
+        Self {
+            inspector,
+            viewer,
+            params,
+            topics: broker.topics.current(),
+            cluster: ClusterView::of(broker),
+            silent: BTreeSet::new(),
+            paging: Value::Null,
+        }
+    }
+
+    /// `None` both for what does not exist and for what the viewer may not see.
+    pub(super) async fn render(mut self, name: &str) -> Option<Value> {
+        let data = match name {
+            "overview" => self.overview().await,
+            "topics" => self.topics().await,
+            "topic" => self.topic().await?,
+            "partition" => self.partition().await?,
+            "groups" => self.groups().await,
+            "group" => self.group().await?,
+            _ => return None,
+        };
+        Some(json!({
+            "broker": self.inspector.broker.identity.broker_id,
+            "user": self.viewer.user,
+            "has_controller": self.cluster.has_controller(),
+            "silent_brokers": self.silent,
+            "paging": self.paging,
+            "data": data,
+        }))
+    }
+
+    async fn overview(&mut self) -> Value {
+        let status = if self.viewer.sees_cluster() {
+            Some(cluster_admin::status(&self.inspector.broker).await)
+        } else {
+            None
+        };
+        let usage = self.usage().await;
+        let disks: BTreeMap<_, _> = usage.iter().map(|(id, usage)| (id.0, usage.disk)).collect();
+        let topics = self.visible_topics();
+        let health = self.count_health(&topics);
+        json!({ "status": status, "disks": disks, "health": health, "topics": self.topic_rows(topics, &usage).await })
+    }
+
+    async fn topics(&mut self) -> Value {
+        let usage = self.usage().await;
+        self.topic_rows(self.visible_topics(), &usage).await
+    }
+
+    async fn topic_rows(
+        &mut self,
+        topics: Vec<Arc<Topic<F>>>,
+        usage: &BTreeMap<BrokerId, Usage>,
+    ) -> Value {
+        let topics = self.page(topics);
+        let names = topics
+            .iter()
+            .map(|topic| topic.record.name.to_string())
+            .collect();
+        let offsets = self.inspector.offsets(names).await;
+        let rows = topics.iter().map(|topic| {
+            let (name, partitions) = (topic.record.name.as_str(), topic.record.partitions);
+            let records = (0..partitions).map(|index| {
+                offsets
+                    .get(name, index)
+                    .map(|(start, end)| end.saturating_sub(start))
+            });
+            let sizes = usage
+                .values()
+                .filter_map(|usage| usage.topic_bytes.get(name).copied());
+            json!({
+                "name": name,
+                "partitions": partitions,
+                "replicas": topic.replicas.wanted,
+                "health": self.cluster.partitions(topic).iter().map(|p| p.health).max(),
+                "records": records.sum::<Option<u64>>(),
+                "bytes": sizes.reduce(u64::saturating_add),
+            })
+        });
+        rows.collect()
+    }
+
+    async fn topic(&mut self) -> Option<Value> {
+        let topic = self.named_topic()?;
+        let offsets = self
+            .inspector
+            .offsets([self.params.name.clone()].into())
+            .await;
+        let mut partitions = self.cluster.partitions(&topic);
+        partitions.retain(|partition| partition.index.to_string().starts_with(&self.params.filter));
+        partitions.sort_by_key(|partition| std::cmp::Reverse(partition.health));
+        let indexes = partitions.iter().map(|partition| partition.index).collect();
+        let rows = self.page(indexes).into_iter().filter_map(|index| {
+            let partition = self.cluster.partition(&topic, index)?;
+            Some(json!({
+                "partition": index,
+                "health": partition.health,
+                "leader": partition.chain.leader.0,
+                "replicas": partition.chain.active.segment.replicas.iter().map(|id| id.0).collect::<Value>(),
+                "segments": partition.chain.sealed.len() + 1,
+                "offsets": offsets.get(&self.params.name, index),
+            }))
+        });
+        let rows: Value = rows.collect();
+        Some(
+            json!({ "partitions": rows, "replicas": topic.replicas.wanted, "health": self.count_health(&[topic]) }),
+        )
+    }
+
+    async fn partition(&self) -> Option<Value> {
+        let partition = self
+            .cluster
+            .partition(&*self.named_topic()?, self.params.partition)?;
+        let (chain, query) = (
+            partition.chain,
+            Query::Timeline(self.params.name.clone(), partition.index),
+        );
+        let timeline: Option<Value> = match partition.health {
+            Health::Offline => None,
+            _ => self.inspector.ask(chain.leader, &query).await,
+        };
+        let total = chain.chain().count();
+        let end = total.saturating_sub(self.params.skip).max(1);
+        let links = chain.chain().take(end).skip(end.saturating_sub(PAGE_ROWS));
+        let alive: BTreeMap<_, _> = self
+            .cluster
+            .brokers()
+            .map(|id| (id.0, self.cluster.is_alive(id)))
+            .collect();
+        Some(json!({
+            "health": partition.health,
+            "leader": chain.leader.0,
+            "epoch": chain.epoch,
+            "alive": alive,
+            "segment_count": total,
+            "segments": links.map(cluster_admin::segment).collect::<Vec<_>>(),
+            "timeline": timeline,
+        }))
+    }
+
+    async fn groups(&mut self) -> Value {
+        let answers = self.ask_all::<Vec<String>>(&Query::GroupIds).await;
+        let mut ids: BTreeSet<_> = answers.into_values().flatten().collect();
+        ids.retain(|id| self.matches(id) && self.viewer.sees_group(id));
+        let ids = self.page(ids.into_iter().collect());
+        let (groups, offsets) = self.load_groups(ids).await;
+        groups
+            .values()
+            .map(|group| self.group_row(group, &offsets))
+            .collect()
+    }
+
+    async fn group(&mut self) -> Option<Value> {
+        let (mut groups, offsets) = self.load_groups(vec![self.params.name.clone()]).await;
+        let (_, group) = groups.pop_first()?;
+        let topics = group
+            .offsets
+            .iter()
+            .filter(|(topic, _)| self.matches(topic));
+        let commits = topics
+            .flat_map(|(topic, commits)| commits.iter().map(move |commit| (topic, *commit)))
+            .collect();
+        let rows = self
+            .page(commits)
+            .into_iter()
+            .map(|(topic, (partition, committed))| {
+                json!({
+                    "topic": topic,
+                    "partition": partition,
+                    "committed": committed,
+                    "end": offsets.get(topic, partition).map(|(_, end)| end),
+                    "lag": offsets.lag(topic, &[(partition, committed)]),
+                })
+            });
+        Some(json!({
+            "offsets": rows.collect::<Value>(),
+            "summary": self.group_row(&group, &offsets),
+            "members": group.members.iter().take(MAX_MEMBERS).collect::<Vec<_>>(),
+        }))
+    }
+
+    async fn load_groups(&mut self, ids: Vec<String>) -> (BTreeMap<String, GroupSummary>, Offsets) {
+        let answers = self.ask_all::<Vec<GroupSummary>>(&Query::Groups(ids)).await;
+        let mut groups: BTreeMap<_, _> = answers
+            .into_values()
+            .flatten()
+            .map(|group| (group.id.clone(), group))
+            .collect();
+        groups.retain(|_, group| self.viewer.filter_group(group));
+        let topics = groups
+            .values()
+            .flat_map(|group| group.offsets.keys().cloned())
+            .collect();
+        (groups, self.inspector.offsets(topics).await)
+    }
+
+    fn group_row(&self, group: &GroupSummary, offsets: &Offsets) -> Value {
+        let lags = group
+            .offsets
+            .iter()
+            .map(|(topic, commits)| offsets.lag(topic, commits));
+        json!({
+            "id": group.id,
+            "state": group.state,
+            "protocol": group.protocol,
+            "coordinator": self.inspector.broker.coordinator.leader(&group.id),
+            "members": group.members.len(),
+            "topics": group.offsets.len(),
+            "lag": lags.sum::<Option<u64>>().filter(|_| !group.offsets.is_empty()),
+        })
+    }
+
+    /// Sizes require Describe on the cluster, as `DescribeLogDirs` does.
+    async fn usage(&mut self) -> BTreeMap<BrokerId, Usage> {
+        if self.viewer.sees_cluster() {
+            self.ask_all(&Query::Usage).await
+        } else {
+            BTreeMap::new()
+        }
+    }
+
+    async fn ask_all<T: DeserializeOwned>(&mut self, query: &Query) -> BTreeMap<BrokerId, T> {
+        let answers = self.inspector.ask_all(query).await;
+        self.silent.extend(
+            answers
+                .iter()
+                .filter(|(_, answer)| answer.is_none())
+                .map(|(id, _)| id.0),
+        );
+        answers
+            .into_iter()
+            .filter_map(|(id, answer)| Some((id, answer?)))
+            .collect()
+    }
+
+    fn named_topic(&self) -> Option<Arc<Topic<F>>> {
+        let name = &self.params.name;
+        self.topics
+            .by_name(name)
+            .filter(|_| self.viewer.sees_topic(name))
+            .cloned()
+    }
+
+    fn visible_topics(&self) -> Vec<Arc<Topic<F>>> {
+        let is_visible = |name: &str| self.matches(name) && self.viewer.sees_topic(name);
+        self.topics
+            .iter()
+            .filter(|topic| is_visible(topic.record.name.as_str()))
+            .cloned()
+            .collect()
+    }
+
+    fn count_health(&self, topics: &[Arc<Topic<F>>]) -> BTreeMap<Health, usize> {
+        let mut counts = BTreeMap::new();
+        for partition in topics
+            .iter()
+            .flat_map(|topic| self.cluster.partitions(topic))
+        {
+            *counts.entry(partition.health).or_default() += 1;
+        }
+        counts
+    }
+
+    fn matches(&self, name: &str) -> bool {
+        self.params.filter.is_empty() || name.to_lowercase().contains(&self.params.filter)
+    }
+
+    /// The requested page of `rows`, or the last one.
+    fn page<T>(&mut self, rows: Vec<T>) -> Vec<T> {
+        let page = self
+            .params
+            .page
+            .min(rows.len().saturating_sub(1) / PAGE_ROWS);
+        self.paging = json!({ "page": page, "size": PAGE_ROWS, "total": rows.len() });
+        rows.into_iter()
+            .skip(page * PAGE_ROWS)
+            .take(PAGE_ROWS)
+            .collect()
+    }
+}

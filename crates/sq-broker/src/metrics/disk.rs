@@ -1,0 +1,245 @@
+//! A file system wrapper that measures writes and syncs.
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::histogram::Histogram;
+use sq_sim::{
+    Clock, DirEntry, DurableWriteError, FileHandle, FileLock, FileSystem, PathInfo, ReadAhead,
+};
+
+use super::{Exposition, latency_histogram};
+
+#[derive(Debug)]
+pub(crate) struct DiskMetrics {
+    clock: Arc<dyn Clock>,
+    syncs: Histogram,
+    written_bytes: Counter,
+    errors: Counter,
+}
+
+impl DiskMetrics {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+        Arc::new(Self {
+            clock,
+            syncs: latency_histogram(),
+            written_bytes: Counter::default(),
+            errors: Counter::default(),
+        })
+    }
+
+    pub(crate) fn export(&self, out: &mut Exposition) {
+        out.metric(
+            "disk_sync_seconds",
+            "Duration of syncs and synced writes",
+            self.syncs.clone(),
+        );
+        out.counter(
+            "disk_written_bytes",
+            "Bytes submitted in writes",
+            self.written_bytes.get(),
+        );
+        out.counter("disk_errors", "Failed writes and syncs", self.errors.get());
+    }
+
+    async fn time_sync<E>(&self, sync: impl Future<Output = Result<(), E>>) -> Result<(), E> {
+        let started = self.clock.now();
+        let result = sync.await;
+        self.syncs
+            .observe((self.clock.now() - started).as_secs_f64());
+        result
+    }
+
+    fn count_write(&self, data: &[Bytes]) {
+        self.written_bytes
+            .inc_by(data.iter().map(|part| part.len() as u64).sum());
+    }
+
+    fn count_error<E>(&self, result: Result<(), E>) -> Result<(), E> {
+        result.inspect_err(|_| _ = self.errors.inc())
+    }
+}
+
+/// Without metrics it returns the inner file handles, so file I/O costs nothing extra.
+#[derive(Debug)]
+pub(crate) struct MeteredFileSystem<F> {
+    inner: F,
+    metrics: Option<Arc<DiskMetrics>>,
+}
+
+impl<F> MeteredFileSystem<F> {
+    pub(crate) fn new(inner: F, metrics: Option<Arc<DiskMetrics>>) -> Self {
+        Self { inner, metrics }
+    }
+
+    fn wrap(&self, inner: Box<dyn FileHandle>) -> Box<dyn FileHandle> {
+        match self.metrics.clone() {
+            Some(metrics) => Box::new(MeteredFile { inner, metrics }),
+            None => inner,
+        }
+    }
+}
+
+#[deny(clippy::missing_trait_methods)]
+#[async_trait]
+impl<F: FileSystem> FileSystem for MeteredFileSystem<F> {
+    async fn create_new(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
+        Ok(self.wrap(self.inner.create_new(path).await?))
+    }
+
+    async fn open(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
+        Ok(self.wrap(self.inner.open(path).await?))
+    }
+
+    async fn open_read_only(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
+        Ok(self.wrap(self.inner.open_read_only(path).await?))
+    }
+
+    async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.inner.rename(from, to).await
+    }
+
+    async fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.inner.remove_file(path).await
+    }
+
+    async fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        self.inner.remove_dir(path).await
+    }
+
+    async fn list_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
+        self.inner.list_dir(path).await
+    }
+
+    async fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.inner.create_dir_all(path).await
+    }
+
+    async fn lock(&self, path: &Path) -> io::Result<Box<dyn FileLock>> {
+        self.inner.lock(path).await
+    }
+
+    async fn path_info(&self, path: &Path) -> io::Result<PathInfo> {
+        self.inner.path_info(path).await
+    }
+
+    async fn disk_space(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
+        self.inner.disk_space(path).await
+    }
+
+    async fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        match &self.metrics {
+            Some(metrics) => metrics.time_sync(self.inner.sync_dir(path)).await,
+            None => self.inner.sync_dir(path).await,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct MeteredFile {
+    inner: Box<dyn FileHandle>,
+    metrics: Arc<DiskMetrics>,
+}
+
+#[deny(clippy::missing_trait_methods)]
+#[async_trait]
+impl FileHandle for MeteredFile {
+    async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        self.inner.read_at(offset, len).await
+    }
+
+    fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {
+        self.inner.read_ahead(range, piece_len)
+    }
+
+    async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
+        self.metrics.count_write(data);
+        self.metrics
+            .count_error(self.inner.write_at(offset, data).await)
+    }
+
+    async fn write_and_sync_at(
+        &self,
+        offset: u64,
+        data: &[Bytes],
+    ) -> Result<(), DurableWriteError> {
+        self.metrics.count_write(data);
+        let result = self
+            .metrics
+            .time_sync(self.inner.write_and_sync_at(offset, data))
+            .await;
+        self.metrics.count_error(result)
+    }
+
+    async fn expect_write_at(&self, offset: u64, before: Bytes) {
+        self.inner.expect_write_at(offset, before).await;
+    }
+
+    async fn sync_data(&self) -> io::Result<()> {
+        let result = self.metrics.time_sync(self.inner.sync_data()).await;
+        self.metrics.count_error(result)
+    }
+
+    async fn sync_all(&self) -> io::Result<()> {
+        let result = self.metrics.time_sync(self.inner.sync_all()).await;
+        self.metrics.count_error(result)
+    }
+
+    async fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.inner.allocate(offset, len).await
+    }
+
+    async fn zero_range(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.inner.zero_range(offset, len).await
+    }
+
+    async fn len(&self) -> io::Result<u64> {
+        self.inner.len().await
+    }
+
+    async fn allocated_bytes(&self) -> io::Result<Option<u64>> {
+        self.inner.allocated_bytes().await
+    }
+
+    async fn set_len(&self, len: u64) -> io::Result<()> {
+        self.inner.set_len(len).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sq_sim::{Effect, Errno, Fault, OpKind, VirtualClock};
+
+    use super::*;
+    use crate::testing::{block_on, disk};
+
+    #[test]
+    fn counts_syncs_bytes_and_errors() {
+        block_on(async {
+            let metrics = DiskMetrics::new(Arc::new(VirtualClock::new()));
+            let fs = MeteredFileSystem::new(disk(1).await, Some(metrics.clone()));
+            let file = fs.create_new(Path::new("/data/a")).await.unwrap();
+            file.write_at(0, &["ab".into(), "c".into()]).await.unwrap();
+            file.write_and_sync_at(3, &["de".into()]).await.unwrap();
+            fs.sync_dir(Path::new("/data")).await.unwrap();
+            fs.inner
+                .inject(Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::SyncData]));
+            file.sync_data().await.unwrap_err();
+            let mut out = Exposition::new();
+            metrics.export(&mut out);
+            let text = out.finish();
+            for line in [
+                "sync_seconds_count 3",
+                "written_bytes_total 5",
+                "errors_total 1",
+            ] {
+                assert!(text.contains(&format!("sq_disk_{line}\n")), "{text}");
+            }
+        });
+    }
+}

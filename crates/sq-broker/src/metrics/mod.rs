@@ -1,0 +1,139 @@
+//! Measurements taken as events happen. All other metrics are read at scrape time.
+
+mod disk;
+mod exposition;
+mod requests;
+mod rolls;
+mod timeline;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kafka_protocol::ResponseError;
+use parking_lot::Mutex;
+use prometheus_client::metrics::histogram::Histogram;
+use sq_meta::PartitionId;
+use sq_roll::Node;
+
+pub(crate) use disk::{DiskMetrics, MeteredFileSystem};
+pub(crate) use exposition::Exposition;
+pub(crate) use requests::RequestStart;
+pub(crate) use rolls::trigger_name;
+pub(crate) use timeline::{Bucket, WINDOW};
+
+use crate::config::HttpSettings;
+use requests::RequestMetrics;
+use rolls::RollMetrics;
+use timeline::Timelines;
+
+/// A broker's recorded metrics. They exist only while `http.listen` is set.
+#[derive(Debug)]
+pub(crate) struct Metrics {
+    node: Node,
+    requests: RequestMetrics,
+    rolls: RollMetrics,
+    produce: Mutex<ProduceMetrics>,
+}
+
+#[derive(Debug, Default)]
+struct ProduceMetrics {
+    records: u64,
+    bytes: u64,
+    errors: BTreeMap<i16, u64>,
+    timelines: Timelines,
+}
+
+/// The destination and size of a produced batch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BatchSize {
+    pub(crate) partition: PartitionId,
+    pub(crate) records: u64,
+    pub(crate) bytes: u64,
+}
+
+impl Metrics {
+    pub(crate) fn start(settings: &HttpSettings, node: &Node) -> Option<Arc<Self>> {
+        settings.listen.as_ref()?;
+        let rolls = RollMetrics::default();
+        tokio::spawn(rolls.clone().follow(node.subscribe()));
+        Some(Arc::new(Self {
+            node: node.clone(),
+            requests: RequestMetrics::default(),
+            rolls,
+            produce: Mutex::default(),
+        }))
+    }
+
+    /// The time on the clock of roll records.
+    pub(crate) fn now(&self) -> Duration {
+        self.node.now()
+    }
+
+    pub(crate) fn start_request(&self, frame: &[u8]) -> Option<RequestStart> {
+        RequestStart::new(frame, self.now())
+    }
+
+    pub(crate) fn finish_request(&self, start: RequestStart, response_bytes: usize) {
+        self.requests.record(start, self.now(), response_bytes);
+    }
+
+    /// Counts a client connection until the result is dropped.
+    pub(crate) fn track_connection(&self) -> Arc<()> {
+        Arc::clone(&self.requests.connections)
+    }
+
+    pub(crate) fn batch_acknowledged(&self, batch: BatchSize, arrived: Duration) {
+        let (now, mut produce) = (self.now(), self.produce.lock());
+        produce.records += batch.records;
+        produce.bytes += batch.bytes;
+        produce
+            .timelines
+            .record(batch.partition, now, now.saturating_sub(arrived));
+    }
+
+    pub(crate) fn batch_rejected(&self, error: ResponseError) {
+        *self.produce.lock().errors.entry(error.code()).or_default() += 1;
+    }
+
+    /// A partition's recent latencies. Starts recording them if necessary.
+    pub(crate) fn timeline(&self, partition: PartitionId) -> Vec<Bucket> {
+        self.produce.lock().timelines.view(partition, self.now())
+    }
+
+    pub(crate) fn export(&self, out: &mut Exposition) {
+        self.requests.export(out);
+        self.rolls.export(out);
+        out.gauge(
+            "roll_preparations_queued",
+            "Successors waiting to be created",
+            self.node.preparations().1,
+        );
+        out.gauge(
+            "uptime_seconds",
+            "Time since start-up",
+            self.now().as_secs(),
+        );
+        let produce = self.produce.lock();
+        out.counter("produced_records", "Records acknowledged", produce.records);
+        out.counter("produced_bytes", "Batch bytes acknowledged", produce.bytes);
+        let errors = produce.errors.iter().filter_map(|(code, count)| {
+            Some((
+                [format!("{:?}", ResponseError::try_from_code(*code)?)],
+                *count,
+            ))
+        });
+        out.counters("produce_errors", "Batches rejected", ["error"], errors);
+    }
+}
+
+fn latency_histogram() -> Histogram {
+    Histogram::new([
+        0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
+        10.0, 30.0,
+    ])
+}
+
+pub(crate) fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
