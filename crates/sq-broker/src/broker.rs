@@ -1,6 +1,7 @@
 //! Broker start-up and the state shared by all connections.
 
 mod replication;
+mod security;
 
 use std::io;
 use std::path::PathBuf;
@@ -29,6 +30,7 @@ use crate::metrics::Metrics;
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::partition::state::producers::ProducerLimits;
 use crate::partition::{Appends, PartitionEnv, PartitionLimits};
+use crate::security::Security;
 use crate::topics::{self, Topics, TopicsError};
 use crate::util::budget::Budget;
 use crate::util::log_throttle::LogThrottle;
@@ -86,6 +88,7 @@ pub struct Broker<F: FileSystem> {
     pub(crate) meta: Metadata<F>,
     /// `None` without `http.listen`.
     pub(crate) metrics: Option<Arc<Metrics>>,
+    pub(crate) security: Arc<Security>,
     background: BackgroundTasks,
     pub(crate) coordinator: GroupCoordinator,
 }
@@ -171,18 +174,13 @@ impl<F: FileSystem> Broker<F> {
             clock,
             mut rng,
         } = surroundings;
+        let password = security::bootstrap_password(&*fs, &settings.security).await?;
         let (data_dir, wal) = open_storage(&config, &fs, &appends.fs, &clock, &mut rng).await?;
         let cluster_id = kafka_text(data_dir.stamp().cluster_id);
         let setup = metadata::Setup {
             fs: Arc::clone(&fs),
             clock: Arc::clone(&clock),
-            broker: sq_meta::Broker {
-                id: sq_meta::BrokerId(BROKER_ID.cast_unsigned()),
-                incarnation: rng.random(),
-                host: advertised.host.clone(),
-                port: advertised.port,
-                rack: settings.cluster.rack.clone(),
-            },
+            broker: registration(&settings, &advertised, rng.random()),
             segment_ids: wal.segment_ids.clone(),
             reserve: wal.reserve.clone(),
             commit_delay: config.meta.commit_delay,
@@ -223,8 +221,11 @@ impl<F: FileSystem> Broker<F> {
         }
         let topics = topics?;
         let background = BackgroundTasks::start(&topics, &clock, &settings);
+        let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
+        let security = security::start(&settings, password, &cluster_id, &meta, &clock);
         let coordinator = GroupCoordinator::start(
             &topics,
+            &security,
             meta.broker().0.cast_signed(),
             settings.group.clone(),
             Arc::clone(&clock),
@@ -232,9 +233,10 @@ impl<F: FileSystem> Broker<F> {
         );
         Ok(Arc::new(Self {
             coordinator,
+            security,
             background,
             identity: Identity {
-                cluster_id: meta.cluster().map_or(cluster_id, |c| c.cluster_id().into()),
+                cluster_id,
                 broker_id: meta.broker().0.cast_signed(),
                 advertised,
             },
@@ -376,6 +378,16 @@ fn time_a_commit<F: FileSystem>(meta: &Metadata<F>, env: &PartitionEnv<F>) {
             node.committed_in(clock.now() - asked_at);
         }
     });
+}
+
+fn registration(settings: &Settings, advertised: &HostPort, incarnation: u64) -> sq_meta::Broker {
+    sq_meta::Broker {
+        id: sq_meta::BrokerId(BROKER_ID.cast_unsigned()),
+        incarnation,
+        host: advertised.host.clone(),
+        port: advertised.port,
+        rack: settings.cluster.rack.clone(),
+    }
 }
 
 fn partition_limits(settings: &Settings) -> PartitionLimits {

@@ -34,3 +34,5 @@ pub mod util;
 pub use compat::modules::*;
 #[cfg(fuzzing)]
 pub use coordinator::fuzz::fuzz_group_parsers;
+#[cfg(fuzzing)]
+pub use security::sasl::fuzz::fuzz_sasl_parsers;

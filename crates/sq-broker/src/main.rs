@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use sq_broker::cli::{
-    AlterTopicArgs, ClusterArgs, CompletionsArgs, ConfigArgs, ConsumeArgs, DevArgs, FormatFlag,
-    GroupCommand, LogFormat, LogLines, ProduceArgs, RollCommand, SegmentCommand, SegmentsArgs,
-    ServeArgs, TopicCommand,
+    AclArgs, AlterTopicArgs, ClusterArgs, CompletionsArgs, ConfigArgs, ConsumeArgs, DevArgs,
+    FormatFlag, GroupCommand, LogFormat, LogLines, ProduceArgs, RollCommand, SegmentCommand,
+    SegmentsArgs, ServeArgs, TopicCommand, UserArgs,
 };
 use sq_sim::OsFileSystem;
 use tracing_subscriber::EnvFilter;
@@ -65,6 +65,10 @@ enum Command {
     Roll(WithFormat<RollCommand>),
     /// List, describe, reset and delete consumer groups.
     Group(WithFormat<GroupCommand>),
+    /// Add, list and delete SASL users.
+    User(UserArgs),
+    /// Add, list and remove ACLs.
+    Acl(AclArgs),
     /// Inspect segment files.
     Segment(WithFormat<SegmentCommand>),
     /// Print a shell completion script.
@@ -174,6 +178,8 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         },
         Command::Produce(args) => args.run().await,
         Command::Consume(args) => args.run().await,
+        Command::User(args) => args.run().await,
+        Command::Acl(args) => args.run().await,
         Command::Group(args) => args.command.run(args.format).await,
         Command::Roll(args) => args.command.run_with(args.format).await,
         Command::Segment(args) => {

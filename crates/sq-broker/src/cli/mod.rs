@@ -1,5 +1,6 @@
 //! The `sq` commands. Each exits with 0, with 1 and a message, or with 2 for a usage error.
 
+mod acl;
 mod client;
 mod cluster;
 mod cluster_client;
@@ -22,11 +23,13 @@ mod roll;
 mod segment;
 mod serve;
 mod topic;
+mod user;
 
 use std::fmt::Display;
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
+pub use acl::AclArgs;
 pub use client::{Client, ClientError};
 pub use cluster::{ClusterArgs, SegmentsArgs};
 pub use cluster_client::{Broker, TopicError};
@@ -42,6 +45,7 @@ pub use roll::RollCommand;
 pub use segment::{SegmentCommand, SegmentError};
 pub use serve::{ServeArgs, ServeError};
 pub use topic::{AlterTopicArgs, TopicCommand};
+pub use user::UserArgs;
 
 /// Writes what a command has to say, and gives its exit code.
 fn finish<E: Display>(output: &[u8], result: Result<(), E>) -> ExitCode {

@@ -16,6 +16,8 @@ pub struct Settings {
     pub http: super::HttpSettings,
     /// Cluster membership (`cluster.*`).
     pub cluster: super::ClusterSettings,
+    /// Authentication and authorization (`security.*`).
+    pub security: super::SecuritySettings,
     /// Validates and decompresses batches on the calling thread, for deterministic simulation. Not
     /// an `sq.toml` key.
     pub inline_decoding: bool,
@@ -34,6 +36,7 @@ impl Default for Settings {
             group: GroupConfig::default(),
             http: super::HttpSettings::default(),
             cluster: super::ClusterSettings::default(),
+            security: super::SecuritySettings::default(),
             inline_decoding: false,
             derive_max_connections: true,
             producer_state_bytes: 256 << 20,
@@ -68,6 +71,7 @@ impl Settings {
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.listeners.validate(&self.config)?;
         self.cluster.validate()?;
+        self.security.validate()?;
         self.http.validate(&self.listeners.tls)?;
         self.config.validate()
     }

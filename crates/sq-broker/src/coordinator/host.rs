@@ -10,12 +10,14 @@ use sq_sim::FileSystem;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::group::{Catalog, TopicInfo};
+use super::group::{Catalog, TopicInfo, Viewer};
 use super::state_log::{BATCH_BYTES, LogPartition, MAX_BATCH_BYTES};
 use crate::batch::BatchHeader;
 use crate::config::TopicOverrides;
 use crate::partition::local::inline_flush::InlineFlushPermit;
 use crate::partition::{DeleteTo, Leadership, NewBatch, Partition, StoredBatch};
+use crate::security::acl::Policy;
+use crate::security::{Operation, Resource, Security};
 use crate::topics::{Topic, TopicMap, Topics};
 
 /// The kind of internal topic that holds the state log.
@@ -25,20 +27,33 @@ const KIND: &str = "groups";
 pub(super) trait Host: Send + Sync {
     /// The current topics: the same allocation until they change. `None` once the broker is gone.
     fn catalog(&self) -> Option<Arc<dyn Catalog>>;
+    /// `None` if authorization is off.
+    fn policy(&self) -> Option<Policy> {
+        None
+    }
     /// The partitions of the state log, if it exists.
     fn log(&self) -> Option<Vec<Arc<dyn LogPartition>>>;
     async fn create_log(&self, partitions: u32) -> Result<()>;
 }
 
-// Weak, so that shard tasks do not keep the data directory locked.
+pub(super) struct BrokerHost<F: FileSystem> {
+    /// Weak, so that shard tasks do not keep the data directory locked.
+    pub(super) topics: Weak<Topics<F>>,
+    pub(super) security: Arc<Security>,
+}
+
 #[async_trait]
-impl<F: FileSystem> Host for Weak<Topics<F>> {
+impl<F: FileSystem> Host for BrokerHost<F> {
+    fn policy(&self) -> Option<Policy> {
+        self.security.policy()
+    }
+
     fn catalog(&self) -> Option<Arc<dyn Catalog>> {
-        Some(self.upgrade()?.current())
+        Some(self.topics.upgrade()?.current())
     }
 
     fn log(&self) -> Option<Vec<Arc<dyn LogPartition>>> {
-        let topics = self.upgrade()?.current();
+        let topics = self.topics.upgrade()?.current();
         let partitions = topics.internal(KIND)?.partitions().iter();
         Some(
             partitions
@@ -56,7 +71,7 @@ impl<F: FileSystem> Host for Weak<Topics<F>> {
             ("segment.bytes", Some("1048576")),
             ("max.message.bytes", Some(max_batch_bytes.as_str())),
         ])?;
-        let topics = self.upgrade().context("the broker is stopping")?;
+        let topics = self.topics.upgrade().context("the broker is stopping")?;
         topics.create_internal(KIND, partitions, overrides).await?;
         Ok(())
     }
@@ -115,6 +130,38 @@ impl<F: FileSystem> Catalog for TopicMap<F> {
 
     fn all(&self) -> Vec<TopicInfo<'_>> {
         self.iter().map(info).collect()
+    }
+}
+
+/// The topics, and the ACLs that decide who sees them.
+pub(super) struct RestrictedCatalog(pub(super) Arc<dyn Catalog>, pub(super) Policy);
+
+impl Catalog for RestrictedCatalog {
+    fn named(&self, name: &str) -> Option<TopicInfo<'_>> {
+        self.0.named(name)
+    }
+
+    fn with_id(&self, id: Uuid) -> Option<TopicInfo<'_>> {
+        self.0.with_id(id)
+    }
+
+    fn all(&self) -> Vec<TopicInfo<'_>> {
+        self.0.all()
+    }
+
+    fn is_restricted(&self) -> bool {
+        true
+    }
+
+    fn is_visible(&self, viewer: &Viewer, topic: &str) -> bool {
+        let host = viewer.host.trim_start_matches('/').parse();
+        host.is_ok_and(|host| {
+            self.1.allows(
+                (&viewer.principal, host),
+                Operation::Describe,
+                Resource::Topic(topic),
+            )
+        })
     }
 }
 

@@ -27,6 +27,7 @@ use tokio::sync::oneshot;
 pub(crate) use state_log::InlineFlush;
 
 use crate::config::GroupConfig;
+use crate::security::Security;
 use crate::topics::Topics;
 use crate::util::log_throttle::LogThrottle;
 use group::{Context, Groups};
@@ -55,13 +56,17 @@ impl<T> Queued<T> {
 impl GroupCoordinator {
     pub(crate) fn start<F: FileSystem>(
         topics: &Arc<Topics<F>>,
+        security: &Arc<Security>,
         broker_id: i32,
         config: GroupConfig,
         clock: Arc<dyn Clock>,
         seed: u64,
     ) -> Self {
         Self::on(
-            Box::new(Arc::downgrade(topics)),
+            Box::new(host::BrokerHost {
+                topics: Arc::downgrade(topics),
+                security: Arc::clone(security),
+            }),
             broker_id,
             config,
             clock,

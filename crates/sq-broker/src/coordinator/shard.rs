@@ -19,8 +19,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::group::{Catalog, Client, Context, Effects, Groups, Record, Ticket};
 use super::host::Host;
+use super::host::RestrictedCatalog;
 use super::state_log::{BATCH_BYTES, InlineFlush, LogPartition, StateLog};
 use crate::config::GroupConfig;
+use crate::security::acl::Policy;
 use crate::util::log_throttle::LogThrottle;
 
 /// A snapshot starts when the log has grown by this much, or by the size of the state if larger.
@@ -65,6 +67,7 @@ pub(crate) struct Shard {
     rng: StdRng,
     loaded_at: Instant,
     topics: Option<Weak<dyn Catalog>>,
+    policy: Option<Policy>,
     topics_version: u64,
     last_ticket: Ticket,
     joins: BTreeMap<Ticket, oneshot::Sender<JoinGroupResponse>>,
@@ -96,6 +99,7 @@ impl Shard {
             snapshot: Snapshot::Idle,
             rng,
             topics: None,
+            policy: None,
             topics_version: 0,
             last_ticket: 0,
             joins: BTreeMap::new(),
@@ -190,7 +194,18 @@ impl Shard {
             self.topics = Some(current);
             self.topics_version += 1;
         }
-        Some(topics)
+        let Some(policy) = self.env.host.policy() else {
+            return Some(topics);
+        };
+        // ACLs decide which topics a regular expression selects.
+        if self
+            .policy
+            .replace(policy.clone())
+            .is_none_or(|seen| !seen.is_same(&policy))
+        {
+            self.topics_version += 1;
+        }
+        Some(Arc::new(RestrictedCatalog(topics, policy)))
     }
 
     fn free_bytes(&self) -> usize {

@@ -290,7 +290,14 @@ fn a_damaged_log_loads_only_on_request_and_is_then_repaired() {
             skip_damaged_records: true,
             ..GroupConfig::default()
         };
-        let skipping = GroupCoordinator::start(&node.topics, 1, config, Arc::new(clock.clone()), 1);
+        let skipping = GroupCoordinator::start(
+            &node.topics,
+            &node.security,
+            1,
+            config,
+            Arc::new(clock.clone()),
+            1,
+        );
         assert_eq!(stored(&skipping, "g").await.unwrap(), [3]);
         pass(&clock, RELOAD).await;
 

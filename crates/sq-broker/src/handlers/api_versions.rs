@@ -7,7 +7,7 @@ use crate::protocol::{ResponseError, response};
 /// The first version in which a client says what it is.
 const SOFTWARE_NAME_SINCE: i16 = 3;
 
-pub(super) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsResponse {
+pub(crate) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsResponse {
     let named = [
         &request.client_software_name,
         &request.client_software_version,

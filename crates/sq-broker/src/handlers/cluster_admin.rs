@@ -25,20 +25,24 @@ pub(super) async fn handle<F: FileSystem>(
     response.unwrap_or_else(|error| ClusterAdminResponse::of(&Err::<(), _>(error.to_string())))
 }
 
-async fn execute<F: FileSystem>(
-    this: &Broker<F>,
-    request: &ClusterAdminRequest,
-) -> anyhow::Result<ClusterAdminResponse> {
+pub(super) fn parse(request: &ClusterAdminRequest) -> anyhow::Result<AdminCommand> {
     ensure!(
         request.0.len() <= MAX_COMMAND_BYTES,
         "the command exceeds {MAX_COMMAND_BYTES} bytes"
     );
+    Ok(serde_json::from_slice(&request.0)?)
+}
+
+async fn execute<F: FileSystem>(
+    this: &Broker<F>,
+    request: &ClusterAdminRequest,
+) -> anyhow::Result<ClusterAdminResponse> {
     let cluster = || {
         this.cluster().context(
             "the broker is standalone; restart it with --bootstrap-cluster to form a cluster",
         )
     };
-    let (broker, state, force) = match serde_json::from_slice(&request.0)? {
+    let (broker, state, force) = match parse(request)? {
         AdminCommand::Status => return Ok(success(status(this).await)),
         AdminCommand::PeerAddress => return Ok(success(cluster()?.peer_address())),
         AdminCommand::Segments { topic, partition } => {

@@ -14,12 +14,14 @@ use sq_storage::TopicName;
 use super::{metadata, operations, text};
 use crate::broker::Broker;
 use crate::protocol::ResponseError;
+use crate::security::{Operation, Resource, Session};
 
 /// Partitions per response: Kafka's `max.request.partition.size.limit`.
 const MAX_PAGE: i32 = 2_000;
 
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
+    session: &Session,
     request: &DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
     if broker
@@ -56,6 +58,14 @@ pub(super) async fn handle<F: FileSystem>(
         .clamp(1, MAX_PAGE)
         .unsigned_abs() as usize;
     for &name in names.range(start.0..) {
+        if !broker.authorize(session, Operation::Describe, Resource::Topic(name)) {
+            if !request.topics.is_empty() {
+                response
+                    .topics
+                    .push(failed(name, ResponseError::TopicAuthorizationFailed));
+            }
+            continue;
+        }
         let Some(topic) = topics.by_name(name) else {
             let error = TopicName::new(name).map_or(ResponseError::InvalidTopicException, |_| {
                 ResponseError::UnknownTopicOrPartition

@@ -1,6 +1,5 @@
 //! Routes the APIs of [`protocol::extended`](crate::protocol::extended) to their handlers.
 
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -8,12 +7,15 @@ use kafka_protocol::protocol::StrBytes;
 use sq_sim::FileSystem;
 use tokio::sync::watch;
 
+use super::authorize::{self, Authorizer, Verdict};
+use super::security::{self, acls, users};
 use super::{
     alter_configs, create_partitions, describe_log_dirs, describe_topic_partitions, elect_leaders,
     group,
 };
 use crate::broker::Broker;
 use crate::protocol::extended::{ExtendedRequest as R, ExtendedResponse};
+use crate::security::Session;
 use crate::util::budget::MemoryPermit;
 
 /// The header fields of a request and the connection it arrived on.
@@ -22,7 +24,7 @@ pub(crate) struct RequestContext {
     pub(crate) version: i16,
     /// Empty if the client sent none.
     pub(crate) client_id: StrBytes,
-    pub(crate) peer: SocketAddr,
+    pub(crate) session: Arc<Session>,
     /// Turns true when the client disconnects or the broker stops: respond without further waiting.
     pub(crate) hurry: watch::Receiver<bool>,
     /// The request's share of the node's request memory.
@@ -31,14 +33,53 @@ pub(crate) struct RequestContext {
 
 pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = ExtendedResponse> + Send>>;
 
+/// Authorizes and starts a request.
+pub(crate) async fn dispatch<F: FileSystem>(
+    broker: Arc<Broker<F>>,
+    context: RequestContext,
+    mut request: R,
+) -> ResponseFuture {
+    let auth = Authorizer::new(&broker.security, &context.session);
+    match auth.map_or(Verdict::Allow, |auth| {
+        authorize::extended(auth, context.version, &mut request)
+    }) {
+        Verdict::Allow => start(broker, context, request).await,
+        Verdict::Deny(response) => ready(response),
+        Verdict::Filter(filter) => {
+            let response = start(broker, context, request).await;
+            deferred(async {
+                let mut response = response.await;
+                filter(&mut response);
+                response
+            })
+        }
+    }
+}
+
 /// Starts a request. Whatever an arm awaits runs in arrival order, before the connection reads its
 /// next request, so long waits belong in [`deferred`].
-pub(crate) async fn dispatch<F: FileSystem>(
+async fn start<F: FileSystem>(
     broker: Arc<Broker<F>>,
     context: RequestContext,
     request: R,
 ) -> ResponseFuture {
+    let by = &context.session.principal;
     match request {
+        // Security.
+        R::SaslHandshake(_) => ready(security::unexpected_handshake()),
+        R::SaslAuthenticate(_) => ready(security::unexpected_authenticate()),
+        R::AlterUserScramCredentials(r) => ready(users::alter(&broker, by, &r.0).await),
+        R::CreateAcls(r) => ready(acls::create(&broker, by, &r).await),
+        R::DeleteAcls(r) => ready(acls::delete(&broker, by, &r).await),
+        R::DescribeUserScramCredentials(r) => deferred(async move {
+            let _memory = context;
+            users::describe(&broker, &r).await
+        }),
+        R::DescribeAcls(r) => deferred(async move {
+            let _memory = context;
+            acls::describe(&broker, r).await
+        }),
+
         // Cluster administration.
         R::DescribeQuorum(r) => {
             ready(super::describe_quorum::handle(&broker, context.version, &r).await)
@@ -60,8 +101,8 @@ pub(crate) async fn dispatch<F: FileSystem>(
             describe_log_dirs::handle(&broker, r).await
         }),
         R::DescribeTopicPartitions(r) => deferred(async move {
-            let _memory = context;
-            describe_topic_partitions::handle(&broker, &r).await
+            let context = &context;
+            describe_topic_partitions::handle(&broker, &context.session, &r).await
         }),
 
         // Consumer groups.

@@ -10,11 +10,11 @@ use crate::broker::Broker;
 use crate::protocol::ResponseError;
 
 /// The first version that asks for several keys at once (KIP-699).
-const BATCHED: i16 = 4;
+pub(super) const BATCHED: i16 = 4;
 
 /// Key types.
 const GROUP: i8 = 0;
-const TRANSACTION: i8 = 1;
+pub(super) const TRANSACTION: i8 = 1;
 const SHARE: i8 = 2;
 
 pub(super) async fn handle<F: FileSystem>(

@@ -21,6 +21,7 @@ use crate::cluster::metadata::{MetaError, TopicId};
 use crate::config::TopicOverrides;
 use crate::partition::Partition;
 use crate::protocol::ResponseError;
+use crate::security::Session;
 use crate::topics::{CreateTopicError, NewTopic, Topic};
 
 /// The leader id of a partition that has no leader.
@@ -38,14 +39,14 @@ const PARTITION_ERRORS: i16 = 7;
 
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
-    listener: Option<&str>,
+    session: &Session,
     version: i16,
     request: MetadataRequest,
 ) -> MetadataResponse {
     let creates = broker.config.auto_create_topics
         && (version < AUTO_CREATE_FLAG_SINCE || request.allow_auto_topic_creation);
     if broker.topics.is_clustered()
-        && !creates
+        && (!creates || broker.settings.security.authorization)
         && request
             .topics
             .iter()
@@ -70,11 +71,17 @@ pub(super) async fn handle<F: FileSystem>(
                 if !seen.insert((topic.name.clone(), topic.topic_id)) {
                     continue;
                 }
+                let creates = creates
+                    && topic
+                        .name
+                        .as_ref()
+                        .is_some_and(|name| broker.may_auto_create(session, name));
                 topics.push(one(broker, topic, creates).await);
             }
             topics
         }
     };
+    let listener = session.listener.as_deref();
     let brokers = brokers(broker, listener);
     let with_topic = operations::with_topic(request.include_topic_authorized_operations);
     for topic in &mut topics {

@@ -1,9 +1,10 @@
 //! Request handlers, one file per API. A handler works on a snapshot of the topic map and holds no
-//! lock while it waits.
+//! lock while it waits. The server applies ACLs before [`begin`] and [`finish`].
 
 mod admin;
 mod alter_configs;
-mod api_versions;
+pub(crate) mod api_versions;
+pub(crate) mod authorize;
 pub(crate) mod cluster_admin;
 mod create_partitions;
 mod create_topics;
@@ -26,6 +27,7 @@ mod metadata;
 mod offset_for_leader_epoch;
 mod operations;
 mod produce;
+mod security;
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -165,7 +167,7 @@ pub(crate) async fn execute<F: FileSystem>(
             ResponseBody::OffsetForLeaderEpoch(response)
         }
         RequestBody::Metadata(body) => {
-            ResponseBody::Metadata(metadata::handle(broker, listener, version, body).await)
+            ResponseBody::Metadata(metadata::handle(broker, session, version, body).await)
         }
         RequestBody::FindCoordinator(body) => ResponseBody::FindCoordinator(
             find_coordinator::handle(broker, listener, version, body).await,

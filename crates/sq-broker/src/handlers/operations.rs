@@ -1,4 +1,4 @@
-//! Authorized-operation bit sets (KIP-430). Without an authorizer, every operation is allowed.
+//! Authorized-operation bit sets (KIP-430). The authorization layer clears the denied ones.
 
 const READ: i32 = 1 << 3;
 const WRITE: i32 = 1 << 4;
@@ -15,7 +15,7 @@ const IDEMPOTENT_WRITE: i32 = 1 << 12;
 const WITH_ANY: i32 = CREATE | ALTER | DESCRIBE | DESCRIBE_CONFIGS | ALTER_CONFIGS;
 
 /// What is said to a client that did not ask.
-const NOT_ASKED: i32 = i32::MIN;
+pub(super) const NOT_ASKED: i32 = i32::MIN;
 
 /// With a topic, if the client asks.
 pub(super) const fn with_topic(is_asked: bool) -> i32 {

@@ -1,7 +1,8 @@
 //! The table of APIs beyond the fixed set in [`Api`](super::Api).
 //!
-//! To add an API, add a row to the table, a request schema to `schemas.rs` and an arm to
-//! `handlers/dispatch.rs`. `ApiVersions`, the schema tests and the fuzz target follow the table.
+//! To add an API, add a row to the table, a request schema to `schemas.rs`, an arm to
+//! `handlers/dispatch.rs` and a rule to `handlers/authorize`.
+//! `ApiVersions`, the schema tests and the fuzz target follow the table.
 //! Messages implement `kafka-protocol`'s `Message`, `Decodable` and `Encodable`.
 
 use std::ops::RangeInclusive;
@@ -13,6 +14,7 @@ use kafka_protocol::protocol::{Decodable, Encodable, Message};
 use super::chunks::Chunks;
 use super::response::{self, Encoded};
 use super::schema::{self, Struct};
+use super::sensitive::Sensitive;
 use super::{cluster_admin, legacy, request, schemas};
 
 /// The first flexible version of an API that has none.
@@ -98,14 +100,24 @@ apis! {
     SyncGroup = 14, 0..=5, 4, SYNC_GROUP, kafka::SyncGroupRequest => kafka::SyncGroupResponse;
     DescribeGroups = 15, 0..=6, 5, DESCRIBE_GROUPS, kafka::DescribeGroupsRequest => kafka::DescribeGroupsResponse;
     ListGroups = 16, 0..=5, 3, LIST_GROUPS, kafka::ListGroupsRequest => kafka::ListGroupsResponse;
+    SaslHandshake = 17, 0..=1, NEVER, SASL_HANDSHAKE, kafka::SaslHandshakeRequest => kafka::SaslHandshakeResponse;
+    DescribeAcls = 29, 1..=3, 2, DESCRIBE_ACLS, kafka::DescribeAclsRequest => kafka::DescribeAclsResponse;
+    CreateAcls = 30, 1..=3, 2, CREATE_ACLS, kafka::CreateAclsRequest => kafka::CreateAclsResponse;
+    DeleteAcls = 31, 1..=3, 2, DELETE_ACLS, kafka::DeleteAclsRequest => kafka::DeleteAclsResponse;
     AlterConfigs = 33, 0..=2, 2, ALTER_CONFIGS, kafka::AlterConfigsRequest => kafka::AlterConfigsResponse;
     DescribeLogDirs = 35, 0..=4, 2, DESCRIBE_LOG_DIRS, kafka::DescribeLogDirsRequest => kafka::DescribeLogDirsResponse;
+    SaslAuthenticate = 36, 0..=2, 2, SASL_AUTHENTICATE,
+        Sensitive<kafka::SaslAuthenticateRequest> => kafka::SaslAuthenticateResponse;
     CreatePartitions = 37, 0..=3, 2, CREATE_PARTITIONS, kafka::CreatePartitionsRequest => kafka::CreatePartitionsResponse;
     DeleteGroups = 42, 0..=2, 2, DELETE_GROUPS, kafka::DeleteGroupsRequest => kafka::DeleteGroupsResponse;
     ElectLeaders = 43, 0..=2, 2, ELECT_LEADERS, kafka::ElectLeadersRequest => kafka::ElectLeadersResponse;
     IncrementalAlterConfigs = 44, 0..=1, 1, INCREMENTAL_ALTER_CONFIGS,
         kafka::IncrementalAlterConfigsRequest => kafka::IncrementalAlterConfigsResponse;
     OffsetDelete = 47, 0..=0, NEVER, OFFSET_DELETE, kafka::OffsetDeleteRequest => kafka::OffsetDeleteResponse;
+    DescribeUserScramCredentials = 50, 0..=0, 0, DESCRIBE_USER_SCRAM_CREDENTIALS,
+        kafka::DescribeUserScramCredentialsRequest => kafka::DescribeUserScramCredentialsResponse;
+    AlterUserScramCredentials = 51, 0..=0, 0, ALTER_USER_SCRAM_CREDENTIALS,
+        Sensitive<kafka::AlterUserScramCredentialsRequest> => kafka::AlterUserScramCredentialsResponse;
     DescribeQuorum = 55, 0..=2, 0, DESCRIBE_QUORUM, kafka::DescribeQuorumRequest => kafka::DescribeQuorumResponse;
     ConsumerGroupHeartbeat = 68, 0..=1, 0, CONSUMER_GROUP_HEARTBEAT,
         kafka::ConsumerGroupHeartbeatRequest => kafka::ConsumerGroupHeartbeatResponse;
@@ -184,7 +196,7 @@ impl Header {
             .map_err(|error| self.error(error))?;
         Ok(CheckedFrame {
             header: self,
-            frame,
+            frame: Sensitive(frame),
             items,
         })
     }
@@ -218,7 +230,7 @@ impl Header {
 #[derive(Debug)]
 pub struct CheckedFrame {
     header: Header,
-    frame: Bytes,
+    frame: Sensitive<Bytes>,
     items: usize,
 }
 
@@ -239,8 +251,8 @@ impl CheckedFrame {
     /// A string is not UTF-8.
     pub fn decode(mut self) -> Result<(kafka::RequestHeader, ExtendedRequest), CodecError> {
         let Header { api, version, .. } = self.header;
-        kafka::RequestHeader::decode(&mut self.frame, 1 + i16::from(api.is_flexible(version)))
-            .and_then(|header| Ok((header, api.decode(&mut self.frame, version)?)))
+        kafka::RequestHeader::decode(&mut self.frame.0, 1 + i16::from(api.is_flexible(version)))
+            .and_then(|header| Ok((header, api.decode(&mut self.frame.0, version)?)))
             .map_err(|error| self.header.error(error))
     }
 }

@@ -17,6 +17,7 @@ pub mod response;
 pub mod rolls;
 pub mod schema;
 mod schemas;
+pub mod sensitive;
 
 pub use api::Api;
 pub use fetch::{FetchResponse, FetchedPartition, FetchedTopic};

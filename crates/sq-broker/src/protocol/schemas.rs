@@ -484,3 +484,49 @@ pub(super) static DESCRIBE_TOPIC_PARTITIONS: Struct = plain(&[
     )
     .null_since(0),
 ]);
+
+pub(super) static SASL_HANDSHAKE: Struct = plain(&[text("mechanism")]);
+
+pub(super) static SASL_AUTHENTICATE: Struct = plain(&[bytes("auth_bytes")]);
+
+pub(super) static DESCRIBE_ACLS: Struct = plain(&[
+    i8("resource_type_filter"),
+    text("resource_name_filter").null_since(0),
+    i8("pattern_type_filter"),
+    text("principal_filter").null_since(0),
+    text("host_filter").null_since(0),
+    i8("operation"),
+    i8("permission_type"),
+]);
+
+pub(super) static DELETE_ACLS: Struct = plain(&[list("filters", &Kind::Nested(&DESCRIBE_ACLS))]);
+
+pub(super) static CREATE_ACLS: Struct = plain(&[structs!(
+    "creations",
+    [
+        i8("resource_type"),
+        text("resource_name"),
+        i8("resource_pattern_type"),
+        text("principal"),
+        text("host"),
+        i8("operation"),
+        i8("permission_type")
+    ]
+)]);
+
+pub(super) static DESCRIBE_USER_SCRAM_CREDENTIALS: Struct =
+    plain(&[structs!("users", [text("name")]).null_since(0)]);
+
+pub(super) static ALTER_USER_SCRAM_CREDENTIALS: Struct = plain(&[
+    structs!("deletions", [text("name"), i8("mechanism")]),
+    structs!(
+        "upsertions",
+        [
+            text("name"),
+            i8("mechanism"),
+            i32("iterations"),
+            bytes("salt"),
+            bytes("salted_password")
+        ]
+    ),
+]);

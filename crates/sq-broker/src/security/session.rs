@@ -46,6 +46,10 @@ pub struct Session {
 }
 
 impl Session {
+    pub(crate) fn subject(&self) -> super::acl::Subject<'_> {
+        (self.principal.as_str(), self.peer.ip())
+    }
+
     /// An anonymous session on the default listener.
     pub fn anonymous(peer: SocketAddr) -> Self {
         Self {

@@ -15,10 +15,12 @@ use sq_sim::FileSystem;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
+use super::login::{self, LoginError};
 use super::reply::{PendingResponse, Reply, ReplyError};
 use super::response_queue::{InFlight, ResponseQueue};
 use super::timeouts::ProgressTimeout;
 use crate::broker::Broker;
+use crate::handlers::authorize::{self, Authorizer, Verdict};
 use crate::handlers::{self, Begun, Caller, FetchCursor, ReadAhead, RequestContext, Sender};
 use crate::metrics::{Metrics, RequestStart};
 use crate::protocol::extended::{CheckedFrame, CodecError, Header};
@@ -53,6 +55,8 @@ pub(super) enum ConnectionError {
     Decode(#[from] DecodeError),
     #[error(transparent)]
     Codec(#[from] CodecError),
+    #[error(transparent)]
+    Login(#[from] LoginError),
     /// A request came too slowly.
     #[error(
         "request stalled: received {arrived} of {length} bytes in {} s",
@@ -93,13 +97,18 @@ pub(super) enum ConnectionError {
 impl ConnectionError {
     /// Whether what came was no request.
     pub(super) fn is_malformed(&self) -> bool {
-        matches!(self, Self::Frame(_) | Self::Decode(_) | Self::Codec(_))
+        matches!(
+            self,
+            Self::Frame(_) | Self::Decode(_) | Self::Codec(_) | Self::Login(_)
+        )
     }
 
     /// Whether the client just went away, which is nobody's fault.
     pub(super) fn is_disconnect(&self) -> bool {
         match self {
-            Self::Io(e) | Self::Frame(FrameError::Io(e)) => matches!(
+            Self::Io(e)
+            | Self::Frame(FrameError::Io(e))
+            | Self::Login(LoginError::Frame(FrameError::Io(e))) => matches!(
                 e.kind(),
                 io::ErrorKind::ConnectionReset
                     | io::ErrorKind::BrokenPipe
@@ -164,16 +173,30 @@ pub async fn serve_connection<F: FileSystem>(
 /// Serves a connection until the client closes it, something is wrong, or the broker stops.
 pub(super) async fn serve<F, R, W>(
     broker: &Arc<Broker<F>>,
-    session: Session,
-    reader: R,
-    writer: W,
-    stop: watch::Receiver<bool>,
+    mut session: Session,
+    mut reader: R,
+    mut writer: W,
+    mut stop: watch::Receiver<bool>,
 ) -> Result<(), ConnectionError>
 where
     F: FileSystem,
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
+    let mut buffer = BytesMut::new();
+    if session.requires_sasl {
+        let stream = tokio::io::join(&mut reader, &mut writer);
+        let principal = tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => None,
+            result = Box::pin(login::authenticate(broker, &session, stream, &mut buffer)) => result?,
+        };
+        let Some(principal) = principal else {
+            return Ok(());
+        };
+        tracing::debug!(peer = %session.peer, %principal, "authenticated");
+        session.principal = principal;
+    }
     let connection = Connection {
         broker: Arc::clone(broker),
         session: Arc::new(session),
@@ -185,7 +208,7 @@ where
     };
     let _open = broker.metrics.as_deref().map(Metrics::track_connection);
     let reading = async {
-        let outcome = connection.read_all(reader, stop).await;
+        let outcome = connection.read_all(reader, buffer, stop).await;
         // Nothing more will come: whoever waits for data is answered with what there is.
         connection.hurry.send_replace(true);
         connection.responses.end();
@@ -218,9 +241,9 @@ impl<F: FileSystem> Connection<F> {
     async fn read_all<R: AsyncRead + Unpin>(
         &self,
         mut reader: R,
+        mut buffer: BytesMut,
         mut stop: watch::Receiver<bool>,
     ) -> Result<(), ConnectionError> {
-        let mut buffer = BytesMut::new();
         let mut alone = 0_u32;
         loop {
             let next = tokio::select! {
@@ -377,7 +400,7 @@ impl<F: FileSystem> Connection<F> {
         let context = RequestContext {
             version: decoded.request_api_version,
             client_id: decoded.client_id.unwrap_or_default(),
-            peer: self.session.peer,
+            session: Arc::clone(&self.session),
             hurry: self.hurry.subscribe(),
             _memory: memory,
         };
@@ -398,7 +421,7 @@ impl<F: FileSystem> Connection<F> {
         waits: bool,
         stop: &mut watch::Receiver<bool>,
     ) -> Result<PendingResponse<F>, ConnectionError> {
-        let request = match frame.decode() {
+        let mut request = match frame.decode() {
             Ok(request) => request,
             Err(
                 error @ DecodeError::UnsupportedVersion {
@@ -420,6 +443,18 @@ impl<F: FileSystem> Connection<F> {
             return Err(io::Error::other("this broker has lost contact with its cluster").into());
         }
         let (version, correlation_id) = (request.version, request.correlation_id);
+        let verdict = match Authorizer::new(&self.broker.security, &self.session) {
+            Some(auth) => Box::pin(authorize::core(&self.broker, auth, &mut request)).await,
+            None => Verdict::Allow,
+        };
+        let filter = match verdict {
+            Verdict::Allow => None,
+            Verdict::Filter(filter) => Some(filter),
+            Verdict::Deny(body) => {
+                let encoded = crate::protocol::encode(version, correlation_id, body);
+                return Ok(PendingResponse::ready(encoded.map_err(ReplyError::from)?));
+            }
+        };
         let sender = Sender {
             peer: self.session.peer,
             waits,
@@ -427,7 +462,7 @@ impl<F: FileSystem> Connection<F> {
         let begun = handlers::begin(&self.broker, sender, request, memory, stop).await;
         Ok(match begun {
             Begun::Produce(produced) => {
-                PendingResponse::produced(produced, version, correlation_id)
+                PendingResponse::produced(produced, filter, version, correlation_id)
             }
             Begun::Later(request, memory) => {
                 let (broker, session) = (Arc::clone(&self.broker), Arc::clone(&self.session));
@@ -440,8 +475,11 @@ impl<F: FileSystem> Connection<F> {
                 };
                 let is_a_change = handlers::is_a_change(&request.body);
                 let execution = async move {
-                    let answer =
+                    let mut answer =
                         handlers::execute(&broker, &session, &caller, *request, memory).await;
+                    if let Some(filter) = filter {
+                        filter(&mut answer.body);
+                    }
                     Reply::encode(version, correlation_id, answer)
                 };
                 if is_a_change {

@@ -3,6 +3,7 @@
 mod connection;
 mod endpoint;
 mod listener;
+mod login;
 mod reply;
 mod response_queue;
 mod timeouts;

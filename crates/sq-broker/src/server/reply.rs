@@ -5,6 +5,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::handlers::authorize::ResponseFilter;
 use crate::handlers::{Answer, ProduceFailed, Produced, ResponseFuture};
 use crate::protocol::extended::{CodecError, Header};
 use crate::protocol::response::EncodeError;
@@ -29,6 +30,8 @@ pub(super) enum ReplyError {
     /// An `acks=0` produce failed. Closing the connection is the only way to report it.
     #[error("a batch sent with acks=0 was not stored: {0}")]
     Silent(#[from] ProduceFailed),
+    #[error("a batch sent with acks=0 was not authorized")]
+    Unauthorized,
     /// The handler task failed.
     #[error("the request handler failed: {0}")]
     Ended(String),
@@ -42,6 +45,8 @@ enum Kind<F: FileSystem> {
     Extended(Header, ResponseFuture),
     Produced {
         produced: Produced<F>,
+        /// Adds the errors of topics that the client may not write.
+        denied: Option<ResponseFilter<ResponseBody>>,
         version: i16,
         correlation_id: i32,
     },
@@ -80,9 +85,15 @@ impl<F: FileSystem> PendingResponse<F> {
         Self(Kind::Extended(header, response))
     }
 
-    pub(super) fn produced(produced: Produced<F>, version: i16, correlation_id: i32) -> Self {
+    pub(super) fn produced(
+        produced: Produced<F>,
+        denied: Option<ResponseFilter<ResponseBody>>,
+        version: i16,
+        correlation_id: i32,
+    ) -> Self {
         Self(Kind::Produced {
             produced,
+            denied,
             version,
             correlation_id,
         })
@@ -110,6 +121,7 @@ impl<F: FileSystem> PendingResponse<F> {
             })),
             Kind::Produced {
                 produced,
+                denied,
                 version,
                 correlation_id,
             } => {
@@ -119,9 +131,12 @@ impl<F: FileSystem> PendingResponse<F> {
                     return Err(failure.into());
                 }
                 if is_silent {
-                    return Ok(None);
+                    return denied.map_or(Ok(None), |_| Err(ReplyError::Unauthorized));
                 }
-                let body = ResponseBody::Produce(outcome.response);
+                let mut body = ResponseBody::Produce(outcome.response);
+                if let Some(add_errors) = denied {
+                    add_errors(&mut body);
+                }
                 let answer = Answer {
                     body,
                     memory: MemoryPermit::nothing(),

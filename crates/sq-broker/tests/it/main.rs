@@ -9,6 +9,7 @@
 
 mod admin;
 mod alloc;
+mod auth;
 mod cluster_topics;
 mod commands;
 mod configs;

@@ -7,7 +7,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use uuid::Uuid;
 
-use super::record::Record;
+use super::record::{Record, Viewer};
 use crate::config::GroupConfig;
 
 /// Limit on the member metadata and assignments of one group. They must fit one log record.
@@ -39,6 +39,13 @@ pub(crate) trait Catalog: Send + Sync {
     fn named(&self, name: &str) -> Option<TopicInfo<'_>>;
     fn with_id(&self, id: Uuid) -> Option<TopicInfo<'_>>;
     fn all(&self) -> Vec<TopicInfo<'_>>;
+    /// Whether ACLs limit the topics that a regular expression selects.
+    fn is_restricted(&self) -> bool {
+        false
+    }
+    fn is_visible(&self, _viewer: &Viewer, _topic: &str) -> bool {
+        true
+    }
 }
 
 /// The sender of a request.
@@ -46,6 +53,7 @@ pub(crate) trait Catalog: Send + Sync {
 pub(crate) struct Client {
     pub(crate) id: String,
     pub(crate) host: String,
+    pub(crate) principal: String,
     /// The API version of the request.
     pub(crate) version: i16,
 }

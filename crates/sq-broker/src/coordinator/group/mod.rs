@@ -22,7 +22,7 @@ pub(crate) use classic::{join_error, sync_error};
 pub(crate) use consumer::HeartbeatError;
 pub(crate) use context::{Catalog, Client, Context, Effects, Ticket, TopicInfo, error_code};
 pub(crate) use offsets::commit_response;
-pub(crate) use record::Record;
+pub(crate) use record::{Record, Viewer};
 pub(crate) use summary::GroupSummary;
 
 use classic::ClassicGroup;

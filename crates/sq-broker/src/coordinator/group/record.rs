@@ -121,6 +121,18 @@ pub(super) struct Subscription {
     pub(super) regex: String,
     #[prost(string, optional, tag = "3")]
     pub(super) assignor: Option<String>,
+    /// Set if there is a regular expression and authorization is on.
+    #[prost(message, optional, tag = "4")]
+    pub(super) viewer: Option<Viewer>,
+}
+
+/// The client whose permissions limit a regular expression.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub(crate) struct Viewer {
+    #[prost(string, tag = "1")]
+    pub(crate) principal: String,
+    #[prost(string, tag = "2")]
+    pub(crate) host: String,
 }
 
 /// Partitions of one topic that were assigned in the same epoch.

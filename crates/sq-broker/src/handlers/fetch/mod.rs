@@ -25,6 +25,7 @@ use read::Pass;
 use request::{Fetch, FetchTarget};
 
 pub use ahead::ReadAhead;
+pub(super) use request::BY_ID;
 pub use request::FetchCursor;
 
 /// The session epochs that ask for everything: with a new session, and with none (KIP-227).

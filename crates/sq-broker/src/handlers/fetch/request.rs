@@ -19,7 +19,7 @@ use crate::protocol::ResponseError;
 use crate::topics::Topic;
 
 /// The first version that names topics by id (KIP-516).
-const BY_ID: i16 = 13;
+pub(crate) const BY_ID: i16 = 13;
 
 /// The first version that can read zstd (KIP-110). Like Kafka, sq checks only the topic setting.
 const ZSTD_SINCE: i16 = 10;

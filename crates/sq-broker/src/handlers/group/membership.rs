@@ -21,8 +21,9 @@ fn client(context: &RequestContext) -> Client {
     Client {
         id: context.client_id.to_string(),
         // Tools expect Java's rendering of an address.
-        host: format!("/{}", context.peer.ip().to_canonical()),
+        host: format!("/{}", context.session.peer.ip().to_canonical()),
         version: context.version,
+        principal: context.session.principal.as_str().to_owned(),
     }
 }
 

@@ -5,7 +5,7 @@
 
 mod admin;
 mod membership;
-mod offsets;
+pub(super) mod offsets;
 
 pub(super) use admin::{consumer_describe, delete, describe, list};
 pub(super) use membership::{consumer_heartbeat, heartbeat, join, leave, sync};

@@ -23,10 +23,10 @@ use crate::handlers::RequestContext;
 use crate::partition::local::inline_flush::InlineFlushPermit;
 
 /// The first `OffsetFetch` version with a top-level error code.
-const TOP_LEVEL_ERROR_VERSION: i16 = 2;
+pub(crate) const TOP_LEVEL_ERROR_VERSION: i16 = 2;
 
 /// The first `OffsetFetch` version with a list of groups (KIP-709).
-const BATCHED_FETCH_VERSION: i16 = 8;
+pub(crate) const BATCHED_FETCH_VERSION: i16 = 8;
 
 struct Committer<F: FileSystem>(Arc<Broker<F>>, RequestContext);
 
@@ -35,7 +35,7 @@ impl<F: FileSystem> InlineFlush for Committer<F> {
         let Self(broker, context) = self;
         broker
             .in_place
-            .try_acquire(context.peer, broker.clock.now(), true)
+            .try_acquire(context.session.peer, broker.clock.now(), true)
     }
 }
 
@@ -145,7 +145,7 @@ fn unbatched(topic: OffsetFetchResponseTopics) -> OffsetFetchResponseTopic {
         .with_partitions(partitions.collect())
 }
 
-fn failed(topic: OffsetFetchRequestTopic, error_code: i16) -> OffsetFetchResponseTopic {
+pub(crate) fn failed(topic: OffsetFetchRequestTopic, error_code: i16) -> OffsetFetchResponseTopic {
     let partitions = topic.partition_indexes.into_iter().map(|index| {
         OffsetFetchResponsePartition::default()
             .with_partition_index(index)

@@ -1,41 +1,25 @@
 //! The SASL mechanisms PLAIN (RFC 4616) and SCRAM (RFC 5802), without I/O.
 
 mod client;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 pub(crate) mod scram;
+pub(crate) mod server;
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 use std::str::FromStr;
 
 use ring::rand::{SecureRandom, SystemRandom};
 
+pub use crate::config::Mechanism;
 pub use client::SaslClient;
 use scram::ScramHash;
 
-/// A SASL mechanism.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Mechanism {
-    /// Sends the password itself, so it needs TLS.
-    Plain,
-    /// SCRAM with SHA-256.
-    ScramSha256,
-    /// SCRAM with SHA-512.
-    ScramSha512,
-}
+pub(crate) const MAX_PASSWORD_BYTES: usize = 4_096;
 
 impl Mechanism {
-    /// Every supported mechanism.
-    pub const ALL: &[Self] = &[Self::ScramSha512, Self::ScramSha256, Self::Plain];
-
-    /// The name on the wire.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Plain => "PLAIN",
-            Self::ScramSha256 => "SCRAM-SHA-256",
-            Self::ScramSha512 => "SCRAM-SHA-512",
-        }
-    }
-
     pub(crate) fn scram_hash(self) -> Option<ScramHash> {
         match self {
             Self::Plain => None,
@@ -77,4 +61,18 @@ pub(crate) fn secure_random<const N: usize>() -> Result<[u8; N], SaslError> {
         .fill(&mut bytes)
         .map_err(|_| SaslError("the system's random number generator failed"))?;
     Ok(bytes)
+}
+
+/// The password in a file, without the byte order mark and line ending that editors add.
+pub(crate) fn password_from_file(content: &[u8]) -> Result<&str, SaslError> {
+    let text = str::from_utf8(content).map_err(|_| SaslError("the password is not UTF-8"))?;
+    let password = text
+        .trim_start_matches('\u{feff}')
+        .trim_end_matches(['\r', '\n']);
+    if !(1..=MAX_PASSWORD_BYTES).contains(&password.len()) || password.contains(['\0', '\n']) {
+        return Err(SaslError(
+            "the password must be one line of 1 to 4096 bytes",
+        ));
+    }
+    Ok(password)
 }

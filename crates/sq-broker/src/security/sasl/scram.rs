@@ -11,6 +11,10 @@ use super::{SaslError, secure_random};
 
 /// The iteration counts that Kafka accepts.
 pub(crate) const ITERATIONS: RangeInclusive<u32> = 4_096..=16_384;
+pub(crate) const DEFAULT_ITERATIONS: u32 = 4_096;
+
+/// Also the length of a decoy salt.
+pub(crate) const SALT_BYTES: usize = digest::SHA256_OUTPUT_LEN;
 
 pub(super) const MALFORMED: SaslError = SaslError("malformed SCRAM message");
 
@@ -23,6 +27,9 @@ pub(crate) enum ScramHash {
 }
 
 impl ScramHash {
+    /// From weakest to strongest.
+    pub(crate) const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
+
     fn algorithms(self) -> (hmac::Algorithm, pbkdf2::Algorithm) {
         match self {
             Self::Sha256 => (hmac::HMAC_SHA256, pbkdf2::PBKDF2_HMAC_SHA256),

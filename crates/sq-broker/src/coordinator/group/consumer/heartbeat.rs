@@ -10,6 +10,7 @@ use super::assignor::Assignor;
 use super::member::{Member, Profile, STATIC_LEAVE_EPOCH, by_topic};
 use super::{ConsumerGroup, subscription};
 use crate::coordinator::group::context::{Client, Context, MAX_ID_BYTES, TopicPartition, wire};
+use crate::coordinator::group::record::Viewer;
 use crate::util::quote::quote;
 
 /// The heartbeat interval of a member that waits for others to revoke its partitions.
@@ -236,7 +237,12 @@ impl ConsumerGroup {
             .map(|member| &member.profile);
         // A joining member states its whole subscription and inherits none.
         let base = old.filter(|_| request.member_epoch > 0).cloned();
-        let profile = updated(base.unwrap_or_default(), id, client, request);
+        let mut profile = updated(base.unwrap_or_default(), id, client, request);
+        let is_restricted = cx.topics.is_restricted() && !profile.subscription.regex.is_empty();
+        profile.subscription.viewer = is_restricted.then(|| Viewer {
+            principal: client.principal.clone(),
+            host: client.host.clone(),
+        });
         if old == Some(&profile) {
             return Ok(false);
         }

@@ -15,7 +15,7 @@ pub(crate) use heartbeat::HeartbeatError;
 pub(super) use heartbeat::validate;
 
 use super::context::{Catalog, Context, TopicPartition};
-use super::record::{ConsumerRecord, Record};
+use super::record::{ConsumerRecord, Record, Viewer};
 use crate::util::quote::quote;
 use assignor::{Assignor, Subscriber, TopicSizes};
 use member::Member;
@@ -38,8 +38,8 @@ pub(super) struct ConsumerGroup {
     pub(super) empty_since_ms: u64,
 }
 
-/// The topics of each distinct pair of topic names and regular expression.
-type Resolved<'a> = BTreeMap<(&'a [String], &'a str), TopicSizes>;
+/// The topics of each distinct subscription.
+type Resolved<'a> = BTreeMap<(&'a [String], &'a str, Option<&'a Viewer>), TopicSizes>;
 
 impl ConsumerGroup {
     pub(super) fn new(id: &str) -> Self {
@@ -122,7 +122,7 @@ impl ConsumerGroup {
     fn resolve(&self, catalog: &dyn Catalog) -> Resolved<'_> {
         let mut resolved = Resolved::new();
         for wanted in self.members.values().map(|m| &m.profile.subscription) {
-            let entry = resolved.entry((&wanted.topics, &wanted.regex));
+            let entry = resolved.entry((&wanted.topics, &wanted.regex, wanted.viewer.as_ref()));
             entry.or_insert_with(|| subscription::resolve(wanted, catalog));
         }
         resolved
@@ -167,7 +167,7 @@ impl ConsumerGroup {
             let wanted = &member.profile.subscription;
             Subscriber {
                 topics: resolved
-                    .get(&(&*wanted.topics, &*wanted.regex))
+                    .get(&(&*wanted.topics, &*wanted.regex, wanted.viewer.as_ref()))
                     .unwrap_or(&none),
                 previous: &member.target,
             }

@@ -28,11 +28,11 @@ pub(super) fn resolve(subscription: &Subscription, catalog: &dyn Catalog) -> Top
     if !subscription.regex.is_empty()
         && let Ok(regex) = compile(&subscription.regex)
     {
+        let viewer = subscription.viewer.clone().unwrap_or_default();
         topics.extend(
-            catalog
-                .all()
-                .into_iter()
-                .filter(|topic| regex.is_match(topic.name)),
+            catalog.all().into_iter().filter(|topic| {
+                regex.is_match(topic.name) && catalog.is_visible(&viewer, topic.name)
+            }),
         );
     }
     topics

@@ -1,0 +1,5 @@
+//! PLAIN and SCRAM messages, as the broker and the CLI parse them.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sq_broker::fuzz_sasl_parsers(bytes));

@@ -1,0 +1,81 @@
+//! Password and permission checks outside the Kafka protocol's own layers.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use sq_sim::{Clock, FileSystem};
+
+use super::Broker;
+use crate::cluster::metadata::{Metadata, OpenError};
+use crate::config::{Secret, SecuritySettings, Settings};
+use crate::security::sasl::server::INVALID_CREDENTIALS;
+use crate::security::{Operation, Principal, Resource, Security, Session, read_password};
+
+pub(super) async fn bootstrap_password<F: FileSystem>(
+    fs: &F,
+    settings: &SecuritySettings,
+) -> Result<Option<Secret>, OpenError> {
+    let Some(path) = settings.bootstrap_password_file.clone() else {
+        return Ok(settings.bootstrap_password.clone());
+    };
+    read_password(fs, &path)
+        .await
+        .map(Some)
+        .map_err(|error| OpenError::Io { path, error })
+}
+
+pub(super) fn start<F: FileSystem>(
+    settings: &Settings,
+    password: Option<Secret>,
+    cluster_id: &str,
+    meta: &Metadata<F>,
+    clock: &Arc<dyn Clock>,
+) -> Arc<Security> {
+    Security::new(
+        &settings.security,
+        password,
+        cluster_id,
+        meta.watch(),
+        Arc::clone(clock),
+    )
+}
+
+impl<F: FileSystem> Broker<F> {
+    /// Returns the user's session if the password is right.
+    pub(crate) async fn verify_password(
+        &self,
+        user: &str,
+        password: &str,
+        peer: SocketAddr,
+    ) -> Option<Session> {
+        let mut session = Session::anonymous(peer);
+        if !self.security.is_password(user, password).await {
+            self.security
+                .login_failed(&session, user, INVALID_CREDENTIALS)
+                .await;
+            return None;
+        }
+        session.principal = Principal::user(user);
+        Some(session)
+    }
+
+    /// Whether the ACLs allow an operation. Always true if authorization is off.
+    pub(crate) fn authorize(
+        &self,
+        session: &Session,
+        operation: Operation,
+        resource: Resource<'_>,
+    ) -> bool {
+        self.security
+            .policy()
+            .is_none_or(|policy| policy.allows(session.subject(), operation, resource))
+    }
+
+    pub(crate) fn may_auto_create(&self, session: &Session, topic: &str) -> bool {
+        let (topic, may_create) = (Resource::Topic(topic), |resource| {
+            self.authorize(session, Operation::Create, resource)
+        });
+        self.authorize(session, Operation::Describe, topic)
+            && (may_create(Resource::Cluster) || may_create(topic))
+    }
+}

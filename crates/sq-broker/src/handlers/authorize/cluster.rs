@@ -1,0 +1,92 @@
+//! Rules for cluster, user and ACL administration.
+
+use kafka_protocol::messages as kafka;
+use kafka_protocol::messages::alter_user_scram_credentials_response::AlterUserScramCredentialsResult;
+use kafka_protocol::messages::create_acls_response::AclCreationResult;
+use kafka_protocol::messages::delete_acls_response::DeleteAclsFilterResult;
+use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
+
+use super::{Authorizer, Verdict, require};
+use crate::handlers::cluster_admin;
+use crate::protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
+use crate::protocol::extended::ExtendedResponse;
+use crate::security::Operation::{Alter, Describe};
+use crate::security::Resource::{Cluster, Topic};
+
+pub(super) fn create_acls(
+    auth: &Authorizer,
+    request: &kafka::CreateAclsRequest,
+) -> Verdict<ExtendedResponse> {
+    require(auth.check(Alter, Cluster), |denied| {
+        let error = AclCreationResult::default()
+            .with_error_code(denied.code())
+            .with_error_message(denied.message());
+        kafka::CreateAclsResponse::default().with_results(vec![error; request.creations.len()])
+    })
+}
+
+pub(super) fn delete_acls(
+    auth: &Authorizer,
+    request: &kafka::DeleteAclsRequest,
+) -> Verdict<ExtendedResponse> {
+    require(auth.check(Alter, Cluster), |denied| {
+        let error = DeleteAclsFilterResult::default()
+            .with_error_code(denied.code())
+            .with_error_message(denied.message());
+        kafka::DeleteAclsResponse::default().with_filter_results(vec![error; request.filters.len()])
+    })
+}
+
+pub(super) fn alter_credentials(
+    auth: &Authorizer,
+    request: &kafka::AlterUserScramCredentialsRequest,
+) -> Verdict<ExtendedResponse> {
+    require(auth.check(Alter, Cluster), |denied| {
+        let error = AlterUserScramCredentialsResult::default()
+            .with_error_code(denied.code())
+            .with_error_message(denied.message());
+        let deleted = request.deletions.iter().map(|deletion| &deletion.name);
+        let users: std::collections::BTreeSet<_> = deleted
+            .chain(request.upsertions.iter().map(|u| &u.name))
+            .collect();
+        let results = users
+            .into_iter()
+            .map(|user| error.clone().with_user(user.clone()));
+        kafka::AlterUserScramCredentialsResponse::default().with_results(results.collect())
+    })
+}
+
+pub(super) fn elect_leaders(
+    auth: &Authorizer,
+    version: i16,
+    request: &kafka::ElectLeadersRequest,
+) -> Verdict<ExtendedResponse> {
+    require(auth.check(Alter, Cluster), |denied| {
+        let error = PartitionResult::default().with_error_code(denied.code());
+        let topics = request.topic_partitions.iter().flatten().map(|topic| {
+            let partitions = topic
+                .partitions
+                .iter()
+                .map(|id| error.clone().with_partition_id(*id));
+            ReplicaElectionResult::default()
+                .with_topic(topic.topic.clone())
+                .with_partition_result(partitions.collect())
+        });
+        kafka::ElectLeadersResponse::default()
+            .with_error_code(if version == 0 { 0 } else { denied.code() })
+            .with_replica_election_results(topics.collect())
+    })
+}
+
+pub(super) fn admin(auth: &Authorizer, request: &ClusterAdminRequest) -> Verdict<ExtendedResponse> {
+    let check = match cluster_admin::parse(request) {
+        Ok(AdminCommand::Status | AdminCommand::PeerAddress) => auth.check(Describe, Cluster),
+        Ok(AdminCommand::Segments { topic, .. }) => auth.check(Describe, Topic(&topic)),
+        Ok(AdminCommand::Drain { .. } | AdminCommand::Decommission { .. }) | Err(_) => {
+            auth.check(Alter, Cluster)
+        }
+    };
+    require(check, |denied| {
+        ClusterAdminResponse::of(&Err::<(), _>(denied.to_string()))
+    })
+}

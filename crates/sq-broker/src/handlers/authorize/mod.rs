@@ -1,0 +1,149 @@
+//! The authorization layer between a connection and the handlers.
+//!
+//! Each API has a rule. A rule answers the request itself, or removes the denied resources from it
+//! and adds their errors to the handler's response. The two matches here have no default arm, so an
+//! API without a rule does not compile.
+
+/// A [`Verdict::Filter`] that edits one variant of a response enum.
+macro_rules! filter {
+    ($variant:path, |$response:ident| $edit:expr) => {
+        Verdict::Filter(Box::new(move |body| {
+            if let $variant($response) = body {
+                $edit;
+            }
+        }))
+    };
+}
+
+mod authorizer;
+mod cluster;
+mod groups;
+mod offsets;
+mod records;
+mod topics;
+
+use kafka_protocol::messages as kafka;
+use sq_sim::FileSystem;
+
+pub(crate) use authorizer::Authorizer;
+use authorizer::Denied;
+
+use crate::broker::Broker;
+use crate::protocol::extended::{ExtendedRequest, ExtendedResponse};
+use crate::protocol::{Request, RequestBody, ResponseBody};
+use crate::security::Operation::{Describe, Read};
+use crate::security::Resource::{Cluster, Group};
+
+/// Edits a handler's response.
+pub(crate) type ResponseFilter<R> = Box<dyn FnOnce(&mut R) + Send>;
+
+pub(crate) enum Verdict<R> {
+    Allow,
+    /// Send this response instead of running the handler.
+    Deny(R),
+    /// Run the handler on what is left of the request, then edit its response.
+    Filter(ResponseFilter<R>),
+}
+
+/// The verdict on a request that is allowed or denied as a whole.
+fn require<R, T: Into<R>>(
+    check: Result<(), Denied>,
+    response: impl FnOnce(Denied) -> T,
+) -> Verdict<R> {
+    check.err().map_or(Verdict::Allow, |denied| {
+        Verdict::Deny(response(denied).into())
+    })
+}
+
+/// Removes the items that fail `check` and returns an error entry for each.
+fn remove_denied<T, D, E>(
+    items: &mut Vec<T>,
+    check: impl Fn(&T) -> Result<(), D>,
+    entry: impl Fn(&T, D) -> E,
+) -> Vec<E> {
+    let mut errors = Vec::new();
+    items.retain(|item| {
+        check(item)
+            .map_err(|denied| errors.push(entry(item, denied)))
+            .is_ok()
+    });
+    errors
+}
+
+pub(crate) async fn core<F: FileSystem>(
+    broker: &Broker<F>,
+    auth: Authorizer,
+    request: &mut Request,
+) -> Verdict<ResponseBody> {
+    use RequestBody as R;
+    let version = request.version;
+    match &mut request.body {
+        R::ApiVersions(_) => Verdict::Allow,
+        R::Produce(r) => records::produce(&auth, r),
+        R::Fetch(r) => records::fetch(&auth, &broker.topics.current(), version, r),
+        R::ListOffsets(r) => records::list_offsets(&auth, r),
+        R::OffsetForLeaderEpoch(r) => records::offset_for_leader_epoch(&auth, r),
+        R::DeleteRecords(r) => records::delete(&auth, r),
+        R::InitProducerId(r) => records::init_producer_id(&auth, r),
+        R::Metadata(r) => topics::metadata(auth, broker.config.auto_create_topics, version, r),
+        R::CreateTopics(r) => topics::create(auth, r),
+        R::DeleteTopics(r) => {
+            // An id may belong to a topic that another broker has just created.
+            broker.topics.catch_up().await;
+            topics::delete(&auth, &broker.topics.current(), r)
+        }
+        R::DescribeConfigs(r) => topics::describe_configs(&auth, r),
+        R::DescribeRolls(r) => topics::describe_rolls(&auth, r),
+        R::FindCoordinator(r) => groups::find_coordinator(&auth, version, r),
+        // Like Metadata, it lists the brokers to everyone.
+        R::DescribeCluster(_) => filter!(ResponseBody::DescribeCluster, |response| {
+            auth.restrict(&mut response.cluster_authorized_operations, Cluster);
+        }),
+    }
+}
+
+pub(super) fn extended(
+    auth: Authorizer,
+    version: i16,
+    request: &mut ExtendedRequest,
+) -> Verdict<ExtendedResponse> {
+    use ExtendedRequest as R;
+    // For responses with a top-level error code.
+    macro_rules! needs {
+        ($operation:expr, $resource:expr, $response:ident) => {
+            require(auth.check($operation, $resource), |denied| {
+                kafka::$response::default().with_error_code(denied.code())
+            })
+        };
+    }
+    match request {
+        R::SaslHandshake(_) | R::SaslAuthenticate(_) => Verdict::Allow,
+        R::CreatePartitions(r) => topics::create_partitions(&auth, r),
+        R::AlterConfigs(r) => topics::alter_configs(&auth, r),
+        R::IncrementalAlterConfigs(r) => topics::incremental_alter_configs(&auth, r),
+        R::DescribeTopicPartitions(_) => topics::describe_partitions(auth),
+        R::JoinGroup(r) => needs!(Read, Group(&r.group_id), JoinGroupResponse),
+        R::SyncGroup(r) => needs!(Read, Group(&r.group_id), SyncGroupResponse),
+        R::Heartbeat(r) => needs!(Read, Group(&r.group_id), HeartbeatResponse),
+        R::LeaveGroup(r) => needs!(Read, Group(&r.group_id), LeaveGroupResponse),
+        R::ConsumerGroupHeartbeat(r) => groups::consumer_heartbeat(&auth, r),
+        R::ListGroups(_) => groups::list(auth),
+        R::DescribeGroups(r) => groups::describe(auth, r),
+        R::ConsumerGroupDescribe(r) => groups::consumer_describe(auth, r),
+        R::DeleteGroups(r) => groups::delete(&auth, r),
+        R::OffsetCommit(r) => offsets::commit(&auth, r),
+        R::OffsetFetch(r) => offsets::fetch(auth, version, r),
+        R::OffsetDelete(r) => offsets::delete(&auth, r),
+        R::DescribeLogDirs(_) => needs!(Describe, Cluster, DescribeLogDirsResponse),
+        R::DescribeQuorum(_) => needs!(Describe, Cluster, DescribeQuorumResponse),
+        R::DescribeAcls(_) => needs!(Describe, Cluster, DescribeAclsResponse),
+        R::DescribeUserScramCredentials(_) => {
+            needs!(Describe, Cluster, DescribeUserScramCredentialsResponse)
+        }
+        R::CreateAcls(r) => cluster::create_acls(&auth, r),
+        R::DeleteAcls(r) => cluster::delete_acls(&auth, r),
+        R::AlterUserScramCredentials(r) => cluster::alter_credentials(&auth, &r.0),
+        R::ElectLeaders(r) => cluster::elect_leaders(&auth, version, r),
+        R::ClusterAdmin(r) => cluster::admin(&auth, r),
+    }
+}

@@ -1,0 +1,157 @@
+//! Rules for committed offsets, which need a permission on both the group and the topic.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::messages as kafka;
+use kafka_protocol::messages::offset_commit_response::{
+    OffsetCommitResponsePartition, OffsetCommitResponseTopic,
+};
+use kafka_protocol::messages::offset_delete_response::{
+    OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
+};
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopics;
+use kafka_protocol::messages::offset_fetch_response::{
+    OffsetFetchResponseGroup, OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
+};
+
+use super::{Authorizer, Denied, Verdict, remove_denied};
+use crate::handlers::group::offsets::{BATCHED_FETCH_VERSION, TOP_LEVEL_ERROR_VERSION, failed};
+use crate::protocol::extended::ExtendedResponse;
+use crate::security::Operation::{Delete, Describe, Read};
+use crate::security::Resource::{Group, Topic};
+
+pub(super) fn commit(
+    auth: &Authorizer,
+    request: &mut kafka::OffsetCommitRequest,
+) -> Verdict<ExtendedResponse> {
+    let group = auth.check(Read, Group(&request.group_id));
+    let errors = remove_denied(
+        &mut request.topics,
+        |topic| group.and_then(|()| auth.check(Read, Topic(&topic.name))),
+        |topic, denied| {
+            let error = OffsetCommitResponsePartition::default().with_error_code(denied.code());
+            let partitions = topic
+                .partitions
+                .iter()
+                .map(|p| error.clone().with_partition_index(p.partition_index));
+            OffsetCommitResponseTopic::default()
+                .with_name(topic.name.clone())
+                .with_partitions(partitions.collect())
+        },
+    );
+    if request.topics.is_empty() {
+        return Verdict::Deny(
+            kafka::OffsetCommitResponse::default()
+                .with_topics(errors)
+                .into(),
+        );
+    }
+    filter!(ExtendedResponse::OffsetCommit, |r| r.topics.extend(errors))
+}
+
+pub(super) fn delete(
+    auth: &Authorizer,
+    request: &mut kafka::OffsetDeleteRequest,
+) -> Verdict<ExtendedResponse> {
+    if let Err(denied) = auth.check(Delete, Group(&request.group_id)) {
+        return Verdict::Deny(
+            kafka::OffsetDeleteResponse::default()
+                .with_error_code(denied.code())
+                .into(),
+        );
+    }
+    let errors = remove_denied(
+        &mut request.topics,
+        |topic| auth.check(Read, Topic(&topic.name)),
+        |topic, denied| {
+            let error = OffsetDeleteResponsePartition::default().with_error_code(denied.code());
+            let partitions = topic
+                .partitions
+                .iter()
+                .map(|p| error.clone().with_partition_index(p.partition_index));
+            OffsetDeleteResponseTopic::default()
+                .with_name(topic.name.clone())
+                .with_partitions(partitions.collect())
+        },
+    );
+    filter!(ExtendedResponse::OffsetDelete, |r| r.topics.extend(errors))
+}
+
+/// A hidden topic gets an error if the request names it, and is omitted otherwise.
+pub(super) fn fetch(
+    auth: Authorizer,
+    version: i16,
+    request: &mut kafka::OffsetFetchRequest,
+) -> Verdict<ExtendedResponse> {
+    if version >= BATCHED_FETCH_VERSION {
+        return fetch_groups(auth, request);
+    }
+    let group = auth.check(Describe, Group(&request.group_id));
+    let errors = remove_denied(
+        request.topics.as_mut().unwrap_or(&mut Vec::new()),
+        |topic| group.and_then(|()| auth.check(Describe, Topic(&topic.name))),
+        |topic, denied| failed(topic.clone(), denied.code()),
+    );
+    let response = kafka::OffsetFetchResponse::default();
+    match group {
+        Err(_) if version < TOP_LEVEL_ERROR_VERSION => {
+            Verdict::Deny(response.with_topics(errors).into())
+        }
+        Err(denied) => Verdict::Deny(response.with_error_code(denied.code()).into()),
+        Ok(()) => filter!(ExtendedResponse::OffsetFetch, |r| {
+            r.topics
+                .retain(|topic| auth.allows(Describe, Topic(&topic.name)));
+            r.topics.extend(errors);
+        }),
+    }
+}
+
+fn fetch_groups(
+    auth: Authorizer,
+    request: &mut kafka::OffsetFetchRequest,
+) -> Verdict<ExtendedResponse> {
+    let group_errors = remove_denied(
+        &mut request.groups,
+        |group| auth.check(Describe, Group(&group.group_id)),
+        |group, denied| {
+            OffsetFetchResponseGroup::default()
+                .with_group_id(group.group_id.clone())
+                .with_error_code(denied.code())
+        },
+    );
+    let mut topic_errors = BTreeMap::new();
+    for group in &mut request.groups {
+        if let Some(topics) = &mut group.topics {
+            let errors = remove_denied(
+                topics,
+                |topic| auth.check(Describe, Topic(&topic.name)),
+                topic_error,
+            );
+            topic_errors.entry(group.group_id.clone()).or_insert(errors);
+        }
+    }
+    filter!(ExtendedResponse::OffsetFetch, |response| {
+        for group in &mut response.groups {
+            group
+                .topics
+                .retain(|topic| auth.allows(Describe, Topic(&topic.name)));
+            group
+                .topics
+                .extend(topic_errors.remove(&group.group_id).unwrap_or_default());
+        }
+        response.groups.extend(group_errors);
+    })
+}
+
+fn topic_error(topic: &OffsetFetchRequestTopics, denied: Denied) -> OffsetFetchResponseTopics {
+    let error = OffsetFetchResponsePartitions::default()
+        .with_committed_offset(-1)
+        .with_error_code(denied.code());
+    let partitions = topic
+        .partition_indexes
+        .iter()
+        .map(|index| error.clone().with_partition_index(*index));
+    OffsetFetchResponseTopics::default()
+        .with_name(topic.name.clone())
+        .with_partitions(partitions.collect())
+}

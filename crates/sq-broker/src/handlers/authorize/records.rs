@@ -1,0 +1,182 @@
+//! Rules for reading, writing and deleting records.
+
+use kafka_protocol::messages as kafka;
+use kafka_protocol::messages::delete_records_response::{
+    DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
+};
+use kafka_protocol::messages::fetch_request::FetchTopic;
+use kafka_protocol::messages::list_offsets_response::{
+    ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
+};
+use kafka_protocol::messages::offset_for_leader_epoch_response::{
+    EpochEndOffset, OffsetForLeaderTopicResult,
+};
+use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
+use sq_meta::TopicId;
+use sq_sim::FileSystem;
+
+use super::{Authorizer, Denied, Verdict, remove_denied, require};
+use crate::handlers::{fetch, text};
+use crate::protocol::{FetchedPartition, FetchedTopic, ResponseBody, ResponseError};
+use crate::security::Operation::{Delete, Describe, IdempotentWrite, Read, Write};
+use crate::security::Resource::{Cluster, Topic, TransactionalId};
+use crate::topics::TopicMap;
+
+/// Returns a filter only if something is denied, which closes the connection under `acks=0`.
+pub(super) fn produce(
+    auth: &Authorizer,
+    request: &mut kafka::ProduceRequest,
+) -> Verdict<ResponseBody> {
+    let id = request
+        .transactional_id
+        .as_ref()
+        .filter(|id| !id.is_empty());
+    let transaction = id.map_or(Ok(()), |id| auth.check(Write, TransactionalId(id)));
+    let errors = remove_denied(
+        &mut request.topic_data,
+        |topic| transaction.and_then(|()| auth.check(Write, Topic(&topic.name))),
+        |topic, denied| {
+            let error = PartitionProduceResponse::default()
+                .with_base_offset(-1)
+                .with_error_code(denied.code())
+                .with_error_message(denied.message());
+            let partitions = topic
+                .partition_data
+                .iter()
+                .map(|p| error.clone().with_index(p.index));
+            // A shared name would keep the request's buffer alive.
+            TopicProduceResponse::default()
+                .with_name(text(topic.name.as_str()).into())
+                .with_partition_responses(partitions.collect())
+        },
+    );
+    if errors.is_empty() {
+        return Verdict::Allow;
+    }
+    filter!(ResponseBody::Produce, |r| r.responses.extend(errors))
+}
+
+pub(super) fn fetch<F: FileSystem>(
+    auth: &Authorizer,
+    topics: &TopicMap<F>,
+    version: i16,
+    request: &mut kafka::FetchRequest,
+) -> Verdict<ResponseBody> {
+    let check = |topic: &FetchTopic| {
+        let name = if version >= fetch::BY_ID {
+            // An unknown id is answered here, because it may exist by the time the handler runs.
+            let found = topics.by_id(TopicId::from_uuid(topic.topic_id));
+            found
+                .ok_or(ResponseError::UnknownTopicId.code())?
+                .record
+                .name
+                .as_str()
+        } else {
+            topic.topic.as_str()
+        };
+        auth.check(Read, Topic(name)).map_err(Denied::code)
+    };
+    let errors = remove_denied(&mut request.topics, check, |topic, error_code| {
+        let partitions = topic.partitions.iter().map(|p| FetchedPartition {
+            partition_index: p.partition,
+            error_code,
+            high_watermark: -1,
+            last_stable_offset: -1,
+            log_start_offset: -1,
+            ..FetchedPartition::default()
+        });
+        FetchedTopic {
+            name: text(topic.topic.as_str()).into(),
+            topic_id: topic.topic_id,
+            partitions: partitions.collect(),
+        }
+    });
+    if errors.is_empty() {
+        return Verdict::Allow;
+    }
+    request.max_wait_ms = 0;
+    filter!(ResponseBody::Fetch, |r| r.topics.extend(errors))
+}
+
+pub(super) fn list_offsets(
+    auth: &Authorizer,
+    request: &mut kafka::ListOffsetsRequest,
+) -> Verdict<ResponseBody> {
+    let errors = remove_denied(
+        &mut request.topics,
+        |topic| auth.check(Describe, Topic(&topic.name)),
+        |topic, denied| {
+            let error = ListOffsetsPartitionResponse::default().with_error_code(denied.code());
+            let partitions = topic
+                .partitions
+                .iter()
+                .map(|p| error.clone().with_partition_index(p.partition_index));
+            ListOffsetsTopicResponse::default()
+                .with_name(topic.name.clone())
+                .with_partitions(partitions.collect())
+        },
+    );
+    filter!(ResponseBody::ListOffsets, |r| r.topics.extend(errors))
+}
+
+pub(super) fn offset_for_leader_epoch(
+    auth: &Authorizer,
+    request: &mut kafka::OffsetForLeaderEpochRequest,
+) -> Verdict<ResponseBody> {
+    let errors = remove_denied(
+        &mut request.topics,
+        |topic| auth.check(Describe, Topic(&topic.topic)),
+        |topic, denied| {
+            let error = EpochEndOffset::default().with_error_code(denied.code());
+            let partitions = topic
+                .partitions
+                .iter()
+                .map(|p| error.clone().with_partition(p.partition));
+            OffsetForLeaderTopicResult::default()
+                .with_topic(topic.topic.clone())
+                .with_partitions(partitions.collect())
+        },
+    );
+    filter!(ResponseBody::OffsetForLeaderEpoch, |r| {
+        r.topics.extend(errors);
+    })
+}
+
+pub(super) fn delete(
+    auth: &Authorizer,
+    request: &mut kafka::DeleteRecordsRequest,
+) -> Verdict<ResponseBody> {
+    let errors = remove_denied(
+        &mut request.topics,
+        |topic| auth.check(Delete, Topic(&topic.name)),
+        |topic, denied| {
+            let error = DeleteRecordsPartitionResult::default()
+                .with_low_watermark(-1)
+                .with_error_code(denied.code());
+            let partitions = topic
+                .partitions
+                .iter()
+                .map(|p| error.clone().with_partition_index(p.partition_index));
+            DeleteRecordsTopicResult::default()
+                .with_name(topic.name.clone())
+                .with_partitions(partitions.collect())
+        },
+    );
+    filter!(ResponseBody::DeleteRecords, |r| r.topics.extend(errors))
+}
+
+pub(super) fn init_producer_id(
+    auth: &Authorizer,
+    request: &kafka::InitProducerIdRequest,
+) -> Verdict<ResponseBody> {
+    let check = match &request.transactional_id {
+        Some(id) => auth.check(Write, TransactionalId(id)),
+        // Producers are idempotent by default, so a topic permission must be enough (KIP-679).
+        None if auth.allows_any_topic(Write) => Ok(()),
+        None => auth.check(IdempotentWrite, Cluster),
+    };
+    require(check, |denied| {
+        let response = kafka::InitProducerIdResponse::default().with_producer_epoch(-1);
+        ResponseBody::InitProducerId(response.with_error_code(denied.code()))
+    })
+}

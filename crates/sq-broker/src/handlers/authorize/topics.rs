@@ -1,0 +1,239 @@
+//! Rules for topic metadata, administration and settings.
+
+use std::collections::BTreeSet;
+
+use kafka_protocol::messages as kafka;
+use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
+use kafka_protocol::messages::create_topics_response::CreatableTopicResult;
+use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
+use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
+use kafka_protocol::messages::describe_configs_response::DescribeConfigsResult;
+use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
+use sq_meta::TopicId;
+use sq_sim::FileSystem;
+
+use super::{Authorizer, Denied, Verdict, remove_denied, require};
+use crate::handlers::admin::{GROUP, TOPIC};
+use crate::protocol::extended::ExtendedResponse;
+use crate::protocol::{DescribeRollsRequest, DescribeRollsResponse, ResponseBody, ResponseError};
+use crate::security::Operation::{Alter, AlterConfigs, Create, Delete, Describe, DescribeConfigs};
+use crate::security::Resource::{self, Cluster, Group, Topic};
+use crate::topics::TopicMap;
+
+fn check_create(auth: &Authorizer, topic: &str) -> Result<(), Denied> {
+    if auth.allows(Create, Cluster) {
+        return Ok(());
+    }
+    auth.check(Create, Topic(topic))
+}
+
+/// The handler itself decides on auto-creation, since a topic may be deleted before it runs.
+pub(super) fn metadata(
+    auth: Authorizer,
+    auto_create: bool,
+    version: i16,
+    request: &kafka::MetadataRequest,
+) -> Verdict<ResponseBody> {
+    let lists_all = request
+        .topics
+        .as_ref()
+        .is_none_or(|topics| version == 0 && topics.is_empty());
+    let auto_create = auto_create && request.allow_auto_topic_creation;
+    let by_name = request
+        .topics
+        .iter()
+        .flatten()
+        .filter(|topic| topic.topic_id.is_nil());
+    let mut named: BTreeSet<_> = by_name.filter_map(|topic| topic.name.clone()).collect();
+    filter!(ResponseBody::Metadata, |response| {
+        auth.restrict(&mut response.cluster_authorized_operations, Cluster);
+        if lists_all {
+            response.topics.retain(|t| {
+                t.name
+                    .as_ref()
+                    .is_some_and(|name| auth.allows(Describe, Topic(name)))
+            });
+        }
+        for topic in &mut response.topics {
+            let Some(name) = &topic.name else {
+                topic.topic_authorized_operations =
+                    MetadataResponseTopic::default().topic_authorized_operations;
+                continue;
+            };
+            let mut check = auth.check(Describe, Topic(name));
+            if auto_create && topic.error_code == ResponseError::UnknownTopicOrPartition.code() {
+                check = check.and_then(|()| check_create(&auth, name));
+            }
+            let Err(denied) = check else {
+                auth.restrict(&mut topic.topic_authorized_operations, Topic(name));
+                continue;
+            };
+            // Repeat only what the client sent: the name or the id.
+            let error = MetadataResponseTopic::default().with_error_code(denied.code());
+            *topic = match named.take(name) {
+                Some(name) => error.with_name(Some(name)),
+                None => error.with_name(None).with_topic_id(topic.topic_id),
+            };
+        }
+    })
+}
+
+/// The handler itself skips hidden topics, since they must not appear in its page cursor.
+pub(super) fn describe_partitions(auth: Authorizer) -> Verdict<ExtendedResponse> {
+    filter!(ExtendedResponse::DescribeTopicPartitions, |response| {
+        for topic in &mut response.topics {
+            if let Some(name) = &topic.name
+                && auth.check(Describe, Topic(name)).is_ok()
+            {
+                auth.restrict(&mut topic.topic_authorized_operations, Topic(name));
+            }
+        }
+    })
+}
+
+pub(super) fn describe_rolls(
+    auth: &Authorizer,
+    request: &DescribeRollsRequest,
+) -> Verdict<ResponseBody> {
+    require(auth.check(Describe, Topic(&request.topic)), |denied| {
+        ResponseBody::DescribeRolls(DescribeRollsResponse {
+            error_code: denied.code(),
+            rolls: Vec::new(),
+        })
+    })
+}
+
+pub(super) fn create(
+    auth: Authorizer,
+    request: &mut kafka::CreateTopicsRequest,
+) -> Verdict<ResponseBody> {
+    let errors = remove_denied(
+        &mut request.topics,
+        |topic| check_create(&auth, &topic.name),
+        |topic, denied| {
+            CreatableTopicResult::default()
+                .with_name(topic.name.clone())
+                .with_error_code(denied.code())
+                .with_error_message(denied.message())
+        },
+    );
+    filter!(ResponseBody::CreateTopics, |response| {
+        for topic in &mut response.topics {
+            if topic.error_code == 0 && !auth.allows(DescribeConfigs, Topic(&topic.name)) {
+                topic.topic_config_error_code = ResponseError::TopicAuthorizationFailed.code();
+                (topic.num_partitions, topic.replication_factor) = (-1, -1);
+                topic.configs = Some(Vec::new());
+            }
+        }
+        response.topics.extend(errors);
+    })
+}
+
+pub(super) fn delete<F: FileSystem>(
+    auth: &Authorizer,
+    topics: &TopicMap<F>,
+    request: &mut kafka::DeleteTopicsRequest,
+) -> Verdict<ResponseBody> {
+    let error = |code| DeletableTopicResult::default().with_error_code(code);
+    let check_name = |name: &str| {
+        auth.check(Delete, Topic(name))
+            .map_err(|denied| Box::new(error(denied.code()).with_error_message(denied.message())))
+    };
+    let check = |topic: &DeleteTopicState| match &topic.name {
+        Some(name) if topic.topic_id.is_nil() => check_name(name),
+        _ => match topics.by_id(TopicId::from_uuid(topic.topic_id)) {
+            Some(topic) => check_name(topic.record.name.as_str()),
+            None => Err(Box::new(error(ResponseError::UnknownTopicId.code()))),
+        },
+    };
+    let mut errors = remove_denied(&mut request.topics, check, |topic, error| {
+        error
+            .with_name(topic.name.clone())
+            .with_topic_id(topic.topic_id)
+    });
+    errors.extend(remove_denied(
+        &mut request.topic_names,
+        |name| check_name(name),
+        |name, error| error.with_name(Some(name.clone())),
+    ));
+    filter!(ResponseBody::DeleteTopics, |r| r.responses.extend(errors))
+}
+
+pub(super) fn create_partitions(
+    auth: &Authorizer,
+    request: &mut kafka::CreatePartitionsRequest,
+) -> Verdict<ExtendedResponse> {
+    let errors = remove_denied(
+        &mut request.topics,
+        |topic| auth.check(Alter, Topic(&topic.name)),
+        |topic, denied| {
+            CreatePartitionsTopicResult::default()
+                .with_name(topic.name.clone())
+                .with_error_code(denied.code())
+                .with_error_message(denied.message())
+        },
+    );
+    filter!(ExtendedResponse::CreatePartitions, |r| {
+        r.results.extend(errors);
+    })
+}
+
+fn config_resource(resource_type: i8, name: &str) -> Resource<'_> {
+    match resource_type {
+        TOPIC => Topic(name),
+        GROUP => Group(name),
+        _ => Cluster,
+    }
+}
+
+/// The three config APIs have the same fields in different types.
+macro_rules! remove_denied_configs {
+    ($auth:ident, $request:ident, $operation:ident, $entry:ty) => {
+        remove_denied(
+            &mut $request.resources,
+            |r| {
+                $auth.check(
+                    $operation,
+                    config_resource(r.resource_type, &r.resource_name),
+                )
+            },
+            |resource, denied| {
+                <$entry>::default()
+                    .with_resource_type(resource.resource_type)
+                    .with_resource_name(resource.resource_name.clone())
+                    .with_error_code(denied.code())
+                    .with_error_message(denied.message())
+            },
+        )
+    };
+}
+
+pub(super) fn describe_configs(
+    auth: &Authorizer,
+    request: &mut kafka::DescribeConfigsRequest,
+) -> Verdict<ResponseBody> {
+    let errors = remove_denied_configs!(auth, request, DescribeConfigs, DescribeConfigsResult);
+    filter!(ResponseBody::DescribeConfigs, |r| r.results.extend(errors))
+}
+
+pub(super) fn alter_configs(
+    auth: &Authorizer,
+    request: &mut kafka::AlterConfigsRequest,
+) -> Verdict<ExtendedResponse> {
+    use kafka::alter_configs_response::AlterConfigsResourceResponse;
+    let errors = remove_denied_configs!(auth, request, AlterConfigs, AlterConfigsResourceResponse);
+    filter!(ExtendedResponse::AlterConfigs, |r| {
+        r.responses.extend(errors);
+    })
+}
+
+pub(super) fn incremental_alter_configs(
+    auth: &Authorizer,
+    request: &mut kafka::IncrementalAlterConfigsRequest,
+) -> Verdict<ExtendedResponse> {
+    use kafka::incremental_alter_configs_response::AlterConfigsResourceResponse;
+    let errors = remove_denied_configs!(auth, request, AlterConfigs, AlterConfigsResourceResponse);
+    filter!(ExtendedResponse::IncrementalAlterConfigs, |r| {
+        r.responses.extend(errors);
+    })
+}

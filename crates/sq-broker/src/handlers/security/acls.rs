@@ -1,0 +1,247 @@
+//! `CreateAcls`, `DescribeAcls` and `DeleteAcls` (KIP-140, KIP-290).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use kafka_protocol::messages as kafka;
+use kafka_protocol::messages::create_acls_request::AclCreation;
+use kafka_protocol::messages::create_acls_response::AclCreationResult;
+use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter as Filter;
+use kafka_protocol::messages::delete_acls_response::{
+    DeleteAclsFilterResult, DeleteAclsMatchingAcl,
+};
+use kafka_protocol::messages::describe_acls_response::{AclDescription, DescribeAclsResource};
+use sq_meta::{AccessChange, AccessControl, Acl};
+use sq_sim::FileSystem;
+
+use super::{check_capacity, check_length, commit};
+use crate::broker::Broker;
+use crate::handlers::admin::{Refusal, error_fields, invalid_request};
+use crate::handlers::text;
+use crate::protocol::ResponseError;
+use crate::security::acl::code::{ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED};
+use crate::security::acl::{CLUSTER_NAME, ResourceType, WILDCARD};
+use crate::security::{Operation, Principal};
+
+fn check_enabled<F: FileSystem>(broker: &Broker<F>) -> Result<(), Refusal> {
+    if broker.settings.security.authorization {
+        return Ok(());
+    }
+    Err((
+        ResponseError::SecurityDisabled,
+        "authorization is off; set security.authorization = true".into(),
+    ))
+}
+
+pub(crate) async fn create<F: FileSystem>(
+    broker: &Broker<F>,
+    by: &Principal,
+    request: &kafka::CreateAclsRequest,
+) -> kafka::CreateAclsResponse {
+    let parse =
+        |creation| check_enabled(broker).and_then(|()| validate(creation).map_err(invalid_request));
+    let acls: Vec<_> = request.creations.iter().map(parse).collect();
+    let changes: Vec<_> = acls
+        .iter()
+        .flatten()
+        .cloned()
+        .map(AccessChange::AddAcl)
+        .collect();
+    let count = broker.security.access().acls().count() + changes.len();
+    let committed = match check_capacity("ACLs", count) {
+        Ok(()) => commit(broker, changes).await,
+        full => full,
+    };
+    let results = acls.into_iter().map(|acl| {
+        let outcome = acl.and_then(|acl| {
+            committed
+                .clone()
+                .inspect(|()| tracing::info!(%by, ?acl, "added an ACL"))
+        });
+        let (code, message) = error_fields(outcome);
+        AclCreationResult::default()
+            .with_error_code(code)
+            .with_error_message(message)
+    });
+    kafka::CreateAclsResponse::default().with_results(results.collect())
+}
+
+fn validate(new: &AclCreation) -> Result<Acl, String> {
+    let ensure = |holds: bool, message| holds.then_some(()).ok_or(message);
+    check_length("resource name", new.resource_name.len())?;
+    check_length("principal", new.principal.len())?;
+    let acl = Acl {
+        principal: new.principal.to_string(),
+        name: new.resource_name.to_string(),
+        is_prefix: new.resource_pattern_type == PREFIXED,
+        resource_type: new.resource_type,
+        host: new.host.to_string(),
+        operation: new.operation,
+        allows: new.permission_type == ALLOW,
+    };
+    ensure(
+        (ResourceType::Topic as i8..=ResourceType::TransactionalId as i8)
+            .contains(&acl.resource_type),
+        "the resource must be a topic, a group, the cluster or a transactional id",
+    )?;
+    ensure(
+        acl.resource_type != ResourceType::Cluster as i8 || acl.name == CLUSTER_NAME,
+        "the cluster resource must be named kafka-cluster",
+    )?;
+    ensure(
+        pattern_type(&acl) == new.resource_pattern_type,
+        "the pattern type must be literal or prefixed",
+    )?;
+    ensure(
+        permission_type(&acl) == new.permission_type,
+        "the permission type must be allow or deny",
+    )?;
+    ensure(
+        (Operation::All as i8..=Operation::IdempotentWrite as i8).contains(&acl.operation),
+        "unsupported operation",
+    )?;
+    ensure(
+        acl.principal
+            .split_once(':')
+            .is_some_and(|(kind, name)| !kind.is_empty() && !name.is_empty()),
+        "the principal must have the form User:NAME",
+    )?;
+    // Anything else would never match, which makes a deny rule silently useless.
+    ensure(
+        acl.host == WILDCARD || acl.host.parse::<IpAddr>().is_ok(),
+        "the host must be an IP address or *",
+    )?;
+    Ok(acl)
+}
+
+pub(crate) async fn describe<F: FileSystem>(
+    broker: &Broker<F>,
+    request: kafka::DescribeAclsRequest,
+) -> kafka::DescribeAclsResponse {
+    broker.topics.catch_up().await;
+    let filter = Filter::default()
+        .with_resource_type_filter(request.resource_type_filter)
+        .with_resource_name_filter(request.resource_name_filter)
+        .with_pattern_type_filter(request.pattern_type_filter)
+        .with_principal_filter(request.principal_filter)
+        .with_host_filter(request.host_filter)
+        .with_operation(request.operation)
+        .with_permission_type(request.permission_type);
+    let access = broker.security.access();
+    let found = check_enabled(broker).and_then(|()| select(&access, &filter));
+    let mut resources = BTreeMap::<_, Vec<_>>::new();
+    for &acl in found.iter().flatten() {
+        let entry = AclDescription::default()
+            .with_principal(text(&acl.principal))
+            .with_host(text(&acl.host))
+            .with_operation(acl.operation)
+            .with_permission_type(permission_type(acl));
+        resources
+            .entry((acl.resource_type, &acl.name, pattern_type(acl)))
+            .or_default()
+            .push(entry);
+    }
+    let resources = resources
+        .into_iter()
+        .map(|((resource_type, name, pattern), acls)| {
+            DescribeAclsResource::default()
+                .with_resource_type(resource_type)
+                .with_resource_name(text(name))
+                .with_pattern_type(pattern)
+                .with_acls(acls)
+        });
+    let mut response = kafka::DescribeAclsResponse::default().with_resources(resources.collect());
+    (response.error_code, response.error_message) = error_fields(found.map(drop));
+    response
+}
+
+pub(crate) async fn delete<F: FileSystem>(
+    broker: &Broker<F>,
+    by: &Principal,
+    request: &kafka::DeleteAclsRequest,
+) -> kafka::DeleteAclsResponse {
+    broker.topics.catch_up().await;
+    let access = broker.security.access();
+    let (mut removed, mut outcomes) = (BTreeSet::new(), Vec::new());
+    for filter in &request.filters {
+        tokio::task::yield_now().await;
+        let mut found = check_enabled(broker).and_then(|()| select(&access, filter));
+        if let Ok(acls) = &mut found {
+            // Each ACL is reported once, so that repeated filters cannot inflate the response.
+            acls.retain(|acl| removed.insert(*acl));
+            acls.shrink_to_fit();
+        }
+        outcomes.push(found);
+    }
+    let changes = removed
+        .into_iter()
+        .cloned()
+        .map(AccessChange::RemoveAcl)
+        .collect();
+    let committed = commit(broker, changes).await;
+    let results = outcomes.into_iter().map(|found| {
+        let found = found.and_then(|acls| committed.clone().map(|()| acls));
+        let mut result = DeleteAclsFilterResult::default();
+        for acl in found.iter().flatten() {
+            tracing::info!(%by, ?acl, "removed an ACL");
+            result.matching_acls.push(deleted(acl));
+        }
+        (result.error_code, result.error_message) = error_fields(found.map(drop));
+        result
+    });
+    kafka::DeleteAclsResponse::default().with_filter_results(results.collect())
+}
+
+fn deleted(acl: &Acl) -> DeleteAclsMatchingAcl {
+    DeleteAclsMatchingAcl::default()
+        .with_error_message(None)
+        .with_resource_type(acl.resource_type)
+        .with_resource_name(text(&acl.name))
+        .with_pattern_type(pattern_type(acl))
+        .with_principal(text(&acl.principal))
+        .with_host(text(&acl.host))
+        .with_operation(acl.operation)
+        .with_permission_type(permission_type(acl))
+}
+
+fn select<'a>(access: &'a AccessControl, filter: &Filter) -> Result<Vec<&'a Acl>, Refusal> {
+    let codes = [
+        filter.resource_type_filter,
+        filter.pattern_type_filter,
+        filter.operation,
+        filter.permission_type,
+    ];
+    if codes.iter().any(|code| *code < ANY) {
+        return Err(invalid_request(
+            "the filter has an unknown type or operation",
+        ));
+    }
+    Ok(access.acls().filter(|acl| is_match(filter, acl)).collect())
+}
+
+fn is_match(filter: &Filter, acl: &Acl) -> bool {
+    let has_code = |wanted, code| wanted == ANY || wanted == code;
+    let has_text = |wanted: Option<&str>, text: &str| wanted.is_none_or(|wanted| wanted == text);
+    let has_pattern = match (
+        filter.pattern_type_filter,
+        filter.resource_name_filter.as_deref(),
+    ) {
+        (MATCH, Some(name)) if acl.is_prefix => name.starts_with(&acl.name),
+        (MATCH, name) => has_text(name, &acl.name) || acl.name == WILDCARD,
+        (pattern, name) => has_code(pattern, pattern_type(acl)) && has_text(name, &acl.name),
+    };
+    has_pattern
+        && has_code(filter.resource_type_filter, acl.resource_type)
+        && has_code(filter.operation, acl.operation)
+        && has_code(filter.permission_type, permission_type(acl))
+        && has_text(filter.principal_filter.as_deref(), &acl.principal)
+        && has_text(filter.host_filter.as_deref(), &acl.host)
+}
+
+fn pattern_type(acl: &Acl) -> i8 {
+    if acl.is_prefix { PREFIXED } else { LITERAL }
+}
+
+fn permission_type(acl: &Acl) -> i8 {
+    if acl.allows { ALLOW } else { DENY }
+}

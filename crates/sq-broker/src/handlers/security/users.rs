@@ -1,0 +1,179 @@
+//! `DescribeUserScramCredentials` and `AlterUserScramCredentials` (KIP-554).
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::messages as kafka;
+use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialUpsertion as Upsertion;
+use kafka_protocol::messages::alter_user_scram_credentials_response::AlterUserScramCredentialsResult;
+use kafka_protocol::messages::describe_user_scram_credentials_response::{
+    CredentialInfo, DescribeUserScramCredentialsResult,
+};
+use sq_meta::{AccessChange, AccessControl, Credential, DecoyKey};
+use sq_sim::FileSystem;
+
+use super::{check_capacity, check_length, commit};
+use crate::broker::Broker;
+use crate::handlers::admin::{Refusal, distinct, error_fields};
+use crate::handlers::text;
+use crate::protocol::ResponseError::{
+    DuplicateResource, ResourceNotFound, UnacceptableCredential, UnknownServerError,
+    UnsupportedSaslMechanism,
+};
+use crate::security::sasl::scram::{ITERATIONS, ScramHash};
+use crate::security::sasl::secure_random;
+use crate::security::{Principal, stored_credential};
+
+/// A mechanism's code and its new credential; `None` deletes it.
+type Edit<'a> = (i8, Option<&'a Upsertion>);
+
+pub(crate) async fn describe<F: FileSystem>(
+    broker: &Broker<F>,
+    request: &kafka::DescribeUserScramCredentialsRequest,
+) -> kafka::DescribeUserScramCredentialsResponse {
+    broker.topics.catch_up().await;
+    let access = broker.security.access();
+    let mut users: Vec<_> = request
+        .users
+        .iter()
+        .flatten()
+        .map(|user| user.name.as_str())
+        .collect();
+    if users.is_empty() {
+        users.extend(access.credentials().keys().map(|(user, _)| user.as_str()));
+        users.dedup();
+    }
+    let results = distinct(users, |user| *user)
+        .into_iter()
+        .map(|(user, unique)| {
+            let info = |hash| {
+                let iterations = stored_credential(&access, user, hash)?
+                    .iterations
+                    .cast_signed();
+                Some(
+                    CredentialInfo::default()
+                        .with_mechanism(hash as i8)
+                        .with_iterations(iterations),
+                )
+            };
+            let infos: Vec<_> = ScramHash::ALL.into_iter().filter_map(info).collect();
+            let mut result = DescribeUserScramCredentialsResult::default().with_user(text(user));
+            (result.error_code, result.error_message) = error_fields(match unique {
+                Err((_, message)) => Err((DuplicateResource, message)),
+                Ok(()) if infos.is_empty() => {
+                    Err((ResourceNotFound, "the user does not exist".into()))
+                }
+                Ok(()) => Ok(()),
+            });
+            result.with_credential_infos(infos)
+        });
+    kafka::DescribeUserScramCredentialsResponse::default()
+        .with_error_message(None)
+        .with_results(results.collect())
+}
+
+pub(crate) async fn alter<F: FileSystem>(
+    broker: &Broker<F>,
+    by: &Principal,
+    request: &kafka::AlterUserScramCredentialsRequest,
+) -> kafka::AlterUserScramCredentialsResponse {
+    broker.topics.catch_up().await;
+    let access = broker.security.access();
+    let mut edits = BTreeMap::<&str, Vec<Edit<'_>>>::new();
+    for deletion in &request.deletions {
+        edits
+            .entry(&deletion.name)
+            .or_default()
+            .push((deletion.mechanism, None));
+    }
+    for new in &request.upsertions {
+        edits
+            .entry(&new.name)
+            .or_default()
+            .push((new.mechanism, Some(new)));
+    }
+    let (mut changes, mut outcomes) = (Vec::new(), Vec::new());
+    for (user, edits) in edits {
+        tokio::task::consume_budget().await;
+        let planned = plan(&access, changes.len(), user, edits);
+        outcomes.push((user, planned.map(|planned| changes.extend(planned))));
+    }
+    let committed = async {
+        if !changes.is_empty() && access.decoy_key().is_none() {
+            let key = secure_random().map_err(|error| (UnknownServerError, error.to_string()))?;
+            changes.push(AccessChange::InitDecoyKey(DecoyKey(u128::from_be_bytes(
+                key,
+            ))));
+        }
+        commit(broker, changes).await
+    }
+    .await;
+    let results = outcomes.into_iter().map(|(user, outcome)| {
+        let outcome = outcome
+            .and(committed.clone())
+            .inspect(|()| tracing::info!(%by, ?user, "changed a user's credentials"));
+        let mut result = AlterUserScramCredentialsResult::default().with_user(text(user));
+        (result.error_code, result.error_message) = error_fields(outcome);
+        result
+    });
+    kafka::AlterUserScramCredentialsResponse::default().with_results(results.collect())
+}
+
+/// Validates one user's edits. `pending` counts the changes planned for other users.
+fn plan(
+    access: &AccessControl,
+    pending: usize,
+    user: &str,
+    edits: Vec<Edit<'_>>,
+) -> Result<Vec<AccessChange>, Refusal> {
+    check_length("user name", user.len()).map_err(|message| (UnacceptableCredential, message))?;
+    if matches!(user, "*" | "ANONYMOUS") || user.contains(char::is_control) {
+        return Err((
+            UnacceptableCredential,
+            "the user name is reserved or has control characters".into(),
+        ));
+    }
+    let mut changes = Vec::new();
+    for ((mechanism, new), unique) in distinct(edits, |edit| edit.0) {
+        unique.map_err(|(_, message)| (DuplicateResource, message))?;
+        let hash = ScramHash::ALL
+            .into_iter()
+            .find(|hash| *hash as i8 == mechanism);
+        let hash = hash.ok_or((UnsupportedSaslMechanism, "unknown SCRAM mechanism".into()))?;
+        if stored_credential(access, user, hash).is_none() {
+            new.ok_or((ResourceNotFound, "the credential does not exist".into()))?;
+            check_capacity(
+                "credentials",
+                access.credentials().len() + pending + changes.len() + 1,
+            )?;
+        }
+        let credential = new
+            .map(|new| credential(hash, new))
+            .transpose()
+            .map_err(|message| (UnacceptableCredential, message))?;
+        changes.push(AccessChange::SetCredential {
+            user: user.to_owned(),
+            mechanism,
+            credential,
+        });
+    }
+    Ok(changes)
+}
+
+fn credential(hash: ScramHash, new: &Upsertion) -> Result<Credential, String> {
+    check_length("salt", new.salt.len())?;
+    let iterations = new.iterations.cast_unsigned();
+    if !ITERATIONS.contains(&iterations) {
+        return Err(format!(
+            "iterations must be {} to {}",
+            ITERATIONS.start(),
+            ITERATIONS.end()
+        ));
+    }
+    if new.salted_password.len() != hash.output_bytes() {
+        return Err(format!(
+            "the salted password must have {} bytes",
+            hash.output_bytes()
+        ));
+    }
+    Ok(hash.credential(&new.salted_password, &new.salt, iterations))
+}

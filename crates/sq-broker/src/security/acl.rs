@@ -1,0 +1,280 @@
+//! Kafka's ACL model: operations, resources and the rule that decides a request.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use sq_meta::{AccessControl, Acl};
+
+/// The name of the only cluster resource.
+pub(crate) const CLUSTER_NAME: &str = "kafka-cluster";
+/// Matches every resource name or host.
+pub(crate) const WILDCARD: &str = "*";
+const ANY_PRINCIPAL: &str = "User:*";
+
+/// Kafka's codes for pattern and permission types. `ANY` and `MATCH` occur only in filters.
+pub(crate) mod code {
+    pub(crate) const ANY: i8 = 1;
+    pub(crate) const MATCH: i8 = 2;
+    pub(crate) const LITERAL: i8 = 3;
+    pub(crate) const PREFIXED: i8 = 4;
+    pub(crate) const DENY: i8 = 2;
+    pub(crate) const ALLOW: i8 = 3;
+}
+
+/// The discriminant is Kafka's code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[repr(i8)]
+pub(crate) enum Operation {
+    All = 2,
+    Read,
+    Write,
+    Create,
+    Delete,
+    Alter,
+    Describe,
+    #[value(alias = "ClusterAction", alias = "cluster_action")]
+    ClusterAction,
+    #[value(alias = "DescribeConfigs", alias = "describe_configs")]
+    DescribeConfigs,
+    #[value(alias = "AlterConfigs", alias = "alter_configs")]
+    AlterConfigs,
+    #[value(alias = "IdempotentWrite", alias = "idempotent_write")]
+    IdempotentWrite,
+}
+
+impl Operation {
+    /// Whether an ACL speaks of this operation. Only allowing an operation implies another.
+    fn is_covered_by(self, acl: &Acl) -> bool {
+        let implied_by: &[Self] = match self {
+            Self::Describe if acl.allows => &[Self::Read, Self::Write, Self::Delete, Self::Alter],
+            Self::DescribeConfigs if acl.allows => &[Self::AlterConfigs],
+            _ => &[],
+        };
+        [self, Self::All]
+            .iter()
+            .chain(implied_by)
+            .any(|operation| *operation as i8 == acl.operation)
+    }
+}
+
+/// The discriminant is Kafka's code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[repr(i8)]
+pub(crate) enum ResourceType {
+    Topic = 2,
+    Group,
+    Cluster,
+    TransactionalId,
+}
+
+impl ResourceType {
+    /// The operations that apply to this kind of resource.
+    pub(crate) fn operations(self) -> &'static [Operation] {
+        use Operation::{
+            Alter, AlterConfigs, ClusterAction, Create, Delete, Describe, DescribeConfigs,
+            IdempotentWrite, Read, Write,
+        };
+        match self {
+            Self::Topic => &[
+                Read,
+                Write,
+                Create,
+                Delete,
+                Alter,
+                Describe,
+                DescribeConfigs,
+                AlterConfigs,
+            ],
+            Self::Group => &[Read, Delete, Describe, DescribeConfigs, AlterConfigs],
+            Self::Cluster => &[
+                Create,
+                Alter,
+                Describe,
+                ClusterAction,
+                DescribeConfigs,
+                AlterConfigs,
+                IdempotentWrite,
+            ],
+            Self::TransactionalId => &[Write, Describe],
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Resource<'a> {
+    Topic(&'a str),
+    Group(&'a str),
+    Cluster,
+    TransactionalId(&'a str),
+}
+
+impl<'a> Resource<'a> {
+    pub(crate) fn type_and_name(self) -> (ResourceType, &'a str) {
+        match self {
+            Self::Topic(name) => (ResourceType::Topic, name),
+            Self::Group(name) => (ResourceType::Group, name),
+            Self::Cluster => (ResourceType::Cluster, CLUSTER_NAME),
+            Self::TransactionalId(name) => (ResourceType::TransactionalId, name),
+        }
+    }
+}
+
+/// A principal and the address that it connects from.
+pub(crate) type Subject<'a> = (&'a str, IpAddr);
+
+/// The ACLs and super users at one moment.
+#[derive(Clone, Debug)]
+pub(crate) struct Policy {
+    pub(super) access: Arc<AccessControl>,
+    pub(super) super_users: Arc<BTreeSet<String>>,
+}
+
+impl Policy {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.access, &other.access)
+    }
+
+    /// Super users may do anything. Others need an ACL that allows, and none that denies.
+    pub(crate) fn allows(
+        &self,
+        subject: Subject<'_>,
+        operation: Operation,
+        resource: Resource<'_>,
+    ) -> bool {
+        let verdicts = self
+            .matching(subject, operation, resource)
+            .map(|acl| acl.allows);
+        self.super_users.contains(subject.0) || verdicts.min() == Some(true)
+    }
+
+    /// Whether the operation is allowed on some topic name, even one that does not exist.
+    pub(crate) fn allows_any_topic(&self, subject: Subject<'_>, operation: Operation) -> bool {
+        let acls = self
+            .access
+            .acls_of(subject.0)
+            .chain(self.access.acls_of(ANY_PRINCIPAL));
+        let mut grants = acls
+            .filter(|acl| acl.allows && applies(acl, subject.1, operation, ResourceType::Topic));
+        self.super_users.contains(subject.0)
+            || grants.any(|grant| {
+                // Denying one literal name leaves the rest of a prefix.
+                let overrides = |acl: &Acl| {
+                    !acl.allows && (!grant.is_prefix || acl.is_prefix || acl.name == WILDCARD)
+                };
+                !self
+                    .matching(subject, operation, Resource::Topic(&grant.name))
+                    .any(overrides)
+            })
+    }
+
+    fn matching<'a>(
+        &'a self,
+        (principal, host): Subject<'a>,
+        operation: Operation,
+        resource: Resource<'a>,
+    ) -> impl Iterator<Item = &'a Acl> {
+        let (resource_type, name) = resource.type_and_name();
+        let acls = [principal, ANY_PRINCIPAL]
+            .into_iter()
+            .flat_map(move |principal| {
+                let wildcards = self
+                    .access
+                    .acls_covering(principal, WILDCARD)
+                    .filter(|acl| !acl.is_prefix);
+                self.access.acls_covering(principal, name).chain(wildcards)
+            });
+        acls.filter(move |acl| applies(acl, host, operation, resource_type))
+    }
+}
+
+fn applies(acl: &Acl, host: IpAddr, operation: Operation, resource_type: ResourceType) -> bool {
+    let is_host = |address: IpAddr| address.to_canonical() == host.to_canonical();
+    acl.resource_type == resource_type as i8
+        && operation.is_covered_by(acl)
+        && (acl.host == WILDCARD || acl.host.parse().is_ok_and(is_host))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::ValueEnum;
+    use sq_meta::AccessChange;
+
+    use super::*;
+
+    const HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
+    /// Parses topic ACLs such as `allow u read name..`, with an optional host. `..` marks a prefix.
+    fn policy(acls: &str) -> Policy {
+        let mut access = AccessControl::default();
+        for acl in acls.split_terminator("; ") {
+            let words: Vec<_> = acl.split(' ').chain([WILDCARD]).collect();
+            access.apply(&AccessChange::AddAcl(Acl {
+                allows: words[0] == "allow",
+                principal: format!("User:{}", words[1]),
+                operation: Operation::from_str(words[2], false).unwrap() as i8,
+                name: words[3].trim_end_matches("..").into(),
+                is_prefix: words[3].ends_with(".."),
+                host: words[4].into(),
+                resource_type: ResourceType::Topic as i8,
+            }));
+        }
+        Policy {
+            access: Arc::new(access),
+            super_users: Arc::new(["User:root".into()].into()),
+        }
+    }
+
+    #[test]
+    fn decisions_follow_kafkas_rules() {
+        for (acls, expected) in [
+            ("", "[]"),
+            ("allow u read abc", "[Read, Describe]"),
+            (
+                "allow u alter-configs ab..",
+                "[DescribeConfigs, AlterConfigs]",
+            ),
+            ("allow * create *", "[Create]"),
+            (
+                "allow u read ab; allow u read abcd..; allow v read abc; allow u read *..",
+                "[]",
+            ),
+            ("allow u read abc; deny * read a..", "[Describe]"),
+            ("allow u write abc; deny u describe *", "[Write]"),
+            ("allow u all abc; deny u all abc..", "[]"),
+            (
+                "allow u create abc ::ffff:127.0.0.1; deny u all * 127.0.0.2",
+                "[Create]",
+            ),
+            ("allow u all abc 127.0.0.2", "[]"),
+        ] {
+            let (policy, topic) = (policy(acls), Resource::Topic("abc"));
+            let operations = ResourceType::Topic.operations().iter();
+            let allowed: Vec<_> = operations
+                .filter(|o| policy.allows(("User:u", HOST), **o, topic))
+                .collect();
+            assert_eq!(format!("{allowed:?}"), expected, "{acls}");
+            assert!(policy.allows(("User:root", HOST), Operation::Read, topic));
+            assert!(!policy.allows(("User:u", HOST), Operation::Read, Resource::Group("abc")));
+        }
+    }
+
+    #[test]
+    fn a_grant_counts_for_any_topic_unless_a_denial_covers_it() {
+        for (acls, expected) in [
+            ("allow u read a", false),
+            ("allow * all a", true),
+            ("allow u write a; deny u write a", false),
+            ("allow u write a..; deny u write a", true),
+            ("allow u write ab..; deny u write a..", false),
+            ("allow u write *; deny u write a..", true),
+            ("allow u write a..; deny * all *", false),
+        ] {
+            assert_eq!(
+                policy(acls).allows_any_topic(("User:u", HOST), Operation::Write),
+                expected,
+                "{acls}"
+            );
+        }
+    }
+}

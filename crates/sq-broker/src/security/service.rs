@@ -1,0 +1,156 @@
+//! A broker's authentication and authorization state.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use sq_meta::{AccessControl, Credential, MetaState};
+use sq_sim::{Clock, FileSystem};
+use tokio::sync::watch;
+
+use super::acl::{Operation, Policy, Resource};
+use super::sasl::scram::ScramHash;
+use super::sasl::{SaslError, password_from_file};
+use super::session::{Principal, Session};
+use super::users::{BootstrapUser, Users};
+use crate::config::{Secret, SecuritySettings};
+use crate::util::atomic_file;
+use crate::util::log_throttle::LogThrottle;
+use crate::util::quote::quote;
+
+/// Slows down clients that retry a wrong password. Kafka's `connection.failed.authentication.delay.ms`.
+const FAILED_LOGIN_DELAY: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+pub(crate) struct Security {
+    state: watch::Receiver<Arc<MetaState>>,
+    /// `None` if authorization is off.
+    super_users: Option<Arc<BTreeSet<String>>>,
+    users: Users,
+    clock: Arc<dyn Clock>,
+    failed_logins: Events,
+    denials: Events,
+}
+
+#[derive(Debug, Default)]
+struct Events {
+    count: AtomicU64,
+    log: LogThrottle,
+}
+
+impl Events {
+    /// Counts an event. Returns the suppressed count if it should be logged.
+    fn record(&self, clock: &dyn Clock) -> Option<u64> {
+        self.count.fetch_add(1, Relaxed);
+        self.log.should_log(clock.now())
+    }
+}
+
+pub(crate) async fn read_password<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Secret> {
+    let content = atomic_file::read_whole(fs, path, 8 << 10).await?;
+    let content = content.ok_or_else(|| io::Error::other("the password file does not exist"))?;
+    Ok(Secret::new(
+        password_from_file(&content).map_err(io::Error::other)?,
+    ))
+}
+
+impl Security {
+    pub(crate) fn new(
+        settings: &SecuritySettings,
+        bootstrap_password: Option<Secret>,
+        cluster_id: &str,
+        state: watch::Receiver<Arc<MetaState>>,
+        clock: Arc<dyn Clock>,
+    ) -> Arc<Self> {
+        let bootstrap = bootstrap_password.map(|password| BootstrapUser {
+            name: settings.bootstrap_user.clone(),
+            password,
+        });
+        let mut super_users: BTreeSet<_> = settings.super_users.iter().cloned().collect();
+        super_users.extend(
+            bootstrap
+                .as_ref()
+                .map(|user| Principal::user(&user.name).as_str().to_owned()),
+        );
+        if settings.authorization && super_users.is_empty() {
+            tracing::warn!(
+                "authorization is on without a super user; set security.super_users or security.bootstrap_password_file"
+            );
+        }
+        Arc::new(Self {
+            state,
+            super_users: settings.authorization.then(|| Arc::new(super_users)),
+            users: Users::new(bootstrap, cluster_id),
+            clock,
+            failed_logins: Events::default(),
+            denials: Events::default(),
+        })
+    }
+
+    pub(crate) fn access(&self) -> Arc<AccessControl> {
+        Arc::clone(self.state.borrow().access())
+    }
+
+    /// `None` if authorization is off.
+    pub(crate) fn policy(&self) -> Option<Policy> {
+        let super_users = self.super_users.clone()?;
+        Some(Policy {
+            access: self.access(),
+            super_users,
+        })
+    }
+
+    /// The user's credential, or a decoy that no password matches.
+    pub(crate) async fn credential(&self, user: &str, hash: ScramHash) -> Credential {
+        self.users.credential(&self.access(), user, hash).await
+    }
+
+    pub(crate) async fn is_password(&self, user: &str, password: &str) -> bool {
+        self.users.verify(&self.access(), user, password).await
+    }
+
+    /// Counts, logs and delays a failed login.
+    pub(crate) async fn login_failed(&self, session: &Session, user: &str, error: SaslError) {
+        if let Some(left_out) = self.failed_logins.record(&*self.clock) {
+            // An unknown name may be a password that was typed into the wrong field.
+            let user = if self.users.exists(&self.access(), user) {
+                user
+            } else {
+                "(unknown)"
+            };
+            tracing::warn!(peer = %session.peer, ?user, %error, left_out, "authentication failed");
+        }
+        self.clock.sleep(FAILED_LOGIN_DELAY).await;
+    }
+
+    pub(crate) fn record_denial(
+        &self,
+        session: &Session,
+        operation: Operation,
+        resource: Resource<'_>,
+    ) {
+        let (
+            Session {
+                principal, peer, ..
+            },
+            (resource, name),
+        ) = (session, resource.type_and_name());
+        if let Some(left_out) = self.denials.record(&*self.clock) {
+            tracing::warn!(%principal, %peer, ?operation, ?resource, name = ?quote(name), left_out, "access denied");
+        } else {
+            tracing::debug!(%principal, %peer, ?operation, ?resource, name = ?quote(name), "access denied");
+        }
+    }
+
+    pub(crate) fn failed_logins(&self) -> u64 {
+        self.failed_logins.count.load(Relaxed)
+    }
+
+    pub(crate) fn denials(&self) -> u64 {
+        self.denials.count.load(Relaxed)
+    }
+}

@@ -1,0 +1,137 @@
+//! Looks up credentials and verifies passwords without revealing which users exist.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sq_meta::{AccessControl, Credential};
+use subtle::ConstantTimeEq;
+use tokio::sync::Semaphore;
+
+use super::sasl::scram::{DEFAULT_ITERATIONS, ScramHash};
+use crate::config::Secret;
+
+/// Bounds the CPU time that unauthenticated clients can use.
+const CONCURRENT_HASHES: usize = 2;
+
+/// An administrator that is defined by the broker's settings instead of the metadata log.
+#[derive(Debug)]
+pub(super) struct BootstrapUser {
+    pub(super) name: String,
+    pub(super) password: Secret,
+}
+
+#[derive(Debug)]
+pub(super) struct Users {
+    bootstrap: Option<BootstrapUser>,
+    /// Cached, so that the bootstrap user is answered as fast as any other.
+    bootstrap_credentials: Mutex<Vec<Credential>>,
+    cluster_id: String,
+    hashing: Arc<Semaphore>,
+}
+
+impl Users {
+    pub(super) fn new(bootstrap: Option<BootstrapUser>, cluster_id: &str) -> Self {
+        Self {
+            bootstrap,
+            bootstrap_credentials: Mutex::default(),
+            cluster_id: cluster_id.to_owned(),
+            hashing: Arc::new(Semaphore::new(CONCURRENT_HASHES)),
+        }
+    }
+
+    pub(super) fn exists(&self, access: &AccessControl, user: &str) -> bool {
+        self.bootstrap_named(user).is_some() || strongest_hash(access, user).is_some()
+    }
+
+    fn bootstrap_named(&self, user: &str) -> Option<&BootstrapUser> {
+        self.bootstrap
+            .as_ref()
+            .filter(|bootstrap| bootstrap.name == user)
+    }
+
+    /// The user's credential, or a decoy that no password matches.
+    pub(super) async fn credential(
+        &self,
+        access: &AccessControl,
+        user: &str,
+        hash: ScramHash,
+    ) -> Credential {
+        let decoy = self.decoy(access, user, hash);
+        let Some(bootstrap) = self.bootstrap_named(user) else {
+            return stored(access, user, hash).cloned().unwrap_or(decoy);
+        };
+        let cached = self
+            .bootstrap_credentials
+            .lock()
+            .iter()
+            .find(|c| c.salt == decoy.salt)
+            .cloned();
+        if let Some(credential) = cached {
+            return credential;
+        }
+        let Some(credential) = self.derive(hash, bootstrap.password.expose(), &decoy).await else {
+            return decoy;
+        };
+        let mut cache = self.bootstrap_credentials.lock();
+        if !cache.contains(&credential) {
+            cache.push(credential.clone());
+        }
+        credential
+    }
+
+    /// Like a real salt, a decoy's is the same on every broker and after a restart.
+    fn decoy(&self, access: &AccessControl, user: &str, hash: ScramHash) -> Credential {
+        // The key is set with the first stored user. Until then there is nobody to hide.
+        let key = access.decoy_key().map_or(0, |key| key.0).to_be_bytes();
+        let subject = format!("{}/{}/{user}", self.cluster_id, hash as i8);
+        Credential {
+            iterations: DEFAULT_ITERATIONS,
+            salt: ScramHash::Sha256.hmac(&key, &subject),
+            stored_key: vec![0; hash.output_bytes()],
+            server_key: Vec::new(),
+        }
+    }
+
+    pub(super) async fn verify(&self, access: &AccessControl, user: &str, password: &str) -> bool {
+        let hash = strongest_hash(access, user).unwrap_or(ScramHash::Sha512);
+        let expected = self.credential(access, user, hash).await;
+        let derived = self.derive(hash, password, &expected).await;
+        derived.is_some_and(|derived| derived.stored_key.ct_eq(&expected.stored_key).into())
+    }
+
+    /// Hashes a password with the parameters of `like`. `None` if the runtime is stopping.
+    async fn derive(
+        &self,
+        hash: ScramHash,
+        password: &str,
+        like: &Credential,
+    ) -> Option<Credential> {
+        let permit = Arc::clone(&self.hashing).acquire_owned().await.ok()?;
+        let (password, salt, iterations) =
+            (password.to_owned(), like.salt.clone(), like.iterations);
+        let job = tokio::task::spawn_blocking(move || {
+            // Held by the job, which outlives a client that disconnects.
+            let _permit = permit;
+            hash.credential(
+                &hash.salted_password(&password, &salt, iterations),
+                &salt,
+                iterations,
+            )
+        });
+        job.await.ok()
+    }
+}
+
+pub(crate) fn stored<'a>(
+    access: &'a AccessControl,
+    user: &str,
+    hash: ScramHash,
+) -> Option<&'a Credential> {
+    access.credentials().get(&(user.to_owned(), hash as i8))
+}
+
+fn strongest_hash(access: &AccessControl, user: &str) -> Option<ScramHash> {
+    ScramHash::ALL
+        .into_iter()
+        .rfind(|hash| stored(access, user, *hash).is_some())
+}

@@ -1,0 +1,247 @@
+//! The SASL exchange that precedes all other requests on a SASL listener.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use kafka_protocol::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
+use kafka_protocol::protocol::StrBytes;
+use sq_sim::FileSystem;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+
+use crate::broker::Broker;
+use crate::handlers::api_versions;
+use crate::protocol::extended::{CodecError, ExtendedRequest, ExtendedResponse, Header};
+use crate::protocol::request::peek_header;
+use crate::protocol::{self, Api, FrameError, RequestBody, ResponseBody, ResponseError};
+use crate::security::sasl::scram::{ScramHash, new_nonce};
+use crate::security::sasl::server::{ClientFirst, INVALID_CREDENTIALS, parse_plain};
+use crate::security::{Mechanism, Principal, SaslError, Session};
+
+const MAX_FRAME_BYTES: usize = 16 << 10;
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A client sends `ApiVersions` twice at most, and then its handshake.
+const MAX_NEGOTIATION_REQUESTS: usize = 8;
+
+/// No variant repeats what the client sent, which may be a password.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LoginError {
+    #[error("before authentication: {0}")]
+    Frame(#[from] FrameError),
+    #[error("before authentication: {0}")]
+    Codec(#[from] CodecError),
+    #[error("unexpected request before authentication; this listener requires SASL")]
+    Unexpected,
+    #[error("not authenticated within {} s", TIMEOUT.as_secs())]
+    Timeout,
+    #[error(transparent)]
+    Rejected(#[from] SaslError),
+    #[error("closed before authentication")]
+    Closed,
+}
+
+impl From<io::Error> for LoginError {
+    fn from(error: io::Error) -> Self {
+        Self::Frame(error.into())
+    }
+}
+
+/// Authenticates the client. Returns `None` if it left or was rejected. Requests that it sent
+/// after its last token remain in `buffer`.
+pub(super) async fn authenticate<F: FileSystem>(
+    broker: &Broker<F>,
+    session: &Session,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    buffer: &mut BytesMut,
+) -> Result<Option<Principal>, LoginError> {
+    let login = Login {
+        broker,
+        stream,
+        buffer,
+        is_framed: false,
+        pending: None,
+        user: String::new(),
+    };
+    tokio::select! {
+        biased;
+        () = broker.clock.sleep(TIMEOUT) => Err(LoginError::Timeout),
+        result = login.run(session) => result,
+    }
+}
+
+struct Login<'a, F: FileSystem, S> {
+    broker: &'a Broker<F>,
+    stream: S,
+    buffer: &'a mut BytesMut,
+    /// Whether tokens travel in `SaslAuthenticate`. After `SaslHandshake` v0 they have only a length.
+    is_framed: bool,
+    /// The `SaslAuthenticate` request that awaits its response.
+    pending: Option<Header>,
+    /// The name that the client claims.
+    user: String,
+}
+
+impl<F: FileSystem, S: AsyncRead + AsyncWrite + Unpin> Login<'_, F, S> {
+    async fn run(mut self, session: &Session) -> Result<Option<Principal>, LoginError> {
+        let exchange = async {
+            match self.negotiate().await?.scram_hash() {
+                Some(hash) => self.scram(hash).await,
+                None => self.plain().await,
+            }
+        };
+        match exchange.await {
+            Ok(()) => Ok(Some(Principal::user(&self.user))),
+            Err(LoginError::Closed) => Ok(None),
+            Err(LoginError::Rejected(error)) => {
+                self.broker
+                    .security
+                    .login_failed(session, &self.user, error)
+                    .await;
+                if let Some(header) = self.pending {
+                    let response = SaslAuthenticateResponse::default()
+                        .with_error_code(ResponseError::SaslAuthenticationFailed.code())
+                        .with_error_message(Some(StrBytes::from_string(format!(
+                            "Authentication failed: {error}"
+                        ))));
+                    self.respond(header, response.into()).await?;
+                }
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn negotiate(&mut self) -> Result<Mechanism, LoginError> {
+        for _ in 0..MAX_NEGOTIATION_REQUESTS {
+            let frame = self.read_frame().await?;
+            if peek_header(&frame).is_none_or(|(key, ..)| key != Api::ApiVersions.key()) {
+                return self.handshake(frame).await;
+            }
+            let response = answer_api_versions(frame).ok_or(LoginError::Unexpected)?;
+            protocol::write_frame(&mut self.stream, &response).await?;
+        }
+        Err(LoginError::Unexpected)
+    }
+
+    async fn handshake(&mut self, frame: Bytes) -> Result<Mechanism, LoginError> {
+        let header = Header::peek(&frame).ok_or(LoginError::Unexpected)?;
+        let (fields, ExtendedRequest::SaslHandshake(request)) = header.check(frame)?.decode()?
+        else {
+            return Err(LoginError::Unexpected);
+        };
+        self.is_framed = fields.request_api_version >= 1;
+        let offered = &self.broker.settings.security.sasl_mechanisms;
+        let chosen = offered
+            .iter()
+            .copied()
+            .find(|m| m.name() == request.mechanism.as_str());
+        let response = SaslHandshakeResponse::default()
+            .with_error_code(chosen.map_or(ResponseError::UnsupportedSaslMechanism.code(), |_| 0))
+            .with_mechanisms(offered.iter().map(|m| m.name().into()).collect());
+        self.respond(header, response.into()).await?;
+        Ok(chosen.ok_or(SaslError(
+            "the client's mechanism is not in security.sasl_mechanisms",
+        ))?)
+    }
+
+    async fn plain(&mut self) -> Result<(), LoginError> {
+        let token = self.read_token().await?;
+        let (user, password) = parse_plain(&token)?;
+        user.clone_into(&mut self.user);
+        if !self.broker.security.is_password(user, password).await {
+            return Err(INVALID_CREDENTIALS.into());
+        }
+        self.write_token("").await
+    }
+
+    async fn scram(&mut self, hash: ScramHash) -> Result<(), LoginError> {
+        let token = self.read_token().await?;
+        let first = ClientFirst::parse(&token)?;
+        self.user.clone_from(&first.user);
+        let credential = self.broker.security.credential(&first.user, hash).await;
+        let challenge = first.challenge(hash, credential, &new_nonce()?);
+        self.write_token(&challenge.message).await?;
+        let signature = challenge.verify(&self.read_token().await?)?;
+        self.write_token(&signature).await
+    }
+
+    async fn read_token(&mut self) -> Result<Bytes, LoginError> {
+        let frame = self.read_frame().await?;
+        if !self.is_framed {
+            return Ok(frame);
+        }
+        self.pending = Header::peek(&frame);
+        match self
+            .pending
+            .ok_or(LoginError::Unexpected)?
+            .check(frame)?
+            .decode()?
+        {
+            (_, ExtendedRequest::SaslAuthenticate(request)) => Ok(request.0.auth_bytes),
+            _ => Err(LoginError::Unexpected),
+        }
+    }
+
+    async fn write_token(&mut self, token: &str) -> Result<(), LoginError> {
+        if let Some(header) = self.pending.take() {
+            let response = SaslAuthenticateResponse::default()
+                .with_error_message(None)
+                .with_auth_bytes(token.to_owned().into());
+            return self.respond(header, response.into()).await;
+        }
+        let length = u32::try_from(token.len()).unwrap_or(u32::MAX).to_be_bytes();
+        self.stream
+            .write_all(&[&length, token.as_bytes()].concat())
+            .await?;
+        Ok(self.stream.flush().await?)
+    }
+
+    async fn read_frame(&mut self) -> Result<Bytes, LoginError> {
+        protocol::read_frame(&mut self.stream, self.buffer, MAX_FRAME_BYTES)
+            .await?
+            .ok_or(LoginError::Closed)
+    }
+
+    async fn respond(&mut self, header: Header, body: ExtendedResponse) -> Result<(), LoginError> {
+        Ok(protocol::write_frame(&mut self.stream, &header.encode_response(body)?).await?)
+    }
+}
+
+fn answer_api_versions(frame: Bytes) -> Option<protocol::Encoded> {
+    let request = match protocol::decode(frame) {
+        Ok(request) => request,
+        Err(error) => return error.into_answer(),
+    };
+    let RequestBody::ApiVersions(body) = &request.body else {
+        return None;
+    };
+    let body = ResponseBody::ApiVersions(api_versions::handle(request.version, body));
+    protocol::encode(request.version, request.correlation_id, body).ok()
+}
+
+#[test]
+fn limits_match_the_manual() {
+    crate::config::manual::assert_limit("Request before authentication, bytes", MAX_FRAME_BYTES);
+    crate::config::manual::assert_limit("SASL login, seconds", TIMEOUT.as_secs());
+}
+
+#[test]
+fn a_stalled_login_times_out() {
+    use crate::testing::{block_on, broker, disk, pass};
+    block_on(async {
+        let (fs, clock) = (disk(1).await, sq_sim::VirtualClock::new());
+        let broker = broker(&fs, &clock, |_| {}).await;
+        let (mut client, stream) = tokio::io::duplex(64);
+        client.write_all(&[0, 0, 0, 20, 0]).await.unwrap();
+        let (session, mut buffer) = (
+            Session::anonymous(([127, 0, 0, 1], 1).into()),
+            BytesMut::new(),
+        );
+        let (result, ()) = tokio::join!(
+            authenticate(&broker, &session, stream, &mut buffer),
+            pass(&clock, TIMEOUT)
+        );
+        assert!(matches!(result, Err(LoginError::Timeout)));
+    });
+}

@@ -1,0 +1,319 @@
+//! Partial denials, filtered listings and `sq acl`.
+
+use std::time::Duration;
+
+use kafka_protocol::messages::{ListGroupsRequest, TransactionalId};
+use sq_sim::{Clock, SystemClock};
+
+use super::{Secured, group};
+use crate::support::{Batch, Client, TestBroker, block_on, metadata, name, produce};
+
+#[test]
+fn a_producer_needs_only_write_on_its_topic() {
+    block_on(async {
+        let broker = Secured::start().await;
+        let mut alice = broker.alice().await;
+        broker.allow("--operation write --topic t");
+        for (id, code) in [(None, 0), (Some(TransactionalId("x".into())), 53)] {
+            assert_eq!(
+                alice
+                    .call(
+                        4,
+                        &message!(InitProducerIdRequest {
+                            transactional_id: id
+                        })
+                    )
+                    .await
+                    .error_code,
+                code
+            );
+        }
+        let mut both = produce("t", 0, -1, Batch::of(1).bytes());
+        both.topic_data
+            .push(both.topic_data[0].clone().with_name(name("hidden")));
+        let topics = alice.call(9, &both).await.responses;
+        assert_eq!(
+            [0, 1].map(|i| topics[i].partition_responses[0].error_code),
+            [0, 29]
+        );
+        alice.send(9, &both.with_acks(0)).await;
+        assert_eq!(alice.receive_frame().await, None);
+        let mut admin = broker.admin().await;
+        assert_eq!((admin.end("t").await, admin.end("hidden").await), (2, 0));
+    });
+}
+
+#[test]
+fn hidden_topics_appear_in_no_listing_or_lookup() {
+    block_on(async {
+        let broker = Secured::start().await;
+        let (mut alice, mut admin) = (broker.alice().await, broker.admin().await);
+        broker.allow("--operation read --topic t");
+        let listed = alice
+            .call(
+                12,
+                &metadata(None).with_include_topic_authorized_operations(true),
+            )
+            .await
+            .topics;
+        assert_eq!(
+            (listed.len(), listed[0].topic_authorized_operations),
+            (1, 1 << 3 | 1 << 8)
+        );
+        assert_eq!(alice.call(0, &metadata(Some(&[]))).await.topics.len(), 1);
+        let page = alice
+            .call(
+                0,
+                &message!(DescribeTopicPartitionsRequest {
+                    response_partition_limit: 1
+                }),
+            )
+            .await;
+        assert_eq!(
+            (&page.topics[0].name, page.next_cursor),
+            (&Some(name("t")), None)
+        );
+        assert_eq!(
+            alice.describe("hidden").await.with_name(None),
+            alice.describe("missing").await.with_name(None)
+        );
+
+        // An allowed name beside the id must not stand in for the topic.
+        broker.allow("--operation delete --topic t");
+        let id = admin.describe("hidden").await.topic_id;
+        let topic = message!(metadata_request::MetadataRequestTopic {
+            topic_id: id,
+            name: Some(name("t"))
+        });
+        let found = alice
+            .call(
+                12,
+                &message!(MetadataRequest {
+                    topics: Some(vec![topic])
+                }),
+            )
+            .await
+            .topics
+            .remove(0);
+        assert_eq!(
+            (found.error_code, found.name, found.topic_id),
+            (29, None, id)
+        );
+        for given in [None, Some(name("")), Some(name("t"))] {
+            let topic = message!(delete_topics_request::DeleteTopicState {
+                topic_id: id,
+                name: given.clone()
+            });
+            let result = alice
+                .call(
+                    6,
+                    &message!(DeleteTopicsRequest {
+                        topics: vec![topic]
+                    }),
+                )
+                .await
+                .responses
+                .remove(0);
+            assert_eq!((result.error_code, result.name), (29, given));
+        }
+    });
+}
+
+#[test]
+fn auto_creation_needs_create() {
+    block_on(async {
+        let broker = Secured::start().await;
+        let (mut alice, mut admin) = (broker.alice().await, broker.admin().await);
+        broker.allow("--operation write --topic new- --prefixed");
+        broker.allow("--operation create --topic new-a");
+        for (topic, code, afterwards) in [("new-a", 0, 0), ("new-b", 29, 3), ("other", 29, 3)] {
+            for version in [0, 12] {
+                assert_eq!(
+                    alice.call(version, &metadata(Some(&[topic]))).await.topics[0].error_code,
+                    code
+                );
+            }
+            assert_eq!(admin.describe(topic).await.error_code, afterwards);
+        }
+        assert_eq!(alice.describe("new-b").await.error_code, 3);
+        broker.allow("--operation create --cluster");
+        assert_eq!(alice.create("other", 1, &[]).await, 0);
+    });
+}
+
+async fn wait_for_coordinator(admin: &mut Client) {
+    admin
+        .call(3, &message!(FindCoordinatorRequest { key: group().0 }))
+        .await;
+    while admin
+        .call(7, &message!(OffsetFetchRequest { group_id: group() }))
+        .await
+        .error_code
+        != 0
+    {
+        SystemClock.sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[test]
+fn groups_offsets_and_regex_subscriptions_are_filtered() {
+    block_on(async {
+        let broker = Secured::start().await;
+        let (mut alice, mut admin) = (broker.alice().await, broker.admin().await);
+        wait_for_coordinator(&mut admin).await;
+        let partition = message!(offset_commit_request::OffsetCommitRequestPartition {
+            committed_offset: 1
+        });
+        let topics = ["t", "hidden"].map(|topic| {
+            message!(offset_commit_request::OffsetCommitRequestTopic {
+                name: name(topic),
+                partitions: vec![partition.clone()]
+            })
+        });
+        admin
+            .call(
+                8,
+                &message!(OffsetCommitRequest {
+                    group_id: group(),
+                    topics: topics.into()
+                }),
+            )
+            .await;
+        assert_eq!(
+            alice
+                .call(5, &ListGroupsRequest::default())
+                .await
+                .groups
+                .len(),
+            0
+        );
+        broker.allow("--consumer --topic t --group g");
+        assert_eq!(
+            alice
+                .call(5, &ListGroupsRequest::default())
+                .await
+                .groups
+                .len(),
+            1
+        );
+
+        let all = message!(offset_fetch_request::OffsetFetchRequestGroup {
+            group_id: group(),
+            topics: None
+        });
+        let mut heartbeat = message!(ConsumerGroupHeartbeatRequest {
+            group_id: group(),
+            member_id: "m".into(),
+            rebalance_timeout_ms: 60_000,
+            subscribed_topic_regex: Some(".*".into()),
+            topic_partitions: Some(Vec::new()),
+        });
+        for visible in [1, 2] {
+            assert_eq!(
+                alice
+                    .call(
+                        7,
+                        &message!(OffsetFetchRequest {
+                            group_id: group(),
+                            topics: None
+                        })
+                    )
+                    .await
+                    .topics
+                    .len(),
+                visible
+            );
+            assert_eq!(
+                alice
+                    .call(
+                        9,
+                        &message!(OffsetFetchRequest {
+                            groups: vec![all.clone()]
+                        })
+                    )
+                    .await
+                    .groups[0]
+                    .topics
+                    .len(),
+                visible
+            );
+            let response = alice.call(1, &heartbeat).await;
+            heartbeat.member_epoch = response.member_epoch;
+            assert_eq!(response.assignment.unwrap().topic_partitions.len(), visible);
+            broker.allow("--operation read --topic hidden");
+        }
+        broker.sq("acl remove --topic hidden", "").unwrap();
+        let described = alice
+            .call(
+                1,
+                &message!(ConsumerGroupDescribeRequest {
+                    group_ids: vec![group()]
+                }),
+            )
+            .await
+            .groups
+            .remove(0);
+        assert_eq!((described.error_code, described.members.len()), (29, 0));
+        assert_eq!(
+            alice
+                .call(1, &heartbeat)
+                .await
+                .assignment
+                .unwrap()
+                .topic_partitions
+                .len(),
+            1
+        );
+    });
+}
+
+#[test]
+fn the_cli_adds_lists_and_removes_acls() {
+    let broker = Secured::run(tempfile::tempdir().unwrap(), &[]);
+    for (line, expected) in [
+        (
+            "add --allow-principal User:a --consumer --topic app. --group app. --prefixed",
+            Ok(3),
+        ),
+        (
+            "add --deny-principal * --operation READ,DescribeConfigs --topic * --host ::1",
+            Ok(2),
+        ),
+        ("add --allow-principal a --topic t", Err("--operation")),
+        (
+            "add --allow-principal a --producer --topic t*",
+            Err("--prefixed"),
+        ),
+        (
+            "add --allow-principal a --operation write --group g",
+            Err("does not apply"),
+        ),
+        (
+            "add --deny-principal a --operation all --cluster --host localhost",
+            Err("IP address"),
+        ),
+        ("list", Ok(5)),
+        ("list --topic app.x", Ok(4)),
+        ("list --principal a --operation read", Ok(2)),
+        ("remove", Err("name a principal")),
+        ("remove --topic app.", Err("no ACL matches")),
+        ("remove --principal a", Ok(3)),
+        ("list", Ok(2)),
+    ] {
+        match (broker.sq(&format!("acl {line} --json"), ""), expected) {
+            (Ok(json), Ok(count)) => {
+                assert_eq!(json.matches("\"principal\"").count(), count, "{line}")
+            }
+            (Err(error), Err(words)) => assert!(error.contains(words), "{line}: {error}"),
+            other => panic!("{line}: {other:?}"),
+        }
+    }
+    block_on(async {
+        let open = TestBroker::start().await;
+        assert!(
+            crate::commands::sq(open.address, "acl list", "")
+                .unwrap_err()
+                .contains("security.authorization")
+        );
+    });
+}

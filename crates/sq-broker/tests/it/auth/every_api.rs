@@ -1,0 +1,459 @@
+//! Sends every version of every API without a login, without its permission, and with it.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use kafka_protocol::messages::{self as kafka, ApiKey};
+use kafka_protocol::protocol::{Decodable, Request};
+use sq_broker::protocol::cluster_admin::ClusterAdminRequest;
+use sq_broker::protocol::extended::ExtendedApi;
+use sq_broker::protocol::{Api, DescribeRollsRequest};
+use sq_broker::security::Mechanism;
+
+use super::{Secured, group};
+use crate::support::{Batch, Client, block_on, fetch, metadata, name, new_topic, produce};
+
+/// A resource's type, its name and the error code that denies it.
+type Resource = (i8, &'static str, i16);
+const TOPIC: Resource = (2, "t", 29);
+const GROUP: Resource = (3, "g", 30);
+const CLUSTER: Resource = (4, "kafka-cluster", 31);
+
+const ALL: i8 = 2;
+const READ: i8 = 3;
+const WRITE: i8 = 4;
+const CREATE: i8 = 5;
+const DELETE: i8 = 6;
+const ALTER: i8 = 7;
+const DESCRIBE: i8 = 8;
+const DESCRIBE_CONFIGS: i8 = 10;
+const ALTER_CONFIGS: i8 = 11;
+const IDEMPOTENT_WRITE: i8 = 12;
+
+struct Walk {
+    broker: Secured,
+    admin: Client,
+    alice: Client,
+    /// The versions of each API, and whether it has been checked.
+    apis: BTreeMap<i16, (RangeInclusive<i16>, bool)>,
+}
+
+fn one<T: Default>() -> Vec<T> {
+    vec![T::default()]
+}
+
+impl Walk {
+    async fn set_acls(&mut self, allowed: &[(i8, Resource)], denied: &[(i8, Resource)]) {
+        let any = message!(delete_acls_request::DeleteAclsFilter {
+            resource_type_filter: 1,
+            resource_name_filter: None,
+            principal_filter: None,
+            host_filter: None,
+            operation: 1,
+            permission_type: 1,
+        });
+        self.admin
+            .call(3, &message!(DeleteAclsRequest { filters: vec![any] }))
+            .await;
+        let acls = allowed
+            .iter()
+            .map(|acl| (acl, 3))
+            .chain(denied.iter().map(|acl| (acl, 2)));
+        let acls = acls.map(|((operation, resource), permission)| {
+            message!(create_acls_request::AclCreation {
+                resource_type: resource.0,
+                resource_name: resource.1.into(),
+                principal: "User:alice".into(),
+                host: "127.0.0.1".into(),
+                operation: *operation,
+                permission_type: permission,
+            })
+        });
+        self.admin
+            .call(
+                3,
+                &message!(CreateAclsRequest {
+                    creations: acls.collect()
+                }),
+            )
+            .await;
+    }
+
+    /// Checks that a request needs a login and exactly these permissions.
+    async fn check<R: Request<Response: Debug>>(
+        &mut self,
+        needs: &[(i8, Resource)],
+        request: impl Fn(i16) -> R,
+    ) {
+        let (versions, is_checked) = self.apis.get_mut(&R::KEY).unwrap();
+        *is_checked = true;
+        let requests: Vec<_> = versions
+            .clone()
+            .filter(|v| *v >= R::VERSIONS.min)
+            .map(|v| (v, request(v)))
+            .collect();
+        for (version, request) in &requests {
+            for mut client in [
+                self.broker.connect().await,
+                self.broker.handshake(1, Mechanism::Plain).await,
+            ] {
+                client.send(*version, request).await;
+                assert_eq!(
+                    client.receive_frame().await,
+                    None,
+                    "API {} v{version}",
+                    R::KEY
+                );
+            }
+        }
+        self.set_acls(&[], &[]).await;
+        self.expect(&requests, needs.first().map(|need| need.1.2))
+            .await;
+        let everything: Vec<_> = needs.iter().map(|need| (ALL, need.1)).collect();
+        for need in needs {
+            self.set_acls(&everything, &[*need]).await;
+            self.expect(&requests, Some(need.1.2)).await;
+        }
+        self.set_acls(needs, &[]).await;
+        self.expect(&requests, None).await;
+    }
+
+    async fn expect<R: Request<Response: Debug>>(
+        &mut self,
+        requests: &[(i16, R)],
+        expected: Option<i16>,
+    ) {
+        for (version, request) in requests {
+            let response = format!("{:?}", self.alice.call(*version, request).await);
+            let found = match R::KEY {
+                // These two have no error code.
+                29554 => response
+                    .contains("not authorized")
+                    .then_some(expected.unwrap_or(0)),
+                35 if *version < 3 => response.contains("results: []").then_some(31),
+                _ => (29..=31).find(|code| response.contains(&format!(" error_code: {code},"))),
+            };
+            assert_eq!(found, expected, "v{version}: {response}");
+        }
+    }
+
+    async fn records(&mut self) {
+        let id = self.admin.describe("t").await.topic_id;
+        self.check(&[(WRITE, TOPIC)], |_| {
+            produce("t", 0, -1, Batch::of(1).bytes())
+        })
+        .await;
+        assert_eq!(self.admin.end("t").await, 10, "one record for each version");
+        self.check(&[(READ, TOPIC)], |_| {
+            let mut request = fetch("t", 0, 0);
+            request.topics[0].topic_id = id;
+            request
+        })
+        .await;
+        let topic = message!(list_offsets_request::ListOffsetsTopic {
+            name: name("t"),
+            partitions: one()
+        });
+        self.check(&[(DESCRIBE, TOPIC)], |_| {
+            message!(ListOffsetsRequest {
+                topics: vec![topic.clone()]
+            })
+        })
+        .await;
+        let topic = message!(offset_for_leader_epoch_request::OffsetForLeaderTopic {
+            topic: name("t"),
+            partitions: one()
+        });
+        self.check(&[(DESCRIBE, TOPIC)], |_| {
+            message!(OffsetForLeaderEpochRequest {
+                topics: vec![topic.clone()]
+            })
+        })
+        .await;
+        let topic = message!(delete_records_request::DeleteRecordsTopic {
+            name: name("t"),
+            partitions: one()
+        });
+        self.check(&[(DELETE, TOPIC)], |_| {
+            message!(DeleteRecordsRequest {
+                topics: vec![topic.clone()]
+            })
+        })
+        .await;
+        self.check(&[(IDEMPOTENT_WRITE, CLUSTER)], |_| {
+            message!(InitProducerIdRequest {
+                transactional_id: None
+            })
+        })
+        .await;
+    }
+
+    async fn topics(&mut self) {
+        self.check(&[(DESCRIBE, TOPIC)], |_| metadata(Some(&["t"])))
+            .await;
+        self.check(&[(DESCRIBE, TOPIC)], |_| DescribeRollsRequest {
+            topic: name("t"),
+            partition: 0,
+            most: 1,
+        })
+        .await;
+        let topic = message!(describe_topic_partitions_request::TopicRequest { name: name("t") });
+        self.check(&[(DESCRIBE, TOPIC)], |_| {
+            message!(DescribeTopicPartitionsRequest {
+                topics: vec![topic.clone()]
+            })
+        })
+        .await;
+        let topic = message!(create_partitions_request::CreatePartitionsTopic { name: name("t") });
+        self.check(&[(ALTER, TOPIC)], |_| {
+            message!(CreatePartitionsRequest {
+                topics: vec![topic.clone()]
+            })
+        })
+        .await;
+        let topic = message!(delete_topics_request::DeleteTopicState {
+            name: Some(name("t"))
+        });
+        self.check(&[(DELETE, TOPIC)], |version| match version {
+            ..6 => message!(DeleteTopicsRequest {
+                topic_names: vec![name("t")]
+            }),
+            _ => message!(DeleteTopicsRequest {
+                topics: vec![topic.clone()]
+            }),
+        })
+        .await;
+        self.check(&[(CREATE, TOPIC)], |_| {
+            message!(CreateTopicsRequest {
+                topics: vec![new_topic("t", 1, &[])],
+                validate_only: true
+            })
+        })
+        .await;
+    }
+
+    async fn configs(&mut self, kind: i8, resource: Resource) {
+        let entry = message!(describe_configs_request::DescribeConfigsResource {
+            resource_type: kind,
+            resource_name: resource.1.into()
+        });
+        self.check(&[(DESCRIBE_CONFIGS, resource)], |_| {
+            message!(DescribeConfigsRequest {
+                resources: vec![entry.clone()]
+            })
+        })
+        .await;
+        let entry = message!(alter_configs_request::AlterConfigsResource {
+            resource_type: kind,
+            resource_name: resource.1.into()
+        });
+        self.check(&[(ALTER_CONFIGS, resource)], |_| {
+            message!(AlterConfigsRequest {
+                resources: vec![entry.clone()]
+            })
+        })
+        .await;
+        let entry = message!(incremental_alter_configs_request::AlterConfigsResource {
+            resource_type: kind,
+            resource_name: resource.1.into()
+        });
+        self.check(&[(ALTER_CONFIGS, resource)], |_| {
+            message!(IncrementalAlterConfigsRequest {
+                resources: vec![entry.clone()]
+            })
+        })
+        .await;
+    }
+
+    async fn groups(&mut self) {
+        let (read, describe) = (&[(READ, GROUP)], &[(DESCRIBE, GROUP)]);
+        self.check(describe, |version| match version {
+            ..4 => message!(FindCoordinatorRequest { key: group().0 }),
+            _ => message!(FindCoordinatorRequest {
+                coordinator_keys: vec![group().0]
+            }),
+        })
+        .await;
+        self.check(read, |_| message!(JoinGroupRequest { group_id: group() }))
+            .await;
+        self.check(read, |_| message!(SyncGroupRequest { group_id: group() }))
+            .await;
+        self.check(read, |_| message!(HeartbeatRequest { group_id: group() }))
+            .await;
+        self.check(read, |_| message!(LeaveGroupRequest { group_id: group() }))
+            .await;
+        self.check(&[(READ, GROUP), (DESCRIBE, TOPIC)], |_| {
+            message!(ConsumerGroupHeartbeatRequest {
+                group_id: group(),
+                subscribed_topic_names: Some(vec![name("t")])
+            })
+        })
+        .await;
+        self.check(describe, |_| {
+            message!(DescribeGroupsRequest {
+                groups: vec![group()]
+            })
+        })
+        .await;
+        self.check(describe, |_| {
+            message!(ConsumerGroupDescribeRequest {
+                group_ids: vec![group()]
+            })
+        })
+        .await;
+        self.check(&[(DELETE, GROUP)], |_| {
+            message!(DeleteGroupsRequest {
+                groups_names: vec![group()]
+            })
+        })
+        .await;
+        self.check(&[], |_| kafka::ListGroupsRequest::default())
+            .await;
+    }
+
+    async fn offsets(&mut self) {
+        let topic = message!(offset_commit_request::OffsetCommitRequestTopic {
+            name: name("t"),
+            partitions: one()
+        });
+        self.check(&[(READ, GROUP), (READ, TOPIC)], |_| {
+            message!(OffsetCommitRequest {
+                group_id: group(),
+                topics: vec![topic.clone()]
+            })
+        })
+        .await;
+        let topic = message!(offset_fetch_request::OffsetFetchRequestTopics {
+            name: name("t"),
+            partition_indexes: one()
+        });
+        let batched = message!(offset_fetch_request::OffsetFetchRequestGroup {
+            group_id: group(),
+            topics: Some(vec![topic])
+        });
+        let topic = message!(offset_fetch_request::OffsetFetchRequestTopic {
+            name: name("t"),
+            partition_indexes: one()
+        });
+        self.check(
+            &[(DESCRIBE, GROUP), (DESCRIBE, TOPIC)],
+            |version| match version {
+                ..8 => message!(OffsetFetchRequest {
+                    group_id: group(),
+                    topics: Some(vec![topic.clone()])
+                }),
+                _ => message!(OffsetFetchRequest {
+                    groups: vec![batched.clone()]
+                }),
+            },
+        )
+        .await;
+        let topic = message!(offset_delete_request::OffsetDeleteRequestTopic {
+            name: name("t"),
+            partitions: one()
+        });
+        self.check(&[(DELETE, GROUP), (READ, TOPIC)], |_| {
+            message!(OffsetDeleteRequest {
+                group_id: group(),
+                topics: vec![topic.clone()]
+            })
+        })
+        .await;
+    }
+
+    async fn cluster(&mut self) {
+        let (describe, alter) = (&[(DESCRIBE, CLUSTER)], &[(ALTER, CLUSTER)]);
+        self.check(&[], |_| kafka::DescribeClusterRequest::default())
+            .await;
+        self.check(describe, |_| kafka::DescribeLogDirsRequest::default())
+            .await;
+        self.check(describe, |_| kafka::DescribeQuorumRequest::default())
+            .await;
+        self.check(describe, |_| kafka::DescribeAclsRequest::default())
+            .await;
+        self.check(describe, |_| {
+            kafka::DescribeUserScramCredentialsRequest::default()
+        })
+        .await;
+        self.check(alter, |_| message!(CreateAclsRequest { creations: one() }))
+            .await;
+        self.check(alter, |_| message!(DeleteAclsRequest { filters: one() }))
+            .await;
+        self.check(alter, |_| {
+            message!(AlterUserScramCredentialsRequest { upsertions: one() })
+        })
+        .await;
+        let topic = message!(elect_leaders_request::TopicPartitions { partitions: one() });
+        self.check(alter, |_| {
+            message!(ElectLeadersRequest {
+                topic_partitions: Some(vec![topic.clone()])
+            })
+        })
+        .await;
+        for (needs, command) in [
+            (describe, r#""Status""#),
+            (describe, r#""PeerAddress""#),
+            (&[(DESCRIBE, TOPIC)], r#"{"Segments":{"topic":"t"}}"#),
+            (alter, r#"{"Drain":{"broker":1,"cancel":false}}"#),
+            (alter, r#"{"Decommission":{"broker":1,"force":true}}"#),
+        ] {
+            let length = u32::try_from(command.len()).unwrap().to_be_bytes();
+            let body = Bytes::from([&length, command.as_bytes()].concat());
+            self.check(needs, |_| {
+                ClusterAdminRequest::decode(&mut body.clone(), 0).unwrap()
+            })
+            .await;
+        }
+    }
+}
+
+#[test]
+fn every_api_needs_a_login_and_its_permission() {
+    block_on(Box::pin(async {
+        let broker = Secured::start().await;
+        let advertised = broker
+            .connect()
+            .await
+            .call(0, &kafka::ApiVersionsRequest::default())
+            .await
+            .api_keys;
+        let apis = advertised
+            .iter()
+            .map(|api| (api.api_key, api.min_version..=api.max_version))
+            .chain(Api::ALL.map(|api| (api.key(), api.served())))
+            .chain(
+                ExtendedApi::ALL
+                    .iter()
+                    .map(|api| (api.key(), api.versions())),
+            )
+            .map(|(key, versions)| (key, (versions, false)))
+            .collect();
+        let mut walk = Walk {
+            admin: broker.admin().await,
+            alice: broker.alice().await,
+            broker,
+            apis,
+        };
+        walk.records().await;
+        walk.groups().await;
+        walk.offsets().await;
+        walk.cluster().await;
+        for (kind, resource) in [(2, TOPIC), (4, CLUSTER), (32, GROUP)] {
+            walk.configs(kind, resource).await;
+        }
+        walk.topics().await;
+        walk.apis.retain(|_, (_, is_checked)| !*is_checked);
+        let login = [
+            ApiKey::SaslHandshake,
+            ApiKey::ApiVersions,
+            ApiKey::SaslAuthenticate,
+        ];
+        assert_eq!(
+            Vec::from_iter(walk.apis.into_keys()),
+            login.map(|key| key as i16),
+            "an API has no rule"
+        );
+    }));
+}

@@ -1,0 +1,156 @@
+//! SASL and ACLs on real processes.
+
+#![expect(
+    clippy::disallowed_methods,
+    reason = "prepares the files of real brokers"
+)]
+
+/// A message with the given fields set: `message!(module::Type { field: value })`.
+macro_rules! message {
+    ($($path:ident)::+ { $($field:ident: $value:expr),+ $(,)? }) => {{
+        let mut message = kafka_protocol::messages::$($path)::+::default();
+        $(message.$field = $value;)+
+        message
+    }};
+}
+
+mod acls;
+mod every_api;
+mod login;
+
+use std::fs::{self, File};
+use std::process::{Command, Stdio};
+
+use bytes::Bytes;
+use kafka_protocol::messages::{GroupId, SaslAuthenticateResponse};
+use sq_broker::security::{Mechanism, SaslClient};
+use tempfile::TempDir;
+
+use crate::commands;
+use crate::process::Process;
+use crate::support::Client;
+
+const ADMIN_PASSWORD: &str = "bootstrap-s3cret";
+const PASSWORD: &str = " pä,ss=s3cret ";
+
+/// A broker with SASL and authorization.
+struct Secured {
+    process: Process,
+    dir: TempDir,
+}
+
+impl Secured {
+    /// Starts with the topics `t` and `hidden`, and a user `alice` who has no ACLs.
+    async fn start() -> Self {
+        let broker = Self::run(TempDir::new().unwrap(), &[]);
+        broker.sq("user add alice", PASSWORD).unwrap();
+        let mut admin = broker.admin().await;
+        for topic in ["t", "hidden"] {
+            assert_eq!(admin.create(topic, 1, &[]).await, 0);
+        }
+        broker
+    }
+
+    fn run(dir: TempDir, arguments: &[&str]) -> Self {
+        fs::write(dir.path().join("password"), format!("{ADMIN_PASSWORD}\r\n")).unwrap();
+        let process = Process::run(
+            Command::new(env!("CARGO_BIN_EXE_sq"))
+                .current_dir(&dir)
+                .arg("serve")
+                .args(arguments)
+                .env("SQ_LISTENERS", "SASL_PLAINTEXT://127.0.0.1:0")
+                .env("SQ_SECURITY_AUTHORIZATION", "true")
+                .env("SQ_SECURITY_BOOTSTRAP_PASSWORD_FILE", "password")
+                .env("SQ_GROUP_LOG_PARTITIONS", "1")
+                .env("SQ_RESERVE_BYTES", "0")
+                .env("SQ_LOG", "trace")
+                .stdout(Stdio::piped())
+                .stderr(File::create(dir.path().join("log")).unwrap()),
+        );
+        Self { process, dir }
+    }
+
+    fn kill_and_restart(self, arguments: &[&str]) -> Self {
+        drop(self.process);
+        Self::run(self.dir, arguments)
+    }
+
+    /// Runs a command as the bootstrap user.
+    fn sq(&self, line: &str, input: &str) -> Result<String, String> {
+        let login = "--timeout-ms 60000 --sasl-mechanism SCRAM-SHA-256 --sasl-username admin --sasl-password-file";
+        commands::sq(
+            self.process.address,
+            &format!("{line} {login} {}/password", self.dir.path().display()),
+            input,
+        )
+    }
+
+    fn allow(&self, flags: &str) {
+        self.sq(&format!("acl add --allow-principal alice {flags}"), "")
+            .unwrap();
+    }
+
+    async fn connect(&self) -> Client {
+        Client::connect(self.process.address).await
+    }
+
+    async fn handshake(&self, version: i16, mechanism: Mechanism) -> Client {
+        let mut client = self.connect().await;
+        let request = message!(SaslHandshakeRequest {
+            mechanism: mechanism.name().into()
+        });
+        assert_eq!(client.call(version, &request).await.error_code, 0);
+        client
+    }
+
+    /// Returns the error message if the login fails.
+    async fn log_in(
+        &self,
+        mechanism: Mechanism,
+        user: &str,
+        password: &str,
+    ) -> Result<Client, String> {
+        let mut client = self.handshake(1, mechanism).await;
+        let (mut sasl, first) = SaslClient::start(mechanism, user, password).unwrap();
+        let mut next = Some(first);
+        while let Some(token) = next {
+            let response = send_token(&mut client, token).await;
+            if response.error_code != 0 {
+                assert_eq!(
+                    (response.error_code, client.receive_frame().await),
+                    (58, None)
+                );
+                return Err(response.error_message.unwrap().to_string());
+            }
+            next = sasl.step(&response.auth_bytes).unwrap();
+        }
+        Ok(client)
+    }
+
+    async fn admin(&self) -> Client {
+        self.log_in(Mechanism::Plain, "admin", ADMIN_PASSWORD)
+            .await
+            .unwrap()
+    }
+
+    async fn alice(&self) -> Client {
+        self.log_in(Mechanism::Plain, "alice", PASSWORD)
+            .await
+            .unwrap()
+    }
+}
+
+async fn send_token(client: &mut Client, token: impl Into<Bytes>) -> SaslAuthenticateResponse {
+    client
+        .call(
+            2,
+            &message!(SaslAuthenticateRequest {
+                auth_bytes: token.into()
+            }),
+        )
+        .await
+}
+
+fn group() -> GroupId {
+    GroupId("g".into())
+}
