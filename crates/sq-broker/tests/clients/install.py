@@ -72,6 +72,15 @@ def python_clients():
         done()
 
 
+def old_kafka_python() -> None:
+    package = "kafka-python==2.0.2"
+    done = once("old-kafka-python", package.encode())
+    if done:
+        pip = (PYTHON, "-m", "pip", "--quiet", "--disable-pip-version-check")
+        run(*pip, "install", "--upgrade", "--target", TOOLS / "old-kafka-python", package)
+        done()
+
+
 def java_client():
     source = HERE / "clients" / "java" / "SqClient.java"
     member = HERE / "members" / "SqMember.java"
@@ -113,7 +122,7 @@ def rust_client():
 
 def main():
     TOOLS.mkdir(parents=True, exist_ok=True)
-    for step in (system_packages, python_clients, java_client, node_client, rust_client):
+    for step in (system_packages, python_clients, old_kafka_python, java_client, node_client, rust_client):
         began = time.monotonic()
         step()
         print(f"{step.__name__}: {time.monotonic() - began:.0f} s", flush=True)

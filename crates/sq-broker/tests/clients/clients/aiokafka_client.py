@@ -6,6 +6,7 @@ import sys
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic, RecordsToDelete
 from command import PATIENCE, Pace, acknowledge, load_value, ready, refused, run, show, watermark
+from suite.client_security import python_security
 
 
 async def create(bootstrap, topic, partitions, settings):
@@ -36,6 +37,7 @@ async def purge(bootstrap, topic, offset):
 def producer(bootstrap, idempotent, **more):
     return AIOKafkaProducer(
         bootstrap_servers=bootstrap,
+        **python_security(),
         enable_idempotence=idempotent,
         acks="all" if idempotent else 1,
         max_batch_size=16384,
@@ -66,6 +68,7 @@ async def produce(bootstrap, topic, codec, idempotent, records):
 async def consume(bootstrap, topic, start, count):
     consumer = AIOKafkaConsumer(
         bootstrap_servers=bootstrap,
+        **python_security(),
         enable_auto_commit=False,
         max_partition_fetch_bytes=32768,
         auto_offset_reset="earliest",

@@ -6,6 +6,7 @@ import threading
 from command import PATIENCE, Pace, acknowledge, load_value, ready, refused, run, show, watermark
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
+from suite.client_security import librdkafka_security
 
 
 def create(bootstrap, topic, partitions, settings):
@@ -33,6 +34,7 @@ def producer(bootstrap, idempotent, **more):
     return Producer(
         {
             "bootstrap.servers": bootstrap,
+            **librdkafka_security(),
             "enable.idempotence": idempotent,
             "acks": "all" if idempotent else "1",
             "batch.size": 16384,
@@ -74,6 +76,7 @@ def consume(bootstrap, topic, start, count):
     consumer = Consumer(
         {
             "bootstrap.servers": bootstrap,
+            **librdkafka_security(),
             "group.id": "unused",
             "enable.auto.commit": False,
             "enable.partition.eof": True,

@@ -6,6 +6,7 @@ import threading
 from command import PATIENCE, Pace, acknowledge, load_value, ready, refused, run, show, watermark
 from kafka import KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.admin import KafkaAdminClient, NewTopic
+from suite.client_security import python_security
 
 
 def create(bootstrap, topic, partitions, settings):
@@ -30,6 +31,7 @@ def purge(bootstrap, topic, offset):
 def producer(bootstrap, idempotent, **more):
     return KafkaProducer(
         bootstrap_servers=bootstrap,
+        **python_security(),
         enable_idempotence=idempotent,
         acks="all" if idempotent else 1,
         batch_size=16384,
@@ -60,6 +62,7 @@ def produce(bootstrap, topic, codec, idempotent, records):
 def consume(bootstrap, topic, start, count):
     consumer = KafkaConsumer(
         bootstrap_servers=bootstrap,
+        **python_security(),
         enable_auto_commit=False,
         max_partition_fetch_bytes=32768,
         consumer_timeout_ms=PATIENCE * 1000,

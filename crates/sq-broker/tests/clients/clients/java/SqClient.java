@@ -1,5 +1,6 @@
 import java.io.BufferedReader;
 import java.io.FileDescriptor;
+import java.io.FileInputStream;
 import java.io.FileOutputStream;
 import java.io.IOException;
 import java.io.InputStreamReader;
@@ -64,6 +65,14 @@ public final class SqClient {
 
     private static Properties base(String bootstrap) {
         Properties properties = new Properties();
+        String path = System.getenv("SQ_TEST_PROPERTIES");
+        if (path != null) {
+            try (FileInputStream file = new FileInputStream(path)) {
+                properties.load(file);
+            } catch (IOException error) {
+                throw new UncheckedIOException(error);
+            }
+        }
         properties.put("bootstrap.servers", bootstrap);
         return properties;
     }

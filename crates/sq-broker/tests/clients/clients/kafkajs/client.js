@@ -2,6 +2,7 @@
 // kafkajs consumes through groups alone, so here it only produces.
 'use strict'
 
+const { readFileSync } = require('node:fs')
 const readline = require('node:readline')
 const { createRequire } = require('node:module')
 
@@ -36,8 +37,17 @@ const TYPES = {
   zstd: CompressionTypes.ZSTD,
 }
 
+function security(path = process.env.SQ_TEST_PROPERTIES) {
+  if (!path) return {}
+  const file = Object.fromEntries(readFileSync(path, 'utf8').split('\n').map(line => line.split(/=(.*)/)))
+  return {
+    ssl: { ca: readFileSync(file['ssl.ca.location']) },
+    sasl: { mechanism: file['sasl.mechanism'], username: file['sasl.username'], password: file['sasl.password'] },
+  }
+}
+
 const connect = bootstrap =>
-  new Kafka({ clientId: 'sq-suite', brokers: [bootstrap], logLevel: logLevel.WARN })
+  new Kafka({ clientId: 'sq-suite', brokers: [bootstrap], logLevel: logLevel.WARN, ...security() })
 
 const bytes = text => (text === '-' ? null : Buffer.from(text, 'hex'))
 

@@ -47,8 +47,21 @@ impl ProducerContext for Acks {
     }
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a test client reads its settings"
+)]
 fn base(bootstrap: &str) -> ClientConfig {
     let mut config = ClientConfig::new();
+    let file =
+        std::env::var_os("SQ_TEST_PROPERTIES").and_then(|path| std::fs::read_to_string(path).ok());
+    for (key, value) in file
+        .unwrap_or_default()
+        .lines()
+        .filter_map(|line| line.split_once('='))
+    {
+        config.set(key, value);
+    }
     config.set("bootstrap.servers", bootstrap);
     config
 }
