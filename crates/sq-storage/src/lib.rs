@@ -2,7 +2,8 @@
 //!
 //! A [`WalWriter`] appends records or opaque batches to one partition, a chain of segment files with
 //! contiguous 64-bit offsets. A [`log::Log`] adds group commit for concurrent callers. Any number of
-//! [`LogReader`]s see each record once it is acknowledged.
+//! [`LogReader`]s see each record once it is acknowledged. Many logs can share their syncs through a
+//! [`journal`].
 //!
 //! ```
 //! use std::sync::Arc;
@@ -106,6 +107,7 @@
 mod compat;
 mod error;
 pub mod frame;
+pub mod journal;
 pub mod log;
 pub mod record;
 mod reserve;

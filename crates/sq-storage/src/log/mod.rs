@@ -69,6 +69,7 @@ mod hook;
 mod park;
 mod queue;
 mod slots;
+mod task;
 mod writer;
 
 use std::fmt;

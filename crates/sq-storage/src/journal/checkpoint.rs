@@ -1,0 +1,134 @@
+//! Checkpoints: sync the leased files, then free the journal.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+
+use super::file::File;
+use super::service::{MAX_FLUSHES, Phase, RETRY_DELAY, Service, closed};
+use super::store::{self, to_io};
+
+/// Creates the journal when it is first wanted, then checkpoints it by size and by time.
+pub(super) async fn run(service: Arc<Service>) {
+    let config = &service.config;
+    while service.state.lock().phase == Phase::Unused {
+        service.demand.notified().await;
+        if let Err(error) = service.create_store().await {
+            tracing::warn!(%error, "cannot create the journal; each partition syncs its own file");
+            config.clock.sleep(config.checkpoint_interval).await;
+        }
+    }
+    loop {
+        exceeds(&service, 0).await;
+        tokio::select! {
+            biased;
+            () = exceeds(&service, config.max_bytes / 2) => {}
+            () = config.clock.sleep(config.checkpoint_interval) => {}
+        }
+        while once(Arc::clone(&service)).await.is_err() {
+            config.clock.sleep(RETRY_DELAY).await;
+        }
+        if service.state.lock().phase == Phase::Closed {
+            return;
+        }
+    }
+}
+
+async fn exceeds(service: &Service, bytes: u64) {
+    while service.stats().used_bytes <= bytes {
+        service.demand.notified().await;
+    }
+}
+
+pub(super) async fn once(service: Arc<Service>) -> io::Result<()> {
+    let _checkpointing = service.checkpointing.lock().await;
+    let result = checkpoint(&service).await;
+    if let Err(error) = &result {
+        if service.state.lock().phase == Phase::Open {
+            tracing::error!(%error, "journal checkpoint failed; nothing is lost, and appends bypass the journal until a retry succeeds");
+        }
+        service.state.lock().stats.failed_checkpoints += 1;
+        service.set_phase(Phase::Degraded);
+        if let Some(reserve) = &service.config.reserve {
+            reserve.give_back_for(error).await;
+        }
+    }
+    result
+}
+
+async fn checkpoint(service: &Arc<Service>) -> io::Result<()> {
+    let (offset, bytes) = match &*service.store.lock().await {
+        Some(store) => (store.log.next_offset(), store.charged_bytes),
+        None => return Ok(()),
+    };
+    tracing::debug!(target: "sq_storage::journal", bytes, "checkpoint started");
+    let files = flush_leased(service).await?;
+    let removal = {
+        let mut store = service.store.lock().await;
+        let store = store.as_mut().ok_or_else(closed)?;
+        store.log.advance_start(offset).await.map_err(to_io)?;
+        store.charged_bytes -= bytes;
+        store.log.removal()
+    };
+    for file in &files {
+        if let Ok(_gate) = file.gate.try_lock()
+            && file.with_lease(|lease| lease.last_entry < offset) == Some(true)
+        {
+            service.end_lease(file);
+        }
+    }
+    {
+        let stats = &mut service.state.lock().stats;
+        stats.used_bytes -= bytes;
+        stats.checkpoints += 1;
+    }
+    service.set_phase(Phase::Open);
+    tracing::debug!(target: "sq_storage::journal", files = files.len(), "checkpoint finished");
+    // The next checkpoint waits for this, which bounds the space on disk.
+    removal.run().await.map_err(to_io)
+}
+
+/// Flushes and returns all leased files. Goes one at a time to spare appends, and speeds up as the
+/// journal fills.
+async fn flush_leased(service: &Arc<Service>) -> io::Result<Vec<Arc<File>>> {
+    let files: Vec<_> = service.state.lock().leased.values().cloned().collect();
+    let (mut running, mut result) = (VecDeque::new(), Ok(()));
+    for file in &files {
+        let is_urgent = {
+            let state = service.state.lock();
+            state.phase == Phase::Closed
+                || state.stats.used_bytes > service.config.max_bytes / 4 * 3
+        };
+        if !is_urgent {
+            result = result.and(service.flush(file).await);
+            continue;
+        }
+        let (owner, file) = (Arc::clone(service), Arc::clone(file));
+        running.push_back(service.run(async move { owner.flush(&file).await }));
+        if running.len() == MAX_FLUSHES
+            && let Some(oldest) = running.pop_front()
+        {
+            result = result.and(oldest.await);
+        }
+    }
+    for flush in running {
+        result = result.and(flush.await);
+    }
+    result.map(|()| files)
+}
+
+pub(super) async fn close(service: Arc<Service>) -> io::Result<()> {
+    service.set_phase(Phase::Closed);
+    let _checkpointing = service.checkpointing.lock().await;
+    let Some(store) = service.store.lock().await.take() else {
+        return Ok(());
+    };
+    store.log.abandon().await;
+    let files = flush_leased(&service).await?;
+    store::remove(&*service.fs, &service.config).await?;
+    for file in files {
+        service.end_lease(&file);
+    }
+    service.state.lock().stats.used_bytes = 0;
+    Ok(())
+}

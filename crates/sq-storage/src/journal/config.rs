@@ -1,0 +1,67 @@
+//! The journal configuration.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use sq_sim::Clock;
+
+use crate::reserve::Reserve;
+use crate::wal::{SegmentIds, WalConfig};
+
+/// The journal's directory within the data directory.
+pub const JOURNAL_DIR: &str = "@journal";
+
+/// The journal configuration.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct JournalConfig {
+    /// Appends wait while this many bytes are journaled. A checkpoint starts at half. The journal
+    /// holds about as much in memory, and at most twice as much on disk.
+    pub max_bytes: u64,
+    /// The longest time between checkpoints.
+    pub checkpoint_interval: Duration,
+    /// Appends go directly to their files while at most this many files are busy.
+    pub direct_files: usize,
+    /// Directories, relative to the data directory, whose logs never use the journal.
+    pub excluded: Vec<PathBuf>,
+    /// Directories, relative to the data directory, whose files have copies elsewhere. Replay skips
+    /// such a file if it is missing, instead of failing.
+    pub replicated: Vec<PathBuf>,
+    pub(super) data_dir: PathBuf,
+    pub(super) segment_ids: SegmentIds,
+    pub(super) reserve: Option<Reserve>,
+    pub(super) clock: Arc<dyn Clock>,
+}
+
+impl JournalConfig {
+    /// The default of [`max_bytes`](Self::max_bytes).
+    pub const DEFAULT_MAX_BYTES: u64 = 128 << 20;
+
+    /// The defaults for the logs under `wal.data_dir`.
+    pub fn new(wal: &WalConfig, clock: Arc<dyn Clock>) -> Self {
+        Self {
+            max_bytes: Self::DEFAULT_MAX_BYTES,
+            checkpoint_interval: Duration::from_secs(30),
+            direct_files: 4,
+            excluded: Vec::new(),
+            replicated: Vec::new(),
+            data_dir: wal.data_dir.clone(),
+            segment_ids: wal.segment_ids.clone(),
+            reserve: wal.reserve.clone(),
+            clock,
+        }
+    }
+
+    pub(super) fn dir(&self) -> PathBuf {
+        self.data_dir.join(JOURNAL_DIR)
+    }
+
+    /// The name of a file in journal entries, if it may be journaled.
+    pub(super) fn entry_name(&self, path: &Path) -> Option<Arc<str>> {
+        let relative = path.strip_prefix(&self.data_dir).ok()?;
+        let is_excluded = self.excluded.iter().any(|dir| relative.starts_with(dir));
+        let name = relative.to_str()?;
+        (!is_excluded && super::format::is_valid_name(name)).then(|| name.into())
+    }
+}

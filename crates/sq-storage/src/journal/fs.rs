@@ -1,0 +1,180 @@
+//! The file system wrapper: tracks segment files, and releases them before their names change.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use sq_sim::{DirEntry, FileHandle, FileLock, FileSystem, PathInfo};
+
+use super::file::{File, FileTable, Name, NewName};
+use super::handle::Handle;
+use super::service::Service;
+
+/// The journal of one data directory. It passes all I/O through until it is
+/// [started](JournaledFileSystem::start).
+#[derive(Clone, Debug, Default)]
+pub struct Journal(pub(super) Arc<Shared>);
+
+#[derive(Debug, Default)]
+pub(super) struct Shared {
+    pub(super) files: Mutex<FileTable>,
+    pub(super) service: OnceLock<Arc<Service>>,
+    /// Keeps the files of [`inspect`](super::inspect) alive.
+    pub(super) inspected: Mutex<Vec<Arc<File>>>,
+}
+
+impl Journal {
+    /// Wraps a file system. All access to the logs must go through wrappers of the same journal, and
+    /// spell the data directory alike.
+    pub fn wrap(&self, inner: Arc<dyn FileSystem>) -> JournaledFileSystem {
+        JournaledFileSystem {
+            journal: self.clone(),
+            inner,
+        }
+    }
+
+    pub(super) fn service(&self) -> Option<&Arc<Service>> {
+        self.0.service.get()
+    }
+
+    fn entry_name(&self, path: &Path) -> Option<Arc<str>> {
+        self.service()?.config.entry_name(path)
+    }
+
+    /// Successors are tracked too, because their handles stay open when they become segments.
+    pub(super) fn track(&self, path: &Path) -> Option<Arc<File>> {
+        let extension = path.extension()?;
+        (extension == "wal" || extension == "prepared")
+            .then(|| self.0.files.lock().get_or_add(path, self.entry_name(path)))
+    }
+
+    /// Releases the files at or under `path` and keeps them out of the journal.
+    async fn detach(&self, path: &Path) -> io::Result<Vec<(PathBuf, Arc<File>)>> {
+        let files = self.0.files.lock().under(path);
+        let mut releases = Vec::new();
+        for (_, file) in &files {
+            let gate = file.enter().await;
+            file.state.lock().name = Name::Unusable;
+            if let Some(service) = self.service().filter(|_| file.is_leased()) {
+                releases.push(service.release(file, gate));
+            }
+        }
+        for release in releases {
+            release.await?;
+        }
+        Ok(files)
+    }
+}
+
+/// A file system whose small appends to segment files may go through a [`Journal`].
+#[derive(Clone, Debug)]
+pub struct JournaledFileSystem {
+    pub(super) journal: Journal,
+    pub(super) inner: Arc<dyn FileSystem>,
+}
+
+impl JournaledFileSystem {
+    async fn open_tracked(&self, path: &Path, writable: bool) -> io::Result<Box<dyn FileHandle>> {
+        loop {
+            let file = self.journal.track(path);
+            let inner = if writable {
+                self.inner.open(path).await?
+            } else {
+                self.inner.open_read_only(path).await?
+            };
+            let Some(file) = file else { return Ok(inner) };
+            // A rename may have put another file here meanwhile.
+            let current = self.journal.0.files.lock().get(path);
+            if current.is_none_or(|current| current.id == file.id) {
+                return Ok(Box::new(Handle::new(&self.journal, file, inner)));
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl FileSystem for JournaledFileSystem {
+    async fn create_new(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
+        let Some(file) = self.journal.track(path) else {
+            return self.inner.create_new(path).await;
+        };
+        // A leased file of this name may have been deleted by another process.
+        self.journal.detach(path).await?;
+        let inner = self.inner.create_new(path).await?;
+        file.state.lock().allocated = 0;
+        let name = self.journal.entry_name(path);
+        self.journal.0.files.lock().add_name(path, &file, name);
+        Ok(Box::new(Handle::new(&self.journal, file, inner)))
+    }
+
+    async fn open(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
+        self.open_tracked(path, true).await
+    }
+
+    async fn open_read_only(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
+        self.open_tracked(path, false).await
+    }
+
+    async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let table = &self.journal.0.files;
+        let file = self.journal.track(from);
+        let moved = self.journal.detach(from).await?;
+        self.journal.detach(to).await?;
+        // Until the outcome is known, the file may be opened under either name.
+        if let Some(file) = &file {
+            table.lock().insert(to, file);
+        }
+        self.inner.rename(from, to).await?;
+        let mut table = table.lock();
+        for (path, file) in moved {
+            table.remove(&path, &file);
+        }
+        if let Some(file) = &file {
+            table.insert(to, file);
+            table.add_name(to, file, self.journal.entry_name(to));
+        }
+        Ok(())
+    }
+
+    async fn remove_file(&self, path: &Path) -> io::Result<()> {
+        let removed = self.journal.detach(path).await?;
+        self.inner.remove_file(path).await?;
+        for (path, file) in removed {
+            self.journal.0.files.lock().remove(&path, &file);
+        }
+        Ok(())
+    }
+
+    async fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        self.inner.remove_dir(path).await
+    }
+
+    async fn list_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
+        self.inner.list_dir(path).await
+    }
+
+    async fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.inner.create_dir_all(path).await
+    }
+
+    async fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        let names = self.journal.0.files.lock().take_new_names(path);
+        self.inner.sync_dir(path).await?;
+        names.into_iter().for_each(NewName::mark_durable);
+        Ok(())
+    }
+
+    async fn lock(&self, path: &Path) -> io::Result<Box<dyn FileLock>> {
+        self.inner.lock(path).await
+    }
+
+    async fn path_info(&self, path: &Path) -> io::Result<PathInfo> {
+        self.inner.path_info(path).await
+    }
+
+    async fn disk_space(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
+        self.inner.disk_space(path).await
+    }
+}

@@ -1,0 +1,252 @@
+//! A segment file's handle: routes each write to the journal or the file, and merges both for reads.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use sq_sim::{DurableWriteError, FileHandle, ReadAhead};
+
+use super::file::{File, Gate, Name};
+use super::format::encode_write;
+use super::fs::Journal;
+use super::pending::{ZEROS, to_len};
+use super::service::Service;
+
+/// Writing a larger append twice costs more than a sync of its own.
+const SMALL_BYTES: u64 = 64 << 10;
+/// A larger append is never journaled.
+const MAX_BYTES: u64 = 1 << 20;
+/// A release costs two syncs, so a leased file waits for this many appends that favor it.
+const RELEASE_VOTES: u32 = 8;
+/// The bounds of the space reserved ahead of a journaled append.
+const ALLOCATION_BYTES: Range<u64> = 16 << 10..2 << 20;
+
+#[derive(Debug)]
+pub(super) struct Handle {
+    journal: Journal,
+    file: Arc<File>,
+    inner: Arc<dyn FileHandle>,
+}
+
+/// Separates the zeros with which a log fills its last page.
+fn split_padding(data: &[Bytes]) -> (&[Bytes], u16) {
+    if let [rest @ .., last] = data
+        && let Ok(len) = u16::try_from(last.len())
+        && ZEROS.starts_with(last)
+    {
+        return (rest, len);
+    }
+    (data, 0)
+}
+
+impl Handle {
+    pub(super) fn new(journal: &Journal, file: Arc<File>, inner: Box<dyn FileHandle>) -> Self {
+        Self {
+            journal: journal.clone(),
+            file,
+            inner: inner.into(),
+        }
+    }
+
+    /// Returns the file's entry name if this write should be journaled.
+    fn route(&self, service: &Service, offset: u64, len: u64, sync: bool) -> Option<Arc<str>> {
+        let state = &mut *self.file.state.lock();
+        let Name::Durable(name) = &state.name else {
+            return None;
+        };
+        let is_wanted = len <= SMALL_BYTES && service.is_wanted(sync.then_some(self.file.id));
+        let is_journaled = match &mut state.lease {
+            Some(lease) => {
+                lease.direct_votes = if is_wanted { 0 } else { lease.direct_votes + 1 };
+                lease.direct_votes < RELEASE_VOTES
+                    && lease.pending.end() == offset
+                    && lease
+                        .handle
+                        .as_ref()
+                        .is_some_and(|own| Arc::ptr_eq(own, &self.inner))
+            }
+            // An unsynced append, such as a sync marker, would force the next one onto the direct path.
+            None => is_wanted && (sync || state.end == Some(offset)),
+        };
+        // A synced write must also make earlier direct changes durable.
+        let is_clean = state.synced == state.changes;
+        (is_journaled && is_clean && (1..=MAX_BYTES).contains(&len)).then(|| Arc::clone(name))
+    }
+
+    /// Reserves disk space, so that a full disk fails the append and not its checkpoint.
+    async fn reserve(&self, range: Range<u64>) -> io::Result<()> {
+        if self.file.state.lock().allocated < range.end {
+            let ahead = range
+                .end
+                .clamp(ALLOCATION_BYTES.start, ALLOCATION_BYTES.end);
+            // Files that grow in step should not all allocate during the same request.
+            let end = (range.end + ahead + ahead * (self.file.id % 61) / 61).next_multiple_of(4096);
+            self.inner.allocate(range.start, end - range.start).await?;
+            self.file.state.lock().allocated = end;
+        }
+        Ok(())
+    }
+
+    async fn write(
+        &self,
+        offset: u64,
+        data: &[Bytes],
+        sync: bool,
+    ) -> Result<(), DurableWriteError> {
+        let (payload, padding) = split_padding(data);
+        let len = payload.iter().map(|part| part.len() as u64).sum();
+        let end = offset.saturating_add(len);
+        let gate = self.file.enter().await;
+        if let Some(service) = self.journal.service()
+            && let Some(name) = self.route(service, offset, len, sync)
+            && self.reserve(offset..end + u64::from(padding)).await.is_ok()
+            && service.wait_for_room().await
+        {
+            let (entry, write) = encode_write(&name, offset, payload, padding);
+            service.lease(&self.file, name, &self.inner, offset);
+            let committed = service.commit(&self.file, gate, entry, Some(write)).await;
+            // A failed entry may still be replayed, just as data may survive a failed sync.
+            return committed.map_err(|error| match error.kind() {
+                io::ErrorKind::StorageFull => DurableWriteError::Write(error),
+                _ => DurableWriteError::Sync(error),
+            });
+        }
+        let change = self
+            .begin_change(gate)
+            .await
+            .map_err(DurableWriteError::Write)?;
+        if sync {
+            self.inner.write_and_sync_at(offset, data).await?;
+            let mut state = self.file.state.lock();
+            (state.synced, state.end) = (change, Some(end));
+            return Ok(());
+        }
+        let written = self.inner.write_at(offset, data).await;
+        self.file.state.lock().changes += 1;
+        written.map_err(DurableWriteError::Write)
+    }
+
+    /// Releases the file, and keeps it out of the journal until a sync covers the returned change.
+    async fn begin_change(&self, gate: Gate) -> io::Result<u64> {
+        let change = {
+            let mut state = self.file.state.lock();
+            state.changes += 1;
+            state.changes
+        };
+        if let Some(service) = self.journal.service().filter(|_| self.file.is_leased()) {
+            service.release(&self.file, gate).await?;
+        }
+        Ok(change)
+    }
+
+    /// Runs a direct change that does not sync.
+    async fn change<C>(&self, change: impl FnOnce() -> C) -> io::Result<()>
+    where
+        C: Future<Output = io::Result<()>>,
+    {
+        self.begin_change(self.file.enter().await).await?;
+        let changed = change().await;
+        let mut state = self.file.state.lock();
+        (state.changes, state.end, state.allocated) = (state.changes + 1, None, 0);
+        changed
+    }
+
+    /// Runs a sync. The file is released first, or the sync could consume a checkpoint's error.
+    async fn sync<S>(&self, sync: impl FnOnce() -> S) -> io::Result<()>
+    where
+        S: Future<Output = io::Result<()>>,
+    {
+        let change = self.begin_change(self.file.enter().await).await?;
+        sync().await?;
+        self.file.state.lock().synced = change;
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl FileHandle for Handle {
+    async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        let wanted = offset..offset.saturating_add(len as u64);
+        // Taken before the file is read: a checkpoint frees bytes only after it has written them.
+        let held = self
+            .file
+            .with_lease(|lease| (lease.pending.range(), lease.pending.slice(wanted.clone())));
+        let Some((held, mut parts)) = held.filter(|(_, parts)| !parts.is_empty()) else {
+            return self.inner.read_at(offset, len).await;
+        };
+        if offset < held.start {
+            let len = to_len(held.start - offset);
+            let before = self.inner.read_at(offset, len).await?;
+            if before.len() < len {
+                return Ok(before);
+            }
+            parts.insert(0, before);
+        }
+        if held.end < wanted.end {
+            parts.push(
+                self.inner
+                    .read_at(held.end, to_len(wanted.end - held.end))
+                    .await?,
+            );
+        }
+        Ok(parts.concat().into())
+    }
+
+    fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {
+        match self.file.with_lease(|lease| lease.pending.range()) {
+            Some(held) if held.start < range.end => None,
+            _ => self.inner.read_ahead(range, piece_len),
+        }
+    }
+
+    async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
+        Ok(self.write(offset, data, false).await?)
+    }
+
+    async fn write_and_sync_at(
+        &self,
+        offset: u64,
+        data: &[Bytes],
+    ) -> Result<(), DurableWriteError> {
+        self.write(offset, data, true).await
+    }
+
+    async fn expect_write_at(&self, offset: u64, before: Bytes) {
+        self.inner.expect_write_at(offset, before).await;
+    }
+
+    async fn sync_data(&self) -> io::Result<()> {
+        self.sync(|| self.inner.sync_data()).await
+    }
+
+    async fn sync_all(&self) -> io::Result<()> {
+        self.sync(|| self.inner.sync_all()).await
+    }
+
+    async fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.inner.allocate(offset, len).await
+    }
+
+    async fn zero_range(&self, offset: u64, len: u64) -> io::Result<()> {
+        // Zeros ahead of the appends touch no journaled data, and need not be durable.
+        if self.file.state.lock().end.is_some_and(|end| end <= offset) {
+            return self.inner.zero_range(offset, len).await;
+        }
+        self.change(|| self.inner.zero_range(offset, len)).await
+    }
+
+    async fn len(&self) -> io::Result<u64> {
+        let held = self.file.with_lease(|lease| lease.pending.range().end);
+        Ok(self.inner.len().await?.max(held.unwrap_or(0)))
+    }
+
+    async fn allocated_bytes(&self) -> io::Result<Option<u64>> {
+        self.inner.allocated_bytes().await
+    }
+
+    async fn set_len(&self, len: u64) -> io::Result<()> {
+        self.change(|| self.inner.set_len(len)).await
+    }
+}

@@ -1,0 +1,352 @@
+//! The running journal: admits entries, commits them in groups and releases files.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use sq_sim::FileHandle;
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
+
+use super::config::JournalConfig;
+use super::file::{File, Gate, Lease};
+use super::format::{Write, encode_release};
+use super::fs::JournaledFileSystem;
+use super::pending::Pending;
+use super::policy::Spread;
+use super::store::Store;
+use crate::log::Executor;
+
+/// Segment files written at a time. Each may block one of the executor's threads.
+pub(super) const MAX_FLUSHES: usize = 4;
+/// The pause after a background task fails.
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A commit takes no more entries once it has this many bytes.
+const COMMIT_BYTES: usize = 1 << 20;
+/// Charged per entry, for its bookkeeping in memory and its frame header on disk.
+const ENTRY_OVERHEAD: u64 = 128;
+
+/// The journal's counters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JournalStats {
+    /// Bytes that count against [`JournalConfig::max_bytes`].
+    pub used_bytes: u64,
+    /// Entries submitted.
+    pub entries: u64,
+    /// Group commits, each one write and one sync.
+    pub commits: u64,
+    /// Completed checkpoints.
+    pub checkpoints: u64,
+    /// Failed checkpoints.
+    pub failed_checkpoints: u64,
+    /// Appends that waited because the journal was full.
+    pub stalled_appends: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// No load has needed the journal yet, so it has no files.
+    #[default]
+    Unused,
+    Open,
+    /// The last checkpoint failed. Appends bypass the journal, so one bad file blocks no others.
+    Degraded,
+    Closed,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) phase: Phase,
+    pub(super) stats: JournalStats,
+    pub(super) leased: BTreeMap<u64, Arc<File>>,
+    spread: Spread,
+}
+
+struct Queued {
+    file: Arc<File>,
+    entry: Bytes,
+    /// `None` for a release.
+    write: Option<Write>,
+    gate: Gate,
+    done: oneshot::Sender<io::Result<()>>,
+}
+
+/// Lock order: `checkpointing`, `store`, a file's state, `state`.
+#[derive(Debug)]
+pub(super) struct Service {
+    pub(super) config: JournalConfig,
+    pub(super) fs: Arc<JournaledFileSystem>,
+    pub(super) state: Mutex<State>,
+    /// Held until a commit's entries are applied to their files' leases.
+    pub(super) store: tokio::sync::Mutex<Option<Store>>,
+    pub(super) checkpointing: tokio::sync::Mutex<()>,
+    /// Wakes the checkpoint task.
+    pub(super) demand: Notify,
+    /// Wakes appends that wait for room.
+    pub(super) room: Notify,
+    flushes: Semaphore,
+    needs_successor: Notify,
+    queue: mpsc::UnboundedSender<Queued>,
+    stopped: watch::Sender<bool>,
+    executor: Executor,
+}
+
+pub(super) fn closed() -> io::Error {
+    io::Error::other("the journal is closed")
+}
+
+fn cost(entry: &Bytes) -> u64 {
+    entry.len() as u64 + ENTRY_OVERHEAD
+}
+
+impl Service {
+    pub(super) fn start(
+        fs: JournaledFileSystem,
+        config: JournalConfig,
+        executor: Executor,
+    ) -> Arc<Self> {
+        let (queue, queued) = mpsc::unbounded_channel();
+        let service = Arc::new(Self {
+            config,
+            fs: Arc::new(fs),
+            state: Mutex::default(),
+            store: None.into(),
+            checkpointing: ().into(),
+            demand: Notify::new(),
+            room: Notify::new(),
+            flushes: Semaphore::new(MAX_FLUSHES),
+            needs_successor: Notify::new(),
+            queue,
+            stopped: watch::Sender::new(false),
+            executor,
+        });
+        service.spawn(Arc::clone(&service).commit_groups(queued));
+        service
+    }
+
+    pub(super) fn stop(&self) {
+        self.set_phase(Phase::Closed);
+        self.stopped.send_replace(true);
+    }
+
+    pub(super) fn set_phase(&self, phase: Phase) {
+        let mut state = self.state.lock();
+        if state.phase != Phase::Closed {
+            state.phase = phase;
+        }
+        drop(state);
+        self.room.notify_waiters();
+    }
+
+    pub(super) fn stats(&self) -> JournalStats {
+        self.state.lock().stats
+    }
+
+    /// Runs a task until it ends or the journal stops.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut stopped = self.stopped.subscribe();
+        self.executor.spawn(Box::pin(async move {
+            tokio::select! {
+                biased;
+                _ = stopped.wait_for(|stopped| *stopped) => {}
+                () = task => {}
+            }
+        }));
+    }
+
+    /// Starts a task now. Dropping the returned future does not cancel it.
+    pub(super) fn run<T>(&self, task: T) -> impl Future<Output = io::Result<()>> + use<T>
+    where
+        T: Future<Output = io::Result<()>> + Send + 'static,
+    {
+        let (done, result) = oneshot::channel();
+        self.spawn(async move { drop(done.send(task.await)) });
+        async { result.await.map_err(|_| closed())? }
+    }
+
+    /// Whether small appends should be journaled. Counts one to the file `appending`.
+    pub(super) fn is_wanted(&self, appending: Option<u64>) -> bool {
+        let (mut state, few) = (self.state.lock(), self.config.direct_files);
+        let is_wide = match appending {
+            Some(file) => state.spread.record(file, few),
+            None => state.spread.is_wide(few),
+        };
+        if is_wide && state.phase == Phase::Unused {
+            self.demand.notify_one();
+        }
+        is_wide && state.phase == Phase::Open
+    }
+
+    /// Waits while the journal is full. Returns `false` if it takes no appends.
+    pub(super) async fn wait_for_room(&self) -> bool {
+        let mut is_first = true;
+        loop {
+            let freed = self.room.notified();
+            {
+                let mut state = self.state.lock();
+                if state.phase != Phase::Open || state.stats.used_bytes <= self.config.max_bytes {
+                    return state.phase == Phase::Open;
+                }
+                state.stats.stalled_appends += u64::from(std::mem::take(&mut is_first));
+            }
+            freed.await;
+        }
+    }
+
+    /// Gives the file a lease if it has none. The caller holds its gate.
+    pub(super) fn lease(
+        &self,
+        file: &Arc<File>,
+        name: Arc<str>,
+        handle: &Arc<dyn FileHandle>,
+        position: u64,
+    ) {
+        file.state.lock().lease.get_or_insert_with(|| {
+            self.state.lock().leased.insert(file.id, Arc::clone(file));
+            Lease::new(name, Some(Arc::clone(handle)), Pending::new(position))
+        });
+    }
+
+    pub(super) fn end_lease(&self, file: &File) {
+        let _lease = file.state.lock().lease.take();
+        self.state.lock().leased.remove(&file.id);
+    }
+
+    /// Makes an entry durable.
+    pub(super) async fn commit(
+        &self,
+        file: &Arc<File>,
+        gate: Gate,
+        entry: Bytes,
+        write: Option<Write>,
+    ) -> io::Result<()> {
+        let (before, after) = {
+            let stats = &mut self.state.lock().stats;
+            stats.entries += 1;
+            stats.used_bytes += cost(&entry);
+            (stats.used_bytes - cost(&entry), stats.used_bytes)
+        };
+        if before == 0 || (before..after).contains(&(self.config.max_bytes / 2)) {
+            self.demand.notify_one();
+        }
+        let (file, (done, result)) = (Arc::clone(file), oneshot::channel());
+        let queued = Queued {
+            file,
+            entry,
+            write,
+            gate,
+            done,
+        };
+        self.queue.send(queued).map_err(|_| closed())?;
+        result.await.map_err(|_| closed())?
+    }
+
+    pub(super) async fn flush(&self, file: &File) -> io::Result<()> {
+        let _permit = self.flushes.acquire().await;
+        file.flush().await
+    }
+
+    /// Syncs a file and voids its entries. Needs no room, so it works while the journal is full.
+    pub(super) fn release(
+        self: &Arc<Self>,
+        file: &Arc<File>,
+        gate: Gate,
+    ) -> impl Future<Output = io::Result<()>> + use<> {
+        let (service, file) = (Arc::clone(self), Arc::clone(file));
+        self.run(async move {
+            service.flush(&file).await?;
+            match file.with_lease(|lease| encode_release(&lease.name)) {
+                Some(entry) => service.commit(&file, gate, entry, None).await,
+                None => Ok(()),
+            }
+        })
+    }
+
+    async fn commit_groups(self: Arc<Self>, mut queue: mpsc::UnboundedReceiver<Queued>) {
+        while let Some(first) = queue.recv().await {
+            let mut store = self.store.lock().await;
+            let Some(store) = &mut *store else { continue };
+            let (mut bytes, mut group) = (first.entry.len(), vec![first]);
+            while bytes < COMMIT_BYTES
+                && let Ok(next) = queue.try_recv()
+            {
+                bytes += next.entry.len();
+                group.push(next);
+            }
+            let offset = store.log.next_offset();
+            let result = store
+                .append(group.iter().map(|queued| &queued.entry), &self.config)
+                .await;
+            self.state.lock().stats.commits += 1;
+            for queued in group {
+                store.charged_bytes += cost(&queued.entry);
+                self.apply(queued, offset, &result);
+            }
+            if store.needs_successor() {
+                self.needs_successor.notify_one();
+            }
+        }
+    }
+
+    fn apply(&self, queued: Queued, offset: u64, result: &io::Result<()>) {
+        let file = &queued.file;
+        if let Some(write) = queued.write {
+            let state = &mut *file.state.lock();
+            if let Some(lease) = &mut state.lease {
+                lease.last_entry = offset;
+                if result.is_ok() {
+                    lease.pending.push(write);
+                }
+                state.end = Some(lease.pending.end());
+            }
+        } else if result.is_ok() {
+            self.end_lease(file);
+        }
+        drop(queued.gate);
+        let result = result.as_ref().copied();
+        let _ = queued
+            .done
+            .send(result.map_err(|error| io::Error::new(error.kind(), error.to_string())));
+    }
+
+    /// Creates the journal's files and starts their background tasks.
+    pub(super) async fn create_store(self: &Arc<Self>) -> io::Result<()> {
+        let mut slot = self.store.lock().await;
+        if self.state.lock().phase != Phase::Unused {
+            return Ok(());
+        }
+        let store = slot.insert(Box::pin(Store::create(&self.fs, &self.config)).await?);
+        let (maintenance, clock) = (store.log.maintenance(), store.log.clock());
+        self.spawn(async move {
+            while maintenance.wait().await {
+                if maintenance.run().await.is_err() {
+                    clock.sleep(RETRY_DELAY).await;
+                }
+            }
+        });
+        self.spawn(Arc::clone(self).prepare_successors());
+        self.set_phase(Phase::Open);
+        Ok(())
+    }
+
+    async fn prepare_successors(self: Arc<Self>) {
+        loop {
+            self.needs_successor.notified().await;
+            let preparation = match &*self.store.lock().await {
+                Some(store) if store.needs_successor() => store.log.preparation(None),
+                _ => continue,
+            };
+            // Without a successor, the log creates its next file itself.
+            let Ok(prepared) = preparation.run().await else {
+                self.config.clock.sleep(RETRY_DELAY).await;
+                continue;
+            };
+            if let Some(store) = &mut *self.store.lock().await {
+                let _ = store.log.arm(prepared);
+            }
+        }
+    }
+}
