@@ -1,5 +1,6 @@
 //! Broker start-up and the state shared by all connections.
 
+mod journal;
 mod replication;
 mod security;
 
@@ -12,11 +13,13 @@ use rand::{RngExt, SeedableRng};
 use sq_replication::membership::{Cluster, SESSION_TIMEOUT};
 use sq_roll::Node;
 use sq_sim::{Clock, FileSystem, Network, TcpNetwork};
+use sq_storage::journal::RunningJournal;
 use sq_storage::{Reserve, SegmentIds, Spares, TailCache, WalConfig};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
+use self::journal::start_journal;
 use self::replication::start_replication;
 use crate::background::{self, BackgroundTasks};
 use crate::batch::decoding::Decoding;
@@ -90,6 +93,7 @@ pub struct Broker<F: FileSystem> {
     pub(crate) metrics: Option<Arc<Metrics>>,
     pub(crate) security: Arc<Security>,
     background: BackgroundTasks,
+    journal: Option<RunningJournal>,
     pub(crate) coordinator: GroupCoordinator,
 }
 
@@ -176,6 +180,7 @@ impl<F: FileSystem> Broker<F> {
         } = surroundings;
         let password = security::bootstrap_password(&*fs, &settings.security).await?;
         let (data_dir, wal) = open_storage(&config, &fs, &appends.fs, &clock, &mut rng).await?;
+        let journal = start_journal(&settings, &appends, &wal, &clock).await?;
         let cluster_id = kafka_text(data_dir.stamp().cluster_id);
         let setup = metadata::Setup {
             fs: Arc::clone(&fs),
@@ -235,6 +240,7 @@ impl<F: FileSystem> Broker<F> {
             coordinator,
             security,
             background,
+            journal,
             identity: Identity {
                 cluster_id,
                 broker_id: meta.broker().0.cast_signed(),
@@ -313,6 +319,7 @@ impl<F: FileSystem> Broker<F> {
     pub async fn close(&self) -> usize {
         let not_durable = self.topics.close().await;
         self.meta.close().await;
+        self.close_journal().await;
         not_durable
     }
 }

@@ -184,7 +184,7 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         Command::Roll(args) => args.command.run_with(args.format).await,
         Command::Segment(args) => {
             args.command
-                .run_with(&OsFileSystem::inline(), args.format)
+                .run_with(Arc::new(OsFileSystem::inline()), args.format)
                 .await
         }
         Command::Completions(args) => args.run(command_line()),

@@ -15,6 +15,7 @@ use sq_broker::config::{HostPort, Settings};
 use sq_broker::partition::Appends;
 use sq_broker::partition::local::inline_flush::InlineFlushPolicy;
 use sq_sim::{Clock, InMemoryFileSystem, Instant, Listener, Network, Stream, SystemClock};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::Executor;
 use tokio::sync::{Notify, watch};
 
@@ -38,7 +39,7 @@ scrub.pause_ms = 10000
 pub(crate) struct Host {
     pub(crate) name: String,
     pub(crate) disk: RefCell<InMemoryFileSystem>,
-    pub(crate) broker: RefCell<Weak<Broker<InMemoryFileSystem>>>,
+    pub(crate) broker: RefCell<Weak<Broker<JournaledFileSystem>>>,
     /// Whether the simulation has destroyed durable data here.
     pub(crate) lost_data: Cell<bool>,
     pub(crate) sigterm: Notify,
@@ -70,7 +71,7 @@ impl Host {
         }
     }
 
-    pub(crate) fn broker(&self) -> Option<Arc<Broker<InMemoryFileSystem>>> {
+    pub(crate) fn broker(&self) -> Option<Arc<Broker<JournaledFileSystem>>> {
         self.broker.borrow().upgrade()
     }
 
@@ -87,6 +88,9 @@ impl Host {
         settings.cluster.bootstrap = self.name == name(0) && !self.lost_data.get();
         settings.cluster.join.clone_from(&self.peers);
         settings.inline_decoding = true;
+        // Small enough for frequent checkpoints and some backpressure.
+        settings.journal.max_bytes = 16_384 << self.rng.borrow_mut().random_range(0..4);
+        settings.journal.always = self.rng.borrow_mut().random_ratio(2, 3);
         let fs = Arc::new(self.disk.borrow().for_this_process());
         fs.write_file("/secret", "the secret of a simulated cluster")?;
         let env = BrokerEnv {
@@ -100,7 +104,8 @@ impl Host {
             rng: StdRng::seed_from_u64(self.rng.borrow_mut().random()),
         };
         let advertised = HostPort::new(&self.name, CLIENT_PORT);
-        let broker = Broker::start_on(settings, advertised, env, Arc::new(Turmoil)).await?;
+        let broker =
+            Broker::start_on(settings, advertised, env.with_journal(), Arc::new(Turmoil)).await?;
         self.broker.replace(Arc::downgrade(&broker));
         let listener = turmoil::net::TcpListener::bind(("0.0.0.0", CLIENT_PORT)).await?;
         let (stop, stopped) = watch::channel(false);

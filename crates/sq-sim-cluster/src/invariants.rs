@@ -8,6 +8,7 @@ use bytes::{Buf, Bytes};
 use sq_meta::{MetaState, SegmentId};
 use sq_roll::{RollRecord, Trigger};
 use sq_storage::frame::Frame;
+use sq_storage::journal::format::decode;
 use sq_storage::wal::segment::SEGMENT_HEADER_LEN;
 
 use crate::client::SEGMENT_BYTES;
@@ -64,26 +65,44 @@ impl Invariants {
     }
 }
 
-fn durable_records(host: &Host, segment: SegmentId) -> u64 {
-    let (disk, suffix) = (
-        host.disk.borrow(),
-        format!("{segment}/0/00000000000000000000.wal"),
-    );
-    let path = disk
-        .durable_files()
-        .into_iter()
-        .find(|path| path.to_string_lossy().ends_with(&suffix));
-    let mut bytes = Bytes::from(
-        path.and_then(|path| disk.read_durable(path).ok())
-            .unwrap_or_default(),
-    );
-    bytes.advance(SEGMENT_HEADER_LEN.min(bytes.len()));
-    let mut records = 0;
-    while let Ok(frame) = Frame::decode(&bytes) {
-        records = frame.header.end_offset();
+fn frames(mut bytes: Bytes) -> impl Iterator<Item = Frame> {
+    std::iter::from_fn(move || {
+        let frame = Frame::decode(&bytes).ok()?;
         bytes.advance(frame.encoded_len());
+        Some(frame)
+    })
+}
+
+/// The gapless records of a replica that are durable in its file or in the journal.
+fn durable_records(host: &Host, segment: SegmentId) -> u64 {
+    let disk = host.disk.borrow();
+    let suffix = format!("{segment}/0/00000000000000000000.wal");
+    let read = |path| {
+        let bytes = Bytes::from(disk.read_durable(path).unwrap_or_default());
+        frames(bytes.slice(SEGMENT_HEADER_LEN.min(bytes.len())..))
+    };
+    let mut found = Vec::new();
+    for path in disk.durable_files() {
+        if path.to_string_lossy().ends_with(&suffix) {
+            found.extend(read(path));
+        } else if path.starts_with("/data/@journal/log") {
+            for commit in read(path) {
+                let entries = decode(&commit.body).into_iter().flatten();
+                let writes = entries
+                    .filter(|entry| entry.name.ends_with(&suffix))
+                    .filter_map(|entry| entry.write);
+                found.extend(writes.flat_map(|write| frames(write.data)));
+            }
+        }
     }
-    records
+    found.sort_by_key(|frame| frame.header.base_offset);
+    found.iter().fold(0, |end, frame| {
+        if frame.header.base_offset == end {
+            frame.header.end_offset()
+        } else {
+            end
+        }
+    })
 }
 
 /// No append waits for a successor that was ready before the cap (I5).

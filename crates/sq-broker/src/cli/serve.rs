@@ -178,7 +178,8 @@ impl ServeArgs {
             in_place: InlineFlushPolicy::start(&Handle::current()).map_err(ServeError::Threads)?,
             clock: Arc::new(SystemClock),
             rng,
-        };
+        }
+        .with_journal();
         let may_wait = cluster_flags::waits_for_peers(&settings).await;
         let broker = tokio::select! {
             biased;

@@ -11,6 +11,7 @@ const AREAS: &[&[Key]] = &[
     super::listeners::KEYS,
     super::cluster::KEYS,
     super::group::KEYS,
+    super::journal::KEYS,
     super::security::KEYS,
     super::http::KEYS,
 ];

@@ -18,6 +18,8 @@ pub struct Settings {
     pub cluster: super::ClusterSettings,
     /// Authentication and authorization (`security.*`).
     pub security: super::SecuritySettings,
+    /// The shared journal (`journal.*`).
+    pub journal: super::JournalSettings,
     /// Validates and decompresses batches on the calling thread, for deterministic simulation. Not
     /// an `sq.toml` key.
     pub inline_decoding: bool,
@@ -37,6 +39,7 @@ impl Default for Settings {
             http: super::HttpSettings::default(),
             cluster: super::ClusterSettings::default(),
             security: super::SecuritySettings::default(),
+            journal: super::JournalSettings::default(),
             inline_decoding: false,
             derive_max_connections: true,
             producer_state_bytes: 256 << 20,

@@ -1,8 +1,8 @@
-//! The `@stamp` file: directory version, cluster id and broker id. Version 1 has the same layout.
+//! The `@stamp` file: directory version, cluster id and broker id. Earlier versions have the same layout.
 //!
 //! ```text
 //!   0  magic "SQDD"     4
-//!   4  version = 2      2     of the layout of the whole directory
+//!   4  version = 3      2     of the layout of the whole directory
 //!   6  zero             2
 //!   8  cluster id      16
 //!  24  broker id        4
@@ -16,7 +16,7 @@ use uuid::Uuid;
 pub(super) const STAMP_LEN: usize = 32;
 
 const MAGIC: &[u8; 4] = b"SQDD";
-const VERSION: u16 = 2;
+const VERSION: u16 = 3;
 const CRC_LEN: usize = 4;
 
 /// The cluster and broker that own the directory.

@@ -10,6 +10,7 @@
 //! | `@epoch-{n}` | The latest leader epoch |
 //! | `@offsets` | Checkpoints of the partitions' end offsets |
 //! | `@reserve` | Space released when the disk is full |
+//! | `@journal`, `@journal-in-use` | The shared journal |
 //! | `@raft` | The metadata log |
 //! | `@segments` | The replicas of a cluster member |
 //! | `@import-cleanup`, `@imported` | The standalone logs were imported as replicas |

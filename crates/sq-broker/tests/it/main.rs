@@ -18,6 +18,7 @@ mod fetch;
 mod groups;
 mod hostile;
 mod idempotence;
+mod journal;
 mod listings;
 mod membership;
 mod memory;

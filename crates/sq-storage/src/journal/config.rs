@@ -7,7 +7,7 @@ use std::time::Duration;
 use sq_sim::Clock;
 
 use crate::reserve::Reserve;
-use crate::wal::{SegmentIds, WalConfig};
+use crate::wal::{SegmentIds, SyncPolicy, WalConfig};
 
 /// The journal's directory within the data directory.
 pub const JOURNAL_DIR: &str = "@journal";
@@ -28,6 +28,8 @@ pub struct JournalConfig {
     /// Directories, relative to the data directory, whose files have copies elsewhere. Replay skips
     /// such a file if it is missing, instead of failing.
     pub replicated: Vec<PathBuf>,
+    /// Set if the other logs sync by interval. Replicas always sync.
+    only_replicated: bool,
     pub(super) data_dir: PathBuf,
     pub(super) segment_ids: SegmentIds,
     pub(super) reserve: Option<Reserve>,
@@ -38,7 +40,8 @@ impl JournalConfig {
     /// The default of [`max_bytes`](Self::max_bytes).
     pub const DEFAULT_MAX_BYTES: u64 = 128 << 20;
 
-    /// The defaults for the logs under `wal.data_dir`.
+    /// The defaults for the logs under `wal.data_dir`. If `wal` syncs by interval, only
+    /// [`replicated`](Self::replicated) logs are journaled.
     pub fn new(wal: &WalConfig, clock: Arc<dyn Clock>) -> Self {
         Self {
             max_bytes: Self::DEFAULT_MAX_BYTES,
@@ -46,6 +49,7 @@ impl JournalConfig {
             direct_files: 4,
             excluded: Vec::new(),
             replicated: Vec::new(),
+            only_replicated: wal.sync != SyncPolicy::Always,
             data_dir: wal.data_dir.clone(),
             segment_ids: wal.segment_ids.clone(),
             reserve: wal.reserve.clone(),
@@ -57,10 +61,15 @@ impl JournalConfig {
         self.data_dir.join(JOURNAL_DIR)
     }
 
+    pub(super) fn is_replicated(&self, relative: &Path) -> bool {
+        self.replicated.iter().any(|dir| relative.starts_with(dir))
+    }
+
     /// The name of a file in journal entries, if it may be journaled.
     pub(super) fn entry_name(&self, path: &Path) -> Option<Arc<str>> {
         let relative = path.strip_prefix(&self.data_dir).ok()?;
-        let is_excluded = self.excluded.iter().any(|dir| relative.starts_with(dir));
+        let is_excluded = self.excluded.iter().any(|dir| relative.starts_with(dir))
+            || self.only_replicated && !self.is_replicated(relative);
         let name = relative.to_str()?;
         (!is_excluded && super::format::is_valid_name(name)).then(|| name.into())
     }

@@ -52,6 +52,7 @@ pub use self::fs::{Journal, JournaledFileSystem};
 pub use self::recovery::{inspect, replay};
 pub use self::service::JournalStats;
 use self::service::Service;
+pub use self::store::is_in_use;
 use crate::log::{AppendThreads, Executor};
 
 impl JournaledFileSystem {

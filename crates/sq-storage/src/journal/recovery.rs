@@ -24,7 +24,7 @@ const READ_BYTES: usize = 4 << 20;
 struct Contents {
     files: BTreeMap<String, Pending>,
     bytes: usize,
-    /// Set if commits are unreadable. They may have released any file.
+    /// Set if commits are unreadable.
     damage: Option<String>,
 }
 
@@ -33,33 +33,34 @@ impl Contents {
         fs: Arc<dyn FileSystem>,
         config: &JournalConfig,
         is_expected: bool,
+        accepts_loss: bool,
     ) -> io::Result<Self> {
         let mut contents = Self::default();
-        let store =
-            match Box::pin(Store::open(&Arc::new(Journal::default().wrap(fs)), config)).await {
-                Err(error) if error.action() == Action::Repair => {
-                    contents.damage = Some(error.to_string());
-                    return Ok(contents);
-                }
-                opened => opened.map_err(to_io)?,
-            };
+        let store = match Box::pin(Store::open(
+            &Arc::new(Journal::default().wrap(fs)),
+            config,
+            accepts_loss,
+        ))
+        .await
+        {
+            Err(error) if error.action() == Action::Repair => {
+                contents.damage = Some(error.to_string());
+                return Ok(contents);
+            }
+            opened => opened.map_err(to_io)?,
+        };
         let reader = store.log.reader();
         let mut offset = reader.start_offset();
         if is_expected && reader.end_offset() == 0 {
             contents.damage = Some("its log is missing".into());
         }
-        for damage in &store.log.recovery_report().damage {
-            if damage.reason == crate::DamageReason::Missing {
-                contents.damage = Some(format!("{} is missing", damage.path.display()));
-            }
-        }
         while offset < reader.end_offset() {
             match reader.read(offset, READ_BYTES).await {
                 Ok(frames) if !frames.is_empty() => {
                     offset += frames.len() as u64;
-                    frames
-                        .iter()
-                        .for_each(|frame| contents.add(&frame.payload.to_bytes()));
+                    for frame in frames {
+                        contents.add(&frame.payload.to_bytes());
+                    }
                 }
                 Err(ReadError::Io { source, .. }) => return Err(source),
                 result => {
@@ -85,7 +86,7 @@ impl Contents {
             match (entry.write, self.files.get_mut(entry.name)) {
                 (None, _) => drop(self.files.remove(entry.name)),
                 (Some(write), Some(pending)) if pending.end() == write.position => {
-                    pending.push(write)
+                    pending.push(write);
                 }
                 (Some(_), Some(_)) => {
                     self.damage
@@ -145,9 +146,10 @@ async fn replay_once(fs: &Arc<dyn FileSystem>, config: &JournalConfig) -> io::Re
     let (dir, began) = (config.dir(), config.clock.now());
     let entries = list(&**fs, &dir).await?;
     let has = |name: &str| entries.iter().any(|entry| entry.name == name);
-    let is_expected = found(fs.open_read_only(&store::marker(config)).await)?.is_some();
+    let is_expected = store::is_in_use(&**fs, &config.data_dir).await?;
     if is_expected || has(LOG) {
-        let contents = Contents::read(Arc::clone(fs), config, is_expected).await?;
+        let contents =
+            Contents::read(Arc::clone(fs), config, is_expected, has(ACCEPT_LOSS)).await?;
         let (bytes, files) = (contents.bytes, contents.files.len());
         apply(&**fs, config, contents, has(ACCEPT_LOSS)).await?;
         store::remove(&**fs, config).await?;
@@ -188,17 +190,14 @@ async fn apply(
     }
     for (name, mut pending) in contents.files {
         let path = config.data_dir.join(&name);
-        if contents.damage.is_some() {
+        if accepts_loss {
             // The file's release may be among the lost commits, and newer records may follow these.
             pending.drop_padding();
         }
         let written = match open_target(fs, &path, &pending, true).await {
             Ok(Some(file)) => pending.write_to(&*file).await,
             Ok(None) => {
-                let has_copies = config
-                    .replicated
-                    .iter()
-                    .any(|dir| Path::new(&name).starts_with(dir));
+                let has_copies = config.is_replicated(name.as_ref());
                 report(&missing(&path), accepts_loss || has_copies)?;
                 continue;
             }
@@ -224,18 +223,23 @@ pub async fn inspect(
 ) -> io::Result<(JournaledFileSystem, Vec<String>)> {
     // Recovery writes to a log, so it runs on a copy.
     let (copy, dir) = (InMemoryFileSystem::new(0), config.dir().join(LOG).join("0"));
-    for entry in list(&*fs, &dir).await? {
+    // Newest first, so that nothing copied refers to what a running broker writes later.
+    let mut files = Vec::new();
+    for entry in list(&*fs, &dir).await?.into_iter().rev() {
         let path = dir.join(entry.name);
         if path
             .extension()
             .is_none_or(|extension| extension != "spare")
             && let Some(file) = found(fs.open_read_only(&path).await)?
         {
-            copy.write_file(&path, file.read_at(0, usize::MAX).await?)?;
+            files.push((path, file));
         }
     }
-    let is_expected = found(fs.open_read_only(&store::marker(config)).await)?.is_some();
-    let contents = Contents::read(Arc::new(copy), config, is_expected).await?;
+    for (path, file) in files {
+        copy.write_file(path, file.read_at(0, usize::MAX).await?)?;
+    }
+    let is_expected = store::is_in_use(&*fs, &config.data_dir).await?;
+    let contents = Contents::read(Arc::new(copy), config, is_expected, false).await?;
     let (journal, mut problems) = (Journal::default(), Vec::from_iter(contents.damage));
     for (name, mut pending) in contents.files {
         // A running broker may have appended more since.

@@ -40,7 +40,15 @@ pub(super) fn to_io(error: Error) -> io::Error {
     io::Error::new(kind, error)
 }
 
-pub(super) fn marker(config: &JournalConfig) -> PathBuf {
+/// Whether the data directory's journal may hold records: its owner is running, or has crashed.
+///
+/// # Errors
+/// An I/O error.
+pub async fn is_in_use(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<bool> {
+    Ok(found(fs.open_read_only(&data_dir.join(MARKER)).await)?.is_some())
+}
+
+fn marker(config: &JournalConfig) -> PathBuf {
     config.data_dir.join(MARKER)
 }
 
@@ -60,6 +68,7 @@ impl Store {
     pub(super) async fn open(
         fs: &Arc<JournaledFileSystem>,
         config: &JournalConfig,
+        accepts_loss: bool,
     ) -> Result<Self, Error> {
         let wal = WalConfig {
             max_segment_bytes: config.max_bytes / 8,
@@ -68,8 +77,7 @@ impl Store {
             maintenance: MaintenanceMode::Handed,
             recovery_point_bytes: 0,
             spares: Spares::new(config.max_bytes + config.max_bytes / 4),
-            // Replay reports the gap and can still save the rest.
-            serve_around_missing: true,
+            serve_around_missing: accepts_loss,
             ..WalConfig::new(config.dir())
         };
         let name = TopicName::new(LOG)
@@ -86,7 +94,7 @@ impl Store {
         fs: &Arc<JournaledFileSystem>,
         config: &JournalConfig,
     ) -> io::Result<Self> {
-        let mut store = Self::open(fs, config).await.map_err(to_io)?;
+        let mut store = Self::open(fs, config, false).await.map_err(to_io)?;
         // With this commit, a log that ends at offset 0 has lost its files.
         store.append([].iter(), config).await?;
         store.log.maintenance().run().await.map_err(to_io)?;

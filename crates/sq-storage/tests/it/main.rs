@@ -16,6 +16,7 @@ mod disk;
 mod faults;
 mod index;
 mod interval;
+mod journal;
 mod layer;
 mod log;
 mod log_callers;

@@ -4,6 +4,7 @@
 
 mod batch_state;
 mod dump;
+mod journal;
 mod report;
 mod verify;
 mod walk;
@@ -18,6 +19,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use sq_sim::FileSystem;
 use sq_storage::wal::segment::SegmentHeaderError;
 
+use self::journal::UsedJournal;
 use super::finish;
 use super::output::{Format, FormatFlag};
 
@@ -77,13 +79,12 @@ pub enum SegmentError {
 impl SegmentCommand {
     /// Runs the command, printing to standard output and standard error.
     pub async fn run<F: FileSystem>(self, fs: Arc<F>) -> ExitCode {
-        self.print(&*fs, Format::Plain, &ProgressBar::hidden())
-            .await
+        self.print(fs, Format::Plain, &ProgressBar::hidden()).await
     }
 
     /// Runs the command, with output for a terminal, a pipe or `--json`. Shows progress if
     /// standard error is a terminal.
-    pub async fn run_with<F: FileSystem>(self, fs: &F, format: FormatFlag) -> ExitCode {
+    pub async fn run_with<F: FileSystem>(self, fs: Arc<F>, format: FormatFlag) -> ExitCode {
         let progress = ProgressBar::no_length();
         if let Ok(style) = ProgressStyle::with_template(PROGRESS) {
             progress.set_style(style);
@@ -92,13 +93,15 @@ impl SegmentCommand {
     }
 
     async fn print<F: FileSystem>(
-        self,
-        fs: &F,
+        mut self,
+        fs: Arc<F>,
         format: Format,
         progress: &ProgressBar,
     ) -> ExitCode {
         let mut out = BufWriter::new(io::stdout());
-        let result = self.write(fs, format, progress, &mut out).await;
+        let (Self::Dump { file: path } | Self::Verify { dir: path }) = &mut self;
+        let journal = UsedJournal::find(fs.clone(), path).await;
+        let result = self.write(&*fs, journal, format, progress, &mut out).await;
         let result = result.and_then(|()| Ok(out.flush()?));
         match result {
             // A reader that has read enough (`| head`) is no failure.
@@ -112,7 +115,8 @@ impl SegmentCommand {
         }
     }
 
-    /// Runs the command, writing to `out`.
+    /// Runs the command, writing to `out`. To include journaled records, pass the view that
+    /// [`sq_storage::journal::inspect`] returns.
     ///
     /// # Errors
     /// [`SegmentError::Damage`] after all problems are reported, or the error that stopped the command.
@@ -121,20 +125,24 @@ impl SegmentCommand {
         fs: &F,
         out: &mut impl Write,
     ) -> Result<(), SegmentError> {
-        self.write(fs, Format::Plain, &ProgressBar::hidden(), out)
+        self.write(fs, None, Format::Plain, &ProgressBar::hidden(), out)
             .await
     }
 
     async fn write<F: FileSystem>(
         self,
         fs: &F,
+        journal: Option<UsedJournal>,
         format: Format,
         progress: &ProgressBar,
         out: &mut impl Write,
     ) -> Result<(), SegmentError> {
         match self {
-            Self::Dump { file } => dump::dump(fs, &file, format, out).await,
-            Self::Verify { dir } => verify::verify(fs, &dir, format, progress, out).await,
+            Self::Dump { file } => match journal {
+                Some(journal) => dump::dump(&journal.view().await.0, &file, format, out).await,
+                None => dump::dump(fs, &file, format, out).await,
+            },
+            Self::Verify { dir } => verify::verify(fs, journal, &dir, format, progress, out).await,
         }
     }
 }

@@ -22,6 +22,7 @@ use sq_storage::wal::segment::{SegmentHeader, SegmentName};
 
 use super::SegmentError;
 use super::batch_state::LogKind;
+use super::journal::UsedJournal;
 use super::report::Report;
 use super::walk::{Part, Walk};
 use crate::cli::output::Format;
@@ -103,6 +104,7 @@ struct Gap {
 
 pub(super) async fn verify<F: FileSystem>(
     fs: &F,
+    journal: Option<UsedJournal>,
     dir: &Path,
     format: Format,
     progress: &ProgressBar,
@@ -118,8 +120,21 @@ pub(super) async fn verify<F: FileSystem>(
         progress.set_length(segment_bytes(fs, partitions.keys()).await);
     }
     let mut report = Report::new(out, format, dir);
+    // Read after the offset checkpoints, so that it holds every record that they cover.
+    let mut view = None;
+    if let Some(journal) = journal {
+        let (fs, problems) = journal.view().await;
+        view = Some(fs);
+        for problem in problems {
+            report.problem(&journal.path(), &problem)?;
+        }
+    }
     for (partition, checkpoint) in &partitions {
-        match verify_partition(fs, partition, *checkpoint, progress, &mut report).await {
+        let verified = match &view {
+            Some(fs) => verify_partition(fs, partition, *checkpoint, progress, &mut report).await,
+            None => verify_partition(fs, partition, *checkpoint, progress, &mut report).await,
+        };
+        match verified {
             // One unreadable partition must not hide the state of the others.
             Err(SegmentError::Io { path, source }) => report.problem(&path, &source.to_string())?,
             verified => verified?,

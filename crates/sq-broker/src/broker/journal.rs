@@ -1,0 +1,81 @@
+//! Replays, starts and closes the broker's shared journal.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use sq_sim::{Clock, FileSystem};
+use sq_storage::WalConfig;
+use sq_storage::journal::{
+    Journal, JournalConfig, JournalStats, JournaledFileSystem, RunningJournal, replay,
+};
+
+use super::{Broker, BrokerEnv};
+use crate::cluster::metadata::META_LOG_DIR;
+use crate::config::Settings;
+use crate::data_dir::DataDirError;
+use crate::data_dir::layout::SEGMENTS_DIR;
+use crate::partition::Appends;
+
+impl<F: FileSystem> BrokerEnv<F> {
+    /// Lets the broker use a shared journal. Without this, each partition syncs its own file.
+    pub fn with_journal(self) -> BrokerEnv<JournaledFileSystem> {
+        let journal = Journal::default();
+        BrokerEnv {
+            fs: Arc::new(journal.wrap(self.fs)),
+            appends: Appends {
+                fs: Arc::new(journal.wrap(self.appends.fs)),
+                executor: self.appends.executor,
+            },
+            in_place: self.in_place,
+            clock: self.clock,
+            rng: self.rng,
+        }
+    }
+}
+
+impl<F: FileSystem> Broker<F> {
+    /// The shared journal's counters; `None` if it is disabled.
+    pub fn journal_stats(&self) -> Option<JournalStats> {
+        self.journal.as_ref().map(RunningJournal::stats)
+    }
+
+    pub(super) async fn close_journal(&self) {
+        if let Some(journal) = &self.journal
+            && let Err(error) = journal.close().await
+        {
+            tracing::error!(%error, "cannot empty the journal; nothing is lost, and the next start replays it");
+        }
+    }
+}
+
+/// Replays what a crash left, and starts the journal if the broker has one. Runs before any log opens.
+pub(super) async fn start_journal<F: FileSystem>(
+    settings: &Settings,
+    appends: &Appends<F>,
+    wal: &WalConfig,
+    clock: &Arc<dyn Clock>,
+) -> Result<Option<RunningJournal>, DataDirError> {
+    let mut config = JournalConfig::new(wal, Arc::clone(clock));
+    config.max_bytes = settings.journal.max_bytes;
+    // Elections and topic deletions must not wait behind a full journal.
+    config.excluded.push(META_LOG_DIR.into());
+    config.replicated.push(SEGMENTS_DIR.into());
+    if settings.journal.always {
+        config.direct_files = 0;
+    }
+    // `BrokerEnv` cannot gain a field, so the file system's type says whether there is a journal.
+    let started = match (&*appends.fs as &dyn Any).downcast_ref::<JournaledFileSystem>() {
+        Some(fs) if settings.journal.enabled => {
+            Box::pin(fs.start(config, appends.executor.clone()))
+                .await
+                .map(Some)
+        }
+        _ => Box::pin(replay(appends.fs.clone(), &config))
+            .await
+            .map(|()| None),
+    };
+    started.map_err(|error| DataDirError::Io {
+        path: wal.data_dir.clone(),
+        error,
+    })
+}

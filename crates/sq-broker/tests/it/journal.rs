@@ -1,0 +1,87 @@
+//! The shared journal in the real binary.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use crate::process::{Process, serve};
+use crate::support::{Batch, Client, FETCH, PRODUCE, block_on, fetch, produce, values};
+
+const PARTITIONS: i32 = 12;
+
+fn start(dir: &Path, setting: &str) -> Process {
+    let settings = ["--set", setting, "--set", "limits.tail_cache_bytes=0"];
+    Process::run(serve(dir).args(settings).stderr(Stdio::null()))
+}
+
+async fn append_to_each(client: &mut Client) {
+    for partition in 0..PARTITIONS {
+        let response = client
+            .call(PRODUCE, &produce("t", partition, -1, Batch::of(1).bytes()))
+            .await;
+        assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
+    }
+}
+
+/// Appends until some records are only in the journal. Returns the records per partition.
+async fn fill(process: &Process, dir: &Path) -> usize {
+    let mut client = Client::connect(process.address).await;
+    assert_eq!(client.create("t", PARTITIONS, &[]).await, 0);
+    let (mut rounds, mut journaled) = (0, 0);
+    while journaled < 5 {
+        journaled += usize::from(dir.join("@journal-in-use").exists());
+        append_to_each(&mut client).await;
+        rounds += 1;
+    }
+    rounds
+}
+
+async fn check(process: &Process, records: usize) {
+    let mut client = Client::connect(process.address).await;
+    for partition in 0..PARTITIONS {
+        let mut response = client
+            .call(FETCH, &fetch("t", partition, 0).with_max_wait_ms(30_000))
+            .await;
+        assert_eq!(
+            values(response.responses[0].partitions[0].records.take()).len(),
+            records
+        );
+    }
+}
+
+fn verify(dir: &Path, records: usize) {
+    let mut sq = Command::new(env!("CARGO_BIN_EXE_sq"));
+    let output = sq
+        .args(["segment", "verify"])
+        .arg(dir.join("t"))
+        .output()
+        .unwrap();
+    let expected = format!(" {} records, 0 problems\n", records * PARTITIONS as usize);
+    assert!(output.stdout.ends_with(expected.as_bytes()), "{output:?}");
+}
+
+#[test]
+fn journaled_records_are_read_verified_and_replayed() {
+    let dir = TempDir::new().unwrap();
+    let process = start(dir.path(), "journal.enabled=true");
+    let records = block_on(fill(&process, dir.path()));
+    block_on(check(&process, records));
+    drop(process);
+    verify(dir.path(), records);
+    let process = start(dir.path(), "journal.enabled=false");
+    block_on(check(&process, records));
+    assert!(!dir.path().join("@journal/log").exists());
+}
+
+#[test]
+fn clean_stop_leaves_the_journal_empty() {
+    let dir = TempDir::new().unwrap();
+    let mut process = start(dir.path(), "journal.enabled=true");
+    let records = block_on(fill(&process, dir.path()));
+    process.signal(Signal::TERM);
+    assert_eq!(process.wait(), Some(0));
+    assert_eq!(dir.path().join("@journal").read_dir().unwrap().count(), 0);
+    verify(dir.path(), records);
+}
