@@ -30,6 +30,12 @@ pub async fn create_dir_durably<F: FileSystem + ?Sized>(fs: &F, dir: &Path) -> i
 }
 
 async fn exists<F: FileSystem + ?Sized>(fs: &F, dir: &Path) -> io::Result<bool> {
+    // A listing examines every entry, which makes creating many siblings quadratic. The dot resolves
+    // only in a directory, and a file system without ids may not have looked at all.
+    let info = fs.path_info(&dir.join(".")).await;
+    if info.is_ok_and(|info| info.id.is_some()) {
+        return Ok(true);
+    }
     match fs.list_dir(dir).await {
         Ok(_) => Ok(true),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
