@@ -189,6 +189,18 @@ pub trait FileHandle: Debug + Send + Sync {
     /// Makes the file's bytes and its length durable (`fdatasync`).
     async fn sync_data(&self) -> io::Result<()>;
 
+    /// Like [`sync_data`](Self::sync_data), but leaves an async runtime's thread free even if this
+    /// handle's other calls block it.
+    async fn sync_data_in_background(&self) -> io::Result<()> {
+        self.sync_data().await
+    }
+
+    /// Whether synced writes currently go to a shared journal, so that zero-filling ahead of them gains
+    /// nothing.
+    fn is_journaled(&self) -> bool {
+        false
+    }
+
     /// Makes the file's bytes and all its metadata durable (`fsync`).
     async fn sync_all(&self) -> io::Result<()>;
 

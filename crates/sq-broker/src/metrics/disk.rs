@@ -185,6 +185,15 @@ impl FileHandle for MeteredFile {
         self.metrics.count_error(result)
     }
 
+    async fn sync_data_in_background(&self) -> io::Result<()> {
+        let sync = self.inner.sync_data_in_background();
+        self.metrics.count_error(self.metrics.time_sync(sync).await)
+    }
+
+    fn is_journaled(&self) -> bool {
+        self.inner.is_journaled()
+    }
+
     async fn sync_all(&self) -> io::Result<()> {
         let result = self.metrics.time_sync(self.inner.sync_all()).await;
         self.metrics.count_error(result)

@@ -11,6 +11,7 @@ use crate::Ticket;
 pub(super) enum Kind {
     Place,
     File,
+    Sync,
     Seal,
     Abandon,
     Tail,

@@ -45,6 +45,8 @@ enum Answer<F: FileSystem> {
     Placed(Ticket, Duration, Result<(), SourceError>),
     /// File creation finished. The duration excludes throttling.
     File(Ticket, Duration, sq_storage::Result<Prepared<F>>),
+    /// The old segment's sync finished, with its end offset if it succeeded.
+    Synced(SegmentId, Option<u64>),
     Sealed(Ticket, Result<(), SourceError>),
     Abandoned(Ticket, Result<(), SourceError>),
     Seen(SegmentId),
@@ -88,6 +90,14 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
     fn begin(&mut self, work: Work) {
         match work {
             Work::Prepare(request) => self.prepare(request),
+            Work::Sync(ticket, end, sync) => {
+                let call = async move {
+                    // The crossing record's response goes first.
+                    tokio::task::yield_now().await;
+                    Answer::Synced(ticket.segment, sync.run().await.then_some(end))
+                };
+                self.calls.begin(Kind::Sync, ticket, Box::pin(call));
+            }
             Work::Seal(seal) => self.seal(seal),
             Work::Abandon(successor) => self.abandon(successor),
             Work::Discard(segment) => {
@@ -187,6 +197,9 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
             Answer::File(ticket, _, Err(error)) => {
                 self.not_prepared(ticket, SourceError::Retry(Box::new(error)));
             }
+            Answer::Synced(segment, Some(end)) => self.tell(Event::Durable { segment, end }),
+            // The writer reports the failure once it has undone the switch.
+            Answer::Synced(_, None) => {}
             Answer::Sealed(segment, done) => {
                 self.calls.drop_all(&[Kind::Seal], segment);
                 self.tell_done(Event::Sealed { segment }, done);

@@ -3,8 +3,9 @@
 use sq_sim::FileSystem;
 use sq_storage::{Error, Result};
 
+use super::shared::{Core, Work};
 use super::writer::RollingWriter;
-use crate::{Event, SegmentId, State, Switch};
+use crate::{Event, SegmentId, State, Switch, Ticket};
 
 /// How the writer stands to what the machine says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +41,7 @@ impl<F: FileSystem> RollingWriter<F> {
     fn next_step(&mut self) -> Step {
         let shared = &*self.shared;
         let mut core = shared.core.lock();
+        self.report_previous(&mut core);
         let active = self.writer.active_segment();
         let segment = core.roll.active();
         // What was dropped in the middle of its write has ended the segment.
@@ -89,6 +91,22 @@ impl<F: FileSystem> RollingWriter<F> {
         }
     }
 
+    /// Reports the result of the old segment's sync, if the writer knows it and the machine does not.
+    pub(super) fn report_previous(&self, core: &mut Core<F>) {
+        let Some((segment, switched_at)) = core.roll.unsealed() else {
+            return;
+        };
+        let is_pending = core.switch.is_some() || self.writer.has_unsynced_predecessor();
+        if is_pending || core.roll.committed() >= switched_at {
+            return;
+        }
+        let end = self.writer.durable_offset().min(switched_at);
+        let _ = self.shared.tell(core, Event::Durable { segment, end });
+        if end < switched_at {
+            let _ = self.shared.tell(core, Event::ReplicaFailed { segment });
+        }
+    }
+
     /// Whether the writer writes the machine's active segment.
     pub(super) fn is_in_step(&self) -> bool {
         let segment = self.shared.core.lock().roll.active();
@@ -107,6 +125,10 @@ impl<F: FileSystem> RollingWriter<F> {
     /// Nothing is written to the successor, as the log is read-only or its file can't be made now. The switch is
     /// still to be made.
     pub(super) async fn make_switch(&mut self, switch: &Switch) -> Result<()> {
+        if self.switch_unsynced(switch) {
+            self.finish_switch(switch);
+            return Ok(());
+        }
         let segment = switch.from;
         if self.writer.unsynced_since().is_some() && self.writer.active_segment().is_some() {
             // What a failure leaves is seen below.
@@ -150,6 +172,34 @@ impl<F: FileSystem> RollingWriter<F> {
         } else if is_unmade && self.writer.unsynced_since().is_none() {
             self.writer.begin(switch.to.0).await?;
         }
+        self.finish_switch(switch);
+        Ok(())
+    }
+
+    /// Switches away from unsynced records and leaves their sync to the driver. Returns whether it did.
+    fn switch_unsynced(&mut self, switch: &Switch) -> bool {
+        if !self.writer.can_switch_unsynced() || self.is_stopped() {
+            return false;
+        }
+        let Some(prepared) = self.shared.core.lock().prepared.take() else {
+            return false;
+        };
+        drop(self.writer.disarm());
+        let _ = self.writer.arm(prepared);
+        let Some(sync) = self.writer.switch_unsynced() else {
+            return false;
+        };
+        let mut core = self.shared.core.lock();
+        let ticket = Ticket {
+            segment: switch.from,
+            epoch: core.roll.epoch(),
+        };
+        core.ask(Work::Sync(ticket, switch.end, sync));
+        self.shared.wake_driver_in_time(&core);
+        true
+    }
+
+    fn finish_switch(&mut self, switch: &Switch) {
         self.is_begun = true;
         self.has_failed = false;
         let active = self.writer.active_segment();
@@ -161,7 +211,6 @@ impl<F: FileSystem> RollingWriter<F> {
         {
             self.shared.account(&mut core, active.bytes);
         }
-        Ok(())
     }
 
     fn tell(&self, event: Event) {

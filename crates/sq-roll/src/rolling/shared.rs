@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_sim::FileSystem;
+use sq_storage::wal::SegmentSync;
 use sq_storage::{Prepared, SegmentIds};
 use tokio::sync::Notify;
 
@@ -19,9 +20,11 @@ use crate::{
 };
 
 /// Something for the driver to do.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) enum Work {
     Prepare(Request),
+    /// Sync the segment that a switch ended at this offset.
+    Sync(Ticket, u64, SegmentSync),
     Seal(Seal),
     Abandon(Ticket),
     Discard(SegmentId),
@@ -230,8 +233,7 @@ impl<F: FileSystem> Shared<F> {
                 core.switch = Some(switch);
                 self.relief.notify_waiters();
             }
-            // The writer has not made it: nothing is ever written to a successor before everything in
-            // front of it is on this machine's disk.
+            // The writer has not made the switch, or has undone it.
             Action::Reopen { .. } => {
                 core.switch = None;
                 core.history.reopened();
@@ -365,7 +367,7 @@ impl<F: FileSystem> Core<F> {
     }
 
     /// Leaves something to the driver.
-    fn ask(&mut self, work: Work) {
+    pub(super) fn ask(&mut self, work: Work) {
         if self.is_crossing {
             self.held.push_back(work);
         } else {

@@ -20,6 +20,8 @@ use crate::{
 /// A log writer that prepares the next segment in advance, so the append that crosses the cap needs only
 /// one write and one sync. [`RollingLog`](crate::RollingLog) sets one up with defaults.
 ///
+/// With a sync interval it needs only the write, and the driver syncs the old segment.
+///
 /// Run its [`Driver`] in the background. Run the WAL's [`Maintenance`](sq_storage::Maintenance) there
 /// too ([`MaintenanceMode::Handed`](sq_storage::MaintenanceMode::Handed)), or appends do that work.
 ///
@@ -243,10 +245,9 @@ impl<F: FileSystem> RollingWriter<F> {
         Ok(self.place(behind, 0).map_or(0, |place| place.count))
     }
 
-    /// What is acknowledged and not synced is made durable before a switch, which then is in memory
-    /// only.
+    /// Syncs before a switch if a failed write rules out a background sync.
     async fn sync_before_switch(&mut self, bytes: u64) -> Result<()> {
-        if self.writer.unsynced_since().is_none() {
+        if self.writer.unsynced_since().is_none() || self.writer.can_switch_unsynced() {
             return Ok(());
         }
         let now = self.shared.node.now();
@@ -258,6 +259,7 @@ impl<F: FileSystem> RollingWriter<F> {
 
     async fn sync_writer(&mut self) -> Result<()> {
         let synced = self.writer.sync().await;
+        self.report_previous(&mut self.shared.core.lock());
         if synced.is_ok() {
             self.tell_durable();
         } else if !self.is_in_step() {

@@ -175,6 +175,14 @@ impl FileHandle for OsHandle {
         self.run(OsFile::sync_data).await
     }
 
+    async fn sync_data_in_background(&self) -> io::Result<()> {
+        if tokio::runtime::Handle::try_current().is_err() {
+            return self.file.sync_data();
+        }
+        let file = Arc::clone(&self.file);
+        on_pool(move || file.sync_data()).await?
+    }
+
     async fn sync_all(&self) -> io::Result<()> {
         self.run(|f| {
             f.file

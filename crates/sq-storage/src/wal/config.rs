@@ -56,8 +56,7 @@ pub enum SyncPolicy {
     Every(Duration),
 }
 
-/// How much is acknowledged and not synced at most, in bytes of frames. The write that would pass it is
-/// synced.
+/// The most unsynced frame bytes in one segment. The write that would pass it is synced.
 pub(super) const MAX_UNSYNCED_BYTES: u64 = 8 << 20;
 
 /// The log configuration. Clones are cheap and share their caches and budgets.

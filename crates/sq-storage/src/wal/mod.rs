@@ -38,3 +38,4 @@ pub use writer::WalWriter;
 pub use writer::batch::{ActiveSegment, Batch, ClosedSegment};
 pub(crate) use writer::framed::{FrameContent, Framed, Summary};
 pub use writer::prepared::{Pace, Preparation, Prepared, Preparer};
+pub use writer::previous::SegmentSync;

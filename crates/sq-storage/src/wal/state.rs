@@ -340,6 +340,15 @@ impl LogState {
         self.cuts.fetch_add(1, Ordering::AcqRel);
     }
 
+    /// Hides everything after `extent` of `segment` from file reads. The end offset stays.
+    pub(super) fn end_with(&self, segment: &Segment, extent: Extent) {
+        self.disturb(|| {
+            let base = segment.name.base_offset;
+            Arc::make_mut(&mut self.segments.write()).retain(|s| s.name.base_offset <= base);
+            segment.cut_back(extent);
+        });
+    }
+
     /// Changes whenever an end is cut off the log: what was read of it across a change may be of two logs.
     pub(super) fn cuts(&self) -> u64 {
         self.cuts.load(Ordering::Acquire)

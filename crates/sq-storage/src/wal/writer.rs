@@ -8,13 +8,14 @@ mod interval;
 mod layout;
 mod open;
 pub(super) mod prepared;
+pub(super) mod previous;
 mod retention;
 mod roll;
 mod switch;
 mod truncate;
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,7 @@ use interval::Unsynced;
 use self::batch::{ActiveSegment, Batch, ClosedSegment};
 use self::framed::{FrameContent, Framed};
 use self::prepared::Prepared;
+use self::previous::Previous;
 use self::truncate::Uncommitted;
 use super::cache::write_buffer::WriteBuffer;
 use super::config::{Rotation, WalConfig};
@@ -77,6 +79,9 @@ pub struct WalWriter<F: FileSystem> {
     has_unsynced_write: bool,
     /// What is acknowledged and may not be durable yet.
     unsynced: Unsynced,
+    previous: Option<Box<Previous>>,
+    /// The file of a successor that was dropped because its predecessor failed to sync.
+    undone_successor: Option<PathBuf>,
     /// A write is under way; still set at the next call, it was dropped and its fate is unknown.
     write_under_way: bool,
     closed: Vec<ClosedSegment>,
@@ -200,6 +205,10 @@ impl<F: FileSystem> WalWriter<F> {
 
     /// Returns the segments closed since the last call. They accumulate until taken.
     pub fn take_closed(&mut self) -> Vec<ClosedSegment> {
+        if self.previous.is_some() {
+            // The last switch may still be undone.
+            return Vec::new();
+        }
         std::mem::take(&mut self.closed)
     }
 
@@ -282,7 +291,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.check_writable()?;
         self.settle_unsynced(self.is_full_for(first)).await?;
         // The segment may have reached its age since: what is not synced yet has to be, before it is left.
-        let may_go_on = self.unsynced.is_empty();
+        let may_go_on = self.is_synced();
         if self.active_segment.is_none() || may_go_on && self.is_full_for(first) {
             self.roll_for(first).await?;
         }
@@ -292,11 +301,17 @@ impl<F: FileSystem> WalWriter<F> {
         }
         let began = self.clock.now();
         self.zero_a_piece().await;
-        let mut group = loop {
+        let (mut group, sync) = loop {
             let group = self.group(frames, self.next_offset)?;
+            let sync = self.syncs_now(group.bytes);
+            if sync && self.previous.is_some() {
+                self.wait_for_previous().await;
+                self.settle_unsynced(false).await?;
+                continue;
+            }
             let end = self.segment_position + group.bytes;
             if self.backlog.make_way(end).await {
-                break group;
+                break (group, sync);
             }
             self.settle_unsynced(true).await?;
             self.finish_active();
@@ -305,13 +320,17 @@ impl<F: FileSystem> WalWriter<F> {
         let Some(segment) = self.segment.clone() else {
             return Ok(0);
         };
-        let (durable, sync) = (segment.extent(), self.syncs_now(group.bytes));
+        let durable = segment.extent();
         if let Err(error) = self.write(&mut group.buffers, group.bytes, sync).await {
             self.rescue_unsynced().await;
             return Err(error);
         }
         let now = self.clock.now();
-        self.backlog.ahead().note_write(now - began);
+        let is_journaled = self
+            .active_segment
+            .as_ref()
+            .is_some_and(|f| f.is_journaled());
+        self.backlog.ahead().note_write(now - began, is_journaled);
         segment.note(&group.headers);
         if sync {
             self.unsynced.clear();

@@ -643,3 +643,27 @@ fn what_is_acknowledged_and_not_synced_is_bounded_whatever_the_interval() {
         assert!((40..=83).contains(&most), "{most} records of 100 KB");
     });
 }
+
+#[test]
+fn a_successor_does_not_outlive_the_first_segment() {
+    block_on(async {
+        let mut machine = machine(42);
+        machine.config.maintenance = MaintenanceMode::Handed;
+        let mut log = machine.open().await;
+        for id in [1, 2] {
+            let prepared = log.preparation(Some(id)).run().await.unwrap();
+            log.arm(prepared).unwrap();
+            assert!(log.switch() || log.switch_unsynced().is_some());
+            log.append(None, &value(id), &[], 0).await.unwrap();
+        }
+        drop(log);
+        let whole = ContentFate::NewIn(std::iter::once(0..u64::MAX).collect());
+        let successor = PathPattern::EndsWith("2.prepared".into());
+        let loss = PowerLoss::from(Keep::None).with_file(successor, FileFate::new(whole));
+        machine.fs.power_loss(loss);
+        let log = machine.open().await;
+        let report = log.recovery_report();
+        assert_eq!((report.damage.len(), report.set_aside.len()), (0, 1));
+        assert_eq!((log.reader().start_offset(), log.next_offset()), (0, 0));
+    });
+}

@@ -17,6 +17,7 @@ use sq_sim::{
     poll_n_then_drop,
 };
 use sq_storage::frame::{FRAME_HEADER_LEN, FrameHeader, FrameKind};
+use sq_storage::wal::SegmentSync;
 use sq_storage::wal::manifest::{ManifestContent, ManifestEntry};
 use sq_storage::{
     Action, Batch, DamageReason, MaintenanceMode, Prepared, ReadError, Result, Rotation, Spares,
@@ -94,6 +95,9 @@ struct Life {
     is_robbed: bool,
     /// Those that were.
     robbed: Vec<PathBuf>,
+    /// The syncs that unsynced switches left; `None` if this run makes no such switches.
+    syncs: Option<Vec<SegmentSync>>,
+    started_syncs: Vec<SegmentSync>,
 }
 
 impl Life {
@@ -143,6 +147,8 @@ impl Life {
             lost: 0,
             is_robbed: seed % 7 == 3,
             robbed: Vec::new(),
+            syncs: None,
+            started_syncs: Vec::new(),
         }
     }
 
@@ -152,6 +158,35 @@ impl Life {
         life.machine.config.rotation = Rotation::External;
         life.rolls = true;
         life
+    }
+
+    fn of_unsynced_switches(seed: u64, length: usize, habits: Habits) -> Self {
+        let mut life = Self::new(seed, length, habits);
+        life.machine.config.sync = SyncPolicy::Every(INTERVAL);
+        life.syncs = Some(Vec::new());
+        life
+    }
+
+    /// Switches without a sync, or advances the sync of an earlier switch, which often fails.
+    async fn switch_unsynced(&mut self, log: &mut Writer) {
+        let syncs = self.syncs.as_mut().unwrap();
+        if let Some(sync) = syncs.pop() {
+            if self.rng.random_range(0..3) == 0 {
+                let failure = *SyncFailure::ALL.choose(&mut self.rng).unwrap();
+                self.machine
+                    .fs
+                    .inject(Fault::new(Effect::FailSync(failure)));
+            }
+            poll_n_then_drop(sync.run(), self.rng.random_range(0..6)).await;
+            self.started_syncs.push(sync);
+            return;
+        }
+        if log.armed().is_none()
+            && let Ok(prepared) = log.preparation(None).run().await
+        {
+            let _ = log.arm(prepared);
+        }
+        syncs.extend(log.switch_unsynced());
     }
 
     async fn live(&mut self) {
@@ -209,6 +244,9 @@ impl Life {
     }
 
     async fn step(&mut self, which: usize, log: &mut Writer) {
+        if self.syncs.is_some() && self.rng.random_range(0..4) == 0 {
+            return self.switch_unsynced(log).await;
+        }
         if self.rolls && self.rng.random_range(0..3) == 0 {
             return self.roll(which, log).await;
         }
@@ -489,6 +527,10 @@ impl Life {
         self.relieve();
         // A crash that is still due would hit the comparison.
         self.machine.fs.crash_after(u64::MAX);
+        // Readers learn of lost pages only when the failed sync returns.
+        for sync in self.started_syncs.drain(..) {
+            sync.run().await;
+        }
         let oracle = &self.logs[which].oracle;
         let reader = log.reader();
         let written = reader.segments().last().map(|last| last.end_offset);
@@ -559,6 +601,7 @@ impl Life {
             log.writer = None;
             log.spare = None;
         }
+        self.started_syncs.clear();
         self.machine.fs.clear_faults();
         Stop::ALL
             .choose(&mut self.rng)
@@ -809,4 +852,11 @@ fn the_same_seed_gives_the_same_trace() {
     };
     assert_eq!(trace(3), trace(3));
     assert_ne!(trace(3), trace(4));
+}
+
+#[test]
+fn unsynced_switches_match_the_oracle() {
+    for seed in seeds() {
+        live(seed, Life::of_unsynced_switches);
+    }
 }

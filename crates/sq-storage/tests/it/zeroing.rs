@@ -389,7 +389,7 @@ fn a_write_that_reaches_a_piece_waits_until_it_is_zeroed() {
         let machine = machine(4, MaintenanceMode::Handed);
         let mut log = machine.open().await;
         let mut oracle = Oracle::default();
-        oracle.append(&mut log, value(0)).await.unwrap();
+        oracle.append(&mut log, vec![0; 16_000]).await.unwrap();
         machine
             .fs
             .inject(Fault::delay(Duration::from_secs(1)).on(&[OpKind::ZeroRange]));
@@ -441,7 +441,7 @@ fn a_piece_that_was_dropped_and_comes_late_zeroes_nothing_that_was_written() {
             machine.habits.zero_lag = 120;
             let mut log = machine.open().await;
             let mut oracle = Oracle::default();
-            oracle.append(&mut log, value(0)).await.unwrap();
+            oracle.append(&mut log, vec![0; 16_000]).await.unwrap();
             let finished = let_run(log.maintenance(), polls).await;
             for n in 0..30 {
                 let large = vec![n; 30_000];
@@ -650,7 +650,7 @@ fn nothing_is_zeroed_any_more_once_a_log_is_closed() {
             let mut machine = machine(5, MaintenanceMode::Handed);
             machine.habits.zero_lag = 2000;
             let (mut log, mut oracle) = (machine.open().await, Oracle::default());
-            oracle.append(&mut log, value(0)).await.unwrap();
+            oracle.append(&mut log, vec![0; 16_000]).await.unwrap();
             let chores = log.maintenance();
             let run = tokio::spawn(async move { chores.run().await });
             for _ in 0..50 {
@@ -669,4 +669,23 @@ fn nothing_is_zeroed_any_more_once_a_log_is_closed() {
             oracle.verify(&log.reader()).await;
         });
     }
+}
+
+#[test]
+fn a_nearly_empty_segment_is_not_zero_filled() {
+    block_on(async {
+        let mut machine = Machine::new(1).with_segment_bytes(1 << 30);
+        machine.config.zero_ahead_bytes = 16 << 20;
+        let mut log = machine.open().await;
+        for expected in [false, true] {
+            for _ in 0..10 {
+                log.append(None, &[1; 1000], &[], 0).await.unwrap();
+            }
+            let trace = machine.fs.take_trace();
+            assert_eq!(
+                trace.iter().any(|op| op.kind == OpKind::ZeroRange),
+                expected
+            );
+        }
+    });
 }

@@ -48,7 +48,7 @@ impl FlushTimers {
     }
 }
 
-/// A periodic task. Its methods return `None` if the partition is closed first.
+/// A periodic task. It ends early if the partition is closed.
 struct Timer<F: FileSystem> {
     partition: Weak<LocalPartition<F>>,
     clock: Arc<dyn Clock>,
@@ -80,15 +80,22 @@ impl<F: FileSystem> Timer<F> {
     }
 
     async fn sync_until_durable(self) -> Option<()> {
+        let (period, mut pause) = (self.period, self.period);
         loop {
-            self.clock.sleep(self.period).await;
+            self.clock.sleep(pause).await;
             let open = self.partition.upgrade()?.log_now().ok()?;
-            let retry = open.log.with_writer(|head, appender| {
-                Box::pin(async move { Some(sync(head.as_mut()?, appender).await) })
+            let next = open.log.with_writer(move |head, appender| {
+                Box::pin(async move {
+                    let head = head.as_mut()?;
+                    // A roll or an append may have synced the records that started this timer.
+                    let now = head.writer().clock().now();
+                    match head.writer().unsynced_since().map(|since| since + period) {
+                        Some(due) if due > now => Some(due - now),
+                        _ => sync(head, appender).await.then_some(period),
+                    }
+                })
             });
-            if !retry.await.ok()?? {
-                return Some(());
-            }
+            pause = next.await.ok()??;
         }
     }
 }

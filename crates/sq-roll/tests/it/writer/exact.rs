@@ -16,12 +16,15 @@ use super::world::{SEGMENT_BYTES, SYNC, World, block_on, record, value, values};
 use crate::support::ms;
 
 /// What an append asks of the file system.
-fn shape(trace: &[Op]) -> Vec<OpKind> {
+pub(super) fn shape(trace: &[Op]) -> Vec<OpKind> {
     trace.iter().map(|op| op.kind).collect()
 }
 
 /// What a future gives, and the operations that it carries out itself, whatever others do meanwhile.
-async fn with_operations<T>(world: &World, work: impl Future<Output = T>) -> (T, Vec<Op>) {
+pub(super) async fn with_operations<T>(
+    world: &World,
+    work: impl Future<Output = T>,
+) -> (T, Vec<Op>) {
     let mut work = pin!(work);
     let mut own = Vec::new();
     let output = poll_fn(|context| {

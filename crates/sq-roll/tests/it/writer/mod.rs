@@ -2,6 +2,7 @@
 
 mod exact;
 mod failures;
+mod interval;
 mod marks;
 mod neighbours;
 mod pace;

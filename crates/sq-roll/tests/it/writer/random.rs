@@ -48,8 +48,9 @@ impl Life {
         if seed.is_multiple_of(3) {
             world = world.with_slow_syncs();
         }
-        if seed.is_multiple_of(4) {
-            world.config.sync = SyncPolicy::Every(ms(20));
+        if seed.is_multiple_of(2) {
+            world.config.sync =
+                SyncPolicy::Every(ms(if seed.is_multiple_of(4) { 20 } else { 10_000 }));
         }
         if seed.is_multiple_of(5) {
             world.settings.mode = Mode::Reactive;
@@ -248,6 +249,7 @@ impl Life {
             source.unanswered = 0;
         });
         let open = self.world.open().await;
+        assert_eq!(open.writer.writer().recovery_report().damage, []);
         let stored = self.stored(&open).await;
         assert!(stored.len() >= least, "{} of {least}", stored.len());
         let both = stored.len().min(self.acknowledged.len());
@@ -285,6 +287,9 @@ impl Life {
         for pair in rolls.windows(2) {
             assert!(pair[0].end <= pair[1].end && pair[0].to == pair[1].from);
         }
+        // The active segment is renamed only after its predecessor's sync.
+        self.world.wait(open.writer.sync()).await.unwrap();
+        self.world.pass(ms(300)).await;
         assert!(self.world.prepared_files().len() <= 1);
         let stored = self.stored(&open).await;
         assert_eq!(stored, self.acknowledged);

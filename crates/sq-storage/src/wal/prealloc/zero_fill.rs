@@ -42,6 +42,10 @@ const GAP_LEN: u64 = 64 << 10;
 /// A segment of no more than this is zeroed without a gap.
 const SMALL_SEGMENT_LEN: u64 = 1 << 20;
 
+/// A larger segment is zeroed only once it holds this many bytes, so that the first write to thousands of
+/// partitions does not cost gigabytes of zeros.
+const START_LEN: u64 = 16 << 10;
+
 /// The lead is this part of what the segment has taken. Each piece holds up an append or two, so no more
 /// of them are written than a burst needs.
 const LEAD_SHARE: u64 = 4;
@@ -124,6 +128,8 @@ struct Writes {
     under_way: Option<(u64, bool)>,
     /// Whether zeros in front of large ones pay.
     trial: ZeroFillTuner,
+    /// Whether the last one went to a shared journal.
+    is_journaled: bool,
 }
 
 /// Whether a write may go ahead.
@@ -231,6 +237,9 @@ impl Zone {
 
     /// Whether zeros spare the writes more than they cost.
     fn pays(&self) -> bool {
+        if self.writes.is_journaled || self.end > SMALL_SEGMENT_LEN && self.reserved < START_LEN {
+            return false;
+        }
         !self.has_large_writes()
             || self.writes.len < LARGEST_WRITE_LEN && self.writes.trial.has_zeros()
     }
@@ -360,10 +369,19 @@ impl ZeroFiller {
         }
     }
 
-    /// A write took so long, with its sync and what it waited for.
-    pub(crate) fn note_write(&self, took: Duration) {
-        if let Some(zone) = &mut *self.zone.lock()
-            && zone.has_large_writes()
+    /// Whether the active segment's last write went to a shared journal.
+    pub(crate) fn is_journaled(&self) -> bool {
+        let zone = self.zone.lock();
+        zone.as_ref().is_some_and(|zone| zone.writes.is_journaled)
+    }
+
+    /// Records a write's duration, including its sync. Zero-filling pauses while writes are journaled.
+    pub(crate) fn note_write(&self, took: Duration, is_journaled: bool) {
+        let Some(zone) = &mut *self.zone.lock() else {
+            return;
+        };
+        zone.writes.is_journaled = is_journaled;
+        if zone.has_large_writes()
             && let Some((len, found_zeros)) = zone.writes.under_way.take()
         {
             zone.writes.trial.note(len, took, found_zeros);

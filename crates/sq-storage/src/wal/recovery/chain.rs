@@ -289,7 +289,12 @@ pub(crate) fn build_chain(
             before.filter(|_| !crate::wal::mutants::lacks(crate::wal::mutants::Guard::Continuity));
         // What was purged leaves no gap.
         let ends = before.map(|l| l.extent.end_offset.max(chain.purged_to));
-        let joins = chain.aside.is_empty() && ends.is_none_or(|end| base <= end);
+        // A successor can outlive the unsynced segment that began the log.
+        let is_orphan = chain.links.is_empty()
+            && candidate.scan.as_ref().is_some_and(|s| s.first.is_some())
+            && candidate.entry.is_none()
+            && base > evidence.committed_before;
+        let joins = chain.aside.is_empty() && !is_orphan && ends.is_none_or(|end| base <= end);
         // Where no segment is left, the manifest says where the log is.
         let is_elsewhere = found.log_start.is_some_and(|start| start.offset != base);
         let fits = candidate.scan.is_some()

@@ -68,6 +68,6 @@ impl<F: FileSystem> WalWriter<F> {
         if crate::wal::mutants::lacks(crate::wal::mutants::Guard::PointsSync) {
             return true;
         }
-        self.unsynced.is_empty()
+        self.is_synced()
     }
 }

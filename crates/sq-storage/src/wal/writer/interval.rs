@@ -17,7 +17,7 @@ pub(super) struct Unsynced {
     frames: Vec<FrameContent>,
     bytes: u64,
     /// What is durable of the segment that they were written to.
-    durable: Option<Extent>,
+    pub(super) durable: Option<Extent>,
     /// When the first was acknowledged.
     since: Option<Instant>,
     /// That segment is lost: they have to be written to another.
@@ -35,6 +35,18 @@ impl Unsynced {
     /// Whether the file that they were written to is lost, and no other has them yet.
     pub(super) fn is_stranded(&self) -> bool {
         self.stranded
+    }
+
+    /// Whether there are frames, and no write to their file has failed since its last sync.
+    pub(super) fn needs_only_sync(&self) -> bool {
+        !self.is_empty() && !self.stranded && !self.has_remains
+    }
+
+    /// Takes over the frames that precede these.
+    pub(super) fn prepend(&mut self, mut earlier: Self) {
+        earlier.frames.append(&mut self.frames);
+        earlier.bytes += self.bytes;
+        *self = earlier;
     }
 
     /// They are durable.
@@ -82,15 +94,26 @@ impl Unsynced {
 impl<F: FileSystem> WalWriter<F> {
     /// Everything below this offset is durable.
     pub fn durable_offset(&self) -> u64 {
-        match self.unsynced.durable {
-            Some(durable) if !self.unsynced.is_empty() => durable.end_offset,
+        let oldest = self.oldest_unsynced();
+        match oldest.durable {
+            Some(durable) if !oldest.is_empty() => durable.end_offset,
             _ => self.next_offset,
         }
     }
 
     /// When the oldest unsynced record was acknowledged under [`SyncPolicy::Every`], if there is one.
     pub fn unsynced_since(&self) -> Option<Instant> {
-        self.unsynced.since
+        self.oldest_unsynced().since
+    }
+
+    fn oldest_unsynced(&self) -> &Unsynced {
+        let previous = self.previous.as_ref();
+        previous.map_or(&self.unsynced, |previous| &previous.unsynced)
+    }
+
+    /// Whether all acknowledged records are durable.
+    pub(super) fn is_synced(&self) -> bool {
+        self.oldest_unsynced().is_empty()
     }
 
     /// Whether the write of another `bytes` is to be synced.
@@ -100,7 +123,7 @@ impl<F: FileSystem> WalWriter<F> {
         };
         let is_due = |since| self.clock.now().saturating_duration_since(since) >= interval;
         self.unsynced.has_remains
-            || self.unsynced.since.is_some_and(is_due)
+            || self.unsynced_since().is_some_and(is_due)
             || self.unsynced.bytes + bytes > MAX_UNSYNCED_BYTES
     }
 
@@ -124,6 +147,10 @@ impl<F: FileSystem> WalWriter<F> {
 
     /// Writes what is stranded anew, and makes the rest durable where that is wanted.
     pub(super) async fn settle_unsynced(&mut self, all: bool) -> Result<()> {
+        self.check_previous();
+        if all || self.active_segment.is_none() {
+            self.wait_for_previous().await;
+        }
         if self.unsynced.is_empty() {
             return Ok(());
         }
@@ -136,7 +163,7 @@ impl<F: FileSystem> WalWriter<F> {
 
     /// Writes what is stranded anew if that is possible now; the next append or sync tries again.
     pub(super) async fn rescue_unsynced(&mut self) {
-        if let Err(error) = self.rescue().await {
+        if let Err(error) = self.settle_unsynced(false).await {
             let (dir, from) = (self.place.dir.display(), self.durable_offset());
             tracing::error!(%dir, from, %error, "failed to rewrite unsynced records; they are only in memory until a sync succeeds");
         }
@@ -147,8 +174,11 @@ impl<F: FileSystem> WalWriter<F> {
             let base_offset = self.durable_offset();
             if self.active_segment.is_none() {
                 self.check_writable()?;
-                if !self.begin_armed(base_offset) {
+                if self.armed.is_none() {
                     self.may_open()?;
+                }
+                self.remove_undone_successor().await?;
+                if !self.begin_armed(base_offset) {
                     self.open_segment(self.free_id()).await?;
                 }
                 let segment = self.segment.as_ref();

@@ -124,6 +124,8 @@ impl<F: FileSystem> WalWriter<F> {
             recorded_commit: 0,
             has_unsynced_write: false,
             unsynced: Unsynced::default(),
+            previous: None,
+            undone_successor: None,
             write_under_way: false,
             closed: Vec::new(),
             armed: None,

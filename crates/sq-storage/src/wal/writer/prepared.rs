@@ -16,7 +16,7 @@ use sq_sim::{Clock, FileHandle, FileSystem, create_dir_durably};
 use crate::error::{Error, Result};
 use crate::reserve::Reserve;
 use crate::wal::budget::{BudgetPermit, Zeroing};
-use crate::wal::config::SegmentIds;
+use crate::wal::config::{SegmentIds, SyncPolicy};
 use crate::wal::maintenance::removal::{
     DeleteQueue, TakenSpare, is_shared, remove_file_unthrottled,
 };
@@ -41,6 +41,7 @@ pub struct Preparer<F: FileSystem> {
     pub(super) dir: PathBuf,
     pub(super) header: SegmentHeader,
     pub(super) zero_ahead_bytes: u64,
+    pub(super) sync: SyncPolicy,
     pub(super) zeroing: Zeroing,
     pub(super) segment_ids: SegmentIds,
     pub(crate) fs: Arc<F>,
@@ -57,13 +58,18 @@ impl<F: FileSystem> Preparer<F> {
     pub fn preparation(&self, id: Option<u64>) -> Preparation<F> {
         let is_known = |id| self.state.holds(id) || self.deletes.knows_id(id);
         let id = id.unwrap_or_else(|| self.segment_ids.draw_free(is_known));
-        let wanted = ZEROED_WHEN_READY.min(self.zero_ahead_bytes);
+        let wanted = if self.backlog.ahead().is_journaled() {
+            0
+        } else {
+            ZEROED_WHEN_READY.min(self.zero_ahead_bytes)
+        };
         let length = whole_pages(self.deletes.pool.segment_bytes.load(Ordering::Relaxed));
         self.deletes.want_spare(self.clock.now());
         Preparation {
             id,
             dir: self.dir.clone(),
             header: self.header,
+            sync: self.sync,
             length,
             zeroed: self
                 .zeroing
@@ -94,6 +100,7 @@ pub struct Preparation<F: FileSystem> {
     pub(super) id: u64,
     pub(super) dir: PathBuf,
     pub(super) header: SegmentHeader,
+    sync: SyncPolicy,
     /// The bytes to allocate.
     pub(super) length: u64,
     /// What to zero of it, on the budget.
@@ -304,7 +311,13 @@ impl<F: FileSystem> Preparation<F> {
     ) -> io::Result<()> {
         let mut page = header.encode().to_vec();
         page.resize(FIRST_PAGE_LEN, 0);
-        file.write_and_sync_at(0, &[Bytes::from(page)]).await?;
+        let page = [Bytes::from(page)];
+        if self.sync != SyncPolicy::Always {
+            // Unsynced appends use the page cache, which a direct write would leave cold.
+            file.write_at(0, &page).await?;
+            return file.sync_data().await;
+        }
+        file.write_and_sync_at(0, &page).await?;
         Ok(())
     }
 }

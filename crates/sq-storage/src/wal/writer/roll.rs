@@ -79,8 +79,8 @@ impl<F: FileSystem> WalWriter<F> {
         if self.unsynced.is_stranded() {
             return;
         }
-        for job in self.deferred_jobs.drain(..) {
-            self.backlog.push(job);
+        for job in std::mem::take(&mut self.deferred_jobs) {
+            self.queue_job(job);
         }
     }
 
@@ -174,13 +174,11 @@ impl<F: FileSystem> WalWriter<F> {
         let segment = Arc::new(segment.with_index(Index::default()));
         // The manifest lists a segment under the name that it has, durably.
         if is_prepared {
-            self.backlog
-                .push(MaintenanceJob::Name(Arc::clone(&segment)));
+            self.queue_job(MaintenanceJob::Name(Arc::clone(&segment)));
         }
         self.finish_active();
         self.state.push(Arc::clone(&segment));
-        self.backlog
-            .push(MaintenanceJob::ListCreated(Arc::clone(&segment)));
+        self.queue_job(MaintenanceJob::ListCreated(Arc::clone(&segment)));
         self.zero_ahead(&segment, bytes, zeroed);
         self.active_segment = Some(file);
         self.segment = Some(segment);

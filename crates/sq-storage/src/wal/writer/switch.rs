@@ -24,6 +24,7 @@ impl<F: FileSystem> WalWriter<F> {
             dir: self.place.dir.clone(),
             header: self.place.header,
             zero_ahead_bytes: self.config.zero_ahead_bytes,
+            sync: self.config.sync,
             zeroing: self.config.zeroing.clone(),
             segment_ids: self.config.segment_ids.clone(),
             fs: Arc::clone(&self.background_fs),
@@ -108,7 +109,8 @@ impl<F: FileSystem> WalWriter<F> {
     /// [`Maintenance`](crate::wal::Maintenance) finishes the roll.
     ///
     /// Returns `false` if no successor is armed, the active segment is empty, or records are unsynced.
-    /// In the last case, call [`sync`](Self::sync) first.
+    /// In the last case, call [`sync`](Self::sync) first or use
+    /// [`switch_unsynced`](Self::switch_unsynced).
     pub fn switch(&mut self) -> bool {
         self.retire_if_abandoned();
         if self.segment.is_some() && self.segment_is_empty() || self.waits_for_sync() {
@@ -123,7 +125,7 @@ impl<F: FileSystem> WalWriter<F> {
         if crate::wal::mutants::lacks(crate::wal::mutants::Guard::SwitchSync) {
             return false;
         }
-        !self.unsynced.is_empty()
+        !self.is_synced()
     }
 
     /// Makes the armed successor the active segment, from `base_offset` on.
