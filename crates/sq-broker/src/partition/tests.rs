@@ -667,8 +667,9 @@ fn a_partition_that_does_not_open_says_so_to_everybody() {
         for n in 0..20 {
             append(&partition, n, 1).await.unwrap();
         }
-        let segments = partition.reader().await.unwrap().segments();
+        let reader = partition.reader().await.unwrap();
         close(&partition).await;
+        let segments = reader.segments();
         machine.fs.remove_file(&segments[1].path).await.unwrap();
 
         let partition = machine.start();

@@ -4,16 +4,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sq_sim::{Clock, FileSystem, Instant};
 use sq_storage::{TopicName, WalWriter};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 
 use crate::data_dir::offset_checkpoint::OffsetCheckpoint;
 use crate::partition::PartitionEnv;
 
 /// The interval at which Kafka checkpoints its recovery points.
 const INTERVAL: Duration = Duration::from_mins(1);
+
+/// Keeps a background write away from the other I/O of a roll, and lets rapid rolls share one.
+const WRITE_DELAY: Duration = Duration::from_millis(25);
 
 /// Writes the checkpoint at open and close, after each segment's first append, and every [`INTERVAL`].
 #[derive(Debug)]
@@ -27,6 +32,9 @@ pub(crate) struct Checkpointer<F: FileSystem> {
     recorded: Option<u64>,
     due: Instant,
     writing: Option<JoinHandle<()>>,
+    /// The newest checkpoint for the background task, which runs for as long as this is set.
+    pending: Arc<Mutex<Option<OffsetCheckpoint>>>,
+    closing: CancellationToken,
 }
 
 impl<F: FileSystem> Checkpointer<F> {
@@ -46,6 +54,8 @@ impl<F: FileSystem> Checkpointer<F> {
             recorded,
             due: env.clock.now() + INTERVAL,
             writing: None,
+            pending: Arc::default(),
+            closing: CancellationToken::new(),
         };
         if log.durable_offset() > recorded.unwrap_or(0) {
             write(this.advance(log.durable_offset()), &*this.fs, &this.path).await;
@@ -66,19 +76,35 @@ impl<F: FileSystem> Checkpointer<F> {
         let has_rolled = log
             .active_segment()
             .is_some_and(|active| (recorded..end).contains(&active.base_offset));
-        let is_due = has_rolled || end > recorded && self.clock.now() >= self.due;
-        if is_due && self.writing.as_ref().is_none_or(JoinHandle::is_finished) {
-            let (checkpoint, fs, path) =
-                (self.advance(end), Arc::clone(&self.fs), self.path.clone());
-            self.writing = Some(
-                self.runtime
-                    .spawn(async move { write(checkpoint, &*fs, &path).await }),
-            );
+        if has_rolled || end > recorded && self.clock.now() >= self.due {
+            let checkpoint = self.advance(end);
+            if self.pending.lock().replace(checkpoint).is_none() {
+                self.writing = Some(self.write_in_background());
+            }
         }
+    }
+
+    fn write_in_background(&self) -> JoinHandle<()> {
+        let (fs, clock) = (Arc::clone(&self.fs), Arc::clone(&self.clock));
+        let (pending, closing) = (Arc::clone(&self.pending), self.closing.clone());
+        let path = self.path.clone();
+        self.runtime.spawn(async move {
+            loop {
+                closing.run_until_cancelled(clock.sleep(WRITE_DELAY)).await;
+                let Some(checkpoint) = pending.lock().clone() else {
+                    return;
+                };
+                write(checkpoint.clone(), &*fs, &path).await;
+                if pending.lock().take_if(|p| *p == checkpoint).is_some() {
+                    return;
+                }
+            }
+        })
     }
 
     /// Waits for the background write, then records the end of a log that was closed cleanly.
     pub(super) async fn finish(mut self, end: Option<u64>) {
+        self.closing.cancel();
         if let Some(writing) = self.writing.take() {
             let _ = writing.await;
         }

@@ -14,6 +14,9 @@ use crate::partition::{PartitionEnv, PartitionId};
 /// How long after a failure it is tried again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// Keeps a roll's file work away from the crossing record's response and the seal's metadata commit.
+const ROLL_DELAY: Duration = Duration::from_millis(5);
+
 /// The background tasks of one log.
 pub(super) struct MaintenanceTasks<F: FileSystem> {
     maintenance: MaintenanceTask<Maintenance<F>>,
@@ -36,12 +39,12 @@ impl<F: FileSystem> MaintenanceTasks<F> {
 
     pub(super) fn schedule_maintenance(&self, writer: &mut WalWriter<F>) {
         // The list of closed segments grows unless it is drained.
-        drop(writer.take_closed());
-        self.maintenance.schedule();
+        let has_rolled = !writer.take_closed().is_empty();
+        self.maintenance.schedule(has_rolled.then_some(ROLL_DELAY));
     }
 
     pub(super) fn schedule_removal(&self) {
-        self.removal.schedule();
+        self.removal.schedule(None);
     }
 }
 
@@ -124,7 +127,7 @@ impl<W: Work> MaintenanceTask<W> {
     }
 
     /// Starts on what is pending, unless that is being done already.
-    fn schedule(&self) {
+    fn schedule(&self, delay: Option<Duration>) {
         if !self.work.is_pending() || self.is_running.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -134,6 +137,9 @@ impl<W: Work> MaintenanceTask<W> {
             let _until_it_panics = Running(Arc::clone(&is_running));
             // Answers to what was appended just now go first.
             tokio::task::yield_now().await;
+            if let Some(delay) = delay {
+                clock.sleep(delay).await;
+            }
             loop {
                 let pause = match work.run().await {
                     Ok(()) => work.due_in().unwrap_or_default(),
@@ -199,7 +205,7 @@ mod tests {
             let task =
                 MaintenanceTask::new(id, work.clone(), Arc::new(clock.clone()), Handle::current());
             for runs in 1..3 {
-                task.schedule();
+                task.schedule(None);
                 pass(&clock, Duration::from_secs(1)).await;
                 assert_eq!(work.runs.load(Ordering::Relaxed), runs);
             }
