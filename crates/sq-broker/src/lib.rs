@@ -35,4 +35,6 @@ pub use compat::modules::*;
 #[cfg(fuzzing)]
 pub use coordinator::fuzz::fuzz_group_parsers;
 #[cfg(fuzzing)]
+pub use data_dir::offset_checkpoint::fuzz_offset_checkpoint;
+#[cfg(fuzzing)]
 pub use security::sasl::fuzz::fuzz_sasl_parsers;

@@ -99,6 +99,21 @@ impl OffsetCheckpoint {
     }
 }
 
+/// Entry point of the `offset_checkpoint` fuzz target.
+///
+/// # Panics
+/// If a decoded checkpoint does not encode to the same bytes.
+#[cfg(any(test, fuzzing))]
+#[cfg_attr(test, expect(unreachable_pub, reason = "exported in fuzz builds"))]
+pub fn fuzz_offset_checkpoint(bytes: &[u8]) {
+    let with_checksum = [bytes, &crc32fast::hash(bytes).to_be_bytes()].concat();
+    for input in [bytes, &with_checksum] {
+        if let Some(checkpoint) = OffsetCheckpoint::decode(input) {
+            assert_eq!(checkpoint.encode(), input);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -116,6 +131,7 @@ mod tests {
             damaged[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(OffsetCheckpoint::decode(&damaged), None);
             assert_eq!(OffsetCheckpoint::decode(&bytes[..bit / 8]), None);
+            fuzz_offset_checkpoint(&damaged[..bytes.len() - 4]);
         }
     }
 }
