@@ -34,7 +34,11 @@ impl Args {
     /// The broker, and a run of so many steps.
     pub(crate) fn begin(&self, steps: u64) -> Result<(PathBuf, Run)> {
         let sq = find_sq(self.sq.clone())?;
-        Ok((sq, Run::new(self.dir.clone(), steps)?))
+        Ok((sq, self.begin_without_sq(steps)?))
+    }
+
+    pub(crate) fn begin_without_sq(&self, steps: u64) -> Result<Run> {
+        Run::new(self.dir.clone(), steps)
     }
 }
 
@@ -55,7 +59,7 @@ impl Broker {
         Self::start_as(command, ANY_PORT, data_dir)
     }
 
-    /// Starts one with settings in a directory of its own, logging its rolls for [`read_log`].
+    /// Starts one with settings in a directory of its own, logging rolls and checkpoints for [`read_log`].
     pub(crate) fn start_with(sq: &Path, dir: &Path, settings: &str) -> Result<Self> {
         Self::start_on(sq, dir, settings, ANY_PORT, &[])
     }
@@ -72,7 +76,7 @@ impl Broker {
         let config = dir.join("sq.toml");
         write(&config, settings)?;
         let mut command = Command::new(sq);
-        command.env("SQ_LOG", "warn,sq_roll=info");
+        command.env("SQ_LOG", "warn,sq_roll=info,sq_storage::journal=debug");
         command.stderr(create(&log(dir))?);
         command.args(["serve", "--unsafe-test-settings", "--config"]);
         command.arg(config).args(flags);

@@ -13,7 +13,7 @@ use rustix::io::pwrite;
 use crate::stats::{Latencies, Summary};
 
 /// The file's size in bytes. What is appended past its end begins anew at its start.
-const FILE_BYTES: u64 = 64 << 20;
+pub(crate) const FILE_BYTES: u64 = 64 << 20;
 
 /// The size in bytes of a file whose space is only allocated.
 const FRESH_FILE_BYTES: u64 = 2 << 30;
@@ -111,7 +111,7 @@ impl Floor {
     }
 }
 
-fn create(path: &Path) -> Result<OwnedFd> {
+pub(crate) fn create(path: &Path) -> Result<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::TRUNC | OFlags::CLOEXEC;
     rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)
         .with_context(|| path.display().to_string())

@@ -20,9 +20,11 @@ mod subprocess;
 mod table;
 mod tail;
 mod time;
+mod tls;
 mod validate;
 mod wal;
 mod wire;
+mod writes;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
@@ -39,6 +41,8 @@ struct Cli {
 enum Command {
     /// Produce latency and throughput, memory and start-up time.
     Produce(produce::Args),
+    /// Writes to many partitions, the shared journal, closed-loop rolls and the cost of metrics.
+    Writes(writes::Args),
     /// Fetch throughput.
     Fetch(fetch::Args),
     /// Client latency during segment rolls.
@@ -49,6 +53,8 @@ enum Command {
     Cluster(cluster::Args),
     /// The storage engine compared with the raw disk and other logs.
     Wal(wal::Args),
+    /// TLS throughput compared with plaintext.
+    Tls(tls::Args),
     /// The CPU cost of record validation for each codec.
     Validate,
     /// Subprocess of `wal`: writes a log until it is killed.
@@ -65,11 +71,13 @@ enum Command {
 fn main() -> Result<()> {
     match Cli::parse().command {
         Command::Produce(args) => produce::run(&args),
+        Command::Writes(args) => writes::run(&args),
         Command::Fetch(args) => fetch::run(&args),
         Command::Roll(args) => roll::run(&args),
         Command::Groups(args) => groups::run(&args),
         Command::Cluster(args) => cluster::run(&args),
         Command::Wal(args) => wal::run(&args),
+        Command::Tls(args) => tls::run(&args),
         Command::Validate => validate::run(),
         Command::Fill(args) => wal::fill(&args),
         Command::StandIn(args) => stand_in::run(&args),

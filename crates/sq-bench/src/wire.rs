@@ -55,7 +55,15 @@ impl Connection {
 
     /// Sends a request as it is, and waits for the answer.
     pub(crate) fn exchange(&mut self, frame: &[u8]) -> Result<&[u8]> {
-        self.stream.write_all(frame)?;
+        self.send(frame)?;
+        self.receive()
+    }
+
+    pub(crate) fn send(&mut self, frame: &[u8]) -> Result<()> {
+        Ok(self.stream.write_all(frame)?)
+    }
+
+    fn receive(&mut self) -> Result<&[u8]> {
         let mut prefix = [0; PREFIX];
         self.stream.read_exact(&mut prefix)?;
         let length = usize::try_from(i32::from_be_bytes(prefix))?;
@@ -96,7 +104,7 @@ impl Connection {
             .with_configs(configs.collect());
         let request = CreateTopicsRequest::default()
             .with_topics(vec![topic])
-            .with_timeout_ms(10_000);
+            .with_timeout_ms(60_000);
         let response = self.call(&request, 4)?;
         match response.topics.first() {
             Some(topic) if topic.error_code == 0 => Ok(()),
@@ -127,16 +135,25 @@ impl Connection {
 
     /// Sends a produce request and checks its answer: the batch's offset.
     pub(crate) fn produce(&mut self, frame: &[u8]) -> Result<i64> {
-        let mut answer = Bytes::copy_from_slice(self.exchange(frame)?);
+        self.send(frame)?;
+        self.produced()
+    }
+
+    /// Reads a produce response, checks every partition, and returns the last one's base offset.
+    pub(crate) fn produced(&mut self) -> Result<i64> {
+        let mut answer = Bytes::copy_from_slice(self.receive()?);
         ResponseHeader::decode(&mut answer, 0)?;
         let response = <ProduceRequest as Request>::Response::decode(&mut answer, PRODUCE_VERSION)?;
-        let partition = response
+        let mut offset = None;
+        for partition in response
             .responses
-            .first()
-            .and_then(|topic| topic.partition_responses.first())
-            .context("the response lacks the partition")?;
-        ensure!(partition.error_code == 0, "not stored: {partition:?}");
-        Ok(partition.base_offset)
+            .iter()
+            .flat_map(|topic| &topic.partition_responses)
+        {
+            ensure!(partition.error_code == 0, "not stored: {partition:?}");
+            offset = Some(partition.base_offset);
+        }
+        offset.context("the response lacks the partition")
     }
 
     /// Fetches from partition 0 on, and gives the bytes of batches and the offset behind the last.
@@ -221,13 +238,21 @@ pub(crate) fn batches(bytes: &[u8]) -> Result<Vec<BatchAt>> {
 
 /// A produce request for one batch to partition 0, acknowledged by all replicas.
 pub(crate) fn produce_frame(topic: &str, batch: Bytes) -> Result<BytesMut> {
+    produce_frame_for(topic, &[0], batch)
+}
+
+/// A produce request with the same batch for each of `partitions`.
+pub(crate) fn produce_frame_for(topic: &str, partitions: &[i32], batch: Bytes) -> Result<BytesMut> {
     let data = PartitionProduceData::default().with_records(Some(batch));
+    let data = partitions
+        .iter()
+        .map(|index| data.clone().with_index(*index));
     let of_topic = TopicProduceData::default()
         .with_name(topic_name(topic))
-        .with_partition_data(vec![data]);
+        .with_partition_data(data.collect());
     let request = ProduceRequest::default()
         .with_acks(-1)
-        .with_timeout_ms(10_000)
+        .with_timeout_ms(60_000)
         .with_topic_data(vec![of_topic]);
     encode(&request, PRODUCE_VERSION, 1)
 }
@@ -249,7 +274,7 @@ fn encode<R: Request>(request: &R, version: i16, correlation_id: i32) -> Result<
     Ok(frame)
 }
 
-fn topic_name(name: &str) -> TopicName {
+pub(crate) fn topic_name(name: &str) -> TopicName {
     TopicName(StrBytes::from_string(name.to_owned()))
 }
 

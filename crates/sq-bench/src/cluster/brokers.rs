@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ pub(super) struct Segment {
 }
 
 /// Running brokers; killed and deleted when dropped.
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     sq: PathBuf,
     settings: String,
     /// Each broker and its directory, by broker id.
@@ -69,11 +69,15 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn start(bench: &Bench<'_>, settings: &str) -> Result<Self> {
+        Self::start_in(&bench.sq, bench.run.dir(), settings)
+    }
+
+    pub(crate) fn start_in(sq: &Path, parent: &Path, settings: &str) -> Result<Self> {
         let mut cluster = Self {
-            sq: bench.sq.clone(),
+            sq: sq.to_owned(),
             settings: settings.to_owned(),
             brokers: BTreeMap::new(),
-            dir: tempfile::tempdir_in(bench.run.dir())?,
+            dir: tempfile::tempdir_in(parent)?,
         };
         for n in 0..BROKERS {
             let flag = if n == 0 {
@@ -82,7 +86,7 @@ impl Cluster {
                 format!("--join={}", cluster.any_address()?)
             };
             let dir = cluster.dir.path().join(n.to_string());
-            let broker = Broker::start_on(&bench.sq, &dir, settings, ANY_PORT, &[&flag])?;
+            let broker = Broker::start_on(sq, &dir, settings, ANY_PORT, &[&flag])?;
             let status: Status = retry(|| cluster.query(broker.address(), &["cluster", "status"]))?;
             cluster.brokers.insert(status.reported_by, (broker, dir));
         }
@@ -167,7 +171,7 @@ impl Cluster {
         })
     }
 
-    fn any_address(&self) -> Result<SocketAddr> {
+    pub(crate) fn any_address(&self) -> Result<SocketAddr> {
         Ok(self
             .brokers()
             .next()
@@ -191,7 +195,7 @@ impl Cluster {
     }
 }
 
-fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+pub(crate) fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let deadline = now() + CLIENT_TIMEOUT;
     loop {
         match attempt() {

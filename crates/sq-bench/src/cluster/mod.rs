@@ -1,6 +1,6 @@
 //! `cluster`: rolls, failover and steady load on four local brokers with replication factor 3.
 
-mod brokers;
+pub(crate) mod brokers;
 mod failover;
 mod rolls;
 mod steady;

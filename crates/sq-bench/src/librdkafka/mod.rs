@@ -149,7 +149,23 @@ pub(crate) fn batched(
     value: &[u8],
     records: u64,
 ) -> Result<Transfer> {
-    let producer: BaseProducer<Failures> = config(bootstrap)
+    batched_with(bootstrap, topic, partitions, value, records, &[])
+}
+
+/// [`batched`] with extra client settings.
+pub(crate) fn batched_with(
+    bootstrap: &str,
+    topic: &str,
+    partitions: i32,
+    value: &[u8],
+    records: u64,
+    settings: &[Setting],
+) -> Result<Transfer> {
+    let mut config = config(bootstrap);
+    for Setting { key, value } in settings {
+        config.set(key, value);
+    }
+    let producer: BaseProducer<Failures> = config
         .set("acks", "all")
         .set("linger.ms", "5")
         .set("queue.buffering.max.messages", "200000")

@@ -1,0 +1,145 @@
+//! A producer that writes the same batch to every partition of its own topic.
+
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::{Bytes, BytesMut};
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::{DeleteTopicsRequest, MetadataRequest};
+use sq_sim::{Clock as _, SystemClock};
+
+use super::{RECORD_BYTES, REQUEST_RECORDS};
+use crate::batch::{batch, value};
+use crate::cluster::brokers::retry;
+use crate::stats::Latencies;
+use crate::wire::{Connection, produce_frame_for, topic_name};
+
+/// The topic and the requests of a [`Producer`].
+#[derive(Clone, Copy)]
+pub(super) struct Load {
+    pub(super) partitions: u32,
+    pub(super) replicas: i16,
+    pub(super) batch_records: u32,
+    pub(super) segment_bytes: u64,
+}
+
+impl Load {
+    /// One record per request, to one partition.
+    pub(super) const SINGLE: Self = Self {
+        partitions: 1,
+        replicas: 1,
+        batch_records: 1,
+        segment_bytes: 1 << 30,
+    };
+
+    /// [`REQUEST_RECORDS`] spread evenly, and at least one per partition.
+    pub(super) fn wide(partitions: u32) -> Self {
+        Self {
+            partitions,
+            batch_records: REQUEST_RECORDS.div_ceil(partitions),
+            ..Self::SINGLE
+        }
+    }
+}
+
+/// Deletes its topic when dropped.
+pub(super) struct Producer {
+    pub(super) topic: String,
+    admin: Connection,
+    batch: Bytes,
+    load: Load,
+    /// A connection and a request for each leader.
+    leaders: Vec<(Connection, BytesMut)>,
+}
+
+pub(super) fn resolve(address: &str) -> Result<SocketAddr> {
+    let first = address.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6);
+    first.with_context(|| format!("{address} has no address"))
+}
+
+impl Producer {
+    /// Creates a topic and returns once every partition has acknowledged a write.
+    pub(super) fn start(address: SocketAddr, load: Load) -> Result<Self> {
+        let topic = format!("sq-bench-{}-{}", load.partitions, SystemClock.wall_ms());
+        let settings = [
+            // The batch has a fixed, old timestamp.
+            ("retention.ms", "-1".to_owned()),
+            ("segment.bytes", load.segment_bytes.to_string()),
+        ];
+        let mut admin = Connection::open(address)?;
+        admin.create_replicated_topic(
+            &topic,
+            load.partitions.try_into()?,
+            load.replicas,
+            &settings,
+        )?;
+        let value = value(RECORD_BYTES);
+        let mut producer = Self {
+            topic,
+            admin,
+            batch: batch(&vec![value.as_slice(); load.batch_records as usize])?,
+            load,
+            leaders: Vec::new(),
+        };
+        retry(|| {
+            producer.connect()?;
+            producer.send()
+        })?;
+        Ok(producer)
+    }
+
+    fn connect(&mut self) -> Result<()> {
+        let topic = MetadataRequestTopic::default().with_name(Some(topic_name(&self.topic)));
+        let request = MetadataRequest::default()
+            .with_topics(Some(vec![topic]))
+            .with_allow_auto_topic_creation(false);
+        let metadata = self.admin.call(&request, 4)?;
+        let mut by_leader = BTreeMap::<_, Vec<_>>::new();
+        for partition in metadata.topics.iter().flat_map(|topic| &topic.partitions) {
+            let led = by_leader.entry(partition.leader_id).or_default();
+            led.push(partition.partition_index);
+        }
+        let known = by_leader.values().flatten().count();
+        ensure!(
+            known == self.load.partitions as usize,
+            "only {known} partitions exist"
+        );
+        self.leaders.clear();
+        for (id, partitions) in by_leader {
+            let leader = metadata.brokers.iter().find(|broker| broker.node_id == id);
+            let leader = leader.context("a partition has no leader")?;
+            let address = resolve(&format!("{}:{}", leader.host, leader.port))?;
+            let frame = produce_frame_for(&self.topic, &partitions, self.batch.clone())?;
+            self.leaders.push((Connection::open(address)?, frame));
+        }
+        Ok(())
+    }
+
+    /// Sends a request to each leader and waits for all. Returns one of the base offsets.
+    pub(super) fn send(&mut self) -> Result<i64> {
+        for (connection, frame) in &mut self.leaders {
+            connection.send(frame)?;
+        }
+        let mut leaders = self.leaders.iter_mut();
+        leaders.try_fold(0, |_, (connection, _)| connection.produced())
+    }
+
+    /// Sends in a closed loop.
+    pub(super) fn send_for(&mut self, duration: Duration) -> Result<Latencies> {
+        let mut latencies = Latencies::new()?;
+        latencies.record_for(duration, || self.send().map(drop))?;
+        Ok(latencies)
+    }
+}
+
+impl Drop for Producer {
+    fn drop(&mut self) {
+        let request = DeleteTopicsRequest::default()
+            .with_topic_names(vec![topic_name(&self.topic)])
+            .with_timeout_ms(60_000);
+        // The job may have killed the broker.
+        let _ = self.admin.call(&request, 3);
+    }
+}
