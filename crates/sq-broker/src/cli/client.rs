@@ -300,10 +300,10 @@ fn encode<R: Request>(
 }
 
 async fn open(broker: &HostPort, credentials: &Credentials) -> io::Result<Transport> {
-    let stream = TcpStream::connect((broker.host.as_str(), broker.port)).await?;
+    let stream = TcpStream::connect((broker.socket_host(), broker.port)).await?;
     stream.set_nodelay(true)?;
     Ok(match &credentials.tls {
-        Some(tls) => Either::Right(Box::new(tls.connect(&broker.host, stream).await?)),
+        Some(tls) => Either::Right(Box::new(tls.connect(broker.socket_host(), stream).await?)),
         None => Either::Left(stream),
     })
 }

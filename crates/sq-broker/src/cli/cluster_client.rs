@@ -31,9 +31,9 @@ pub struct Broker {
     /// Address of any broker [default: 127.0.0.1:9092].
     #[arg(long, value_name = "HOST:PORT", env = "SQ_BOOTSTRAP")]
     bootstrap: Option<HostPort>,
-    /// How long to wait for a response, and to retry, in milliseconds.
+    /// How long to wait for a response, and to retry: milliseconds, or a duration such as 30s.
     #[arg(long, value_name = "MS", default_value_t = 10_000,
-        value_parser = clap::value_parser!(u32).range(1..))]
+        value_parser = super::flags::timeout_ms)]
     timeout_ms: u32,
     #[command(flatten)]
     security: Box<SecurityFlags>,

@@ -48,7 +48,7 @@ impl ConfigArgs {
         let (ConfigCommand::Show(sources) | ConfigCommand::Check(sources)) = self.command;
         let mut serve = sources.serve;
         serve.config = sources.file.or(serve.config);
-        let loader = serve.clone().load().await?;
+        let loader = serve.clone().load()?;
         let format = self.format.get();
         // Settings that conflict are still shown, since their sources explain the conflict.
         let checked = serve.validate(&loader.settings);

@@ -118,7 +118,7 @@ impl DevArgs {
         let flag =
             |host: &str, first| format!("--http={}", HostPort::new(host, nth_port(first, node)));
         match &self.http {
-            Some(first) => vec![flag(&first.host, first.port)],
+            Some(first) => vec![flag(first.socket_host(), first.port)],
             None if self.no_http => Vec::new(),
             None if self.base_port == 0 => vec![flag("127.0.0.1", 0)],
             None => {

@@ -36,8 +36,8 @@ impl HttpFlags {
             return Ok(None);
         };
         let started = async {
-            let socket = match bind(&address.host, address.port).await {
-                Err(_) if self.http_fallback => bind(&address.host, 0).await?,
+            let socket = match bind(address.socket_host(), address.port).await {
+                Err(_) if self.http_fallback => bind(address.socket_host(), 0).await?,
                 socket => socket?,
             };
             let clock = Arc::new(SystemClock);

@@ -1,6 +1,6 @@
 //! `sq serve`: the broker.
 
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -26,7 +26,6 @@ use crate::metrics::{DiskMetrics, MeteredFileSystem};
 use crate::partition::Appends;
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::server::Server;
-use crate::util::atomic_file;
 
 /// The largest settings file that is read, in bytes.
 const MAX_CONFIG_BYTES: usize = 1 << 20;
@@ -133,7 +132,7 @@ impl ServeArgs {
     }
 
     async fn serve(self, log: &Arc<LogLines>) -> Result<(), ServeError> {
-        let mut settings = self.clone().load().await?.settings;
+        let mut settings = self.clone().load()?.settings;
         self.validate(&settings)?;
         let max_connections = &mut settings.config.limits.max_connections;
         let configured = (!settings.derive_max_connections).then_some(*max_connections);
@@ -206,11 +205,14 @@ impl ServeArgs {
     }
 
     /// Reads the file, then the environment, then the flags.
-    pub(super) async fn load(self) -> Result<Loader, ServeError> {
+    pub(super) fn load(self) -> Result<Loader, ServeError> {
         let mut loader = Loader::default();
         let invalid = |path: PathBuf| |error| ServeError::Settings { path, error };
         if let Some(path) = self.config {
-            let text = read_text(&OsFileSystem::blocking_pool(), &path).await?;
+            let text = read_text(&path).map_err(|error| ServeError::ConfigFile {
+                path: path.clone(),
+                error,
+            })?;
             loader.file(&text).map_err(invalid(path))?;
         }
         for (name, value) in std::env::vars_os() {
@@ -245,16 +247,28 @@ impl ServeArgs {
     }
 }
 
-async fn read_text(fs: &OsFileSystem, path: &Path) -> Result<String, ServeError> {
-    let failed = |error| ServeError::ConfigFile {
-        path: path.to_owned(),
-        error,
-    };
-    let bytes = atomic_file::read_whole(fs, path, MAX_CONFIG_BYTES)
-        .await
-        .map_err(failed)?
-        .ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
-    decode_text(&bytes).map_err(failed)
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the file may be a pipe, which `FileSystem` reads as empty"
+)]
+fn read_text(path: &Path) -> io::Result<String> {
+    if path.to_string_lossy().contains('=') && !path.exists() {
+        return Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            "no such file; to set one key, use --set KEY=VALUE",
+        ));
+    }
+    let mut bytes = Vec::new();
+    let file = std::fs::File::open(path)?;
+    if file
+        .take(MAX_CONFIG_BYTES as u64 + 1)
+        .read_to_end(&mut bytes)?
+        > MAX_CONFIG_BYTES
+    {
+        let message = format!("larger than {MAX_CONFIG_BYTES} bytes");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+    decode_text(&bytes)
 }
 
 /// Where Linux tells what a process does at signals.

@@ -3,11 +3,22 @@
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
+use std::sync::LazyLock;
+
+/// Empty where it is unknown, so that validation asks for an advertised address.
+#[expect(clippy::disallowed_methods, reason = "procfs files have no length")]
+static HOST_NAME: LazyLock<String> = LazyLock::new(|| {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    Some(name.trim())
+        .filter(|name| is_name(name))
+        .unwrap_or_default()
+        .to_owned()
+});
 
 /// A host name or address, and a port. An IPv6 address is written in brackets.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct HostPort {
-    /// A name, or an address without brackets.
+    /// A name, or an address without brackets. Empty for `:9092`, which means every interface.
     pub host: String,
     /// The port.
     pub port: u16,
@@ -31,9 +42,28 @@ impl HostPort {
         }
     }
 
+    /// The host to bind or connect to.
+    pub(crate) fn socket_host(&self) -> &str {
+        if self.host.is_empty() {
+            "0.0.0.0"
+        } else {
+            &self.host
+        }
+    }
+
+    /// Replaces an empty host with this machine's name, which Kafka also advertises for `:9092`.
+    pub(super) fn or_host_name(&self) -> Self {
+        let host = if self.host.is_empty() {
+            &*HOST_NAME
+        } else {
+            &self.host
+        };
+        Self::new(host, self.port)
+    }
+
     /// Whether the host is a wildcard address, such as `0.0.0.0`.
     pub fn is_unspecified(&self) -> bool {
-        match self.host.parse::<IpAddr>() {
+        match self.socket_host().parse::<IpAddr>() {
             Ok(address) => address.to_canonical().is_unspecified(),
             // Fewer numbers than four are an address as well (inet_aton(3)).
             Err(_) => self.host.split('.').all(is_zero),
@@ -46,7 +76,7 @@ impl fmt::Display for HostPort {
         if self.host.contains(':') {
             write!(f, "[{}]:{}", self.host, self.port)
         } else {
-            write!(f, "{}:{}", self.host, self.port)
+            write!(f, "{}:{}", self.socket_host(), self.port)
         }
     }
 }
@@ -65,8 +95,7 @@ impl FromStr for HostPort {
             Some(inner) => inner
                 .filter(|h| h.parse::<std::net::Ipv6Addr>().is_ok())
                 .ok_or_else(error)?,
-            None if host.is_empty() => "0.0.0.0",
-            None if is_name(host) => host,
+            None if host.is_empty() || is_name(host) => host,
             None => return Err(error()),
         };
         Ok(Self::new(host, port))
@@ -89,7 +118,9 @@ fn without_scheme(text: &str) -> &str {
 fn hint(text: &str) -> &'static str {
     match without_scheme(text) {
         text if text.contains(',') => " (give a single address)",
-        text if text.contains("://") => " (the only protocol prefix allowed here is PLAINTEXT://)",
+        text if text.contains("://") => {
+            " (only PLAINTEXT:// is allowed here; choose TLS or SASL with `listeners` or the client flags)"
+        }
         text if text.matches(':').count() > 1 && !text.starts_with('[') => {
             " (an IPv6 address goes in brackets)"
         }

@@ -130,7 +130,7 @@ impl ListenerSettings {
                 .or(default_auth)
                 .unwrap_or_default(),
             listen: entry.address.clone(),
-            advertised: advertised.unwrap_or(entry).address.clone(),
+            advertised: advertised.unwrap_or(entry).address.or_host_name(),
         })
     }
 
@@ -168,7 +168,7 @@ impl ListenerSettings {
             if !self.listen.iter().any(|other| other.name == entry.name) {
                 return invalid(KEY, "names from listeners", "another name");
             }
-            if entry.address.is_unspecified() || entry.address.port == 0 {
+            if entry.address.or_host_name().is_unspecified() || entry.address.port == 0 {
                 return invalid(
                     KEY,
                     "addresses that clients can connect to",
@@ -367,7 +367,7 @@ mod tests {
             ("listeners='X://a:1'", "listener_protocols"),
             ("listeners='SSL://a:1,ssl://a:2'", "duplicate"),
             ("listeners='SSL://a:1';listen='a:2'", "both"),
-            ("listeners='SSL://:1'", "advertised_listeners"),
+            ("listeners='SSL://0.0.0.0:1'", "advertised_listeners"),
             ("listeners='SSL://a:1'", "tls.cert_file"),
             ("advertised_listeners='SSL://a:1'", "names from listeners"),
             ("listener_protocols='SSL'", "NAME:PROTOCOL"),

@@ -91,6 +91,7 @@ fn warn_if_misspelt(name: &str) {
     let suffix = name.trim_start_matches("SQ").to_ascii_uppercase();
     let is_near = |known: &String| {
         strsim::damerau_levenshtein(known, &format!("SQ{suffix}")) <= 2
+            || name.starts_with(known.as_str())
             || known.ends_with(&suffix) && suffix.matches('_').count() > 1
     };
     if let Some(known) = keys::all().map(|key| variable_name(key.name)).find(is_near) {

@@ -247,7 +247,7 @@ impl Config {
                     advertise: advertise.clone(),
                 });
             }
-            None if self.listen.is_unspecified() => {
+            None if self.listen.or_host_name().is_unspecified() => {
                 return Err(ConfigError::AdvertiseNeeded {
                     listen: self.listen.clone(),
                 });
@@ -305,7 +305,7 @@ impl Config {
     pub fn advertised(&self, bound_port: u16) -> HostPort {
         self.advertise.clone().unwrap_or_else(|| HostPort {
             port: bound_port,
-            ..self.listen.clone()
+            ..self.listen.or_host_name()
         })
     }
 }

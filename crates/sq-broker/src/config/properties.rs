@@ -8,11 +8,12 @@ use crate::util::quote::quote;
 /// Kafka's name, sq's key, and the unit to append to the value.
 #[rustfmt::skip]
 const EQUIVALENTS: &[(&str, &str, &str)] = &[
-    ("advertised.listeners", "advertise", ""),
+    ("advertised.listeners", "advertised_listeners", ""),
     ("auto.create.topics.enable", "auto_create_topics", ""),
     ("broker.rack", "cluster.rack", ""),
     ("fetch.max.bytes", "limits.max_fetch_bytes", ""),
-    ("listeners", "listen", ""),
+    ("listener.security.protocol.map", "listener_protocols", ""),
+    ("listeners", "listeners", ""),
     ("log.dir", "data_dir", ""),
     ("log.dirs", "data_dir", ""),
     ("log.flush.interval.ms", "sync_interval_ms", ""),
@@ -34,6 +35,19 @@ const EQUIVALENTS: &[(&str, &str, &str)] = &[
     ("producer.id.expiration.ms", "producer_id_expiry_ms", ""),
     ("queued.max.request.bytes", "limits.node_in_flight_bytes", ""),
     ("socket.request.max.bytes", "limits.max_frame_bytes", ""),
+    ("ssl.client.auth", "tls.client_auth", ""),
+];
+
+/// Settings whose values do not carry over, and their replacements.
+const REPLACEMENTS: &[(&str, &str)] = &[
+    ("authorizer.class.name", "security.authorization = true"),
+    ("controller.quorum.bootstrap.servers", "cluster.join"),
+    ("controller.quorum.voters", "cluster.join"),
+    (
+        "ssl.keystore.location",
+        "tls.cert_file and tls.key_file (PEM)",
+    ),
+    ("ssl.truststore.location", "tls.ca_file (PEM)"),
 ];
 
 /// Prefixes of other names that identify a Kafka file.
@@ -78,6 +92,10 @@ fn translate(pairs: &[(&str, &str)]) -> String {
             .to_owned();
     let mut others = Vec::new();
     for &(name, value) in pairs {
+        if let Some((_, keys)) = REPLACEMENTS.iter().find(|(kafka, _)| *kafka == name) {
+            let _ = write!(message, "\n  # {name}: use {keys}");
+            continue;
+        }
         let same = keys::find(name).filter(|_| name.starts_with("group."));
         let Some((key, unit)) = equivalent(name).or(same.map(|key| (key.name, ""))) else {
             // The value may be a password.
@@ -86,8 +104,13 @@ fn translate(pairs: &[(&str, &str)]) -> String {
         };
         let (first, note) = value
             .split_once(',')
+            .filter(|_| key == "data_dir")
             .map_or((value, ""), |(first, _)| (first, ", first entry"));
-        let value = quote(first) + if first == "-1" { "" } else { unit };
+        // sq has no controller listener; it would become another client listener.
+        let entries = first
+            .split(',')
+            .filter(|entry| !entry.trim().starts_with("CONTROLLER:"));
+        let value = entries.collect::<Vec<_>>().join(",") + if first == "-1" { "" } else { unit };
         let _ = write!(message, "\n  {key} = {value:?}  # {name}{note}");
     }
     if !others.is_empty() {

@@ -119,6 +119,30 @@ fn syntax_errors_give_the_line_number_but_not_the_value() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn a_listener_without_a_host_advertises_the_host_name() {
+    let name = Command::new("uname").arg("-n").output().unwrap().stdout;
+    let config = Settings::from_toml("listen = ':9092'").unwrap().config;
+    assert_eq!(config.validate(), Ok(()));
+    assert_eq!(config.listen.to_string(), "0.0.0.0:9092");
+    assert_eq!(config.advertised(1).host.as_bytes(), name.trim_ascii());
+    show(&[], "listeners = 'PLAINTEXT://:9092'", &[]);
+}
+
+#[test]
+fn the_file_may_be_a_pipe() {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(b"default_partitions = 7").unwrap();
+    drop(writer);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sq"));
+    command
+        .args(["config", "show", "--json", "/dev/stdin"])
+        .stdin(reader);
+    let rows: Vec<_> = serde_json::from_slice(&command.output().unwrap().stdout).unwrap();
+    assert_eq!(row(&rows, "default_partitions")["value"], 7);
+}
+
+#[test]
 fn file_encodings() {
     let text = "\u{feff}[cluster]\r\nrack = \"zürich\"\r\n";
     let utf16 = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
