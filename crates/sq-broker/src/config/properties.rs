@@ -34,8 +34,10 @@ const EQUIVALENTS: &[(&str, &str, &str)] = &[
     ("offsets.topic.num.partitions", "group.log_partitions", ""),
     ("producer.id.expiration.ms", "producer_id_expiry_ms", ""),
     ("queued.max.request.bytes", "limits.node_in_flight_bytes", ""),
+    ("sasl.enabled.mechanisms", "security.sasl_mechanisms", ""),
     ("socket.request.max.bytes", "limits.max_frame_bytes", ""),
     ("ssl.client.auth", "tls.client_auth", ""),
+    ("super.users", "security.super_users", ""),
 ];
 
 /// Settings whose values do not carry over, and their replacements.

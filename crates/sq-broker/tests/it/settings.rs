@@ -143,6 +143,18 @@ fn the_file_may_be_a_pipe() {
 }
 
 #[test]
+fn secrets_are_redacted() {
+    let variables = [("SQ_SECURITY_BOOTSTRAP_PASSWORD", "hunter2-hunter2")];
+    for arguments in [&["show"][..], &["show", "--json"]] {
+        let output = format!("{:?}", config(arguments, "", &variables));
+        assert!(
+            output.contains("[redacted]") && !output.contains("hunter2"),
+            "{output}"
+        );
+    }
+}
+
+#[test]
 fn file_encodings() {
     let text = "\u{feff}[cluster]\r\nrack = \"zürich\"\r\n";
     let utf16 = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
