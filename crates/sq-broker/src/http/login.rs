@@ -15,13 +15,13 @@ use subtle::ConstantTimeEq;
 use crate::broker::Broker;
 use crate::config::Settings;
 use crate::coordinator::group::GroupSummary;
-use crate::security::Session;
+use crate::security::{Operation, Resource, Session};
 
 const MAX_LOGINS_PER_USER: usize = 32;
 const LOGIN_LIFETIME: Duration = Duration::from_hours(12);
 
 pub(super) fn is_required(settings: &Settings) -> bool {
-    settings.authenticates_clients()
+    settings.authenticates_clients() || settings.security.authorization
 }
 
 /// The sender of an HTTP request.
@@ -33,15 +33,15 @@ pub(super) struct Viewer<'a, F: FileSystem> {
 
 impl<F: FileSystem> Viewer<'_, F> {
     pub(super) fn sees_cluster(&self) -> bool {
-        self.sees("")
+        self.sees(Resource::Cluster)
     }
 
     pub(super) fn sees_topic(&self, name: &str) -> bool {
-        self.sees(name)
+        self.sees(Resource::Topic(name))
     }
 
     pub(super) fn sees_group(&self, id: &str) -> bool {
-        self.sees(id)
+        self.sees(Resource::Group(id))
     }
 
     /// Removes the offsets of hidden topics. Returns whether the group itself is visible.
@@ -50,9 +50,9 @@ impl<F: FileSystem> Viewer<'_, F> {
         self.sees_group(&group.id)
     }
 
-    fn sees(&self, _name: &str) -> bool {
-        let _ = &self.session;
-        !is_required(&self.broker.settings)
+    fn sees(&self, resource: Resource<'_>) -> bool {
+        self.broker
+            .authorize(&self.session, Operation::Describe, resource)
     }
 }
 
@@ -93,7 +93,10 @@ impl Logins {
             is_valid.then(|| (login.session.clone(), Some(login.user.clone())))?
         } else {
             let (user, password) = basic(headers)?;
-            (verify_password(&user, &password, peer).await?, Some(user))
+            (
+                broker.verify_password(&user, &password, peer).await?,
+                Some(user),
+            )
         };
         // Host ACLs apply to the current address, not that of the login.
         session.peer = peer;
@@ -113,7 +116,7 @@ impl Logins {
     ) -> Option<String> {
         let (user, password) = basic(headers)?;
         let salts = salts(broker, &user);
-        let session = verify_password(&user, &password, peer).await?;
+        let session = broker.verify_password(&user, &password, peer).await?;
         let token =
             BASE64_STANDARD.encode(generate::<[u8; 32]>(&SystemRandom::new()).ok()?.expose());
         let (now, mut logins) = (broker.clock.now(), self.0.lock());
@@ -140,11 +143,6 @@ impl Logins {
             self.0.lock().retain(|login| !login.has_token(token));
         }
     }
-}
-
-/// Without SASL users, every login fails.
-fn verify_password(_: &str, _: &str, _: SocketAddr) -> impl Future<Output = Option<Session>> {
-    std::future::ready(None)
 }
 
 fn salts<F: FileSystem>(broker: &Broker<F>, user: &str) -> Vec<Vec<u8>> {
