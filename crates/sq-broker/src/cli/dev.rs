@@ -149,11 +149,9 @@ impl Supervisor {
             let id = wait_for_cluster(address, self.children.len()).await?;
             let _ = writeln!(io::stdout(), "broker {id} pid {} {address}", child.id());
         }
-        for url in self.consoles.values() {
-            let _ = writeln!(io::stdout(), "console {url}");
-        }
         let _demo = self.start_demo().await.context("cannot start the demo")?;
         let _ = writeln!(io::stdout(), "ready");
+        self.print_consoles();
         loop {
             SystemClock.sleep(POLL_INTERVAL).await;
             self.reap();
@@ -165,14 +163,22 @@ impl Supervisor {
             return Ok(None);
         };
         let load = tokio::spawn(Demo::prepare(address).await?.run());
-        if let Some(url) = self.consoles.values().next() {
-            let _ = writeln!(
-                io::stdout(),
-                "watch the rolls at {url}/#/partition?name={}",
-                demo::TOPIC
-            );
-        }
         Ok(Some(AbortOnDropHandle::new(load)))
+    }
+
+    fn print_consoles(&self) {
+        let mut lines: Vec<_> = self
+            .consoles
+            .values()
+            .map(|url| format!("console {url}\n"))
+            .collect();
+        if let Some(url) = self.consoles.values().next().filter(|_| self.args.demo) {
+            lines.push(format!(
+                "watch the rolls at {url}/#/partition?name={}\n",
+                demo::TOPIC
+            ));
+        }
+        let _ = io::stdout().write_all(lines.concat().as_bytes());
     }
 
     async fn start_all(&mut self) -> Result<()> {
