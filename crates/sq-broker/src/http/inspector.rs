@@ -19,7 +19,7 @@ use sq_sim::{FileSystem, Instant};
 use super::health::ClusterView;
 use crate::broker::Broker;
 use crate::coordinator::group::GroupSummary;
-use crate::metrics::{WINDOW, micros, trigger_name};
+use crate::metrics::{micros, trigger_name};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ROLLS: usize = 200;
@@ -230,9 +230,15 @@ impl<F: FileSystem> Inspector<F> {
         let reader = partition.try_readable().ok()?;
         let rolls = partition.rolls().await.ok()?;
         let latency = self.broker.metrics.as_ref().map(|metrics| {
-            let buckets = metrics.timeline(PartitionId { topic: topic.record.id, partition: index });
-            let buckets: Vec<_> = buckets.iter().map(|b| [b.at_us, b.batches, b.total_us, b.max_us]).collect();
-            json!({ "now_us": micros(metrics.now()), "window_us": micros(WINDOW), "buckets": buckets })
+            let buckets = metrics.timeline(PartitionId {
+                topic: topic.record.id,
+                partition: index,
+            });
+            let buckets: Vec<_> = buckets
+                .iter()
+                .map(|b| [b.at_us, b.batches, b.total_us, b.max_us])
+                .collect();
+            json!({ "now_us": micros(metrics.now()), "buckets": buckets })
         });
         Some(json!({
             "offsets": [reader.start_offset(), reader.high_watermark()],

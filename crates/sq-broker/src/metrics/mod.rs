@@ -20,7 +20,7 @@ pub(crate) use disk::{DiskMetrics, MeteredFileSystem};
 pub(crate) use exposition::Exposition;
 pub(crate) use requests::RequestStart;
 pub(crate) use rolls::trigger_name;
-pub(crate) use timeline::{Bucket, WINDOW};
+pub(crate) use timeline::Bucket;
 
 use crate::config::HttpSettings;
 use requests::RequestMetrics;

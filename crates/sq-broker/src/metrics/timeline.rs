@@ -8,7 +8,7 @@ use sq_meta::PartitionId;
 use super::micros;
 
 /// How far back a timeline reaches.
-pub(crate) const WINDOW: Duration = Duration::from_mins(1);
+const WINDOW: Duration = Duration::from_mins(1);
 const BUCKET_US: u64 = 20_000;
 const MAX_TIMELINES: usize = 64;
 

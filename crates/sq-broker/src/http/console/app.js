@@ -7,6 +7,7 @@ const TIMEOUT_MS = 20_000
 const SECTIONS = { overview: '#/', topic: '#/topics', partition: '#/topics', group: '#/groups' }
 /** The padding and border on both sides of a card. */
 const CARD_INSET = 34
+const MIN_CHART_WIDTH = 240
 
 const [main, notice, login, logout, pause, identity] =
   ['main', '#notice', '#login', '#logout', '#pause', '#identity'].map((selector) => document.querySelector(selector))
@@ -25,7 +26,7 @@ function draw() {
   if (!shown) return
   const { view, params, body } = shown
   const width = main.clientWidth - 2 * parseFloat(getComputedStyle(main).paddingLeft) - CARD_INSET
-  patch(main, html('main', {}, pages[view](body, params, width)))
+  patch(main, html('main', {}, pages[view](body, params, Math.max(MIN_CHART_WIDTH, width))))
   const filter = main.querySelector('input')
   if (filter && filter !== document.activeElement) filter.value = params.filter ?? ''
 }

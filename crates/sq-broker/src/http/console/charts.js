@@ -115,6 +115,6 @@ export function timelineChart({ latency, rolls }, span, width) {
   return chart('Acknowledgement latency and roll steps over time', width, laneY(4) + 10,
     axis, lanes, timeAxis(span, x, laneY(4) + 2, width), rolls.map((roll) => rollMarks(roll, span, x)),
     strokes.length
-      ? svg('path', { class: 'latency', d: strokes.join('') })
+      ? svg('path', { class: 'latency', d: strokes.join(''), 'stroke-width': strokes.length < width / 10 ? 6 : 3.5 })
       : text((LEFT + width) / 2, 50, 'No appends recorded in this period', { 'text-anchor': 'middle' }))
 }

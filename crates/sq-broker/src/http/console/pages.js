@@ -7,7 +7,7 @@ import {
 } from './ui.js'
 
 const SECOND = 1e6
-const WINDOWS = [5, 30, 60]
+const WINDOWS = [5, 15, 60]
 const HEALTH = {
   'online': ['Online', 'good'],
   'under-replicated': ['Under-replicated', 'warn'],
@@ -37,13 +37,14 @@ function brokerBadge({ alive, state }) {
 function brokersCard({ status, disks }) {
   if (!status) return card({ name: 'Brokers' }, empty('Broker details require Describe on the cluster.'))
   const role = ({ id, voter }) => (id === status.controller ? 'Controller' : { true: 'Voter', false: 'Observer' }[voter])
-  return card({ name: 'Brokers', hint: `Cluster ${status.cluster_id}` }, table(status.brokers, {
+  const hint = `Cluster ${status.cluster_id}. Counts include the internal partitions that store groups.`
+  return card({ name: 'Brokers', hint }, table(status.brokers, {
     'Broker': (broker) => brokerName(broker.id),
     'State': brokerBadge,
     'Role': (broker) => (status.standalone ? 'Standalone' : role(broker)),
     'Address': (broker) => broker.address,
     'Rack': (broker) => broker.rack,
-    '#Leads': (broker) => count(broker.leaders),
+    '#Partitions led': (broker) => count(broker.leaders),
     '#Segments': (broker) => count(broker.segments),
     '#Disk free': ({ id }) => disks[id] && `${bytes(disks[id][1])} of ${bytes(disks[id][0])}`,
   }))
@@ -102,6 +103,7 @@ function chainCard(data, skip, width) {
   const hint = 'Each column is a segment, drawn on the brokers that store it. ★ marks the leader.'
   const controls = [
     ['Sealed', 'Active', 'Prepared'].map((state) => html('span', { class: `key ${state.toLowerCase()}` }, state)),
+    Object.values(data.alive).includes(false) && html('span', { class: 'key down' }, 'Broker down'),
     html('div', { class: 'controls' },
       button('Older', skip + segments.length < data.segment_count && { skip: skip + segments.length }),
       button('Newest', skip > 0 && { skip: null })),
@@ -120,7 +122,7 @@ function timelineCard({ timeline, leader }, params, width) {
   if (!timeline) return card({ name }, empty('The partition has no reachable leader.'))
   if (!timeline.latency) return card({ name }, empty(`Start broker ${leader} with --http to record latencies.`))
   const roll = timeline.rolls.find((each) => String(each.switch_us) === params.roll)
-  const seconds = WINDOWS.find((each) => String(each) === params.window) ?? 30
+  const seconds = WINDOWS.find((each) => String(each) === params.window) ?? 15
   const now = timeline.latency.now_us
   const span = roll ? rollSpan(roll) : { from: now - seconds * SECOND, to: now, origin: now, originName: 'now' }
   const controls = WINDOWS.map((each) => button(`${each} s`, { window: each, roll: null }, !roll && each === seconds))
