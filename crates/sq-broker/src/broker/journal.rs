@@ -1,6 +1,7 @@
 //! Replays, starts and closes the broker's shared journal.
 
 use std::any::Any;
+use std::path::Path;
 use std::sync::Arc;
 
 use sq_sim::{Clock, FileSystem};
@@ -58,7 +59,7 @@ pub(super) async fn start_journal<F: FileSystem>(
     let mut config = JournalConfig::new(wal, Arc::clone(clock));
     config.max_bytes = settings.journal.max_bytes;
     // Elections and topic deletions must not wait behind a full journal.
-    config.excluded.push(META_LOG_DIR.into());
+    config.excluded = vec![META_LOG_DIR.into(), Path::new(SEGMENTS_DIR).join("catalog")];
     config.replicated.push(SEGMENTS_DIR.into());
     if settings.journal.always {
         config.direct_files = 0;

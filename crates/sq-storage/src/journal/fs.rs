@@ -95,6 +95,7 @@ impl JournaledFileSystem {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods)]
 impl FileSystem for JournaledFileSystem {
     async fn create_new(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
         let Some(file) = self.journal.track(path) else {

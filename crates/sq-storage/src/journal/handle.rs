@@ -166,6 +166,7 @@ impl Handle {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods)]
 impl FileHandle for Handle {
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let wanted = offset..offset.saturating_add(len as u64);
@@ -219,6 +220,14 @@ impl FileHandle for Handle {
 
     async fn sync_data(&self) -> io::Result<()> {
         self.sync(|| self.inner.sync_data()).await
+    }
+
+    async fn sync_data_in_background(&self) -> io::Result<()> {
+        self.sync(|| self.inner.sync_data_in_background()).await
+    }
+
+    fn is_journaled(&self) -> bool {
+        self.file.is_leased()
     }
 
     async fn sync_all(&self) -> io::Result<()> {

@@ -36,7 +36,7 @@ pub(crate) enum BadHabit {
 /// The disk of one process: dead for good when that dies.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
-    fs: InMemoryFileSystem,
+    fs: Arc<dyn FileSystem>,
     habits: Habits,
 }
 
@@ -58,11 +58,14 @@ impl Habits {
 
 impl Disk {
     pub(crate) fn new(fs: &InMemoryFileSystem, habits: Habits) -> Self {
-        let fs = fs.for_this_process();
+        Self::over(Arc::new(fs.for_this_process()), habits)
+    }
+
+    pub(crate) fn over(fs: Arc<dyn FileSystem>, habits: Habits) -> Self {
         Self { fs, habits }
     }
 
-    async fn run<T, Work>(&self, work: impl FnOnce(InMemoryFileSystem) -> Work) -> T
+    async fn run<T, Work>(&self, work: impl FnOnce(Arc<dyn FileSystem>) -> Work) -> T
     where
         T: Send + 'static,
         Work: Future<Output = T> + Send + 'static,

@@ -25,6 +25,7 @@ use sq_storage::{
 };
 
 use crate::disk::{Disk, Habits};
+use crate::journal;
 use crate::layer::{Layer, SharedLayer, attach};
 use crate::oracle::Oracle;
 use crate::support::{Machine, Reader, Stop, Writer, block_on, is_crash};
@@ -95,6 +96,8 @@ struct Life {
     is_robbed: bool,
     /// Those that were.
     robbed: Vec<PathBuf>,
+    /// The size of the shared journal, if this run has one.
+    journal_bytes: Option<u64>,
     /// The syncs that unsynced switches left; `None` if this run makes no such switches.
     syncs: Option<Vec<SegmentSync>>,
     started_syncs: Vec<SegmentSync>,
@@ -147,6 +150,7 @@ impl Life {
             lost: 0,
             is_robbed: seed % 7 == 3,
             robbed: Vec::new(),
+            journal_bytes: None,
             syncs: None,
             started_syncs: Vec::new(),
         }
@@ -189,6 +193,14 @@ impl Life {
         syncs.extend(log.switch_unsynced());
     }
 
+    fn of_journal(seed: u64, length: usize, habits: Habits) -> Self {
+        let mut life = [Self::new, Self::of_successors][seed as usize % 2](seed, length, habits);
+        life.machine.config.sync = SyncPolicy::Always;
+        life.is_robbed = false;
+        life.journal_bytes = [8_000, 40_000, 400_000].choose(&mut life.rng).copied();
+        life
+    }
+
     async fn live(&mut self) {
         self.open_all().await;
         while self.steps < self.length {
@@ -228,6 +240,7 @@ impl Life {
             for log in &mut self.logs {
                 (log.writer, log.spare) = (None, None);
             }
+            self.machine.journal = None;
             self.machine.fs.power_loss(Keep::None);
             self.open_all().await;
         }
@@ -597,6 +610,7 @@ impl Life {
 
     /// Everything that ran is gone.
     fn crash(&mut self) {
+        self.machine.journal = None;
         for log in &mut self.logs {
             log.writer = None;
             log.spare = None;
@@ -678,6 +692,16 @@ impl Life {
     }
 
     async fn try_open(&mut self, which: usize, layer: Option<&mut Layer>) -> Result<Writer> {
+        if let (Some(bytes), None) = (self.journal_bytes, &self.machine.journal) {
+            let started =
+                journal::Process::with(&self.machine, journal::config(&self.machine, bytes)).await;
+            let path = PathBuf::new();
+            self.machine.journal = Some(
+                started
+                    .map_err(|source| sq_storage::Error::Sync { path, source })?
+                    .into(),
+            );
+        }
         let (machine, partition) = (self.machine.clone(), self.logs[which].partition);
         let evict_at = std::mem::replace(&mut self.evict_at, usize::MAX);
         let opening = async {
@@ -840,6 +864,13 @@ fn nothing_acknowledged_is_lost_and_nothing_is_invented() {
 #[test]
 fn nothing_is_lost_or_invented_where_every_segment_was_prepared() {
     live_all(Life::of_successors);
+}
+
+#[test]
+fn nothing_is_lost_or_invented_through_the_journal() {
+    for seed in seeds() {
+        live(seed, Life::of_journal);
+    }
 }
 
 #[test]

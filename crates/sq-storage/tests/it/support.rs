@@ -56,6 +56,8 @@ pub(crate) struct Machine {
     pub(crate) clock: VirtualClock,
     pub(crate) config: WalConfig,
     pub(crate) habits: Habits,
+    /// Logs opened while this is set go through its journal.
+    pub(crate) journal: Option<Arc<crate::journal::Process>>,
 }
 
 impl Machine {
@@ -77,6 +79,7 @@ impl Machine {
             clock,
             config,
             habits: Habits::default(),
+            journal: None,
         }
     }
 
@@ -85,13 +88,20 @@ impl Machine {
         self
     }
 
+    fn disk(&self) -> Arc<Disk> {
+        Arc::new(match &self.journal {
+            Some(process) => Disk::over(process.fs.clone(), self.habits),
+            None => Disk::new(&self.fs, self.habits),
+        })
+    }
+
     pub(crate) async fn try_open(&self) -> Result<Writer> {
         self.open_as("orders", 7).await
     }
 
     pub(crate) async fn open_as(&self, topic: &str, partition: u32) -> Result<Writer> {
         let topic = TopicName::new(topic).unwrap();
-        let fs = Arc::new(Disk::new(&self.fs, self.habits));
+        let fs = self.disk();
         let clock = Arc::new(self.clock.clone());
         WalWriter::with_clock(fs, self.config.clone(), topic, partition, clock).await
     }
@@ -108,7 +118,7 @@ impl Machine {
         layer: &mut dyn RecoveryVisitor,
     ) -> Result<Writer> {
         let topic = TopicName::new(topic).unwrap();
-        let fs = Arc::new(Disk::new(&self.fs, self.habits));
+        let fs = self.disk();
         let clock = Arc::new(self.clock.clone());
         WalWriter::visited(fs, self.config.clone(), topic, partition, clock, layer).await
     }
