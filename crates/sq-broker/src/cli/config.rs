@@ -4,10 +4,12 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use sq_sim::{Clock, OsFileSystem, SystemClock};
 
 use super::output::{Cell, Format, FormatFlag, Table};
 use super::{ServeArgs, finish};
-use crate::config::variable_name;
+use crate::config::{Settings, variable_name};
+use crate::security::tls::PemFiles;
 
 /// The `sq config` commands.
 #[derive(Clone, Debug, Args)]
@@ -51,7 +53,12 @@ impl ConfigArgs {
         let loader = serve.clone().load()?;
         let format = self.format.get();
         // Settings that conflict are still shown, since their sources explain the conflict.
-        let checked = serve.validate(&loader.settings);
+        let mut checked = serve
+            .validate(&loader.settings)
+            .map_err(anyhow::Error::from);
+        if checked.is_ok() && !shows {
+            checked = check_certificates(&loader.settings).await;
+        }
         if shows {
             let mut table = Table::new(["key", "value", "source", "variable"]);
             for (key, value, source) in loader.describe() {
@@ -65,6 +72,14 @@ impl ConfigArgs {
                 _ => "the configuration is valid\n",
             });
         }
-        Ok(checked?)
+        checked
     }
+}
+
+async fn check_certificates(settings: &Settings) -> Result<()> {
+    for files in [&settings.listeners.tls, &settings.cluster.tls] {
+        let pem = PemFiles::read(&OsFileSystem::inline(), files).await?;
+        pem.check(SystemClock.wall_ms())?;
+    }
+    Ok(())
 }

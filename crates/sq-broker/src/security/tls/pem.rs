@@ -38,6 +38,13 @@ impl PemFiles {
         })
     }
 
+    pub(crate) fn check(&self, now_ms: u64) -> io::Result<()> {
+        if self.ca.is_some() {
+            self.roots()?;
+        }
+        self.identity(now_ms).map(drop)
+    }
+
     /// Our certificate chain and key, if a certificate is configured.
     pub(super) fn identity(&self, now_ms: u64) -> io::Result<Option<Arc<SingleCertAndKey>>> {
         let Some(cert_file) = &self.cert else {
