@@ -436,7 +436,7 @@ async fn join(
         }
         if local.clock.now() >= next_warning {
             next_warning += PROPOSE_TIMEOUT;
-            tracing::warn!(%error, "retrying for up to {retry_for:?}");
+            tracing::warn!(%error, "retrying for up to {retry_for:?}; a secured cluster must be joined by a peer address");
         }
         local.clock.sleep(2 * TICK).await;
     }
