@@ -156,7 +156,7 @@ async fn wait_for_coordinator(admin: &mut Client) {
 }
 
 #[test]
-fn groups_offsets_and_regex_subscriptions_are_filtered() {
+fn groups_and_offsets_are_filtered() {
     block_on(async {
         let broker = Secured::start().await;
         let (mut alice, mut admin) = (broker.alice().await, broker.admin().await);
@@ -201,13 +201,7 @@ fn groups_offsets_and_regex_subscriptions_are_filtered() {
             group_id: group(),
             topics: None
         });
-        let mut heartbeat = message!(ConsumerGroupHeartbeatRequest {
-            group_id: group(),
-            member_id: "m".into(),
-            rebalance_timeout_ms: 60_000,
-            subscribed_topic_regex: Some(".*".into()),
-            topic_partitions: Some(Vec::new()),
-        });
+
         for visible in [1, 2] {
             assert_eq!(
                 alice
@@ -237,6 +231,26 @@ fn groups_offsets_and_regex_subscriptions_are_filtered() {
                     .len(),
                 visible
             );
+            broker.allow("--operation read --topic hidden");
+        }
+    });
+}
+
+#[test]
+fn a_regex_subscription_follows_the_acls() {
+    block_on(async {
+        let broker = Secured::start().await;
+        wait_for_coordinator(&mut broker.admin().await).await;
+        broker.allow("--consumer --topic t --group g");
+        let mut alice = broker.alice().await;
+        let mut heartbeat = message!(ConsumerGroupHeartbeatRequest {
+            group_id: group(),
+            member_id: "m".into(),
+            rebalance_timeout_ms: 60_000,
+            subscribed_topic_regex: Some(".*".into()),
+            topic_partitions: Some(Vec::new()),
+        });
+        for visible in [1, 2] {
             let response = alice.call(1, &heartbeat).await;
             heartbeat.member_epoch = response.member_epoch;
             assert_eq!(response.assignment.unwrap().topic_partitions.len(), visible);
@@ -302,7 +316,7 @@ fn the_cli_adds_lists_and_removes_acls() {
     ] {
         match (broker.sq(&format!("acl {line} --json"), ""), expected) {
             (Ok(json), Ok(count)) => {
-                assert_eq!(json.matches("\"principal\"").count(), count, "{line}")
+                assert_eq!(json.matches("\"principal\"").count(), count, "{line}");
             }
             (Err(error), Err(words)) => assert!(error.contains(words), "{line}: {error}"),
             other => panic!("{line}: {other:?}"),

@@ -133,7 +133,7 @@ impl Walk {
                     .contains("not authorized")
                     .then_some(expected.unwrap_or(0)),
                 35 if *version < 3 => response.contains("results: []").then_some(31),
-                _ => (29..=31).find(|code| response.contains(&format!(" error_code: {code},"))),
+                _ => (29..=31).find(|code| response.contains(&format!(" error_code: {code}"))),
             };
             assert_eq!(found, expected, "v{version}: {response}");
         }
@@ -216,13 +216,16 @@ impl Walk {
         let topic = message!(delete_topics_request::DeleteTopicState {
             name: Some(name("t"))
         });
-        self.check(&[(DELETE, TOPIC)], |version| match version {
-            ..6 => message!(DeleteTopicsRequest {
-                topic_names: vec![name("t")]
-            }),
-            _ => message!(DeleteTopicsRequest {
-                topics: vec![topic.clone()]
-            }),
+        self.check(&[(DELETE, TOPIC)], |version| {
+            if version < 6 {
+                message!(DeleteTopicsRequest {
+                    topic_names: vec![name("t")]
+                })
+            } else {
+                message!(DeleteTopicsRequest {
+                    topics: vec![topic.clone()]
+                })
+            }
         })
         .await;
         self.check(&[(CREATE, TOPIC)], |_| {
@@ -269,11 +272,14 @@ impl Walk {
 
     async fn groups(&mut self) {
         let (read, describe) = (&[(READ, GROUP)], &[(DESCRIBE, GROUP)]);
-        self.check(describe, |version| match version {
-            ..4 => message!(FindCoordinatorRequest { key: group().0 }),
-            _ => message!(FindCoordinatorRequest {
-                coordinator_keys: vec![group().0]
-            }),
+        self.check(describe, |version| {
+            if version < 4 {
+                message!(FindCoordinatorRequest { key: group().0 })
+            } else {
+                message!(FindCoordinatorRequest {
+                    coordinator_keys: vec![group().0]
+                })
+            }
         })
         .await;
         self.check(read, |_| message!(JoinGroupRequest { group_id: group() }))
@@ -337,18 +343,18 @@ impl Walk {
             name: name("t"),
             partition_indexes: one()
         });
-        self.check(
-            &[(DESCRIBE, GROUP), (DESCRIBE, TOPIC)],
-            |version| match version {
-                ..8 => message!(OffsetFetchRequest {
+        self.check(&[(DESCRIBE, GROUP), (DESCRIBE, TOPIC)], |version| {
+            if version < 8 {
+                message!(OffsetFetchRequest {
                     group_id: group(),
                     topics: Some(vec![topic.clone()])
-                }),
-                _ => message!(OffsetFetchRequest {
+                })
+            } else {
+                message!(OffsetFetchRequest {
                     groups: vec![batched.clone()]
-                }),
-            },
-        )
+                })
+            }
+        })
         .await;
         let topic = message!(offset_delete_request::OffsetDeleteRequestTopic {
             name: name("t"),
@@ -451,7 +457,7 @@ fn every_api_needs_a_login_and_its_permission() {
             ApiKey::SaslAuthenticate,
         ];
         assert_eq!(
-            Vec::from_iter(walk.apis.into_keys()),
+            walk.apis.into_keys().collect::<Vec<_>>(),
             login.map(|key| key as i16),
             "an API has no rule"
         );
