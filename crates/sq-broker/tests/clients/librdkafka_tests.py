@@ -17,6 +17,7 @@ from suite.deployment import CheckFailed, Deployment
 from suite.jobs import argument_parser, run_jobs
 
 TIMEOUT = 900
+SUPER_USER = 'security.super_users = "User:ANONYMOUS"\n'
 COLOR = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -29,7 +30,7 @@ def environment(case: Case, sq: Deployment) -> dict[str, str]:
         "SUBTESTS": case.subtest_filter,
         "TEST_SCENARIO": case.scenario,
         "TEST_CONSUMER_GROUP_PROTOCOL": case.protocol,
-        "TEST_KAFKA_VERSION": selection.KAFKA_VERSION_OVERRIDES.get(case.number, selection.KAFKA_VERSION),
+        "TEST_KAFKA_VERSION": selection.KAFKA_VERSION,
         "KAFKA_PATH": str(HERE / "librdkafka"),
         "BROKERS": sq.bootstrap,
         "SQ": str(sq.sq),
@@ -46,14 +47,27 @@ def check_output(case: Case, exit_code: int, output: str) -> None:
         raise CheckFailed("the test skipped itself")
 
 
+def replace_super_user_with_acls(sq: Deployment) -> None:
+    flags = ["--allow-principal=ANONYMOUS", "--operation=all", "--topic=*", "--group=*", "--cluster"]
+    subprocess.run([sq.sq, "acl", "add", *flags, "--bootstrap", sq.bootstrap], stdout=subprocess.DEVNULL, check=True)
+    sq.stop()
+    config = sq.directory / "sq.toml"
+    config.write_text(config.read_text().replace(SUPER_USER, ""))
+    sq.start()
+
+
 def run_case(case: Case, options: argparse.Namespace, directory: Path) -> None:
     config = f"default_partitions = 4\nauto_create_topics = {str(case.scenario == 'default').lower()}\n"
+    if case.test in selection.MANAGES_ACLS + selection.EXPECTS_DENIALS:
+        config += f"security.authorization = true\n{SUPER_USER}"
     # The tests look for ../src/statistics_schema.json.
     (directory / "src").symlink_to(BUILD / "src")
     cwd = directory / "tests"
     cwd.mkdir()
     log = directory / "test.log"
     with Deployment(options.sq, directory, options.nodes, config) as sq, log.open("wb") as output:
+        if case.test in selection.EXPECTS_DENIALS:
+            replace_super_user_with_acls(sq)
         (cwd / "test.conf").write_text(f"bootstrap.servers={sq.bootstrap}\n")
         # -L leaves out the tests that need no broker; several of them connect to fixed local ports.
         command = [str(BUILD / "tests" / "test-runner"), "-L"]

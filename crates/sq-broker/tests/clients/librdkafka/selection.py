@@ -15,18 +15,9 @@ EXCLUDED = {
         "0011 test_message_single_partition_record_fail",
         "0081 do_test_IncrementalAlterConfigs",
     ),
-    "needs TLS, SASL or ACLs": (
-        "0097",
-        "0115",
-        "0119",
-        "0135",
-        "0142",
-        "0081 do_test_CreateAcls",
-        "0081 do_test_DescribeAcls",
-        "0081 do_test_DeleteAcls",
-        "0081 do_test_DescribeConsumerGroups_with_authorized_ops",
-        "0081 do_test_UserScramCredentials",
-    ),
+    "needs a TLS or SASL listener, which this runner does not set up": ("0097", "0135"),
+    "needs SASL re-authentication": ("0142",),
+    "expects a resource without ACLs to be open": ("0081 do_test_DescribeConsumerGroups_with_authorized_ops",),
     "alters a Kerberos setting of the broker": ("0081 do_test_AlterConfigs",),
     "needs several brokers and fetching from followers": ("0101",),
     "expects eager rebalances, which KIP-848 does not have": ("0045 noautocreate consumer",),
@@ -49,9 +40,11 @@ ONLY_PROTOCOL = {
     "0132": "classic",
     "0153": "consumer",
 }
-# The Kafka version that the tests are told to expect. From 2.1 on, 0109 adds cases that need ACLs.
+# The Kafka version that the tests are told to expect.
 KAFKA_VERSION = "4.1.0"
-KAFKA_VERSION_OVERRIDES = {"0109": "2.0.0"}
+# Tests that run with authorization on: as a super user, and with access to everything that they do not deny.
+MANAGES_ACLS = ("0081 do_test_CreateAcls", "0081 do_test_DescribeAcls", "0081 do_test_DeleteAcls")
+EXPECTS_DENIALS = ("0109", "0115", "0119")
 # Run one subtest at a time, so that an excluded subtest does not exclude the others. The value calls the subtests.
 SPLIT = {
     "0011": "main_0011_produce_batch",
