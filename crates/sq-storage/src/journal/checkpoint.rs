@@ -85,6 +85,7 @@ async fn checkpoint(service: &Arc<Service>) -> io::Result<()> {
     service.set_phase(Phase::Open);
     tracing::debug!(target: "sq_storage::journal", files = files.len(), "checkpoint finished");
     // The next checkpoint waits for this, which bounds the space on disk.
+    removal.hurry();
     removal.run().await.map_err(to_io)
 }
 

@@ -60,17 +60,11 @@ fn begin(kind: u8, name: &str, data_len: usize) -> Vec<u8> {
     entry
 }
 
-pub(super) fn encode_release(name: &str) -> Bytes {
-    begin(RELEASE, name, 0).into()
+pub(super) fn encode_release(name: &str) -> Vec<u8> {
+    begin(RELEASE, name, 0)
 }
 
-/// Returns the entry, and its write. Both share one copy of `data`, so no caller's buffer is pinned.
-pub(super) fn encode_write(
-    name: &str,
-    position: u64,
-    data: &[Bytes],
-    padding: u16,
-) -> (Bytes, Write) {
+pub(super) fn encode_write(name: &str, position: u64, data: &[Bytes], padding: u16) -> Vec<u8> {
     let len = data.iter().map(Bytes::len).sum();
     let mut entry = begin(WRITE, name, len);
     entry.put_u64(position);
@@ -79,13 +73,7 @@ pub(super) fn encode_write(
     for part in data {
         entry.put_slice(part);
     }
-    let entry = Bytes::from(entry);
-    let write = Write {
-        position,
-        data: entry.slice(entry.len() - len..),
-        padding,
-    };
-    (entry, write)
+    entry
 }
 
 /// Decodes a payload. Returns `None` if it is malformed or of another version.
@@ -122,8 +110,12 @@ mod tests {
     #[test]
     fn entries_round_trip_and_partial_ones_are_rejected() {
         let name = "t/0/0.wal";
-        let (entry, write) = encode_write(name, 7, &["ab".into(), "c".into()], 9);
-        assert_eq!(write.data, "abc");
+        let entry = encode_write(name, 7, &["ab".into(), "c".into()], 9);
+        let write = Write {
+            position: 7,
+            data: "abc".into(),
+            padding: 9,
+        };
         assert_eq!(entry.len(), WRITE_HEADER_LEN + name.len() + 3);
         let payload = Bytes::from([VERSION, &entry, &encode_release(name)].concat());
         let expected = [Some(write), None].map(|write| Entry { name, write });

@@ -104,9 +104,9 @@ impl Handle {
             && self.reserve(offset..end + u64::from(padding)).await.is_ok()
             && service.wait_for_room().await
         {
-            let (entry, write) = encode_write(&name, offset, payload, padding);
+            let entry = encode_write(&name, offset, payload, padding);
             service.lease(&self.file, name, &self.inner, offset);
-            let committed = service.commit(&self.file, gate, entry, Some(write)).await;
+            let committed = service.commit(&self.file, gate, entry).await;
             // A failed entry may still be replayed, just as data may survive a failed sync.
             return committed.map_err(|error| match error.kind() {
                 io::ErrorKind::StorageFull => DurableWriteError::Write(error),

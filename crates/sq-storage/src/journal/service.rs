@@ -12,7 +12,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
 use super::config::JournalConfig;
 use super::file::{File, Gate, Lease};
-use super::format::{Write, encode_release};
+use super::format::{VERSION, Write, decode, encode_release};
 use super::fs::JournaledFileSystem;
 use super::pending::Pending;
 use super::policy::Spread;
@@ -67,9 +67,7 @@ pub(super) struct State {
 
 struct Queued {
     file: Arc<File>,
-    entry: Bytes,
-    /// `None` for a release.
-    write: Option<Write>,
+    entry: Vec<u8>,
     gate: Gate,
     done: oneshot::Sender<io::Result<()>>,
 }
@@ -98,7 +96,7 @@ pub(super) fn closed() -> io::Error {
     io::Error::other("the journal is closed")
 }
 
-fn cost(entry: &Bytes) -> u64 {
+fn cost(entry: &[u8]) -> u64 {
     entry.len() as u64 + ENTRY_OVERHEAD
 }
 
@@ -220,8 +218,7 @@ impl Service {
         &self,
         file: &Arc<File>,
         gate: Gate,
-        entry: Bytes,
-        write: Option<Write>,
+        entry: Vec<u8>,
     ) -> io::Result<()> {
         let (before, after) = {
             let stats = &mut self.state.lock().stats;
@@ -236,7 +233,6 @@ impl Service {
         let queued = Queued {
             file,
             entry,
-            write,
             gate,
             done,
         };
@@ -259,7 +255,7 @@ impl Service {
         self.run(async move {
             service.flush(&file).await?;
             match file.with_lease(|lease| encode_release(&lease.name)) {
-                Some(entry) => service.commit(&file, gate, entry, None).await,
+                Some(entry) => service.commit(&file, gate, entry).await,
                 None => Ok(()),
             }
         })
@@ -277,13 +273,20 @@ impl Service {
                 group.push(next);
             }
             let offset = store.log.next_offset();
-            let result = store
-                .append(group.iter().map(|queued| &queued.entry), &self.config)
-                .await;
+            let entries = group.iter().map(|queued| &*queued.entry);
+            let payload = Bytes::from(
+                [VERSION]
+                    .into_iter()
+                    .chain(entries)
+                    .collect::<Vec<_>>()
+                    .concat(),
+            );
+            let result = store.append(payload.clone(), &self.config).await;
             self.state.lock().stats.commits += 1;
-            for queued in group {
+            // Pending bytes are slices of the payload: one allocation, which a checkpoint frees as a whole.
+            for (queued, entry) in group.into_iter().zip(decode(&payload).unwrap_or_default()) {
                 store.charged_bytes += cost(&queued.entry);
-                self.apply(queued, offset, &result);
+                self.apply(queued, entry.write, offset, &result);
             }
             if store.needs_successor() {
                 self.needs_successor.notify_one();
@@ -291,9 +294,9 @@ impl Service {
         }
     }
 
-    fn apply(&self, queued: Queued, offset: u64, result: &io::Result<()>) {
+    fn apply(&self, queued: Queued, write: Option<Write>, offset: u64, result: &io::Result<()>) {
         let file = &queued.file;
-        if let Some(write) = queued.write {
+        if let Some(write) = write {
             let state = &mut *file.state.lock();
             if let Some(lease) = &mut state.lease {
                 lease.last_entry = offset;

@@ -96,7 +96,7 @@ impl Store {
     ) -> io::Result<Self> {
         let mut store = Self::open(fs, config, false).await.map_err(to_io)?;
         // With this commit, a log that ends at offset 0 has lost its files.
-        store.append([].iter(), config).await?;
+        store.append(VERSION.into(), config).await?;
         store.log.maintenance().run().await.map_err(to_io)?;
         match fs.create_new(&marker(config)).await {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -105,18 +105,14 @@ impl Store {
         Ok(store)
     }
 
-    /// Commits entries as one frame. Retries once, because a failure makes every waiting log roll.
+    /// Commits one frame. Retries once, because a failure makes every waiting log roll.
     pub(super) async fn append(
         &mut self,
-        entries: impl Iterator<Item = &Bytes>,
+        payload: Bytes,
         config: &JournalConfig,
     ) -> io::Result<()> {
-        let parts: Vec<&[u8]> = [VERSION]
-            .into_iter()
-            .chain(entries.map(|entry| &**entry))
-            .collect();
         let batch = [Batch {
-            payload: vec![parts.concat().into()],
+            payload: vec![payload],
             record_count: 1,
             max_timestamp_ms: -1,
             leader_epoch: 0,

@@ -357,12 +357,12 @@ impl<F: FileSystem> WalWriter<F> {
     }
 
     fn check_writable(&self) -> Result<()> {
-        let (path, poisoned_in_a_row) = (self.place.dir.clone(), self.poisoned_in_a_row);
+        let poisoned_in_a_row = self.poisoned_in_a_row;
         if poisoned_in_a_row < self.config.max_poisoned_in_a_row {
             return Ok(());
         }
         Err(Error::ReadOnly {
-            path,
+            path: self.place.dir.clone(),
             poisoned_in_a_row,
         })
     }

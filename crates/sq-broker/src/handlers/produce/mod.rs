@@ -16,6 +16,7 @@ use kafka_protocol::messages::produce_response::{
 };
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse, TopicName as WireName};
 use sq_sim::{Clock, FileSystem, Instant};
+use sq_storage::SyncPolicy;
 use tokio::sync::watch;
 
 use super::{text, wire_offset};
@@ -244,7 +245,14 @@ async fn queue<F: FileSystem>(
             return Err(rejection);
         }
     };
-    let records = detached(records, memory.bytes());
+    let is_retained = records.len() > COPIED_BY_LOG
+        || partition.is_replicated()
+        || broker.config.sync != SyncPolicy::Always;
+    let records = if is_retained {
+        detached(records, memory.bytes())
+    } else {
+        records
+    };
     let size = BatchSize {
         partition: sq_meta::PartitionId {
             topic: topic.record.id,

@@ -240,12 +240,16 @@ impl Tail {
         change: impl FnOnce(&mut Held, u64) -> (usize, usize),
     ) {
         let mut held = self.held.lock();
-        if let Some(turn) = held.turn() {
-            order.oldest.remove(&turn);
-        }
+        let before = held.turn();
         let (added, freed) = change(&mut held, order.next_turn);
         order.next_turn += 1;
         order.bytes = order.bytes + added - freed;
+        if held.turn() == before {
+            return;
+        }
+        if let Some(turn) = before {
+            order.oldest.remove(&turn);
+        }
         if let Some(turn) = held.turn() {
             order.oldest.insert(turn, Arc::downgrade(self));
         }

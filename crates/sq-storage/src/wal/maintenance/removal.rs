@@ -502,6 +502,11 @@ impl<F: FileSystem> Removal<F> {
         }
     }
 
+    /// Deletes the waiting files with the shortest pauses.
+    pub(crate) fn hurry(&self) {
+        self.deletes.state.lock().is_urgent = true;
+    }
+
     /// Whether any file awaits deletion, including an expired spare.
     pub fn is_pending(&self) -> bool {
         self.deletes.is_pending(self.clock.now())
