@@ -19,7 +19,7 @@ use super::scrape;
 use super::views::{Params, View};
 use crate::metrics::Exposition;
 
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 const CONTENT_POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
@@ -132,14 +132,7 @@ async fn metrics<F: FileSystem>(
     if let Some(export) = app.storage_metrics.get() {
         export(&mut out);
     }
-    // Browsers would download the OpenMetrics type instead of showing it.
-    let accept = headers
-        .get(header::ACCEPT)
-        .and_then(|value| value.to_str().ok());
-    if accept.is_some_and(|accept| accept.starts_with("text/html")) {
-        return Ok(out.finish().into_response());
-    }
-    Ok(([(header::CONTENT_TYPE, OPEN_METRICS)], out.finish()).into_response())
+    Ok(([(header::CONTENT_TYPE, PROMETHEUS_TEXT)], out.finish()).into_response())
 }
 
 async fn log_in<F: FileSystem>(

@@ -42,6 +42,7 @@ pub(super) async fn collect<F: FileSystem>(
         omitted: 0,
     };
     scrape.broker();
+    scrape.journal();
     scrape.partitions();
     scrape.raft(quorum.flatten());
     scrape.groups(&groups, &offsets);
@@ -85,7 +86,16 @@ impl<F: FileSystem> Scrape<'_, F> {
             "The limit on client connections",
             broker.config.limits.max_connections,
         );
-
+        out.counter(
+            "authentication_failures",
+            "Failed logins",
+            broker.security.failed_logins(),
+        );
+        out.counter(
+            "authorization_denials",
+            "Operations denied by ACLs",
+            broker.security.denials(),
+        );
         out.counter(
             "scrub_damage",
             "Damaged ranges found in standalone logs",
@@ -98,6 +108,35 @@ impl<F: FileSystem> Scrape<'_, F> {
             "damaged_replicas",
             "Local replicas awaiting repair",
             damaged,
+        );
+    }
+
+    fn journal(&mut self) {
+        let (stats, out) = (
+            self.broker.journal_stats().unwrap_or_default(),
+            &mut self.out,
+        );
+        out.gauge(
+            "journal_used_bytes",
+            "Bytes awaiting a checkpoint",
+            stats.used_bytes,
+        );
+        out.counter("journal_entries", "Writes journaled", stats.entries);
+        out.counter("journal_commits", "Group commits", stats.commits);
+        out.counter(
+            "journal_checkpoints",
+            "Completed checkpoints",
+            stats.checkpoints,
+        );
+        out.counter(
+            "journal_failed_checkpoints",
+            "Failed checkpoints",
+            stats.failed_checkpoints,
+        );
+        out.counter(
+            "journal_stalled_appends",
+            "Appends that waited for space",
+            stats.stalled_appends,
         );
     }
 

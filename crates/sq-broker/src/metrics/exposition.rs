@@ -11,7 +11,7 @@ use prometheus_client::registry::{Metric, Registry};
 /// Label values are cut to this length, which fits every topic name.
 const MAX_LABEL_BYTES: usize = 255;
 
-/// Metrics in the `OpenMetrics` text format. Names gain `sq_`, and counters `_total`.
+/// Metrics in the Prometheus text format. Names gain `sq_`, and counters `_total`.
 #[derive(Debug)]
 pub(crate) struct Exposition(Registry);
 
@@ -84,8 +84,23 @@ impl Exposition {
         let mut out = String::new();
         // Writing to a string cannot fail.
         let _ = text::encode(&mut out, &self.0);
-        out
+        to_prometheus_text(&out)
     }
+}
+
+/// The library writes `OpenMetrics`, which describes a counter without its `_total` suffix.
+fn to_prometheus_text(open_metrics: &str) -> String {
+    let families = open_metrics.split_inclusive("\n# HELP ").map(|family| {
+        let counter = family
+            .lines()
+            .nth(1)
+            .and_then(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"));
+        match counter {
+            Some(name) => family.replacen(name, &format!("{name}_total"), 2),
+            None => family.to_owned(),
+        }
+    });
+    families.collect()
 }
 
 fn gauge(value: impl TryInto<i64>) -> ConstGauge {
