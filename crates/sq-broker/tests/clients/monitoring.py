@@ -1,0 +1,287 @@
+"""Tests the HTTP port with Prometheus and headless Chromium. `bash .ci/run monitoring_tools` installs both."""
+
+import json
+import re
+import socket
+import subprocess
+import sys
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+
+from confluent_kafka import Consumer, Producer, TopicPartition
+from playwright.sync_api import Locator, Page, expect
+
+from suite.clients import ROOT
+from suite.cluster import Cluster
+from suite.deployment import TIMEOUT, Deployment, wait_until
+from suite.jobs import argument_parser, run_jobs
+from suite.secured import ADMIN, Secured
+from suite.web import RULES, Http, browser, consoles, prometheus, query
+
+MANUAL = (ROOT / "sq/docs/monitoring.md").read_text()
+HTTP = "--http=127.0.0.1:0"
+SMALL_SEGMENTS = "[topic]\nsegment.bytes = 19500\n"
+MARKUP = '<img src=x onerror="alert(1)">&amp;\\ ü/?#%'
+
+
+def run(*command: object) -> str:
+    return subprocess.check_output(list(map(str, command)), text=True, timeout=TIMEOUT)
+
+
+def produce(bootstrap: str, topic: str, records: int, size: int = 1000) -> None:
+    """Sends one record per request to partition 0."""
+    settings = {"linger.ms": 0, "message.max.bytes": 10 << 20, "enable.idempotence": True, "log_level": 0}
+    producer = Producer({"bootstrap.servers": bootstrap} | settings)
+    for _ in range(records):
+        producer.produce(topic, bytes(size), partition=0)
+        assert producer.flush(TIMEOUT) == 0
+
+
+def commit(settings: dict[str, str], group: str, **offsets: int) -> None:
+    with closing(Consumer(settings | {"group.id": group})) as consumer:
+        consumer.commit(offsets=[TopicPartition(topic, 0, at) for topic, at in offsets.items()], asynchronous=False)
+
+
+def tile(page: Page, name: str) -> Locator:
+    return page.locator(f"dt:text-is('{name}') + dd")
+
+
+def follow(page: Page, name: str) -> None:
+    page.get_by_role("link", name=name, exact=True).first.click()
+
+
+def test_alerts(_sq: Path, _directory: Path) -> None:
+    run("promtool", "check", "config", RULES / "prometheus.yml")
+    run("promtool", "test", "rules", RULES / "alerts_test.yml")
+
+
+def test_prometheus(sq: Path, directory: Path) -> None:
+    config = SMALL_SEGMENTS + '[roll]\nmode = "reactive"\n'
+    with Deployment(sq, directory, config=config, flags=(HTTP,)) as broker:
+        [http] = consoles(directory / "sq.out")
+        produce(broker.bootstrap, "orders", 40)
+        produce(broker.bootstrap, "orders", 1, size=2 << 20)
+        commit({"bootstrap.servers": broker.bootstrap}, MARKUP, orders=15)
+        assert (http.body("/healthz"), http.body("/readyz"), http.get("/other")[0]) == ("ok\n", "ready\n", 404)
+        subprocess.run(["promtool", "check", "metrics"], input=http.body("/metrics").encode(), check=True)
+        exported = set(re.findall(r"(?m)^sq_\w+", http.body("/metrics")))
+        families = {re.sub("_(bucket|sum|count)$", "", name) for name in exported}
+        documented = set(re.findall(r"`(sq_\w+)`", MANUAL))
+        assert families == documented, families ^ documented
+        assert set(re.findall(r"sq_\w+", (RULES / "alerts.yml").read_text())) <= exported
+        expected = {
+            "sq_produced_records_total": 40,
+            'sq_request_duration_seconds_count{api="Produce"} - sq_requests_total': 0,
+            'sum(sq_requests_total{api="Produce"}) - sum(sq_produce_errors_total)': 40,
+            'sq_produce_errors_total{error="MessageTooLarge"}': 1,
+            f'sq_group_lag_records{{topic="orders", group={json.dumps(MARKUP)}}}': 25,
+            'sq_rolls_total{trigger="size"}': 2,
+            "sq_roll_stall_seconds_count": 2,
+            "sq_disk_sync_seconds_count > bool 40": 1,
+            "sq_topic_size_bytes > bool 40000": 1,
+            "sq_connections + sq_disk_errors_total + sq_offline_partitions + sq_under_replicated_partitions": 0,
+            "sq_raft_is_leader": 1,
+        }
+        with prometheus(directory, http) as server:
+            for expression, value in expected.items():
+                wait_until(partial(query, server, f"({expression}) == {value}"), f"{expression} is {value}")
+            for example in re.findall(r"`(\w.*\(.*\))` \|", MANUAL):
+                wait_until(partial(query, server, example), f"{example} has a result")
+        broker.stop()
+
+
+def test_limits(sq: Path, directory: Path) -> None:
+    with Deployment(sq, directory, config="default_partitions = 60\nhttp.max_series = 2", flags=(HTTP,)) as broker:
+        [http] = consoles(directory / "sq.out")
+        produce(broker.bootstrap, "wide", 5)
+        for offset in (3, 1, 2):
+            commit({"bootstrap.servers": broker.bootstrap}, "\n" + "é" * 1000 + str(offset), wide=offset)
+        metrics = http.metrics()
+        assert [value for name, value in metrics.items() if name.startswith("sq_group_lag")] == [4, 3]
+        assert metrics["sq_omitted_series"] == 2 and max(map(len, metrics)) < 300
+        assert [len(http.api("topic", name="wide", page=page)["partitions"]) for page in (0, 1, 2**63)] == [50, 10, 10]
+        assert [http.get(f"/api/partition?name=wide&partition={n}")[0] for n in (59, 60, -1)] == [200, 404, 400]
+
+
+def test_damage(sq: Path, directory: Path) -> None:
+    def check(metric: str, *flags: str) -> None:
+        home = directory / metric
+        home.mkdir()
+        with Deployment(sq, home, config="scrub.pause_ms = 200\n" + SMALL_SEGMENTS, flags=(HTTP, *flags)) as broker:
+            [http] = consoles(home / "sq.out")
+            value = b"the record to damage"
+            subprocess.run([sq, "produce", "orders", "--bootstrap", broker.bootstrap], input=value, check=True)
+            produce(broker.bootstrap, "orders", 40)
+            assert http.metrics()[metric] == 0
+            broker.stop()
+            [path] = (path for path in broker.data_dir.rglob("*.wal") if value in path.read_bytes())
+            path.write_bytes(path.read_bytes().replace(value, value.upper()))
+            broker.start()
+            [http] = consoles(home / "sq.out")
+            wait_until(lambda: http.metrics()[metric] == 1, f"{metric} reports the damage")
+
+    check("sq_scrub_damage_total")
+    check("sq_damaged_replicas", "--bootstrap-cluster")
+
+
+def test_console(sq: Path, directory: Path) -> None:
+    with Deployment(sq, directory, flags=(HTTP,)) as broker, browser(consoles(directory / "sq.out")[0].url) as page:
+        expect(page.get_by_text("No topics yet")).to_be_visible()
+        produce(broker.bootstrap, "orders", 7)
+        expect(tile(page, "Topics")).to_have_text("1")
+        for protocol in ("classic", "consumer"):
+            settings, group = {"bootstrap.servers": broker.bootstrap, "client.id": MARKUP}, MARKUP + protocol
+            commit(settings, group, orders=3)
+            with closing(Consumer(settings | {"group.id": group, "group.protocol": protocol})) as consumer:
+                consumer.subscribe(["orders"])
+                follow(page, "Groups")
+                page.get_by_label("Filter by id").press_sequentially(protocol.upper())
+                expect(page.locator("tbody tr")).to_have_count(1)
+                follow(page, group)
+                expect(page.locator("main h1")).to_contain_text(group)
+                expect(page.get_by_role("cell", name=MARKUP, exact=True)).to_be_visible()
+                expect(tile(page, "Lag")).to_have_text("4")
+                expect(page.locator("main img")).to_have_count(0)
+        follow(page, "orders / 0")
+        page.set_viewport_size({"width": 360, "height": 700})
+        expect(tile(page, "End offset")).to_have_text("7")
+        assert page.evaluate("document.documentElement.scrollWidth") == 360
+        broker.stop()
+        expect(page.get_by_role("status")).to_contain_text("Cannot refresh")
+
+
+def test_demo(sq: Path, directory: Path) -> None:
+    with Deployment(sq, directory, nodes=4, flags=("--demo", HTTP)) as cluster:
+        ports = consoles(directory / "sq.out")
+        partition = partial(ports[0].api, "partition", name="sq-demo")
+        wait_until(lambda: len({frozenset(s["replicas"]) for s in partition()["segments"]}) > 1, "a roll moves")
+        follower = ports[partition()["leader"] % 4]
+        with browser(follower.url) as page:
+            expect(tile(page, "Brokers online")).to_have_text("4 of 4")
+            follow(page, "sq-demo")
+            follow(page, "Partition 0")
+            expect(page.locator(".segment.active rect")).to_have_count(3)
+            expect(tile(page, "End offset")).not_to_have_text(tile(page, "End offset").inner_text())
+            page.locator("td a").first.click()
+            expect(page.get_by_text("Around the roll")).to_be_visible()
+            for selector in (".latency", ".mark.soft-mark", ".mark.ready", ".mark.switch", ".mark.seal"):
+                expect(page.locator(selector).first).to_be_attached()
+        wait_until(lambda: follower.api("groups"), "the demo commits offsets")
+        cluster.stop()
+
+
+def test_cluster(sq: Path, directory: Path) -> None:
+    with closing(Cluster(sq, directory, 'http.listen = "127.0.0.1:0"\n' + SMALL_SEGMENTS)) as cluster:
+        ports = {node: consoles(directory / f"broker-{cluster.add()}.out")[0] for node in (1, 2, 3)}
+        cluster.wait_healthy()
+        produce(cluster.bootstrap, "orders", 40)
+        for offset in range(6):
+            commit({"bootstrap.servers": cluster.bootstrap}, f"group-{offset}", orders=offset)
+        lags = [40, 39, 38, 37, 36, 35]
+
+        def shows_everything(http: Http) -> bool:
+            timeline = http.api("partition", name="orders")["timeline"]
+            has_timeline = timeline and timeline["offsets"] == [0, 40] and timeline["rolls"] and timeline["latency"]
+            return has_timeline and [group["lag"] for group in http.api("groups")] == lags
+
+        def total(prefix: str) -> float:
+            samples = (sample for node in cluster.live for sample in ports[node].metrics().items())
+            return sum(value for name, value in samples if name.startswith(prefix))
+
+        wait_until(lambda: all(map(shows_everything, ports.values())), "every broker shows rolls and lag")
+        wait_until(lambda: total("sq_group_lag") == sum(lags), "each lag is exported once")
+        wait_until(lambda: total("sq_under_") == 0 and total("sq_raft_is_leader") == 1, "metrics are healthy")
+        cluster.kill(3)
+        wait_until(lambda: total("sq_under_replicated_partitions") == total("sq_leader_") > 0, "replicas are missed")
+        wait_until(lambda: total("sq_under_replicated_segments") >= 2, "sealed replicas are missed")
+        cluster.kill(2)
+        wait_until(lambda: ports[1].get("/readyz") == (503, "no controller is reachable\n"), "it is not ready")
+        assert total("sq_raft_has_leader") == 0 and total("sq_offline_partitions") > 0
+        assert ports[1].body("/healthz") == "ok\n" and ports[1].api("overview")["health"] == {"offline": 1}
+
+
+def check_browser_login(secured: Secured, anonymous: Http) -> None:
+    with browser(anonymous.url) as page:
+
+        def log_in(password: str) -> None:
+            page.get_by_label("User name").fill("alice")
+            page.get_by_label("Password").fill(password)
+            page.get_by_role("button", name="Log in").click()
+
+        log_in("wrong")
+        expect(page.get_by_role("alert")).to_contain_text("Wrong")
+        log_in("pä:ss")
+        expect(tile(page, "Topics")).to_have_text("1")
+        anonymous.headers = {"Authorization": f"Bearer {page.evaluate('sessionStorage.token')}"}
+        assert anonymous.get("/api/topics")[0] == 200
+        page.get_by_role("button", name="Log out").click()
+        log_in("pä:ss")
+        expect(tile(page, "Topics")).to_have_text("1")
+        assert anonymous.get("/api/topics")[0] == 401
+        secured.shell(f"sq user delete alice {ADMIN}")
+        expect(page.get_by_label("Password")).to_be_visible()
+        expect(page.locator("main")).to_be_empty()
+
+
+def test_login(sq: Path, directory: Path) -> None:
+    with Secured(sq, directory) as secured:
+        secured.start(flags=f"{HTTP} --set http.tls=true")
+        url = consoles(directory / "1.log")[0].url
+        anonymous, wrong, alice = (Http(url, login, directory / "ca.pem") for login in ("", "alice:x", "alice:pä:ss"))
+        commands, job_settings = re.findall(r"(?s)```\w+\n(.*?)```", MANUAL.split("## Authentication")[1])[:2]
+        allow = "sq acl add --allow-principal User:alice --operation describe"
+        secured.shell(f"""sq() {{ command sq "$@" {ADMIN}; }}
+            echo pä:ss > alice.password
+            sq user add alice --password-file alice.password
+            {allow} --topic open --group open
+            seq 5 | sq produce open
+            seq 9 | sq produce secret
+            {commands}""")
+        for group in ("open", "secret"):
+            commit(secured.login(), group, open=1, secret=1)
+        assert anonymous.get("/healthz")[0] == anonymous.get("/readyz")[0] == 200
+        for view in ("overview", "topics", "topic", "partition", "groups", "group"):
+            assert anonymous.get(f"/api/{view}?name=open")[0] == 401
+            assert "secret" not in alice.body(f"/api/{view}?name=open")
+        for view in ("topic", "partition", "group"):
+            assert alice.get(f"/api/{view}?name=secret") == alice.get(f"/api/{view}?name=missing")
+        overview = alice.api("overview")
+        assert (overview["status"], overview["disks"], overview["health"]) == (None, {}, {"online": 1})
+        assert [group["lag"] for group in alice.api("groups")] == [4]
+        assert [http.get("/metrics")[0] for http in (anonymous, wrong, alice)] == [401, 401, 403]
+        secured.shell(f"{allow} --cluster {ADMIN}")
+        assert "secret" not in alice.body("/metrics") and alice.metrics()["sq_authentication_failures_total"] == 1
+        with prometheus(directory, anonymous, job_settings) as server:
+            wait_until(lambda: query(server, "sum(sq_group_lag_records)") == [24], "Prometheus sees every group")
+        check_browser_login(secured, anonymous)
+
+
+def test_startup(sq: Path, directory: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        command = [str(sq), "serve", "--listen=127.0.0.1:0", f"--http={address}", "--log-format=json"]
+        result = subprocess.run(command, cwd=directory, capture_output=True, timeout=TIMEOUT, check=False)
+        last = [json.loads(line) for line in result.stderr.splitlines()][-1]
+        assert (result.returncode, last["level"]) == (1, "ERROR") and address in last["fields"]["message"]
+    with socket.socket() as default_port:
+        default_port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        # If this fails, the port is taken already.
+        with suppress(OSError):
+            default_port.bind(("127.0.0.1", 9080))
+            default_port.listen()
+        with Deployment(sq, directory, nodes=2, flags=("--log-format=json",)) as cluster:
+            assert [http.body("/healthz") for http in consoles(directory / "sq.out")] == ["ok\n"] * 2
+            cluster.stop()
+    lines = [json.loads(line) for line in (directory / "sq.log").read_text().splitlines()]
+    assert {line["process"] for line in lines if line["fields"]["message"] == "stopped"} == {"broker-1", "broker-2"}
+
+
+def main() -> int:
+    options = argument_parser(__doc__, jobs=2).parse_args()
+    tests = {name.removeprefix("test_"): test for name, test in globals().items() if name.startswith("test_")}
+    return run_jobs({name: partial(test, options.sq.resolve()) for name, test in tests.items()}, options)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

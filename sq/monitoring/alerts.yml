@@ -1,0 +1,85 @@
+# Prometheus alert rules for sq. SqDown assumes that the scrape job is named sq.
+groups:
+  - name: sq
+    rules:
+      - alert: SqDown
+        expr: up{job="sq"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus cannot scrape the broker
+      - alert: SqNotReady
+        expr: sq_ready == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The broker is not ready; /readyz gives the reason
+      - alert: SqNoController
+        expr: sq_raft_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No controller is reachable; check that a majority of the voters is running
+      - alert: SqBrokerMissing
+        expr: sq_brokers_alive < sq_brokers and sq_raft_is_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A broker is down; restart or decommission it
+      - alert: SqOfflinePartitions
+        expr: sq_offline_partitions > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Partitions have no leader
+      - alert: SqUnderMinIsr
+        expr: sq_under_min_isr_partitions > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Partitions are below min.insync.replicas and reject writes
+      - alert: SqUnderReplicated
+        expr: sq_under_replicated_partitions > 0 or sq_under_replicated_segments > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Repair has not restored the replication factor
+      - alert: SqDamagedData
+        expr: sq_scrub_damage_total > 0 or sq_damaged_replicas > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Stored records are damaged; the broker's log names the segment
+      - alert: SqDiskAlmostFull
+        expr: sq_disk_free_bytes / sq_disk_size_bytes < 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Less than 10% of the disk is free
+      - alert: SqDiskErrors
+        expr: increase(sq_disk_errors_total[10m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Writes or syncs failed; the disk is full or failing
+      - alert: SqJournalCheckpointFailed
+        expr: increase(sq_journal_failed_checkpoints_total[10m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The journal cannot sync its writes to the segment files; see the broker's log
+      - alert: SqSlowSyncs
+        expr: histogram_quantile(0.99, rate(sq_disk_sync_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The p99 sync time is above 250 ms
+      - alert: SqRollsStallAppends
+        expr: increase(sq_roll_stall_seconds_sum[10m]) > 1
+        labels: {severity: warning}
+        annotations:
+          summary: Appends wait for rolls; see sq roll log, and raise segment.bytes
+      - alert: SqConsumerLagGrowing
+        expr: sq_group_lag_records > 10000 and deriv(sq_group_lag_records[10m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A consumer group keeps falling behind

@@ -1,0 +1,69 @@
+# promtool test rules alerts_test.yml
+rule_files: [alerts.yml]
+tests:
+  - name: brief or past trouble fires nothing
+    interval: 1m
+    input_series:
+      - {series: 'up{job="sq"}', values: 1x30}
+      - {series: 'sq_ready', values: 1x30}
+      - {series: 'sq_raft_has_leader', values: 1x29 0}
+      - {series: 'sq_raft_is_leader', values: 1x30}
+      - {series: 'sq_brokers', values: 3x30}
+      - {series: 'sq_brokers_alive', values: 3x28 2 2}
+      - {series: 'sq_offline_partitions', values: 0x30}
+      - {series: 'sq_under_min_isr_partitions', values: 0x30}
+      - {series: 'sq_under_replicated_segments', values: 0x25 9x4}
+      - {series: 'sq_damaged_replicas', values: 0x30}
+      - {series: 'sq_disk_size_bytes', values: 100x30}
+      - {series: 'sq_disk_free_bytes', values: 11x30}
+      - {series: 'sq_disk_errors_total', values: 4x30}
+      - {series: 'sq_journal_failed_checkpoints_total', values: 4x30}
+      - {series: 'sq_disk_sync_seconds_bucket{le="0.1"}', values: 0+9x30}
+      - {series: 'sq_disk_sync_seconds_bucket{le="1.0"}', values: 0+9x30}
+      - {series: 'sq_disk_sync_seconds_bucket{le="+Inf"}', values: 0+9x30}
+      - {series: 'sq_roll_stall_seconds_sum', values: 0+0.01x30}
+      - {series: 'sq_group_lag_records', values: 90000-100x30}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: []
+  - name: lasting trouble fires every rule
+    interval: 1m
+    input_series:
+      - {series: 'up{job="sq"}', values: 0x30}
+      - {series: 'sq_ready', values: 0x30}
+      - {series: 'sq_raft_has_leader', values: 0x30}
+      - {series: 'sq_raft_is_leader', values: 1x30}
+      - {series: 'sq_brokers', values: 3x30}
+      - {series: 'sq_brokers_alive', values: 2x30}
+      - {series: 'sq_offline_partitions', values: 1x30}
+      - {series: 'sq_under_min_isr_partitions', values: 1x30}
+      - {series: 'sq_under_replicated_segments', values: 9x30}
+      - {series: 'sq_damaged_replicas', values: 1x30}
+      - {series: 'sq_disk_size_bytes', values: 100x30}
+      - {series: 'sq_disk_free_bytes', values: 9x30}
+      - {series: 'sq_disk_errors_total', values: 0+1x30}
+      - {series: 'sq_journal_failed_checkpoints_total', values: 0+1x30}
+      - {series: 'sq_disk_sync_seconds_bucket{le="0.1"}', values: 0+5x30}
+      - {series: 'sq_disk_sync_seconds_bucket{le="1.0"}', values: 0+9x30}
+      - {series: 'sq_disk_sync_seconds_bucket{le="+Inf"}', values: 0+9x30}
+      - {series: 'sq_roll_stall_seconds_sum', values: 0+1x30}
+      - {series: 'sq_group_lag_records', values: 20000+100x30}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="SqDown"}', value: 1}
+          - {labels: '{alertname="SqNotReady"}', value: 1}
+          - {labels: '{alertname="SqNoController"}', value: 1}
+          - {labels: '{alertname="SqBrokerMissing"}', value: 1}
+          - {labels: '{alertname="SqOfflinePartitions"}', value: 1}
+          - {labels: '{alertname="SqUnderMinIsr"}', value: 1}
+          - {labels: '{alertname="SqUnderReplicated"}', value: 1}
+          - {labels: '{alertname="SqDamagedData"}', value: 1}
+          - {labels: '{alertname="SqDiskAlmostFull"}', value: 1}
+          - {labels: '{alertname="SqDiskErrors"}', value: 1}
+          - {labels: '{alertname="SqJournalCheckpointFailed"}', value: 1}
+          - {labels: '{alertname="SqSlowSyncs"}', value: 1}
+          - {labels: '{alertname="SqRollsStallAppends"}', value: 1}
+          - {labels: '{alertname="SqConsumerLagGrowing"}', value: 1}
