@@ -77,7 +77,7 @@ impl SecuritySettings {
     }
 }
 
-/// Completes `alice` or `user:alice` to `User:alice`.
+/// Completes `checkout` or `user:checkout` to `User:checkout`.
 pub(crate) fn user_principal(text: &str) -> String {
     let typed = text
         .trim()
@@ -145,7 +145,7 @@ impl Choice for Mechanism {
 #[test]
 fn super_users_are_read_as_people_write_them() {
     for (text, expected) in [
-        ("alice, user:bob", ["User:alice", "User:bob"]),
+        ("checkout, user:billing", ["User:checkout", "User:billing"]),
         ("User:CN=a,O=b; User:c;", ["User:CN=a,O=b", "User:c"]),
         ("['CN=a,O=b', 'c']", ["User:CN=a,O=b", "User:c"]),
     ] {

@@ -205,7 +205,7 @@ def check_browser_login(secured: Secured, anonymous: Http) -> None:
     with browser(anonymous.url) as page:
 
         def log_in(password: str) -> None:
-            page.get_by_label("User name").fill("alice")
+            page.get_by_label("User name").fill("checkout")
             page.get_by_label("Password").fill(password)
             page.get_by_role("button", name="Log in").click()
 
@@ -219,7 +219,7 @@ def check_browser_login(secured: Secured, anonymous: Http) -> None:
         log_in("pä:ss")
         expect(tile(page, "Topics")).to_have_text("1")
         assert anonymous.get("/api/topics")[0] == 401
-        secured.shell(f"sq user delete alice {ADMIN}")
+        secured.shell(f"sq user delete checkout {ADMIN}")
         expect(page.get_by_label("Password")).to_be_visible()
         expect(page.locator("main")).to_be_empty()
 
@@ -228,12 +228,12 @@ def test_login(sq: Path, directory: Path) -> None:
     with Secured(sq, directory) as secured:
         secured.start(flags=f"{HTTP} --set http.tls=true")
         url = consoles(directory / "1.log")[0].url
-        anonymous, wrong, alice = (Http(url, login, directory / "ca.pem") for login in ("", "alice:x", "alice:pä:ss"))
+        anonymous, wrong, checkout = (Http(url, login, directory / "ca.pem") for login in ("", "checkout:x", "checkout:pä:ss"))
         commands, job_settings = re.findall(r"(?s)```\w+\n(.*?)```", MANUAL.split("## Authentication")[1])[:2]
-        allow = "sq acl add --allow-principal User:alice --operation describe"
+        allow = "sq acl add --allow-principal User:checkout --operation describe"
         secured.shell(f"""sq() {{ command sq "$@" {ADMIN}; }}
-            echo pä:ss > alice.password
-            sq user add alice --password-file alice.password
+            echo pä:ss > checkout.password
+            sq user add checkout --password-file checkout.password
             {allow} --topic open --group open
             seq 5 | sq produce open
             seq 9 | sq produce secret
@@ -243,15 +243,15 @@ def test_login(sq: Path, directory: Path) -> None:
         assert anonymous.get("/healthz")[0] == anonymous.get("/readyz")[0] == 200
         for view in ("overview", "topics", "topic", "partition", "groups", "group"):
             assert anonymous.get(f"/api/{view}?name=open")[0] == 401
-            assert "secret" not in alice.body(f"/api/{view}?name=open")
+            assert "secret" not in checkout.body(f"/api/{view}?name=open")
         for view in ("topic", "partition", "group"):
-            assert alice.get(f"/api/{view}?name=secret") == alice.get(f"/api/{view}?name=missing")
-        overview = alice.api("overview")
+            assert checkout.get(f"/api/{view}?name=secret") == checkout.get(f"/api/{view}?name=missing")
+        overview = checkout.api("overview")
         assert (overview["status"], overview["disks"], overview["health"]) == (None, {}, {"online": 1})
-        assert [group["lag"] for group in alice.api("groups")] == [4]
-        assert [http.get("/metrics")[0] for http in (anonymous, wrong, alice)] == [401, 401, 403]
+        assert [group["lag"] for group in checkout.api("groups")] == [4]
+        assert [http.get("/metrics")[0] for http in (anonymous, wrong, checkout)] == [401, 401, 403]
         secured.shell(f"{allow} --cluster {ADMIN}")
-        assert "secret" not in alice.body("/metrics") and alice.metrics()["sq_authentication_failures_total"] == 1
+        assert "secret" not in checkout.body("/metrics") and checkout.metrics()["sq_authentication_failures_total"] == 1
         with prometheus(directory, anonymous, job_settings) as server:
             wait_until(lambda: query(server, "sum(sq_group_lag_records)") == [24], "Prometheus sees every group")
         check_browser_login(secured, anonymous)

@@ -39,16 +39,16 @@ def round_trip(name: str, sq: Secured) -> None:
     """The user has no cluster rights, which must not stop an idempotent producer."""
     sq.start()
     sq.shell(f"""
-        echo alice-secret > alice.password
-        sq user add alice --password-file alice.password {ADMIN}
+        echo checkout-secret > checkout.password
+        sq user add checkout --password-file checkout.password {ADMIN}
         sq topic create t {ADMIN}
-        sq acl add --allow-principal User:alice --operation write --topic t {ADMIN}
-        sq acl add --allow-principal User:alice --consumer --topic t --group unused {ADMIN}""")
+        sq acl add --allow-principal User:checkout --operation write --topic t {ADMIN}
+        sq acl add --allow-principal User:checkout --consumer --topic t --group unused {ADMIN}""")
     values = [os.urandom(size).hex().encode() for size in (1, 8192, 100_000, 7)]
     lines.write_file(sq.directory / "records", [lines.Record(1, b"k", value, ()) for value in values])
 
     def run(name: str, mechanism: str, verb: str, *arguments: str) -> Client:
-        path = sq.properties(sq.login("alice", mechanism=mechanism), java=name == "java")
+        path = sq.properties(sq.login("checkout", mechanism=mechanism), java=name == "java")
         environment = ENVIRONMENT | {"SQ_TEST_PROPERTIES": path, "KCAT_CONFIG": path}
         command = [*COMMANDS[name], verb, sq.address(), "t", *arguments]
         with (sq.directory / "records").open() as stdin, Client(mechanism, command, environment, stdin) as client:
@@ -59,7 +59,7 @@ def round_trip(name: str, sq: Secured) -> None:
     values *= len(MECHANISMS)
     reader = run("kcat" if name in PRODUCERS_ONLY else name, "SCRAM-SHA-512", "consume", "start", str(len(values)))
     expect([record.value for _, record in reader.records], values)
-    expect([line for line in sq.log().splitlines() if "alice-secret" in line or "close_notify" in line], [])
+    expect([line for line in sq.log().splitlines() if "checkout-secret" in line or "close_notify" in line], [])
 
 
 def outcome(futures: dict[Any, Any]) -> Any:
@@ -74,24 +74,24 @@ def outcome(futures: dict[Any, Any]) -> Any:
 def admin_apis(sq: Secured) -> None:
     sq.start()
     root, sha256 = sq.enter_context(admin.AdminClient(sq.login())), admin.ScramMechanism.SCRAM_SHA_256
-    upsert = admin.UserScramCredentialUpsertion("bob", admin.ScramCredentialInfo(sha256, 8192), b"secret")
+    upsert = admin.UserScramCredentialUpsertion("billing", admin.ScramCredentialInfo(sha256, 8192), b"secret")
     expect(outcome(root.alter_user_scram_credentials([upsert])), None)
-    (info,) = outcome(root.describe_user_scram_credentials(["bob"])).scram_credential_infos
+    (info,) = outcome(root.describe_user_scram_credentials(["billing"])).scram_credential_infos
     expect((info.mechanism, info.iterations), (sha256, 8192))
 
-    bob = sq.enter_context(admin.AdminClient(sq.login("bob", "secret")))
-    acl = admin.AclBinding("TOPIC", "bob-", "PREFIXED", "User:bob", "*", "CREATE", "ALLOW")
-    matching = admin.AclBindingFilter("TOPIC", "bob-1", "MATCH", None, None, "ANY", "ANY")
-    expect(outcome(bob.create_acls([acl])), "CLUSTER_AUTHORIZATION_FAILED")
+    billing = sq.enter_context(admin.AdminClient(sq.login("billing", "secret")))
+    acl = admin.AclBinding("TOPIC", "billing-", "PREFIXED", "User:billing", "*", "CREATE", "ALLOW")
+    matching = admin.AclBindingFilter("TOPIC", "billing-1", "MATCH", None, None, "ANY", "ANY")
+    expect(outcome(billing.create_acls([acl])), "CLUSTER_AUTHORIZATION_FAILED")
     expect(outcome(root.create_acls([acl])), None)
     expect(root.describe_acls(matching).result(TIMEOUT), [acl])
-    expect(outcome(bob.create_topics([admin.NewTopic("bob-1", 1)])), None)
-    expect(outcome(bob.create_topics([admin.NewTopic("other", 1)])), "TOPIC_AUTHORIZATION_FAILED")
+    expect(outcome(billing.create_topics([admin.NewTopic("billing-1", 1)])), None)
+    expect(outcome(billing.create_topics([admin.NewTopic("other", 1)])), "TOPIC_AUTHORIZATION_FAILED")
     expect(outcome(root.delete_acls([matching])), [acl])
-    expect(outcome(bob.create_topics([admin.NewTopic("bob-2", 1)])), "TOPIC_AUTHORIZATION_FAILED")
+    expect(outcome(billing.create_topics([admin.NewTopic("billing-2", 1)])), "TOPIC_AUTHORIZATION_FAILED")
 
-    expect(outcome(root.alter_user_scram_credentials([admin.UserScramCredentialDeletion("bob", sha256)])), None)
-    sq.shell(f"sq topic list --command-config {sq.properties(sq.login('bob', 'secret'))}", error="login as")
+    expect(outcome(root.alter_user_scram_credentials([admin.UserScramCredentialDeletion("billing", sha256)])), None)
+    sq.shell(f"sq topic list --command-config {sq.properties(sq.login('billing', 'secret'))}", error="login as")
 
 
 def cli(sq: Secured) -> None:
@@ -171,15 +171,15 @@ def cluster(sq: Secured) -> None:
     values = sorted(os.urandom(100_000).hex() for _ in range(60))
     (sq.directory / "values").write_text("\n".join(values))
     sq.shell(f"""
-        sq user add alice --password-file admin.password {ADMIN}
-        sq acl add --allow-principal User:alice --producer --topic t {ADMIN}
+        sq user add checkout --password-file admin.password {ADMIN}
+        sq acl add --allow-principal User:checkout --producer --topic t {ADMIN}
         sq topic create t --partitions 3 --replication-factor 3 --config segment.bytes=1048576 {ADMIN}""")
     third.kill()
     third.wait()
     start(3)
     wait_for_brokers(plain, "PLAINTEXT", range(1, 4))
-    alice = sq.properties(sq.login() | {"sasl.username": "alice", "enable.idempotence": "true"})
-    sq.shell(f"kcat -P -F {alice} -t t -X sticky.partitioning.linger.ms=0 < values")
+    checkout = sq.properties(sq.login() | {"sasl.username": "checkout", "enable.idempotence": "true"})
+    sq.shell(f"kcat -P -F {checkout} -t t -X sticky.partitioning.linger.ms=0 < values")
     expect(sorted(sq.shell(f"{kcat_mutual(sq)} -o beginning -c {len(values)} -G g t").split()), values)
 
 

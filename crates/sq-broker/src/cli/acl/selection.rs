@@ -22,7 +22,7 @@ enum Pattern {
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(super) struct Selection {
-    /// A principal to allow, such as User:alice; 'User:*' is everyone.
+    /// A principal to allow, such as User:checkout; 'User:*' is everyone.
     #[arg(long, value_name = "PRINCIPAL")]
     allow_principal: Vec<String>,
     /// A principal to deny. Deny wins over allow.

@@ -12,11 +12,11 @@ use crate::support::{Batch, Client, TestBroker, block_on, metadata, name, produc
 fn a_producer_needs_only_write_on_its_topic() {
     block_on(async {
         let broker = Secured::start().await;
-        let mut alice = broker.alice().await;
+        let mut checkout = broker.checkout().await;
         broker.allow("--operation write --topic t");
         for (id, code) in [(None, 0), (Some(TransactionalId("x".into())), 53)] {
             assert_eq!(
-                alice
+                checkout
                     .call(
                         4,
                         &message!(InitProducerIdRequest {
@@ -31,13 +31,13 @@ fn a_producer_needs_only_write_on_its_topic() {
         let mut both = produce("t", 0, -1, Batch::of(1).bytes());
         both.topic_data
             .push(both.topic_data[0].clone().with_name(name("hidden")));
-        let topics = alice.call(9, &both).await.responses;
+        let topics = checkout.call(9, &both).await.responses;
         assert_eq!(
             [0, 1].map(|i| topics[i].partition_responses[0].error_code),
             [0, 29]
         );
-        alice.send(9, &both.with_acks(0)).await;
-        assert_eq!(alice.receive_frame().await, None);
+        checkout.send(9, &both.with_acks(0)).await;
+        assert_eq!(checkout.receive_frame().await, None);
         let mut admin = broker.admin().await;
         assert_eq!((admin.end("t").await, admin.end("hidden").await), (2, 0));
     });
@@ -47,9 +47,9 @@ fn a_producer_needs_only_write_on_its_topic() {
 fn hidden_topics_appear_in_no_listing_or_lookup() {
     block_on(async {
         let broker = Secured::start().await;
-        let (mut alice, mut admin) = (broker.alice().await, broker.admin().await);
+        let (mut checkout, mut admin) = (broker.checkout().await, broker.admin().await);
         broker.allow("--operation read --topic t");
-        let listed = alice
+        let listed = checkout
             .call(
                 12,
                 &metadata(None).with_include_topic_authorized_operations(true),
@@ -60,8 +60,8 @@ fn hidden_topics_appear_in_no_listing_or_lookup() {
             (listed.len(), listed[0].topic_authorized_operations),
             (1, 1 << 3 | 1 << 8)
         );
-        assert_eq!(alice.call(0, &metadata(Some(&[]))).await.topics.len(), 1);
-        let page = alice
+        assert_eq!(checkout.call(0, &metadata(Some(&[]))).await.topics.len(), 1);
+        let page = checkout
             .call(
                 0,
                 &message!(DescribeTopicPartitionsRequest {
@@ -74,8 +74,8 @@ fn hidden_topics_appear_in_no_listing_or_lookup() {
             (&Some(name("t")), None)
         );
         assert_eq!(
-            alice.describe("hidden").await.with_name(None),
-            alice.describe("missing").await.with_name(None)
+            checkout.describe("hidden").await.with_name(None),
+            checkout.describe("missing").await.with_name(None)
         );
 
         // An allowed name beside the id must not stand in for the topic.
@@ -85,7 +85,7 @@ fn hidden_topics_appear_in_no_listing_or_lookup() {
             topic_id: id,
             name: Some(name("t"))
         });
-        let found = alice
+        let found = checkout
             .call(
                 12,
                 &message!(MetadataRequest {
@@ -104,7 +104,7 @@ fn hidden_topics_appear_in_no_listing_or_lookup() {
                 topic_id: id,
                 name: given.clone()
             });
-            let result = alice
+            let result = checkout
                 .call(
                     6,
                     &message!(DeleteTopicsRequest {
@@ -123,21 +123,25 @@ fn hidden_topics_appear_in_no_listing_or_lookup() {
 fn auto_creation_needs_create() {
     block_on(async {
         let broker = Secured::start().await;
-        let (mut alice, mut admin) = (broker.alice().await, broker.admin().await);
+        let (mut checkout, mut admin) = (broker.checkout().await, broker.admin().await);
         broker.allow("--operation write --topic new- --prefixed");
         broker.allow("--operation create --topic new-a");
         for (topic, code, afterwards) in [("new-a", 0, 0), ("new-b", 29, 3), ("other", 29, 3)] {
             for version in [0, 12] {
                 assert_eq!(
-                    alice.call(version, &metadata(Some(&[topic]))).await.topics[0].error_code,
+                    checkout
+                        .call(version, &metadata(Some(&[topic])))
+                        .await
+                        .topics[0]
+                        .error_code,
                     code
                 );
             }
             assert_eq!(admin.describe(topic).await.error_code, afterwards);
         }
-        assert_eq!(alice.describe("new-b").await.error_code, 3);
+        assert_eq!(checkout.describe("new-b").await.error_code, 3);
         broker.allow("--operation create --cluster");
-        assert_eq!(alice.create("other", 1, &[]).await, 0);
+        assert_eq!(checkout.create("other", 1, &[]).await, 0);
     });
 }
 
@@ -159,7 +163,7 @@ async fn wait_for_coordinator(admin: &mut Client) {
 fn groups_and_offsets_are_filtered() {
     block_on(async {
         let broker = Secured::start().await;
-        let (mut alice, mut admin) = (broker.alice().await, broker.admin().await);
+        let (mut checkout, mut admin) = (broker.checkout().await, broker.admin().await);
         wait_for_coordinator(&mut admin).await;
         let partition = message!(offset_commit_request::OffsetCommitRequestPartition {
             committed_offset: 1
@@ -180,7 +184,7 @@ fn groups_and_offsets_are_filtered() {
             )
             .await;
         assert_eq!(
-            alice
+            checkout
                 .call(5, &ListGroupsRequest::default())
                 .await
                 .groups
@@ -189,7 +193,7 @@ fn groups_and_offsets_are_filtered() {
         );
         broker.allow("--consumer --topic t --group g");
         assert_eq!(
-            alice
+            checkout
                 .call(5, &ListGroupsRequest::default())
                 .await
                 .groups
@@ -204,7 +208,7 @@ fn groups_and_offsets_are_filtered() {
 
         for visible in [1, 2] {
             assert_eq!(
-                alice
+                checkout
                     .call(
                         7,
                         &message!(OffsetFetchRequest {
@@ -218,7 +222,7 @@ fn groups_and_offsets_are_filtered() {
                 visible
             );
             assert_eq!(
-                alice
+                checkout
                     .call(
                         9,
                         &message!(OffsetFetchRequest {
@@ -242,7 +246,7 @@ fn a_regex_subscription_follows_the_acls() {
         let broker = Secured::start().await;
         wait_for_coordinator(&mut broker.admin().await).await;
         broker.allow("--consumer --topic t --group g");
-        let mut alice = broker.alice().await;
+        let mut checkout = broker.checkout().await;
         let mut heartbeat = message!(ConsumerGroupHeartbeatRequest {
             group_id: group(),
             member_id: "m".into(),
@@ -251,13 +255,13 @@ fn a_regex_subscription_follows_the_acls() {
             topic_partitions: Some(Vec::new()),
         });
         for visible in [1, 2] {
-            let response = alice.call(1, &heartbeat).await;
+            let response = checkout.call(1, &heartbeat).await;
             heartbeat.member_epoch = response.member_epoch;
             assert_eq!(response.assignment.unwrap().topic_partitions.len(), visible);
             broker.allow("--operation read --topic hidden");
         }
         broker.sq("acl remove --topic hidden", "").unwrap();
-        let described = alice
+        let described = checkout
             .call(
                 1,
                 &message!(ConsumerGroupDescribeRequest {
@@ -269,7 +273,7 @@ fn a_regex_subscription_follows_the_acls() {
             .remove(0);
         assert_eq!((described.error_code, described.members.len()), (29, 0));
         assert_eq!(
-            alice
+            checkout
                 .call(1, &heartbeat)
                 .await
                 .assignment

@@ -35,7 +35,7 @@ const IDEMPOTENT_WRITE: i8 = 12;
 struct Walk {
     broker: Secured,
     admin: Client,
-    alice: Client,
+    checkout: Client,
     /// The versions of each API, and whether it has been checked.
     apis: BTreeMap<i16, (RangeInclusive<i16>, bool)>,
 }
@@ -65,7 +65,7 @@ impl Walk {
             message!(create_acls_request::AclCreation {
                 resource_type: resource.0,
                 resource_name: resource.1.into(),
-                principal: "User:alice".into(),
+                principal: "User:checkout".into(),
                 host: "127.0.0.1".into(),
                 operation: *operation,
                 permission_type: permission,
@@ -126,7 +126,7 @@ impl Walk {
         expected: Option<i16>,
     ) {
         for (version, request) in requests {
-            let response = format!("{:?}", self.alice.call(*version, request).await);
+            let response = format!("{:?}", self.checkout.call(*version, request).await);
             let found = match R::KEY {
                 // These two have no error code.
                 29554 => response
@@ -438,7 +438,7 @@ fn every_api_needs_a_login_and_its_permission() {
             .collect();
         let mut walk = Walk {
             admin: broker.admin().await,
-            alice: broker.alice().await,
+            checkout: broker.checkout().await,
             broker,
             apis,
         };

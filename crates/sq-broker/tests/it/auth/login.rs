@@ -14,7 +14,8 @@ fn every_mechanism_checks_the_password_and_leaks_nothing() {
     block_on(async {
         let mut broker = Secured::start().await;
         for &mechanism in Mechanism::ALL {
-            for (user, password, code) in [("alice", PASSWORD, 29), ("admin", ADMIN_PASSWORD, 0)] {
+            for (user, password, code) in [("checkout", PASSWORD, 29), ("admin", ADMIN_PASSWORD, 0)]
+            {
                 let mut client = broker.log_in(mechanism, user, password).await.unwrap();
                 assert_eq!(
                     send_token(&mut client, format!("\0admin\0{ADMIN_PASSWORD}"))
@@ -24,7 +25,7 @@ fn every_mechanism_checks_the_password_and_leaks_nothing() {
                 );
                 assert_eq!(client.describe("t").await.error_code, code);
             }
-            for user in [ADMIN_PASSWORD, "alice", "admin"] {
+            for user in [ADMIN_PASSWORD, "checkout", "admin"] {
                 let error = broker.log_in(mechanism, user, PASSWORD.trim()).await.err();
                 assert_eq!(
                     error.unwrap(),
@@ -60,7 +61,7 @@ fn handshake_v0_is_followed_by_bare_tokens() {
         let broker = Secured::start().await;
         for &mechanism in Mechanism::ALL {
             let mut client = broker.handshake(0, mechanism).await;
-            let (mut sasl, first) = SaslClient::start(mechanism, "alice", PASSWORD).unwrap();
+            let (mut sasl, first) = SaslClient::start(mechanism, "checkout", PASSWORD).unwrap();
             let mut next = Some(first);
             while let Some(token) = next {
                 client
@@ -141,12 +142,16 @@ fn users_acls_and_decoys_survive_a_crash_and_reach_a_new_broker() {
         let broker = Secured::start().await;
         broker.allow("--producer --topic t");
         let decoy = parameters(&broker, "nobody").await;
-        assert_eq!(decoy.len(), parameters(&broker, "alice").await.len());
+        assert_eq!(decoy.len(), parameters(&broker, "checkout").await.len());
         assert_ne!(decoy, parameters(&broker, "other").await);
 
         let broker = broker.kill_and_restart(&[]);
         assert_eq!(
-            broker.alice().await.append("t", Batch::of(1).bytes()).await,
+            broker
+                .checkout()
+                .await
+                .append("t", Batch::of(1).bytes())
+                .await,
             0
         );
         let first = broker.kill_and_restart(&["--bootstrap-cluster"]);
@@ -159,22 +164,32 @@ fn users_acls_and_decoys_survive_a_crash_and_reach_a_new_broker() {
                 status["brokers"][0]["peer_address"].as_str().unwrap(),
             ],
         );
-        second.sq("user add bob", "first").unwrap();
-        second.sq("user add bob", "\u{feff}second\r\n").unwrap();
+        second.sq("user add billing", "first").unwrap();
+        second.sq("user add billing", "\u{feff}second\r\n").unwrap();
         for broker in [&first, &second] {
-            assert!(broker.sq("user list", "").unwrap().contains("bob"));
+            assert!(broker.sq("user list", "").unwrap().contains("billing"));
             assert_eq!(parameters(broker, "nobody").await, decoy);
-            assert!(broker.log_in(ScramSha256, "bob", "first").await.is_err());
-            assert!(broker.log_in(ScramSha256, "bob", "second").await.is_ok());
-            let mut alice = broker.alice().await;
-            assert_eq!(alice.describe("t").await.error_code, 0);
-            assert_eq!(alice.describe("hidden").await.error_code, 29);
+            assert!(
+                broker
+                    .log_in(ScramSha256, "billing", "first")
+                    .await
+                    .is_err()
+            );
+            assert!(
+                broker
+                    .log_in(ScramSha256, "billing", "second")
+                    .await
+                    .is_ok()
+            );
+            let mut checkout = broker.checkout().await;
+            assert_eq!(checkout.describe("t").await.error_code, 0);
+            assert_eq!(checkout.describe("hidden").await.error_code, 29);
         }
-        second.sq("user delete bob", "").unwrap();
-        assert!(second.log_in(Plain, "bob", "second").await.is_err());
+        second.sq("user delete billing", "").unwrap();
+        assert!(second.log_in(Plain, "billing", "second").await.is_err());
         assert!(
             first
-                .sq("user delete bob", "")
+                .sq("user delete billing", "")
                 .unwrap_err()
                 .contains("does not exist")
         );
@@ -186,11 +201,14 @@ fn the_bootstrap_password_overrides_a_lost_one() {
     block_on(async {
         let broker = Secured::start()
             .await
-            .kill_and_restart(&["--set=security.bootstrap_user=alice"]);
+            .kill_and_restart(&["--set=security.bootstrap_user=checkout"]);
         assert!(broker.log_in(Plain, "admin", ADMIN_PASSWORD).await.is_err());
-        assert!(broker.log_in(Plain, "alice", PASSWORD).await.is_err());
-        let mut alice = broker.log_in(Plain, "alice", ADMIN_PASSWORD).await.unwrap();
-        assert_eq!(alice.describe("hidden").await.error_code, 0);
+        assert!(broker.log_in(Plain, "checkout", PASSWORD).await.is_err());
+        let mut checkout = broker
+            .log_in(Plain, "checkout", ADMIN_PASSWORD)
+            .await
+            .unwrap();
+        assert_eq!(checkout.describe("hidden").await.error_code, 0);
     });
 }
 
@@ -239,7 +257,7 @@ fn invalid_credentials_are_refused_per_user() {
             serde_json::from_str(&broker.sq("user list --json", "").unwrap()).unwrap();
         assert_eq!(
             listed.iter().map(|row| &row["user"]).collect::<Vec<_>>(),
-            ["alice", "alice", "valid"]
+            ["checkout", "checkout", "valid"]
         );
     });
 }

@@ -40,10 +40,10 @@ struct Secured {
 }
 
 impl Secured {
-    /// Starts with the topics `t` and `hidden`, and a user `alice` who has no ACLs.
+    /// Starts with the topics `t` and `hidden`, and a user `checkout` who has no ACLs.
     async fn start() -> Self {
         let broker = Self::run(TempDir::new().unwrap(), &[]);
-        broker.sq("user add alice", PASSWORD).unwrap();
+        broker.sq("user add checkout", PASSWORD).unwrap();
         let mut admin = broker.admin().await;
         for topic in ["t", "hidden"] {
             assert_eq!(admin.create(topic, 1, &[]).await, 0);
@@ -86,7 +86,7 @@ impl Secured {
     }
 
     fn allow(&self, flags: &str) {
-        self.sq(&format!("acl add --allow-principal alice {flags}"), "")
+        self.sq(&format!("acl add --allow-principal checkout {flags}"), "")
             .unwrap();
     }
 
@@ -133,8 +133,8 @@ impl Secured {
             .unwrap()
     }
 
-    async fn alice(&self) -> Client {
-        self.log_in(Mechanism::Plain, "alice", PASSWORD)
+    async fn checkout(&self) -> Client {
+        self.log_in(Mechanism::Plain, "checkout", PASSWORD)
             .await
             .unwrap()
     }
