@@ -15,7 +15,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use sq_sim::{Clock, SystemClock};
 use tempfile::TempDir;
 
-use crate::support::{Batch, Client, FETCH, LIST_OFFSETS, block_on, fetch, metadata, name};
+use crate::support::{
+    Batch, Client, FETCH, LIST_OFFSETS, block_on, fetch, metadata, name, produce,
+};
 
 pub(crate) struct Process {
     child: Child,
@@ -523,6 +525,40 @@ fn a_log_that_is_written_to_is_not_told_to_be_damaged() {
         assert!(!writing.is_finished());
         writing.abort();
     });
+}
+
+#[test]
+fn verify_finds_journaled_records_through_any_path() {
+    let dir = TempDir::new().unwrap();
+    let data_dir = dir.path().join("data");
+    let process = Process::start(&data_dir);
+    let (mut records, mut journaled) = (0, 0);
+    block_on(async {
+        let mut client = Client::connect(process.address).await;
+        assert_eq!(client.create("t", 12, &[]).await, 0);
+        while journaled < 5 {
+            journaled += usize::from(data_dir.join("@journal-in-use").exists());
+            for partition in 0..12 {
+                let request = produce("t", partition, -1, Batch::of(1).bytes());
+                client.call(9, &request).await;
+            }
+            records += 1;
+        }
+    });
+    drop(process);
+    let (partition, link) = (data_dir.join("t/0"), dir.path().join("link"));
+    std::os::unix::fs::symlink(&partition, &link).unwrap();
+    for path in [".", "../0", "../../t/1/../0", link.to_str().unwrap()] {
+        let output = sq(&["segment", "verify", path])
+            .current_dir(&partition)
+            .output()
+            .unwrap();
+        let expected = format!(" {records} records, 0 problems\n");
+        assert!(
+            output.stdout.ends_with(expected.as_bytes()),
+            "{path}: {output:?}"
+        );
+    }
 }
 
 #[test]

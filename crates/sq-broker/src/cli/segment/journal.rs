@@ -16,9 +16,15 @@ pub(super) struct UsedJournal {
 }
 
 impl UsedJournal {
-    /// Finds the journal above `path`. Makes `path` absolute if it does not name the data directory.
+    /// Finds the journal above `path`. Resolves `path` unless it descends from the data directory.
     pub(super) async fn find(fs: Arc<dyn FileSystem>, path: &mut PathBuf) -> Option<Self> {
-        for spelling in [path.clone(), std::path::absolute(&*path).ok()?] {
+        // Links are resolved last, because a topic directory may link to another disk.
+        let spellings = [
+            Ok(path.clone()),
+            std::path::absolute(&*path),
+            path.canonicalize(),
+        ];
+        for spelling in spellings.into_iter().flatten() {
             for dir in spelling.ancestors() {
                 if is_in_use(&*fs, dir).await.unwrap_or(false) {
                     path.clone_from(&spelling);
@@ -26,6 +32,9 @@ impl UsedJournal {
                         fs,
                         data_dir: dir.to_owned(),
                     });
+                }
+                if dir.ends_with("..") {
+                    break;
                 }
             }
         }

@@ -93,15 +93,15 @@ impl SegmentCommand {
     }
 
     async fn print<F: FileSystem>(
-        mut self,
+        self,
         fs: Arc<F>,
         format: Format,
         progress: &ProgressBar,
     ) -> ExitCode {
         let mut out = BufWriter::new(io::stdout());
-        let (Self::Dump { file: path } | Self::Verify { dir: path }) = &mut self;
-        let journal = UsedJournal::find(fs.clone(), path).await;
-        let result = self.write(&*fs, journal, format, progress, &mut out).await;
+        let result = self
+            .write(&*fs, Some(fs.clone()), format, progress, &mut out)
+            .await;
         let result = result.and_then(|()| Ok(out.flush()?));
         match result {
             // A reader that has read enough (`| head`) is no failure.
@@ -129,20 +129,28 @@ impl SegmentCommand {
             .await
     }
 
+    /// Reads the journal through `journal_fs`, if given.
     async fn write<F: FileSystem>(
-        self,
+        mut self,
         fs: &F,
-        journal: Option<UsedJournal>,
+        journal_fs: Option<Arc<dyn FileSystem>>,
         format: Format,
         progress: &ProgressBar,
         out: &mut impl Write,
     ) -> Result<(), SegmentError> {
+        let (Self::Dump { file: path } | Self::Verify { dir: path }) = &mut self;
+        let journal = match journal_fs.clone() {
+            Some(fs) => UsedJournal::find(fs, path).await,
+            None => None,
+        };
         match self {
             Self::Dump { file } => match journal {
                 Some(journal) => dump::dump(&journal.view().await.0, &file, format, out).await,
                 None => dump::dump(fs, &file, format, out).await,
             },
-            Self::Verify { dir } => verify::verify(fs, journal, &dir, format, progress, out).await,
+            Self::Verify { dir } => {
+                verify::verify(fs, journal_fs, &dir, format, progress, out).await
+            }
         }
     }
 }

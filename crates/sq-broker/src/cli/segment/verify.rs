@@ -3,19 +3,21 @@
 //! Missing records count as damage only if a later frame, the manifest or an offset checkpoint proves
 //! that they were acknowledged. A successor counts from its first record, even before it is renamed.
 //!
-//! A broker may be changing the files, so a partition with problems is read twice and only repeated
-//! problems are reported.
+//! A broker may be changing the files, so a partition with problems is read again, after the journal,
+//! and only repeated problems are reported.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use indicatif::ProgressBar;
 use sq_sim::{DirEntry, EntryKind, FileSystem};
 use sq_storage::TopicName;
 use sq_storage::frame::Frame;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::wal::manifest::{MANIFEST_NAME, ManifestContent, ManifestEntry, read_manifest};
 use sq_storage::wal::prepared_id;
 use sq_storage::wal::segment::{SegmentHeader, SegmentName};
@@ -31,6 +33,9 @@ use crate::data_dir::{layout, offset_checkpoint};
 
 /// How deep below a broker's data directory a partition is: its topic's directory, and its own.
 const DEPTH: usize = 2;
+
+/// Two different races with a roll can show the same gap, so one recheck is not enough.
+const RECHECKS: usize = 2;
 
 /// The files of a partition that may hold records.
 #[derive(Debug, Default)]
@@ -104,7 +109,7 @@ struct Gap {
 
 pub(super) async fn verify<F: FileSystem>(
     fs: &F,
-    journal: Option<UsedJournal>,
+    journal_fs: Option<Arc<dyn FileSystem>>,
     dir: &Path,
     format: Format,
     progress: &ProgressBar,
@@ -122,23 +127,44 @@ pub(super) async fn verify<F: FileSystem>(
     let mut report = Report::new(out, format, dir);
     // Read after the offset checkpoints, so that it holds every record that they cover.
     let mut view = None;
-    if let Some(journal) = journal {
+    if let Some(journal) = find_journal(journal_fs.clone(), dir).await {
         let (fs, problems) = journal.view().await;
         view = Some(fs);
         for problem in problems {
             report.problem(&journal.path(), &problem)?;
         }
     }
+    // Partitions from the first suspect on wait here, so that the output stays in order.
+    let mut held = Vec::new();
     for (partition, checkpoint) in &partitions {
-        let verified = match &view {
-            Some(fs) => verify_partition(fs, partition, *checkpoint, progress, &mut report).await,
-            None => verify_partition(fs, partition, *checkpoint, progress, &mut report).await,
-        };
-        match verified {
-            // One unreadable partition must not hide the state of the others.
-            Err(SegmentError::Io { path, source }) => report.problem(&path, &source.to_string())?,
-            verified => verified?,
+        let found = scan(fs, view.as_ref(), partition, *checkpoint, progress).await;
+        if held.is_empty() && problems_of(&found).is_none() {
+            report_partition(found, &mut report)?;
+        } else {
+            held.push((partition, *checkpoint, found));
         }
+    }
+    for _ in 0..RECHECKS {
+        // Records that seemed lost may have reached the journal after it was read.
+        view = None;
+        for (partition, checkpoint, found) in &mut held {
+            let Some(problems) = problems_of(found) else {
+                continue;
+            };
+            if view.is_none()
+                && let Some(journal) = find_journal(journal_fs.clone(), dir).await
+            {
+                view = Some(journal.view().await.0);
+            }
+            progress.inc_length(segment_bytes(fs, std::iter::once(*partition)).await);
+            *found = scan(fs, view.as_ref(), partition, *checkpoint, progress).await;
+            if let Ok(found) = found {
+                found.keep(&problems);
+            }
+        }
+    }
+    for (.., found) in held {
+        report_partition(found, &mut report)?;
     }
     progress.finish_and_clear();
     match report.finish(partitions.len())? {
@@ -209,21 +235,39 @@ fn unless_gone<T>(opened: io::Result<T>, path: &Path) -> Result<Option<T>, Segme
     }
 }
 
-async fn verify_partition<F: FileSystem>(
+async fn find_journal(fs: Option<Arc<dyn FileSystem>>, dir: &Path) -> Option<UsedJournal> {
+    UsedJournal::find(fs?, &mut dir.to_owned()).await
+}
+
+async fn scan<F: FileSystem>(
     fs: &F,
+    view: Option<&JournaledFileSystem>,
     dir: &Path,
     checkpoint: u64,
     progress: &ProgressBar,
+) -> Result<Findings, SegmentError> {
+    match view {
+        Some(view) => look(view, dir, checkpoint, progress).await,
+        None => look(fs, dir, checkpoint, progress).await,
+    }
+}
+
+fn problems_of(found: &Result<Findings, SegmentError>) -> Option<HashSet<(u64, String)>> {
+    let problems = found.as_ref().ok()?.problems();
+    (!problems.is_empty()).then_some(problems)
+}
+
+fn report_partition(
+    found: Result<Findings, SegmentError>,
     report: &mut Report<'_, impl Write>,
 ) -> Result<(), SegmentError> {
-    let start = progress.position();
-    let mut found = look(fs, dir, checkpoint, progress).await?;
-    let problems = found.problems();
-    if !problems.is_empty() {
-        progress.inc_length(progress.position() - start);
-        found = look(fs, dir, checkpoint, progress).await?;
-        found.keep(&problems);
-    }
+    let found = match found {
+        // One unreadable partition must not hide the state of the others.
+        Err(SegmentError::Io { path, source }) => {
+            return Ok(report.problem(&path, &source.to_string())?);
+        }
+        found => found?,
+    };
     for successor in &found.prepared {
         report.note("prepared", &successor.path, &successor.without_a_record())?;
     }
