@@ -1,10 +1,11 @@
-//! Configuration files, and the sizes, durations and addresses in them.
+//! Broker and client configuration files, and the sizes, durations and addresses in them.
 
 #![no_main]
 
 use sq_broker::config::Settings;
 
 libfuzzer_sys::fuzz_target!(|text: &str| {
+    sq_broker::cli::fuzz_client_properties(text);
     let _ = Settings::from_toml(text).map(|settings| settings.validate());
     for key in ["scrub.bytes_per_second", "idle_mark_ms", "cluster.join"] {
         let _ = Settings::from_toml(&format!("{key} = '{text}'"));

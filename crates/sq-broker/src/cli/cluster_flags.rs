@@ -27,7 +27,7 @@ pub(super) struct ClusterFlags {
     /// Address that other brokers connect to [default: the peer listen address].
     #[arg(long, value_name = "HOST:PORT")]
     peer_advertise: Option<HostPort>,
-    /// File with the cluster's shared secret. Required unless peers listen on loopback.
+    /// File with the cluster's shared secret. Required off loopback, and with authentication or ACLs.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
     /// Failure domain. Replicas are spread across racks.

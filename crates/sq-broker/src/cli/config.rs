@@ -4,12 +4,10 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use sq_sim::{Clock, OsFileSystem, SystemClock};
 
 use super::output::{Cell, Format, FormatFlag, Table};
-use super::{ServeArgs, finish};
-use crate::config::{Settings, variable_name};
-use crate::security::tls::PemFiles;
+use super::{ServeArgs, finish, security_checks};
+use crate::config::variable_name;
 
 /// The `sq config` commands.
 #[derive(Clone, Debug, Args)]
@@ -57,7 +55,7 @@ impl ConfigArgs {
             .validate(&loader.settings)
             .map_err(anyhow::Error::from);
         if checked.is_ok() && !shows {
-            checked = check_certificates(&loader.settings).await;
+            checked = security_checks::dry_run(&loader.settings).await;
         }
         if shows {
             let mut table = Table::new(["key", "value", "source", "variable"]);
@@ -74,12 +72,4 @@ impl ConfigArgs {
         }
         checked
     }
-}
-
-async fn check_certificates(settings: &Settings) -> Result<()> {
-    for files in [&settings.listeners.tls, &settings.cluster.tls] {
-        let pem = PemFiles::read(&OsFileSystem::inline(), files).await?;
-        pem.check(SystemClock.wall_ms())?;
-    }
-    Ok(())
 }

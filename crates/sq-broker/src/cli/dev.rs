@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::demo::{self, Demo};
-use super::serve::{may_take_hangups, stop_signal};
+use super::serve::{load_settings, may_take_hangups, stop_signal};
 use super::{Client, LogFormat, LogLines, http_flags};
 use crate::config::HostPort;
 use crate::protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterStatus};
@@ -36,6 +36,7 @@ const PER_BROKER_VARIABLES: [&str; 7] = [
     "SQ_HTTP_LISTEN",
     "SQ_LISTENERS",
 ];
+const ANONYMOUS_HINT: &str = "sq dev connects anonymously; with security.authorization, add User:ANONYMOUS to security.super_users and set cluster.secret_file";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -133,6 +134,18 @@ impl DevArgs {
         }
     }
 
+    /// Whether ACLs apply to this command's own requests. The brokers report invalid settings.
+    fn needs_acls(&self) -> bool {
+        load_settings(self.config.clone(), &[]).is_ok_and(|loader| {
+            let security = loader.settings.security;
+            security.authorization
+                && !security
+                    .super_users
+                    .iter()
+                    .any(|user| user == "User:ANONYMOUS")
+        })
+    }
+
     fn dir(&self, node: u16) -> PathBuf {
         self.data_dir.join(format!("broker-{node}"))
     }
@@ -144,9 +157,17 @@ impl DevArgs {
 
 impl Supervisor {
     async fn supervise(&mut self) -> Result<()> {
+        let needs_acls = self.args.needs_acls();
+        // A resumed cluster may have them.
+        ensure!(!needs_acls || self.args.is_member(1).await?, ANONYMOUS_HINT);
         self.start_all().await?;
         for ((_, address), child) in self.addresses.iter().zip(self.children.values()) {
-            let id = wait_for_cluster(address, self.children.len()).await?;
+            let id = wait_for_cluster(address, self.children.len()).await;
+            let id = if needs_acls {
+                id.context(ANONYMOUS_HINT)
+            } else {
+                id
+            }?;
             let _ = writeln!(io::stdout(), "broker {id} pid {} {address}", child.id());
         }
         let _demo = self.start_demo().await.context("cannot start the demo")?;

@@ -20,6 +20,7 @@ mod output;
 mod produce;
 mod properties;
 mod roll;
+mod security_checks;
 mod segment;
 mod serve;
 mod topic;
@@ -41,6 +42,8 @@ pub use group::{GroupCommand, ResetArgs};
 pub use log_lines::{LogFormat, LogLines};
 pub use output::FormatFlag;
 pub use produce::ProduceArgs;
+#[cfg(fuzzing)]
+pub use properties::fuzz_client_properties;
 pub use roll::RollCommand;
 pub use segment::{SegmentCommand, SegmentError};
 pub use serve::{ServeArgs, ServeError};

@@ -68,6 +68,14 @@ fn unescape(text: &str) -> String {
     std::iter::from_fn(next).collect()
 }
 
+/// Entry point of the `config` fuzz target.
+#[cfg(fuzzing)]
+pub fn fuzz_client_properties(text: &str) {
+    for text in [text.to_owned(), format!("sasl.jaas.config={text}")] {
+        let _ = Properties::parse(&text).sasl("password");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

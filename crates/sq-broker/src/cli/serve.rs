@@ -15,10 +15,10 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
-use super::LogLines;
 use super::cluster_flags::{self, ClusterFlags};
 use super::http_flags::{self, HttpFlags};
 use super::open_files::{self, DescriptorBudget};
+use super::{LogLines, security_checks};
 use crate::broker::{Broker, BrokerEnv, StartError};
 use crate::config::{ConfigError, HostPort, Loader, Settings, decode_text};
 use crate::http::Inspector;
@@ -134,6 +134,7 @@ impl ServeArgs {
     async fn serve(self, log: &Arc<LogLines>) -> Result<(), ServeError> {
         let mut settings = self.clone().load()?.settings;
         self.validate(&settings)?;
+        security_checks::before_start(&settings).await?;
         let max_connections = &mut settings.config.limits.max_connections;
         let configured = (!settings.derive_max_connections).then_some(*max_connections);
         let budget = DescriptorBudget::new(open_files::raise_limit(), configured);
@@ -185,6 +186,9 @@ impl ServeArgs {
             started = Box::pin(Broker::start_with(settings, advertised.clone(), env)) => started?,
             _ = stop.wait_for(|stop| *stop), if may_wait => return Ok(()),
         };
+        if broker.settings.is_secured() {
+            security_checks::restrict_metadata(&broker.config.data_dir).await;
+        }
         greet(&server, &advertised, &broker.settings);
         if let Some(replicator) = broker.replicator() {
             cluster_flags::greet(replicator.cluster());
@@ -206,22 +210,7 @@ impl ServeArgs {
 
     /// Reads the file, then the environment, then the flags.
     pub(super) fn load(self) -> Result<Loader, ServeError> {
-        let mut loader = Loader::default();
-        let invalid = |path: PathBuf| |error| ServeError::Settings { path, error };
-        if let Some(path) = self.config {
-            let text = read_text(&path).map_err(|error| ServeError::ConfigFile {
-                path: path.clone(),
-                error,
-            })?;
-            loader.file(&text).map_err(invalid(path))?;
-        }
-        for (name, value) in std::env::vars_os() {
-            let applied = loader.variable(&name.to_string_lossy(), value);
-            applied.map_err(invalid(name.into()))?;
-        }
-        for (key, value) in &self.set {
-            loader.set(key, value).map_err(invalid("--set".into()))?;
-        }
+        let mut loader = load_settings(self.config, &self.set)?;
         loader.flag("listen", self.listen, |s, v| s.config.listen = v);
         loader.flag("advertise", self.advertise, |s, v| {
             s.config.advertise = Some(v);
@@ -245,6 +234,30 @@ impl ServeArgs {
         }
         Ok(())
     }
+}
+
+/// Reads the file, then the environment, then `--set`.
+pub(super) fn load_settings(
+    config: Option<PathBuf>,
+    set: &[(String, String)],
+) -> Result<Loader, ServeError> {
+    let mut loader = Loader::default();
+    let invalid = |path: PathBuf| |error| ServeError::Settings { path, error };
+    if let Some(path) = config {
+        let text = read_text(&path).map_err(|error| ServeError::ConfigFile {
+            path: path.clone(),
+            error,
+        })?;
+        loader.file(&text).map_err(invalid(path))?;
+    }
+    for (name, value) in std::env::vars_os() {
+        let applied = loader.variable(&name.to_string_lossy(), value);
+        applied.map_err(invalid(name.into()))?;
+    }
+    for (key, value) in set {
+        loader.set(key, value).map_err(invalid("--set".into()))?;
+    }
+    Ok(loader)
 }
 
 #[expect(

@@ -131,7 +131,7 @@ impl Membership<'_> {
     }
 }
 
-async fn read_secret<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Secret> {
+pub(crate) async fn read_secret<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Secret> {
     let content = atomic_file::read_whole(fs, path, MAX_SECRET_BYTES).await?;
     let content =
         content.ok_or_else(|| io::Error::other("the cluster secret file does not exist"))?;

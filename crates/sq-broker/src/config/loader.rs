@@ -94,7 +94,14 @@ fn warn_if_misspelt(name: &str) {
             || name.starts_with(known.as_str())
             || known.ends_with(&suffix) && suffix.matches('_').count() > 1
     };
-    if let Some(known) = keys::all().map(|key| variable_name(key.name)).find(is_near) {
+    let lacks_table = |key: &&Key| {
+        key.name
+            .split_once('.')
+            .is_some_and(|(_, rest)| variable_name(rest) == name)
+    };
+    let variable = |key: &Key| variable_name(key.name);
+    let misplaced = keys::all().find(lacks_table).map(variable);
+    if let Some(known) = misplaced.or_else(|| keys::all().map(variable).find(is_near)) {
         tracing::warn!("ignoring {name:?}; did you mean {known}?");
     }
 }

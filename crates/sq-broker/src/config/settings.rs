@@ -76,6 +76,26 @@ impl Settings {
         self.cluster.validate()?;
         self.security.validate()?;
         self.http.validate(&self.listeners.tls)?;
+        if self.cluster.requires_cluster() {
+            self.validate_member()?;
+        }
         self.config.validate()
+    }
+
+    /// Whether authentication or authorization is on.
+    pub(crate) fn is_secured(&self) -> bool {
+        self.authenticates_clients() || self.security.authorization
+    }
+
+    /// Without a secret, any local process could join and serve the data to anonymous clients.
+    pub(crate) fn validate_member(&self) -> Result<(), ConfigError> {
+        if self.is_secured() && self.cluster.secret_file.is_none() {
+            return Err(ConfigError::WrongType {
+                key: "cluster.secret_file",
+                wanted: "a secret (--secret-file) in a cluster with authentication or authorization",
+                found: "none",
+            });
+        }
+        Ok(())
     }
 }

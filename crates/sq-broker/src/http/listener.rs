@@ -1,5 +1,6 @@
 //! Accepts HTTP connections, bounded in number and time.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,11 +10,11 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use sq_sim::{Clock, Stream};
 use tokio::net::TcpListener;
-use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::security::tls::Acceptor;
 
-/// Fits in the descriptors that `sq serve` reserves. Further connections wait in the backlog.
+/// Fits in the descriptors that `sq serve` reserves.
 const MAX_CONNECTIONS: usize = 64;
 const MAX_HEADER_BYTES: usize = 128 << 10;
 /// Also ends idle connections.
@@ -28,21 +29,24 @@ pub(super) async fn run(
     router: Router,
     clock: Arc<dyn Clock>,
 ) {
-    let mut connections = JoinSet::new();
+    let mut connections = VecDeque::<AbortOnDropHandle<()>>::new();
     loop {
-        let accepted = tokio::select! {
-            biased;
-            Some(_) = connections.join_next() => continue,
-            accepted = socket.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
-        };
-        let Ok((stream, peer)) = accepted else {
+        let Ok((stream, peer)) = socket.accept().await else {
             clock.sleep(ACCEPT_BACKOFF).await;
             continue;
         };
+        connections.retain(|task| !task.is_finished());
+        // Idle sockets must not lock out health checks.
+        if connections.len() >= MAX_CONNECTIONS
+            && let Some(oldest) = connections.pop_front()
+        {
+            oldest.abort();
+            let _ = oldest.await;
+        }
         let _ = stream.set_nodelay(true);
         let (tls, clock) = (tls.clone(), Arc::clone(&clock));
         let router = router.clone().layer(Extension(peer));
-        connections.spawn(async move {
+        let task = tokio::spawn(async move {
             let stream: Box<dyn Stream> = match tls {
                 None => Box::new(stream),
                 Some(tls) => match tls.accept(stream).await {
@@ -52,6 +56,7 @@ pub(super) async fn run(
             };
             serve(stream, router, &*clock).await;
         });
+        connections.push_back(AbortOnDropHandle::new(task));
     }
 }
 

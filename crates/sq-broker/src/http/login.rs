@@ -13,16 +13,11 @@ use sq_sim::{FileSystem, Instant};
 use subtle::ConstantTimeEq;
 
 use crate::broker::Broker;
-use crate::config::Settings;
 use crate::coordinator::group::GroupSummary;
 use crate::security::{Operation, Resource, Session};
 
 const MAX_LOGINS_PER_USER: usize = 32;
 const LOGIN_LIFETIME: Duration = Duration::from_hours(12);
-
-pub(super) fn is_required(settings: &Settings) -> bool {
-    settings.authenticates_clients() || settings.security.authorization
-}
 
 /// The sender of an HTTP request.
 pub(super) struct Viewer<'a, F: FileSystem> {
@@ -83,7 +78,7 @@ impl Logins {
         headers: &HeaderMap,
         peer: SocketAddr,
     ) -> Option<Viewer<'a, F>> {
-        let (mut session, user) = if !is_required(&broker.settings) {
+        let (mut session, user) = if !broker.settings.is_secured() {
             (Session::anonymous(peer), None)
         } else if let Some(token) = credentials(headers, "Bearer") {
             let logins = self.0.lock();

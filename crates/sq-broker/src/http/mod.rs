@@ -43,6 +43,7 @@ impl<F: FileSystem> HttpServer<F> {
     ) -> io::Result<Self> {
         let address = socket.local_addr()?;
         let app = Arc::new(App {
+            is_loopback: address.ip().to_canonical().is_loopback(),
             inspector: OnceLock::new(),
             storage_metrics: OnceLock::new(),
             readiness: health::Readiness::new(stopping),
@@ -70,8 +71,8 @@ impl<F: FileSystem> HttpServer<F> {
         storage_metrics: impl Fn(&mut Exposition) + Send + Sync + 'static,
     ) {
         let (settings, address) = (&inspector.broker.settings, self.address);
-        if !address.ip().is_loopback() {
-            if !login::is_required(settings) {
+        if !self.app.is_loopback {
+            if !settings.is_secured() {
                 tracing::warn!(%address, "the HTTP port shows topic and group names without a login");
             } else if !settings.http.tls {
                 tracing::warn!(%address, "console passwords are sent unencrypted; set http.tls");

@@ -1,11 +1,12 @@
 //! Maps paths to responses.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::http::header::{self, HeaderMap, HeaderValue};
+use axum::http::uri::Authority;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router, middleware};
@@ -50,6 +51,7 @@ const UNAUTHORIZED: Failure = (
 );
 
 pub(super) struct App<F: FileSystem> {
+    pub(super) is_loopback: bool,
     pub(super) inspector: OnceLock<Arc<Inspector<F>>>,
     pub(super) storage_metrics: OnceLock<Exporter>,
     pub(super) readiness: Readiness,
@@ -62,6 +64,32 @@ impl<F: FileSystem> App<F> {
             .get()
             .ok_or((StatusCode::SERVICE_UNAVAILABLE, "the broker is starting\n"))
     }
+
+    /// Where loopback is the only protection, a web page must not get in by DNS rebinding.
+    fn inspector_for(&self, headers: &HeaderMap) -> Result<&Arc<Inspector<F>>, Failure> {
+        let inspector = self.inspector()?;
+        let settings = &inspector.broker.settings;
+        if self.is_loopback
+            && !settings.is_secured()
+            && let (Some(host), Some(listen)) = (headers.get(header::HOST), &settings.http.listen)
+            && !is_own_host(host, &listen.host)
+        {
+            return Err((
+                StatusCode::FORBIDDEN,
+                "the Host header must be localhost, an IP address or the host of http.listen\n",
+            ));
+        }
+        Ok(inspector)
+    }
+}
+
+fn is_own_host(header: &HeaderValue, configured: &str) -> bool {
+    Authority::try_from(header.as_bytes()).is_ok_and(|authority| {
+        let host = authority.host().trim_matches(['[', ']']);
+        host.parse::<IpAddr>().is_ok()
+            || host.eq_ignore_ascii_case("localhost")
+            || host.eq_ignore_ascii_case(configured)
+    })
 }
 
 pub(super) fn router<F: FileSystem>(app: Arc<App<F>>) -> Router {
@@ -108,7 +136,7 @@ async fn metrics<F: FileSystem>(
     Extension(peer): Extension<SocketAddr>,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let inspector = app.inspector()?;
+    let inspector = app.inspector_for(&headers)?;
     let Some(viewer) = app.logins.viewer(&inspector.broker, &headers, peer).await else {
         // Only here: on the console's paths a challenge would open the browser's own dialog.
         let challenge = [(
@@ -142,7 +170,7 @@ async fn log_in<F: FileSystem>(
 ) -> Result<Json<Value>, Failure> {
     let token = app
         .logins
-        .log_in(&app.inspector()?.broker, &headers, peer)
+        .log_in(&app.inspector_for(&headers)?.broker, &headers, peer)
         .await;
     Ok(Json(json!({ "token": token.ok_or(UNAUTHORIZED)? })))
 }
@@ -158,7 +186,7 @@ async fn view<F: FileSystem>(
     Query(params): Query<Params>,
     headers: HeaderMap,
 ) -> Result<Json<Value>, Failure> {
-    let inspector = app.inspector()?;
+    let inspector = app.inspector_for(&headers)?;
     let viewer = app
         .logins
         .viewer(&inspector.broker, &headers, peer)

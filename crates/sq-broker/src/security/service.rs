@@ -81,6 +81,11 @@ impl Security {
                 "authorization is on without a super user; set security.super_users or security.bootstrap_password_file"
             );
         }
+        if !settings.authorization && state.borrow().access().acls().next().is_some() {
+            tracing::warn!(
+                "the stored ACLs are NOT enforced: every client of this broker has full access; set security.authorization = true"
+            );
+        }
         Arc::new(Self {
             state,
             super_users: settings.authorization.then(|| Arc::new(super_users)),

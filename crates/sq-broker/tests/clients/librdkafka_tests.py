@@ -60,6 +60,10 @@ def run_case(case: Case, options: argparse.Namespace, directory: Path) -> None:
     config = f"default_partitions = 4\nauto_create_topics = {str(case.scenario == 'default').lower()}\n"
     if case.test in selection.MANAGES_ACLS + selection.EXPECTS_DENIALS:
         config += f"security.authorization = true\n{SUPER_USER}"
+        if options.nodes > 1:
+            secret = directory / "cluster.secret"
+            secret.write_text(os.urandom(16).hex())
+            config += f"cluster.secret_file = '{secret}'\n"
     # The tests look for ../src/statistics_schema.json.
     (directory / "src").symlink_to(BUILD / "src")
     cwd = directory / "tests"

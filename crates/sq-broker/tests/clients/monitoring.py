@@ -5,7 +5,7 @@ import re
 import socket
 import subprocess
 import sys
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -228,7 +228,8 @@ def test_login(sq: Path, directory: Path) -> None:
     with Secured(sq, directory) as secured:
         secured.start(flags=f"{HTTP} --set http.tls=true")
         url = consoles(directory / "1.log")[0].url
-        anonymous, wrong, checkout = (Http(url, login, directory / "ca.pem") for login in ("", "checkout:x", "checkout:pä:ss"))
+        logins = ("", "checkout:x", "checkout:pä:ss")
+        anonymous, wrong, checkout = (Http(url, login, directory / "ca.pem") for login in logins)
         commands, job_settings = re.findall(r"(?s)```\w+\n(.*?)```", MANUAL.split("## Authentication")[1])[:2]
         allow = "sq acl add --allow-principal User:checkout --operation describe"
         secured.shell(f"""sq() {{ command sq "$@" {ADMIN}; }}
@@ -251,10 +252,25 @@ def test_login(sq: Path, directory: Path) -> None:
         assert [group["lag"] for group in checkout.api("groups")] == [4]
         assert [http.get("/metrics")[0] for http in (anonymous, wrong, checkout)] == [401, 401, 403]
         secured.shell(f"{allow} --cluster {ADMIN}")
-        assert "secret" not in checkout.body("/metrics") and checkout.metrics()["sq_authentication_failures_total"] == 1
+        assert "secret" not in checkout.body("/metrics")
+        assert checkout.metrics()["sq_authentication_failures_total"] == 1
         with prometheus(directory, anonymous, job_settings) as server:
             wait_until(lambda: query(server, "sum(sq_group_lag_records)") == [24], "Prometheus sees every group")
         check_browser_login(secured, anonymous)
+
+
+def test_guards(sq: Path, directory: Path) -> None:
+    with Deployment(sq, directory, flags=(HTTP,)), ExitStack() as stack:
+        http = consoles(directory / "sq.out")[0]
+        for host, status in {"LocalHost:1": 200, "[::1]:1": 200, "127.0.0.1": 200, "localhost.example": 403}.items():
+            http.headers = {"Host": host}
+            assert [http.get(path)[0] for path in ("/metrics", "/api/topics", "/healthz")] == [status, status, 200]
+        address = ("127.0.0.1", int(http.url.rsplit(":", 1)[1]))
+        idle = [stack.enter_context(socket.create_connection(address, TIMEOUT)) for _ in range(64)]
+        assert http.body("/healthz") == "ok\n" and idle[0].recv(1) == b""
+        # The health check did not wait for the idle timeout, which closes all of them.
+        idle[1].sendall(b"GET /healthz HTTP/1.0\r\n\r\n")
+        assert b"200 OK" in idle[1].recv(100)
 
 
 def test_startup(sq: Path, directory: Path) -> None:

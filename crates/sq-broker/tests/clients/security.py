@@ -84,6 +84,9 @@ def admin_apis(sq: Secured) -> None:
     matching = admin.AclBindingFilter("TOPIC", "billing-1", "MATCH", None, None, "ANY", "ANY")
     expect(outcome(billing.create_acls([acl])), "CLUSTER_AUTHORIZATION_FAILED")
     expect(outcome(root.create_acls([acl])), None)
+    for principal in ("user:billing", "USER:*", " User:billing"):
+        deny = admin.AclBinding("TOPIC", "t", "LITERAL", principal, "*", "ALL", "DENY")
+        expect(outcome(root.create_acls([deny])), "INVALID_REQUEST")
     expect(root.describe_acls(matching).result(TIMEOUT), [acl])
     expect(outcome(billing.create_topics([admin.NewTopic("billing-1", 1)])), None)
     expect(outcome(billing.create_topics([admin.NewTopic("other", 1)])), "TOPIC_AUTHORIZATION_FAILED")
@@ -159,6 +162,7 @@ def cluster(sq: Secured) -> None:
         expected = [{"id": node, "name": sq.address(listener, node)} for node in nodes]
         wait_until(lambda: json.loads(sq.shell(f"{kcat} -LJ"))["brokers"] == expected, f"the brokers are {expected}")
 
+    sq.shell("openssl rand -hex 16 > cluster.secret")
     *_, third = start(1), start(2), start(3, LISTENERS[:2])
     sq.shell(f"sq serve --listen 127.0.0.1:0 --join {sq.address('peer')}", error="cluster.tls")
     plain = f"kcat -b {sq.address('PLAINTEXT')}"

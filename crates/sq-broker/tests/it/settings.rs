@@ -262,3 +262,10 @@ fn unrelated_variables_are_ignored() {
         "{log}"
     );
 }
+
+#[test]
+fn a_variable_without_its_table_gets_a_hint() {
+    let output = config(&["check"], "", &[("SQ_AUTHORIZATION", "true")]);
+    let log = String::from_utf8(output.stderr).unwrap();
+    assert!(log.contains("mean SQ_SECURITY_AUTHORIZATION?"), "{log}");
+}

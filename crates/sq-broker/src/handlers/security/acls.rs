@@ -108,6 +108,12 @@ fn validate(new: &AclCreation) -> Result<Acl, String> {
     )?;
     // Anything else would never match, which makes a deny rule silently useless.
     ensure(
+        acl.principal
+            .split_once(':')
+            .is_some_and(|(kind, _)| kind == "User" || !kind.trim().eq_ignore_ascii_case("User")),
+        "the principal type is case-sensitive; write User:NAME",
+    )?;
+    ensure(
         acl.host == WILDCARD || acl.host.parse::<IpAddr>().is_ok(),
         "the host must be an IP address or *",
     )?;

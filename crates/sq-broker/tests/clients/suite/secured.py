@@ -25,6 +25,7 @@ bootstrap_password_file = "admin.password"
 """
 PEER_TLS = """
 [cluster]
+secret_file = "cluster.secret"
 tls = { cert_file = "broker.pem", key_file = "broker.key", ca_file = "ca.pem" }
 """
 

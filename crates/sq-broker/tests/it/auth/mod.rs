@@ -17,6 +17,7 @@ macro_rules! message {
 mod acls;
 mod every_api;
 mod login;
+mod startup;
 
 use std::fs::{self, File};
 use std::process::{Command, Stdio};

@@ -1,0 +1,92 @@
+//! Security checks of `sq serve` and `sq config check` that depend on the machine.
+
+use std::fs::Permissions;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use anyhow::{Result, anyhow, ensure};
+use sq_sim::{Clock, FileSystem, OsFileSystem, SystemClock};
+use tokio::net::lookup_host;
+
+use super::cluster_flags::waits_for_peers;
+use crate::cluster::membership::read_secret;
+use crate::cluster::metadata::META_LOG_DIR;
+use crate::config::{ConfigError, Settings};
+use crate::security::read_password;
+use crate::security::tls::PemFiles;
+
+/// Refuses an unsafe cluster member, and warns about settings that protect less than they seem to.
+pub(super) async fn before_start(settings: &Settings) -> Result<(), ConfigError> {
+    // A restarted member needs no cluster flags, so only its directory identifies it.
+    if waits_for_peers(settings).await {
+        settings.validate_member()?;
+    }
+    let (listeners, security) = (&settings.listeners, &settings.security);
+    let has_http = settings.http.listen.is_some();
+    let uses_tls = listeners.iter().any(|l| l.protocol.uses_tls()) || has_http && settings.http.tls;
+    if listeners.tls.is_set() && !uses_tls {
+        tracing::warn!(
+            "the tls settings are unused and clients are not encrypted; add an SSL or SASL_SSL listener"
+        );
+    }
+    let has_password =
+        security.bootstrap_password.is_some() || security.bootstrap_password_file.is_some();
+    let has_login =
+        listeners.iter().any(|l| l.protocol.uses_sasl()) || has_http && settings.is_secured();
+    if has_password && !has_login {
+        tracing::warn!("the bootstrap password is unused; add a SASL_SSL listener");
+    }
+    if !settings.cluster.tls.is_set() && is_peer_listener_exposed(settings).await {
+        tracing::warn!("traffic between brokers is not encrypted; set cluster.tls");
+    }
+    Ok(())
+}
+
+/// Also finds the errors that a broker reports later in its start.
+pub(super) async fn dry_run(settings: &Settings) -> Result<()> {
+    before_start(settings).await?;
+    let fs = OsFileSystem::inline();
+    for files in [&settings.listeners.tls, &settings.cluster.tls] {
+        PemFiles::read(&fs, files)
+            .await?
+            .check(SystemClock.wall_ms())?;
+    }
+    let failed = |path: &Path, error: io::Error| anyhow!("{}: {error}", path.display());
+    if let Some(path) = &settings.security.bootstrap_password_file {
+        read_password(&fs, path)
+            .await
+            .map_err(|e| failed(path, e))?;
+    }
+    if let Some(path) = &settings.cluster.secret_file {
+        read_secret(&fs, path).await.map_err(|e| failed(path, e))?;
+    } else {
+        ensure!(
+            !is_peer_listener_exposed(settings).await,
+            "cluster.peer_listen is not on loopback, which requires cluster.secret_file"
+        );
+    }
+    Ok(())
+}
+
+async fn is_peer_listener_exposed(settings: &Settings) -> bool {
+    let Some(address) = &settings.cluster.peer_listen else {
+        return false;
+    };
+    let resolved = lookup_host((address.socket_host(), address.port)).await;
+    !resolved.is_ok_and(|mut all| all.all(|address| address.ip().is_loopback()))
+}
+
+/// Hides the SCRAM keys in the metadata log from other local users.
+pub(super) async fn restrict_metadata(data_dir: &Path) {
+    let (fs, path) = (OsFileSystem::inline(), data_dir.join(META_LOG_DIR));
+    let restricted = async {
+        // A new log creates its directory in the background.
+        fs.create_dir_all(&path).await?;
+        std::fs::set_permissions(&path, Permissions::from_mode(0o700))?;
+        fs.sync_dir(data_dir).await
+    };
+    if let Err(error) = restricted.await {
+        tracing::warn!(?path, %error, "cannot make the stored credentials private");
+    }
+}
