@@ -8,14 +8,20 @@ use sq_sim::{Clock, EntryKind, FileSystem};
 use sq_storage::{
     Batch, MaintenanceMode, Rotation, Spares, SyncPolicy, TopicName, WalConfig, WalWriter,
 };
+use tokio::sync::Semaphore;
 
 use crate::model::messages::ReplicaError;
+
+/// Replicas that appends create at once. A thousand at once would all finish late, and the leader would
+/// take the silence for a failure.
+const CONCURRENT_FIRST_APPENDS: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Disk<F: FileSystem> {
     pub(super) fs: Arc<F>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) config: WalConfig,
+    pub(super) first_appends: Semaphore,
 }
 
 impl<F: FileSystem> Disk<F> {
@@ -28,7 +34,12 @@ impl<F: FileSystem> Disk<F> {
             spares: Spares::none(),
             ..config
         };
-        Self { fs, clock, config }
+        Self {
+            fs,
+            clock,
+            config,
+            first_appends: Semaphore::new(CONCURRENT_FIRST_APPENDS),
+        }
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {

@@ -97,7 +97,14 @@ impl<F: FileSystem> Replica<F> {
         }
         let wal = match &mut writer.wal {
             Some(wal) => wal,
-            none => none.insert(Box::pin(self.create(disk, catalog, segment_bytes)).await?),
+            none => {
+                // A roll's preparation does not queue behind them.
+                let _permit = match records {
+                    0 => None,
+                    _ => disk.first_appends.acquire().await.ok(),
+                };
+                none.insert(Box::pin(self.create(disk, catalog, segment_bytes)).await?)
+            }
         };
         append_all(wal, &batches).await?;
         (writer.closed, writer.idle_checks) = (false, 0);
