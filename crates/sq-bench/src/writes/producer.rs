@@ -90,7 +90,8 @@ impl Producer {
         Ok(producer)
     }
 
-    fn connect(&mut self) -> Result<()> {
+    /// Looks up the leaders and connects to them.
+    pub(super) fn connect(&mut self) -> Result<()> {
         let topic = MetadataRequestTopic::default().with_name(Some(topic_name(&self.topic)));
         let request = MetadataRequest::default()
             .with_topics(Some(vec![topic]))

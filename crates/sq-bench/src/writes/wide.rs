@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use super::producer::{Load, Producer};
 use super::{Bench, REQUEST_RECORDS, raw_journal};
-use crate::cluster::brokers::Cluster;
+use crate::cluster::brokers::{Cluster, retry};
 use crate::stats::median;
 use crate::table::{Row, Target, Unit};
 use crate::time::now;
@@ -59,8 +59,12 @@ fn throughput(
                 let floor = raw_journal::measure(bench.run.dir(), series.partitions, duration / 2)?;
                 series.floors.push(floor);
             }
-            series.producer.send_for(duration / 4)?;
-            let requests = series.producer.send_for(duration)?.per_second();
+            // A cluster may rebalance its leaders during a round.
+            let requests = retry(|| {
+                series.producer.connect()?;
+                series.producer.send_for(duration / 4)?;
+                Ok(series.producer.send_for(duration)?.per_second())
+            })?;
             series.rates.push(requests * f64::from(REQUEST_RECORDS));
         }
     }
