@@ -218,8 +218,7 @@ impl<F: FileSystem> Broker<F> {
         start_replication(&meta, &env, &data_dir, &settings).await?;
         time_a_commit(&meta, &env);
         let metrics = Metrics::start(&settings.http, &env.node);
-        let topic_rng = StdRng::from_rng(&mut rng);
-        let defaults = config.topic.clone();
+        let (defaults, topic_rng) = (config.topic.clone(), StdRng::from_rng(&mut rng));
         let topics = Topics::start(env, meta.clone(), data_dir, defaults, topic_rng).await;
         if topics.is_err() {
             meta.close().await;

@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
 
 use sq_sim::{DirEntry, EntryKind, FileLock, FileSystem, create_dir_durably};
+use sq_storage::journal::JOURNAL_DIR;
 use uuid::Uuid;
 
 pub use crate::compat::Stamp;
@@ -287,7 +288,7 @@ fn counts_as_data(entry: &DirEntry) -> bool {
     let Some(name) = entry.name.to_str() else {
         return false;
     };
-    let is_ours_and_empty = [LOCK_FILE, STAMP_FILE, RESERVE_FILE].contains(&name);
+    let is_ours_and_empty = [LOCK_FILE, STAMP_FILE, RESERVE_FILE, JOURNAL_DIR].contains(&name);
     if is_ours_and_empty || epoch::is_one(name) || name.ends_with(TEMPORARY_SUFFIX) {
         return false;
     }

@@ -8,47 +8,58 @@ use super::file::File;
 use super::service::{MAX_FLUSHES, Phase, RETRY_DELAY, Service, closed};
 use super::store::{self, to_io};
 
-/// Creates the journal when it is first wanted, then checkpoints it by size and by time.
+/// Creates the journal when it is wanted, checkpoints it by size and by time, and retires it after a fault.
 pub(super) async fn run(service: Arc<Service>) {
     let config = &service.config;
-    while service.state.lock().phase == Phase::Unused {
-        service.demand.notified().await;
-        if let Err(error) = service.create_store().await {
-            tracing::warn!(%error, "cannot create the journal; each partition syncs its own file");
-            config.clock.sleep(config.checkpoint_interval).await;
-        }
-    }
     loop {
-        exceeds(&service, 0).await;
-        tokio::select! {
-            biased;
-            () = exceeds(&service, config.max_bytes / 2) => {}
-            () = config.clock.sleep(config.checkpoint_interval) => {}
-        }
-        while once(Arc::clone(&service)).await.is_err() {
-            config.clock.sleep(RETRY_DELAY).await;
-        }
-        if service.state.lock().phase == Phase::Closed {
-            return;
+        match service.phase() {
+            Phase::Unused => {
+                service.demand.notified().await;
+                if let Err(error) = service.create_store().await {
+                    tracing::warn!(%error, "cannot create the journal; each partition syncs its own file");
+                    config.clock.sleep(config.checkpoint_interval).await;
+                }
+            }
+            Phase::Open => {
+                tokio::select! {
+                    biased;
+                    () = is_due(&service) => {}
+                    () = config.clock.sleep(config.checkpoint_interval) => service.check_space(),
+                }
+                if service.phase() == Phase::Open && service.stats().used_bytes > 0 {
+                    // A failure changes the phase.
+                    let _ = once(Arc::clone(&service)).await;
+                }
+            }
+            Phase::Degraded => {
+                let retired = once(Arc::clone(&service)).await;
+                config
+                    .clock
+                    .sleep(retired.map_or(RETRY_DELAY, |()| config.checkpoint_interval))
+                    .await;
+            }
+            Phase::Closed => return,
         }
     }
 }
 
-async fn exceeds(service: &Service, bytes: u64) {
-    while service.stats().used_bytes <= bytes {
+async fn is_due(service: &Service) {
+    while service.phase() == Phase::Open
+        && service.stats().used_bytes <= service.config.max_bytes / 2
+    {
         service.demand.notified().await;
     }
 }
 
 pub(super) async fn once(service: Arc<Service>) -> io::Result<()> {
     let _checkpointing = service.checkpointing.lock().await;
-    let result = checkpoint(&service).await;
+    let result = match service.phase() {
+        Phase::Degraded => retire(&service).await,
+        _ => checkpoint(&service).await,
+    };
     if let Err(error) = &result {
-        if service.state.lock().phase == Phase::Open {
-            tracing::error!(%error, "journal checkpoint failed; nothing is lost, and appends bypass the journal until a retry succeeds");
-        }
         service.state.lock().stats.failed_checkpoints += 1;
-        service.set_phase(Phase::Degraded);
+        service.degrade(error);
         if let Some(reserve) = &service.config.reserve {
             reserve.give_back_for(error).await;
         }
@@ -82,7 +93,7 @@ async fn checkpoint(service: &Arc<Service>) -> io::Result<()> {
         stats.used_bytes -= bytes;
         stats.checkpoints += 1;
     }
-    service.set_phase(Phase::Open);
+    service.room.notify_waiters();
     tracing::debug!(target: "sq_storage::journal", files = files.len(), "checkpoint finished");
     // The next checkpoint waits for this, which bounds the space on disk.
     removal.hurry();
@@ -97,8 +108,7 @@ async fn flush_leased(service: &Arc<Service>) -> io::Result<Vec<Arc<File>>> {
     for file in &files {
         let is_urgent = {
             let state = service.state.lock();
-            state.phase == Phase::Closed
-                || state.stats.used_bytes > service.config.max_bytes / 4 * 3
+            state.phase != Phase::Open || state.stats.used_bytes > service.config.max_bytes / 4 * 3
         };
         if !is_urgent {
             result = result.and(service.flush(file).await);
@@ -118,18 +128,30 @@ async fn flush_leased(service: &Arc<Service>) -> io::Result<Vec<Arc<File>>> {
     result.map(|()| files)
 }
 
-pub(super) async fn close(service: Arc<Service>) -> io::Result<()> {
-    service.set_phase(Phase::Closed);
-    let _checkpointing = service.checkpointing.lock().await;
-    let Some(store) = service.store.lock().await.take() else {
-        return Ok(());
-    };
-    store.log.abandon().await;
-    let files = flush_leased(&service).await?;
+/// Flushes every file and deletes the journal. Writes nothing to the journal, which may be broken.
+async fn retire(service: &Arc<Service>) -> io::Result<()> {
+    // Most of the work, while other logs can still release their files.
+    flush_leased(service).await?;
+    let mut slot = service.store.lock().await;
+    let files = flush_leased(service).await?;
+    if let Some(store) = slot.take() {
+        service.state.lock().stats.used_bytes -= store.charged_bytes;
+        store.log.abandon().await;
+    }
     store::remove(&*service.fs, &service.config).await?;
     for file in files {
         service.end_lease(&file);
     }
-    service.state.lock().stats.used_bytes = 0;
+    service.set_phase(Phase::Unused);
+    Ok(())
+}
+
+pub(super) async fn close(service: Arc<Service>) -> io::Result<()> {
+    let was_degraded = service.phase() == Phase::Degraded;
+    service.set_phase(Phase::Closed);
+    let _checkpointing = service.checkpointing.lock().await;
+    if was_degraded || service.store.lock().await.is_some() {
+        retire(&service).await?;
+    }
     Ok(())
 }

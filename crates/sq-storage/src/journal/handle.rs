@@ -98,20 +98,25 @@ impl Handle {
         let (payload, padding) = split_padding(data);
         let len = payload.iter().map(|part| part.len() as u64).sum();
         let end = offset.saturating_add(len);
-        let gate = self.file.enter().await;
+        let mut gate = self.file.enter().await;
         if let Some(service) = self.journal.service()
             && let Some(name) = self.route(service, offset, len, sync)
             && self.reserve(offset..end + u64::from(padding)).await.is_ok()
             && service.wait_for_room().await
         {
             let entry = encode_write(&name, offset, payload, padding);
-            service.lease(&self.file, name, &self.inner, offset);
-            let committed = service.commit(&self.file, gate, entry).await;
-            // A failed entry may still be replayed, just as data may survive a failed sync.
-            return committed.map_err(|error| match error.kind() {
-                io::ErrorKind::StorageFull => DurableWriteError::Write(error),
-                _ => DurableWriteError::Sync(error),
-            });
+            match service
+                .commit(&self.file, gate, entry, Some(Arc::clone(&self.inner)))
+                .await
+            {
+                Ok(true) => return Ok(()),
+                Ok(false) => gate = self.file.enter().await,
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                    return Err(DurableWriteError::Write(error));
+                }
+                // A failed entry may still be replayed, just as data may survive a failed sync.
+                Err(error) => return Err(DurableWriteError::Sync(error)),
+            }
         }
         let change = self
             .begin_change(gate)

@@ -13,7 +13,7 @@ use super::file::Lease;
 use super::format;
 use super::fs::{Journal, JournaledFileSystem};
 use super::pending::Pending;
-use super::store::{self, LOG, Store, found, list, to_io};
+use super::store::{self, Found, LOG, Store, found, list, to_io};
 use crate::error::{Action, ReadError};
 
 /// An operator creates this file in the journal's directory to start without the lost records.
@@ -32,10 +32,14 @@ impl Contents {
     async fn read(
         fs: Arc<dyn FileSystem>,
         config: &JournalConfig,
-        is_expected: bool,
+        state: Found,
         accepts_loss: bool,
     ) -> io::Result<Self> {
         let mut contents = Self::default();
+        if state != Found::InUse {
+            contents.damage = (state == Found::Foreign).then(|| store::FOREIGN.into());
+            return Ok(contents);
+        }
         let store = match Box::pin(Store::open(
             &Arc::new(Journal::default().wrap(fs)),
             config,
@@ -51,7 +55,7 @@ impl Contents {
         };
         let reader = store.log.reader();
         let mut offset = reader.start_offset();
-        if is_expected && reader.end_offset() == 0 {
+        if reader.end_offset() == 0 {
             contents.damage = Some("its log is missing".into());
         }
         while offset < reader.end_offset() {
@@ -144,24 +148,24 @@ pub async fn replay(fs: Arc<dyn FileSystem>, config: &JournalConfig) -> io::Resu
 
 async fn replay_once(fs: &Arc<dyn FileSystem>, config: &JournalConfig) -> io::Result<()> {
     let (dir, began) = (config.dir(), config.clock.now());
-    let entries = list(&**fs, &dir).await?;
-    let has = |name: &str| entries.iter().any(|entry| entry.name == name);
-    let is_expected = store::is_in_use(&**fs, &config.data_dir).await?;
-    if is_expected || has(LOG) {
-        let contents =
-            Contents::read(Arc::clone(fs), config, is_expected, has(ACCEPT_LOSS)).await?;
+    let accepts_loss = list(&**fs, &dir)
+        .await?
+        .iter()
+        .any(|entry| entry.name == ACCEPT_LOSS);
+    let state = Found::on(&**fs, config).await?;
+    if state != Found::Nothing {
+        let contents = Contents::read(Arc::clone(fs), config, state, accepts_loss).await?;
         let (bytes, files) = (contents.bytes, contents.files.len());
-        apply(&**fs, config, contents, has(ACCEPT_LOSS)).await?;
+        apply(&**fs, config, contents, accepts_loss).await?;
         store::remove(&**fs, config).await?;
         let elapsed_ms =
             u64::try_from((config.clock.now() - began).as_millis()).unwrap_or(u64::MAX);
         tracing::info!(target: "sq_storage::journal", bytes, files, elapsed_ms, "replayed the journal");
     }
-    if has(ACCEPT_LOSS) {
-        fs.remove_file(&dir.join(ACCEPT_LOSS)).await?;
-        fs.sync_dir(&dir).await?;
+    if accepts_loss {
+        store::set_flag(&**fs, &dir, ACCEPT_LOSS, false).await?;
     }
-    store::delete_retired(&**fs, &dir).await
+    Ok(())
 }
 
 async fn apply(
@@ -238,8 +242,8 @@ pub async fn inspect(
     for (path, file) in files {
         copy.write_file(path, file.read_at(0, usize::MAX).await?)?;
     }
-    let is_expected = store::is_in_use(&*fs, &config.data_dir).await?;
-    let contents = Contents::read(Arc::new(copy), config, is_expected, false).await?;
+    let state = Found::on(&*fs, config).await?;
+    let contents = Contents::read(Arc::new(copy), config, state, false).await?;
     let (journal, mut problems) = (Journal::default(), Vec::from_iter(contents.damage));
     for (name, mut pending) in contents.files {
         // A running broker may have appended more since.

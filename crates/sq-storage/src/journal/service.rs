@@ -12,12 +12,13 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
 use super::config::JournalConfig;
 use super::file::{File, Gate, Lease};
-use super::format::{VERSION, Write, decode, encode_release};
+use super::format::{Entry, VERSION, decode, encode_release};
 use super::fs::JournaledFileSystem;
 use super::pending::Pending;
 use super::policy::Spread;
 use super::store::Store;
 use crate::log::Executor;
+use crate::reserve::Reserve;
 
 /// Segment files written at a time. Each may block one of the executor's threads.
 pub(super) const MAX_FLUSHES: usize = 4;
@@ -48,11 +49,11 @@ pub struct JournalStats {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// No load has needed the journal yet, so it has no files.
+    /// The journal has no files until a load needs it.
     #[default]
     Unused,
     Open,
-    /// The last checkpoint failed. Appends bypass the journal, so one bad file blocks no others.
+    /// A commit or checkpoint failed, or the disk is full. Appends bypass the journal until it is retired.
     Degraded,
     Closed,
 }
@@ -68,8 +69,10 @@ pub(super) struct State {
 struct Queued {
     file: Arc<File>,
     entry: Vec<u8>,
+    /// The handle that a write came through.
+    handle: Option<Arc<dyn FileHandle>>,
     gate: Gate,
-    done: oneshot::Sender<io::Result<()>>,
+    done: oneshot::Sender<io::Result<bool>>,
 }
 
 /// Lock order: `checkpointing`, `store`, a file's state, `state`.
@@ -78,7 +81,7 @@ pub(super) struct Service {
     pub(super) config: JournalConfig,
     pub(super) fs: Arc<JournaledFileSystem>,
     pub(super) state: Mutex<State>,
-    /// Held until a commit's entries are applied to their files' leases.
+    /// Held until a commit's entries are applied. Leases begin and grow only under it.
     pub(super) store: tokio::sync::Mutex<Option<Store>>,
     pub(super) checkpointing: tokio::sync::Mutex<()>,
     /// Wakes the checkpoint task.
@@ -122,6 +125,7 @@ impl Service {
             executor,
         });
         service.spawn(Arc::clone(&service).commit_groups(queued));
+        service.spawn(Arc::clone(&service).prepare_successors());
         service
     }
 
@@ -137,6 +141,31 @@ impl Service {
         }
         drop(state);
         self.room.notify_waiters();
+    }
+
+    pub(super) fn phase(&self) -> Phase {
+        self.state.lock().phase
+    }
+
+    /// Takes the journal out of use, so that a fault in it or in one file blocks no other log.
+    pub(super) fn degrade(&self, error: &io::Error) {
+        if self.phase() == Phase::Open {
+            tracing::error!(%error, "suspending the journal; nothing is lost, and each partition syncs its own file meanwhile");
+            self.set_phase(Phase::Degraded);
+            self.demand.notify_one();
+        }
+    }
+
+    /// Gives up the journal's disk space once the reserve is released.
+    pub(super) fn check_space(&self) {
+        if self
+            .config
+            .reserve
+            .as_ref()
+            .is_some_and(Reserve::is_given_back)
+        {
+            self.degrade(&io::ErrorKind::StorageFull.into());
+        }
     }
 
     pub(super) fn stats(&self) -> JournalStats {
@@ -194,45 +223,33 @@ impl Service {
         }
     }
 
-    /// Gives the file a lease if it has none. The caller holds its gate.
-    pub(super) fn lease(
-        &self,
-        file: &Arc<File>,
-        name: Arc<str>,
-        handle: &Arc<dyn FileHandle>,
-        position: u64,
-    ) {
-        file.state.lock().lease.get_or_insert_with(|| {
-            self.state.lock().leased.insert(file.id, Arc::clone(file));
-            Lease::new(name, Some(Arc::clone(handle)), Pending::new(position))
-        });
-    }
-
     pub(super) fn end_lease(&self, file: &File) {
         let _lease = file.state.lock().lease.take();
         self.state.lock().leased.remove(&file.id);
     }
 
-    /// Makes an entry durable.
+    /// Makes an entry durable. Returns `false` if nothing was written, because the journal was retired.
     pub(super) async fn commit(
         &self,
         file: &Arc<File>,
         gate: Gate,
         entry: Vec<u8>,
-    ) -> io::Result<()> {
+        handle: Option<Arc<dyn FileHandle>>,
+    ) -> io::Result<bool> {
         let (before, after) = {
             let stats = &mut self.state.lock().stats;
             stats.entries += 1;
             stats.used_bytes += cost(&entry);
             (stats.used_bytes - cost(&entry), stats.used_bytes)
         };
-        if before == 0 || (before..after).contains(&(self.config.max_bytes / 2)) {
+        if (before..after).contains(&(self.config.max_bytes / 2)) {
             self.demand.notify_one();
         }
         let (file, (done, result)) = (Arc::clone(file), oneshot::channel());
         let queued = Queued {
             file,
             entry,
+            handle,
             gate,
             done,
         };
@@ -254,17 +271,24 @@ impl Service {
         let (service, file) = (Arc::clone(self), Arc::clone(file));
         self.run(async move {
             service.flush(&file).await?;
-            match file.with_lease(|lease| encode_release(&lease.name)) {
-                Some(entry) => service.commit(&file, gate, entry).await,
-                None => Ok(()),
+            if let Some(entry) = file.with_lease(|lease| encode_release(&lease.name))
+                && !service.commit(&file, gate, entry, None).await?
+                && file.is_leased()
+            {
+                return Err(closed());
             }
+            Ok(())
         })
     }
 
     async fn commit_groups(self: Arc<Self>, mut queue: mpsc::UnboundedReceiver<Queued>) {
         while let Some(first) = queue.recv().await {
             let mut store = self.store.lock().await;
-            let Some(store) = &mut *store else { continue };
+            let Some(store) = &mut *store else {
+                self.state.lock().stats.used_bytes -= cost(&first.entry);
+                let _ = first.done.send(Ok(false));
+                continue;
+            };
             let (mut bytes, mut group) = (first.entry.len(), vec![first]);
             while bytes < COMMIT_BYTES
                 && let Ok(next) = queue.try_recv()
@@ -281,12 +305,16 @@ impl Service {
                     .collect::<Vec<_>>()
                     .concat(),
             );
-            let result = store.append(payload.clone(), &self.config).await;
+            let result = store.append(payload.clone()).await;
+            match &result {
+                Err(error) => self.degrade(error),
+                Ok(()) => self.check_space(),
+            }
             self.state.lock().stats.commits += 1;
             // Pending bytes are slices of the payload: one allocation, which a checkpoint frees as a whole.
             for (queued, entry) in group.into_iter().zip(decode(&payload).unwrap_or_default()) {
                 store.charged_bytes += cost(&queued.entry);
-                self.apply(queued, entry.write, offset, &result);
+                self.apply(queued, entry, offset, &result);
             }
             if store.needs_successor() {
                 self.needs_successor.notify_one();
@@ -294,22 +322,28 @@ impl Service {
         }
     }
 
-    fn apply(&self, queued: Queued, write: Option<Write>, offset: u64, result: &io::Result<()>) {
+    fn apply(&self, queued: Queued, entry: Entry<'_>, offset: u64, result: &io::Result<()>) {
         let file = &queued.file;
-        if let Some(write) = write {
+        if let Some(write) = entry.write {
             let state = &mut *file.state.lock();
-            if let Some(lease) = &mut state.lease {
-                lease.last_entry = offset;
-                if result.is_ok() {
-                    lease.pending.push(write);
-                }
-                state.end = Some(lease.pending.end());
+            let lease = state.lease.get_or_insert_with(|| {
+                self.state.lock().leased.insert(file.id, Arc::clone(file));
+                Lease::new(
+                    entry.name.into(),
+                    queued.handle,
+                    Pending::new(write.position),
+                )
+            });
+            lease.last_entry = offset;
+            if result.is_ok() {
+                lease.pending.push(write);
             }
+            state.end = Some(lease.pending.end());
         } else if result.is_ok() {
             self.end_lease(file);
         }
         drop(queued.gate);
-        let result = result.as_ref().copied();
+        let result = result.as_ref().map(|()| true);
         let _ = queued
             .done
             .send(result.map_err(|error| io::Error::new(error.kind(), error.to_string())));
@@ -318,7 +352,7 @@ impl Service {
     /// Creates the journal's files and starts their background tasks.
     pub(super) async fn create_store(self: &Arc<Self>) -> io::Result<()> {
         let mut slot = self.store.lock().await;
-        if self.state.lock().phase != Phase::Unused {
+        if self.phase() != Phase::Unused {
             return Ok(());
         }
         let store = slot.insert(Box::pin(Store::create(&self.fs, &self.config)).await?);
@@ -330,7 +364,6 @@ impl Service {
                 }
             }
         });
-        self.spawn(Arc::clone(self).prepare_successors());
         self.set_phase(Phase::Open);
         Ok(())
     }
@@ -339,7 +372,9 @@ impl Service {
         loop {
             self.needs_successor.notified().await;
             let preparation = match &*self.store.lock().await {
-                Some(store) if store.needs_successor() => store.log.preparation(None),
+                Some(store) if store.needs_successor() && self.phase() == Phase::Open => {
+                    store.log.preparation(None)
+                }
                 _ => continue,
             };
             // Without a successor, the log creates its next file itself.

@@ -3,15 +3,15 @@
 //! | Name | Content |
 //! |---|---|
 //! | `@journal/log/0/` | An ordinary log with one frame per commit |
-//! | `@journal/done/` | A log that is no longer needed, until it is deleted |
-//! | `@journal-in-use` | Proves that a log existed, if `@journal` goes missing |
+//! | `@journal/obsolete` | Exists while the log is created or deleted, which makes both atomic |
+//! | `@journal-in-use` | Proves that this data directory has a log |
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sq_sim::{DirEntry, FileSystem};
+use sq_sim::{DirEntry, FileSystem, create_dir_durably};
 
 use super::config::JournalConfig;
 use super::format::VERSION;
@@ -21,7 +21,7 @@ use crate::topic::TopicName;
 use crate::wal::{Batch, MaintenanceMode, Spares, TailCache, WalConfig, WalWriter};
 
 pub(super) const LOG: &str = "log";
-const DONE: &str = "done";
+const OBSOLETE: &str = "obsolete";
 const MARKER: &str = "@journal-in-use";
 
 #[derive(Debug)]
@@ -48,8 +48,33 @@ pub async fn is_in_use(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<bool>
     Ok(found(fs.open_read_only(&data_dir.join(MARKER)).await)?.is_some())
 }
 
-fn marker(config: &JournalConfig) -> PathBuf {
-    config.data_dir.join(MARKER)
+pub(super) const FOREIGN: &str =
+    "@journal-in-use is missing, so the journal may belong to another copy of the data directory";
+
+/// The state of the journal's files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Found {
+    Nothing,
+    Obsolete,
+    InUse,
+    /// A log without the marker, as a backup sees through a linked `@journal`.
+    Foreign,
+}
+
+impl Found {
+    pub(super) async fn on(fs: &dyn FileSystem, config: &JournalConfig) -> io::Result<Self> {
+        let entries = list(fs, &config.dir()).await?;
+        let has = |name: &str| entries.iter().any(|entry| entry.name == name);
+        Ok(if has(OBSOLETE) {
+            Self::Obsolete
+        } else if is_in_use(fs, &config.data_dir).await? {
+            Self::InUse
+        } else if has(LOG) {
+            Self::Foreign
+        } else {
+            Self::Nothing
+        })
+    }
 }
 
 /// Maps `NotFound` to `None`.
@@ -94,23 +119,32 @@ impl Store {
         fs: &Arc<JournaledFileSystem>,
         config: &JournalConfig,
     ) -> io::Result<Self> {
+        let dir = config.dir();
+        create_dir_durably(&**fs, &dir).await?;
+        if Found::on(&**fs, config).await? == Found::Foreign {
+            return Err(io::Error::other(FOREIGN));
+        }
+        if fs
+            .disk_space(&dir)
+            .await?
+            .is_some_and(|(_, free)| free < 3 * config.max_bytes)
+        {
+            return Err(io::Error::other(
+                "its disk has less free space than three times its maximum size",
+            ));
+        }
+        clear(&**fs, config).await?;
         let mut store = Self::open(fs, config, false).await.map_err(to_io)?;
         // With this commit, a log that ends at offset 0 has lost its files.
-        store.append(VERSION.into(), config).await?;
+        store.append(VERSION.into()).await?;
         store.log.maintenance().run().await.map_err(to_io)?;
-        match fs.create_new(&marker(config)).await {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            _ => fs.sync_dir(&config.data_dir).await?,
-        }
+        set_flag(&**fs, &config.data_dir, MARKER, true).await?;
+        set_flag(&**fs, &dir, OBSOLETE, false).await?;
         Ok(store)
     }
 
     /// Commits one frame. Retries once, because a failure makes every waiting log roll.
-    pub(super) async fn append(
-        &mut self,
-        payload: Bytes,
-        config: &JournalConfig,
-    ) -> io::Result<()> {
+    pub(super) async fn append(&mut self, payload: Bytes) -> io::Result<()> {
         let batch = [Batch {
             payload: vec![payload],
             record_count: 1,
@@ -120,9 +154,6 @@ impl Store {
         self.log.take_closed();
         self.log.allow_writes();
         if let Err(error) = self.log.append_batches(&batch).await {
-            if let Some(reserve) = config.reserve.as_ref().filter(|_| error.is_out_of_space()) {
-                reserve.give_back().await;
-            }
             self.log.append_batches(&batch).await.map_err(to_io)?;
             tracing::warn!(%error, "a journal write failed and succeeded on retry");
         }
@@ -139,26 +170,44 @@ impl Store {
     }
 }
 
-/// Atomically retires a log whose entries are all synced to their files, then deletes it.
-pub(super) async fn remove(fs: &dyn FileSystem, config: &JournalConfig) -> io::Result<()> {
-    let dir = config.dir();
-    delete_retired(fs, &dir).await?;
-    found(fs.remove_file(&marker(config)).await)?;
-    fs.sync_dir(&config.data_dir).await?;
-    found(fs.rename(&dir.join(LOG), &dir.join(DONE)).await)?;
-    delete_retired(fs, &dir).await
+/// Durably creates or deletes an empty file.
+pub(super) async fn set_flag(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    name: &str,
+    is_set: bool,
+) -> io::Result<()> {
+    let path = dir.join(name);
+    if !is_set {
+        found(fs.remove_file(&path).await)?;
+    } else if let Err(error) = fs.create_new(&path).await
+        && error.kind() != io::ErrorKind::AlreadyExists
+    {
+        return Err(error);
+    }
+    fs.sync_dir(dir).await
 }
 
-pub(super) async fn delete_retired(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
-    let (done, files) = (dir.join(DONE), dir.join(DONE).join("0"));
-    if found(fs.list_dir(&done).await)?.is_none() {
-        return Ok(());
-    }
-    // Otherwise a power loss could bring the log back, to be replayed over newer data.
-    fs.sync_dir(dir).await?;
+/// Marks the log as obsolete, then deletes it.
+async fn clear(fs: &dyn FileSystem, config: &JournalConfig) -> io::Result<()> {
+    let dir = config.dir();
+    set_flag(fs, &dir, OBSOLETE, true).await?;
+    let files = dir.join(LOG).join("0");
     for entry in list(fs, &files).await? {
         found(fs.remove_file(&files.join(entry.name)).await)?;
     }
-    found(fs.remove_dir(&files).await)?;
-    fs.remove_dir(&done).await
+    for empty in [files, dir.join(LOG)] {
+        // A directory's removal is durable only if that of its entries is.
+        found(fs.sync_dir(&empty).await)?;
+        found(fs.remove_dir(&empty).await)?;
+    }
+    fs.sync_dir(&dir).await
+}
+
+/// Atomically deletes a log whose entries are all synced to their files.
+pub(super) async fn remove(fs: &dyn FileSystem, config: &JournalConfig) -> io::Result<()> {
+    fs.create_dir_all(&config.dir()).await?;
+    clear(fs, config).await?;
+    set_flag(fs, &config.data_dir, MARKER, false).await?;
+    set_flag(fs, &config.dir(), OBSOLETE, false).await
 }

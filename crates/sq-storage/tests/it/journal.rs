@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sq_sim::{Effect, Fault, FileSystem, Keep, OpKind, PathPattern, SyncFailure, test_sample};
+use sq_sim::{
+    Effect, Errno, Fault, FileSystem, Keep, OpKind, PathPattern, SyncFailure, test_sample,
+};
 use sq_storage::journal::{Journal, JournalConfig, JournaledFileSystem, RunningJournal, inspect};
 use sq_storage::log::Executor;
 use sq_storage::{Action, Record, TopicName, WalWriter};
@@ -295,20 +297,55 @@ fn failed_checkpoint_frees_nothing() {
             append(&mut log, 30).await.unwrap();
             append(&mut other, 1).await.unwrap();
             let used = process.journal.stats().used_bytes;
-            machine
-                .fs
-                .inject(Fault::new(Effect::FailSync(failure)).path_ends_with(FIRST));
+            machine.fs.inject(
+                Fault::new(Effect::FailSync(failure))
+                    .path_ends_with(FIRST)
+                    .always(),
+            );
             process.journal.checkpoint().await.unwrap_err();
             assert_eq!(process.journal.stats().used_bytes, used);
             machine.fs.evict_clean_pages();
             check(&log, 30).await;
             append(&mut other, 20).await.unwrap();
             assert!(process.journal.stats().used_bytes < used + 200);
+            machine.fs.clear_faults();
             if is_retried {
                 process.journal.checkpoint().await.unwrap();
                 assert_eq!(process.journal.stats().used_bytes, 0);
             }
             restart_and_check(&machine, Stop::Power(Keep::None), &[30, 21]).await;
+        });
+    }
+}
+
+#[test]
+fn an_unwritable_journal_is_retired_and_created_again() {
+    for errno in [Errno::NoSpace, Errno::Io] {
+        block_on(async {
+            let machine = Machine::new(1);
+            let process = Process::start(&machine).await.unwrap();
+            let mut log = process.open(&machine, 0).await.unwrap();
+            append(&mut log, 5).await.unwrap();
+            let fault = Fault::new(Effect::Fail(errno))
+                .on(&[OpKind::WriteAt])
+                .always();
+            machine
+                .fs
+                .inject(fault.path(PathPattern::Under(JOURNAL.into())));
+            assert_eq!(
+                append(&mut log, 1).await.unwrap_err().action(),
+                Action::Retry
+            );
+            append(&mut log, 50).await.unwrap();
+            assert_eq!(
+                (disk_use(&machine), process.journal.stats().used_bytes),
+                (0, 0)
+            );
+            machine.fs.clear_faults();
+            machine.clock.advance(Duration::from_secs(30));
+            append(&mut log, 100).await.unwrap();
+            assert!(process.journal.stats().used_bytes > 0);
+            restart_and_check(&machine, Stop::Power(Keep::None), &[155]).await;
         });
     }
 }
@@ -358,6 +395,25 @@ fn disk_use_is_bounded() {
 }
 
 #[test]
+fn journaled_segments_are_not_zero_filled() {
+    block_on(async {
+        let mut machine = Machine::new(1).with_segment_bytes(1 << 30);
+        machine.config.zero_ahead_bytes = 1 << 20;
+        let process = Process::start(&machine).await.unwrap();
+        let mut log = process.open(&machine, 0).await.unwrap();
+        for _ in 0..30 {
+            log.append(None, &[1; 10_000], &[], 0).await.unwrap();
+        }
+        let mut fills = machine
+            .fs
+            .trace()
+            .into_iter()
+            .filter(|op| op.kind == OpKind::ZeroRange);
+        assert!(fills.all(|op| op.path.starts_with(JOURNAL)));
+    });
+}
+
+#[test]
 fn full_disk_is_retriable() {
     for free in [0, 5000, 40_000] {
         block_on(async {
@@ -386,6 +442,7 @@ fn damage_stops_replay_until_accepted() {
         ("bit", 8),
         ("segment", 4),
         ("journal", 4),
+        ("marker", 4),
         ("target", 8),
         ("short target", 8),
     ] {
@@ -401,6 +458,7 @@ fn damage_stops_replay_until_accepted() {
                 "journal" => journal_files(&machine)
                     .iter()
                     .try_for_each(|path| fs.delete_file(path)),
+                "marker" => fs.delete_file("/data/@journal-in-use"),
                 "target" => fs.delete_file(FIRST),
                 _ => fs.write_file(FIRST, "short"),
             }

@@ -692,6 +692,12 @@ impl Life {
     }
 
     async fn try_open(&mut self, which: usize, layer: Option<&mut Layer>) -> Result<Writer> {
+        if let Some(process) = &self.machine.journal
+            && process.journal.stats().failed_checkpoints > 0
+        {
+            // Stands in for the retry timer, which this clock does not reach.
+            let _ = process.journal.checkpoint().await;
+        }
         if let (Some(bytes), None) = (self.journal_bytes, &self.machine.journal) {
             let started =
                 journal::Process::with(&self.machine, journal::config(&self.machine, bytes)).await;
