@@ -8,6 +8,7 @@ read back from the broker.
 import argparse
 import json
 import struct
+import subprocess
 import tarfile
 import tempfile
 import time
@@ -26,6 +27,7 @@ from suite.lines import Record
 
 # No reserve file keeps the archive small; frequent recovery points put some in it.
 CONFIG = "reserve_bytes = 0\nrecovery_point_bytes = 4096\n"
+AUTHORIZATION = 'security.authorization = true\nsecurity.super_users = ["User:ANONYMOUS"]\n'
 RECORDS_PER_BATCH = 3
 NO_PRODUCER = (-1, -1, -1)
 
@@ -176,11 +178,25 @@ class Workload:
         self.admin.delete_consumer_groups(["deleted"])["deleted"].result()
         del self.groups["deleted"]
 
+    def write_user_and_acl(self) -> None:
+        for line in ("user add checkout", "acl add --allow-principal User:checkout --producer --topic rolled"):
+            command = [str(self.sq.sq), *line.split(), "--bootstrap", self.sq.bootstrap]
+            subprocess.run(command, input=b"fixture-password", check=True)
+
+    def write_journaled(self) -> None:
+        """Spreads appends over enough partitions that the last ones are only in the journal."""
+        self.create("journaled", partitions=8)
+        for n in range(72):
+            self.append("journaled", n % 8)
+        if not (self.sq.data_dir / "@journal-in-use").exists():
+            raise CheckFailed("the journal was not used")
+
 
 def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> None:
     # One member, because a copy of several would look for its peers at their old addresses.
     flags = ("--bootstrap-cluster",) if kind == "cluster" else ()
-    with Deployment(binary, directory, config=CONFIG, flags=flags) as sq:
+    config = CONFIG + (AUTHORIZATION if version >= 3 else "")
+    with Deployment(binary, directory, config=config, flags=flags) as sq:
         workload = Workload(sq)
         workload.write_logs()
         # The directory then holds files of an earlier clean stop as well as newer appends.
@@ -193,6 +209,9 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
             workload.write_recycled()
         workload.fill("rolled", 7)
         workload.write_idempotent()
+        if version >= 3:
+            workload.write_user_and_acl()
+            workload.write_journaled()
         if kind == "clean":
             sq.stop()
     expected = {"written_at_ms": time.time_ns() // 1_000_000, "topics": workload.topics, "groups": workload.groups}

@@ -16,6 +16,7 @@ use serde::Deserialize;
 use sq_broker::protocol::ResponseError;
 use sq_sim::{Clock, Instant, SystemClock};
 
+use crate::process::{Process, serve};
 use crate::support::{
     Batch, Client, FETCH, LIST_OFFSETS, METADATA, PRODUCE, TestBroker, batches, block_on, code,
     fetch, metadata, name, produce,
@@ -238,15 +239,17 @@ async fn check_and_extend(broker: &TestBroker, expected: &mut Expected) {
     }
 }
 
-fn check_fixture(fixture: &str) {
+fn check_fixture(fixture: &str) -> Arc<tempfile::TempDir> {
     block_on(async {
         let (broker, mut expected) = open(fixture).await;
         check_and_extend(&broker, &mut expected).await;
         // The second start reads what the upgrade wrote.
         let broker = broker.restart().await;
         check_and_extend(&broker, &mut expected).await;
-        verify(&broker.stop().await.path().join("data"));
-    });
+        let dir = broker.stop().await;
+        verify(&dir.path().join("data"));
+        dir
+    })
 }
 
 #[test]
@@ -267,4 +270,19 @@ fn opens_version_2_after_a_clean_stop() {
 #[test]
 fn opens_version_2_after_a_kill() {
     check_fixture("v2-killed");
+}
+
+#[test]
+fn opens_version_3_after_a_kill() {
+    let dir = check_fixture("v3-killed");
+    let mut command = serve(&dir.path().join("data"));
+    command
+        .env("SQ_SECURITY_AUTHORIZATION", "true")
+        .env("SQ_SECURITY_SUPER_USERS", "User:ANONYMOUS");
+    let process = Process::run(&mut command);
+    for listing in ["user", "acl"] {
+        let mut sq = Command::new(env!("CARGO_BIN_EXE_sq"));
+        let output = run(sq.args([listing, "list", "--bootstrap", &process.address.to_string()]));
+        assert!(String::from_utf8(output).unwrap().contains("checkout"));
+    }
 }
