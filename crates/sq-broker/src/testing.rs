@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::io::{self, Write};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -56,6 +56,9 @@ impl Write for Writer {
 
 impl Logged {
     pub(crate) fn begin() -> Self {
+        // With a single dispatcher, tracing lets a thread without one disable a callsite for all.
+        static SECOND: OnceLock<tracing::Dispatch> = OnceLock::new();
+        SECOND.get_or_init(|| tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default()));
         let text = Arc::<Mutex<Vec<u8>>>::default();
         let written = Arc::clone(&text);
         let log = tracing_subscriber::fmt()

@@ -225,8 +225,23 @@ async fn extend(client: &mut Client, topic: &str, index: i32, expected: &mut Par
     }
 }
 
+/// Partitions open in the background, which can outlast a request on a busy disk.
+async fn wait_until_open(client: &mut Client, expected: &Expected) {
+    for (name, topic) in &expected.topics {
+        for (index, partition) in (0..).zip(&topic.partitions) {
+            let request = fetch(name, index, partition.start);
+            while client.call(FETCH, &request).await.responses[0].partitions[0].error_code
+                == code(ResponseError::NotLeaderOrFollower)
+            {
+                SystemClock.sleep(Duration::from_millis(10)).await;
+            }
+        }
+    }
+}
+
 async fn check_and_extend(broker: &TestBroker, expected: &mut Expected) {
     let mut client = broker.client().await;
+    wait_until_open(&mut client, expected).await;
     check_metadata(&mut client, expected).await;
     check_groups(&mut client, expected).await;
     check_time_lookups(&mut client, expected).await;

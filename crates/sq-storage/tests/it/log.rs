@@ -659,26 +659,27 @@ fn gated(
     (Log::new(head, config), open)
 }
 
-/// Answers were once sent by other threads, however little there was to do: for one append at a time that took as
-/// long as its sync.
 #[test]
-fn a_thread_has_time_behind_an_only_answer() {
-    /// Tells what it was woken with.
-    struct Telling(mpsc::Sender<bool>);
-    impl Wake for Telling {
+fn append_thread_has_time_only_for_a_lone_completion() {
+    struct Probe(mpsc::Sender<bool>);
+    impl Wake for Probe {
         fn wake(self: Arc<Self>) {
             self.0.send(AppendThreads::has_time()).unwrap();
         }
     }
-    let config = LogConfig {
-        executor: Executor::Threads(AppendThreads::start(1).unwrap()),
-        ..LogConfig::default()
-    };
     for (appends, expected) in [(1, vec![true]), (3, vec![false; 3])] {
+        let config = LogConfig {
+            executor: Executor::Threads(AppendThreads::start(1).unwrap()),
+            ..LogConfig::default()
+        };
         let dir = tempfile::tempdir().unwrap();
-        let (log, open) = gated(dir.path(), config.clone());
-        let (sender, told) = mpsc::channel();
-        let waker = Waker::from(Arc::new(Telling(sender)));
+        let [log, other] =
+            ["a", "b"].map(|name| Log::new(writer_in(&dir.path().join(name)), config.clone()));
+        // Blocks the only thread, so that all appends fall into one group commit.
+        let (resume, paused) = mpsc::channel();
+        let _job = other.with_writer(move |_, _| Box::pin(async move { paused.recv() }));
+        let (sender, observed) = mpsc::channel();
+        let waker = Waker::from(Arc::new(Probe(sender)));
         let mut pending = Vec::new();
         for n in 0..appends {
             let mut append = Box::pin(block_on(log.submit(record(n))).unwrap());
@@ -686,9 +687,9 @@ fn a_thread_has_time_behind_an_only_answer() {
             assert!(polled.is_pending());
             pending.push(append);
         }
-        open.send(()).unwrap();
-        let told: Vec<_> = told.iter().take(expected.len()).collect();
-        assert_eq!(told, expected);
+        resume.send(()).unwrap();
+        let observed: Vec<_> = observed.iter().take(expected.len()).collect();
+        assert_eq!(observed, expected);
         block_on(log.close()).unwrap();
     }
     assert!(!AppendThreads::has_time());

@@ -355,6 +355,7 @@ fn there_is_a_greatest_timestamp_while_records_are_appended() {
         let mut log = machine.open().await;
         let reader = log.reader();
         log.append(None, b"first", &[], 0).await.unwrap();
+        let (looked, mut progress) = tokio::sync::watch::channel(());
         let looking = tokio::spawn(async move {
             let mut looks = 0;
             while reader.end_offset() < 600_000 {
@@ -363,10 +364,15 @@ fn there_is_a_greatest_timestamp_while_records_are_appended() {
                 let found = found.map_or(0, |frame| frame.end_offset());
                 assert!(found >= end, "{found}, and the log ended at {end}");
                 looks += 1;
+                looked.send_replace(());
             }
             looks
         });
         for n in 1..=200 {
+            // Keeps the writer from finishing before the reader has run.
+            if n % 10 == 0 {
+                progress.changed().await.unwrap();
+            }
             let batches: Vec<_> = (0..1000).map(|i| batch(1, 10, n * 1000 + i)).collect();
             let mut rest = &batches[..];
             while !rest.is_empty() {
