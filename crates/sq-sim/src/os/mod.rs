@@ -226,7 +226,7 @@ impl FileSystem for OsFileSystem {
                     .map_err(|e| name_path("lock", path, e))
             })
             .await?;
-        Ok(Box::new(OsLock { _fd: fd }))
+        Ok(Box::new(OsLock { fd }))
     }
 }
 
@@ -234,7 +234,32 @@ impl FileSystem for OsFileSystem {
 /// the same process too, and it goes with the descriptor (flock(2)).
 #[derive(Debug)]
 struct OsLock {
-    _fd: OwnedFd,
+    fd: OwnedFd,
 }
 
 impl FileLock for OsLock {}
+
+impl Drop for OsLock {
+    fn drop(&mut self) {
+        // Closing is not enough: a spawned child shares the descriptor until it calls exec.
+        let _ = calls::flock(&self.fd, FlockOperation::Unlock);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn dropping_a_lock_releases_it_despite_an_inherited_descriptor() {
+        let (fs, file) = (
+            OsFileSystem::inline(),
+            tempfile::NamedTempFile::new().unwrap(),
+        );
+        let fd = OwnedFd::from(file.as_file().try_clone().unwrap());
+        calls::flock(&fd, FlockOperation::NonBlockingLockExclusive).unwrap();
+        assert!(fs.lock(file.path()).await.is_err());
+        drop(OsLock { fd });
+        assert!(fs.lock(file.path()).await.is_ok());
+    }
+}
