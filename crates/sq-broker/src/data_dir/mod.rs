@@ -100,6 +100,7 @@ pub struct DataDir<F: FileSystem> {
     holds_topics: bool,
     is_new: bool,
     _lock: Box<dyn FileLock>,
+    _journal_lock: Option<Box<dyn FileLock>>,
 }
 
 impl<F: FileSystem> DataDir<F> {
@@ -139,6 +140,7 @@ impl<F: FileSystem> DataDir<F> {
                 _ => io(error),
             })?;
         let entries = fs.list_dir(path).await.map_err(io)?;
+        let journal_lock = lock_linked_journal(&*fs, path, &entries).await?;
         let ours: Vec<&DirEntry> = entries.iter().filter(|e| counts_as_data(e)).collect();
 
         let stamp_path = path.join(STAMP_FILE);
@@ -198,6 +200,7 @@ impl<F: FileSystem> DataDir<F> {
             is_new: content.is_none(),
             holds_topics,
             _lock: lock,
+            _journal_lock: journal_lock,
         })
     }
 
@@ -280,6 +283,28 @@ fn is_full(error: &io::Error) -> bool {
         error.kind(),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
     )
+}
+
+/// Locks a linked `@journal`, which a copy of the directory would share, replay and delete.
+async fn lock_linked_journal<F: FileSystem>(
+    fs: &F,
+    path: &Path,
+    entries: &[DirEntry],
+) -> Result<Option<Box<dyn FileLock>>, DataDirError> {
+    if !entries
+        .iter()
+        .any(|entry| entry.name == JOURNAL_DIR && entry.kind == EntryKind::Other)
+    {
+        return Ok(None);
+    }
+    let dir = path.join(JOURNAL_DIR);
+    match fs.lock(&dir.join(LOCK_FILE)).await {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(DataDirError::Locked(dir)),
+        // The journal itself reports a missing or full disk.
+        Err(error) if error.kind() == io::ErrorKind::NotFound || is_full(&error) => Ok(None),
+        Err(error) => Err(DataDirError::Io { path: dir, error }),
+        Ok(lock) => Ok(Some(lock)),
+    }
 }
 
 /// Whether an entry shows that the directory was used: by us, or by something that our topics would

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::process::{Process, serve};
+use crate::process::{Process, output, serve};
 use crate::support::{Batch, Client, FETCH, PRODUCE, block_on, fetch, produce, values};
 
 const PARTITIONS: i32 = 12;
@@ -73,6 +73,31 @@ fn journaled_records_are_read_verified_and_replayed() {
     let process = start(dir.path(), "journal.enabled=false");
     block_on(check(&process, records));
     assert!(!dir.path().join("@journal/log").exists());
+}
+
+#[test]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "copies the marker as an operator would"
+)]
+fn a_copy_cannot_use_a_running_brokers_linked_journal() {
+    let [dir, copy, disk] = [(); 3].map(|()| TempDir::new().unwrap());
+    for dir in [&dir, &copy] {
+        drop(start(dir.path(), "journal.enabled=true"));
+        std::os::unix::fs::symlink(disk.path(), dir.path().join("@journal")).unwrap();
+    }
+    let process = start(dir.path(), "journal.enabled=true");
+    let records = block_on(fill(&process, dir.path()));
+    std::fs::write(copy.path().join("@journal-in-use"), "").unwrap();
+    let copy = copy.path().to_str().unwrap();
+    let refused = output(&["serve", "--listen", "127.0.0.1:0", "--data-dir", copy]);
+    let message = String::from_utf8(refused.stderr).unwrap();
+    assert!(
+        message.contains("@journal is in use by another process"),
+        "{message}"
+    );
+    drop(process);
+    block_on(check(&start(dir.path(), "journal.enabled=true"), records));
 }
 
 #[test]

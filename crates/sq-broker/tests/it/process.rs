@@ -83,7 +83,7 @@ impl Drop for Process {
     }
 }
 
-fn output(arguments: &[&str]) -> Output {
+pub(crate) fn output(arguments: &[&str]) -> Output {
     sq(arguments).output().unwrap()
 }
 

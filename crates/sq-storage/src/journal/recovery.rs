@@ -134,8 +134,8 @@ fn missing(path: &Path) -> String {
 /// Does nothing if there is none. An interrupted replay is safe to repeat.
 ///
 /// # Errors
-/// An I/O error, or `InvalidData` if the journal is damaged or a file that it refers to is missing.
-/// The journal is kept, and the message names the remedy.
+/// An I/O error, or `InvalidData` if the journal is damaged, is another directory's, or refers to a
+/// missing file. The journal is kept, and the message names the remedy.
 pub async fn replay(fs: Arc<dyn FileSystem>, config: &JournalConfig) -> io::Result<()> {
     let result = replay_once(&fs, config).await;
     if let (Err(error), Some(reserve)) = (&result, &config.reserve)
@@ -153,6 +153,10 @@ async fn replay_once(fs: &Arc<dyn FileSystem>, config: &JournalConfig) -> io::Re
         .iter()
         .any(|entry| entry.name == ACCEPT_LOSS);
     let state = Found::on(&**fs, config).await?;
+    // Accepting loss here would delete another broker's records.
+    if state == Found::Foreign {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, store::FOREIGN));
+    }
     if state != Found::Nothing {
         let contents = Contents::read(Arc::clone(fs), config, state, accepts_loss).await?;
         let (bytes, files) = (contents.bytes, contents.files.len());

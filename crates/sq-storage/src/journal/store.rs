@@ -48,8 +48,8 @@ pub async fn is_in_use(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<bool>
     Ok(found(fs.open_read_only(&data_dir.join(MARKER)).await)?.is_some())
 }
 
-pub(super) const FOREIGN: &str =
-    "@journal-in-use is missing, so the journal may belong to another copy of the data directory";
+pub(super) const FOREIGN: &str = "@journal-in-use is missing, so the journal may belong to another copy of the data \
+    directory; if so, remove this copy's @journal link, and otherwise create an empty @journal-in-use";
 
 /// The state of the journal's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use sq_sim::{
 };
 use sq_storage::journal::{Journal, JournalConfig, JournaledFileSystem, RunningJournal, inspect};
 use sq_storage::log::Executor;
-use sq_storage::{Action, Record, TopicName, WalWriter};
+use sq_storage::{Action, Record, Reserve, TopicName, WalWriter};
 use tokio::task::JoinSet;
 
 use crate::support::{Machine, Stop, as_time_passes, block_on, value};
@@ -436,13 +436,58 @@ fn full_disk_is_retriable() {
 }
 
 #[test]
+fn releasing_the_reserve_frees_the_journal() {
+    block_on(async {
+        let mut machine = Machine::new(1);
+        let (fs, clock) = (
+            Arc::new(machine.fs.clone()),
+            Arc::new(machine.clock.clone()),
+        );
+        let reserve = Reserve::take(fs, clock, "/reserve", 4096).await.unwrap();
+        machine.config.reserve = Some(reserve.clone());
+        let process = Process::start(&machine).await.unwrap();
+        let mut log = process.open(&machine, 0).await.unwrap();
+        append(&mut log, 5).await.unwrap();
+        assert!(disk_use(&machine) > 0);
+        reserve.give_back().await;
+        machine.clock.advance(Duration::from_secs(30));
+        for _ in 0..2000 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(disk_use(&machine), 0);
+        restart_and_check(&machine, Stop::Power(Keep::None), &[5]).await;
+    });
+}
+
+#[test]
+fn another_directorys_journal_is_never_deleted() {
+    block_on(async {
+        let (machine, marker) = (crashed(1).await, "/data/@journal-in-use");
+        let fs = &machine.fs;
+        fs.delete_file(marker).unwrap();
+        let inspected = inspect(Arc::new(fs.clone()), &config(&machine, 1 << 20)).await;
+        assert_eq!(inspected.unwrap().1.len(), 1);
+        for _ in 0..2 {
+            let error = Process::start(&machine).await.err().unwrap().to_string();
+            assert!(
+                error.contains("@journal link") && !error.contains("accept"),
+                "{error}"
+            );
+            fs.write_file("/data/@journal/accept-data-loss", "")
+                .unwrap();
+        }
+        fs.write_file(marker, "").unwrap();
+        restart_and_check(&machine, Stop::Power(Keep::None), &[8, 8]).await;
+    });
+}
+
+#[test]
 fn damage_stops_replay_until_accepted() {
     let segment = "/data/@journal/log/0/00000000000000000000.wal";
     for (case, left) in [
         ("bit", 8),
         ("segment", 4),
         ("journal", 4),
-        ("marker", 4),
         ("target", 8),
         ("short target", 8),
     ] {
@@ -458,7 +503,6 @@ fn damage_stops_replay_until_accepted() {
                 "journal" => journal_files(&machine)
                     .iter()
                     .try_for_each(|path| fs.delete_file(path)),
-                "marker" => fs.delete_file("/data/@journal-in-use"),
                 "target" => fs.delete_file(FIRST),
                 _ => fs.write_file(FIRST, "short"),
             }
