@@ -26,6 +26,10 @@ const FAILING_FOR: Duration = Duration::from_millis(500);
 const SUSPECT_FOR: Duration = Duration::from_secs(30);
 /// The time limit of every call but appends, whose progress the leader tracks.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A broker that completed other writes this recently is working off a backlog, not hung.
+pub(crate) const RECENT_PROGRESS: Duration = Duration::from_secs(5);
+/// The longest that a write waits behind such a backlog.
+pub(crate) const BACKLOG_TIMEOUT: Duration = Duration::from_mins(2);
 /// Uncommitted bytes over all partitions; below the bound of a peer's send queue.
 const UNCOMMITTED_BYTES: usize = 128 << 20;
 const CONCURRENT_TAIL_COPIES: usize = 64;
@@ -51,6 +55,8 @@ struct Peer {
     down_since: Option<Duration>,
     failed_at: Option<Duration>,
     acknowledged_at: Duration,
+    /// When it last completed a background preparation.
+    prepared_at: Duration,
 }
 
 impl Context {
@@ -177,7 +183,7 @@ impl Context {
         let reply: Reply = if to == self.cluster.id()
             && !matches!(call, Call::Transfer(_) | Call::Roll(()))
         {
-            Arc::clone(&self.store).call(key, call.clone())
+            Arc::clone(&self.store).call(self.cluster.id(), key, call.clone())
         } else {
             let request = encoded.get_or_insert_with(|| call.clone().encode_for(key));
             let reply = self.cluster.call(to, lane, vec![request.clone()]);
@@ -190,6 +196,8 @@ impl Context {
         if matches!(call, Call::Append(_)) {
             return reply;
         }
+        // `write_all` has the time limit of a write.
+        let is_write = matches!(call, Call::Prepare(_));
         let (clock, mut health) = (Arc::clone(&self.clock), self.health.subscribe());
         Box::pin(async move {
             // A broker that is reported down still gets a moment: the report may be stale.
@@ -201,7 +209,7 @@ impl Context {
                 biased;
                 response = reply => return response,
                 () = is_down => {}
-                () = clock.sleep(CALL_TIMEOUT) => {}
+                () = clock.sleep(CALL_TIMEOUT), if !is_write => {}
             }
             Err(ReplicaError::Unavailable(format!(
                 "broker {to} did not respond"
@@ -220,13 +228,18 @@ impl Context {
         key: SegmentKey,
         call: &Call,
     ) -> impl Future<Output = Result<(), ReplicaError>> + Send + use<> {
+        let is_background = matches!(call, Call::Prepare(prepare) if prepare.background);
         let replies = self
             .broadcast(replicas, key, call)
             .into_iter()
             .map(|(broker, reply)| {
                 let context = Arc::clone(self);
                 async move {
-                    let result = context.within(CALL_TIMEOUT, reply).await;
+                    let result = if is_background {
+                        context.await_preparation(broker, reply).await
+                    } else {
+                        context.within(CALL_TIMEOUT, reply).await
+                    };
                     let result = result
                         .unwrap_or_else(|| Err(ReplicaError::unavailable("the write timed out")));
                     result.inspect_err(|error| context.report_failure(broker, error))
@@ -238,6 +251,26 @@ impl Context {
                 .await
                 .into_iter()
                 .try_for_each(|reply| reply.map(drop))
+        }
+    }
+
+    /// Waits beyond the usual time limit while the broker completes other preparations.
+    async fn await_preparation(
+        &self,
+        broker: BrokerId,
+        mut reply: Reply,
+    ) -> Option<Result<Response, ReplicaError>> {
+        let deadline = self.node.now() + BACKLOG_TIMEOUT;
+        loop {
+            let result = self.within(CALL_TIMEOUT, &mut reply).await;
+            let (now, mut peers) = (self.node.now(), self.peers.lock());
+            let peer = peers.entry(broker).or_default();
+            if matches!(result, Some(Ok(_))) {
+                peer.prepared_at = now;
+            }
+            if result.is_some() || now >= deadline.min(peer.prepared_at + RECENT_PROGRESS) {
+                return result;
+            }
         }
     }
 

@@ -81,7 +81,7 @@ async fn attempt(
     let key = SegmentKey::new(log.id, chain.epoch, id);
     let prepare = Call::Prepare(Prepare {
         checkpoint,
-        segment_bytes: None,
+        ..Prepare::default()
     });
     let append = Call::Append(Append {
         base,

@@ -12,7 +12,7 @@ mod service;
 mod session;
 mod start;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod voters;
 
 use std::collections::BTreeSet;

@@ -15,7 +15,7 @@ use crate::peer::test_network::TestNetwork;
 const ONE_ID: Command = Command::AllocateProducerIds { count: 1 };
 
 #[derive(Default)]
-struct World {
+pub(crate) struct World {
     network: TestNetwork,
     disks: BTreeMap<usize, InMemoryFileSystem>,
     nodes: BTreeMap<usize, Cluster>,
@@ -40,7 +40,7 @@ async fn allocate(node: &Cluster) -> i64 {
 }
 
 impl World {
-    async fn of(count: usize) -> Self {
+    pub(crate) async fn of(count: usize) -> Self {
         let mut world = Self::default();
         for host in 0..count {
             world.start(host).await.unwrap();
@@ -109,7 +109,7 @@ impl World {
         self.nodes.remove(&host).unwrap().shut_down().await;
     }
 
-    fn node(&self, host: usize) -> &Cluster {
+    pub(crate) fn node(&self, host: usize) -> &Cluster {
         &self.nodes[&host]
     }
 

@@ -56,6 +56,9 @@ pub(crate) struct Prepare {
     /// The expected segment size. Without it the first append creates the files.
     #[prost(uint64, optional, tag = "2")]
     pub(crate) segment_bytes: Option<u64>,
+    /// No append will wait for this roll, so it may queue behind others.
+    #[prost(bool, tag = "3")]
+    pub(crate) background: bool,
 }
 
 /// Appends and syncs entries. Without entries it only advances the high watermark.

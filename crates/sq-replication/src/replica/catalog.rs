@@ -8,6 +8,7 @@ use prost::Message;
 use sq_meta::PartitionId;
 use sq_sim::FileSystem;
 use sq_storage::{Batch, ReadError, TailCache, WalWriter};
+use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::disk::{Disk, append_all};
 use crate::model::entry::Checkpoint;
@@ -79,7 +80,7 @@ impl Contents {
     }
 }
 
-type Waiter = tokio::sync::oneshot::Sender<Result<(), ReplicaError>>;
+type Waiter = oneshot::Sender<Result<(), ReplicaError>>;
 
 #[derive(Debug)]
 pub(super) struct Catalog<F: FileSystem> {
@@ -140,12 +141,14 @@ impl<F: FileSystem> Catalog<F> {
 
     /// Makes a record durable. Concurrent calls share one sync.
     pub(super) async fn write(&self, record: Record) -> Result<(), ReplicaError> {
-        let (waiter, mut outcome) = tokio::sync::oneshot::channel();
-        self.queue.lock().push((record, waiter));
+        let (waiter, mut outcome) = oneshot::channel();
+        self.queue.lock().push((record.clone(), waiter));
         let (writer, _) = &mut *self.writer.lock().await;
         match outcome.try_recv() {
-            Err(tokio::sync::oneshot::error::TryRecvError::Empty) => {}
-            outcome => return outcome.map_err(ReplicaError::unavailable)?,
+            Ok(outcome) => return outcome,
+            Err(TryRecvError::Empty) => {}
+            // The caller that took the record was cancelled, which is no fault of the disk.
+            Err(TryRecvError::Closed) => self.queue.lock().push((record, oneshot::channel().0)),
         }
         let group = std::mem::take(&mut *self.queue.lock());
         let batches: Vec<_> = group.iter().map(|(record, _)| record.to_batch()).collect();

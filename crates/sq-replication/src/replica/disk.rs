@@ -8,20 +8,18 @@ use sq_sim::{Clock, EntryKind, FileSystem};
 use sq_storage::{
     Batch, MaintenanceMode, Rotation, Spares, SyncPolicy, TopicName, WalConfig, WalWriter,
 };
-use tokio::sync::Semaphore;
 
+use super::throttle::Throttle;
 use crate::model::messages::ReplicaError;
-
-/// Replicas that appends create at once. A thousand at once would all finish late, and the leader would
-/// take the silence for a failure.
-const CONCURRENT_FIRST_APPENDS: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Disk<F: FileSystem> {
     pub(super) fs: Arc<F>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) config: WalConfig,
-    pub(super) first_appends: Semaphore,
+    pub(super) first_appends: Throttle,
+    /// For background rolls. Rolls that appends may wait for are not throttled.
+    pub(super) preparations: Throttle,
 }
 
 impl<F: FileSystem> Disk<F> {
@@ -38,7 +36,8 @@ impl<F: FileSystem> Disk<F> {
             fs,
             clock,
             config,
-            first_appends: Semaphore::new(CONCURRENT_FIRST_APPENDS),
+            first_appends: Throttle::new(),
+            preparations: Throttle::new(),
         }
     }
 

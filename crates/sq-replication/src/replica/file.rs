@@ -74,11 +74,12 @@ impl<F: FileSystem> Replica<F> {
         Ok(accepted.end.saturating_sub(append.base))
     }
 
-    /// Creates the files if needed and makes the first `records` records durable.
+    /// Makes the first `records` records durable. Awaits `permit` only if it must create the files.
     pub(super) async fn flush(
         &self,
         disk: &Disk<F>,
         catalog: &Catalog<F>,
+        permit: impl Future<Output = impl Send>,
         records: u64,
         segment_bytes: u64,
     ) -> Result<(), ReplicaError> {
@@ -98,11 +99,7 @@ impl<F: FileSystem> Replica<F> {
         let wal = match &mut writer.wal {
             Some(wal) => wal,
             none => {
-                // A roll's preparation does not queue behind them.
-                let _permit = match records {
-                    0 => None,
-                    _ => disk.first_appends.acquire().await.ok(),
-                };
+                let _permit = permit.await;
                 none.insert(Box::pin(self.create(disk, catalog, segment_bytes)).await?)
             }
         };

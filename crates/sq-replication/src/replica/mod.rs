@@ -6,12 +6,15 @@ pub(crate) mod envelope;
 mod file;
 mod maintenance;
 mod query;
+#[cfg(test)]
+mod tests;
+mod throttle;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use parking_lot::Mutex;
 use sq_meta::{BrokerId, MetaState, PartitionId};
 use sq_sim::{Clock, FileSystem, create_dir_durably};
@@ -33,7 +36,7 @@ pub(crate) type Reply = BoxFuture<'static, Result<Response, ReplicaError>>;
 /// The store without its file system type.
 pub(crate) trait Replicas: std::fmt::Debug + Send + Sync {
     /// Starts a call. Appends take effect in the order of these calls.
-    fn call(self: Arc<Self>, key: SegmentKey, call: Call) -> Reply;
+    fn call(self: Arc<Self>, from: BrokerId, key: SegmentKey, call: Call) -> Reply;
 }
 
 #[derive(Debug)]
@@ -118,13 +121,19 @@ impl<F: FileSystem> Store<F> {
 
     async fn prepare(
         self: Arc<Self>,
+        leader: BrokerId,
         key: SegmentKey,
         prepare: Prepare,
     ) -> Result<Response, ReplicaError> {
         self.fence(key, key.epoch)?;
         if let Some(bytes) = prepare.segment_bytes {
+            let permit = OptionFuture::from(
+                prepare
+                    .background
+                    .then(|| self.disk.preparations.acquire(leader)),
+            );
             self.get_or_add(key)
-                .flush(&self.disk, &self.catalog, 0, bytes)
+                .flush(&self.disk, &self.catalog, permit, 0, bytes)
                 .await?;
         }
         let mut checkpoint = prepare.checkpoint;
@@ -142,7 +151,7 @@ impl<F: FileSystem> Store<F> {
         self.fence(key, key.epoch).map(|()| Response::default())
     }
 
-    fn append(self: Arc<Self>, key: SegmentKey, append: Append) -> Reply {
+    fn append(self: Arc<Self>, leader: BrokerId, key: SegmentKey, append: Append) -> Reply {
         let (segment_bytes, has_entries) = (append.segment_bytes, !append.entries.is_empty());
         let queued = self.fence(key, key.epoch).and_then(|()| {
             let replica = self.get_or_add(key);
@@ -151,8 +160,9 @@ impl<F: FileSystem> Store<F> {
         Box::pin(async move {
             let (records, replica) = queued?;
             if has_entries {
+                let permit = self.disk.first_appends.acquire(leader);
                 replica
-                    .flush(&self.disk, &self.catalog, records, segment_bytes)
+                    .flush(&self.disk, &self.catalog, permit, records, segment_bytes)
                     .await?;
             }
             // A fence that arrived during the sync was answered without these entries.
@@ -201,10 +211,10 @@ impl<F: FileSystem> Store<F> {
 }
 
 impl<F: FileSystem> Replicas for Store<F> {
-    fn call(self: Arc<Self>, key: SegmentKey, call: Call) -> Reply {
+    fn call(self: Arc<Self>, from: BrokerId, key: SegmentKey, call: Call) -> Reply {
         match call {
-            Call::Prepare(prepare) => Box::pin(self.prepare(key, prepare)),
-            Call::Append(append) => self.append(key, append),
+            Call::Prepare(prepare) => Box::pin(self.prepare(from, key, prepare)),
+            Call::Append(append) => self.append(from, key, append),
             Call::Fence(epoch) => Box::pin(self.report_extent(key, epoch)),
             Call::Read(read) => Box::pin(self.read(key, read)),
             Call::Transfer(_) | Call::Roll(()) => Box::pin(async { Ok(Response::default()) }),

@@ -3,6 +3,8 @@
 mod controller;
 mod registry;
 mod repair;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -166,11 +168,11 @@ impl<F: FileSystem> Replicator<F> {
             .map_or(0, |chain| chain.epoch);
         let call = Call::Prepare(Prepare {
             checkpoint: Checkpoint { offset, state },
-            segment_bytes: None,
+            ..Prepare::default()
         });
         let key = SegmentKey::new(partition, epoch, sq_meta::SegmentId(0));
         Arc::clone(&self.context.store)
-            .call(key, call)
+            .call(self.context.cluster.id(), key, call)
             .await
             .map(drop)
     }

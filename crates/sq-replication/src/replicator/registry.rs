@@ -102,7 +102,11 @@ struct Service {
 }
 
 impl Service {
-    fn dispatch(&self, Request { key, call, .. }: Request) -> Result<Reply, ReplicaError> {
+    fn dispatch(
+        &self,
+        from: BrokerId,
+        Request { key, call, .. }: Request,
+    ) -> Result<Reply, ReplicaError> {
         let call = call.ok_or_else(|| ReplicaError::unavailable("unknown replication request"))?;
         let log = || {
             self.logs
@@ -115,7 +119,7 @@ impl Service {
             Call::Roll(()) if let Some(log) = log() => log.roll(key.id),
             _ => {}
         }
-        Ok(Arc::clone(&self.store).call(key, call))
+        Ok(Arc::clone(&self.store).call(from, key, call))
     }
 }
 
@@ -130,7 +134,7 @@ impl Handler for Service {
                     None => Box::pin(async { Vec::new() }),
                 };
             }
-            Ok(request) => self.dispatch(request),
+            Ok(request) => self.dispatch(from, request),
             Err(error) => Err(ReplicaError::unavailable(error)),
         };
         Box::pin(async move {

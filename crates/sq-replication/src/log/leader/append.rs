@@ -9,6 +9,7 @@ use sq_storage::frame::FRAME_HEADER_LEN;
 use tokio::sync::oneshot;
 
 use super::{Completion, Leader};
+use crate::context::BACKLOG_TIMEOUT;
 use crate::log::api::{AppendError, LogError};
 use crate::log::shared::Proposal;
 use crate::model::entry::{Checkpoint, Entry};
@@ -221,6 +222,7 @@ impl Leader {
 
     /// Releases consumers and producers up to `end`.
     pub(super) fn commit(&mut self, end: u64) {
+        self.committed_at = self.now();
         let count = self
             .uncommitted
             .partition_point(|proposal| proposal.entry.end() <= end);
@@ -265,14 +267,19 @@ impl Leader {
             .chain([&mut self.active])
             .filter(|stream| !stream.broken)
         {
-            for (broker, _) in stream
+            for (broker, end) in stream
                 .synced
                 .iter()
                 .filter(|(_, end)| Some(*end) < stream.synced.get(&me))
             {
                 let since = *stream.lagging.entry(*broker).or_insert(now);
                 let silent_since = since.max(self.context.last_progress(*broker));
-                if now >= (silent_since + SILENT_FOLLOWER).min(since + BUSY_FOLLOWER) + transfer {
+                let busy = if stream.is_creating(*end) {
+                    BACKLOG_TIMEOUT
+                } else {
+                    BUSY_FOLLOWER
+                };
+                if now >= (silent_since + SILENT_FOLLOWER).min(since + busy) + transfer {
                     slow.push((SegmentId(stream.location.key.id), *broker));
                 }
             }
@@ -297,20 +304,20 @@ impl Leader {
         }
     }
 
-    pub(super) fn prepare_call(&self, segment_bytes: Option<u64>) -> Prepare {
+    pub(super) fn prepare_call(&self) -> Prepare {
         let offset = self.roll.committed();
         Prepare {
             checkpoint: Checkpoint {
                 offset,
                 state: self.log.machine.snapshot(offset),
             },
-            segment_bytes,
+            ..Prepare::default()
         }
     }
 
     /// Stores the committed state on every broker that a failover may ask for it.
     pub(super) fn checkpoint(&mut self, reply: Option<oneshot::Sender<Result<(), LogError>>>) {
-        let prepare = self.prepare_call(None);
+        let prepare = self.prepare_call();
         // Large states are stored less often, to keep them a small share of the traffic.
         self.until_checkpoint = CHECKPOINT_BYTES.max(16 * prepare.checkpoint.state.len() as u64);
         let call = Call::Prepare(prepare);

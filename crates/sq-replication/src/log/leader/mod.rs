@@ -16,7 +16,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::api::{AppendError, LogConfig, Role};
 use super::shared::{Acknowledger, Command, Proposal, Shared};
-use crate::context::Context;
+use crate::context::{BACKLOG_TIMEOUT, Context, RECENT_PROGRESS};
 use crate::model::health::Condition;
 use crate::model::messages::ReplicaError;
 use crate::model::segment::Location;
@@ -37,10 +37,12 @@ struct Stream {
     lagging: BTreeMap<BrokerId, Duration>,
     /// A replica failed: nothing more is sent, and the successor takes the uncommitted entries.
     broken: bool,
+    /// Whether its files were created before its first append.
+    prepared: bool,
 }
 
 impl Stream {
-    fn new(location: Location, synced: u64) -> Self {
+    fn new(location: Location, synced: u64, prepared: bool) -> Self {
         let synced = location
             .replicas
             .iter()
@@ -51,7 +53,13 @@ impl Stream {
             synced,
             lagging: BTreeMap::new(),
             broken: false,
+            prepared,
         }
+    }
+
+    /// Whether a replica that has synced up to `end` may still be queued for creation.
+    fn is_creating(&self, end: u64) -> bool {
+        !self.prepared && end == self.location.offsets.start
     }
 
     fn id(&self) -> SegmentId {
@@ -79,10 +87,12 @@ pub(super) struct Leader {
     old: Option<Stream>,
     /// The committed placement of the next segment.
     successor: Option<(Ticket, ReplicaSet)>,
+    successor_has_files: bool,
     /// Appends that have no offset yet, and since when they have waited for a roll.
     waiting: VecDeque<Proposal>,
     blocked_since: Option<Duration>,
     uncommitted: VecDeque<Proposal>,
+    committed_at: Duration,
     /// Retries that wait for the commit of the original at this offset.
     duplicates: Vec<(u64, Acknowledger)>,
     /// Entries below `sent` and the high watermark `announced` have gone to the replicas.
@@ -132,12 +142,14 @@ impl Leader {
                 config.roll.seed,
                 start.active,
             ),
-            active: Stream::new(location, start.next),
+            active: Stream::new(location, start.next, false),
             old: None,
             successor: None,
+            successor_has_files: false,
             waiting: VecDeque::new(),
             blocked_since: None,
             uncommitted: VecDeque::new(),
+            committed_at: Duration::ZERO,
             duplicates: Vec::new(),
             sent: start.next,
             announced: start.base,
@@ -257,13 +269,29 @@ impl Leader {
             .find(|stream| stream.id() == id)
     }
 
+    /// A segment's first append may queue behind many others that create replicas.
+    fn commit_timeout(&self) -> Duration {
+        let is_progressing =
+            |broker| self.now() < self.context.last_progress(broker) + RECENT_PROGRESS;
+        if !self.active.broken
+            && self.active.is_creating(self.roll.committed())
+            && self.active.location.replicas.iter().all(is_progressing)
+        {
+            BACKLOG_TIMEOUT
+        } else {
+            COMMIT_TIMEOUT
+        }
+    }
+
     fn tick(&mut self) {
         self.on(Event::Tick);
         self.evict_slow_followers();
         match self.uncommitted.front() {
             None => self.announce(),
-            Some(oldest) if self.now().saturating_sub(oldest.arrived) > COMMIT_TIMEOUT => {
-                tracing::warn!(partition = %self.log.id, "no append committed for {COMMIT_TIMEOUT:?}; resigning leadership");
+            Some(oldest)
+                if self.now() > oldest.arrived.max(self.committed_at) + self.commit_timeout() =>
+            {
+                tracing::warn!(partition = %self.log.id, "no append committed for at least {COMMIT_TIMEOUT:?}; resigning leadership");
                 let me = self.context.cluster.id();
                 if !self.active.broken && self.active.synced.get(&me) <= Some(&oldest.entry.offset)
                 {

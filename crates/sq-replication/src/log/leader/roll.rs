@@ -9,7 +9,7 @@ use sq_roll::{
 };
 
 use super::{Completion, Leader, Stream, stored_bytes};
-use crate::model::messages::Call;
+use crate::model::messages::{Call, Prepare};
 use crate::model::segment::{Location, SegmentKey};
 
 fn meta_id(id: SegmentId) -> sq_meta::SegmentId {
@@ -193,7 +193,12 @@ impl Leader {
         let is_planned = matches!(trigger, Trigger::Size | Trigger::Age);
         let size = (is_planned || self.announced < self.roll.next_offset())
             .then_some(self.config.roll.limits.cap_bytes);
-        let call = Call::Prepare(self.prepare_call(size));
+        self.successor_has_files = size.is_some();
+        let call = Call::Prepare(Prepare {
+            segment_bytes: size,
+            background: size.is_some() && matches!(trigger, Trigger::Age | Trigger::Seal),
+            ..self.prepare_call()
+        });
         let written = self
             .context
             .write_all(&segment.replicas, self.key(successor.segment), &call);
@@ -229,7 +234,7 @@ impl Leader {
         };
         self.old = Some(std::mem::replace(
             &mut self.active,
-            Stream::new(location, switch.end),
+            Stream::new(location, switch.end, self.successor_has_files),
         ));
         self.slack.switched(switch.to);
         self.update_limits();

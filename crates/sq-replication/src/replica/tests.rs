@@ -1,0 +1,109 @@
+//! The replica store on a slow simulated disk, in virtual time.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use sq_meta::{SegmentId, TopicId};
+use sq_sim::{Fault, InMemoryFileSystem, OpKind, SystemClock};
+
+use super::*;
+use crate::model::entry::{Checkpoint, Entry};
+
+const BURST: usize = 120;
+const DELAY: Duration = Duration::from_millis(10);
+
+fn first_append() -> Call {
+    Call::Append(Append {
+        base: 0,
+        high_watermark: 0,
+        segment_bytes: 1 << 16,
+        entries: vec![Entry::new("record".into(), 1, 0)],
+    })
+}
+
+fn preparation() -> Call {
+    Call::Prepare(Prepare {
+        checkpoint: Checkpoint::default(),
+        background: true,
+        segment_bytes: Some(1 << 16),
+    })
+}
+
+async fn open(slow: OpKind) -> Arc<Store<InMemoryFileSystem>> {
+    let clock = Arc::new(SystemClock);
+    let fs = Arc::new(InMemoryFileSystem::with_clock(1, clock.clone()));
+    let (config, state) = (WalConfig::new("/data"), MetaState::default());
+    let store = Store::open(fs.clone(), clock, config, &state, None).await;
+    fs.inject(Fault::delay(DELAY).on(&[slow]));
+    Arc::new(store.unwrap())
+}
+
+fn key(partition: u32) -> SegmentKey {
+    let topic = TopicId::from_random(1);
+    SegmentKey::new(PartitionId { topic, partition }, 0, SegmentId(1))
+}
+
+/// Sends a burst from leader 1, then one call from `leader`, each for a new replica. Returns their latencies.
+async fn latencies(burst: Call, leader: u32, last: Call) -> BTreeMap<usize, Duration> {
+    let store = open(OpKind::SyncDir).await;
+    let began = SystemClock.now();
+    let calls = std::iter::repeat_n((1, burst), BURST).chain([(leader, last)]);
+    let replies = (0..).zip(calls).map(|(partition, (leader, call))| {
+        let reply = store.clone().call(BrokerId(leader), key(partition), call);
+        async move {
+            reply.await.unwrap();
+            (partition as usize, SystemClock.now() - began)
+        }
+    });
+    replies.collect::<FuturesUnordered<_>>().collect().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_is_answered_gradually() {
+    for call in [first_append, preparation] {
+        let took = latencies(call(), 1, call()).await;
+        assert!(took[&0] * 4 < took[&BURST], "{took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leaders_take_turns() {
+    for call in [first_append, preparation] {
+        let took = latencies(call(), 2, call()).await;
+        assert!(took[&BURST] <= took[&0] * 2, "{took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_delays_no_other_kind_of_creation() {
+    let urgent = Call::Prepare(Prepare {
+        segment_bytes: Some(1 << 16),
+        ..Prepare::default()
+    });
+    for (burst, last) in [
+        (preparation(), urgent),
+        (first_append(), preparation()),
+        (preparation(), first_append()),
+    ] {
+        let took = latencies(burst, 1, last).await;
+        assert!(took[&BURST] <= took[&0] * 2, "{took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancelled_catalog_write_fails_no_other() {
+    let store = open(OpKind::SyncData).await;
+    // The second call writes the third's record along with its own.
+    let [_, second, third] = [0, 1, 2].map(|n| {
+        let store = store.clone();
+        tokio::spawn(async move { store.catalog.write(Record::created(key(n))).await })
+    });
+    SystemClock.sleep(DELAY * 3 / 2).await;
+    second.abort();
+    assert!(second.await.is_err());
+    third.await.unwrap().unwrap();
+    assert!(store.was_created(key(2)));
+    let reopened = Catalog::open(&store.disk, Vec::new()).await.unwrap();
+    assert!(reopened.contents.lock().created.contains(&key(2)));
+}
