@@ -232,6 +232,10 @@ pub(super) fn allocate(fd: impl AsFd, offset: u64, wanted: u64) -> io::Result<()
     }
     match retry_on_intr(|| platform::allocate(&fd, offset, wanted)) {
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
+            // As `fallocate` does, even if the file is long enough.
+            if !fs::fcntl_getfl(&fd)?.intersects(OFlags::RDWR | OFlags::WRONLY) {
+                return Err(Errno::BADF.into());
+            }
             let end = offset
                 .checked_add(wanted)
                 .ok_or(io::ErrorKind::FileTooLarge)?;

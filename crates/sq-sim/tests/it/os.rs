@@ -219,6 +219,28 @@ fn a_sync_can_be_asked_for_on_every_kind_of_handle() {
     });
 }
 
+#[test]
+fn a_read_only_handle_cannot_allocate() {
+    let dir = tempfile::tempdir().unwrap();
+    block_on(async {
+        let (fs, path) = (OsFileSystem::inline(), dir.path().join("a"));
+        fs.create_new(&path)
+            .await
+            .unwrap()
+            .set_len(10)
+            .await
+            .unwrap();
+        let file = fs.open_read_only(&path).await.unwrap();
+        for len in [5, 20] {
+            let error = file.allocate(0, len).await.unwrap_err();
+            assert_eq!(
+                os_error_number(&error),
+                Some(rustix::io::Errno::BADF.raw_os_error())
+            );
+        }
+    });
+}
+
 /// One step of the comparison. Paths are picked from a few, so that steps meet.
 #[derive(Clone, Debug)]
 enum Step {
