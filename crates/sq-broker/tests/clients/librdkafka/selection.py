@@ -53,7 +53,8 @@ SPLIT = {
     "0137": "main_0137_barrier_batch_consume",
 }
 # Left out by --quick: these are slow, or assert timings that a busy machine misses.
-NOT_QUICK = re.compile(r"00(01|26|38|60|75|76|82|84|86|88|89|91|93|94)|01(02|14|23|25|27)|0113 [tu]_")
+# 0115 expects produce() to return before the broker has answered its metadata request.
+NOT_QUICK = re.compile(r"00(01|26|38|60|75|76|82|84|86|88|89|91|93|94)|01(02|14|15|23|25|27)|0113 [tu]_")
 USES_GROUPS = re.compile(r"subscribe|commit|consume_msgs_easy")
 
 
