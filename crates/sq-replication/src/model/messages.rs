@@ -56,7 +56,7 @@ pub(crate) struct Prepare {
     /// The expected segment size. Without it the first append creates the files.
     #[prost(uint64, optional, tag = "2")]
     pub(crate) segment_bytes: Option<u64>,
-    /// No append will wait for this roll, so it may queue behind others.
+    /// The active segment is neither nearly full nor broken, so this roll may queue behind others.
     #[prost(bool, tag = "3")]
     pub(crate) background: bool,
 }

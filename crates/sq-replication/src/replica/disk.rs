@@ -18,7 +18,7 @@ pub(super) struct Disk<F: FileSystem> {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) config: WalConfig,
     pub(super) first_appends: Throttle,
-    /// For background rolls. Rolls that appends may wait for are not throttled.
+    /// For background rolls. Size and failure rolls are not throttled.
     pub(super) preparations: Throttle,
 }
 
