@@ -117,14 +117,17 @@ impl Shard {
 
     /// Serves jobs until an append fails.
     pub(super) async fn run(mut self, mut jobs: mpsc::Receiver<Job>) -> anyhow::Error {
-        let clock = Arc::clone(&self.env.clock);
-        let (mut timer_ms, mut timer) = (None, clock.sleep(Duration::ZERO));
+        let (clock, loaded_at) = (Arc::clone(&self.env.clock), self.loaded_at);
+        // Reads the clock when first polled, because an inline sync may block the task before that.
+        let sleep_until = async |at_ms| {
+            let left = Duration::from_millis(at_ms).saturating_sub(clock.now() - loaded_at);
+            clock.sleep(left).await;
+        };
+        let (mut timer_ms, mut timer) = (None, Box::pin(sleep_until(0)));
         loop {
             let deadline_ms = self.groups.deadline_ms();
             if timer_ms.replace(deadline_ms) != Some(deadline_ms) {
-                timer = clock.sleep(Duration::from_millis(
-                    deadline_ms.saturating_sub(self.now_ms()),
-                ));
+                timer.set(sleep_until(deadline_ms));
             }
             // Sessions must not expire while heartbeats are held back.
             let has_room = self.log.queued_bytes() < MAX_QUEUED_BYTES;

@@ -56,6 +56,9 @@ struct Faulty {
     /// Every second append of a snapshot chunk fails.
     breaks_snapshots: AtomicBool,
     chunks: AtomicUsize,
+    /// The next append blocks its task for this long, as an inline sync does.
+    blocks_for: Mutex<Duration>,
+    clock: VirtualClock,
     _broker: TestBroker,
 }
 
@@ -83,6 +86,8 @@ impl LogPartition for Faulty {
         expected: u64,
         _: Option<InlineFlushPermit<'_>>,
     ) -> Result<u64> {
+        self.clock
+            .advance(std::mem::take(&mut self.blocks_for.lock()));
         let delays = self.delays_next.swap(false, Relaxed);
         let earlier = std::mem::replace(&mut *self.delayed.lock(), delays.then(|| batch.clone()));
         if let Some(earlier) = earlier {
@@ -136,6 +141,8 @@ async fn faulty() -> (GroupCoordinator, Arc<Faulty>, VirtualClock) {
         delayed: Mutex::default(),
         breaks_snapshots: AtomicBool::new(false),
         chunks: AtomicUsize::new(0),
+        blocks_for: Mutex::default(),
+        clock: clock.clone(),
         _broker: broker,
     });
     let coordinator = GroupCoordinator::on(
@@ -228,6 +235,30 @@ fn an_append_with_an_unknown_outcome_reloads_the_shard() {
             assert_eq!(stored(&coordinator, "g").await.unwrap(), [offset - 1]);
         }
         store(&coordinator, "g", 0, 4).await.unwrap();
+    });
+}
+
+#[test]
+fn a_slow_sync_does_not_postpone_timeouts() {
+    block_on(async {
+        let (coordinator, log, clock) = faulty().await;
+        let delete = async || {
+            let queued = coordinator.submit("g", |groups, cx| groups.delete(cx, "g"));
+            queued.await.response().await.flatten()
+        };
+        // A static member's join is stored, and starts its session of 10 s.
+        *log.blocks_for.lock() = Duration::from_secs(4);
+        let joined = coordinator.submit_job("g", |shard, reply| {
+            let request = join("").with_group_instance_id(Some("i".into()));
+            shard.join(&Client::default(), &request, reply);
+        });
+        let joined = joined.await;
+        pass(&clock, Duration::from_secs(1)).await;
+        assert_eq!(joined.response().await.unwrap().error_code, 0);
+        pass(&clock, Duration::from_secs(5)).await;
+        assert_eq!(delete().await, Err(ResponseError::NonEmptyGroup));
+        pass(&clock, Duration::from_secs(2)).await;
+        assert_eq!(delete().await, Ok(()));
     });
 }
 
