@@ -128,14 +128,20 @@ impl Groups {
     pub(crate) fn expire(&mut self, cx: &mut Context<'_>) {
         let due = self.timers.iter().take_while(|(at, _)| *at <= cx.now_ms);
         for id in due.map(|(_, id)| id.clone()).collect::<Vec<_>>() {
-            self.get_or_create(&id).membership.expire(cx);
-            self.reindex(&id);
+            self.expire_members(cx, &id);
         }
         if self.retention_check_ms <= cx.now_ms {
             self.retention_check_ms = cx.now_ms + offsets::check_interval_ms(cx.config);
             for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
                 self.apply_retention(cx, &id);
             }
+        }
+    }
+
+    fn expire_members(&mut self, cx: &mut Context<'_>, id: &str) {
+        if let Some(membership) = self.membership(id) {
+            membership.expire(cx);
+            self.reindex(id);
         }
     }
 

@@ -278,6 +278,7 @@ impl Groups {
         request: &OffsetDeleteRequest,
     ) -> Result<Vec<OffsetDeleteResponseTopic>, ResponseError> {
         check_group_id(&request.group_id)?;
+        self.expire_members(cx, &request.group_id);
         let membership = self
             .membership(&request.group_id)
             .ok_or(ResponseError::GroupIdNotFound)?;

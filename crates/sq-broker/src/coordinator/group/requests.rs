@@ -185,6 +185,8 @@ impl Groups {
 
     /// Deletes an empty group and its offsets.
     pub(crate) fn delete(&mut self, cx: &mut Context<'_>, id: &str) -> Result<(), ResponseError> {
+        // A session may have ended since the last timer tick.
+        self.expire_members(cx, id);
         if !self
             .membership(id)
             .ok_or(ResponseError::GroupIdNotFound)?

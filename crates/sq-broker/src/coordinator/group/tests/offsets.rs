@@ -61,6 +61,25 @@ fn only_unsubscribed_offsets_and_empty_groups_can_be_deleted() {
 }
 
 #[test]
+fn deletions_do_not_wait_for_the_timer_of_an_ended_session() {
+    let topic = OffsetDeleteRequestTopic::default()
+        .with_name(wire("t").into())
+        .with_partitions(vec![OffsetDeleteRequestPartition::default()]);
+    let request = OffsetDeleteRequest::default()
+        .with_group_id(wire("g").into())
+        .with_topics(vec![topic]);
+    for (elapsed_ms, has_ended) in [(9_999, false), (10_000, true)] {
+        let [mut a, mut b] = [(); 2].map(|()| consuming().0);
+        a.now_ms += elapsed_ms;
+        b.now_ms += elapsed_ms;
+        let deleted = a.run(|groups, cx| groups.delete(cx, "g"));
+        assert_eq!(deleted.is_ok(), has_ended);
+        let topics = b.run(|groups, cx| groups.delete_offsets(cx, &request));
+        assert_eq!(topics.unwrap()[0].partitions[0].error_code == 0, has_ended);
+    }
+}
+
+#[test]
 fn a_recreated_topic_has_no_offsets() {
     let (mut w, _) = consuming();
     w.topics[0].id = Uuid::from_u128(9);
