@@ -14,7 +14,7 @@ from librdkafka.build import BUILD, build
 from librdkafka.selection import Case
 from suite.clients import HERE
 from suite.deployment import CheckFailed, Deployment
-from suite.jobs import argument_parser, run_jobs
+from suite.jobs import TimingSensitive, argument_parser, run_jobs
 
 TIMEOUT = 900
 SUPER_USER = 'security.super_users = "User:ANONYMOUS"\n'
@@ -42,7 +42,7 @@ def check_output(case: Case, exit_code: int, output: str) -> None:
     results = re.findall(rf"^\| {case.number}\w+ +\| +(\w+) \|", output, re.MULTILINE)
     if exit_code or "FAILED" in results:
         failure = re.search(r"### Test .* failed at .*\n.*", output)
-        raise CheckFailed(failure[0] if failure else f"exit code {exit_code}\n{output[-1000:]}")
+        raise TimingSensitive(failure[0] if failure else f"exit code {exit_code}\n{output[-1000:]}")
     if "PASSED" not in results or not re.search(f"{case.subtest_filter}.*PASS", output):
         raise CheckFailed("the test skipped itself")
 

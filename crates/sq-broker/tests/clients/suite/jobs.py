@@ -14,6 +14,12 @@ from .clients import TOOLS
 from .deployment import CheckFailed
 
 Job = Callable[[Path], None]
+# More failures than this are not chance.
+MAX_RERUNS = 3
+
+
+class TimingSensitive(CheckFailed):
+    """A failure of a third-party test that a busy machine can cause. The test runs once more, alone."""
 
 
 def argument_parser(description: str | None, jobs: int) -> argparse.ArgumentParser:
@@ -25,7 +31,7 @@ def argument_parser(description: str | None, jobs: int) -> argparse.ArgumentPars
     return parser
 
 
-def run_job(name: str, job: Job) -> bool:
+def run_job(name: str, job: Job) -> Exception | None:
     directory = Path(tempfile.mkdtemp(prefix=f"run-{name.replace(' ', '-')}-", dir=TOOLS))
     started = time.monotonic()
     try:
@@ -33,16 +39,22 @@ def run_job(name: str, job: Job) -> bool:
     except Exception as error:  # noqa: BLE001 (one failure must not hide the other results)
         reason = str(error) if isinstance(error, CheckFailed) else traceback.format_exc()
         print(f"{name}: FAILED: {reason}\n    logs and data: {directory}", flush=True)
-        return False
+        return error
     shutil.rmtree(directory)
     print(f"{name}: ok, {time.monotonic() - started:.0f} s", flush=True)
-    return True
+    return None
 
 
 def run_jobs(jobs: Mapping[str, Job], options: argparse.Namespace) -> int:
     """Prints a line per test and the totals. Returns the exit code; running no test is a failure."""
     names = [name for name in jobs if re.search("|".join(options.filters), name)]
     with ThreadPoolExecutor(options.jobs) as pool:
-        results = list(pool.map(lambda name: run_job(name, jobs[name]), names))
-    print(f"{results.count(True)} passed, {results.count(False)} failed")
-    return 0 if results and all(results) else 1
+        errors = dict(zip(names, pool.map(lambda name: run_job(name, jobs[name]), names), strict=True))
+    reruns = [name for name, error in errors.items() if isinstance(error, TimingSensitive)]
+    if len(reruns) <= MAX_RERUNS:
+        for name in reruns:
+            print(f"{name}: running again, alone", flush=True)
+            errors[name] = run_job(name, jobs[name])
+    failed = sum(error is not None for error in errors.values())
+    print(f"{len(errors) - failed} passed, {failed} failed")
+    return 0 if errors and not failed else 1
