@@ -222,7 +222,7 @@ struct SnappyBlocks {
 impl Read for SnappyBlocks {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.block.is_empty() && !self.rest.is_empty() {
-            // Streams that were written one behind the other each have their own beginning.
+            // Each concatenated stream has its own header.
             if self.rest.starts_with(SNAPPY_FRAMING) {
                 let begin = SNAPPY_FRAMING.len() + SNAPPY_VERSIONS;
                 if begin > self.rest.len() {

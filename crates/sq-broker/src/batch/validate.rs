@@ -72,7 +72,7 @@ pub enum BatchError {
     /// The last offset delta does not match the record count.
     #[error("last offset delta {delta} does not match the record count {count}")]
     OffsetDelta {
-        /// How many records the batch says it holds.
+        /// The record count in the header.
         count: i32,
         /// The last offset, less the first.
         delta: i32,
@@ -189,13 +189,13 @@ pub fn check_timestamp(header: &BatchHeader, now_ms: u64, max_ms: u64) -> Result
     Ok(())
 }
 
-/// One batch of format 2, no shorter and no longer than it says.
+/// Checks that `records` is one format 2 batch of exactly its declared length.
 fn check_frame(records: &[u8]) -> Result<BatchHeader, BatchError> {
     let length = records.len();
     if length == 0 {
         return Err(BatchError::Missing);
     }
-    // Before anything else: in other formats the fields around it mean other things.
+    // Checked first, because other formats have a different layout.
     let magic = records
         .get(MAGIC_AT)
         .copied()
@@ -262,8 +262,7 @@ fn check_attributes(header: &BatchHeader, produce_version: i16) -> Result<(), Ba
     Ok(())
 }
 
-/// A producer with an id numbers its records. Without one the other two fields mean nothing, and
-/// clients put various things there.
+/// An idempotent producer needs an epoch and a sequence. Other producers put arbitrary values there.
 fn check_producer(header: &BatchHeader) -> Result<(), BatchError> {
     let (epoch, sequence) = (header.producer_epoch, header.base_sequence);
     if header.is_idempotent() && (epoch < 0 || sequence < 0) {

@@ -4,7 +4,7 @@ use kafka_protocol::messages::{ApiVersionsRequest, ApiVersionsResponse};
 
 use crate::protocol::{ResponseError, response};
 
-/// The first version in which a client says what it is.
+/// The first version with the client's software name and version.
 const SOFTWARE_NAME_SINCE: i16 = 3;
 
 pub(crate) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsResponse {

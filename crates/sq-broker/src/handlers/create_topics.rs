@@ -19,7 +19,7 @@ use crate::config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
 use crate::protocol::ResponseError;
 use crate::topics::{Assignment, CreateTopicError, NewTopic};
 
-/// "As the broker has it", for partitions and for replicas.
+/// Selects the broker's default partition count or replication factor.
 const DEFAULT: i32 = -1;
 
 pub(super) async fn handle<F: FileSystem>(
@@ -78,7 +78,7 @@ async fn create<F: FileSystem>(
 ) -> Result<Created, Refusal> {
     let name = TopicName::new(&topic.name)
         .map_err(|e| (ResponseError::InvalidTopicException, e.to_string()))?;
-    // Before all that is asked for it, as from Kafka: clients take this error for success.
+    // Checked before the other fields, as in Kafka, because clients treat this error as success.
     if exists(broker, &name) {
         return Err(refusal(&MetaError::TopicExists(name).into()));
     }
@@ -122,14 +122,14 @@ async fn create<F: FileSystem>(
     })
 }
 
-/// Whether a topic has the name. One that is closed may have been deleted: whoever creates it finds out.
+/// Whether an open topic has this name. A closed one may have been deleted; creating it resolves the doubt.
 fn exists<F: FileSystem>(broker: &Broker<F>, name: &TopicName) -> bool {
     let current = broker.topics.current();
     let topic = current.by_name(name.as_str());
     topic.is_some_and(|topic| !topic.is_closed())
 }
 
-/// How many partitions are asked for, in either of the two ways to ask.
+/// The partition count, from `num_partitions` or the manual assignment.
 fn partitions<F: FileSystem>(broker: &Broker<F>, topic: &CreatableTopic) -> Result<u32, Refusal> {
     if !topic.assignments.is_empty() {
         if topic.num_partitions != DEFAULT || i32::from(topic.replication_factor) != DEFAULT {
@@ -231,7 +231,7 @@ mod tests {
     use super::*;
     use crate::testing::{TestBroker, block_on, disk, failing_metadata, try_start_with};
 
-    /// For the topic `t`.
+    /// A request to create topic `t`.
     fn request() -> CreateTopicsRequest {
         let topic = CreatableTopic::default()
             .with_name(WireName(text("t")))
@@ -240,7 +240,7 @@ mod tests {
         CreateTopicsRequest::default().with_topics(vec![topic])
     }
 
-    /// A broker that has the topic `t` and could not write that it was deleted.
+    /// A broker that failed to commit the deletion of topic `t`.
     async fn with_a_deletion_in_doubt() -> TestBroker {
         let fs = disk(1).await;
         let broker = try_start_with(&fs, 1, Arc::new(SystemClock), |_| {}).await;
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn who_creates_a_topic_whose_deletion_is_in_doubt_finds_out() {
-        // Were it just said to be there, it would take nothing until another topic is created or deleted.
+        // Just reporting that it exists would leave it closed until another topic is created or deleted.
         block_on(async {
             let broker = with_a_deletion_in_doubt().await;
             handle(&broker, request()).await;
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn others_have_a_turn_while_many_topics_are_refused() {
-        // Whoever else its thread served waited for the last of them.
+        // Regression: other tasks on the thread waited until all topics were rejected.
         block_on(async {
             let fs = disk(1).await;
             let broker = try_start_with(&fs, 1, Arc::new(SystemClock), |_| {}).await;
@@ -293,7 +293,7 @@ mod tests {
 
     #[test]
     fn who_asks_about_a_topic_whose_deletion_is_in_doubt_finds_out() {
-        // Its clients were told that it was there, and that nobody led it, until another topic was created or deleted.
+        // Regression: the topic was reported without a leader until another topic was created or deleted.
         block_on(async {
             let broker = with_a_deletion_in_doubt().await;
             let topic = MetadataRequestTopic::default().with_name(Some(WireName(text("t"))));

@@ -29,14 +29,14 @@ const NO_WATERMARK: i64 = -1;
 /// Used for a timeout of zero or less, with which Kafka still waits for the leader's own log.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Kafka's own topics, as its `Topic.isInternal` has them: nobody's records are deleted there.
+/// Kafka's internal topics (`Topic.isInternal`), whose records cannot be deleted.
 const INTERNAL: [&str; 3] = [
     "__consumer_offsets",
     "__share_group_state",
     "__transaction_state",
 ];
 
-/// The partition's low watermark, which is where its log begins.
+/// The partition's low watermark (its log start offset).
 type Outcome = Result<u64, ResponseError>;
 
 pub(super) async fn handle<F: FileSystem>(
@@ -47,7 +47,7 @@ pub(super) async fn handle<F: FileSystem>(
         .ok()
         .filter(|ms| *ms > 0)
         .map_or(DEFAULT_TIMEOUT, Duration::from_millis);
-    // Of a partition that is there twice the last offset counts, as in Kafka.
+    // For a repeated partition the last offset wins, as in Kafka.
     let mut asked = BTreeMap::new();
     for DeleteRecordsTopic {
         name, partitions, ..
@@ -61,7 +61,7 @@ pub(super) async fn handle<F: FileSystem>(
     response(asked.into_keys().zip(outcomes))
 }
 
-/// Deletes from all partitions at once. What takes longer than `timeout` may still take place.
+/// Deletes from all partitions concurrently. A deletion that times out may still complete.
 async fn delete_all<F: FileSystem>(
     broker: &Broker<F>,
     asked: &BTreeMap<(WireName, i32), i64>,
@@ -82,7 +82,7 @@ async fn delete_all<F: FileSystem>(
     }
     let collected = async {
         while let Some(deleted) = deleting.join_next().await {
-            // An error means that it panicked, and nobody knows what came of it.
+            // An error means that the task panicked, so its outcome is unknown.
             if let Ok((n, deleted)) = deleted
                 && let Some(outcome) = outcomes.get_mut(n)
             {
@@ -98,7 +98,7 @@ async fn delete_all<F: FileSystem>(
     outcomes
 }
 
-/// The topic that has the partition, and up to where its records are to be deleted.
+/// Resolves the partition's topic and the deletion target.
 fn find<F: FileSystem>(
     topics: &TopicMap<F>,
     name: &WireName,
@@ -212,7 +212,7 @@ mod tests {
         in_time(clock, appended).await.map(|done| done.base_offset)
     }
 
-    /// What is answered to who deletes: the error code and the low watermark.
+    /// Deletes records and returns the error code and the low watermark.
     async fn delete(
         clock: &VirtualClock,
         broker: &TestBroker,
@@ -250,7 +250,7 @@ mod tests {
                 stored += 1;
             }
             fs.crash_after(at);
-            // Within the first segment, some of them, nothing, all of it, and behind what comes then.
+            // Within the first segment, several segments, a no-op, everything, and everything again after an append.
             let mut told = 0;
             for offset in [1, 6, 5, HIGH_WATERMARK, HIGH_WATERMARK] {
                 let (error, start) = delete(&clock, &broker, 30_000, offset).await;
@@ -273,7 +273,7 @@ mod tests {
             assert!((told..=told.max(11)).contains(&start), "{context}");
             assert!([0, 1, 6, 10, 11].contains(&start), "{context}");
             assert!((stored..=stored + 1).contains(&end), "{context}");
-            // It goes on, from segment to segment, and once more all of it goes.
+            // The log still appends and rolls, and can be emptied again.
             for n in 0..6 {
                 assert_eq!(append(&clock, &broker).await, Some(end + n), "{context}");
             }
@@ -301,13 +301,13 @@ mod tests {
             let before = clock.elapsed();
             assert_eq!(delete(&clock, &broker, 2_000, 1).await, timed_out);
             assert!(clock.elapsed() < before + Duration::from_secs(4));
-            // Who asks meanwhile waits for its turn, and is forgotten with its time.
+            // Later requests queue behind the first and are dropped when they time out.
             for offset in [2, HIGH_WATERMARK] {
                 assert_eq!(delete(&clock, &broker, 1_000, offset).await, timed_out);
             }
             pass(&clock, Duration::from_secs(30)).await;
             assert_eq!(offsets(&clock, &broker).await, (1, 3));
-            // Without a time it is waited for, as long as it takes to write down.
+            // Without a timeout, the request waits for the slow write.
             for timeout_ms in [0, -1] {
                 let deleted = delete(&clock, &broker, timeout_ms, 2).await;
                 assert_eq!(deleted, (0, 2));

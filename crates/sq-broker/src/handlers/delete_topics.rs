@@ -13,7 +13,7 @@ use crate::cluster::metadata::{MetaError, TopicId};
 use crate::protocol::ResponseError;
 use crate::topics::{DeleteTopicError, TopicMap};
 
-/// The first version that names topics by id, and has a list of another shape for it.
+/// The first version that can name topics by id, in a different list field.
 const BY_ID: i16 = 6;
 
 pub(super) async fn handle<F: FileSystem>(
@@ -52,10 +52,10 @@ pub(super) async fn handle<F: FileSystem>(
     DeleteTopicsResponse::default().with_responses(responses)
 }
 
-/// A topic's name and id; of one that there is not, what the request says.
+/// A topic's name and id. For an unknown topic, the request's values.
 type Named = (Option<WireName>, Uuid);
 
-/// The topic that is meant, or why there is none.
+/// Resolves the requested topic, or returns an error with it.
 fn find<F: FileSystem>(
     topics: &TopicMap<F>,
     asked: &DeleteTopicState,
@@ -84,7 +84,7 @@ fn find<F: FileSystem>(
 
 fn error_code(error: &DeleteTopicError) -> ResponseError {
     match error {
-        // Deleted by somebody else since it was looked up.
+        // Deleted concurrently since the lookup.
         DeleteTopicError::Meta(MetaError::UnknownTopic(_)) => {
             ResponseError::UnknownTopicOrPartition
         }

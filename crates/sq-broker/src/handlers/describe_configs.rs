@@ -19,7 +19,7 @@ use crate::config::{
 };
 use crate::protocol::ResponseError;
 
-/// Where a setting comes from, as the protocol numbers it.
+/// The source of a setting, with the protocol's numbering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i8)]
 pub(super) enum Source {
@@ -31,7 +31,7 @@ pub(super) enum Source {
     Default = 5,
 }
 
-/// A setting as it is described.
+/// A setting in the response.
 #[derive(Clone, Debug)]
 pub(super) struct Described {
     pub(super) name: &'static str,
@@ -99,7 +99,7 @@ fn merged(resources: Vec<DescribeConfigsResource>) -> Vec<DescribeConfigsResourc
     merged
 }
 
-/// Without names, or with none of them, all are meant.
+/// A null or empty key list selects all settings.
 fn is_asked(resource: &DescribeConfigsResource, name: &str) -> bool {
     resource
         .configuration_keys
@@ -119,7 +119,7 @@ fn describe<F: FileSystem>(
             let topic = find_topic(broker, name.as_str())?;
             Ok(describe_topic(&topic.overrides, broker.topics.defaults()))
         }
-        // The empty name stands for what is set for all brokers at once: nothing.
+        // The empty name means cluster-wide settings, and there are none.
         BROKER if name.is_empty() => Ok(Vec::new()),
         BROKER if name == broker.identity.broker_id.to_string() => Ok(describe_broker(broker)),
         BROKER => {
@@ -167,7 +167,7 @@ pub(super) fn describe_topic(overrides: &TopicOverrides, defaults: &TopicConfig)
     all
 }
 
-/// The broker's setting that a topic's follows, under the name that Kafka has for it.
+/// The broker setting that supplies a topic setting's default, under its Kafka name.
 fn broker_key(key: TopicKey, defaults: &TopicConfig) -> Described {
     let name = match key {
         TopicKey::MaxMessageBytes => "message.max.bytes",

@@ -47,7 +47,7 @@ async fn ask(broker: &TestBroker, api: Api, version: i16, body: RequestBody) -> 
         .body
 }
 
-/// Produces one batch, and gives its base offset.
+/// Produces one batch and returns its base offset.
 async fn produce(broker: &TestBroker, records: i32) -> i64 {
     let data = PartitionProduceData::default().with_records(Some(batch(None, records, 100)));
     let topic = TopicProduceData::default()
@@ -62,12 +62,12 @@ async fn produce(broker: &TestBroker, records: i32) -> i64 {
     }
 }
 
-/// The epoch that the metadata tells.
+/// The leader epoch in the `Metadata` response.
 async fn leader_epoch(broker: &TestBroker) -> i32 {
     leadership(broker).await.1
 }
 
-/// Who leads, and in which epoch.
+/// The leader and its epoch.
 async fn leadership(broker: &TestBroker) -> (i32, i32) {
     let topic = MetadataRequestTopic::default().with_name(Some(name()));
     let request = MetadataRequest::default().with_topics(Some(vec![topic]));
@@ -80,8 +80,8 @@ async fn leadership(broker: &TestBroker) -> (i32, i32) {
     }
 }
 
-/// Fetches as one who believes in a leader epoch, and does not say what it read: the error code, and the batches'
-/// offsets and epochs.
+/// Fetches with a current leader epoch but no last fetched epoch. Returns the error code and each
+/// batch's offset and epoch.
 async fn fetch(broker: &TestBroker, offset: i64, believed: i32) -> (i16, Vec<(i64, i32)>) {
     let partition = fetch_behind(broker, offset, believed, -1).await;
     let mut rest = partition.records.concat();
@@ -95,7 +95,7 @@ async fn fetch(broker: &TestBroker, offset: i64, believed: i32) -> (i16, Vec<(i6
     (partition.error_code, batches)
 }
 
-/// Fetches as one whose last record was of an epoch.
+/// Fetches with `last` as the last fetched epoch.
 async fn fetch_behind(
     broker: &TestBroker,
     offset: i64,
@@ -145,8 +145,8 @@ fn set(config: &mut Config) {
     config.sync_every_ms(1_000);
 }
 
-/// A disk behind a power failure, and its clock. What a consumer read up to 150, all in the epoch that this gives, ends
-/// at 100.
+/// A disk after a power loss, its clock and the previous epoch. A consumer read that epoch up to
+/// 150, but the log ends at 100.
 async fn what_a_power_failure_left() -> (InMemoryFileSystem, VirtualClock, i32) {
     let (fs, clock) = (disk(1).await, VirtualClock::new());
     let first = broker(&fs, &clock, set).await;
@@ -163,32 +163,32 @@ async fn what_a_power_failure_left() -> (InMemoryFileSystem, VirtualClock, i32) 
 
 #[test]
 fn a_consumer_of_what_a_power_failure_took_learns_where_to_go_back_to() {
-    // It had read up to 150, and the log ended at 100 after the restart. Once that had 160 records it went on at 150
-    // without an error, and never saw the new ones in front of that.
+    // Regression: the consumer had read up to 150, and the log restarted at 100. Once it reached
+    // 160, the consumer resumed at 150 without an error and missed the new records before that.
     block_on(async {
         let (fs, clock, before) = what_a_power_failure_left().await;
         let second = broker(&fs, &clock, set).await;
         let now = leader_epoch(&second).await;
         assert!(now > before, "{now}, before {before}");
         assert_eq!(produce(&second, 60).await, 100);
-        // It can't go on without asking who leads.
+        // The old epoch is fenced, which forces a metadata refresh.
         let fenced = ResponseError::FencedLeaderEpoch.code();
         assert_eq!(fetch(&second, 150, before).await, (fenced, vec![]));
         assert_eq!(end_of(&second, before, before).await, (fenced, -1, -1));
-        // Then it asks where that ends which it has read.
+        // The consumer then asks where its last epoch ends.
         assert_eq!(end_of(&second, before, now).await, (0, before, 100));
         assert_eq!(fetch(&second, 100, now).await, (0, vec![(100, now)]));
         assert_eq!(end_of(&second, now, now).await, (0, now, 160));
         assert_eq!(end_of(&second, now + 1, now).await, (0, -1, -1));
-        // One that knows nothing of epochs is served as ever.
+        // A client without epoch support is served as usual.
         assert_eq!(fetch(&second, 150, -1).await, (0, vec![(100, now)]));
     });
 }
 
 #[test]
 fn a_consumer_learns_it_too_where_the_log_could_not_be_opened_at_first() {
-    // It was told first that nobody leads, and then who does, in the same epoch. librdkafka asks where the last one ends
-    // only if there is a greater one with the leader, so it went on at 150.
+    // Regression: the partition had no leader and then a leader in the same epoch. librdkafka
+    // checks for truncation only when the epoch grows, so it resumed at 150.
     block_on(async {
         let (fs, clock, before) = what_a_power_failure_left().await;
         let fault = Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::ListDir]);
@@ -213,8 +213,8 @@ fn a_consumer_learns_it_too_where_the_log_could_not_be_opened_at_first() {
 
 #[test]
 fn a_consumer_that_knows_the_new_epoch_and_did_not_ask_is_told_by_its_fetch() {
-    // A client may get new metadata between a look at its positions and its next fetch, as kafka-python does on a
-    // thread of its own. It would go on at 150.
+    // A client may refresh its metadata between validating its positions and fetching, as
+    // kafka-python does on another thread. It would resume at 150.
     block_on(async {
         let (fs, clock, before) = what_a_power_failure_left().await;
         let second = broker(&fs, &clock, set).await;
@@ -229,7 +229,7 @@ fn a_consumer_that_knows_the_new_epoch_and_did_not_ask_is_told_by_its_fetch() {
             assert_eq!((told.high_watermark, told.records.len()), (end, 0));
             produce(&second, if end == 100 { 10 } else { 50 }).await;
         }
-        // What it read is there, or deleted; or it can't have read that.
+        // No divergence if the records exist or were deleted, or if the client's epoch is impossible.
         for (offset, last, code) in [(100, before, 0), (150, now, 0), (150, now + 1, 1)] {
             let told = fetch_behind(&second, offset, now, last).await;
             assert_eq!((told.error_code, told.diverging_epoch), (code, None));

@@ -36,8 +36,8 @@ async fn next_id<F: FileSystem>(
         if id.is_empty() {
             return Err(ResponseError::InvalidRequest);
         }
-        // There is no message in this response. This error ends the client's attempt at once, where
-        // one about a coordinator would have it ask again for ever.
+        // The response has no message field. This error fails the client at once; a coordinator
+        // error would be retried forever.
         return Err(ResponseError::TransactionalIdAuthorizationFailed);
     }
     let has_id = request.producer_id.0 != NO_ID;
@@ -45,8 +45,8 @@ async fn next_id<F: FileSystem>(
     if has_id != has_epoch {
         return Err(ResponseError::InvalidRequest);
     }
-    // Without a transactional id a client that says which id it had gets a fresh one all the same,
-    // as from Kafka: it raises the epoch of its own id by itself.
+    // As in Kafka, a non-transactional client gets a new id even if it sends its old one. It bumps
+    // its own epoch locally.
     let next = tokio::select! {
         biased;
         next = broker.producer_ids.next() => next,
@@ -56,7 +56,7 @@ async fn next_id<F: FileSystem>(
     };
     next.map_err(|error| {
         tracing::error!(%error, "failed to allocate a producer id");
-        // As from Kafka. Clients ask again, and look for no coordinator first.
+        // As in Kafka. Clients retry this error without a coordinator lookup.
         ResponseError::CoordinatorLoadInProgress
     })
 }
@@ -72,8 +72,8 @@ mod tests {
 
     #[test]
     fn who_can_have_no_producer_id_yet_is_to_ask_again() {
-        // At COORDINATOR_NOT_AVAILABLE Java's producer looked for the coordinator of transactions that it does not
-        // have, and the thread that sends its records threw a NullPointerException.
+        // Regression: on COORDINATOR_NOT_AVAILABLE the Java producer looked up a transaction
+        // coordinator, and its sender thread threw a NullPointerException.
         block_on(async {
             let fs = disk(1).await;
             let broker = try_start_with(&fs, 1, Arc::new(SystemClock), |_| {}).await;

@@ -27,13 +27,13 @@ const LATEST_TIERED: i64 = -5;
 /// "No epoch".
 const NO_EPOCH: i32 = -1;
 
-/// How long the answer may take if the request does not say.
+/// The timeout for a request that sets none.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Read size when the search continues past a batch with no matching record.
 const SEARCH_BYTES: usize = 1 << 20;
 
-/// An answer: an offset, and the time of its record if it was asked for by time.
+/// A lookup result: an offset and, for a timestamp search, its record's timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Found {
     offset: i64,
@@ -41,7 +41,7 @@ struct Found {
 }
 
 impl Found {
-    /// No record matches. No error: clients count on exactly this.
+    /// No record matches. Clients rely on these values, without an error code.
     const NOTHING: Self = Self {
         offset: -1,
         timestamp: -1,
@@ -94,7 +94,7 @@ pub(super) async fn handle<F: FileSystem>(
     ListOffsetsResponse::default().with_topics(topics)
 }
 
-/// The partitions that a request names more than once. Kafka answers none of them.
+/// The partitions that a request names more than once, which Kafka rejects.
 fn named_twice(topics: &[ListOffsetsTopic]) -> HashSet<(WireName, i32)> {
     let mut seen = HashSet::new();
     topics
@@ -107,14 +107,14 @@ fn named_twice(topics: &[ListOffsetsTopic]) -> HashSet<(WireName, i32)> {
         .collect()
 }
 
-/// The epoch that an answer's offset belongs to, −1 for none.
+/// The leader epoch of the found offset; −1 for none.
 fn epoch_of<F: FileSystem>(partition: &Partition<F>, found: Found) -> i32 {
     let offset = u64::try_from(found.offset).ok();
     let epoch = offset.and_then(|offset| partition.epoch_at(offset));
     epoch.unwrap_or(NO_EPOCH)
 }
 
-/// The response about a partition: what was found, and in which epoch.
+/// Builds a partition's response from the result and its leader epoch.
 fn response(
     index: i32,
     outcome: Result<(Found, i32), ResponseError>,
@@ -182,7 +182,7 @@ async fn by_time<F: FileSystem>(
         GREATEST_TIMESTAMP => greatest(broker, reader).await,
         timestamp => first_since(broker, reader, timestamp).await,
     };
-    // The files of a topic that was deleted meanwhile went with it. That is no damage, nor was nothing in them.
+    // If the topic was deleted during the search, its missing files mean neither damage nor an empty log.
     if let Err(why) = partition.try_readable() {
         return Err(unavailable(&why));
     }
@@ -198,7 +198,7 @@ if error == ReadError::NotLeader { return ResponseError::NotLeaderOrFollower; }
     })
 }
 
-/// Whether a time means something in this version of the request (KIP-734, KIP-405, KIP-1005).
+/// Whether this request version supports `timestamp` (KIP-734, KIP-405, KIP-1005).
 fn is_known(timestamp: i64, version: i16) -> bool {
     match timestamp {
         LATEST | EARLIEST => true,
@@ -220,7 +220,7 @@ async fn greatest<F: FileSystem>(
     if batch.base_offset >= reader.start_offset() {
         return Ok(greatest_in(broker, reader, &batch).await);
     }
-    // The log begins within this batch, and the record that made it the one may be deleted.
+    // The log starts inside this batch, so the record with its max timestamp may be deleted.
     let left = decoded(broker, reader, &batch, lookup_greatest).await;
     let left = left.unwrap_or(Found::NOTHING);
     let behind = reader.find_max_timestamp(batch.end_offset).await?;
@@ -239,7 +239,7 @@ async fn greatest_in<F: FileSystem>(
     batch: &StoredBatch,
 ) -> Found {
     let timestamp = batch.max_timestamp_ms;
-    // A batch whose header promises a time that no record has is answered as it promises.
+    // If no record has the header's max timestamp, report it with the batch's last offset.
     let last = Found {
         timestamp,
         ..Found::at(batch.end_offset.saturating_sub(1))
@@ -278,8 +278,8 @@ async fn first_since<F: FileSystem>(
     }
 }
 
-/// The first record of a batch at or after a time that is not deleted; `None` if there is none, or its
-/// records can't be read.
+/// The first undeleted record of a batch at or after `timestamp`; `None` if there is none or the
+/// records are unreadable.
 async fn look_into<F: FileSystem>(
     broker: &Broker<F>,
     reader: &PartitionReader<F>,
@@ -327,11 +327,10 @@ mod tests {
 
     #[test]
     fn a_topic_that_is_deleted_under_a_lookup_is_neither_empty_nor_damaged() {
-        // Its files were missing by then: who asked for a time was told that there is no such record, or that the
-        // log is damaged.
+        // Regression: the missing files were reported as no matching record, or as damage.
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
-            // What is read is read from files.
+            // Force reads from files.
             let set = |config: &mut Config| config.limits.tail_cache_bytes = 0;
             let broker = testing::broker(&fs, &clock, set).await;
             let topic = broker.topics.create(new_topic("t")).await.unwrap();

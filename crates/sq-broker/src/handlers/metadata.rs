@@ -30,11 +30,10 @@ const NO_LEADER: BrokerId = BrokerId(-1);
 /// The first version in which an empty list means no topic, and a null one all of them.
 const EMPTY_IS_NONE: i16 = 1;
 
-/// The first version in which a client says whether asking for a topic may create it (KIP-204).
+/// The first version in which a request controls topic auto-creation (KIP-204).
 const AUTO_CREATE_FLAG_SINCE: i16 = 4;
 
-/// The first version in which a partition's error is told. kafkajs, which speaks no later one than 6, takes no
-/// answer that has an error for any of its partitions.
+/// The first version that gets partition errors. kafkajs, which supports up to version 6, rejects a response with any.
 const PARTITION_ERRORS: i16 = 7;
 
 pub(super) async fn handle<F: FileSystem>(
@@ -66,8 +65,7 @@ pub(super) async fn handle<F: FileSystem>(
                 if !topic.topic_id.is_nil() {
                     topic.name = None;
                 }
-                // A topic that is named again is answered once, as by Kafka: an answer grows with
-                // the partitions there are, and not with how often a client asks for them.
+                // A repeated topic is answered once, as in Kafka, so that repetition cannot inflate the response.
                 if !seen.insert((topic.name.clone(), topic.topic_id)) {
                     continue;
                 }
@@ -191,7 +189,7 @@ async fn find_or_create<F: FileSystem>(
     let served = || broker.topics.current().by_name(name).map(Arc::clone);
     let mut topic = served();
     if topic.as_ref().is_some_and(|topic| topic.is_closed()) {
-        // Whether it was deleted is not known, or was not.
+        // Its deletion is in doubt or failed.
         broker.topics.settle().await;
         topic = served();
     }
@@ -210,7 +208,7 @@ async fn find_or_create<F: FileSystem>(
     };
     match broker.topics.create(new).await {
         Ok(topic) => Ok(topic),
-        // Somebody else was faster.
+        // Created concurrently.
         Err(CreateTopicError::Meta(MetaError::TopicExists(_))) => broker
             .topics
             .current()

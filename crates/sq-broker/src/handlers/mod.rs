@@ -70,9 +70,9 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Waits until every answer before this request's has been written.
+    /// Waits until all earlier responses are written.
     async fn turn(&self) {
-        // An error means that the connection is gone, and so is who would read an answer.
+        // An error means that the connection is closed.
         let _ = self.turn.clone().wait_for(|turn| *turn).await;
     }
 }
@@ -212,9 +212,8 @@ pub const fn is_a_change(request: &RequestBody) -> bool {
     )
 }
 
-/// Whether a request is executed only once all before it are answered. Where a log ends, what was produced before
-/// counts, and may be on its way. Of the others a few bytes can ask for much, about all topics or all settings of
-/// each: a connection has one such answer in memory at a time.
+/// Whether a request runs only after all earlier ones are answered. Offset lookups must see earlier
+/// produce requests. The others can have huge responses, so a connection holds one at a time.
 const fn waits_for_its_turn(request: &RequestBody) -> bool {
     matches!(
         request,
@@ -226,15 +225,15 @@ const fn waits_for_its_turn(request: &RequestBody) -> bool {
     )
 }
 
-/// A text of ours on the wire.
+/// Formats a protocol string.
 fn text(text: impl Display) -> StrBytes {
     StrBytes::from_string(format!("{text}"))
 }
 
-/// The most of a message that is sent, in bytes. A text on the wire has room for 32,767.
+/// The maximum size of an error message in bytes. A protocol string holds up to 32,767.
 const MOST_MESSAGE_BYTES: usize = 1_000;
 
-/// A message about an error on the wire. Where it quotes a client at length, its middle is left out.
+/// Formats an error message, cutting out the middle if it is too long.
 fn short(message: impl Display) -> StrBytes {
     let mut message = message.to_string();
     if message.len() > MOST_MESSAGE_BYTES {
@@ -246,7 +245,7 @@ fn short(message: impl Display) -> StrBytes {
     StrBytes::from_string(message)
 }
 
-/// An offset on the wire. It has 63 bits there, and no log reaches beyond.
+/// Converts an offset for the wire. No log exceeds 63 bits.
 fn wire_offset(offset: u64) -> i64 {
     i64::try_from(offset).unwrap_or(i64::MAX)
 }
@@ -255,15 +254,14 @@ fn wire_offset(offset: u64) -> i64 {
 fn unavailable(why: &Unavailable) -> ResponseError {
     match why {
         Unavailable::Failed(_) => ResponseError::KafkaStorageError,
-        // The topic was deleted, or the broker stops: the client has to ask again who leads it. So it has
-        // where the log is not open yet. That there is no leader would say it better, but Java's consumer
-        // throws where a fetch is answered with that.
+        // The topic is deleted, the broker is stopping or the log is opening: the client must refresh its metadata.
+        // `LEADER_NOT_AVAILABLE` would fit an opening log better, but the Java consumer throws on it in a fetch.
         Unavailable::Closed | Unavailable::Opening => ResponseError::NotLeaderOrFollower,
     }
 }
 
-/// Checks the leader epoch that a client believes a partition to be in; −1 for none (KIP-320). With another, it asks
-/// who leads, and whether what it read is what is there.
+/// Checks the client's current leader epoch; −1 skips the check (KIP-320). A mismatch makes the
+/// client refresh its metadata and check for truncation.
 fn check_leader_epoch<F: FileSystem>(
     partition: &Partition<F>,
     believed: i32,

@@ -23,10 +23,10 @@ use crate::protocol::{Api, Request, RequestBody, ResponseBody, ResponseError};
 use crate::testing::{self, DIR, TestBroker, batch, block_on, in_time, new_topic, pass};
 use crate::util::budget::MemoryPermit;
 
-/// The longest that a request may wait for what is being opened.
+/// The longest that a request may wait for an opening partition.
 const SHORT: Duration = Duration::from_secs(4);
 
-/// A broker with two topics of one partition, of which one takes its time to open, or does not.
+/// A broker with two single-partition topics, one of which opens slowly or fails to open.
 struct Machine {
     clock: VirtualClock,
     broker: TestBroker,
@@ -38,7 +38,7 @@ impl Machine {
         Self::that_meets(Fault::new(Effect::Delay(time..=time))).await
     }
 
-    /// One that meets this where it opens the slow one.
+    /// Injects `fault` into the opening of the slow topic.
     async fn that_meets(fault: Fault) -> Self {
         let clock = VirtualClock::new();
         let fs = InMemoryFileSystem::with_clock(1, Arc::new(clock.clone()));
@@ -57,7 +57,7 @@ impl Machine {
         }
     }
 
-    /// What is answered to a request, and how long that took.
+    /// Returns the response and the elapsed time.
     async fn ask(&self, api: Api, version: i16, body: RequestBody) -> (ResponseBody, Duration) {
         let request = Request {
             api,
@@ -98,7 +98,7 @@ impl Machine {
         (answer, self.clock.elapsed().saturating_sub(before))
     }
 
-    /// Produces to both at once: the error codes, and how long it took.
+    /// Produces to both topics. Returns the error codes and the elapsed time.
     async fn produce(&self) -> ([i16; 2], Duration) {
         let topic = |name: &str| {
             let data = PartitionProduceData::default().with_records(Some(batch(None, 1, 20)));
@@ -119,12 +119,12 @@ impl Machine {
         ([code(0), code(1)], took)
     }
 
-    /// Fetches from these: for each the error code and the bytes there were, and how long it took.
+    /// Returns each topic's error code and fetched bytes, and the elapsed time.
     async fn fetch(&self, names: &[&str]) -> (Vec<(i16, usize)>, Duration) {
         self.fetch_in(-1, names).await
     }
 
-    /// The same, as one who believes in a leader epoch.
+    /// Like `fetch`, with a current leader epoch.
     async fn fetch_in(&self, epoch: i32, names: &[&str]) -> (Vec<(i16, usize)>, Duration) {
         let topic = |name: &&str| {
             let partition = FetchPartition::default()
@@ -148,7 +148,7 @@ impl Machine {
         (seen.collect(), took)
     }
 
-    /// Asks for the ends of both: the error codes and the offsets, and how long it took.
+    /// Returns both topics' error codes and end offsets, and the elapsed time.
     async fn ends(&self) -> (Vec<(i16, i64)>, Duration) {
         let topic = |name: &&str| {
             let partition = ListOffsetsPartition::default()
@@ -168,20 +168,20 @@ impl Machine {
         (partitions.map(|p| (p.error_code, p.offset)).collect(), took)
     }
 
-    /// Who leads both, and with which error codes, as told in this version.
+    /// Both partitions' error codes and leaders in this `Metadata` version.
     async fn leaders(&self, version: i16) -> Vec<(i16, i32)> {
         let partitions = self.metadata(version).await;
         let leader = |p: &MetadataResponsePartition| (p.error_code, p.leader_id.0);
         partitions.iter().map(leader).collect()
     }
 
-    /// Who leads the slow one, and in which epoch.
+    /// The slow partition's leader and epoch.
     async fn leadership(&self) -> (i32, i32) {
         let slow = &self.metadata(12).await[0];
         (slow.leader_id.0, slow.leader_epoch)
     }
 
-    /// What the metadata tells of both in this version.
+    /// Both partitions in this `Metadata` version.
     async fn metadata(&self, version: i16) -> Vec<MetadataResponsePartition> {
         let topics = ["slow", "quick"].map(|name| {
             let name = WireName(text(name));
@@ -198,21 +198,21 @@ impl Machine {
     }
 }
 
-/// What every client takes for "ask again": Java's consumer throws at `LEADER_NOT_AVAILABLE`.
+/// The error that every client retries. The Java consumer throws on `LEADER_NOT_AVAILABLE`.
 fn ask_again() -> i16 {
     ResponseError::NotLeaderOrFollower.code()
 }
 
 #[test]
 fn a_batch_for_a_partition_that_does_not_open_soon_is_refused_and_never_stored() {
-    // It waited for as long as that took, with all that its connection sent behind it, and was stored
-    // when the client had given up and sent it again elsewhere.
+    // Regression: the batch blocked its connection until the log opened, and was stored after the
+    // client had timed out and resent it.
     block_on(async {
         let machine = Machine::that_opens_in(Duration::from_secs(20)).await;
         let (codes, took) = machine.produce().await;
         assert_eq!(codes, [ask_again(), 0]);
         assert!(took <= SHORT, "{took:?}");
-        // What was sent behind it has waited, too.
+        // Later requests share the deadline, which has passed.
         let (codes, took) = machine.produce().await;
         assert_eq!((codes, took), ([ask_again(), 0], Duration::ZERO));
         pass(&machine.clock, Duration::from_secs(30)).await;
@@ -223,7 +223,7 @@ fn a_batch_for_a_partition_that_does_not_open_soon_is_refused_and_never_stored()
 
 #[test]
 fn a_broker_that_stops_waits_for_no_partition_to_open() {
-    // The connection that waited for it heard of nothing, and held up the stop until it was cut.
+    // Regression: the waiting connection missed the stop signal and delayed shutdown until it was closed by force.
     block_on(async {
         let machine = Machine::that_opens_in(Duration::from_secs(20)).await;
         machine.stop.send_replace(true);
@@ -234,7 +234,7 @@ fn a_broker_that_stops_waits_for_no_partition_to_open() {
 
 #[test]
 fn a_fetch_waits_a_moment_for_what_is_being_opened_and_not_while_there_is_something_else() {
-    // Each such partition was waited for in turn, and then answered with an error that consumers throw at.
+    // Regression: the fetch waited for each opening partition in turn, then returned an error that consumers throw on.
     block_on(async {
         let machine = Machine::that_opens_in(Duration::from_secs(20)).await;
         let (seen, took) = machine.fetch(&["slow", "quick"]).await;
@@ -252,7 +252,7 @@ fn a_fetch_waits_a_moment_for_what_is_being_opened_and_not_while_there_is_someth
 
 #[test]
 fn offsets_are_listed_beside_a_partition_that_is_being_opened() {
-    // One such partition had all the others of its request answered with REQUEST_TIMED_OUT.
+    // Regression: one opening partition made all others in the request fail with REQUEST_TIMED_OUT.
     block_on(async {
         let machine = Machine::that_opens_in(Duration::from_secs(40)).await;
         let (ends, took) = machine.ends().await;
@@ -265,9 +265,8 @@ fn offsets_are_listed_beside_a_partition_that_is_being_opened() {
 
 #[test]
 fn a_partition_that_can_not_be_opened_has_no_leader() {
-    // It had one like any other. So producers went on choosing it for records without a key, and gave each of
-    // those up once its time was over. sarama and franz-go still did when it had none and no error either: they look
-    // at nothing but the error. With one, kafkajs would take no answer about the topic; it asks in version 6.
+    // With a leader, producers keep sending keyless records to it until they time out. sarama and
+    // franz-go check only the error code, but kafkajs (version 6) rejects a topic that has one.
     block_on(async {
         let machine = Machine::that_meets(Fault::new(Effect::Fail(Errno::Io)).always()).await;
         pass(&machine.clock, Duration::from_secs(1)).await;
@@ -282,8 +281,8 @@ fn a_partition_that_can_not_be_opened_has_no_leader() {
 
 #[test]
 fn a_partition_that_opens_late_has_its_leader_in_another_epoch_than_none() {
-    // It was the same one. librdkafka 2.4 to 2.6 takes another leader only if the epoch is greater: once it had heard
-    // that there was none, its consumers stood still, and what its producers sent timed out, until the next start.
+    // librdkafka 2.4 to 2.6 accepts a new leader only with a greater epoch. With the same one, its
+    // consumers stalled and its producers timed out until the next restart.
     block_on(async {
         for attempts in [1, 3] {
             let fault = Fault::new(Effect::Fail(Errno::Io)).times(attempts);
@@ -293,13 +292,13 @@ fn a_partition_that_opens_late_has_its_leader_in_another_epoch_than_none() {
             assert_eq!(leader, -1);
             pass(&machine.clock, Duration::from_secs(attempts * attempts + 1)).await;
             let (leader, now) = machine.leadership().await;
-            // No start takes more than two.
+            // A start uses at most two epochs.
             assert_eq!((leader, now), (1, without + 1));
             let fenced = ResponseError::FencedLeaderEpoch.code();
             assert_eq!(machine.fetch_in(without, &["slow"]).await.0, [(fenced, 0)]);
             assert_eq!(machine.fetch_in(now, &["slow"]).await.0, [(0, 0)]);
 
-            // Nor does it fall back when it is closed.
+            // Closing the partition does not lower its epoch.
             let topic = Arc::clone(machine.broker.topics.current().by_name("slow").unwrap());
             in_time(&machine.clock, machine.broker.close()).await;
             assert_eq!(topic.partition(0).unwrap().leader_epoch(), now);

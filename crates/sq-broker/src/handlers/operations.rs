@@ -11,13 +11,13 @@ const DESCRIBE_CONFIGS: i32 = 1 << 10;
 const ALTER_CONFIGS: i32 = 1 << 11;
 const IDEMPOTENT_WRITE: i32 = 1 << 12;
 
-/// With a topic and with the cluster.
+/// Operations common to topics and the cluster.
 const WITH_ANY: i32 = CREATE | ALTER | DESCRIBE | DESCRIBE_CONFIGS | ALTER_CONFIGS;
 
-/// What is said to a client that did not ask.
+/// The value returned if the client did not request the operations.
 pub(super) const NOT_ASKED: i32 = i32::MIN;
 
-/// With a topic, if the client asks.
+/// The operations allowed on a topic, if requested.
 pub(super) const fn with_topic(is_asked: bool) -> i32 {
     if is_asked {
         WITH_ANY | READ | WRITE | DELETE
@@ -26,7 +26,7 @@ pub(super) const fn with_topic(is_asked: bool) -> i32 {
     }
 }
 
-/// With the cluster, if the client asks.
+/// The operations allowed on the cluster, if requested.
 pub(super) const fn with_cluster(is_asked: bool) -> i32 {
     if is_asked {
         WITH_ANY | CLUSTER_ACTION | IDEMPOTENT_WRITE

@@ -190,19 +190,18 @@ mod tests {
             (Api::ListOffsets, [1, 10]),
             (Api::ApiVersions, [0, 4]),
             (Api::InitProducerId, [0, 5]),
-            // librdkafka's, and the first that Java's consumer uses.
+            // The version that librdkafka uses, and the oldest that the Java consumer does.
             (Api::OffsetForLeaderEpoch, [2, 3]),
         ] {
             assert!(versions.iter().all(|v| api.served().contains(v)), "{api}");
         }
-        // librdkafka takes lz4 to be known only where FindCoordinator 0 is.
+        // librdkafka enables lz4 only if FindCoordinator 0 is advertised.
         assert!(Api::FindCoordinator.advertised().contains(&0));
     }
 
     #[test]
     fn produce_is_advertised_from_0_so_that_librdkafka_compresses() {
-        // A broker whose lowest advertised Produce was 3 got everything uncompressed from released
-        // versions of librdkafka, without a word: they look for version 0 before they use a codec.
+        // librdkafka silently disables compression unless Produce version 0 is advertised.
         assert_eq!(*Api::Produce.advertised().start(), 0);
         assert_eq!(*Api::Produce.served().start(), 3);
         for api in Api::ALL.into_iter().filter(|api| *api != Api::Produce) {

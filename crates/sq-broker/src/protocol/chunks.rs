@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-/// A buffer under construction: bytes of its own, and others' buffers in between.
+/// A buffer under construction that interleaves owned bytes with shared buffers.
 #[derive(Debug, Default)]
 pub(super) struct Chunks {
     own: BytesMut,
@@ -11,7 +11,7 @@ pub(super) struct Chunks {
 }
 
 impl Chunks {
-    /// Starts with `head`, whose capacity should do for all but the foreign buffers.
+    /// Starts with `head`, which should have capacity for all owned bytes.
     pub(super) fn new(head: BytesMut) -> Self {
         Self {
             own: head,
@@ -19,12 +19,12 @@ impl Chunks {
         }
     }
 
-    /// Where this chunk list's own bytes go next.
+    /// The buffer for appending owned bytes.
     pub(super) fn own(&mut self) -> &mut BytesMut {
         &mut self.own
     }
 
-    /// Bytes in all.
+    /// The total size in bytes.
     pub(super) fn len(&self) -> usize {
         let foreign = self
             .foreign
@@ -34,7 +34,7 @@ impl Chunks {
         self.own.len() + foreign.sum::<usize>()
     }
 
-    /// Puts others' buffers here, as they are.
+    /// Appends shared buffers without copying.
     pub(super) fn put(&mut self, list: Vec<Bytes>) {
         if !list.is_empty() {
             self.foreign.push((self.own.len(), list));

@@ -54,7 +54,7 @@ pub struct FetchedPartition {
     pub records: Vec<Bytes>,
 }
 
-/// The most that the fixed fields of a response, a topic or a partition take, in bytes.
+/// An upper bound on the fixed fields of a response, topic or partition, in bytes.
 const MOST_FIELDS: usize = 64;
 
 impl FetchResponse {
@@ -134,7 +134,7 @@ impl Layout {
         Ok(())
     }
 
-    /// The length of an array or of records: an `i32`, or a varint of one more.
+    /// Writes an array or records length: an `i32`, or the length plus one as a varint.
     fn put_count(self, out: &mut BytesMut, count: usize) -> Result<(), EncodeError> {
         let count = i32::try_from(count).map_err(|_| EncodeError::TooLarge { length: count })?;
         if self.flexible {
@@ -164,7 +164,7 @@ impl Layout {
     }
 }
 
-/// The tagged fields of a partition, of which this is the first.
+/// Writes a partition's tagged fields: only the diverging epoch, tag 0.
 fn put_diverging_epoch(out: &mut BytesMut, (epoch, end_offset): (i32, i64)) {
     let (fields, tag, length, no_tags_within) = (1, 0, 13, 0);
     out.put_slice(&[fields, tag, length]);

@@ -7,11 +7,11 @@ use super::ResponseError;
 use super::extended::ExtendedResponse;
 use super::response::ResponseBody;
 
-/// "Not asked for": what a field of authorized operations says without one.
+/// The value of an authorized-operations field that was not requested.
 const NO_OPERATIONS: i32 = i32::MIN;
 
 impl ResponseBody {
-    /// The body without what `version` of its API can't say.
+    /// Returns the body without the fields that `version` lacks.
     pub(super) fn fitted_to(self, version: i16) -> Self {
         match self {
             Self::Produce(mut body) => {
@@ -71,8 +71,7 @@ impl ExtendedResponse {
     }
 }
 
-/// The error as a client knows it. Those of earlier versions don't know that of a disk, and take it for one that lasts;
-/// Kafka has them ask again who leads (KIP-112).
+/// Maps `KAFKA_STORAGE_ERROR` to `NOT_LEADER_OR_FOLLOWER` for old clients, which would treat it as fatal (KIP-112).
 fn known(error_code: i16, knows_storage_errors: bool) -> i16 {
     if !knows_storage_errors && error_code == ResponseError::KafkaStorageError.code() {
         return ResponseError::NotLeaderOrFollower.code();
@@ -108,7 +107,7 @@ fn list_offsets(mut body: kafka::ListOffsetsResponse, version: i16) -> kafka::Li
     body
 }
 
-/// Version 4 made a list of the one answer; a handler fills in the list, whatever the version.
+/// Version 4 replaced the single result with a list. Handlers always fill in the list.
 fn coordinator(
     mut body: kafka::FindCoordinatorResponse,
     version: i16,

@@ -11,7 +11,7 @@ use super::response::Encoded;
 /// Bytes of the length before each frame.
 pub const LENGTH_PREFIX: usize = 4;
 
-/// Room below which a buffer grows before a read.
+/// The buffer grows before a read if it has less free space than this.
 const LEAST_ROOM: usize = 4 * 1024;
 
 /// The minimum growth of a buffer, in bytes.
@@ -37,7 +37,7 @@ pub enum FrameError {
     TooLarge {
         /// The declared length.
         length: i32,
-        /// The most that is allowed, in bytes.
+        /// The limit in bytes.
         max: usize,
     },
     /// The peer closed the connection inside a frame or inside its length.
@@ -198,7 +198,7 @@ impl<'a> Unsent<'a> {
             if let Some(slice) = slices.first_mut() {
                 slice.advance(self.done);
             }
-            // The system looks at each that it is given, empty or not.
+            // The kernel processes every slice, even empty ones.
             let count = self.rest.len().min(WRITE_SLICES);
             let slices = slices.get(..count).unwrap_or_default();
             match writer.write_vectored(slices).await? {
@@ -242,7 +242,7 @@ async fn fill<R: AsyncRead + Unpin>(
         let missing = want.saturating_sub(buf.len());
         buf.reserve(missing.min(buf.len() * TRUST).max(READ_CHUNK));
     }
-    // What follows a large frame would have to be copied out of its buffer.
+    // Limit the read, since bytes after a large frame would have to be copied out of its buffer.
     let most = want.saturating_sub(buf.len()).max(READ_CHUNK);
     Ok(reader.read_buf(&mut buf.limit(most)).await? > 0)
 }

@@ -14,10 +14,9 @@ use super::frame::LENGTH_PREFIX;
 use super::response::{self, Encoded};
 use super::schema;
 
-/// An error for every partition of a produce request of version 0, 1 or 2.
+/// Builds an error response for every partition of a produce request of version 0, 1 or 2.
 ///
-/// `None` if the request is malformed, or wants no response (acks=0): then all that is left to say
-/// no is to close the connection.
+/// Returns `None` if the request is malformed or has `acks=0`. The connection must then be closed.
 pub(super) fn refuse_produce(
     frame: &Bytes,
     version: i16,

@@ -134,10 +134,10 @@ impl DecodeError {
     }
 }
 
-/// Bytes that an element of a request may come to, decoded and answered, beside its own.
+/// The estimated memory to decode and answer one request element, beyond its encoded bytes.
 const ITEM_BYTES: usize = 256;
 
-/// A request of no more elements than these weighs nothing: most have two or three.
+/// Requests with at most this many elements are not charged. Most have two or three.
 const FEW_ITEMS: usize = 16;
 
 /// A request frame, without its length prefix, with all lengths and counts validated.
@@ -147,7 +147,7 @@ pub struct Checked {
     outcome: Result<Head, DecodeError>,
 }
 
-/// What a frame says first, and how many elements it has.
+/// A frame's header fields and element count.
 #[derive(Clone, Copy, Debug)]
 struct Head {
     api: Api,
@@ -255,7 +255,7 @@ fn check(frame: &Bytes) -> Result<Head, DecodeError> {
     })
 }
 
-/// The answers that a client can read although it asked in a version that is not served.
+/// Builds an `UNSUPPORTED_VERSION` response for the APIs whose clients can parse one.
 fn answer_to_unsupported(
     frame: &Bytes,
     api: Api,
@@ -264,7 +264,7 @@ fn answer_to_unsupported(
 ) -> Option<Encoded> {
     let unsupported = ResponseError::UnsupportedVersion.code();
     match api {
-        // KIP-511: whatever was asked, in the layout of version 0, and the client asks again.
+        // KIP-511: always respond in version 0, and the client retries.
         Api::ApiVersions => {
             let body = ResponseBody::ApiVersions(response::all_api_versions(unsupported));
             response::encode(0, correlation_id, body).ok()

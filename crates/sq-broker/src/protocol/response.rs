@@ -116,7 +116,7 @@ pub fn encode(
     finish(out)
 }
 
-/// Fills in the length and gives the buffers out.
+/// Fills in the length and returns the buffers.
 pub(super) fn finish(mut out: Chunks) -> Result<Encoded, EncodeError> {
     let len = out.len();
     let length = i32::try_from(len - LENGTH_PREFIX).map_err(|_| EncodeError::TooLarge {
@@ -159,7 +159,7 @@ pub fn api_versions(error_code: i16) -> kafka::ApiVersionsResponse {
         .with_api_keys(keys.collect())
 }
 
-/// Does the same with whichever body it is that `kafka-protocol`'s traits encode, and something else with Fetch.
+/// Evaluates `$do` for a body that `kafka-protocol`'s traits encode, and `$do_fetch` for Fetch.
 macro_rules! each_body {
     ($body:expr, $own:ident => $do:expr, $fetch:ident => $do_fetch:expr $(,)?) => {
         match $body {

@@ -78,7 +78,7 @@ impl Versions {
     }
 }
 
-/// What a field holds.
+/// The type of a field.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
     /// A fixed-size value.
@@ -120,7 +120,7 @@ impl Field {
         }
     }
 
-    /// Up to and with this version.
+    /// Up to and including this version.
     pub(super) const fn until(self, version: i16) -> Self {
         Self {
             versions: Versions(self.versions.0, version),
@@ -174,7 +174,7 @@ pub(super) fn check_frame(
         flexible: false,
         items: 0,
     };
-    // The client id never became compact: a broker must be able to read it before it knows more.
+    // The client id is never compact, so that a broker can read it in any version.
     for field in schemas::REQUEST_HEADER.fields {
         walk.field(field)?;
     }
@@ -184,7 +184,7 @@ pub(super) fn check_frame(
     Ok(walk.items)
 }
 
-/// The walk's place in the bytes.
+/// A cursor over the frame.
 struct Walk<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -233,7 +233,7 @@ impl Walk<'_> {
         }
     }
 
-    /// An array: all of its elements must fit, at their smallest, before the first is looked at.
+    /// Checks an array. Its elements must fit at their minimum size before any is read.
     fn list(
         &mut self,
         name: &'static str,
@@ -296,7 +296,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// A tagged field that the decoder knows: it believes the content and not the length.
+    /// Checks a known tagged field's length, which the decoder ignores.
     fn tagged(&mut self, field: &Field, announced: usize) -> Result<(), SchemaError> {
         let start = self.at;
         self.field(field)?;
@@ -379,7 +379,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// The fewest bytes a value takes in this version.
+    /// The minimum size of a value in this version.
     fn least_size(&self, kind: &Kind) -> usize {
         match kind {
             Kind::Fixed(length) => *length,

@@ -30,21 +30,20 @@ use crate::security::Session;
 use crate::util::budget::{Budget, MemoryPermit};
 use crate::util::request_memory::SMALL_BYTES;
 
-/// Requests of one connection that are under way at a time.
+/// The maximum requests in flight per connection.
 const MAX_IN_FLIGHT: usize = 256;
 
-/// A client that sent so many small requests one by one, each behind the answer to the one before, is taken to go on
-/// like that.
+/// After this many consecutive small requests without pipelining, a client is assumed to wait for each response.
 const CLOSED_LOOP_THRESHOLD: u32 = 4;
 
 /// How long a connection may be silent while nothing is pending. Kafka's
 /// `connections.max.idle.ms`.
 const MAX_IDLE: Duration = Duration::from_mins(10);
 
-/// How often it is looked whether a client makes progress, and whether memory is short.
+/// How often client progress and memory pressure are checked.
 const CHECK: Duration = Duration::from_secs(1);
 
-/// Why a connection ended that its client did not close between two requests.
+/// Why a connection ended, other than a clean close between requests.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectionError {
     /// Invalid framing.
@@ -84,9 +83,9 @@ pub(super) enum ConnectionError {
     Delivery {
         /// Its length in bytes.
         length: usize,
-        /// Bytes that were taken.
+        /// Bytes sent.
         sent: usize,
-        /// How long they took.
+        /// The elapsed time.
         taken: Duration,
     },
     /// The connection failed.
@@ -95,7 +94,7 @@ pub(super) enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// Whether what came was no request.
+    /// Whether the client sent invalid input.
     pub(super) fn is_malformed(&self) -> bool {
         matches!(
             self,
@@ -103,7 +102,7 @@ impl ConnectionError {
         )
     }
 
-    /// Whether the client just went away, which is nobody's fault.
+    /// Whether the client disconnected or went idle.
     pub(super) fn is_disconnect(&self) -> bool {
         match self {
             Self::Io(e)
@@ -136,7 +135,7 @@ struct Arrived {
     memory: (MemoryPermit, MemoryPermit),
 }
 
-/// What the halves of a connection share.
+/// State shared by a connection's reader and writer.
 struct Connection<F: FileSystem> {
     broker: Arc<Broker<F>>,
     session: Arc<Session>,
@@ -170,7 +169,7 @@ pub async fn serve_connection<F: FileSystem>(
     .map_err(io::Error::other)
 }
 
-/// Serves a connection until the client closes it, something is wrong, or the broker stops.
+/// Serves a connection until the client closes it, an error occurs or the broker stops.
 pub(super) async fn serve<F, R, W>(
     broker: &Arc<Broker<F>>,
     mut session: Session,
@@ -209,7 +208,7 @@ where
     let _open = broker.metrics.as_deref().map(Metrics::track_connection);
     let reading = async {
         let outcome = connection.read_all(reader, buffer, stop).await;
-        // Nothing more will come: whoever waits for data is answered with what there is.
+        // No more requests will arrive, so waiting fetches respond at once.
         connection.hurry.send_replace(true);
         connection.responses.end();
         outcome
@@ -221,7 +220,7 @@ where
         loop {
             let seen = connection.responses.changes();
             if let Poll::Ready(written) = writing.as_mut().poll(context) {
-                // Only an error ends the writing half before the reading one.
+                // The writer finishes before the reader only on an error.
                 return Poll::Ready(written.and_then(|()| read.take().unwrap_or(Ok(()))));
             }
             if read.is_none()
@@ -248,7 +247,7 @@ impl<F: FileSystem> Connection<F> {
         loop {
             let next = tokio::select! {
                 biased;
-                // An error means that nobody is left who could say stop.
+                // An error means that the stop sender was dropped.
                 _ = stop.wait_for(|stop| *stop) => return Ok(()),
                 next = self.next_length(&mut reader, &mut buffer) => next?,
             };
@@ -278,7 +277,7 @@ impl<F: FileSystem> Connection<F> {
                 _ = stop.wait_for(|stop| *stop) => false,
             };
             if !has_room {
-                // The answers before it may be waiting for data.
+                // Earlier responses may be waiting for data.
                 self.hurry.send_replace(true);
                 room.await;
             }
@@ -310,8 +309,7 @@ impl<F: FileSystem> Connection<F> {
         }
     }
 
-    /// Reads a request whose length is known: the request, the node's memory that it holds until it is
-    /// executed, and what it holds until it is answered.
+    /// Reads a request of known length and reserves its memory.
     async fn read_request<R: AsyncRead + Unpin>(
         &self,
         reader: &mut R,
@@ -349,8 +347,7 @@ impl<F: FileSystem> Connection<F> {
                 memory: (own, elements),
             });
         }
-        // Nobody else takes of this connection's memory, so no more than its own answers is waited
-        // for.
+        // Only this connection uses this budget, so the wait depends only on its own responses.
         drop(own);
         let own = self.memory.take(length.saturating_add(weight)).await;
         Ok(Arrived {
@@ -483,7 +480,7 @@ impl<F: FileSystem> Connection<F> {
                     Reply::encode(version, correlation_id, answer)
                 };
                 if is_a_change {
-                    // What was sent behind it may be about what it changes, and is not begun before.
+                    // Later requests may depend on this change, so they must not start before it completes.
                     let reply = Box::pin(execution).await.map_err(ReplyError::from)?;
                     return Ok(PendingResponse::ready(reply.encoded));
                 }
@@ -500,7 +497,7 @@ impl<F: FileSystem> Connection<F> {
         }) = self.responses.pop().await
         {
             let reply = pending.reply().await?;
-            // A client that takes its time over answers holds no request's memory for it.
+            // Released before the write, so that a slow client does not hold request memory.
             drop(memory);
             self.responses.answered();
             if let (Some(metrics), Some(start)) = (&self.broker.metrics, start) {
@@ -528,7 +525,7 @@ impl<F: FileSystem> Connection<F> {
                 () = clock.sleep(CHECK) => {}
             }
             let (now, sent) = (clock.now(), unsent.sent_bytes());
-            // What was sent behind this request may hold memory until it is answered.
+            // Later requests may hold memory until this response is sent.
             let blocks_others = reply.holds_memory() && self.broker.fetch_memory.is_wanted()
                 || !self.responses.is_empty() && self.broker.request_memory.is_wanted();
             if pace.is_over(now, sent, blocks_others) {

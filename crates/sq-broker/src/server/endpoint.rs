@@ -16,7 +16,7 @@ use crate::security::tls::{self, Acceptor, ServerStream};
 use crate::security::{Principal, Session};
 use crate::util::log_throttle::LogThrottle;
 
-/// Reads of what is left in a socket when it is closed, of up to 16 KiB each.
+/// The maximum reads, of up to 16 KiB each, that discard unread input at close.
 const MAX_DISCARDS: usize = 1024;
 
 /// How long a closing connection tries to send TLS's `close_notify`.

@@ -17,10 +17,10 @@ use crate::config::{ClientAuth, HostPort, ListenerConfig, Settings};
 use crate::security::tls::Acceptor;
 use crate::util::log_throttle::LogThrottle;
 
-/// How long the listener rests when it cannot accept: out of file descriptors, most often.
+/// The pause after a failed accept, usually for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long connections have to write what they owe once the broker stops.
+/// How long connections may write pending responses at shutdown.
 const DRAIN: Duration = Duration::from_secs(10);
 
 /// The bound client listeners.
@@ -101,7 +101,7 @@ impl Server {
         loop {
             let (accepted, endpoint) = tokio::select! {
                 biased;
-                // An error means that nobody is left who could say stop.
+                // An error means that the stop sender was dropped.
                 _ = stop.wait_for(|stop| *stop) => break,
                 Some(_) = connections.join_next(), if !connections.is_empty() => continue,
                 accepted = self.accept() => accepted,
@@ -179,7 +179,7 @@ fn warn_if_exposed(address: SocketAddr, config: Option<&ListenerConfig>) {
     }
 }
 
-/// The addresses of a name, those of IPv4 first: Java clients try the addresses of one family only, and that is it.
+/// Sorts IPv4 addresses first, because Java clients try only that family.
 fn in_order(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut addresses: Vec<_> = addresses.collect();
     addresses.sort_by_key(SocketAddr::is_ipv6);
@@ -200,8 +200,7 @@ mod tests {
     use crate::server::endpoint::discard_unread;
     use crate::testing::{self, Logged, batch, block_on, disk, in_time, new_topic};
 
-    /// Where `localhost` is an address of both kinds, the broker listened on that of IPv6 alone. Java clients never
-    /// asked there.
+    /// Regression: with a dual-stack `localhost`, the broker listened only on IPv6, which Java clients never tried.
     #[test]
     fn a_name_is_listened_on_where_clients_look_for_it() {
         let addresses = ["[::1]:1", "127.0.0.1:1", "[::2]:1", "127.0.0.2:1"];
@@ -211,7 +210,7 @@ mod tests {
         assert_eq!(ordered, expected);
     }
 
-    /// `sq serve` ended with 0, and the records acknowledged last were lost: nothing told it so.
+    /// Regression: `sq serve` exited with 0 although the last acknowledged records were lost.
     #[test]
     fn a_stop_tells_of_how_many_partitions_records_are_not_durable() {
         block_on(async {
@@ -240,7 +239,7 @@ mod tests {
         });
     }
 
-    /// Each connection of a port scan had a line in the log, and a thousand others were hidden among them.
+    /// Regression: a port scan logged a line per connection and buried other messages.
     #[test]
     fn nonsense_is_logged_once_in_a_while() {
         block_on(async {
@@ -255,7 +254,7 @@ mod tests {
                 for _ in 0..5 {
                     let mut client = TcpStream::connect(address).await.unwrap();
                     client.write_all(&[0xff; 4]).await.unwrap();
-                    // Nothing, or an error if the rest was not read.
+                    // End of stream, or a reset if input was left unread.
                     assert_eq!(client.read(&mut [0]).await.unwrap_or(0), 0);
                 }
                 assert_eq!(log.lines_with("connection closed").len(), round);
@@ -268,7 +267,8 @@ mod tests {
         });
     }
 
-    /// What had come last was left unread now and then when the broker stopped, and the client lost its answers.
+    /// Regression: input that arrived just before shutdown was sometimes left unread, and the
+    /// client lost its responses.
     #[test]
     fn what_the_runtime_has_not_heard_of_is_discarded_too() {
         block_on(async {

@@ -12,14 +12,14 @@ use crate::protocol::response::EncodeError;
 use crate::protocol::{self, Encoded, ResponseBody};
 use crate::util::budget::MemoryPermit;
 
-/// An answer ready to be written, and the memory it holds until then.
+/// An encoded response and the memory that it holds until it is written.
 #[derive(Debug)]
 pub(super) struct Reply {
     pub(super) encoded: Encoded,
     memory: MemoryPermit,
 }
 
-/// Why a request can't be answered. All that is left is to close the connection.
+/// A failure that no response can report. The connection must be closed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReplyError {
     /// Encoding the response failed.
@@ -37,7 +37,7 @@ pub(super) enum ReplyError {
     Ended(String),
 }
 
-/// An answer that is pending.
+/// A response that may not be ready yet.
 pub(super) struct PendingResponse<F: FileSystem>(Kind<F>);
 
 enum Kind<F: FileSystem> {
@@ -52,13 +52,13 @@ enum Kind<F: FileSystem> {
     },
     Task {
         task: AbortOnDropHandle<Result<Reply, EncodeError>>,
-        /// Tells the task that all before it is answered.
+        /// Signals the task once all earlier responses are written.
         turn: watch::Sender<bool>,
     },
 }
 
 impl Reply {
-    /// Whether it holds a part of the fetch memory.
+    /// Whether it holds fetch memory.
     pub(super) fn holds_memory(&self) -> bool {
         self.memory.bytes() > 0
     }
@@ -99,7 +99,7 @@ impl<F: FileSystem> PendingResponse<F> {
         })
     }
 
-    /// The answer of a task, which is told through `turn` when all before it is answered.
+    /// A response computed by `task`. `turn` signals it once all earlier responses are written.
     pub(super) fn task(
         task: JoinHandle<Result<Reply, EncodeError>>,
         turn: watch::Sender<bool>,
@@ -108,7 +108,7 @@ impl<F: FileSystem> PendingResponse<F> {
         Self(Kind::Task { task, turn })
     }
 
-    /// Waits for the answer; `None` if the client wants none.
+    /// Waits for the response; `None` if the client expects none.
     pub(super) async fn reply(self) -> Result<Option<Reply>, ReplyError> {
         match self.0 {
             Kind::Extended(header, response) => Ok(Some(Reply {

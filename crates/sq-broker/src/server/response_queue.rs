@@ -10,20 +10,19 @@ use super::reply::PendingResponse;
 use crate::metrics::RequestStart;
 use crate::util::budget::MemoryPermit;
 
-/// An answer to come, and what its request holds until then.
+/// A pending response and the memory that its request holds.
 pub(super) struct InFlight<F: FileSystem> {
     pub(super) pending: PendingResponse<F>,
     /// Set if metrics are enabled.
     pub(super) start: Option<RequestStart>,
-    /// Of the connection's memory, and of the node's for elements.
+    /// Permits for the connection's budget and the node's element pool.
     pub(super) memory: (MemoryPermit, MemoryPermit),
 }
 
-/// The queue between the halves of a connection.
+/// The queue between a connection's reader and writer.
 ///
-/// Only the task that both halves are a part of puts something in or takes it out, so nobody is woken: it polls
-/// both again for as long as [`changes`](Self::changes) goes up. A channel would wake the task that is running,
-/// which has the scheduler wake another thread for it.
+/// Both run in one task, so the queue uses no wakers: the task polls both again while [`changes`](Self::changes)
+/// increases. A channel would wake the running task, which makes the scheduler wake another thread.
 pub(super) struct ResponseQueue<F: FileSystem> {
     capacity: usize,
     state: Mutex<State<F>>,
@@ -33,12 +32,11 @@ struct State<F: FileSystem> {
     queue: VecDeque<InFlight<F>>,
     is_over: bool,
     changes: u64,
-    /// Whether what was taken last is still to be answered.
+    /// Whether the last popped request is still unanswered.
     is_answering: bool,
 }
 
 impl<F: FileSystem> ResponseQueue<F> {
-    /// A queue with room for `capacity`.
     pub(super) fn new(capacity: usize) -> Self {
         Self {
             capacity,
@@ -51,7 +49,7 @@ impl<F: FileSystem> ResponseQueue<F> {
         }
     }
 
-    /// Goes up with everything that lets one of the halves go on.
+    /// A counter that increases whenever the reader or writer may be able to make progress.
     pub(super) fn changes(&self) -> u64 {
         self.state.lock().changes
     }
@@ -68,21 +66,20 @@ impl<F: FileSystem> ResponseQueue<F> {
         .await;
     }
 
-    /// Puts one at the end.
     pub(super) fn push(&self, pending: InFlight<F>) {
         let mut state = self.state.lock();
         state.queue.push_back(pending);
         state.changes += 1;
     }
 
-    /// Says that there will be no more.
+    /// Closes the queue.
     pub(super) fn end(&self) {
         let mut state = self.state.lock();
         state.is_over = true;
         state.changes += 1;
     }
 
-    /// Takes the first, once there is one; `None` once there will be no more.
+    /// Waits for the next entry. Returns `None` once the queue is closed and empty.
     pub(super) async fn pop(&self) -> Option<InFlight<F>> {
         std::future::poll_fn(|_| {
             let mut state = self.state.lock();
@@ -104,12 +101,13 @@ impl<F: FileSystem> ResponseQueue<F> {
         self.state.lock().queue.is_empty()
     }
 
-    /// What was taken last is about to be answered: from then on its client may send the next request.
+    /// Marks the last popped request as answered. Call it before the write, after which the client
+    /// may send its next request.
     pub(super) fn answered(&self) {
         self.state.lock().is_answering = false;
     }
 
-    /// Whether nothing is pending at all: neither waits nor is still to be answered.
+    /// Whether no request is queued or unanswered.
     pub(super) fn is_settled(&self) -> bool {
         let state = self.state.lock();
         state.queue.is_empty() && !state.is_answering

@@ -4,23 +4,21 @@ use std::time::Duration;
 
 use sq_sim::Instant;
 
-/// Less than this is no progress, in bytes: else a byte now and then would do.
+/// The minimum bytes that count as progress, so that a trickle cannot keep a connection alive.
 const MIN_PROGRESS: usize = 64 * 1024;
 
-/// How long a client may make no progress, and how long it may take in all while others wait for the memory
-/// that it holds.
+/// The longest stall. Also limits the whole transfer while others wait for the client's memory.
 const STALL_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// How long it may make none while others wait for the memory that it holds. Clients give an answer up
-/// after as long themselves (`request.timeout.ms`); and a socket on a slow line takes nothing for seconds,
-/// and then much at once.
+/// The longest stall while others wait for the client's memory. It matches clients'
+/// `request.timeout.ms`, and allows for slow links that stall for seconds between bursts.
 const CONTENDED_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a client took or sent since when.
+/// Tracks the progress of one transfer.
 #[derive(Debug)]
 pub(super) struct ProgressTimeout {
     begun: Instant,
-    /// When there was progress last, and how many bytes had come or gone by then.
+    /// The time and byte count of the last progress.
     last: (Instant, usize),
 }
 
@@ -32,13 +30,13 @@ impl ProgressTimeout {
         }
     }
 
-    /// How long it has taken so far.
+    /// The elapsed time.
     pub(super) fn taken(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.begun)
     }
 
-    /// Whether the client is to be cut off, with so many `bytes` come or gone in all. `blocks_others`
-    /// says that others wait for the memory it holds.
+    /// Whether to disconnect a client that has transferred `bytes` in total. `blocks_others` is
+    /// true if others wait for its memory.
     pub(super) fn is_over(&mut self, now: Instant, bytes: usize, blocks_others: bool) -> bool {
         let (mut since, before) = self.last;
         if bytes.saturating_sub(before) >= MIN_PROGRESS {
@@ -58,7 +56,7 @@ mod tests {
 
     use super::*;
 
-    /// After how many seconds a client is cut off that moves so many bytes in each.
+    /// The seconds until a client with this transfer rate is disconnected.
     fn seconds(bytes_per_second: usize, blocks_others: bool) -> Option<usize> {
         let clock = VirtualClock::new();
         let mut pace = ProgressTimeout::begin(clock.now());
@@ -70,7 +68,7 @@ mod tests {
 
     #[test]
     fn only_who_makes_no_progress_is_cut_off() {
-        // A consumer on a line of a megabyte a second was cut off whenever memory was short.
+        // Regression: a consumer reading 1 MB/s was disconnected whenever memory was short.
         assert_eq!(seconds(1 << 20, false), None);
         assert_eq!(seconds(4 << 10, false), None);
         assert_eq!(seconds(500, false), Some(120));
@@ -81,7 +79,7 @@ mod tests {
     fn who_is_in_the_way_is_cut_off_earlier_and_at_last() {
         assert_eq!(seconds(0, true), Some(30));
         assert_eq!(seconds(1 << 10, true), Some(30));
-        // At this pace 120 MiB are through.
+        // By then 120 MiB have been transferred.
         assert_eq!(seconds(1 << 20, true), Some(120));
     }
 

@@ -14,10 +14,10 @@ use crate::cluster::metadata::TopicId;
 use crate::partition::{PartitionReader, StoredBatch};
 use crate::util::budget::{Budget, MemoryPermit};
 
-/// How long memory is held for an answer that is still being sent, and then for a fetch that does not come.
+/// How long memory is held while the response is sent, and again while waiting for the next fetch.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
-/// An answer below this is not worth the effort, in bytes.
+/// Smaller responses do not trigger a read-ahead.
 const MIN_BYTES: usize = 128 << 10;
 
 /// The position and size of a read. The topic id tells a recreated topic from the deleted one.
@@ -26,29 +26,29 @@ pub(super) struct ReadPosition {
     pub(super) topic: TopicId,
     pub(super) partition: i32,
     pub(super) offset: u64,
-    /// Bytes that the fetch has room for.
+    /// The fetch's byte limit.
     pub(super) room: usize,
 }
 
-/// Frames, and the part of the fetch memory that they take.
+/// Batches and the fetch memory that they hold.
 type Ready = (Vec<StoredBatch>, MemoryPermit);
 
 /// A connection's read-ahead, for at most one position.
 #[derive(Debug, Default)]
 pub struct ReadAhead(Mutex<Option<Planned>>);
 
-/// Dropped, nothing is read, or what was read is forgotten.
+/// Dropping this cancels the read or discards its result.
 #[derive(Debug)]
 struct Planned {
     place: ReadPosition,
-    /// Has it begin; `None` once it did.
+    /// Starts the read; `None` once it has started.
     go: Option<oneshot::Sender<()>>,
-    /// Asks for what was read.
+    /// Requests the result.
     call: oneshot::Sender<oneshot::Sender<Ready>>,
 }
 
 impl ReadAhead {
-    /// Whether a fetch that had `bytes` of its `room` filled will want more of the same at once.
+    /// Whether a fetch that filled `bytes` of its `room` is likely to be followed by another at once.
     pub(super) fn is_worth_it(bytes: usize, room: usize) -> bool {
         bytes >= MIN_BYTES && bytes >= room / 2
     }
@@ -77,7 +77,7 @@ impl ReadAhead {
         tokio::spawn(async move {
             let begins = tokio::select! {
                 biased;
-                // An error means that the connection is gone, or reads elsewhere.
+                // An error means that the connection closed or moved to another position.
                 begins = begins => begins.is_ok(),
                 () = clock.sleep(HOLD_TIME) => false,
             };
@@ -91,15 +91,15 @@ impl ReadAhead {
             };
             let next = batches.last().map_or(end, |batch| batch.end_offset);
             let called = async {
-                // An error means that the connection is gone, or reads elsewhere.
+                // An error means that the connection closed or moved to another position.
                 let Ok(answer) = called.await else {
                     return;
                 };
-                // Where the log has grown beyond what was all of it, the fetch gets more if it reads by itself.
+                // If the read reached the end and the log has grown since, a fresh read returns more.
                 if next < end || next == reader.high_watermark() {
                     let _ = answer.send((batches, held));
                 } else {
-                    // The memory is free before the fetch looks for some.
+                    // Release the memory before the fetch tries to reserve its own.
                     drop((batches, held));
                 }
             };
@@ -114,14 +114,14 @@ impl ReadAhead {
     /// Starts the planned read. Call once the response is sent.
     pub fn go(&self) {
         if let Some(go) = self.0.lock().as_mut().and_then(|planned| planned.go.take()) {
-            // An error means that the runtime ends.
+            // An error means that the runtime is shutting down.
             let _ = go.send(());
         }
     }
 
-    /// What was read ahead at this place, if anything was.
+    /// Takes the batches read ahead at `place`, if any.
     pub(super) async fn take(&self, place: ReadPosition) -> Option<Ready> {
-        // The fetch was sent before the last answer had arrived.
+        // A pipelined fetch can arrive before the read has started.
         self.go();
         let planned = self.0.lock().take_if(|planned| planned.place == place)?;
         let call = planned.call;

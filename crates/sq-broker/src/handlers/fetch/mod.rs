@@ -28,14 +28,14 @@ pub use ahead::ReadAhead;
 pub(super) use request::BY_ID;
 pub use request::FetchCursor;
 
-/// The session epochs that ask for everything: with a new session, and with none (KIP-227).
+/// The session epochs of a full fetch: with a new session, and without one (KIP-227).
 const NEW_SESSION: i32 = 0;
 const NO_SESSION: i32 = -1;
 
-/// How long partitions that are being opened are waited for at least where there is nothing else.
+/// The minimum wait for opening partitions when there is nothing else to return.
 const MIN_OPEN_WAIT: Duration = Duration::from_secs(1);
 
-/// How often a fetch that waits looks whether memory for requests is short.
+/// How often a waiting fetch checks whether request memory is short.
 const MEMORY_CHECK: Duration = Duration::from_secs(1);
 
 pub(super) async fn handle<F: FileSystem>(
@@ -46,7 +46,7 @@ pub(super) async fn handle<F: FileSystem>(
     mut memory: MemoryPermit,
 ) -> Answer {
     if !matches!(request.session_epoch, NEW_SESSION | NO_SESSION) {
-        // No session is ever opened, so this one is not known. The client then asks for everything.
+        // The broker never opens sessions. On this error the client falls back to a full fetch.
         let error_code = ResponseError::FetchSessionIdNotFound.code();
         let body = ResponseBody::Fetch(FetchResponse {
             error_code,
@@ -58,15 +58,15 @@ pub(super) async fn handle<F: FileSystem>(
         };
     }
     let fetch = Fetch::new(broker, version, request);
-    // It may wait for long, and keeps nothing of the request's buffer but copies of names. Those that
-    // topics can have are counted with the elements.
+    // The fetch may wait a long time and keeps only copies of the topic names. Names of valid
+    // length are already charged as elements.
     memory.shrink_to(match fetch.name_bytes() {
         0..=SMALL_BYTES => 0,
         long => long,
     });
     let deadline = broker.clock.now() + fetch.max_wait;
-    // Fetches behind one that waits for data held all of the node's fetch memory for as long as that
-    // one waited: nothing is read before the answer can be sent.
+    // Read only once the response can be sent. Otherwise fetches queued after a waiting one could
+    // hold all of the node's fetch memory.
     caller.turn().await;
     let pass = serve(broker, caller, &fetch, deadline).await;
     let (topics, memory) = respond(fetch, pass);
@@ -80,7 +80,7 @@ pub(super) async fn handle<F: FileSystem>(
     }
 }
 
-/// Reads until there is enough, something is wrong, or the time is over.
+/// Reads until there is enough data, an error occurs or the deadline passes.
 async fn serve<F: FileSystem>(
     broker: &Broker<F>,
     caller: &Caller,
@@ -105,7 +105,7 @@ async fn serve<F: FileSystem>(
     };
     let mut timer = std::pin::pin!(wait_out(broker, deadline));
     loop {
-        // Appends between the pass before and the registration are seen here, not slept through.
+        // Catches appends made between the previous pass and the waiter's registration.
         let appended: u64 = partitions()
             .map(Partition::appended_bytes)
             .fold(0, u64::wrapping_add);
@@ -124,7 +124,7 @@ async fn serve<F: FileSystem>(
             biased;
             () = waiter.notified() => {}
             () = &mut timer => break,
-            // An error means that the connection is gone, and so is who waits.
+            // An error means that the connection is closed.
             _ = hurry.wait_for(|hurry| *hurry) => break,
         }
     }
@@ -138,11 +138,11 @@ fn is_enough<F: FileSystem>(fetch: &Fetch<F>, pass: &Pass) -> bool {
         || (!is_waited_for
             && (fetch.max_wait.is_zero()
                 || pass.readable >= fetch.min_bytes
-                // Where memory is short there is no room for more, however long it waits.
+                // When memory is short, waiting would not make room for more.
                 || (pass.bytes > 0 && pass.max_bytes < fetch.max_bytes)))
 }
 
-/// Reads once, beginning where the connection's last fetch had no room left.
+/// Runs one pass, starting at the first partition that did not fit the connection's last fetch.
 async fn pass<F: FileSystem>(
     broker: &Broker<F>,
     caller: &Caller,
@@ -159,8 +159,8 @@ async fn pass<F: FileSystem>(
     pass
 }
 
-/// Waits until `deadline`, and for a second at most while others need memory for requests: those that were
-/// sent behind this fetch hold some until it is answered.
+/// Waits until `deadline`, but at most a second while others need request memory: requests queued
+/// after this fetch hold some until it is answered.
 async fn wait_out<F: FileSystem>(broker: &Broker<F>, deadline: Instant) {
     loop {
         let now = broker.clock.now();

@@ -35,22 +35,22 @@ pub(super) struct Pass {
     /// Bytes that count towards `min_bytes`. A partition with more data counts its full limit, as
     /// in Kafka, because whole batches might never add up to it.
     pub(super) readable: usize,
-    /// Whether a partition gave an error, or has lost what its client read, which is not waited with.
+    /// Whether a partition failed or diverged. Either ends the wait.
     pub(super) failed: bool,
-    /// How many partitions are still being opened. They give errors that are waited with.
+    /// The number of partitions still opening. Their errors do not end the wait.
     pub(super) opening: usize,
-    /// The first partition that had something and found no room.
+    /// The first partition whose data did not fit.
     pub(super) no_room_at: Option<usize>,
-    /// The most bytes there is room for: what was asked for, or less where memory is short.
+    /// The byte limit: the requested one, or less if memory is short.
     pub(super) max_bytes: usize,
-    /// Bytes that had been appended to all the partitions before any was read.
+    /// The total bytes appended to the partitions before the pass began.
     pub(super) seen: u64,
     /// The memory that the batches take.
     pub(super) memory: MemoryPermit,
 }
 
 impl Pass {
-    /// Reads every partition, beginning at index `start`, as far as the room goes.
+    /// Reads the partitions from index `start` on, up to the byte limit.
     pub(super) async fn run<F: FileSystem>(
         broker: &Broker<F>,
         ahead: &ReadAhead,
@@ -135,8 +135,7 @@ impl Pass {
         if offset == end {
             return Ok(nothing);
         }
-        // The first batch of a response is always whole: one that is larger than every limit would
-        // else never be read.
+        // The first batch is always returned whole, or one that exceeds the limits could never be read.
         let is_first = self.bytes == 0;
         let room = wanted
             .max_bytes
@@ -169,7 +168,7 @@ impl Pass {
             return Ok(nothing);
         }
         if !top_up(&mut held, bytes, &broker.fetch_memory) {
-            // The first batch is larger than its room. Who waits for memory holds none.
+            // The first batch exceeds its reservation. Release it before waiting for more memory.
             drop((batches, held));
             let Some(found) = self.find_memory(broker, bytes, true, deadline).await else {
                 self.had_no_room(wanted, at);
@@ -185,7 +184,7 @@ impl Pass {
         let next = batches.last().map_or(end, |batch| batch.end_offset);
         let cut_off_at = if next < end { wanted.max_bytes } else { 0 };
         self.add_readable(bytes.max(cut_off_at));
-        // What was appended since the end was looked at is among them.
+        // The read may include records appended after `end` was sampled.
         let end = end.max(next);
         if next < reader.high_watermark()
             && self.max_bytes == fetch.max_bytes
@@ -206,7 +205,7 @@ impl Pass {
         })
     }
 
-    /// Counts a partition that has something and found no room for it.
+    /// Records a partition whose data did not fit.
     fn had_no_room<F: FileSystem>(&mut self, wanted: &FetchTarget<F>, at: usize) {
         self.no_room_at.get_or_insert(at);
         self.add_readable(wanted.max_bytes);
@@ -216,8 +215,7 @@ impl Pass {
         self.readable = self.readable.saturating_add(bytes);
     }
 
-    /// Takes memory for a read. Only who holds none waits for it: two that each held some and
-    /// waited for more could wait for each other.
+    /// Reserves memory for a read. Waits only while holding none, so that two fetches cannot deadlock.
     async fn find_memory<F: FileSystem>(
         &self,
         broker: &Broker<F>,
@@ -245,7 +243,7 @@ fn diverging<F: FileSystem>(
     wanted: &FetchTarget<F>,
     log_start: u64,
 ) -> Result<Option<EpochEnd>, ResponseError> {
-    // A version without epochs stamps 0, whenever it writes: that tells no records apart.
+    // Versions without epochs always write 0, so it cannot reveal a divergence.
     if wanted.last_epoch <= 0 {
         return Ok(None);
     }
@@ -253,7 +251,7 @@ fn diverging<F: FileSystem>(
     let end = end.map_err(|why| unavailable(&why))?;
     let end = end.ok_or(ResponseError::OffsetOutOfRange)?;
     let is_there = end.epoch == wanted.last_epoch && wire_offset(end.offset) >= wanted.offset;
-    // What was deleted is lost for another reason, and told as ever.
+    // An offset below the log start is reported as out of range, not as a divergence.
     let is_deleted = wanted.offset < wire_offset(log_start);
     Ok((!is_there && !is_deleted).then_some(end))
 }
@@ -279,7 +277,7 @@ fn top_up(held: &mut MemoryPermit, bytes: usize, memory: &Budget) -> bool {
 }
 
 fn error_code<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> ResponseError {
-    // The files of a topic that was deleted meanwhile went with it, and that is no damage.
+    // Missing files are not damage if the topic was deleted during the read.
     if let Err(why) = partition.try_readable() {
         return unavailable(&why);
     }
@@ -290,7 +288,7 @@ fn error_code<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> Res
         ReadError::Damaged(_) => (ResponseError::CorruptMessage, "damage found by a fetch"),
         ReadError::Storage(_) => (ResponseError::KafkaStorageError, "fetch failed"),
     };
-    // Its client asks again at once, and for ever.
+    // Throttled, because the client retries immediately and indefinitely.
     if let Some(suppressed) = partition.should_log_read_error() {
         tracing::error!(id = %partition.id(), %error, suppressed, "{what}");
     }
@@ -313,7 +311,7 @@ mod tests {
     use crate::partition::NewBatch;
     use crate::testing::{self, TestBroker, batch, block_on, disk, in_time, new_topic, pass};
 
-    /// A broker with one batch in a topic, and a fetch of that with room for one byte.
+    /// A broker with one batch, and a fetch for it with a one-byte limit.
     async fn broker_with(
         fs: &InMemoryFileSystem,
         records: &Bytes,
@@ -340,7 +338,7 @@ mod tests {
 
     #[test]
     fn a_first_batch_that_is_larger_than_its_room_is_charged() {
-        // Who asked for one byte was given a megabyte, and held one byte of the memory for it.
+        // Regression: a one-byte fetch returned a megabyte but reserved only one byte.
         block_on(async {
             let (records, clock) = (batch(None, 1, 10_000), VirtualClock::new());
             let (broker, fetch) = broker_with(&disk(1).await, &records, &clock, |_| {}).await;
@@ -354,11 +352,11 @@ mod tests {
 
     #[test]
     fn nothing_is_read_ahead_before_the_answer_is_sent() {
-        // It was, on the processor on which the client was to take the answer.
+        // Regression: the read-ahead competed for the CPU that the client needed to receive the response.
         block_on(async {
             let (records, clock) = (batch(None, 1, 10_000), VirtualClock::new());
             let fs = disk(1).await;
-            // What is read is read from files.
+            // Force reads from files.
             let set = |config: &mut Config| config.limits.tail_cache_bytes = 0;
             let (broker, _) = broker_with(&fs, &records, &clock, set).await;
             let topic = Arc::clone(broker.topics.current().by_name("t").unwrap());
@@ -384,7 +382,7 @@ mod tests {
                 assert_eq!(reads.iter().any(|op| op.kind == OpKind::ReadAt), is_sent);
             }
             assert_eq!(ahead.take(place).await.unwrap().0.len(), 1);
-            // Whoever takes long over an answer holds no memory for the next.
+            // A slow client does not keep the read-ahead memory.
             plan();
             pass(&clock, Duration::from_secs(2)).await;
             assert_eq!(memory.free_bytes(), memory.total_bytes());
@@ -394,11 +392,11 @@ mod tests {
 
     #[test]
     fn a_topic_that_is_deleted_under_a_fetch_is_not_called_damaged() {
-        // While a fetch waited for memory the topic was deleted. It was answered with CORRUPT_MESSAGE, as its
-        // files were missing, and Java's consumer threw.
+        // Regression: a topic deleted while a fetch waited for memory returned CORRUPT_MESSAGE, and
+        // the Java consumer threw.
         block_on(async {
             let (records, clock) = (batch(None, 1, 100), VirtualClock::new());
-            // What is read is read from files.
+            // Force reads from files.
             let set = |config: &mut Config| config.limits.tail_cache_bytes = 0;
             let (broker, fetch) = broker_with(&disk(1).await, &records, &clock, set).await;
             let all = broker.fetch_memory.total_bytes();

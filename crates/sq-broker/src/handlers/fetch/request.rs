@@ -34,10 +34,10 @@ const MAX_WAIT: Duration = Duration::from_mins(5);
 
 /// A fetch.
 pub(super) struct Fetch<F: FileSystem> {
-    /// Not answered with fewer bytes before `max_wait` is over.
+    /// With fewer bytes, the fetch waits until `max_wait` expires.
     pub(super) min_bytes: usize,
     pub(super) max_wait: Duration,
-    /// The most bytes of batches, but for a first batch that is larger.
+    /// The limit on batch bytes. The first batch may exceed it.
     pub(super) max_bytes: usize,
     /// The topics in the request's order, as they are named there.
     pub(super) topics: Vec<(WireName, Uuid)>,
@@ -51,7 +51,7 @@ pub(super) struct FetchTarget<F: FileSystem> {
     pub(super) topic: usize,
     pub(super) partition_index: i32,
     pub(super) offset: i64,
-    /// The epoch of the record in front of that, as the client read it; −1 where it does not say.
+    /// The epoch of the last record that the client read; −1 if not given.
     pub(super) last_epoch: i32,
     pub(super) max_bytes: usize,
     source: Result<Arc<Topic<F>>, ResponseError>,
@@ -80,8 +80,7 @@ impl<F: FileSystem> Fetch<F> {
                 }
                 Ok(Arc::clone(topic))
             });
-            // A partition that is named again is read once, as by Kafka: else a request could have the
-            // same bytes read a hundred thousand times.
+            // A repeated partition is read once, as in Kafka, so that a request cannot multiply its reads.
             let key = (topic.topic.clone(), topic.topic_id);
             let first = *first_named.entry(key).or_insert(index);
             let new = topic
@@ -89,12 +88,12 @@ impl<F: FileSystem> Fetch<F> {
                 .iter()
                 .filter(|p| seen.insert((first, p.partition)));
             wanted.extend(new.map(|p| FetchTarget::new(index, p, found.clone())));
-            // The name is a part of the request's buffer, and would keep all of it.
+            // Copied, because the name would pin the whole request buffer.
             topics.push((WireName(text(topic.topic.as_str())), topic.topic_id));
         }
         let max_bytes = size(request.max_bytes).min(broker.config.limits.max_fetch_bytes);
         Self {
-            // More than may be sent can never be there.
+            // A minimum above the maximum could never be met.
             min_bytes: size(request.min_bytes).min(max_bytes),
             max_wait: Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0))
                 .min(MAX_WAIT),
@@ -157,12 +156,12 @@ impl<F: FileSystem> FetchTarget<F> {
         }
     }
 
-    /// The partition, if there is one to read.
+    /// The partition, if it was resolved.
     pub(super) fn partition(&self) -> Option<&Partition<F>> {
         self.source.as_ref().ok()?.partition(self.partition_index)
     }
 
-    /// The topic's id, if there is one to read.
+    /// The topic's id, if it was resolved.
     fn topic_id(&self) -> Option<TopicId> {
         self.source.as_ref().ok().map(|topic| topic.record.id)
     }
@@ -177,14 +176,14 @@ impl<F: FileSystem> FetchTarget<F> {
         })
     }
 
-    /// Whether that is the place from which the partition is wanted, with whatever limit.
+    /// Whether this target reads from `place`, ignoring the byte limit.
     pub(super) fn is_at(&self, place: &ReadPosition) -> bool {
         self.partition_index == place.partition
             && u64::try_from(self.offset) == Ok(place.offset)
             && self.topic_id() == Some(place.topic)
     }
 
-    /// Why there is none.
+    /// Why the partition could not be resolved.
     pub(super) fn error_code(&self) -> ResponseError {
         self.source
             .as_ref()
@@ -194,7 +193,7 @@ impl<F: FileSystem> FetchTarget<F> {
     }
 }
 
-/// A size on the wire; a negative one is none.
+/// Converts a size from the wire. Negative values become 0.
 fn size(bytes: i32) -> usize {
     usize::try_from(bytes).unwrap_or(0)
 }

@@ -43,7 +43,7 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A batch in the tail cache may pin a buffer of at most this many times its size.
 const MAX_PINNED: usize = 4;
 
-/// Batches up to this size are copied by the log, in bytes, and keep nothing.
+/// The log copies batches up to this size, so they pin no buffer.
 const COPIED_BY_LOG: usize = 4 * 1024;
 
 /// An unknown offset or time.
@@ -84,7 +84,7 @@ impl<F: FileSystem> Queued<F> {
     }
 }
 
-/// The time of the batch at `offset`, which is what a retry of it is answered with.
+/// The append time of the batch at `offset`, which is reported for its retries.
 async fn stored_time<F: FileSystem>(partition: &Partition<F>, offset: u64) -> Option<i64> {
     let batches = partition.try_readable().ok()?.read(offset, 1).await.ok()?;
     Some(batches.first()?.max_timestamp_ms)
@@ -184,13 +184,13 @@ pub(super) async fn begin<F: FileSystem>(
                 tokio::select! {
                     biased;
                     queued = queue => queued,
-                    // An error means that nobody is left who could say stop.
+                    // An error means that the stop sender was dropped.
                     _ = stop.wait_for(|stop| *stop) => Err(WriteError::from(AppendError::Closed).into()),
                 }
             };
             partitions.push((index, queued));
         }
-        // The name is a part of the request's buffer, and would keep all of it.
+        // Copied, because the name would pin the whole request buffer.
         topics.push((WireName(text(name.as_str())), partitions));
     }
     Produced {
@@ -405,7 +405,7 @@ mod tests {
     use crate::testing::{self, batch, block_on, disk, in_time, pass};
     use crate::topics::NewTopic;
 
-    /// Produces a batch of about a fifth of a segment, while time goes by.
+    /// Produces a batch of about a fifth of a segment, advancing the clock.
     async fn produce(
         broker: &Broker<InMemoryFileSystem>,
         clock: &VirtualClock,
@@ -414,7 +414,7 @@ mod tests {
         produce_sized(broker, clock, sequence, 400).await
     }
 
-    /// The same with a batch of about so many bytes.
+    /// Like `produce`, with a batch of about `bytes`.
     async fn produce_sized(
         broker: &Broker<InMemoryFileSystem>,
         clock: &VirtualClock,
@@ -469,7 +469,7 @@ mod tests {
                     assert_eq!(response.base_offset, i64::from(stored));
                     stored += 1;
                 }
-                // No file can be made for the next segment.
+                // Creating the successor's file fails.
                 let no_file = Fault::new(Effect::Fail(Errno::TooManyOpenFiles));
                 let no_file = no_file.on(&[OpKind::CreateNew]).always();
                 let successors = PathPattern::Contains(".prepared".to_owned());
@@ -494,10 +494,10 @@ mod tests {
                 let end = partition.reader().await.unwrap().end_offset();
                 assert_eq!(end, u64::from(stored.cast_unsigned()), "nothing was stored");
                 fs.clear_faults();
-                // A successor can be made now, once that is tried again.
+                // Wait for the successor to be retried.
                 pass(&clock, Duration::from_secs(10)).await;
             }
-            // The same batch again is the next one.
+            // The retried batch is accepted as the next in sequence.
             let response = produce(&broker, &clock, stored).await;
             assert_eq!(
                 (response.error_code, response.base_offset),
@@ -525,7 +525,7 @@ mod tests {
 
     #[test]
     fn on_a_full_disk_a_producer_is_told_so_until_there_is_room() {
-        // Nothing checked the code. With one that is not retriable, clients would have given up what they had.
+        // The error must be retriable, or clients would drop their records.
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
             let broker = testing::broker(&fs, &clock, |_| {}).await;
@@ -540,7 +540,7 @@ mod tests {
             fs.set_free_space(Some(0));
             let broker = testing::broker(&fs, &clock, |_| {}).await;
             for _ in 0..3 {
-                // What opening gives back of the log's unused room is taken by somebody else.
+                // Take away the preallocated space that opening the log released.
                 fs.set_free_space(Some(0));
                 let refused = produce_sized(&broker, &clock, stored, 100_000).await;
                 let storage_error = ResponseError::KafkaStorageError;
@@ -560,7 +560,7 @@ mod tests {
 
     #[test]
     fn a_batch_keeps_no_more_than_four_times_its_size() {
-        // The tail in memory held one small batch of each large request, and all of the request with it.
+        // Regression: one small batch in the tail cache pinned its whole large request.
         let request = Bytes::from(vec![7; 4_000]);
         let (small, large) = (request.slice(10..1_009), request.slice(10..1_010));
         assert_eq!(detached(small.clone(), request.len()), small);
@@ -572,7 +572,7 @@ mod tests {
             detached(large.clone(), request.len()).as_ptr(),
             large.as_ptr()
         );
-        // One of 5 KB that came alone kept the 64 KiB that it was read into.
+        // Regression: a lone 5 KB batch pinned its 64 KiB read buffer.
         let request = Bytes::from(vec![7; 17_000]);
         let (small, large) = (request.slice(..5_000), request.slice(..16_500));
         assert_ne!(detached(small.clone(), 5_100).as_ptr(), small.as_ptr());
