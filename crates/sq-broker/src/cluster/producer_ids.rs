@@ -8,8 +8,7 @@ use tokio::sync::Mutex;
 
 use crate::cluster::metadata::{MetaError, Metadata};
 
-/// Ids taken from the metadata at a time, as many as Kafka takes. What is left of a block when the
-/// broker stops is never used.
+/// Ids reserved at a time, as in Kafka. The rest of a block is discarded when the broker stops.
 const BLOCK: u32 = 1_000;
 
 /// An allocator of unique producer ids.

@@ -29,7 +29,7 @@ impl<F: FileSystem> DataDir<F> {
     /// Any I/O error. The call is safe to repeat.
     pub async fn move_deleted(&self, name: &TopicName, id: TopicId) -> io::Result<Option<PathBuf>> {
         let target = self.path.join(format!("{DELETED_PREFIX}{id}"));
-        // A checkpoint that stays does not affect a new topic of this name, which has another id.
+        // A leftover checkpoint is harmless: a new topic of this name has a different id.
         let checkpoints = offset_checkpoint::topic_dir(&self.path, id);
         if self.exists(&checkpoints).await
             && remove_tree(&*self.fs, &checkpoints, None).await.is_ok()
@@ -138,7 +138,7 @@ impl<F: FileSystem> DataDir<F> {
                 Ok(None)
             }
             Ok(_) if self.is_unused(Path::new(name.as_str())).await => Ok(None),
-            // What can't be listed is there all the same.
+            // A directory that cannot be listed still occupies the name.
             _ => self.quarantine(Path::new(name.as_str())).await.map(Some),
         }
     }
@@ -169,7 +169,7 @@ impl<F: FileSystem> DataDir<F> {
         Ok(moved)
     }
 
-    /// Moves what is at a path below this directory to a place of its own, durably.
+    /// Durably moves `path`, relative to the data directory, into a new directory under `@orphans`.
     async fn quarantine(&self, path: &Path) -> io::Result<PathBuf> {
         let orphans = self.path.join(ORPHANS);
         create_dir_durably(&*self.fs, &orphans).await?;
@@ -185,7 +185,7 @@ impl<F: FileSystem> DataDir<F> {
         );
         create_dir_durably(&*self.fs, parent(&target)).await?;
         if let Err(error) = self.fs.rename(&from, &target).await {
-            // Or else each attempt would leave another empty directory.
+            // Otherwise each attempt would leave another empty directory.
             let mut made = parent(&target);
             while made != orphans && self.fs.remove_dir(made).await.is_ok() {
                 made = parent(made);
@@ -209,7 +209,7 @@ impl<F: FileSystem> DataDir<F> {
     }
 }
 
-/// Which topic a directory was that [`DataDir::move_deleted`] named.
+/// Parses the topic id from a name given by [`DataDir::move_deleted`].
 fn deleted_id(name: &str) -> Option<TopicId> {
     let id = Uuid::try_parse(name.strip_prefix(DELETED_PREFIX)?).ok()?;
     Some(TopicId::from_uuid(id))

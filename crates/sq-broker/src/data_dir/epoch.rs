@@ -26,7 +26,7 @@ const MAX_SECONDS: i32 = 2_000_000_000;
 /// Added for a copied directory, since quick restarts may have taken the original ahead of the clock.
 const RESTORE_MARGIN: i32 = 120;
 
-/// Whether a name says an epoch, in this version or another.
+/// Whether `name` is an epoch file of any version.
 pub(super) fn is_one(name: &str) -> bool {
     name.starts_with(PREFIX)
 }
@@ -40,8 +40,8 @@ fn decode(name: &str) -> Option<i32> {
     (epoch > 0 && name == encode(epoch)).then_some(epoch)
 }
 
-/// Gives a directory that holds these entries two greater epochs than it ever had, and returns the first. They are
-/// durable once the directory is synced; nobody is to hear of them before.
+/// Reserves two epochs above all earlier ones and returns the first. They must not be exposed until
+/// the directory is synced.
 pub(super) async fn raise<F: FileSystem>(
     fs: &F,
     dir: &Path,

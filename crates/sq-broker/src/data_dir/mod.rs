@@ -307,8 +307,7 @@ async fn lock_linked_journal<F: FileSystem>(
     }
 }
 
-/// Whether an entry shows that the directory was used: by us, or by something that our topics would
-/// collide with. A `lost+found` does not.
+/// Whether an entry is broker data or could collide with a topic. `lost+found` is neither.
 fn counts_as_data(entry: &DirEntry) -> bool {
     let Some(name) = entry.name.to_str() else {
         return false;

@@ -95,7 +95,7 @@ fn a_directory_with_something_else_in_it_is_not_taken_over() {
             ("home", false),
             ("@meta", false),
             ("lost+found", true),
-            // It holds nothing, whoever left it.
+            // The reserve holds no data.
             ("@reserve", true),
         ] {
             let fs = disk(1).await;
@@ -224,7 +224,7 @@ fn a_deleted_topics_directory_is_out_of_the_way_at_once_and_gone_later() {
             drop(data_dir);
             stop.strike(&fs);
 
-            // The next start does it again, and finds what is left.
+            // The next start repeats the move and finds the leftovers.
             let data_dir = open(&fs).await.unwrap();
             let there = fs.list_dir(Path::new("/data/orders")).await.is_ok();
             assert!(!(is_moved && there), "{stop:?} at {at}");

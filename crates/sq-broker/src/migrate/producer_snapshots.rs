@@ -10,20 +10,20 @@ use crate::util::atomic_file::{self, TEMPORARY_SUFFIX};
 
 const SUFFIX: &str = ".producers";
 
-/// The largest that is read; ten thousand producers take one megabyte.
+/// The size limit. Ten thousand producers take one megabyte.
 const MAX_FILE_BYTES: usize = 256 << 20;
 
-/// What an earlier version left in a partition's directory.
+/// The legacy snapshots in a partition directory.
 #[derive(Debug)]
 pub(crate) struct LegacySnapshots<T> {
-    /// The newest snapshot that can be read, and where it ends.
+    /// The newest readable snapshot and its end offset.
     pub(crate) newest: Option<(T, u64)>,
-    /// Every such file, whole or not.
+    /// All snapshot files, including damaged ones.
     files: Vec<PathBuf>,
 }
 
 impl<T> LegacySnapshots<T> {
-    /// Removes the files. One that stays is removed another time.
+    /// Removes the files. Any that remain are removed later.
     pub(crate) async fn remove<F: FileSystem>(&self, fs: &F) {
         for path in &self.files {
             if let Err(error) = atomic_file::remove_if_there(fs, path).await {

@@ -13,7 +13,7 @@ use crate::testing::{Stop, block_on, in_time, pass};
 
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// What a reader saw: the epoch of each record. In one epoch no offset is given twice, so this tells records apart.
+/// The epoch of each record that a reader saw. An epoch never reuses an offset, so this identifies the records.
 struct Reading {
     start: u64,
     epochs: Vec<i32>,
@@ -44,7 +44,7 @@ impl Reading {
         self.epochs.get(usize::try_from(n).unwrap()).copied()
     }
 
-    /// The first of these records that is another in `now`, or its end.
+    /// The first offset whose record differs in `now`, or the end.
     fn first_other(&self, now: &Self) -> u64 {
         let mut both = now.start.max(self.start)..self.end();
         both.find(|offset| self.at(*offset) != now.at(*offset))
@@ -52,7 +52,7 @@ impl Reading {
     }
 }
 
-/// Has each reader go back to where the broker says. Gives how many records they had read for nothing.
+/// Rewinds each reader to the offset that the broker reports. Returns how many records they must discard.
 async fn validate(partition: &TestPartition, readings: &[Reading], context: &str) -> u64 {
     let now = Reading::of(partition).await;
     let mut back = 0;
@@ -76,7 +76,7 @@ async fn run(seed: u64) -> u64 {
     let machine = Machine {
         sync: SyncPolicy::Every(INTERVAL),
         segment_bytes: [600, 2_000, 1 << 20][rng.random_range(0..3)],
-        // In every other run a start goes on from what a recovery point knew.
+        // About half of the runs recover from a checkpoint.
         recovery_point_bytes: [300, 64 << 20][rng.random_range(0..2)],
         ..Machine::new(seed)
     };
@@ -120,8 +120,8 @@ fn a_reader_goes_back_to_the_first_record_that_is_another() {
     });
 }
 
-/// The empty file that says the broker's last epoch was lost, as by a copy without empty files. Epochs began at 1 again,
-/// and a consumer that had heard of a later leader waited for ever.
+/// Regression: a copy that skipped empty files lost the epoch file. Epochs restarted at 1, and a
+/// consumer that had seen a later one waited forever.
 #[test]
 fn a_log_is_written_in_no_earlier_epoch_than_it_has_records_of() {
     block_on(async {

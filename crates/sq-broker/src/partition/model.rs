@@ -17,11 +17,10 @@ const PRODUCERS: i64 = 3;
 const BATCHES: i32 = 12;
 const PIPELINE: usize = 4;
 
-/// A client's idempotent producer: batches in order, several in flight, and after a failure all of
-/// them again from the first that is not acknowledged.
+/// An idempotent producer that pipelines batches and, after a failure, resends from the first unacknowledged one.
 struct Producer {
     id: i64,
-    /// The first sequence and the record count of what is not acknowledged yet.
+    /// The first sequence and record count of each unacknowledged batch.
     to_do: VecDeque<(i32, i32)>,
     in_flight: VecDeque<PendingAppend<InMemoryFileSystem>>,
     /// First sequence to offset.
@@ -55,14 +54,14 @@ impl Producer {
                 return;
             };
             self.in_flight.push_back(pending);
-            // Some go out with the one before, some while it is written, some after it.
+            // Vary the timing: with the previous batch, during its write or after it.
             for _ in 0..rng.random_range(0..40) {
                 tokio::task::yield_now().await;
             }
         }
     }
 
-    /// Takes the answers. After the first failure the others are for batches that are sent again.
+    /// Collects the results. Batches after the first failure will be resent.
     async fn receive(&mut self, machine: &Machine) {
         let mut failed = false;
         for pending in std::mem::take(&mut self.in_flight) {
@@ -140,7 +139,7 @@ async fn run(seed: u64) {
     let segment_bytes = [600, 2_000, 1 << 20][rng.random_range(0..3)];
     let machine = Machine {
         segment_bytes,
-        // In every other run a start goes on from what a recovery point knew.
+        // Every other run recovers from a checkpoint.
         recovery_point_bytes: if seed.is_multiple_of(2) {
             300
         } else {
@@ -157,7 +156,7 @@ async fn run(seed: u64) {
         if producers.iter().all(|p| p.to_do.is_empty()) {
             break;
         }
-        // For a while everything goes wrong, and then it must come right.
+        // Inject faults for 40 rounds, then require recovery.
         if round < 40 {
             inject_something(&machine, &mut rng);
         } else if round == 40 {

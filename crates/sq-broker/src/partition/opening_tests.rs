@@ -12,8 +12,8 @@ use crate::testing::{Logged, block_on, in_time, pass};
 
 #[test]
 fn a_pipeline_does_not_skip_the_batch_that_came_before_the_log_was_open() {
-    // The log knew nothing of its producer, and for such a one any sequence will do. So the second batch was
-    // stored, and the first one's retry was out of order.
+    // Regression: an unknown producer may start at any sequence, so the second batch was stored and
+    // the first one's retry was out of order.
     block_on(async {
         let late = Duration::from_secs(10);
         for effect in [Effect::Delay(late..=late), Effect::Fail(Errno::Io)] {
@@ -44,7 +44,7 @@ fn a_pipeline_does_not_skip_the_batch_that_came_before_the_log_was_open() {
 
 #[test]
 fn who_lacks_a_segment_is_told_what_to_do_and_that_helps() {
-    // The log said again and again that the file was missing, and nobody knew how to have the rest.
+    // Regression: the log kept reporting the missing file without saying how to recover the rest.
     block_on(async {
         let log = Logged::begin();
         let machine = Machine {

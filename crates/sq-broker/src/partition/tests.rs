@@ -55,7 +55,7 @@ impl Machine {
         }
     }
 
-    /// Starts the partition in the process that runs now, in a leader epoch greater than any before.
+    /// Starts the partition in the current simulated process, with a new leader epoch.
     pub(super) fn start(&self) -> TestPartition {
         self.start_in(i32::try_from(self.fs.operations()).unwrap())
     }
@@ -95,13 +95,13 @@ impl Machine {
         Partition::start(Arc::new(env), id, config, leader_epoch)
     }
 
-    /// From now on there is no file to go to when one fails.
+    /// Fails the creation of successor files.
     fn refuse_successors(&self) {
         let fault = Fault::new(Effect::Fail(Errno::NoSpace)).on(&[OpKind::CreateNew]);
         self.fs.inject(fault.always());
     }
 
-    /// All is well again, and soon there is a file to go to.
+    /// Clears the faults and waits for a successor.
     async fn recover(&self) {
         self.fs.clear_faults();
         pass(&self.clock, Duration::from_secs(10)).await;
@@ -112,7 +112,7 @@ impl Machine {
         self.fs.files().into_iter().filter(is_snapshot).collect()
     }
 
-    /// The sidecars of its segments, oldest first.
+    /// The state snapshots, oldest first.
     fn sidecars(&self) -> Vec<PathBuf> {
         let is_sidecar = |p: &PathBuf| p.extension().is_some_and(|e| e == "sidecar");
         self.fs.files().into_iter().filter(is_sidecar).collect()
@@ -152,7 +152,7 @@ async fn append(partition: &TestPartition, first: i32, records: i32) -> Result<u
     pending.outcome().await.map(|done| done.base_offset)
 }
 
-/// The same while time goes by.
+/// Like `append`, advancing the clock.
 async fn append_in_time(
     machine: &Machine,
     partition: &TestPartition,
@@ -275,7 +275,7 @@ fn a_pipeline_does_not_skip_the_batch_that_failed() {
             append_in_time(&machine, &partition, 0, 5).await,
             Err(AppendError::Storage(_))
         ));
-        // The second of the pipeline was on its way all the while.
+        // The second pipelined batch was already in flight.
         let second = append(&partition, 5, 5).await;
         assert_eq!(
             second,
@@ -310,8 +310,7 @@ fn a_file_that_fails_is_no_error_where_there_is_another_to_go_to() {
 
 #[test]
 fn a_retry_is_known_across_a_roll_and_a_restart_of_any_kind() {
-    // The acknowledgement of the last batch of a segment was lost, the log rolled, and the retry was
-    // stored a second time: what was known of the producer had stayed behind with the old segment.
+    // Regression: producer state did not carry across a roll, so a retry of a segment's last batch was stored twice.
     block_on(async {
         for stop in [None].into_iter().chain(Stop::ALL.map(Some)) {
             let machine = Machine {
@@ -378,7 +377,7 @@ fn producers_come_back_with_the_log_whatever_became_of_their_sidecars() {
 
 #[test]
 fn opening_a_partition_reads_no_more_of_its_log_for_its_producers() {
-    // Every start read the log a second time, from the last snapshot of its producers on.
+    // Regression: every start read the log a second time, from the last producer snapshot on.
     block_on(async {
         let machine = Machine {
             segment_bytes: 600,
@@ -409,8 +408,7 @@ fn partition_segments(machine: &Machine) -> Vec<PathBuf> {
     files.filter(of_log).collect()
 }
 
-/// The snapshot that an earlier version kept, of one producer that has sent so many batches of one
-/// record.
+/// A legacy snapshot of one producer that has sent `batches` one-record batches.
 fn earlier_snapshot(machine: &Machine, batches: u64) -> (PathBuf, Bytes) {
     let mut table = ProducerTable::new(ProducerLimits::default());
     for n in 0..batches {
@@ -431,8 +429,7 @@ fn earlier_snapshot(machine: &Machine, batches: u64) -> (PathBuf, Bytes) {
 
 #[test]
 fn what_an_earlier_version_knew_of_its_producers_is_taken_over() {
-    // What it knew was in files of its own, of which the newest may say what no batch that is left in
-    // the log does.
+    // The newest legacy snapshot may hold state that the remaining batches cannot rebuild.
     block_on(async {
         let machine = Machine {
             segment_bytes: 600,
@@ -443,7 +440,7 @@ fn what_an_earlier_version_knew_of_its_producers_is_taken_over() {
             append(&partition, n, 1).await.unwrap();
         }
         close(&partition).await;
-        // Its log had no sidecars, and had let go of its older segments.
+        // A legacy log has no state snapshots, and its older segments are deleted.
         for sidecar in machine.sidecars() {
             machine.fs.remove_file(&sidecar).await.unwrap();
         }
@@ -494,8 +491,8 @@ fn a_snapshot_beyond_the_log_does_not_come_true_later() {
 
 #[test]
 fn no_append_waits_for_a_snapshot() {
-    // A broker synced its producer snapshots in the produce path: every roll was a spike, and worse
-    // with more partitions. Here such a sync never ends, and ten rolls go by.
+    // Syncing snapshots in the produce path causes a latency spike at every roll. Here that sync
+    // hangs, and ten rolls must still complete.
     block_on(async {
         let machine = Machine {
             segment_bytes: 600,
@@ -518,8 +515,8 @@ fn no_append_waits_for_a_snapshot() {
 
 #[test]
 fn no_append_waits_for_what_a_roll_leaves_to_be_done() {
-    // The file that was full was cut, and the manifest written and synced, before the record went to
-    // the next one. Here neither ever ends, and ten rolls go by.
+    // Truncating the old file and syncing the manifest must not delay the crossing record. Here
+    // both hang, and ten rolls must still complete.
     block_on(async {
         let machine = Machine {
             segment_bytes: 600,
@@ -625,7 +622,7 @@ fn a_full_disk_refuses_appends_and_takes_them_again_once_there_is_room() {
         let mut refused = 0;
         while refused < 20 {
             match append_in_time(&machine, &partition, stored, 1).await {
-                // What the segment has allocated already is still there to be filled.
+                // The segment's preallocated space can still be filled.
                 Ok(offset) => {
                     assert_eq!(offset, u64::from(stored.cast_unsigned()));
                     stored += 1;
@@ -689,8 +686,7 @@ fn a_partition_that_does_not_open_says_so_to_everybody() {
 
 #[test]
 fn a_partition_that_did_not_open_for_want_of_files_opens_once_there_are_some() {
-    // A broker that started with few open files allowed, while clients connected, could not open one
-    // of its partitions, and refused every request for it until it was started again.
+    // Regression: a partition that ran out of file descriptors at start-up stayed offline until the next restart.
     block_on(async {
         let machine = Machine::new(1);
         let partition = machine.start();
@@ -790,7 +786,7 @@ fn the_queue_holds_no_more_bytes_than_it_may() {
             .outcome()
             .await
             .unwrap();
-        // And one that is larger than all of it gets through alone.
+        // A batch larger than the whole queue limit is accepted on its own.
         let bytes = batch(None, 1, 10 * size);
         let header = BatchHeader::parse(&bytes).unwrap();
         let large = NewBatch::new(bytes, &header);
@@ -815,7 +811,7 @@ fn what_comes_before_the_log_is_open_waits_for_it() {
             assert_eq!(append(&partition, n, 1).await, Ok(n.cast_unsigned().into()));
         }
         close(&partition).await;
-        // A close that comes before the opening is over is waited for by nobody.
+        // A close during opening blocks neither the append nor the close.
         let partition = machine.start();
         let (queued, ()) = tokio::join!(append(&partition, 3, 1), close(&partition));
         assert_eq!(queued, Err(AppendError::Closed));
@@ -858,7 +854,7 @@ fn where_syncs_come_at_intervals_they_come_in_time_and_until_one_succeeds() {
         assert_eq!(machine.log_syncs(), 1, "it failed, and found no other file");
         machine.clock.advance(interval);
         settle().await;
-        // Nobody appends any more: it is tried again by itself.
+        // The sync was retried without another append.
         machine.fs.power_loss(Keep::None);
         let partition = machine.start();
         assert_eq!(end(&partition).await, 10);
@@ -872,8 +868,8 @@ fn where_syncs_come_at_intervals_they_come_in_time_and_until_one_succeeds() {
 
 #[test]
 fn a_log_that_became_read_only_is_synced_again_without_an_append() {
-    // A disk failed for a moment while nobody appended. What had been acknowledged stayed in memory for as long as
-    // nobody did, and a clean stop lost it.
+    // Regression: after a brief disk failure on an idle log, acknowledged records stayed in memory
+    // until the next append, and a clean stop lost them.
     for closes in [false, true] {
         block_on(async {
             let machine = Machine {
@@ -886,7 +882,7 @@ fn a_log_that_became_read_only_is_synced_again_without_an_append() {
             let fault = Fault::new(Effect::FailSync(SyncFailure::Lost)).on(&[OpKind::SyncData]);
             machine.fs.inject(fault.path_ends_with(".wal"));
             if closes {
-                // The sync has failed, and the log would be left alone for longer than this.
+                // The sync has failed, and the backoff outlasts this wait.
                 for _ in 0..4 {
                     pass(&machine.clock, Duration::from_millis(50)).await;
                 }
@@ -903,7 +899,7 @@ fn a_log_that_became_read_only_is_synced_again_without_an_append() {
 
 #[test]
 fn a_close_says_whether_what_was_acknowledged_is_durable() {
-    // The disk failed, and a stop said that all was well although the records acknowledged last were lost.
+    // Regression: after a disk failure, shutdown reported success although the last acknowledged records were lost.
     block_on(async {
         for (sync, kept) in [
             (SyncPolicy::Every(Duration::from_hours(1)), 1),
@@ -920,7 +916,7 @@ fn a_close_says_whether_what_was_acknowledged_is_durable() {
             for n in 1..3 {
                 assert_eq!(append(&partition, n, 1).await, Ok(n.cast_unsigned().into()));
             }
-            // Where each append was synced, all that fails is the log's last word.
+            // If every append was synced, only the write at close fails.
             let fails = [OpKind::SyncData, OpKind::SyncAll, OpKind::CreateNew];
             machine
                 .fs
@@ -941,7 +937,7 @@ fn a_close_says_whether_what_was_acknowledged_is_durable() {
             let told = log.lines_with("the log ");
             let says = |part: &&str| told.concat().contains(part);
             assert!(told.len() == 1 && expected.iter().all(says), "{told:?}");
-            // What the disk said stands there or, if no next segment could be made, with that.
+            // The disk error is logged on that line or with the failure to create a successor.
             assert!(!log.lines_with("Input/output error").is_empty());
             machine.fs.clear_faults();
             machine.fs.power_loss(Keep::None);
@@ -952,7 +948,7 @@ fn a_close_says_whether_what_was_acknowledged_is_durable() {
 
 #[test]
 fn a_log_that_has_no_leader_here_is_not_synced_for_ever() {
-    // What a failed sync had left in memory was tried again at each interval, as if a successor could still come.
+    // Regression: a failed sync was retried at every interval, although no successor could come.
     block_on(async {
         let machine = Machine {
             sync: SyncPolicy::Every(Duration::from_millis(50)),
@@ -977,7 +973,7 @@ fn a_log_that_has_no_leader_here_is_not_synced_for_ever() {
 
 #[test]
 fn who_appends_to_what_is_deleted_is_refused_and_that_is_no_error() {
-    // Whoever deleted a topic that was written to found `append failed` in the log, and looked for what was wrong.
+    // Regression: deleting a topic under load logged a misleading `append failed`.
     block_on(async {
         let log = Logged::begin();
         let machine = Machine::new(1);
@@ -992,8 +988,8 @@ fn who_appends_to_what_is_deleted_is_refused_and_that_is_no_error() {
 
 #[test]
 fn a_retry_is_known_after_retention_took_its_original_and_a_restart_of_any_kind() {
-    // All that tells a retry from a new batch is then what was kept of segments that are gone. Forgotten, it
-    // would be stored twice; remembered wrongly, the producer would be told that it is out of order, and end.
+    // Deduplication then depends on state saved from deleted segments. If it is lost, the retry is
+    // stored twice; if it is wrong, the producer gets a fatal sequence error.
     block_on(async {
         let cases = [None].into_iter().chain(Stop::ALL.map(Some));
         for (stop, all) in cases.flat_map(|stop| [(stop, false), (stop, true)]) {
@@ -1005,7 +1001,7 @@ fn a_retry_is_known_after_retention_took_its_original_and_a_restart_of_any_kind(
             for n in 0..20 {
                 assert_eq!(append(&partition, n, 1).await, Ok(n.cast_unsigned().into()));
             }
-            // Another one goes on, and by size its segments are what is left.
+            // Another producer keeps writing, so size retention leaves only its segments.
             for n in 0..if all { 0 } else { 20 } {
                 let other = partition.enqueue(new_batch(Some((8, 0, n)), 1)).await;
                 other.unwrap().outcome().await.unwrap();
@@ -1021,7 +1017,7 @@ fn a_retry_is_known_after_retention_took_its_original_and_a_restart_of_any_kind(
                     ..Retention::default()
                 }
             };
-            // The segment that takes appends goes with the second check.
+            // The second check deletes the active segment.
             for _ in 0..2 {
                 machine.clock.advance(Duration::from_secs(1));
                 partition.retain(retention, true).await;

@@ -18,22 +18,22 @@ use crate::testing::{DIR, TestBroker, block_on, disk, in_time, try_start_with};
 
 type Fs = InMemoryFileSystem;
 
-/// What is written at a time, in bytes: a segment holds four or so.
+/// The record size in bytes. A segment holds about four.
 const RECORD: usize = 900;
 
-/// Lets everything happen for which no time has to pass.
+/// Runs all ready tasks without advancing the clock.
 async fn settle() {
     for _ in 0..1_000 {
         tokio::task::yield_now().await;
     }
 }
 
-/// A broker whose metadata takes so long over a commit.
+/// Starts a broker whose metadata commits take `commit_delay`.
 async fn start(fs: &Fs, clock: &VirtualClock, seed: u64, commit_delay: Duration) -> TestBroker {
     in_time(clock, Box::pin(start_now(fs, clock, seed, commit_delay))).await
 }
 
-/// The same while no time passes.
+/// Like `start`, without advancing the clock.
 async fn start_now(fs: &Fs, clock: &VirtualClock, seed: u64, commit_delay: Duration) -> TestBroker {
     let set = |config: &mut Config| {
         config.topic.segment_bytes = 4_096;
@@ -56,14 +56,14 @@ async fn fill(clock: &VirtualClock, topic: &Topic<Fs>, offsets: std::ops::Range<
     }
 }
 
-/// Where the first partition's log begins and ends.
+/// The first partition's start and end offsets.
 async fn offsets(clock: &VirtualClock, topic: &Topic<Fs>) -> (u64, u64) {
     let reader = topic.partition(0).unwrap().reader();
     let reader = in_time(clock, reader).await.unwrap();
     (reader.start_offset(), reader.end_offset())
 }
 
-/// What the metadata says of the first partition is in order, and in line with the log.
+/// Asserts that the metadata is valid and matches the first partition's log.
 async fn is_in_line(topic: &Topic<Fs>, broker: &TestBroker) {
     let metadata = &broker.topics.meta;
     let state = metadata.state();
@@ -108,7 +108,7 @@ fn records_that_are_deleted_at_any_point_of_a_roll_disturb_none() {
                     };
                     let context = format!("{records} {delay:?} {to:?} {stop:?}");
                     assert_eq!(deleted, Ok(start_offset), "{context}");
-                    // At once, and on into the next segments and those after.
+                    // Append at once, across several rolls.
                     fill(&clock, &topic, records..records + 12).await;
                     assert_eq!(offsets(&clock, &topic).await, (start_offset, records + 12));
                     match stop {
@@ -153,7 +153,7 @@ fn a_log_that_was_emptied_goes_on_after_any_stop() {
                     next += records;
                     let partition = topic.partition(0).unwrap();
                     assert_eq!(partition.delete_records(DeleteTo::End).await, Ok(next));
-                    // One check ends the segment that takes appends, and the next lets go of it.
+                    // One check seals the active segment and the next deletes it.
                     for _ in 0..life {
                         settle().await;
                         partition.retain(nothing, true).await;
@@ -177,7 +177,7 @@ fn a_topic_that_is_deleted_in_the_middle_of_a_roll_leaves_nothing_to_the_next_of
             let broker = start(&fs, &clock, 1, delay).await;
             let topic = create(&clock, &broker).await;
             fill(&clock, &topic, 0..records).await;
-            // Whatever commit is under way is not waited for.
+            // Delete without waiting for any commit in flight.
             let partition = topic.partition(0).unwrap();
             let deleted = partition.delete_records(DeleteTo::Offset(records / 2));
             let gone = broker.topics.delete(topic.record.id);
@@ -204,7 +204,7 @@ fn a_topic_that_is_deleted_in_the_middle_of_a_roll_leaves_nothing_to_the_next_of
     });
 }
 
-/// What a roll leaves to the metadata is told a while later.
+/// Like `is_in_line`, after waiting for a roll's background commits.
 async fn is_in_line_soon(clock: &VirtualClock, topic: &Topic<Fs>, broker: &TestBroker) {
     crate::testing::pass(clock, Duration::from_secs(3)).await;
     is_in_line(topic, broker).await;
@@ -237,9 +237,8 @@ fn a_broker_that_stops_in_the_middle_of_a_roll_leaves_no_prepared_file() {
 
 #[test]
 fn what_a_stop_left_half_done_keeps_no_append_from_being_taken() {
-    // Where the power had gone while a successor was ready, the log was opened once the metadata had committed that it
-    // is unused; and the broker served nothing before each deleted topic was forgotten. Commits that took long kept
-    // all others waiting, too.
+    // Regression: after a power loss, a log opened only once its unused successor was abandoned, and the
+    // broker served nothing until all tombstones were removed. Slow commits delayed everything.
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let broker = start(&fs, &clock, 1, Duration::ZERO).await;
@@ -252,7 +251,7 @@ fn what_a_stop_left_half_done_keeps_no_append_from_being_taken() {
             settle().await;
             next += 1;
         }
-        // What can't be moved now is still known at the next start.
+        // A failed move leaves the tombstone for the next start.
         let denied = Fault::new(Effect::Fail(Errno::Denied)).on(&[OpKind::Rename]);
         fs.inject(denied.path(PathPattern::Exactly("/data/gone".into())));
         broker.topics.delete(gone.record.id).await.unwrap();
@@ -276,8 +275,8 @@ fn what_a_stop_left_half_done_keeps_no_append_from_being_taken() {
 
 #[test]
 fn neither_a_stop_nor_a_deletion_waits_for_partitions_whose_turn_to_be_opened_has_not_come() {
-    // Each was recovered in full, only to be closed. So a stop soon after a start took as long as the rest of that
-    // start, and a deletion waited until the partitions of other topics were open.
+    // Regression: queued partitions were fully recovered just to be closed, so a shutdown or
+    // deletion waited for the rest of start-up.
     block_on(async {
         let clock = VirtualClock::new();
         let fs = Fs::with_clock(1, Arc::new(clock.clone()));
@@ -310,7 +309,7 @@ fn neither_a_stop_nor_a_deletion_waits_for_partitions_whose_turn_to_be_opened_ha
         assert!(took() < Duration::from_secs(40), "{:?}", took());
         drop(broker);
 
-        // And nothing is lost of what was not opened.
+        // The partitions that were never opened are intact.
         fs.clear_faults();
         let broker = start(&fs, &clock, 3, Duration::ZERO).await;
         let topic = Arc::clone(broker.topics.current().by_name("large").unwrap());

@@ -179,8 +179,7 @@ impl<F: FileSystem> Topics<F> {
         Ok(topic.ok_or(MetaError::UnknownTopic(id))?)
     }
 
-    /// Finishes a deletion that could not move its directory away, and sets aside a directory that is no
-    /// topic's.
+    /// Finishes a deletion whose directory could not be moved, and quarantines a stray directory of this name.
     async fn free_name(&self, name: &TopicName) -> Result<(), CreateTopicError> {
         let state = self.meta.state();
         for (id, deleted) in state.deleted().filter(|(_, deleted)| deleted.name == *name) {
@@ -194,7 +193,7 @@ impl<F: FileSystem> Topics<F> {
             self.remove_moved(id, left).await?;
         }
         if state.topic_named(name).is_some() {
-            // The directory is that topic's, and the metadata refuses another.
+            // The directory belongs to that topic, and the metadata will reject the duplicate.
             return Ok(());
         }
         let stray = self.data_dir.quarantine_stray(name).await;
@@ -256,7 +255,7 @@ impl<F: FileSystem> Topics<F> {
         Ok(())
     }
 
-    /// Takes a topic that the metadata has deleted out of use, and its directory out of the way.
+    /// Closes a topic that the metadata has deleted, and removes its directory.
     pub(super) async fn finish_deletion(self: &Arc<Self>, topic: &Topic<F>) {
         let (record, id) = (&topic.record, topic.record.id);
         self.replace(self.current().without(record));
@@ -267,13 +266,13 @@ impl<F: FileSystem> Topics<F> {
         }
     }
 
-    /// Takes a deleted topic's directory out of the way of its name, and removes it behind that.
+    /// Renames a deleted topic's directory to free the name, then removes it in the background.
     async fn remove_directory(&self, name: &TopicName, id: TopicId) -> io::Result<()> {
         let mut moved = self.data_dir.move_deleted(name, id).await;
         if let (Err(error), Some(reserve)) = (&moved, &self.env.wal.reserve)
             && reserve.give_back_for(error).await
         {
-            // This is what makes room on a full disk.
+            // Retry with the reserve released: deletion must work on a full disk.
             moved = self.data_dir.move_deleted(name, id).await;
         }
         let left = moved?;
@@ -283,7 +282,7 @@ impl<F: FileSystem> Topics<F> {
         Ok(())
     }
 
-    /// Has the metadata forget a deleted topic whose directory is out of the way, and removes what is `left` of it.
+    /// Removes the renamed directory `left` in the background, and the topic's tombstone.
     async fn remove_moved(&self, id: TopicId, left: Option<PathBuf>) -> Result<(), MetaError> {
         if let Some(path) = left {
             self.remove_in_background(path);
@@ -291,8 +290,8 @@ impl<F: FileSystem> Topics<F> {
         self.meta.forget_deleted(id).await
     }
 
-    /// Tries again to [remove it](Self::remove_directory) until that succeeds: its files may be what fills the disk.
-    /// Whoever creates a topic of that name does not wait for it, and the next start does it as well.
+    /// Retries [`remove_directory`](Self::remove_directory) until it succeeds, since the files may be filling
+    /// the disk. Creating a topic of this name, or the next start, also removes the directory.
     pub(super) fn retry_remove_directory(
         self: &Arc<Self>,
         name: TopicName,
@@ -310,7 +309,7 @@ impl<F: FileSystem> Topics<F> {
                 let Some(topics) = topics.upgrade() else {
                     return;
                 };
-                // Or else the directory might be that of a new topic by then.
+                // Checked under the lock, since the directory may belong to a new topic by now.
                 let changing = topics.changing.lock().await;
                 let state = topics.meta.state();
                 let is_deleted = state.deleted().any(|(deleted, _)| deleted == id);
@@ -353,7 +352,7 @@ impl<F: FileSystem> Topics<F> {
         result
     }
 
-    /// Removes what is left of a deleted topic, and tries again what can't be removed.
+    /// Removes a deleted topic's files, retrying on errors.
     pub(super) fn remove_in_background(&self, path: PathBuf) {
         let remover = self.data_dir.remover();
         let remover = remover.beside(self.env.wal.reserve.clone());
@@ -361,9 +360,9 @@ impl<F: FileSystem> Topics<F> {
         let removing = Arc::downgrade(&self.removing);
         tokio::spawn(async move {
             let mut pause = backoff::FIRST;
-            // Once these topics are no longer served, the next start goes on with it.
+            // If the topics are dropped, the next start resumes the removal.
             while let Some(removing) = removing.upgrade() {
-                // One at a time: several at once would be as hard on the disk as no pauses.
+                // One at a time, or concurrent removals would defeat the pacing.
                 let turn = removing.lock_owned().await;
                 let done = remover.remove(&*clock, &path).await;
                 drop(turn);

@@ -232,14 +232,14 @@ impl<F: FileSystem> Topics<F> {
         let state = meta.state();
         let (mut moved, mut stuck) = (Vec::new(), Vec::new());
         for (id, deleted) in state.deleted() {
-            // The metadata keeps the name of one taken that can't be moved.
+            // If the move fails, the tombstone keeps the name reserved.
             match data_dir.move_deleted(&deleted.name, id).await {
                 Ok(_) => moved.push(id),
                 Err(error) => stuck.push((deleted.name.clone(), id, error)),
             }
         }
         let forgetting = meta.clone();
-        // No topic waits for these commits. What is not forgotten now will be when its name is wanted.
+        // Start-up does not wait for these commits. A remaining tombstone is removed when its name is reused.
         tokio::spawn(async move {
             for id in moved {
                 if let Err(error) = forgetting.forget_deleted(id).await {
@@ -247,7 +247,7 @@ impl<F: FileSystem> Topics<F> {
                 }
             }
         });
-        // What is still in the way of a deleted topic's name is to be removed, not kept.
+        // A deleted topic's directory must be removed, not quarantined.
         let is_topic = |name: &TopicName| {
             state.topic_named(name).is_some()
                 || state.deleted().any(|(_, deleted)| deleted.name == *name)

@@ -1,4 +1,4 @@
-//! Brings the topic map in line with the metadata. Every change is served through here.
+//! Reconciles the topic map with the metadata. Every change takes effect through here.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -14,7 +14,7 @@ use crate::testing::{Stop, batch, block_on, broker, disk, pass};
 
 const SEGMENT: &str = "/data/t/0/00000000000000000000.wal";
 
-/// How far apart recovery points are, in bytes.
+/// The bytes between recovery points.
 const INTERVAL: u64 = 5_000;
 
 /// Appends a producer's batch of one record.
@@ -30,7 +30,7 @@ async fn send(
     Ok(pending.outcome().await?.base_offset)
 }
 
-/// How many bytes a segment has up to its last record.
+/// The segment's size up to the end of its last record.
 fn written(fs: &InMemoryFileSystem) -> u64 {
     let file = fs.read_file(SEGMENT).unwrap();
     file.iter().rposition(|byte| *byte != 0).unwrap() as u64
@@ -38,7 +38,7 @@ fn written(fs: &InMemoryFileSystem) -> u64 {
 
 #[test]
 fn a_start_knows_every_producer_and_reads_what_is_behind_the_last_point() {
-    // It read all of the segment that each partition wrote to, a GiB each, for what its producers had sent.
+    // Regression: start-up read every active segment in full, up to 1 GiB each, to rebuild producer state.
     for stop in [None].into_iter().chain(Stop::ALL.map(Some)) {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
@@ -48,7 +48,7 @@ fn a_start_knows_every_producer_and_reads_what_is_behind_the_last_point() {
             };
             let first = broker(&fs, &clock, set).await;
             let topic = first.topics.create(new_topic("t")).await.unwrap();
-            // One whose batch is in front of every point.
+            // This producer's only batch precedes every recovery point.
             assert_eq!(send(&topic, 1, 0).await, Ok(0));
             for n in 0..300 {
                 assert_eq!(
@@ -78,7 +78,7 @@ fn a_start_knows_every_producer_and_reads_what_is_behind_the_last_point() {
             let read: u64 = reads
                 .map(|op| op.len.min(bytes.saturating_sub(op.offset)))
                 .sum();
-            // With the power, the last point may go, and leaves the one before it.
+            // A power loss may lose the last recovery point, leaving the previous one.
             assert!(read < 4 * INTERVAL, "{stop:?}: {read} of {bytes} bytes");
 
             assert_eq!(send(topic, 1, 0).await, Ok(0), "{stop:?}");

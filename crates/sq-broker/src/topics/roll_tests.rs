@@ -15,14 +15,14 @@ use crate::testing::{TestBroker, block_on, broker, disk, in_time, pass, try_star
 
 type Fs = InMemoryFileSystem;
 
-/// What a producer of these tests writes at a time, in bytes.
+/// The record size in bytes.
 const RECORD: usize = 900;
 
-/// When what they wrote is synced, where that is not before it is acknowledged.
+/// The sync interval for tests that acknowledge before syncing.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a paced producer meets while segments follow each other: how many of its appends had to wait
-/// for time to pass, and how many rolls there were. Before it begins, the broker may be started anew.
+/// Runs a paced producer across rolls, after a restart if `restarts`. Returns the number of appends
+/// that had to wait and the number of rolls.
 async fn paced_appends(restarts: bool, set: impl Fn(&mut Config)) -> (usize, usize) {
     let (fs, clock) = (disk(1).await, VirtualClock::new());
     let set = |config: &mut Config| {
@@ -78,12 +78,11 @@ async fn paced_appends(restarts: bool, set: impl Fn(&mut Config)) -> (usize, usi
 
 #[test]
 fn no_append_waits_for_a_commit_while_the_next_segment_is_ready_in_time() {
-    // The next segment was asked for when the one before was full: everybody waited for the commit,
-    // and consumers for the producers.
+    // Requesting the successor only at the cap makes producers, and so consumers, wait for the commit.
     block_on(async {
         let (waited, rolls) = paced_appends(false, |_| {}).await;
         assert!(rolls > 10, "{rolls}");
-        // The first append finds the log still being opened, at the most.
+        // At most the first append waits, for the log to open.
         assert!(waited <= 1, "{waited} of 300 waited, {rolls} rolls");
 
         let reactive = |config: &mut Config| config.roll.mode = RollMode::Reactive;
@@ -94,9 +93,8 @@ fn no_append_waits_for_a_commit_while_the_next_segment_is_ready_in_time() {
 
 #[test]
 fn the_first_roll_of_a_broker_knows_how_long_a_commit_takes() {
-    // It asked for its first successor at the mark for those that know nothing, which was too late where
-    // commits are slow, although the topic's own commit had shown how slow they are. After a restart no topic need be
-    // created.
+    // Regression: the first successor was requested at the default soft mark, too late for slow
+    // commits. After a restart there may be no topic creation to measure them by.
     block_on(async {
         let slow = |config: &mut Config| config.meta.commit_delay = Duration::from_millis(150);
         for restarts in [false, true] {
@@ -109,7 +107,7 @@ fn the_first_roll_of_a_broker_knows_how_long_a_commit_takes() {
 
 #[test]
 fn partitions_that_fill_together_do_not_roll_together() {
-    // The first segments of all of a topic's partitions had the same share of the jitter: each was mixed with itself.
+    // Regression: the first segments of all partitions had the same jitter, because a value was mixed with itself.
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let small = |config: &mut Config| config.topic.segment_bytes = 16 << 10;
@@ -136,8 +134,8 @@ fn partitions_that_fill_together_do_not_roll_together() {
 
 #[test]
 fn a_log_all_of_whose_records_expired_takes_the_next_one_at_once() {
-    // Retention closed the segment that takes appends, and a successor was only asked for when somebody wanted to
-    // append: on a topic that is written to seldom, each record waited for a commit and a file.
+    // Regression: after retention sealed the active segment, only the next append requested a
+    // successor. On a quiet topic, every record waited for a commit and a new file.
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let slow = |config: &mut Config| {
@@ -164,7 +162,7 @@ fn a_log_all_of_whose_records_expired_takes_the_next_one_at_once() {
                 assert_eq!((reader.start_offset(), reader.end_offset()), (n + 1, n + 1));
             }
         }
-        // A log that nobody writes to any more takes no room.
+        // An idle log uses no disk space.
         pass(&clock, age).await;
         let is_segment = |path: &PathBuf| {
             let kind = path.extension().and_then(|e| e.to_str());
@@ -177,9 +175,8 @@ fn a_log_all_of_whose_records_expired_takes_the_next_one_at_once() {
 
 #[test]
 fn a_log_that_filled_the_disk_goes_on_once_its_records_have_expired() {
-    // It had asked for a successor with a file, and there was no room for one but in the segment that was emptied, which
-    // was kept until there was a successor. Where that came late, the log had left the segment by then, and the next
-    // check alone let go of it.
+    // Regression: the successor needed the emptied segment's space, but that segment was kept until
+    // there was a successor. If the successor came late, only the next check deleted the segment.
     block_on(async {
         for checks in [1, 2] {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
@@ -207,7 +204,7 @@ fn a_log_that_filled_the_disk_goes_on_once_its_records_have_expired() {
             pass(&clock, age).await;
             if checks == 1 {
                 fs.set_free_space(Some(0));
-                // Refused, but no longer than it takes to free a file.
+                // Appends are rejected only until a file is freed.
                 let mut refused = 0;
                 while append_on(&clock, &topic, RECORD).await.is_err() {
                     refused += 1;
@@ -224,7 +221,7 @@ fn a_log_that_filled_the_disk_goes_on_once_its_records_have_expired() {
     });
 }
 
-/// Lets everything happen for which no time has to pass.
+/// Runs all ready tasks without advancing the clock.
 async fn settle() {
     for _ in 0..2_000 {
         tokio::task::yield_now().await;
@@ -246,7 +243,7 @@ async fn segments(topic: &Topic<Fs>) -> usize {
     reader.segments().len()
 }
 
-/// A log that has taken so many records, of a broker that is the same each time.
+/// A deterministic broker whose log holds `records` records.
 async fn filled(records: u64) -> (Fs, VirtualClock, TestBroker, Arc<Topic<Fs>>) {
     let (fs, clock) = (disk(1).await, VirtualClock::new());
     let broker = start_with_small_segments(&fs, &clock, 1).await;
@@ -260,15 +257,15 @@ async fn filled(records: u64) -> (Fs, VirtualClock, TestBroker, Arc<Topic<Fs>>) 
 
 #[test]
 fn a_log_rolls_on_where_a_seal_survived_a_power_failure_and_the_record_beside_it_did_not() {
-    // It went on in the segment that the metadata had sealed. No successor of that was ever taken, and
-    // once it was full every append failed, after each further start as well.
+    // Regression: the log kept appending to the sealed segment and could never roll, so all appends
+    // failed once it was full, even after a restart.
     block_on(async {
         let mut room = 10;
         while segments(&filled(room + 1).await.3).await < 2 {
             room += 1;
         }
         let (fs, clock, broker, topic) = filled(room).await;
-        // What is there is synced. The next record crosses and is acknowledged before it is.
+        // Sync the existing records. The next one is the crossing record, acknowledged before it is synced.
         clock.advance(2 * SYNC_INTERVAL);
         settle().await;
         fs.take_trace();

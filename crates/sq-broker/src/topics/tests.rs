@@ -35,7 +35,7 @@ pub(super) fn new_topic(name: &str) -> NewTopic {
     }
 }
 
-/// Appends a batch whose size tells which one it is.
+/// Appends a batch that is identified by its size, `mark`.
 pub(super) async fn append(
     topic: &Topic<InMemoryFileSystem>,
     mark: usize,
@@ -53,7 +53,7 @@ pub(super) async fn append_to(
     Ok(pending.outcome().await?.base_offset)
 }
 
-/// Appends while time goes by: what waits gives up at last.
+/// Appends while advancing the clock, so that timeouts fire.
 pub(super) async fn append_on(
     clock: &VirtualClock,
     topic: &Topic<InMemoryFileSystem>,
@@ -74,7 +74,7 @@ pub(super) async fn append_on(
     }
 }
 
-/// The marks of what a topic holds.
+/// The marks of a topic's batches.
 async fn marks(topic: &Topic<InMemoryFileSystem>) -> Vec<usize> {
     let reader = topic.partition(0).unwrap().reader().await.unwrap();
     let frames = reader.read(0, 1 << 20).await.unwrap();
@@ -84,7 +84,7 @@ async fn marks(topic: &Topic<InMemoryFileSystem>) -> Vec<usize> {
         .collect()
 }
 
-/// What a client was told.
+/// The operations that were acknowledged.
 #[derive(Clone, Copy, Debug, Default)]
 struct Told {
     deleted: bool,
@@ -181,8 +181,8 @@ fn a_directory_that_can_not_be_moved_away_keeps_the_name_taken_until_it_can() {
 
 #[test]
 fn a_directory_that_can_not_be_moved_away_keeps_no_other_topic_from_being_served() {
-    // One directory that the broker had no right to rename, or on which a disk was mounted, and the broker did
-    // not start: none of its topics could be used.
+    // Regression: one directory that could not be renamed (no permission, or a mount point) stopped
+    // the broker from starting.
     block_on(async {
         let fs = disk(1).await;
         let broker = start(&fs, 1).await;
@@ -219,7 +219,7 @@ fn a_directory_that_can_not_be_moved_away_keeps_no_other_topic_from_being_served
             assert_eq!(marks(&topic).await, Vec::<usize>::new(), "{name}");
             assert_eq!(append(&topic, 3).await, Ok(0), "{name}");
         }
-        // What was a topic's is removed, and what nobody knows is kept.
+        // The deleted topic's files are removed; the unknown directory is quarantined.
         let files = fs.files().into_iter();
         let kept: Vec<_> = files.filter(|f| f.starts_with("/data/@orphans")).collect();
         let stray = format!("/data/@orphans/1/stray/{segment}");
@@ -230,8 +230,8 @@ fn a_directory_that_can_not_be_moved_away_keeps_no_other_topic_from_being_served
 
 #[test]
 fn what_an_error_left_of_a_deleted_topic_is_removed_without_a_restart() {
-    // One file of a deleted topic could not be removed, and all that was still to be removed after it filled
-    // the disk until the next start; where the error lasted, for ever.
+    // Regression: one file that could not be removed left all remaining files on disk until the
+    // next start, or forever if the error persisted.
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let set = |config: &mut Config| config.topic.segment_bytes = 64 << 10;
@@ -250,7 +250,7 @@ fn what_an_error_left_of_a_deleted_topic_is_removed_without_a_restart() {
             let [first, second] = [0, 1].map(|n| format!("@deleted-{id}/{n}/"));
             let fault = Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::RemoveFile]);
             if lasts {
-                // The directory that comes first when they are removed.
+                // This directory is removed first.
                 let path = sq_sim::PathPattern::Contains(second.clone());
                 fs.inject(fault.path(path).always());
             } else {
@@ -273,8 +273,8 @@ fn what_an_error_left_of_a_deleted_topic_is_removed_without_a_restart() {
 
 #[test]
 fn a_deleted_topic_whose_directory_was_in_the_way_goes_without_a_restart() {
-    // The disk was so full when a topic was deleted that its directory could not be
-    // renamed, and all that it held stayed there until the next start, or until somebody wanted its name.
+    // Regression: a directory that could not be renamed on a full disk stayed until the next start
+    // or until its name was reused.
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let held = || {
@@ -306,7 +306,7 @@ fn a_deleted_topic_whose_directory_was_in_the_way_goes_without_a_restart() {
             fs.clear_faults();
             pass(&clock, Duration::from_mins(6)).await;
             assert_eq!(held(), 0, "{restarts}");
-            // What is written under its name by then is another topic's.
+            // The retry must not remove a new topic of the same name.
             let again = broker.topics.create(new_topic("t")).await.unwrap();
             append_to(&again.partitions()[0], 1).await.unwrap();
             pass(&clock, Duration::from_mins(6)).await;
@@ -338,8 +338,7 @@ fn a_deletion_has_the_reserves_room_for_its_directorys_name() {
 
 #[test]
 fn a_topic_whose_deletion_is_in_doubt_takes_nothing_more() {
-    // The deletion may be in the metadata log or not: whoever finds it there later removes the topic,
-    // and what it acknowledged until then would be gone.
+    // The deletion may still commit, which would lose any records acknowledged in the meantime.
     block_on(async {
         let fs = disk(1).await;
         let broker = start(&fs, 1).await;
@@ -355,14 +354,14 @@ fn a_topic_whose_deletion_is_in_doubt_takes_nothing_more() {
         let refused = broker.topics.create(new_topic("u")).await.unwrap_err();
         assert!(matches!(refused, CreateTopicError::Meta(_)), "{refused}");
 
-        // The disk is well again: whoever changes topics next finds out, and nothing waits for a restart.
+        // The disk has recovered: the next topic change resolves the doubt without a restart.
         fs.clear_faults();
         broker.topics.create(new_topic("u")).await.unwrap();
         let current = broker.topics.current();
         match current.by_name("t") {
             Some(again) => {
                 assert_eq!(append(again, 2).await, Ok(1), "it was not deleted");
-                // A disk that fails may have kept what was not synced from being closed in good order.
+                // The close may have lost unsynced records, so the epoch must grow.
                 let epoch = |topic: &Topic<_>| topic.partition(0).unwrap().leader_epoch();
                 assert!(epoch(again) > epoch(&topic));
             }
@@ -442,8 +441,8 @@ fn a_partition_that_does_not_open_hurts_no_other() {
 
 #[test]
 fn a_start_on_a_full_disk_has_the_reserves_room_for_its_epochs_name() {
-    // ext4 adds a file's new name before it removes the old one. Where the directory had no room for both it took
-    // another block, and there was none: the broker could not start, and nobody could delete a topic to make room.
+    // An ext4 rename adds the new name before removing the old one, which can need a new directory block. On
+    // a full disk that stopped the broker from starting, so no topic could be deleted to free space.
     block_on(async {
         let fs = disk(1).await;
         let broker = start(&fs, 1).await;
@@ -480,10 +479,10 @@ fn a_start_on_a_full_disk_has_the_reserves_room_for_its_epochs_name() {
 
 #[test]
 fn a_start_needs_no_room_on_the_disk() {
-    // With the disk full a broker could not even start, and so nobody could read or make room.
+    // Regression: the broker could not start on a full disk, so clients could neither read nor free space.
     block_on(async {
         let fs = disk(1).await;
-        // A reserve would be taken again a second after there is room.
+        // A reserve would be reallocated a second after space is freed.
         let without_reserve = |config: &mut Config| config.reserve_bytes = 0;
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let broker = try_start_with(&fs, 1, Arc::clone(&clock), without_reserve)
@@ -508,9 +507,9 @@ fn a_start_needs_no_room_on_the_disk() {
             matches!(refused, Err(AppendError::Storage(_))),
             "{refused:?}"
         );
-        // What opening gave back of the log's unused room is taken by somebody else.
+        // Take away the preallocated space that opening the log released.
         fs.set_free_space(Some(0));
-        // Nothing was changed by what failed, so nothing has to wait for a restart.
+        // The failure changed nothing, so no restart is needed.
         let refused = broker.topics.create(new_topic("u")).await.unwrap_err();
         assert!(
             matches!(refused, CreateTopicError::Meta(MetaError::Unavailable(_))),
@@ -600,7 +599,7 @@ fn a_client_that_goes_away_half_way_leaves_no_half_a_topic() {
             let broker = start(&fs, 1).await;
             let created = broker.topics.create(new_topic("t"));
             let done = sq_sim::poll_n_then_drop(created, polls).await.is_some();
-            // Whoever asks next waits for what is under way, and finds all of it or nothing.
+            // The next call waits for the one in progress, and sees all of its effect or none.
             let again = broker.topics.create(new_topic("t")).await;
             let taken = matches!(
                 again,
@@ -637,7 +636,7 @@ fn a_broker_that_has_stopped_changes_nothing() {
 
 #[test]
 fn on_a_full_disk_topics_can_be_deleted_and_the_broker_closed() {
-    // A broker whose disk was full could not delete the topic that had filled it: that took room, too.
+    // Regression: deleting the topic that had filled the disk failed, because deletion needs space too.
     block_on(async {
         const RESERVE: u64 = 256 << 10;
         let (fs, clock) = (disk(1).await, VirtualClock::new());
@@ -671,28 +670,28 @@ fn on_a_full_disk_topics_can_be_deleted_and_the_broker_closed() {
             assert!(acknowledged < 1_000);
         };
         assert!(matches!(full, AppendError::Storage(_)), "{full}");
-        // Whatever is tried, what was given back stays free.
+        // The released reserve must stay free.
         let held = || fs.read_file("/data/@reserve").unwrap().len() as u64;
-        // It was given back when the disk was found full, and what it held is free.
+        // The reserve was released when the disk filled up.
         assert_eq!(held(), 0);
         assert!(fs.free_space().unwrap() >= RESERVE, "{:?}", fs.free_space());
-        // Nor does the first segment of a log that has none.
+        // A new log's first segment does not use that space either.
         let room = fs.free_space();
         append_on(&clock, &fresh, 10).await.unwrap_err();
         assert_eq!(fs.free_space(), room);
         for _ in 0..20 {
-            // Long enough for a successor to be tried again, and for the reserve.
+            // Long enough to retry the successor and the reserve.
             for _ in 0..50 {
                 tokio::task::yield_now().await;
                 clock.advance(Duration::from_millis(20));
             }
             match append_on(&clock, &large, 3_000).await {
-                // A small one may find room beside the reserve, once that is taken again.
+                // A small append may fit once the reserve is reallocated.
                 Ok(offset) => {
                     assert_eq!(offset, acknowledged);
                     acknowledged += 1;
                 }
-                // However often it is tried, nothing of an append's uses that room up.
+                // Retried appends never consume the released space.
                 Err(_) if held() == 0 => {
                     assert!(fs.free_space().unwrap() >= RESERVE, "{:?}", fs.free_space());
                 }
@@ -708,7 +707,7 @@ fn on_a_full_disk_topics_can_be_deleted_and_the_broker_closed() {
         let large = Arc::clone(current.by_name("large").unwrap());
         let reader = large.partition(0).unwrap().reader().await.unwrap();
         assert_eq!(reader.end_offset(), acknowledged);
-        // And what filled the disk can go. There is room then, without another start.
+        // Deleting the large topic frees space without a restart.
         broker.topics.delete(large.record.id).await.unwrap();
         let kept = Arc::clone(current.by_name("kept").unwrap());
         for _ in 0..2_000 {
@@ -727,7 +726,7 @@ fn on_a_full_disk_topics_can_be_deleted_and_the_broker_closed() {
 
 #[test]
 fn a_creation_whose_directory_can_not_be_synced_loses_nothing() {
-    // A name is durable once its directory was synced, and nothing had tried what comes of a sync that fails then.
+    // A name is durable only once its directory is synced, so fail each of those syncs in turn.
     block_on(async {
         let (mut creations, mut appends) = (0, 0);
         for skip in 0..8 {
@@ -759,7 +758,7 @@ fn a_creation_whose_directory_can_not_be_synced_loses_nothing() {
             let current = second.topics.current();
             assert_eq!(marks(current.by_name("t").unwrap()).await, stored, "{skip}");
         }
-        // One in the data directory, and four on the way to the first segment's file.
+        // One sync of the data directory, and four to create the first segment.
         assert_eq!((creations, appends), (1, 4));
     });
 }

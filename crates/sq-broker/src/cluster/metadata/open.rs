@@ -107,7 +107,7 @@ pub async fn open<F: FileSystem>(
     config.commit_delay = setup.commit_delay;
     let log = MetaLog::open(Arc::clone(&fs), config).await?;
     let metadata = Metadata::new(log, setup.broker, setup.segment_ids);
-    // A broker is made known before there can be any topic.
+    // A broker registers before any topic is created, so a log without brokers is empty.
     if must_be_there && metadata.state().brokers().len() == 0 {
         metadata.close().await;
         return Err(OpenError::Lost(dir));
@@ -139,8 +139,8 @@ async fn is_missing<F: FileSystem>(fs: &F, dir: &Path) -> Result<bool, OpenError
     }
 }
 
-/// Brings what an earlier version knew into the log, and removes its file once all of it is there. Each
-/// step can be made again, and nothing is served before the last.
+/// Imports the legacy metadata into the log, then removes its file. Every step is idempotent, and
+/// nothing is served until the last completes.
 async fn take_over<F: FileSystem>(
     metadata: &Metadata<F>,
     fs: &Arc<F>,
@@ -154,7 +154,7 @@ async fn take_over<F: FileSystem>(
     };
     for (id, name) in &before.deleting {
         if let Err(error) = data_dir.move_deleted(name, *id).await {
-            // It is no topic's from now on, and no new one goes on with what is in it.
+            // The directory is now an orphan, so no new topic adopts its data.
             tracing::error!(%id, %name, %error, "failed to rename a deleted topic's directory");
         }
     }
@@ -186,8 +186,7 @@ async fn take_over<F: FileSystem>(
     Ok(())
 }
 
-/// The chain that a partition's directory holds. Of one that does not open now nothing is known: its
-/// segments will be registered once it does.
+/// Reads a partition's chain from its directory. If the log fails to open, its segments are registered when it does.
 async fn partition_on_disk<F: FileSystem>(
     metadata: &Metadata<F>,
     fs: &Arc<F>,
@@ -211,7 +210,7 @@ async fn partition_on_disk<F: FileSystem>(
     }
 }
 
-/// What the metadata is to say of a log that holds these segments and begins at `log_start`.
+/// Builds the metadata of a log with these segments and start offset.
 fn chain<F: FileSystem>(
     metadata: &Metadata<F>,
     segments: &[SegmentInfo],
@@ -229,7 +228,7 @@ fn chain<F: FileSystem>(
         };
     };
     let log_start = log_start.min(active.base_offset);
-    // A segment ends where the next one begins, also where its last records can't be read.
+    // A segment ends where the next one begins, even if its last records are unreadable.
     let ends = segments.iter().skip(1).map(|next| next.base_offset);
     let sealed = sealed.iter().zip(ends).map(|(segment, end)| SealedBefore {
         segment: here(segment),

@@ -13,8 +13,7 @@ use sq_storage::{LogReader, SegmentInfo, WalWriter};
 
 use super::{MetaError, Metadata};
 
-/// How long the opening of a log waits for the metadata to follow. Others wait for their turn to be opened
-/// meanwhile, and requests for the log.
+/// How long opening a log waits for the metadata to catch up. The wait delays other opens and the log's requests.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A reconciliation error.
@@ -68,7 +67,7 @@ pub enum ReconcileMode {
     Running,
 }
 
-/// Whether a segment comes behind the active one, and is not known to be there.
+/// Whether `held` follows the metadata's active segment and is not yet bound to an offset there.
 fn continues(partition: &Partition, held: &LocalSegment) -> bool {
     let link = partition.find(held.id);
     let is_bound = link.is_some_and(|link| link.state != LinkState::Prepared);
@@ -84,7 +83,7 @@ pub fn next_step(
     rest: ReconcileMode,
 ) -> Option<Command> {
     let (epoch, active) = (partition.epoch, &partition.active);
-    // Empty segments before the active one may be dropped already, and begin where it does.
+    // Skip earlier segments: empty ones may have been dropped already, and share the active one's base offset.
     let after = held.iter().position(|h| h.id == active.segment.id);
     let unknown = held
         .iter()
@@ -251,9 +250,9 @@ pub async fn resume<F: FileSystem>(
     }
 }
 
-/// Whether appends go on in the segment that the log's last ones went to. Not where the metadata has
-/// ended it: a seal is committed once the first record of the next segment is acknowledged, which may be
-/// before that is synced, and a power failure then leaves the one and takes the other.
+/// Whether appends can resume in the log's active segment. They cannot if the metadata has sealed
+/// it: a seal commits once the crossing record is acknowledged, possibly before it is synced, so a
+/// power loss can keep the seal and lose the record.
 fn goes_on<F: FileSystem>(writer: &WalWriter<F>, partition: &Partition) -> bool {
     writer.active_segment().is_some_and(|open| {
         let open = LocalSegment {
@@ -315,7 +314,7 @@ mod tests {
             log_start in 0_u64..120,
             opening: bool,
         ) {
-            // Ids from 10 on; the metadata's prepared successor is one of the log, or another.
+            // Ids start at 10. The metadata's prepared successor may or may not be in the log.
             let mut held = Vec::new();
             let mut at = base;
             for (id, length) in (10..).zip(&lengths) {

@@ -46,7 +46,7 @@ pub(super) fn broker(seed: u64) -> Broker {
     }
 }
 
-/// A broker's metadata and one partition of it, open.
+/// A broker's metadata and one open partition.
 struct Node {
     metadata: Metadata<Fs>,
     writer: WalWriter<Fs>,
@@ -130,7 +130,7 @@ impl Node {
         }
     }
 
-    /// A roll up to the switch, as a leader makes it: the metadata first, then the file.
+    /// Rolls up to the switch, in a leader's order: the metadata first, then the file.
     async fn switch(&mut self, successor: u64) -> Result<Seal, String> {
         let before = self.writer.active_segment().unwrap();
         let prepared = self.source.prepare(self.request(successor)).await;
@@ -152,14 +152,14 @@ impl Node {
         self.source.sealed(seal).await.map_err(|e| e.to_string())
     }
 
-    /// A roll: the seal is committed behind the next segment's first record.
+    /// Rolls, committing the seal after the crossing record.
     async fn roll(&mut self, successor: u64) -> Result<(), String> {
         let seal = self.switch(successor).await?;
         self.append().await?;
         self.sealed(seal).await
     }
 
-    /// The same with the seal before the record: they are under way at the same time.
+    /// Rolls, committing the seal before the crossing record. The two race in practice.
     async fn roll_with_an_early_seal(&mut self, successor: u64) -> Result<(), String> {
         let seal = self.switch(successor).await?;
         self.sealed(seal).await?;
@@ -185,7 +185,7 @@ impl Node {
         state.validate().unwrap();
         let known = state.partition(partition()).unwrap();
         let held = self.writer.reader().segments();
-        // The file of an empty one does not say which it is.
+        // An empty segment's file does not record its id.
         for held in held.iter().filter(|s| s.base_offset < s.end_offset) {
             let found = known.find(SegmentId(held.id)).map(|link| link.state);
             let base = match found {
@@ -231,7 +231,7 @@ fn a_roll_that_is_cut_short_anywhere_is_finished_or_undone_by_the_next_opening()
             let acknowledged = lived.map_or(0, |node| node.writer.next_offset());
             stop.strike(&fs);
             let context = format!("{stop:?} at {at}");
-            // The opening behind it is cut short as well.
+            // Crash the recovery too.
             fs.crash_after(at % 40);
             drop(Node::open(&fs, 2).await);
             stop.strike(&fs);
@@ -275,7 +275,7 @@ fn a_log_goes_on_while_the_metadata_takes_no_commands_and_is_followed_later() {
                 .path(PathPattern::Under("/data/@raft".into()))
                 .always(),
         );
-        // Segments of which the metadata hears nothing.
+        // Segments that the metadata does not know about.
         for seed in 2..4 {
             let mut writer = writer(&fs, seed).await.unwrap();
             writer.begin(100 + seed).await.unwrap();
@@ -297,7 +297,7 @@ fn a_log_goes_on_while_the_metadata_takes_no_commands_and_is_followed_later() {
         let refused = node.source.prepare(node.request(200)).await;
         assert!(matches!(refused, Err(SourceError::Retry(_))), "{refused:?}");
         node.append().await.unwrap();
-        // The disk is well: the call is made again, and brings the rest along.
+        // The disk has recovered: the next roll also records the missed segments.
         fs.clear_faults();
         node.roll(200).await.unwrap();
         node.check("followed");
@@ -317,7 +317,7 @@ fn calls_that_come_again_or_too_late_change_nothing() {
         for _ in 0..2 {
             node.source.prepare(first).await.unwrap();
         }
-        // Given up, which takes effect once; then another takes its place.
+        // Abandoning is idempotent, and another successor can then be prepared.
         for _ in 0..2 {
             node.source.abandon(node.ticket(50)).await.unwrap();
         }
@@ -337,7 +337,7 @@ fn calls_that_come_again_or_too_late_change_nothing() {
         let other = Seal { end: 9, ..seal };
         assert!(node.source.sealed(other).await.is_err());
         assert_eq!(*node.metadata.state(), *state);
-        // A deposed leader hears of it.
+        // A deposed leader is fenced.
         let begun = Command::BeginFailover {
             partition: partition(),
         };
@@ -359,7 +359,7 @@ fn a_successor_that_was_proposed_late_gives_way_to_the_one_that_is_wanted() {
         let (_fs, mut node) = lived(1..1).await;
         node.append().await.unwrap();
         node.source.prepare(node.request(60)).await.unwrap();
-        // The leader knows nothing of it: it asked for its abandonment before it was there.
+        // The leader does not know about 60: its abandonment arrived before its registration.
         node.roll(61).await.unwrap();
         let state = node.metadata.state();
         let known = state.partition(partition()).unwrap();
@@ -370,9 +370,8 @@ fn a_successor_that_was_proposed_late_gives_way_to_the_one_that_is_wanted() {
 
 #[test]
 fn a_segment_that_the_metadata_has_ended_takes_no_further_append() {
-    // The seal was committed and the power went before the next segment had its first record. The log
-    // went on in the segment that was sealed: no successor of that was ever taken, at no later start
-    // either, and once it was full the partition took nothing more.
+    // Regression: power failed between the seal's commit and the crossing record. The log kept appending to
+    // the sealed segment, could never roll, even after a restart, and refused appends once full.
     block_on(async {
         let (fs, mut node) = lived(1..2).await;
         node.append().await.unwrap();
@@ -396,7 +395,7 @@ fn a_segment_that_the_metadata_has_ended_takes_no_further_append() {
 
 #[test]
 fn a_log_that_ends_before_what_was_sealed_takes_no_append() {
-    // Its files were lost, and a log that began anew would give offsets again that were acknowledged.
+    // The files were lost, and starting an empty log would reuse acknowledged offsets.
     block_on(async {
         let (fs, node) = lived(1..3).await;
         drop(node);
@@ -419,7 +418,7 @@ fn a_log_that_ends_before_what_was_sealed_takes_no_append() {
 fn an_unknown_segments_file_is_set_aside_and_kept() {
     block_on(async {
         let (fs, node) = lived(1..3).await;
-        // A file that continues nothing, as a crash of another kind than any of ours might leave it.
+        // A segment file that is not contiguous with the log. None of the simulated crashes leaves one.
         let stray = Path::new(LOG).join(format!("{:020}.wal", 999));
         let bytes = fs.read_file(&segments(&fs)[0]).unwrap();
         fs.write_file(&stray, bytes).unwrap();

@@ -11,7 +11,7 @@ use sq_storage::LogReader;
 use super::reconcile::{self, ChainError};
 use super::{MetaError, Metadata};
 
-/// How often a successor that is in the way of the one asked for is given up within one call.
+/// Attempts per call to replace a conflicting successor.
 const TRIES: u32 = 3;
 
 /// A partition leader's metadata client. Appends never wait for it.
@@ -34,7 +34,7 @@ impl<F: FileSystem> MetaSource<F> {
         }
     }
 
-    /// Registers a successor, and gives the one that the metadata has then.
+    /// Registers a successor and returns the one that the metadata holds afterwards.
     async fn register(
         &self,
         successor: Ticket,
@@ -59,7 +59,7 @@ impl<F: FileSystem> MetaSource<F> {
         }
     }
 
-    /// Registers a successor in the place of whatever is prepared.
+    /// Registers a successor, replacing any other that is prepared.
     async fn prepare_alone(
         &self,
         successor: Ticket,
@@ -73,7 +73,7 @@ impl<F: FileSystem> MetaSource<F> {
             if registered == id(successor.segment) {
                 return Ok(());
             }
-            // A proposal that came late, of a successor that the leader has given up since.
+            // A late proposal registered a successor that the leader has since abandoned.
             let other = Ticket {
                 segment: sq_roll::SegmentId(registered.0),
                 ..successor
@@ -83,7 +83,7 @@ impl<F: FileSystem> MetaSource<F> {
         Err(retry("a conflicting successor keeps being registered"))
     }
 
-    /// Has the metadata follow a log that it is behind, as after a start in which it took no commands.
+    /// Catches the metadata up with the log, as after a start during which the metadata was unavailable.
     async fn follow(&self) -> Result<(), SourceError> {
         let followed = reconcile::follow(&self.metadata, self.partition, &self.log).await;
         followed.map(drop).map_err(|error| match error {
@@ -95,7 +95,7 @@ impl<F: FileSystem> MetaSource<F> {
         })
     }
 
-    /// Whether a segment begins there, as far as the metadata knows.
+    /// Whether the metadata has `segment` starting at offset `at`.
     fn is_bound(&self, segment: sq_roll::SegmentId, at: u64) -> bool {
         let state = self.metadata.state();
         let partition = state.partition(self.partition);
@@ -151,7 +151,7 @@ impl<F: FileSystem> SuccessorSource for MetaSource<F> {
             }
             outcome => outcome.map_err(failure)?,
         }
-        // What retention took since the last roll. The next one says it again.
+        // Record the log start offset, which retention may have advanced. On failure, the next roll retries.
         if let Err(error) = self.follow().await {
             tracing::debug!(partition = %self.partition, %error, "cannot record the log start offset");
         }
@@ -187,7 +187,7 @@ fn is_behind(error: &(dyn std::error::Error + Send + Sync + 'static)) -> bool {
     )
 }
 
-/// What a leader is to make of a command that did not do what it says.
+/// Converts a failed metadata command into an error for the roll driver.
 fn failure(error: MetaError) -> SourceError {
     match error {
         MetaError::Refused(Refusal::Epoch { given, current }) if current > given => {

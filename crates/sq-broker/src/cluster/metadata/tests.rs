@@ -162,8 +162,8 @@ fn meta_file() -> PathBuf {
     Path::new(DIR).join(super::META_FILE)
 }
 
-/// A data directory as an earlier version left it: two topics, one of them with several segments of
-/// which the first ones are gone, and a third that was being deleted.
+/// A legacy data directory: two topics, one with several segments of which the oldest are deleted,
+/// and a third topic that was being deleted.
 async fn earlier_version(seed: u64) -> InMemoryFileSystem {
     let fs = disk(seed).await;
     let shared = Arc::new(fs.clone());
@@ -189,7 +189,7 @@ async fn earlier_version(seed: u64) -> InMemoryFileSystem {
     fs
 }
 
-/// What the metadata says of a partition: its log start, and base and id of each segment.
+/// A partition's log start offset and the base offset and id of each segment, from the metadata.
 fn chain_of(meta: &Meta, partition: usize) -> (u64, Vec<(u64, u64)>) {
     let state = meta.state();
     let topic = state.topic_named(&name("orders")).unwrap();
@@ -199,7 +199,7 @@ fn chain_of(meta: &Meta, partition: usize) -> (u64, Vec<(u64, u64)>) {
     (partition.log_start, sealed.chain([active]).collect())
 }
 
-/// The same of its directory.
+/// Like `chain_of`, from the partition's directory.
 async fn chain_on_disk(fs: &InMemoryFileSystem, partition: u32) -> (u64, Vec<(u64, u64)>) {
     let wal = wal(&topic("orders", 1));
     let writer = WalWriter::new(Arc::new(fs.clone()), wal, name("orders"), partition).await;
@@ -263,7 +263,7 @@ fn what_an_earlier_version_left_is_taken_over_whenever_the_process_or_the_power_
             drop(opened);
             stop.strike(&fs);
             let context = format!("{stop:?} at {at}");
-            // The next start goes on with it, crashes too, and the one after that goes on.
+            // The next start resumes the migration and crashes too; the one after completes it.
             fs.crash_after(at / 2);
             drop(try_open(&fs, 2).await);
             stop.strike(&fs);
@@ -272,7 +272,7 @@ fn what_an_earlier_version_left_is_taken_over_whenever_the_process_or_the_power_
             assert_eq!(data(&fs), files, "{context}");
             meta.close().await;
             drop((meta, lock));
-            // And no later start finds anything else.
+            // The result survives a power loss.
             fs.power_loss(Keep::None);
             let (meta, _lock) = open(&fs, 4).await;
             check_taken_over(&fs, &meta, &context).await;
@@ -284,7 +284,7 @@ fn what_an_earlier_version_left_is_taken_over_whenever_the_process_or_the_power_
 
 #[test]
 fn a_deleted_topics_directory_that_stays_keeps_nobody_from_the_earlier_metadata() {
-    // The broker had no right to rename it, or a disk was mounted there, and no start of this version succeeded.
+    // Regression: a directory that could not be renamed (no permission, or a mount point) failed every start.
     block_on(async {
         let fs = earlier_version(1).await;
         let denied = Fault::new(Effect::Fail(Errno::Denied)).on(&[OpKind::Rename]);
@@ -298,8 +298,8 @@ fn a_deleted_topics_directory_that_stays_keeps_nobody_from_the_earlier_metadata(
 
 #[test]
 fn a_damaged_earlier_file_stops_the_start_and_stays_as_it_is() {
-    // A node whose metadata was damaged took its data directories for orphans and deleted them; so
-    // did one that found the file empty, created and never synced before a crash.
+    // Regression: with a damaged file, or an empty one left unsynced by a crash, topic directories
+    // were deleted as orphans.
     block_on(async {
         let good = metadata_v1::encode(&image());
         for bad in [
@@ -319,7 +319,7 @@ fn a_damaged_earlier_file_stops_the_start_and_stays_as_it_is() {
                 OpKind::Rename,
                 OpKind::SetLen,
             ];
-            // Each start has an epoch of its own, and nothing else.
+            // A start changes only the epoch file.
             let is_epoch = |path: &Path| path.to_string_lossy().contains("@epoch-");
             let trace = fs.take_trace();
             let mut others = trace.iter().filter(|op| !is_epoch(&op.path));
@@ -348,7 +348,7 @@ fn a_crash_at_any_operation_leaves_the_old_or_the_new() {
             let is_new = after.topic_named(&name("new")).is_some();
             assert!(is_new || outcome.is_err(), "{stop:?} at {at}");
             drop((meta, lock));
-            // And what was read is not lost by a power failure later on.
+            // The state that was read survives a later power loss.
             fs.power_loss(Keep::None);
             let (meta, _lock) = open(&fs, 3).await;
             assert_eq!(meta.state().topics().count(), after.topics().count());

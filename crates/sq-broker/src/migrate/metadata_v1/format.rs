@@ -14,7 +14,7 @@
 //!          partitions        4
 //!          settings          4   then for each, sorted by key: key 2 + n, value 4 + n
 //!        being deleted       4   then for each: id 16, name 2 + n
-//!   …  CRC-32 of all before  4   and nothing behind it
+//!   …  CRC-32 of all before  4   and nothing after it
 //! ```
 
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ const VERSION: u16 = 1;
 const HEADER_LEN: usize = 16;
 const CRC_LEN: usize = 4;
 
-/// The file for an image.
+/// Encodes an image.
 #[cfg(test)]
 pub(crate) fn encode(image: &MetaImage) -> Bytes {
     let mut body = BytesMut::new();
@@ -68,7 +68,7 @@ pub(crate) fn encode(image: &MetaImage) -> Bytes {
     file.freeze()
 }
 
-/// The image in a file.
+/// Decodes a file.
 pub(crate) fn decode(file: &[u8]) -> Result<MetaImage, Damage> {
     let (content, crc) = file
         .split_last_chunk::<CRC_LEN>()
@@ -86,7 +86,7 @@ pub(crate) fn decode(file: &[u8]) -> Result<MetaImage, Damage> {
     if version != VERSION {
         return Err(Damage::Version(version));
     }
-    // Of two explanations of a bad checksum the length is the more telling one.
+    // Checked before the checksum, because a wrong length is the more specific error.
     if stated != rest.len() as u64 {
         return Err(Damage::Content("the length does not match the header"));
     }
@@ -165,7 +165,7 @@ fn get_str<'a>(body: &mut &'a [u8], len: usize) -> Result<&'a str, Damage> {
 
 #[cfg(test)]
 fn put_count(body: &mut BytesMut, count: usize) {
-    // The image lives in memory and every entry takes more than a byte there.
+    // An in-memory image cannot have this many entries.
     body.put_u32(u32::try_from(count).unwrap_or(u32::MAX));
 }
 

@@ -19,19 +19,19 @@ pub(crate) use format::encode;
 /// The file's name in the data directory.
 pub const META_FILE: &str = "@meta";
 
-/// A file larger than this is not the metadata of any broker that this code could run.
+/// No valid metadata file exceeds this size.
 const MAX_FILE_BYTES: usize = 1 << 30;
 
-/// Everything the file says.
+/// The file's content.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MetaImage {
-    /// How many changes led here.
+    /// The number of changes applied.
     pub(crate) revision: u64,
-    /// The first producer id that was never given out.
+    /// The first unallocated producer id.
     pub(crate) next_producer_id: i64,
     /// The topics by name.
     pub(crate) topics: BTreeMap<TopicName, LegacyTopic>,
-    /// Topics that were deleted and whose directory may still stand under the name.
+    /// Deleted topics whose directories may still exist.
     pub(crate) deleting: BTreeMap<TopicId, TopicName>,
 }
 

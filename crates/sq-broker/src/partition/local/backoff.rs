@@ -19,7 +19,7 @@ pub(crate) struct WriteBackoff {
 }
 
 impl WriteBackoff {
-    /// The log is read-only.
+    /// Records that the log is read-only.
     pub(crate) fn read_only(&mut self, now: Instant) {
         if self.until.is_some_and(|until| now < until) {
             return;
@@ -29,7 +29,7 @@ impl WriteBackoff {
         self.next = Some((pause * 2).min(LONGEST));
     }
 
-    /// The log took an append.
+    /// Records a successful append.
     pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }
@@ -54,7 +54,7 @@ mod tests {
             pause.read_only(now);
             let expected = Duration::from_secs(expected);
             assert!(!pause.may_try(now + expected - Duration::from_millis(1)));
-            // An append that is refused in between makes it no longer.
+            // A rejected append does not extend the pause.
             pause.read_only(now + expected / 2);
             now += expected;
             assert!(pause.may_try(now));

@@ -104,7 +104,7 @@ impl Shared {
         if is_free && self.is_parked.load(SeqCst) {
             self.wake();
         }
-        // Made only then: one that is dropped gives leave back.
+        // Created lazily, because dropping a permit releases it.
         is_free.then(|| InlineFlushPermit(self))
     }
 
@@ -124,7 +124,7 @@ impl Shared {
             seen = turns;
             let is_under_way = !turns.is_multiple_of(2);
             if is_under_way && looks == 1 {
-                // A worker that has done this waits for news, and for that of the sockets if nobody else does.
+                // After running this empty task, the worker parks and polls the sockets if no other does.
                 drop(runtime.spawn(async {}));
             }
             if looks < IDLE_POLLS {
@@ -132,7 +132,7 @@ impl Shared {
                 continue;
             }
             self.is_parked.store(true, SeqCst);
-            // Whoever took leave before that did not wake anybody.
+            // A permit taken before the flag was set did not unpark this thread.
             if self.turns.load(SeqCst) == seen && !self.is_stopped.load(SeqCst) {
                 thread::park();
             }
@@ -190,7 +190,8 @@ mod tests {
         assert!(one.try_acquire(client(1), clock.now(), true).is_none());
     }
 
-    /// While the worker synced that had waited for the sockets, nobody did: a disk that hung took every client with it.
+    /// Regression: when the worker polling the sockets flushed inline, no other took over, so a
+    /// hung disk stalled every client.
     #[test]
     fn while_a_sync_takes_long_another_worker_waits_for_the_sockets() {
         let runtime = workers(2);

@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 
 use crate::partition::{PartitionEnv, PartitionId};
 
-/// How long after a failure it is tried again.
+/// The delay before a failed job is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Keeps a roll's file work away from the crossing record's response and the seal's metadata commit.
@@ -110,7 +110,7 @@ struct MaintenanceTask<W> {
     id: PartitionId,
     work: W,
     clock: Arc<dyn Clock>,
-    /// Where the task runs: appends have threads of their own.
+    /// The runtime for the task, because the caller may be an append thread.
     runtime: Handle,
     is_running: Arc<AtomicBool>,
 }
@@ -126,7 +126,7 @@ impl<W: Work> MaintenanceTask<W> {
         }
     }
 
-    /// Starts on what is pending, unless that is being done already.
+    /// Starts a task if work is pending and none is running.
     fn schedule(&self, delay: Option<Duration>) {
         if !self.work.is_pending() || self.is_running.swap(true, Ordering::AcqRel) {
             return;
@@ -135,7 +135,7 @@ impl<W: Work> MaintenanceTask<W> {
         let (clock, is_running) = (Arc::clone(&self.clock), Arc::clone(&self.is_running));
         let task = async move {
             let _until_it_panics = Running(Arc::clone(&is_running));
-            // Answers to what was appended just now go first.
+            // Let the responses to recent appends go first.
             tokio::task::yield_now().await;
             if let Some(delay) = delay {
                 clock.sleep(delay).await;
@@ -151,14 +151,14 @@ impl<W: Work> MaintenanceTask<W> {
                 if !pause.is_zero() {
                     clock.sleep(pause).await;
                 }
-                // What came up in between is ours, unless the next task has begun with it.
+                // Pick up work that arrived in the meantime, unless another task already has.
                 is_running.store(false, Ordering::Release);
                 if !work.is_pending() || is_running.swap(true, Ordering::AcqRel) {
                     return;
                 }
             }
         };
-        // It ends by itself.
+        // Detached: the task ends when no work is pending.
         drop(self.runtime.spawn(task));
     }
 }
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn a_panic_does_not_end_it_for_good() {
-        // There was no thread to be had for a moment. The partition's old segments were never removed after that.
+        // Regression: after a brief failure to spawn a thread, the partition's old segments were never removed.
         block_on(async {
             let id = PartitionId {
                 topic: TopicName::new("t").unwrap(),

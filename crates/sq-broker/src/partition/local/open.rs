@@ -23,7 +23,7 @@ use crate::partition::{PartitionEnv, PartitionId};
 pub(crate) struct Opened<F: FileSystem> {
     pub(crate) head: PartitionHead<F>,
     pub(crate) producers: SharedProducers,
-    /// In which it is written from now on.
+    /// The epoch for new writes.
     pub(crate) leader_epoch: i32,
 }
 
@@ -55,7 +55,7 @@ impl From<sq_storage::Error> for NotOpened {
     }
 }
 
-/// Opens the log, which brings its producers back.
+/// Opens the log and recovers its producer state.
 pub(crate) async fn open<F: FileSystem>(
     env: &PartitionEnv<F>,
     id: &PartitionId,
@@ -150,8 +150,8 @@ pub(super) async fn recover<F: FileSystem>(
     })
 }
 
-/// Waits for what is done through the file system of appends, which may block whoever calls it. Nothing else is
-/// waited for on such a thread: all of the pool's may be taken by others that wait for one more.
+/// Runs `work`, which uses the append file system and may block its thread. It must not wait for
+/// the blocking pool, whose threads may all be doing the same.
 async fn where_it_may_block<F: FileSystem, T: Send + 'static>(
     env: &PartitionEnv<F>,
     work: impl Future<Output = T> + Send + 'static,
@@ -164,8 +164,7 @@ async fn where_it_may_block<F: FileSystem, T: Send + 'static>(
     done.await.map_err(|error| error.to_string())
 }
 
-/// Has the log roll from now on, through the metadata if that knows of it. It is to follow first what the
-/// log holds.
+/// Wraps the writer for rolling. If there is a metadata log, it is reconciled first and then records the rolls.
 async fn head<F: FileSystem>(
     env: &PartitionEnv<F>,
     id: &PartitionId,
@@ -184,13 +183,13 @@ async fn head<F: FileSystem>(
     Ok(PartitionHead::new(env, writer, start, source))
 }
 
-/// Whether there is a manifest, which says what was deleted. Where it can't be looked for, opening tells.
+/// Whether the log has a manifest, which records deletions. Other errors are left for the open to report.
 async fn has_manifest<F: FileSystem>(fs: &F, directory: &Path) -> bool {
     let found = fs.open_read_only(&directory.join(MANIFEST_NAME)).await;
     !matches!(found, Err(error) if error.kind() == io::ErrorKind::NotFound)
 }
 
-/// Says if a log without a manifest begins behind the start that the metadata knows: segments may be missing.
+/// Reports a log without a manifest that starts after the metadata's start offset: segments may be missing.
 fn report_start<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId, writer: &WalWriter<F>) {
     let Some(metadata) = &env.metadata else {
         return;
@@ -207,7 +206,7 @@ fn report_start<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId, writer: 
     }
 }
 
-/// Says what opening found that someone may have to look at.
+/// Logs the recovery findings that may need an operator.
 fn report(id: &PartitionId, report: &RecoveryReport) {
     for Damage {
         path,

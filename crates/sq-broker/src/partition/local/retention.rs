@@ -102,7 +102,7 @@ mod tests {
     use crate::partition::tests::{Machine, TestPartition, new_batch};
     use crate::testing::{block_on, in_time, pass};
 
-    /// Appends as many batches of one record, as far as that goes.
+    /// Appends up to `batches` one-record batches and returns how many succeeded.
     async fn append(machine: &Machine, partition: &TestPartition, batches: u64) -> u64 {
         for n in 0..batches {
             let pending = partition.enqueue(new_batch(None, 1)).await.unwrap();
@@ -126,7 +126,7 @@ mod tests {
         (reader.start_offset(), reader.end_offset())
     }
 
-    /// No segment of the log takes a write, and none is made.
+    /// Fails all segment writes and creations.
     fn refuse_appends(machine: &Machine) {
         let refuse = |kind| {
             Fault::new(Effect::Fail(Errno::NoSpace))
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn a_partition_that_takes_no_appends_can_be_emptied() {
-        // It is what makes room on a full disk.
+        // Deleting records is how a full disk is freed.
         block_on(async {
             let machine = Machine::new(1);
             let partition = machine.start();
@@ -183,7 +183,7 @@ mod tests {
                     );
                 }
                 machine.fs.clear_faults();
-                // Nobody is told of a start that a crash would take back.
+                // Only a durable start offset is reported.
                 assert_eq!(
                     delete(&machine, &partition, DeleteTo::Offset(1)).await,
                     Ok(2)
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn what_is_acknowledged_and_not_synced_is_before_it_is_deleted() {
-        // A sync that fails writes it again, at its offsets, in the next segment.
+        // After a failed sync, the records are rewritten at the same offsets in the next segment.
         block_on(async {
             for model in SyncFailure::ALL {
                 let machine = Machine {
@@ -221,7 +221,8 @@ mod tests {
 
     #[test]
     fn what_is_durable_can_be_deleted_while_later_records_find_no_disk() {
-        // Deletion was refused until those were synced, which on a full disk it alone could have made room for.
+        // Regression: deletion waited for later records to sync, which on a full disk needed the
+        // space that it would free.
         block_on(async {
             let machine = Machine {
                 sync: SyncPolicy::Every(Duration::from_mins(1)),
@@ -273,7 +274,7 @@ mod tests {
         partition
     }
 
-    /// The files that are kept to be written again.
+    /// The number of files kept for recycling.
     fn spares(machine: &Machine) -> usize {
         let files = machine.fs.files().into_iter();
         let is_spare = |path: &PathBuf| path.extension().is_some_and(|e| e == "spare");
@@ -282,7 +283,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_given_the_file_that_was_kept_to_be_written_again() {
-        // Only the next check of retention looked for it, five minutes of refused appends later.
+        // Regression: only the next retention check freed the file, after five minutes of rejected appends.
         block_on(async {
             let machine = Machine {
                 segment_bytes: 6_000,
@@ -305,7 +306,7 @@ mod tests {
 
     #[test]
     fn a_log_that_was_emptied_lets_go_of_the_files_that_it_kept() {
-        // A check of retention passed over a log without a segment.
+        // Regression: retention skipped a log without segments.
         block_on(async {
             let machine = Machine {
                 segment_bytes: 6_000,
@@ -316,7 +317,7 @@ mod tests {
                 max_bytes: None,
                 max_age: Some(Duration::from_secs(1)),
             };
-            // The segment that takes appends is ended by the first check, and goes with the second.
+            // The first check seals the active segment and the second deletes it.
             for _ in 0..2 {
                 machine.clock.advance(Duration::from_mins(2));
                 partition.retain(nothing, true).await;
@@ -334,7 +335,7 @@ mod tests {
 
     #[test]
     fn a_segment_whose_records_were_all_deleted_gives_its_room_back() {
-        // It was kept until they would have expired, also on a disk that it had filled: appends were refused until then.
+        // Regression: the segment was kept until its records would have expired, even on a full disk.
         block_on(async {
             let machine = Machine::new(3);
             let partition = machine.start();

@@ -12,17 +12,17 @@ use super::checkpoint::Checkpointer;
 use crate::partition::PartitionEnv;
 use crate::partition::env::roll_settings;
 
-/// The head of a partition's log: a successor is prepared before it is needed.
+/// A partition's log writer, which prepares each successor before it is needed.
 #[derive(Debug)]
 pub(crate) struct PartitionHead<F: FileSystem> {
     writer: RollingWriter<F>,
-    /// The task that does what rolls need behind the appends.
+    /// The background task that drives rolls.
     driver: JoinHandle<()>,
     pub(super) checkpointer: Option<Checkpointer<F>>,
 }
 
 impl<F: FileSystem> PartitionHead<F> {
-    /// Has a writer go on from segment to segment, as `source` says.
+    /// Wraps `writer` so that it rolls to successors from `source`.
     pub(crate) fn new<S: SuccessorSource>(
         env: &PartitionEnv<F>,
         writer: WalWriter<F>,
@@ -30,7 +30,7 @@ impl<F: FileSystem> PartitionHead<F> {
         source: S,
     ) -> Self {
         let settings = roll_settings(&env.roll, writer.config());
-        // Appends may have a file system that blocks, and successors are prepared beside them.
+        // The append file system may block, so successors are prepared on the other one.
         let fs = Arc::clone(&env.fs);
         let source = Arc::new(source);
         let (writer, driver) = RollingWriter::new(writer, start, source, &env.node, settings, fs);
@@ -77,7 +77,7 @@ impl<F: FileSystem> PartitionHead<F> {
         writer.handle().delete();
         writer.writer_mut().let_go().await;
         drop(writer);
-        // A panic of the driver has been told, and it does nothing more.
+        // A driver panic has already been reported.
         let _ = driver.await;
     }
 }
@@ -109,7 +109,7 @@ impl<F: FileSystem> LogWriter<F> for PartitionHead<F> {
         if let Some(checkpointer) = self.checkpointer {
             checkpointer.finish(closed.is_ok().then_some(end)).await;
         }
-        // A panic of the driver has been told, and it does nothing more.
+        // A driver panic has already been reported.
         let _ = self.driver.await;
         closed
     }

@@ -79,12 +79,12 @@ impl LeaderEpochs {
         self.0.drain(..gone);
     }
 
-    /// How many ended before the log begins.
+    /// The number of epochs that ended before `log_start`.
     fn gone(&self, log_start: u64) -> usize {
         self.begun_by(log_start).saturating_sub(1)
     }
 
-    /// How many have begun at an offset.
+    /// The number of epochs that start at or before `offset`.
     fn begun_by(&self, offset: u64) -> usize {
         self.0.partition_point(|start| start.offset <= offset)
     }
@@ -129,16 +129,16 @@ mod tests {
     fn an_epoch_ends_where_kafka_says() {
         let epochs = epochs(&[(2, 0), (3, 50), (7, 100)]);
         for (log, asked, end) in [
-            // The present one ends where the log does.
+            // The current epoch ends at the log end.
             (0..160, 7, Some((7, 160))),
             (0..160, 8, None),
             (0..160, -1, None),
             (0..160, i32::MIN, None),
             (0..160, 3, Some((3, 100))),
-            // Those that left nothing.
+            // Epochs without records.
             (0..160, 6, Some((3, 100))),
             (0..160, 0, Some((0, 0))),
-            // What is gone from the log's start is known no more.
+            // Epochs before the log start are forgotten.
             (60..160, 2, Some((2, 60))),
             (60..160, 3, Some((3, 100))),
             (100..160, 3, Some((3, 100))),
@@ -163,7 +163,7 @@ mod tests {
         begun.begin(4, 50);
         assert_eq!(begun, epochs(&[(2, 0), (4, 50)]));
         begun.begin(5, 60);
-        // The log has lost all of the last two.
+        // The log has lost all records of the last two epochs.
         begun.begin(6, 40);
         assert_eq!(begun, epochs(&[(2, 0), (6, 40)]));
     }
@@ -182,13 +182,13 @@ mod tests {
     }
 
     proptest! {
-        /// In each life a log is written to, and at its end it loses what was not durable. A client that read all
-        /// there was in one of them goes back to just where the records are others than those that it read.
+        /// Each life appends to the log and then loses its unsynced tail. A client that read the
+        /// whole log in any life rewinds exactly to the first record that differs.
         #[test]
         fn a_client_goes_back_to_the_first_record_that_is_another(
             lives in proptest::collection::vec((0_usize..6, 0_usize..8), 1..12),
         ) {
-            // Each record is the life that wrote it.
+            // Each record is the number of the life that wrote it.
             let mut log: Vec<i32> = Vec::new();
             let mut read = Vec::new();
             for (life, (written, lost)) in (1..).zip(&lives) {

@@ -22,7 +22,7 @@ pub(crate) struct Producers {
 /// Shared by the append path and the snapshot source.
 pub(crate) type SharedProducers = Arc<Mutex<Producers>>;
 
-/// Nobody ever waits for them for long: a sidecar is made of them between two turns' decisions.
+/// The lock is held only briefly: snapshots are encoded between group commits.
 pub(crate) fn lock(producers: &SharedProducers) -> MutexGuard<'_, Producers> {
     producers.lock()
 }
@@ -78,7 +78,7 @@ pub(crate) struct ProducerStateLoader {
     found: Producers,
     /// State replayed from the legacy snapshot.
     continued: Option<Producers>,
-    /// Whether the log has a sidecar that was of use.
+    /// Whether the log has a usable state snapshot.
     pub(crate) has_sidecar: bool,
 }
 
@@ -93,9 +93,9 @@ impl ProducerStateLoader {
         }
     }
 
-    /// The producers of a log that ends at an offset.
+    /// Returns the state of a log that ends at `end_offset`.
     pub(crate) fn finish(self, end_offset: u64) -> Producers {
-        // A snapshot beyond the log's end speaks of batches that are not there.
+        // A snapshot beyond the log end describes batches that were lost.
         let continued = self.continued.filter(|c| c.end_offset <= end_offset);
         let known = continued.unwrap_or(self.found);
         Producers {

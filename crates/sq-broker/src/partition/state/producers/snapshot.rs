@@ -57,7 +57,7 @@ pub enum SnapshotDamage {
 }
 
 impl ProducerTable {
-    /// The snapshot of this table and these epochs, as the state below `offset`.
+    /// Encodes this table and `epochs` as the state below `offset`.
     pub fn encode_snapshot(&self, epochs: &LeaderEpochs, offset: u64) -> Bytes {
         let worst = PRODUCER_LEN + BATCHES_PER_PRODUCER * BATCH_LEN;
         let most = HEADER_LEN + self.len() * worst + EPOCHS_LEN + epochs.iter().len() * EPOCH_LEN;
@@ -134,7 +134,7 @@ impl ProducerTable {
 
 fn decode_epochs(rest: &mut &[u8]) -> Result<LeaderEpochs, SnapshotDamage> {
     let count = rest.try_get_u32().map_err(|_| SnapshotDamage::Content)?;
-    // What is left is what they take, so it bounds them.
+    // The remaining bytes must match the count, which bounds the allocation.
     if usize::try_from(count).ok() != Some(rest.len() / EPOCH_LEN) {
         return Err(SnapshotDamage::Content);
     }

@@ -47,10 +47,10 @@ impl Default for ProducerLimits {
 pub(super) struct Producer {
     pub(super) epoch: i16,
     pub(super) batches: VecDeque<BatchEntry>,
-    /// Set while the log holds no batch of this epoch and a first one failed: the sequence that has
-    /// to come before any other, for as long as it is waited for.
+    /// The sequence that must be retried first. Set for the retry window if this epoch's first
+    /// batch failed and the log holds none.
     pub(super) awaited: Option<i32>,
-    /// Wall milliseconds of the last append, or of when the awaited one failed last.
+    /// Wall clock milliseconds of the last append, or of the awaited batch's last failure.
     pub(super) last_append_ms: u64,
     /// The producer's key in the order of appends.
     pub(super) tick: u64,
@@ -169,7 +169,7 @@ impl ProducerTable {
             .filter(|p| !self.is_expired(p, now_ms))
     }
 
-    /// The producers with the one that wrote longest ago first.
+    /// The producers, least recently active first.
     pub(super) fn iter(&self) -> impl Iterator<Item = (i64, &Producer)> {
         self.order
             .values()
@@ -197,7 +197,7 @@ impl ProducerTable {
     }
 
     fn is_expired(&self, producer: &Producer, now_ms: u64) -> bool {
-        // A clock that was set back makes nobody older.
+        // If the clock was set back, the idle time is zero.
         let idle_ms = now_ms.saturating_sub(producer.last_append_ms);
         let expiry = match producer.awaited {
             Some(_) => self.limits.expiry.min(RETRY_WINDOW),

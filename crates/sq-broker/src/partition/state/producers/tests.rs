@@ -18,7 +18,7 @@ fn table() -> ProducerTable {
     ProducerTable::new(ProducerLimits::default())
 }
 
-/// What a table alone says about a batch.
+/// Checks a batch against the table, with nothing in flight.
 fn admit(table: &ProducerTable, batch: ProducerStamp, next_offset: u64, now_ms: u64) -> Verdict {
     let mut admission = Admission::default();
     admission.begin(now_ms);
@@ -27,8 +27,8 @@ fn admit(table: &ProducerTable, batch: ProducerStamp, next_offset: u64, now_ms: 
 
 #[test]
 fn a_retry_of_a_stored_batch_is_answered_with_its_offset() {
-    // A broker answered OUT_OF_ORDER to the retry of a batch it had stored; the client raised its
-    // epoch and sent the records again, and they were stored twice.
+    // Regression: the retry of a stored batch got OUT_OF_ORDER, so the client bumped its epoch and
+    // the records were stored twice.
     let mut table = table();
     table.record(&stamp(9, 0, 0, 5), 0, 1);
     assert_eq!(
@@ -91,7 +91,7 @@ fn a_new_epoch_begins_at_zero_and_shuts_out_the_old_one() {
         admit(&table, stamp(1, 3, 5, 1), 6, 1),
         Verdict::StaleEpoch { current: 4 }
     );
-    // Nor does a batch of the old epoch count as a duplicate in the new one.
+    // A batch of the old epoch is not a duplicate in the new one.
     assert_eq!(
         admit(&table, stamp(1, 4, 0, 5), 6, 1),
         Verdict::OutOfOrder { expected: 1 }
@@ -111,8 +111,8 @@ fn sequences_go_on_at_zero_behind_the_greatest() {
 
 #[test]
 fn a_producer_that_was_forgotten_goes_on_where_it_was() {
-    // A producer idle for longer than the expiry was refused with its next batch, at sequence 7,
-    // and its application was stuck. Nothing is known of it any more, so any sequence will do.
+    // Regression: an expired producer's next batch, at sequence 7, was rejected and its application
+    // hung. An unknown producer may start at any sequence.
     let limits = ProducerLimits {
         expiry: Duration::from_mins(10),
         ..ProducerLimits::default()
@@ -168,8 +168,8 @@ fn the_producer_that_wrote_longest_ago_makes_room() {
 
 #[test]
 fn a_group_sees_its_own_batches_before_they_are_durable() {
-    // A retry that arrives together with its original, as after a client's time-out, must not be
-    // stored because the original is not yet in the log.
+    // A retry in the same group commit as its original, as after a client timeout, is a duplicate
+    // although the original is not in the log yet.
     let mut table = table();
     table.record(&stamp(1, 0, 0, 2), 0, 1);
     let mut group = Admission::default();
@@ -197,15 +197,14 @@ fn a_group_sees_its_own_batches_before_they_are_durable() {
         group.admit(&table, &stamp(2, 0, 40, 1), 6),
         Verdict::DuplicateInGroup { base_offset: 5 }
     );
-    // And nothing of it is left if the group fails.
+    // A failed group leaves no state.
     assert_eq!(admit(&table, stamp(1, 0, 2, 2), 2, 1), Verdict::Append);
 }
 
 #[test]
 fn a_pipeline_does_not_skip_the_batch_that_failed() {
-    // Of two batches in flight the first fails on a full disk and the second comes in after that.
-    // The producer is unknown, so any first sequence would be taken: the second, and then the
-    // retry of the first would be refused for good.
+    // The first of two pipelined batches fails on a full disk. An unknown producer may start at any
+    // sequence, so accepting the second would permanently reject the retry of the first.
     let mut table = table();
     table.record_failure(&stamp(1, 0, 0, 5), 1);
     assert_eq!(
@@ -215,7 +214,7 @@ fn a_pipeline_does_not_skip_the_batch_that_failed() {
     assert_eq!(admit(&table, stamp(1, 0, 0, 5), 0, 1), Verdict::Append);
     table.record(&stamp(1, 0, 0, 5), 0, 1);
     assert_eq!(admit(&table, stamp(1, 0, 5, 5), 5, 1), Verdict::Append);
-    // One that is known keeps what is known of it.
+    // A failure does not change a known producer's state.
     table.record_failure(&stamp(1, 0, 5, 5), 1);
     assert_eq!(
         admit(&table, stamp(1, 0, 0, 5), 5, 1),
@@ -225,12 +224,12 @@ fn a_pipeline_does_not_skip_the_batch_that_failed() {
 
 #[test]
 fn a_batch_that_failed_and_never_comes_again_is_not_waited_for_for_long() {
-    // aiokafka before 0.13 gives a record up when the disk fails, and goes on with the next sequence. Where that
-    // happened to its first one, all others were out of order for a day.
+    // aiokafka before 0.13 drops a record after a disk error and continues with the next sequence.
+    // If that was its first record, all others were out of order for a day.
     let mut table = table();
     let minute = 60_000;
     table.record_failure(&stamp(1, 0, 0, 5), 0);
-    // It is waited for from when it came last, whatever came behind it.
+    // The window starts at the awaited batch's last failure; later batches do not extend it.
     table.record_failure(&stamp(1, 0, 0, 5), minute);
     table.record_failure(&stamp(1, 0, 5, 1), 2 * minute);
     let next = |table: &ProducerTable, now_ms| admit(table, stamp(1, 0, 5, 1), 0, now_ms);
@@ -294,7 +293,7 @@ fn a_snapshot_of_the_version_before_is_of_epoch_0() {
     let mut bytes = table
         .encode_snapshot(&LeaderEpochs::default(), 120)
         .to_vec();
-    // It ended behind the producers.
+    // Version 1 ends after the producers.
     bytes.truncate(bytes.len() - 8);
     bytes[5] = 1;
     bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
@@ -322,8 +321,8 @@ fn every_flipped_bit_and_every_cut_of_a_snapshot_is_noticed() {
 }
 
 proptest! {
-    /// Whatever a producer sends, each of its records is in the log once and in order: a batch is
-    /// stored only right behind the one before it.
+    /// Whatever a producer sends, each record is stored once and in order: a batch is accepted only
+    /// directly after its predecessor.
     #[test]
     fn a_log_never_holds_a_sequence_twice_or_out_of_order(
         sends in proptest::collection::vec((0..30_i32, 1..4_u32), 1..60),
