@@ -371,11 +371,11 @@ async fn reserve<F: FileSystem>(
     }
 }
 
-/// Has the first rolls know how long a commit takes.
+/// Measures the metadata commit latency, so that the first rolls can use it.
 fn time_a_commit<F: FileSystem>(meta: &Metadata<F>, env: &PartitionEnv<F>) {
     let (meta, clock, node) = (meta.clone(), Arc::clone(&env.clock), env.node.clone());
     tokio::spawn(async move {
-        // What is committed first waits for the log to run as well.
+        // The first commit also waits for the log to start, so it is not timed.
         if meta.register().await.is_err() {
             return;
         }
@@ -408,11 +408,11 @@ fn partition_limits(settings: &Settings) -> PartitionLimits {
     }
 }
 
-/// An id as Kafka writes it: base 64 for URLs, without padding, 22 characters.
+/// Formats an id as Kafka does: 22 characters of unpadded URL-safe base64.
 fn kafka_text(id: Uuid) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let bits = id.as_u128();
-    // 22 digits of 6 bits are 132: the last digit's lower four are padding.
+    // 22 digits hold 132 bits, so the low four bits of the last are padding.
     let digit = |n: u32| {
         let shifted = if n < 21 {
             bits >> (122 - 6 * n)
@@ -437,8 +437,7 @@ mod tests {
     use super::kafka_text;
     use crate::testing::{DIR, TestBroker, block_on, try_start_with};
 
-    /// A broker, and what its start synced before it could answer anybody. The metadata log can't begin
-    /// to run meanwhile.
+    /// Starts a broker with its metadata log stalled, and also returns what was synced during start-up.
     async fn start(fs: &InMemoryFileSystem, clock: &VirtualClock) -> (TestBroker, Vec<String>) {
         let never = Fault::delay(Duration::from_hours(1)).on(&[OpKind::ListDir]);
         fs.inject(never.path(PathPattern::Exactly("/data/@raft".into())));
@@ -453,7 +452,7 @@ mod tests {
 
     #[test]
     fn a_start_syncs_what_its_first_answers_rest_on_and_nothing_else() {
-        // Room on the disk, and a log of the metadata that takes commands, are for later.
+        // Reserving disk space and starting the metadata log are deferred.
         block_on(async {
             let clock = VirtualClock::new();
             let fs = InMemoryFileSystem::with_clock(1, Arc::new(clock.clone()));

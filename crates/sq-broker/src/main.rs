@@ -17,11 +17,11 @@ use tracing_subscriber::EnvFilter;
 /// Threads that may block in the file system at a time.
 const BLOCKING_THREADS: usize = 64;
 
-/// How long such a thread is kept for further work. For as long as there is one, work waits for it where the system has
-/// no more threads; with none left, whoever has some panics.
+/// Keeps blocking threads alive. If the system cannot create a thread, work queues for an existing
+/// one; with none left, spawning panics.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_hours(24 * 365);
 
-/// The environment variable that says what is logged.
+/// The environment variable that holds the log filter.
 const LOG_VARIABLE: &str = "SQ_LOG";
 
 const DEFAULT_LOG_FILTER: &str = "info";

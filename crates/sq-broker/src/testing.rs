@@ -35,13 +35,13 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
         .block_on(future)
 }
 
-/// What is logged on this thread, from its beginning on until it is dropped.
+/// Captures this thread's log output until dropped.
 pub(crate) struct Logged {
     text: Arc<Mutex<Vec<u8>>>,
     _until_dropped: DefaultGuard,
 }
 
-/// Adds to a text that others read.
+/// Appends to a shared buffer.
 struct Writer(Arc<Mutex<Vec<u8>>>);
 
 impl Write for Writer {
@@ -70,7 +70,7 @@ impl Logged {
         }
     }
 
-    /// The lines so far that say this.
+    /// The captured lines that contain `words`.
     pub(crate) fn lines_with(&self, words: &str) -> Vec<String> {
         let text = String::from_utf8(self.text.lock().unwrap().clone()).unwrap();
         let lines = text.lines().filter(|line| line.contains(words));
@@ -95,7 +95,7 @@ pub(crate) fn new_topic(name: &str) -> NewTopic {
     }
 }
 
-/// Every write and sync of the metadata log fails, and so do those of the next ones.
+/// Fails every write, sync and file creation of the metadata log.
 pub(crate) fn failing_metadata() -> Fault {
     Fault::new(Effect::Fail(Errno::Io))
         .on(&[OpKind::WriteAt, OpKind::SyncData, OpKind::CreateNew])
@@ -103,8 +103,7 @@ pub(crate) fn failing_metadata() -> Fault {
         .always()
 }
 
-/// Runs a life for every way of ending it, and for each with ever more operations before the end, until
-/// it says that it was not cut short.
+/// Runs `life` for each kind of stop, crashing after more and more operations, until it returns false (no crash).
 pub(crate) async fn cut_short_anywhere(mut life: impl AsyncFnMut(Stop, u64) -> bool) {
     for stop in Stop::ALL {
         for at in sq_sim::test_sample(31, 0..) {
@@ -117,7 +116,7 @@ pub(crate) async fn cut_short_anywhere(mut life: impl AsyncFnMut(Stop, u64) -> b
 
 pub(crate) type TestBroker = Arc<Broker<InMemoryFileSystem>>;
 
-/// Starts a broker on a disk, as a process of its own.
+/// Starts a broker on `fs` as a new simulated process.
 pub(crate) async fn try_start_with(
     fs: &InMemoryFileSystem,
     seed: u64,
@@ -126,11 +125,11 @@ pub(crate) async fn try_start_with(
 ) -> Result<TestBroker, StartError> {
     let mut config = Config {
         data_dir: DIR.into(),
-        // The simulated disk is slow to allocate much.
+        // Large allocations are slow on the simulated disk.
         reserve_bytes: 64 << 10,
         ..Config::default()
     };
-    // On a disk that takes nothing there is no successor to wait for.
+    // Fail fast when a faulty disk cannot provide a successor.
     config.roll.longest_wait = Duration::from_millis(1);
     set(&mut config);
     let fs = Arc::new(fs.for_this_process());
@@ -147,7 +146,7 @@ pub(crate) async fn try_start_with(
     Broker::start(config, HostPort::new("localhost", 9092), surroundings).await
 }
 
-/// A broker on a simulated disk and clock that keeps no reserve, and whatever it is given.
+/// Starts a broker on a simulated disk and clock, without a reserve or time-based retention.
 pub(crate) async fn broker(
     fs: &InMemoryFileSystem,
     clock: &VirtualClock,
@@ -156,7 +155,7 @@ pub(crate) async fn broker(
     let set = |config: &mut Config| {
         config.reserve_bytes = 0;
         config.roll = RollConfig::default();
-        // What these batches hold is from 1970.
+        // The test batches have timestamps from 1970.
         config.topic.retention_ms = None;
         set(config);
     };
@@ -164,7 +163,7 @@ pub(crate) async fn broker(
     started.unwrap()
 }
 
-/// Lets the tasks run for so long.
+/// Advances the clock by `time` while letting tasks run.
 pub(crate) async fn pass(clock: &VirtualClock, mut time: Duration) {
     while !time.is_zero() {
         for _ in 0..200 {
@@ -176,7 +175,7 @@ pub(crate) async fn pass(clock: &VirtualClock, mut time: Duration) {
     }
 }
 
-/// What becomes of something while time goes by: what waits for a segment to go to gives up at last.
+/// Awaits `future` while advancing the clock, so that its timeouts fire.
 pub(crate) async fn in_time<T>(clock: &VirtualClock, future: impl Future<Output = T>) -> T {
     tokio::select! {
         biased;

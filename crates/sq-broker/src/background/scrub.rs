@@ -47,7 +47,7 @@ pub(super) async fn run<F: FileSystem>(
                 let mut found = Vec::new();
                 let checked = scrub.check(&reader, |finding| found.push(finding)).await;
                 if partition.reader_now().is_err() {
-                    // Its files went with it.
+                    // The files may have been deleted with the partition.
                     continue;
                 }
                 for finding in found {

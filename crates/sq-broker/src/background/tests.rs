@@ -66,7 +66,7 @@ fn what_was_found_is_told_once() {
             pass(&clock, minutes(1)).await;
             assert_eq!(broker.damage_found(), found);
         }
-        // What is new is told, and a topic that goes meanwhile is no damage.
+        // New damage is reported; a topic deleted during the scrub is not.
         let segment = format!("{DIR}/t/0/{:020}.wal", 0);
         fs.flip_bit(&segment, 32 + 70, 0).unwrap();
         clock.advance(week);
@@ -81,14 +81,13 @@ fn what_was_found_is_told_once() {
 
 #[test]
 fn retention_is_at_two_logs_at_a_time_and_comes_to_all() {
-    // Every five minutes all logs were put in front of the threads that append, at once, and what a client
-    // sent then waited behind the syncs of each.
+    // Regression: retention queued all logs on the append threads at once, so produce requests waited for their syncs.
     block_on(async {
         let clock = VirtualClock::new();
         let fs = InMemoryFileSystem::with_clock(1, Arc::new(clock.clone()));
         let (_broker, topic) = expiring(&fs, &clock, 20).await;
         let slow = |time| Fault::delay(time).on(&[OpKind::SyncAll]);
-        // The manifest is written when the log has let go.
+        // The manifest is written after the log drops its segments.
         fs.inject(slow(Duration::from_secs(1)).path_ends_with(".manifest-tmp"));
         let stuck = PathPattern::Under("/data/t/3".into());
         fs.inject(slow(Duration::from_hours(1)).path(stuck));
@@ -107,7 +106,7 @@ fn retention_is_at_two_logs_at_a_time_and_comes_to_all() {
 
 #[test]
 fn what_a_check_lets_go_of_is_free_with_it() {
-    // A segment that took appends was left within one check, and its room was free with the next, five minutes later.
+    // Regression: an emptied active segment was not deleted until the next check, five minutes later.
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let (_broker, topic) = expiring(&fs, &clock, 3).await;
@@ -122,8 +121,8 @@ fn what_a_check_lets_go_of_is_free_with_it() {
 
 #[test]
 fn logs_that_expire_together_leave_the_metadata_to_others() {
-    // Each that was emptied asked for a successor at once, and again when none came in time. They asked for more
-    // than the metadata's disk could take, so nobody was answered any more: no topic was created, no log rolled.
+    // Regression: every emptied log requested a successor at once and retried on timeout. That
+    // overloaded the metadata disk and stalled all topic creations and rolls.
     block_on(async {
         let clock = VirtualClock::new();
         let fs = InMemoryFileSystem::with_clock(1, Arc::new(clock.clone()));
@@ -138,7 +137,7 @@ fn logs_that_expire_together_leave_the_metadata_to_others() {
             }
         };
         seconds(5).await;
-        // Nor does a log's retention wait for the ends of others.
+        // Retention of one log does not wait for the rolls of others.
         let is_emptied = |p: &Partition<_>| p.reader_now().unwrap().start_offset() == 1;
         assert!(topic.partitions().iter().all(is_emptied));
         seconds(15).await;

@@ -55,7 +55,7 @@ pub enum ClientError {
         /// The cause.
         source: FrameError,
     },
-    /// The connection was closed instead of an answer.
+    /// The broker closed the connection without responding.
     #[error(
         "{broker} closed the connection without an answer (a SASL listener needs --sasl-username)"
     )]
@@ -278,7 +278,7 @@ impl Client {
     }
 }
 
-/// A request as a frame, its length before it.
+/// Encodes a request as a length-prefixed frame.
 fn encode<R: Request>(
     request: &R,
     version: i16,

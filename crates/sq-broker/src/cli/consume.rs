@@ -105,7 +105,7 @@ impl ConsumeArgs {
             consumer.run(&mut BufWriter::new(io::stdout())).await
         };
         match result.await {
-            // The reader has seen enough, as with `| head`.
+            // The pipe was closed, as with `| head`.
             Err(error)
                 if error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::BrokenPipe) =>
             {

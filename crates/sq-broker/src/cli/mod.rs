@@ -50,13 +50,13 @@ pub use serve::{ServeArgs, ServeError};
 pub use topic::{AlterTopicArgs, TopicCommand};
 pub use user::UserArgs;
 
-/// Writes what a command has to say, and gives its exit code.
+/// Prints a command's output and returns its exit code.
 fn finish<E: Display>(output: &[u8], result: Result<(), E>) -> ExitCode {
     let written = std::io::stdout()
         .write_all(output)
         .and_then(|()| std::io::stdout().flush());
     let lost = match written {
-        // A reader that has read enough (`| head`) is no failure.
+        // A closed pipe (`| head`) is not a failure.
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
             Some(format!("can't write: {error}"))
         }

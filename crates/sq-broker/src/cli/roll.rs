@@ -106,7 +106,7 @@ impl RollCommand {
                 }
                 Ok(answer) => answer,
             };
-            // One whose log can't be opened hides no other.
+            // A partition that fails to open must not hide the others.
             refused = refused.and(accepted(
                 &format!("{name}/{partition}"),
                 answer.error_code,

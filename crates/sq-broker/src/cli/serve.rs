@@ -63,7 +63,7 @@ pub struct ServeArgs {
 /// A failed start or shutdown.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The settings file can't be read.
+    /// The configuration file cannot be read.
     #[error("{path}: {error}")]
     ConfigFile {
         /// The file.
@@ -96,7 +96,7 @@ pub enum ServeError {
     /// The system random source failed.
     #[error("can't read system randomness: {0}")]
     Entropy(String),
-    /// The threads that write to the disk can't be started.
+    /// The append or watchdog threads failed to start.
     #[error("can't start threads: {0}")]
     Threads(#[source] io::Error),
     /// Installing signal handlers failed.
@@ -115,8 +115,7 @@ pub enum ServeError {
     },
 }
 
-/// How many appends may be writing or syncing at a time. Each is to a partition of its own, and the
-/// file system lets syncs that come together share one commit.
+/// Concurrent writes or syncs, each to a different partition. The file system lets concurrent syncs share a commit.
 const APPEND_THREADS: usize = 8;
 
 impl ServeArgs {
@@ -140,7 +139,7 @@ impl ServeArgs {
         let budget = DescriptorBudget::new(open_files::raise_limit(), configured);
         *max_connections = budget.connections;
         tracing::info!(budget.connections, budget.files, "file descriptor limits");
-        // Before anything is opened: a signal during a long recovery ends it in order, too.
+        // Installed before anything is opened, so that a signal during a long recovery also stops the broker cleanly.
         let mut stop =
             stop_signal(Arc::clone(log), may_take_hangups()).map_err(ServeError::Signals)?;
         let fs = Arc::new(OsFileSystem::blocking_pool());
@@ -169,7 +168,7 @@ impl ServeArgs {
             .map_err(|error| ServeError::Entropy(error.to_string()))?;
         let threads = AppendThreads::start(APPEND_THREADS).map_err(ServeError::Threads)?;
         let env = BrokerEnv {
-            // A successor, too, is prepared past the cache that its appends go past.
+            // Successors are prepared with the same direct I/O setting as appends.
             fs: disk(OsFileSystem::blocking_pool()),
             appends: Appends {
                 fs: disk(OsFileSystem::inline()),
@@ -284,13 +283,12 @@ fn read_text(path: &Path) -> io::Result<String> {
     decode_text(&bytes)
 }
 
-/// Where Linux tells what a process does at signals.
+/// Lists the process's signal dispositions on Linux.
 const PROCESS_STATUS: &str = "/proc/self/status";
 
-/// Whether SIGHUP is the process's to take: whoever started it with `nohup` wants it to go on. Where that can't be
-/// known, it is left as it is.
+/// Whether to handle SIGHUP. False if it is ignored, as under `nohup`, or its disposition is unknown.
 pub(super) fn may_take_hangups() -> bool {
-    // Not through the file system, which reads what a file's length says: this has none.
+    // Bypasses `FileSystem`, which relies on the file size; procfs reports 0.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC;
     let Ok(file) = rustix::fs::open(PROCESS_STATUS, flags, Mode::empty()) else {
         return false;
@@ -305,8 +303,7 @@ pub(super) fn may_take_hangups() -> bool {
     ignored.is_some_and(|mask| mask & 1 == 0)
 }
 
-/// Turns true at the first SIGTERM, SIGINT or, if `takes_hangups`, SIGHUP, as when its terminal is closed. A second one
-/// ends the process at once.
+/// Turns true at the first SIGTERM, SIGINT or, if `takes_hangups`, SIGHUP. A second signal exits immediately.
 pub(super) fn stop_signal(
     log: Arc<LogLines>,
     takes_hangups: bool,
@@ -361,7 +358,7 @@ fn greet(server: &Server, advertised: &HostPort, settings: &Settings) {
         lines.push(format!("try it: echo hello | kcat -P -b {advertised} -t demo; kcat -C -e -b {advertised} -t demo"));
     }
     let text = lines.join("\n") + "\n";
-    // Whoever closed standard output wants no greeting.
+    // Standard output may be closed.
     let _ = io::stdout()
         .write_all(text.as_bytes())
         .and_then(|()| io::stdout().flush());

@@ -65,7 +65,7 @@ impl HostPort {
     pub fn is_unspecified(&self) -> bool {
         match self.socket_host().parse::<IpAddr>() {
             Ok(address) => address.to_canonical().is_unspecified(),
-            // Fewer numbers than four are an address as well (inet_aton(3)).
+            // inet_aton(3) also accepts fewer than four numbers.
             Err(_) => self.host.split('.').all(is_zero),
         }
     }
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn knows_the_addresses_nobody_can_connect_to() {
-        // A broker that was told to listen on 0 did so everywhere, and told its clients to connect to 0.
+        // Regression: a broker on host `0` listened on all interfaces and advertised `0`.
         for text in [
             "0.0.0.0:1",
             "[::]:1",

@@ -209,7 +209,7 @@ mod tests {
                 "default_partitions = 0",
                 "default_partitions: 0 is not between 1 and 10000",
             ),
-            // It was taken, and then no topic could be created.
+            // Regression: this was accepted, and then no topic could be created.
             (
                 "default_partitions = 10001",
                 "default_partitions: 10001 is not between 1 and 10000",

@@ -316,8 +316,8 @@ mod tests {
 
     #[test]
     fn what_nobody_can_connect_to_is_not_advertised() {
-        // A broker that listened on 0.0.0.0 told its clients to connect to 0.0.0.0: each reached
-        // itself, or nothing, and timed out without a word about why.
+        // Regression: a broker advertised 0.0.0.0, so clients connected to themselves and timed out
+        // without explanation.
         for listen in ["0.0.0.0:9092", "[::]:9092"] {
             let mut config = Config::from_toml(&format!("listen = \"{listen}\"")).unwrap();
             let error = config.validate().unwrap_err();

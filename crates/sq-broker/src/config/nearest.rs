@@ -1,10 +1,10 @@
 //! Suggestions for misspelt setting names.
 
-/// The longest name that is compared, in bytes; those that are known are a good deal shorter. A client's may be as long
-/// as a request, and a comparison takes far longer than sending it does.
+/// The longest name that is compared, in bytes. Known names are much shorter, and comparing a
+/// request-sized one is slow.
 const MOST_BYTES: usize = 64;
 
-/// The nearest of `known`, if one is near enough to be what was meant.
+/// The closest name in `known`, if it is a likely match.
 pub(super) fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     if name.len() > MOST_BYTES {
         return None;
@@ -16,7 +16,7 @@ pub(super) fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> O
         .map(|(_, candidate)| candidate)
 }
 
-/// The end of a message about an unknown name.
+/// The "did you mean" suffix of an error message.
 pub(super) fn suggestion(nearest: Option<&str>) -> String {
     nearest.map_or_else(String::new, |name| format!("; did you mean {name}?"))
 }

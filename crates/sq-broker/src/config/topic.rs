@@ -357,7 +357,7 @@ impl TopicConfig {
         }
     }
 
-    /// A setting's value, as Kafka writes it: −1 for no bound.
+    /// A setting's value in Kafka's form: −1 is unlimited.
     pub fn get(&self, key: TopicKey) -> i64 {
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         match key {
@@ -370,7 +370,7 @@ impl TopicConfig {
         }
     }
 
-    /// Sets a value that [`TopicKey::check`] has let through; another is brought into range.
+    /// Sets a value, clamping it to the range that [`TopicKey::check`] accepts.
     pub(super) fn set(&mut self, key: TopicKey, value: i64) {
         let (least, most) = key.range();
         let value = value.clamp(least, most);
@@ -458,7 +458,7 @@ mod tests {
 
     #[test]
     fn defaults_are_those_of_kafka() {
-        // But for how late a timestamp may be: an hour in Kafka 4, and anything before.
+        // Except for `message.timestamp.after.max.ms`: one hour in Kafka 4, unlimited before.
         let defaults = TopicConfig::default();
         let values = TopicKey::ALL.map(|key| (key.name(), defaults.get(key)));
         assert_eq!(
@@ -536,8 +536,8 @@ mod tests {
 
     #[test]
     fn what_is_wrong_and_long_is_neither_compared_nor_repeated() {
-        // A client sent a name of 100 MB. It was compared with those of all settings, for seconds, in which its thread
-        // served nobody else, and copied again and again on the way to a message of which a few bytes were sent.
+        // Regression: a 100 MB name was compared with every setting, blocking its thread for
+        // seconds, and copied repeatedly to build a short message.
         let long = "s".repeat(10_000);
         let near = format!("segment.bytes{}", &long[..60]);
         assert!(matches!(

@@ -12,7 +12,7 @@ use crate::util::quote::quote;
 
 type Parsed<T> = Result<T, ConfigError>;
 
-/// The most that a size may be, in bytes.
+/// The maximum of a size setting, in bytes.
 pub(super) const MAX_BYTES: i64 = 1 << 44;
 
 pub(super) const REDACTED: &str = "[redacted]";

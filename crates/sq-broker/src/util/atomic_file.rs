@@ -113,7 +113,7 @@ async fn write_temporary<F: FileSystem>(
     content: Bytes,
 ) -> io::Result<PathBuf> {
     let temporary = temporary_name(path)?;
-    // One that a crash or a failed sync left is not written again: its pages may be marked clean.
+    // Never reuse a file left by a crash or a failed sync: its pages may be marked clean.
     remove_if_there(fs, &temporary).await?;
     let file = fs.create_new(&temporary).await?;
     file.write_and_sync_at(0, &[content]).await?;

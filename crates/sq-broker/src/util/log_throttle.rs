@@ -32,7 +32,7 @@ mod tests {
 
     #[test]
     fn what_goes_on_is_said_once_in_a_while() {
-        // With a full disk, or no connection left, the log had a thousand lines a second.
+        // Regression: a full disk or the connection limit logged a thousand lines a second.
         let (clock, seldom) = (VirtualClock::new(), LogThrottle::default());
         let mut lines = Vec::new();
         for _ in 0..2_500 {

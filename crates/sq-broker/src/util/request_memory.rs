@@ -15,10 +15,10 @@ use crate::util::budget::{Budget, MemoryPermit};
 /// Requests up to this size fit the connection's buffer and are charged only once complete.
 pub const SMALL_BYTES: usize = 64 * 1024;
 
-/// The share of the memory that the elements of requests have: one part in so many.
+/// The element pool's share of the memory, as a divisor.
 const SHARE_OF_ELEMENTS: usize = 4;
 
-/// What large requests leave to small ones: one part in so many.
+/// The share reserved for small requests, as a divisor.
 const SHARE_OF_SMALL: usize = 8;
 
 /// How often a request waiting for the reserve pool retries the common pool.
@@ -28,7 +28,7 @@ const RETRY: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct RequestMemory {
     common: Budget,
-    /// For large requests that find no room in the common part.
+    /// For large requests when the common pool is full.
     reserve: Budget,
     elements: Budget,
 }
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn requests_that_hold_a_part_each_get_the_rest_one_after_the_other() {
-        // Were they to wait for what the others hold, none would ever arrive.
+        // They would deadlock if each waited for the memory that the others hold.
         block_on(async {
             let memory = Arc::new(RequestMemory::new(16 * MIB, 4 * MIB));
             let total: usize = memory.parts().iter().map(|part| part.total_bytes()).sum();

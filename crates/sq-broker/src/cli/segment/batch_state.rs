@@ -12,7 +12,7 @@ use crate::data_dir::layout::SEGMENTS_DIR;
 /// The broker's default decompression limit. A larger block is left unchecked.
 const MAX_BLOCK_BYTES: usize = 128 << 20;
 
-/// What is wrong with a batch although its frame is right.
+/// A fault in a batch whose frame is valid.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BatchProblem {
     /// The batch is not format 2, or its length differs from the frame's.
@@ -24,17 +24,17 @@ pub(super) enum BatchProblem {
     /// The batch and frame offsets differ.
     #[error("the record batch starts at offset {base_offset} and holds {count} records")]
     Offsets {
-        /// What the batch says.
+        /// The value in the batch header.
         base_offset: i64,
-        /// What the batch says.
+        /// The value in the batch header.
         count: i32,
     },
     /// The batch's own checksum is wrong.
     #[error("the record batch's CRC-32C is {stored:08x}, over its bytes {computed:08x}")]
     Checksum {
-        /// What the batch says.
+        /// The value in the batch header.
         stored: u32,
-        /// What its bytes give.
+        /// The computed checksum.
         computed: u32,
     },
 }

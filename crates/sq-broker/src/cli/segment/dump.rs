@@ -242,7 +242,7 @@ fn codec(batch: &BatchHeader) -> String {
         .map_or("?".to_owned(), |codec| codec.to_string())
 }
 
-/// What there is to say about a frame's batch.
+/// Describes a frame's batch.
 fn batch_words(frame: &Frame, kind: LogKind) -> String {
     match kind.batch_in(frame) {
         None => String::new(),

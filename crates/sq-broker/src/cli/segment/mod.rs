@@ -104,7 +104,7 @@ impl SegmentCommand {
             .await;
         let result = result.and_then(|()| Ok(out.flush()?));
         match result {
-            // A reader that has read enough (`| head`) is no failure.
+            // A closed pipe (`| head`) is not a failure.
             Err(SegmentError::Output(e)) if e.kind() == io::ErrorKind::BrokenPipe => {
                 ExitCode::SUCCESS
             }

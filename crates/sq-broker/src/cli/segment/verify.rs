@@ -31,7 +31,7 @@ use crate::cli::output::Format;
 use crate::cluster::metadata::META_LOG_DIR;
 use crate::data_dir::{layout, offset_checkpoint};
 
-/// How deep below a broker's data directory a partition is: its topic's directory, and its own.
+/// The depth of a partition below the data directory: `{topic}/{partition}`.
 const DEPTH: usize = 2;
 
 /// Two different races with a roll can show the same gap, so one recheck is not enough.
@@ -41,7 +41,7 @@ const RECHECKS: usize = 2;
 #[derive(Debug, Default)]
 struct Files {
     segments: Vec<SegmentName>,
-    /// The names of successors' files, and the ids in them.
+    /// The file names and ids of successors.
     prepared: Vec<(OsString, u64)>,
 }
 
@@ -62,44 +62,43 @@ impl Files {
     }
 }
 
-/// What was found in a partition.
+/// The result of verifying a partition.
 #[derive(Debug)]
 struct Findings {
-    /// By their offsets.
+    /// Sorted by offset.
     segments: Vec<Segment>,
-    /// Segments that should be there, each with that for its problem.
+    /// Missing segments, each with its problem.
     missing: Vec<Segment>,
     /// Successors without a record.
     prepared: Vec<Segment>,
 }
 
-/// What was found in one segment file.
+/// The result of verifying one segment file.
 #[derive(Debug)]
 struct Segment {
     path: PathBuf,
     base_offset: u64,
     kind: LogKind,
-    /// It has no name yet that says so: it begins where its first frame does.
+    /// A successor that has not been renamed yet. Its first frame gives the base offset.
     is_unnamed: bool,
-    /// Among segments of one base, the later one has the higher ordinal; 0 where no frame says it.
+    /// Orders segments with the same base offset; 0 if there is no frame.
     ordinal: u32,
-    /// The offset behind the last frame.
+    /// The offset after the last frame.
     end_offset: u64,
-    /// The highest offset that a frame says everything before was committed.
+    /// The highest commit offset recorded in a frame.
     committed: u64,
     frames: u64,
     records: u64,
-    /// What stands where the next frame should, since the last one.
+    /// The first error since the last valid frame.
     stop: Option<String>,
-    /// Offsets between frames, and what stands there.
+    /// Offsets missing between frames.
     gaps: Vec<Gap>,
-    /// What is not there and was never acknowledged.
+    /// Missing data that was never acknowledged.
     tails: Vec<String>,
-    /// What is wrong.
     problems: Vec<String>,
 }
 
-/// Offsets that should be in a segment, and why they are not.
+/// A range of missing offsets and its cause.
 #[derive(Clone, Debug)]
 struct Gap {
     from: u64,
@@ -227,7 +226,7 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> SegmentError {
     |source| SegmentError::Io { path, source }
 }
 
-/// What came of opening a file or directory that was seen a moment ago; `None` if it is not there any more.
+/// Returns `None` if a file or directory disappeared before it could be opened.
 fn unless_gone<T>(opened: io::Result<T>, path: &Path) -> Result<Option<T>, SegmentError> {
     match opened {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -280,7 +279,7 @@ fn report_partition(
     Ok(())
 }
 
-/// Reads all that a partition holds.
+/// Reads and verifies all segments of a partition.
 async fn look<F: FileSystem>(
     fs: &F,
     dir: &Path,
@@ -291,7 +290,8 @@ async fn look<F: FileSystem>(
     let entries = unless_gone(fs.list_dir(dir).await, dir)?;
     let mut files = Files::among(&entries.unwrap_or_default());
     let (mut segments, mut prepared) = (Vec::new(), Vec::new());
-    // The newest first: what it says of those before it is then older than what is read of them.
+    // Newest first, so that a concurrent write cannot make a segment claim commits that were not
+    // read from its predecessors.
     for (name, id) in &files.prepared {
         let mut successor = Segment::new(dir.join(name), 0);
         successor.is_unnamed = true;
@@ -338,7 +338,7 @@ async fn look<F: FileSystem>(
     })
 }
 
-/// A segment; `None` if it is no part of the log any more.
+/// Reads a segment. Returns `None` if it has been removed from the log.
 async fn read_segment<F: FileSystem>(
     fs: &F,
     dir: &Path,
@@ -347,7 +347,7 @@ async fn read_segment<F: FileSystem>(
     progress: &ProgressBar,
 ) -> Result<Option<Segment>, SegmentError> {
     let listed = manifest.entries.iter().find(|entry| entry.name == name);
-    // What retention let go of may be half gone.
+    // A segment removed by retention may be partly deleted.
     if listed.is_none() && manifest.removed.iter().any(|entry| entry.name == name) {
         return Ok(None);
     }
@@ -358,7 +358,7 @@ async fn read_segment<F: FileSystem>(
 }
 
 impl Findings {
-    /// What is wrong, each with the base offset of its segment: a file's name may change.
+    /// All problems, keyed by the segment's base offset because files may be renamed.
     fn problems(&self) -> HashSet<(u64, String)> {
         let segments = self.segments.iter().chain(&self.missing);
         let problems = segments.flat_map(|segment| {
@@ -368,7 +368,7 @@ impl Findings {
         problems.collect()
     }
 
-    /// Forgets what is wrong, but for this.
+    /// Retains only the given problems.
     fn keep(&mut self, problems: &HashSet<(u64, String)>) {
         for segment in self.segments.iter_mut().chain(&mut self.missing) {
             let base_offset = segment.base_offset;
@@ -378,20 +378,20 @@ impl Findings {
     }
 }
 
-/// The offset before which everything in the partition is known to have been acknowledged.
+/// The offset below which all records are known to have been acknowledged.
 fn acknowledged(segments: &[Segment], manifest: &ManifestContent) -> u64 {
     let by_frames = segments.iter().map(|segment| segment.committed).max();
     by_frames.unwrap_or(0).max(manifest.committed_before())
 }
 
-/// Segments that hold records of the log, by the manifest, and have no file.
+/// Segments that hold records according to the manifest but have no file.
 fn missing_files<'a>(
     names: &'a [SegmentName],
     manifest: &'a ManifestContent,
 ) -> impl Iterator<Item = &'a ManifestEntry> {
     let holds_records = |entry: &ManifestEntry| {
         let start = entry.name.base_offset.max(manifest.start_offset());
-        // What was cut off the log's end is no part of it, whatever the segment was sealed with.
+        // Truncated offsets do not count, even if the seal includes them.
         let limit = manifest.limit_of(entry.ordinal);
         start < entry.committed_before().min(limit)
     };
@@ -399,7 +399,7 @@ fn missing_files<'a>(
     entries.filter(move |entry| holds_records(entry) && !names.contains(&entry.name))
 }
 
-/// What a header says about a place that is not the directory's.
+/// Reports a header whose topic or partition does not match the directory.
 fn misplaced(header: &SegmentHeader, dir: &Path) -> Option<String> {
     let partition = dir.file_name()?.to_str()?.parse().ok()?;
     let topic = TopicName::new(dir.parent()?.file_name()?.to_str()?).ok()?;
@@ -429,8 +429,7 @@ impl Segment {
         }
     }
 
-    /// Takes in all that is in the file, of which the segment's id may be known; `None` if there is no file any
-    /// more.
+    /// Reads the whole file, using the segment `id` if known. Returns `None` if the file is gone.
     async fn read<F: FileSystem>(
         mut self,
         fs: &F,
@@ -508,8 +507,7 @@ impl Segment {
         self.end_offset = from.max(header.end_offset());
     }
 
-    /// All offsets that are not there but should be before those of a segment that starts at
-    /// `bound`: what a successor has is no longer its predecessor's to hold.
+    /// The missing offsets below `bound`, where the next segment starts.
     fn missing(&self, bound: Option<u64>, acknowledged: u64) -> Vec<Gap> {
         let from = self.end_offset;
         let to = bound.unwrap_or(acknowledged).max(from);
@@ -527,7 +525,7 @@ impl Segment {
             })
             .collect()
     }
-    /// Tells what is damaged from what was never acknowledged, with a segment behind this one that starts at `bound`.
+    /// Classifies each gap as damage or as an unacknowledged tail. The next segment starts at `bound`.
     fn judge(&mut self, bound: Option<u64>, acknowledged: u64) {
         for Gap { from, to, reason } in self.missing(bound, acknowledged) {
             let to = to.min(acknowledged);
@@ -541,7 +539,7 @@ impl Segment {
         }
     }
 
-    /// What there is to say of a successor without a record.
+    /// Describes a successor that has no records.
     fn without_a_record(&self) -> String {
         match &self.stop {
             Some(stop) => format!("no frame, and yet something {stop}"),

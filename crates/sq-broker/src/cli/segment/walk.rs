@@ -8,16 +8,16 @@ use sq_sim::FileHandle;
 use sq_storage::frame::{FRAME_HEADER_LEN, Frame, FrameError, FrameHeader, SEGMENT_ID_POSITION};
 use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
 
-/// How much is read at a time, in bytes.
+/// The read size in bytes.
 const WINDOW: usize = 1 << 20;
 
-/// A write ends with a page.
+/// Writes end at a page boundary.
 const PAGE_LEN: u64 = 4096;
 
-/// The zeros that a write ends with at least, where a file was another segment's before.
+/// The minimum number of zeros after a write to a recycled file.
 const END_LEN: u64 = 4;
 
-/// Why there is no frame of a segment at a position.
+/// Why a position holds no frame of this segment.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum NoFrame {
     /// Nothing was ever written here.
@@ -40,14 +40,13 @@ impl From<FrameError> for NoFrame {
     }
 }
 
-/// What stands in a segment file, from one position to the next.
+/// A region of a segment file.
 #[derive(Debug)]
 pub(super) enum Part {
-    /// A frame whose checksum is right.
+    /// A frame with a valid checksum.
     Frame {
         /// Where it starts.
         position: u64,
-        /// What it says.
         frame: Frame,
     },
     /// Invalid bytes followed by a valid frame.
@@ -58,7 +57,7 @@ pub(super) enum Part {
         until: u64,
         /// Why there is no frame here.
         error: NoFrame,
-        /// What a frame's header says here, unverified, if it could be one.
+        /// The unverified frame header at this position, if it parses.
         header: Option<FrameHeader>,
     },
     /// The rest of the file, without another frame.
@@ -69,12 +68,12 @@ pub(super) enum Part {
         length: u64,
         /// Why there is no frame here.
         error: NoFrame,
-        /// Whether there is anything but zeros, and what an earlier segment left in the file.
+        /// Whether it holds non-zero bytes, ignoring leftovers in a recycled file.
         has_data: bool,
     },
 }
 
-/// A segment file, read from its front to its end.
+/// A sequential reader of a segment file.
 #[derive(Debug)]
 pub(super) struct Walk {
     file: Box<dyn FileHandle>,
@@ -83,14 +82,13 @@ pub(super) struct Walk {
     window_at: u64,
     position: u64,
     segment_id: Option<u64>,
-    /// Whether the file was another segment's before.
     is_recycled: bool,
     done: bool,
 }
 
 impl Walk {
-    /// Starts behind the header. The id, where it is known, tells the segment's own frames from
-    /// others; else the first frame's is taken.
+    /// Starts after the header. Only frames with `segment_id` belong to the segment; it defaults to
+    /// the first frame's id.
     pub(super) async fn start(
         file: Box<dyn FileHandle>,
         segment_id: Option<u64>,
@@ -111,12 +109,12 @@ impl Walk {
         Ok((walk, header))
     }
 
-    /// Bytes of the file.
+    /// The file size in bytes.
     pub(super) fn length(&self) -> u64 {
         self.length
     }
 
-    /// What comes next; `None` behind the end.
+    /// Returns the next part, or `None` at the end.
     pub(super) async fn next(&mut self) -> io::Result<Option<Part>> {
         if self.done {
             return Ok(None);
@@ -172,19 +170,18 @@ impl Walk {
         })
     }
 
-    /// Where the segment's next frame behind `position` starts, at whatever byte; and whether
-    /// anything from `position` on is not zero.
+    /// Scans byte by byte for the segment's next frame after `position`. Also returns whether it saw non-zero data.
     async fn search(&mut self, position: u64) -> io::Result<(Option<u64>, bool)> {
         let (mut at, mut has_data) = (position, false);
         while at < self.length {
             let piece = self.bytes(at, FRAME_HEADER_LEN).await?;
             if piece.is_empty() {
-                // What a segment did not need was cut off since.
+                // The file's unused tail has been truncated since it was opened.
                 break;
             }
             let own = self.own_len(position, at, piece.len());
             has_data |= piece.iter().take(own).any(|byte| *byte != 0);
-            // Of an earlier segment's frames, nothing but the id tells this one's.
+            // In a recycled file, only the id distinguishes this segment's frames from old ones.
             let is_blind = self.is_recycled && self.segment_id.is_none();
             let found = candidates(&piece, self.segment_id).into_iter();
             for found in found.filter(|_| !is_blind) {
@@ -193,14 +190,14 @@ impl Walk {
                     return Ok((Some(found), true));
                 }
             }
-            // Overlapping, so that a header across two pieces is whole in the second.
+            // Pieces overlap, so that a header that spans two is complete in the second.
             at += piece.len().saturating_sub(FRAME_HEADER_LEN - 1).max(1) as u64;
         }
         Ok((None, has_data))
     }
 
-    /// How much of a piece at `at` can only be the segment's own, if its last frame ends at `position`: behind
-    /// the zeros of the last write, a file may hold what another segment left.
+    /// How many bytes of the piece at `at` must belong to this segment, whose last frame ends at
+    /// `position`. A recycled file may hold old data after the last write's zero padding.
     fn own_len(&self, position: u64, at: u64, length: usize) -> usize {
         if !self.is_recycled {
             return length;
@@ -230,7 +227,7 @@ impl Walk {
     }
 }
 
-/// Where in a piece a frame could start, by a look at its header alone.
+/// The positions in `piece` that hold a plausible frame header.
 fn candidates(piece: &Bytes, segment_id: Option<u64>) -> Vec<usize> {
     let plausible = |at: &usize| {
         piece
@@ -255,7 +252,7 @@ mod tests {
     use super::*;
     use crate::testing::{block_on, disk};
 
-    /// A segment that was sealed while it was read had the rest of its file asked for, byte by byte.
+    /// Regression: when a seal truncated the file during a walk, the missing tail was requested byte by byte.
     #[test]
     fn a_file_that_is_cut_meanwhile_ends_there() {
         block_on(async {

@@ -246,7 +246,7 @@ async fn create(
 
 async fn delete(name: &str, broker: &Broker) -> Result<(), TopicError> {
     let mut client = ClusterClient::connect(broker).await?;
-    // Version 6 has the one field, those before it the other; each version drops what it lacks.
+    // Version 6 replaced the field that lists the topics.
     let request = DeleteTopicsRequest::default().with_timeout_ms(client.timeout_ms());
     let request = if client
         .highest::<DeleteTopicsRequest>()
