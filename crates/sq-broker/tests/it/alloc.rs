@@ -20,16 +20,16 @@ static PROCESS_PEAK: AtomicUsize = AtomicUsize::new(0);
 #[global_allocator]
 static ALLOCATOR: Measured = Measured;
 
-/// What a thread asked for while it did something.
+/// A thread's allocations during a measurement.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Asked {
     /// The largest single allocation, in bytes.
     pub(crate) largest: usize,
-    /// The most that was held at once, beyond what was held before, in bytes.
+    /// The peak usage above the starting level, in bytes.
     pub(crate) peak: usize,
 }
 
-/// Does something and tells what memory it asked for.
+/// Runs `work` and measures its allocations.
 pub(crate) fn measure<T>(work: impl FnOnce() -> T) -> (T, Asked) {
     LARGEST.set(0);
     LIVE.set(0);

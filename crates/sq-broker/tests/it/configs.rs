@@ -60,7 +60,7 @@ fn a_topics_settings_say_where_they_come_from() {
                     )
                 })
                 .collect();
-            // 1: the topic's own; 4: the broker's file; 5: nobody's.
+            // Sources: 1 is the topic, 4 the broker's file, 5 the default.
             assert_eq!(
                 all,
                 [
@@ -109,8 +109,8 @@ fn a_topics_settings_say_where_they_come_from() {
 
 #[test]
 fn who_asks_for_what_is_done_anyway_gets_it() {
-    // Programs that create their own topics say such things of them. They were refused, and ended at their start; and
-    // those that looked for `cleanup.policy` among a topic's settings met null.
+    // Regression: applications that create their topics with these settings failed at start-up, and
+    // those that looked up `cleanup.policy` got null.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;

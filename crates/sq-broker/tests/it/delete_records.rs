@@ -28,7 +28,7 @@ fn request(topics: &[(&str, &[(i32, i64)])]) -> DeleteRecordsRequest {
         .with_timeout_ms(30_000)
 }
 
-/// What is answered: topic, partition, error code, low watermark.
+/// Returns the topic, partition, error code and low watermark of each result.
 async fn ask(
     client: &mut Client,
     version: i16,
@@ -67,7 +67,7 @@ async fn earliest(client: &mut Client, topic: &str) -> i64 {
     found.offset
 }
 
-/// The log begins at `start` for everybody who asks.
+/// Asserts that `ListOffsets` and `Fetch` both see `start` as the log start offset.
 async fn begins_at(client: &mut Client, topic: &str, start: i64) {
     assert_eq!(earliest(client, topic).await, start);
     let end = client.end(topic).await;
@@ -92,7 +92,7 @@ fn in_every_version_the_log_begins_where_the_client_says() {
             for _ in 0..4 {
                 client.append("t", Batch::of(5).bytes()).await;
             }
-            // Within a batch, at its start, and nothing more below that.
+            // Inside a batch, at a batch boundary, and below the current start (a no-op).
             for (offset, start) in [(0, 0), (7, 7), (10, 10), (3, 10), (10, 10)] {
                 let answered = ask(&mut client, version, &request(&[("t", &[(0, offset)])])).await;
                 assert_eq!(answered, [("t".to_owned(), 0, 0, start)]);
@@ -172,7 +172,7 @@ fn what_was_deleted_stays_so_across_restarts_and_offsets_go_on() {
     block_on(async {
         let mut broker = TestBroker::start().await;
         let mut client = broker.client().await;
-        // Several segments, and one that holds all.
+        // One topic with several segments and one with a single segment.
         let small = [("segment.bytes", "4096")];
         assert_eq!(client.create("rolled", 1, &small).await, 0);
         assert_eq!(client.create("one", 1, &[]).await, 0);
@@ -192,7 +192,7 @@ fn what_was_deleted_stays_so_across_restarts_and_offsets_go_on() {
                 begins_at(&mut client, topic, start).await;
             }
         }
-        // All of it, and a restart, and on it goes: at the offset that is next.
+        // After deleting everything and restarting, appends continue at the next offset.
         for end in [12, 13] {
             for topic in ["rolled", "one"] {
                 assert_eq!(delete(&mut client, topic, HIGH_WATERMARK).await, (0, end));
@@ -224,7 +224,7 @@ fn an_idempotent_producer_goes_on_after_what_it_wrote_was_deleted() {
                 sequence += 2;
             }
             let end = i64::from(sequence);
-            // Within the last batch, or behind it.
+            // Inside the last batch, or at its end.
             let deleted = if all { HIGH_WATERMARK } else { end - 1 };
             assert_eq!(delete(&mut client, "t", deleted).await.0, 0);
             if restarts {
@@ -232,7 +232,7 @@ fn an_idempotent_producer_goes_on_after_what_it_wrote_was_deleted() {
                 client = broker.client().await;
             }
         }
-        // While the broker runs a retry is known, although what it retries is gone.
+        // A running broker deduplicates a retry even if the original is deleted.
         let batch = Batch::of(2).by(7, 0, sequence);
         let end = client.append("t", batch.bytes()).await;
         assert_eq!(delete(&mut client, "t", HIGH_WATERMARK).await, (0, end + 2));
@@ -262,7 +262,7 @@ fn a_time_of_what_was_deleted_is_not_found() {
         assert_eq!((found(200).await, found(-3).await), (3, 3));
         assert_eq!(delete(&mut other, "t", HIGH_WATERMARK).await, (0, 4));
         assert_eq!((found(0).await, found(-3).await), (-1, -1));
-        // Of a batch that the log begins within, what is left.
+        // When the log starts inside a batch, only the remaining records count.
         let times = [700, 900, 100, 800];
         other.append("t", Batch::of(4).at(&times).bytes()).await;
         other.append("t", Batch::of(1).at(&[850]).bytes()).await;
@@ -278,7 +278,8 @@ fn a_time_of_what_was_deleted_is_not_found() {
 
 #[test]
 fn the_greatest_time_is_that_of_a_record_that_is_left() {
-    // Where the log began within a batch, it was that of a deleted record, with the offset of the batch's last.
+    // Regression: when the log started inside a batch, a deleted record's timestamp was returned
+    // with the batch's last offset.
     block_on(async {
         let broker = TestBroker::start().await;
         for (next, greatest) in [(750, (3, 800)), (800, (3, 800)), (850, (4, 850))] {
@@ -302,7 +303,7 @@ fn a_topic_that_is_deleted_or_a_broker_that_stops_answers() {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
         client.append("t", Batch::of(5).bytes()).await;
-        // Both at once, in whatever order they come.
+        // The two deletions race.
         let mut other = broker.client().await;
         let gone = DeleteTopicsRequest::default().with_topic_names(vec![name("t")]);
         other.send(3, &gone).await;

@@ -108,7 +108,7 @@ fn sessions_are_refused_so_that_clients_do_without() {
         let mut client = broker.client_with("t").await;
         client.append("t", Batch::of(1).bytes()).await;
         for version in 7..=12 {
-            // A new session is asked for, and none is given.
+            // The broker declines a new session.
             let request = fetch("t", 0, 0).with_session_epoch(0);
             let response = client.call(version, &request).await;
             assert_eq!((response.error_code, response.session_id), (0, 0));
@@ -116,7 +116,7 @@ fn sessions_are_refused_so_that_clients_do_without() {
                 values(response.responses[0].partitions[0].records.clone()).len(),
                 1
             );
-            // One that it never had.
+            // An unknown session.
             let request = fetch("t", 0, 0).with_session_id(77).with_session_epoch(1);
             let response = client.call(version, &request).await;
             let unknown = code(ResponseError::FetchSessionIdNotFound);
@@ -183,8 +183,8 @@ fn the_first_batch_is_whole_whatever_the_limits() {
 
 #[test]
 fn no_partition_of_a_long_list_is_left_out_for_ever() {
-    // With only a limit for each partition, a fetch of thousands took all the memory there was; with
-    // one for the whole response and always the same start, the last partitions were never served.
+    // With only per-partition limits, a fetch of thousands exhausts memory. With a total limit and
+    // a fixed starting partition, the last partitions starve.
     block_on(async {
         const PARTITIONS: i32 = 100;
         let broker = TestBroker::with(|config| {
@@ -225,7 +225,7 @@ fn no_partition_of_a_long_list_is_left_out_for_ever() {
     });
 }
 
-/// Fetches with room for four batches of 128 KiB, so that each answer but the last fills its room.
+/// Fetches with a limit of four 128 KiB batches, so that every response but the last is full.
 async fn fetch_four(client: &mut Client, offset: i64) -> Vec<(i64, Bytes)> {
     let mut request = fetch("t", 0, offset);
     request.topics[0].partitions = vec![fetch_partition(0, offset, 600_000)];
@@ -253,7 +253,7 @@ fn a_consumer_that_catches_up_gets_every_record_once_and_in_order() {
                 assert_eq!((offset, value[0]), (next, (next % 4).try_into().unwrap()));
                 next += 1;
             }
-            // Who goes elsewhere in between gets what is there, and then what comes behind.
+            // Seeking elsewhere returns the right data, and so does resuming afterwards.
             if next == 48 {
                 assert_eq!(fetch_four(&mut client, 8).await[0].0, 8);
             }
@@ -265,8 +265,7 @@ fn a_consumer_that_catches_up_gets_every_record_once_and_in_order() {
 
 #[test]
 fn what_was_read_ahead_of_a_deleted_topic_is_not_served_as_its_namesakes() {
-    // Batches are read before they are asked for. Those of a topic that was deleted and created again
-    // since then would be at offsets where the new topic has others.
+    // Batches read ahead from a deleted topic must not be served for a new topic of the same name.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -292,8 +291,8 @@ fn what_was_read_ahead_of_a_deleted_topic_is_not_served_as_its_namesakes() {
 
 #[test]
 fn what_came_behind_what_was_read_ahead_is_not_waited_for() {
-    // A consumer that had almost caught up waited in vain with all that it asked for there: the last batch had
-    // been read ahead for it, and those that had come since were taken for seen.
+    // Regression: a consumer that had almost caught up waited although enough data was available.
+    // Its last batch had been read ahead, and later appends were counted as seen.
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
         let mut client = broker.client_with("t").await;
@@ -316,7 +315,7 @@ fn what_came_behind_what_was_read_ahead_is_not_waited_for() {
     });
 }
 
-/// Asks for 250,000 bytes at least, and for so many at most, of the partition and in all. It waits for ever.
+/// A fetch that waits indefinitely for 250,000 bytes, with the given partition and total limits.
 fn large_fetch(partition_max: i32, max_bytes: i32) -> FetchRequest {
     let mut request = fetch("t", 0, 0)
         .with_max_wait_ms(i32::MAX)
@@ -328,8 +327,8 @@ fn large_fetch(partition_max: i32, max_bytes: i32) -> FetchRequest {
 
 #[test]
 fn a_fetch_whose_room_is_full_does_not_wait() {
-    // A consumer that was behind and wanted a megabyte at least, which is also the most that it takes of a
-    // partition, got less each time, as batches are whole, and only after half a second.
+    // Regression: whole batches never added up to a `min_bytes` equal to the partition limit, so a
+    // lagging consumer waited out every fetch.
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
         let mut client = broker.client_with("t").await;
@@ -465,8 +464,7 @@ fn a_tail_is_followed_across_rolls() {
 
 #[test]
 fn batches_are_sent_as_they_came_whatever_a_version_knows() {
-    // Clients that use an early version of `Fetch` for all that it can do know zstd all the same. They were refused it,
-    // and asked again for ever.
+    // Some clients support zstd but use an old `Fetch` version. Rejecting them made them retry forever.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;

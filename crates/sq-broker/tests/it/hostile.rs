@@ -41,7 +41,7 @@ fn nonsense_closes_its_own_connection_and_no_other() {
             framed(&[]),
             framed(&[0; 3]),
             framed(&[0xff; 8]),
-            framed(&[0x7f, 0xff, 0, 0, 0, 0, 0, 1, 0xff, 0xff]), // an API that there is not
+            framed(&[0x7f, 0xff, 0, 0, 0, 0, 0, 1, 0xff, 0xff]), // an unknown API
             framed(&[0, 1, 0, 99, 0, 0, 0, 1, 0xff, 0xff]),      // Fetch 99
             cut,
             many,
@@ -68,7 +68,7 @@ fn nonsense_closes_its_own_connection_and_no_other() {
 fn a_frame_of_five_bytes_can_not_ask_for_a_world_of_memory() {
     block_on(async {
         let broker = TestBroker::start().await;
-        // Produce 9, whose topic list claims two thousand million entries.
+        // Produce 9, whose topic list claims two billion entries.
         let mut body = vec![0, 0, 0, 9, 0, 0, 0, 1, 0xff, 0xff, 0, 0, 0, 1, 0, 0, 0, 9];
         body.extend([0xff, 0xff, 0xff, 0xff, 0x07]);
         assert!(is_closed_after(&broker, &framed(&body)).await);
@@ -98,13 +98,13 @@ fn connections_beyond_the_limit_are_closed_and_those_within_it_work_on() {
         let mut first = broker.client_with("t").await;
         let mut second = broker.client().await;
         let third = broker.client().await;
-        // The broker knows of all three once they have asked something.
+        // After a request, the broker has accepted all three.
         second.append("t", Batch::of(1).bytes()).await;
         let mut fourth = broker.client().await;
         assert!(fourth.receive_frame().await.is_none());
         first.append("t", Batch::of(1).bytes()).await;
         drop(third);
-        // The place is free as soon as the broker has noticed.
+        // The slot is free once the broker notices the close.
         loop {
             let mut again = Client::connect(broker.address).await;
             again.send(12, &metadata(None)).await;
@@ -152,7 +152,7 @@ fn half_a_request_is_not_waited_for_for_ever() {
 
 #[test]
 fn requests_in_flight_take_no_more_memory_than_they_may() {
-    // Three clients send more at once than the node holds; each gets through in the end.
+    // Three clients together exceed the node's limit; all eventually succeed.
     block_on(async {
         let broker = TestBroker::with(|config| {
             config.limits.max_frame_bytes = 1_200_000;

@@ -110,7 +110,7 @@ fn a_producer_that_was_silent_for_too_long_goes_on() {
             code(ResponseError::OutOfOrderSequenceNumber)
         );
         clock.advance(Duration::from_millis(600_001));
-        // The connection was silent for as long, and is closed.
+        // The old connection has hit its idle timeout.
         let mut client = broker.client().await;
         assert_eq!(
             client.append("t", Batch::of(8).by(id, 0, 7).bytes()).await,
@@ -122,8 +122,8 @@ fn a_producer_that_was_silent_for_too_long_goes_on() {
 
 #[test]
 fn a_first_batch_that_is_too_large_is_not_skipped() {
-    // The one behind it was on its way, and was stored: for a producer that is not known any sequence will do. Its
-    // client divided the first one and sent it again, and that was out of order and lost.
+    // Regression: an unknown producer may start at any sequence, so the next pipelined batch was
+    // stored. The split and resent first batch was then out of order and lost.
     block_on(async {
         let broker = TestBroker::with(|config| config.topic.max_message_bytes = 1_000).await;
         let mut client = broker.client_with("t").await;
@@ -140,7 +140,7 @@ fn a_first_batch_that_is_too_large_is_not_skipped() {
             let offset = client.append("t", batch(records, sequence)).await;
             assert_eq!(offset, i64::from(sequence));
         }
-        // A single record can't be divided: nobody sends it again, and nothing waits for it.
+        // A single record cannot be split, so no retry is awaited.
         let id = init(&mut client).await;
         let large = Batch::of(1).sized(2_000).by(id, 0, 0).bytes();
         let response = client.produce("t", large).await;
@@ -163,7 +163,7 @@ fn no_id_is_given_out_twice() {
             }
             broker = broker.restart().await;
         }
-        // One that says which id it had gets a fresh one, as from Kafka.
+        // A client that sends its old id gets a new one, as in Kafka.
         let mut client = broker.client().await;
         let had = *seen.first().unwrap();
         let request = a_new_one()
@@ -172,7 +172,7 @@ fn no_id_is_given_out_twice() {
         let response = client.call(4, &request).await;
         assert_eq!((response.error_code, response.producer_epoch), (0, 0));
         assert!(seen.insert(response.producer_id.0));
-        // An id without an epoch is neither the one nor the other.
+        // An id without an epoch is invalid.
         let response = client.call(4, &request.with_producer_epoch(-1)).await;
         assert_eq!(response.error_code, code(ResponseError::InvalidRequest));
         broker.stop().await;

@@ -41,7 +41,7 @@ fn in_own_process(test: impl Future<Output = ()>) {
     );
 }
 
-/// Takes a response and keeps nothing of it: its length in bytes.
+/// Discards a response and returns its length in bytes.
 async fn discard_response(client: &mut Client) -> usize {
     let length = client.stream.read_u32().await.unwrap() as usize;
     let mut some = [0; 4096];
@@ -55,7 +55,7 @@ async fn discard_response(client: &mut Client) -> usize {
 
 #[test]
 fn a_fetch_of_many_partitions_takes_what_its_answer_does() {
-    // With only a limit for each partition, a fetch of thousands took all the memory there was.
+    // Regression: with only per-partition limits, a fetch of thousands exhausted memory.
     const PARTITIONS: i32 = 100;
     const MOST: usize = 4 * MIB;
     in_own_process(async {
@@ -89,14 +89,14 @@ fn a_fetch_of_many_partitions_takes_what_its_answer_does() {
     });
 }
 
-/// Moves the clock on, a second at a time, until the work is done.
+/// Advances the clock a second at a time until `work` completes.
 async fn by_and_by<T>(clock: &VirtualClock, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     loop {
         tokio::select! {
             biased;
             done = &mut work => return done,
-            // A socket takes real time to carry what the clock's seconds are for.
+            // Sockets need real time to make progress.
             () = SystemClock.sleep(Duration::from_millis(5)) => {
                 clock.advance(Duration::from_secs(1));
             }
@@ -104,23 +104,23 @@ async fn by_and_by<T>(clock: &VirtualClock, work: impl Future<Output = T>) -> T 
     }
 }
 
-/// Connections of each kind that mean no good.
+/// The number of hostile connections of each kind.
 const EACH: usize = 8;
 
-/// What each kind of hostile client sends, before it reads nothing for ever.
+/// The request of each kind of hostile client. None reads its responses.
 fn hostile_requests() -> Vec<Bytes> {
     // A fetch of half a megabyte, which waits for data.
     let mut waiting = fetch("quiet", 0, 0).with_max_wait_ms(i32::MAX);
     let partition = waiting.topics[0].partitions[0].clone();
     waiting.topics[0].partitions = vec![partition; 15_000];
-    // Large requests of which a byte comes, and half.
+    // Large requests that stop after one byte, and halfway.
     let announced = u32::try_from(4 * MIB).unwrap().to_be_bytes();
     let a_byte = [&announced[..], &[0]].concat();
     let half = [&announced[..], &vec![0; 2 * MIB]].concat();
-    // Metadata requests of a few bytes, with answers of tens of thousands.
+    // Tiny Metadata requests with responses of tens of kilobytes.
     let all = MetadataRequest::default().with_topics(None);
     let many = encode(METADATA, 1, &all).repeat(300);
-    // A produce request whose every three bytes are a topic.
+    // A produce request with a topic in every three bytes.
     let topics = vec![TopicProduceData::default(); 10_000];
     let tiny = ProduceRequest::default()
         .with_acks(-1)
@@ -146,7 +146,7 @@ fn hostile_clients_take_no_more_than_there_is_and_others_go_on() {
             config.limits.max_fetch_bytes = 4 * MIB;
             config.limits.fetch_memory_bytes = 16 * MIB;
             config.limits.tail_cache_bytes = MIB;
-            // The clock goes faster than the disk.
+            // The virtual clock outruns the real disk.
             config.roll.longest_wait = Duration::from_hours(1);
         })
         .await;

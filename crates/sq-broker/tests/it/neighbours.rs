@@ -22,19 +22,19 @@ use crate::support::{
 
 const MANY: i32 = 50_000;
 
-/// A fetch that waits for as long as a client can ask for.
+/// A fetch with the maximum wait.
 fn patient_fetch(topic: &str) -> FetchRequest {
     fetch(topic, 0, 0).with_max_wait_ms(i32::MAX)
 }
 
-/// Moves the clock on, a second at a time, until the work is done.
+/// Advances the clock a second at a time until `work` completes.
 async fn by_and_by<T>(clock: &VirtualClock, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     loop {
         tokio::select! {
             biased;
             done = &mut work => return done,
-            // A socket takes real time to carry what the clock's seconds are for.
+            // Sockets need real time to make progress.
             () = SystemClock.sleep(Duration::from_millis(5)) => {
                 clock.advance(Duration::from_secs(1));
             }
@@ -44,8 +44,7 @@ async fn by_and_by<T>(clock: &VirtualClock, work: impl Future<Output = T>) -> T 
 
 #[test]
 fn a_topic_that_is_named_many_times_is_described_once() {
-    // A metadata request of eighteen kilobytes that named a topic of ten thousand partitions three
-    // thousand times took six gigabytes to answer.
+    // Regression: an 18 KB request that named a 10,000-partition topic 3,000 times took 6 GB to answer.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -71,8 +70,8 @@ fn a_topic_that_is_named_many_times_is_described_once() {
 
 #[test]
 fn fetches_behind_one_that_waits_hold_no_memory() {
-    // Ten fetches sent behind one that waited for data held all of the fetch memory, with answers
-    // that could not leave: no other client was given anything until the wait was over.
+    // Regression: ten fetches queued after a waiting one held all fetch memory, starving other
+    // clients until the wait ended.
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |config| {
             config.limits.max_fetch_bytes = 100_000;
@@ -93,7 +92,7 @@ fn fetches_behind_one_that_waits_hold_no_memory() {
             let records = response.responses[0].partitions[0].records.clone();
             assert_eq!(values(records).len(), 1);
         }
-        // Once the wait is over they are answered, one after the other.
+        // Once the wait ends, they are answered in order.
         other.append("quiet", Batch::of(1).bytes()).await;
         for _ in 0..11 {
             let (_, response) = hostile.receive::<FetchRequest>(FETCH).await;
@@ -106,8 +105,8 @@ fn fetches_behind_one_that_waits_hold_no_memory() {
 
 #[test]
 fn batches_stored_behind_a_fetch_that_waits_hold_no_memory() {
-    // Four connections, each with a fetch that waited and 128 MiB of batches behind it, held all of
-    // the memory for requests although every batch was stored: the broker read no request any more.
+    // Regression: four connections, each with 128 MiB of stored batches queued after a waiting
+    // fetch, held all request memory, so the broker stopped reading requests.
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |config| {
             config.limits.max_frame_bytes = 1_200_000;
@@ -128,7 +127,7 @@ fn batches_stored_behind_a_fetch_that_waits_hold_no_memory() {
     });
 }
 
-/// The beginning of a request, of which `sent` bytes come and no more.
+/// Sends only the first `sent` bytes of a request.
 async fn half_a_request(broker: &TestBroker, announced: i32, sent: usize) -> Client {
     let mut client = broker.client().await;
     let begin = [&announced.to_be_bytes()[..], &vec![0; sent]].concat();
@@ -138,10 +137,10 @@ async fn half_a_request(broker: &TestBroker, announced: i32, sent: usize) -> Cli
 
 #[test]
 fn a_request_that_is_announced_and_does_not_come_takes_no_memory() {
-    // Six clients that each announced a request of 100 MiB, and sent one byte of it, kept the broker
-    // from reading anything else until they were cut.
+    // Regression: six clients that each sent one byte of a 100 MiB request blocked all other
+    // requests until they timed out.
     block_on(async {
-        // On this clock nobody is ever cut.
+        // The clock never advances, so no client times out.
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |config| {
             config.limits.max_frame_bytes = 1_200_000;
             config.limits.connection_in_flight_bytes = 1_200_000;
@@ -163,14 +162,14 @@ fn a_request_that_is_announced_and_does_not_come_takes_no_memory() {
 
 #[test]
 fn requests_that_stop_half_way_hold_large_ones_up_for_a_while_and_small_ones_never() {
-    // Whatever waited for memory waited behind the large requests that had asked for it before.
+    // Regression: every request queued for memory behind earlier large ones.
     block_on(async {
         let clock = VirtualClock::new();
         let broker = TestBroker::on(Arc::new(clock.clone()), |config| {
             config.limits.max_frame_bytes = 1_200_000;
             config.limits.connection_in_flight_bytes = 1_200_000;
             config.limits.node_in_flight_bytes = 4_800_000;
-            // The clock goes faster than the disk.
+            // The virtual clock outruns the real disk.
             config.roll.longest_wait = Duration::from_hours(1);
         })
         .await;
@@ -196,8 +195,7 @@ fn requests_that_stop_half_way_hold_large_ones_up_for_a_while_and_small_ones_nev
 
 #[test]
 fn a_fetch_that_waits_holds_no_memory_for_what_it_was_asked_with() {
-    // Consumers with nothing to read held their requests for as long as they waited: a few large ones, and
-    // no producer could send any more.
+    // Regression: waiting fetches held their request memory, so a few large ones blocked all producers.
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |config| {
             config.limits.max_frame_bytes = 1_200_000;
@@ -212,7 +210,7 @@ fn a_fetch_that_waits_holds_no_memory_for_what_it_was_asked_with() {
         let unknown = vec![0; 700_000].into();
         request.unknown_tagged_fields.insert(99, unknown);
         waiting.send(FETCH, &request).await;
-        // Only once the fetch is there does this come to be.
+        // Once this batch is stored, the fetch has been read.
         let behind = produce("loud", 0, -1, Batch::of(1).bytes());
         waiting.send(PRODUCE, &behind).await;
         while other.end("loud").await < 1 {}
@@ -226,14 +224,14 @@ fn a_fetch_that_waits_holds_no_memory_for_what_it_was_asked_with() {
 
 #[test]
 fn requests_behind_a_fetch_that_waits_hold_memory_for_a_moment() {
-    // What is executed in its turn held its memory until a fetch before it had what it waited for.
+    // Regression: a request waiting for its turn held its memory for as long as an earlier fetch waited.
     block_on(async {
         let clock = VirtualClock::new();
         let broker = TestBroker::on(Arc::new(clock.clone()), |config| {
             config.limits.max_frame_bytes = 1_200_000;
             config.limits.connection_in_flight_bytes = 1_500_000;
             config.limits.node_in_flight_bytes = 1_500_000;
-            // The clock goes faster than the disk.
+            // The virtual clock outruns the real disk.
             config.roll.longest_wait = Duration::from_hours(1);
         })
         .await;
@@ -244,7 +242,7 @@ fn requests_behind_a_fetch_that_waits_hold_memory_for_a_moment() {
         let unknown = vec![0; 1_000_000].into();
         request.unknown_tagged_fields.insert(99, unknown);
         waiting.send(METADATA, &request).await;
-        // Only once that is there does this come to be.
+        // Once this batch is stored, the Metadata request has been read.
         let behind = produce("loud", 0, -1, Batch::of(1).bytes());
         waiting.send(PRODUCE, &behind).await;
         while other.end("loud").await < 1 {}
@@ -257,8 +255,7 @@ fn requests_behind_a_fetch_that_waits_hold_memory_for_a_moment() {
 
 #[test]
 fn what_a_short_request_has_a_long_answer_to_is_answered_in_its_turn() {
-    // A client that sent Metadata requests of fifty bytes and read no answer had an answer of megabytes
-    // made for each of them.
+    // Regression: each 50-byte Metadata request built a response of megabytes, even if the client read none.
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
         let mut client = broker.client_with("quiet").await;
@@ -270,7 +267,7 @@ fn what_a_short_request_has_a_long_answer_to_is_answered_in_its_turn() {
             client.send(PRODUCE, &behind).await;
         }
         while other.end("loud").await < 100 {}
-        // Asking creates the topic, so that it can be seen from outside when the answer is made.
+        // The request auto-creates the topic, which reveals when it runs.
         let unknown = code(ResponseError::UnknownTopicOrPartition);
         assert_eq!(other.describe("new").await.error_code, unknown);
         other.append("quiet", Batch::of(1).bytes()).await;
@@ -281,7 +278,7 @@ fn what_a_short_request_has_a_long_answer_to_is_answered_in_its_turn() {
     });
 }
 
-/// Asks for all there is.
+/// A fetch without byte limits.
 fn everything(wait: i32) -> FetchRequest {
     let mut request = fetch("t", 0, 0).with_max_wait_ms(wait);
     request.max_bytes = i32::MAX;
@@ -289,14 +286,13 @@ fn everything(wait: i32) -> FetchRequest {
     request
 }
 
-/// Memory for one answer of 30 MB and almost another.
+/// Memory for almost two 30 MB responses.
 const ROOMY: usize = 55_000_000;
 
-/// Memory for one answer of 30 MB, and not for a batch more.
+/// Memory for one 30 MB response and no further batch.
 const TIGHT: usize = 30_500_000;
 
-/// A broker with 30 batches of a megabyte in topic `t`, more than a socket's buffers take, and so much memory
-/// for answers.
+/// A broker with `memory_bytes` of fetch memory and 30 batches of 1 MB in topic `t`, more than socket buffers hold.
 async fn full_broker(clock: &VirtualClock, memory_bytes: usize) -> TestBroker {
     let broker = TestBroker::on(Arc::new(clock.clone()), |config| {
         config.limits.max_fetch_bytes = memory_bytes;
@@ -311,7 +307,7 @@ async fn full_broker(clock: &VirtualClock, memory_bytes: usize) -> TestBroker {
     broker
 }
 
-/// A client that was sent all there is, and reads nothing.
+/// A client that fetches everything and reads nothing.
 async fn deaf_client(broker: &TestBroker) -> Client {
     let mut client = broker.client().await;
     client.send(FETCH, &everything(0)).await;
@@ -321,10 +317,10 @@ async fn deaf_client(broker: &TestBroker) -> Client {
 
 #[test]
 fn responses_that_are_not_taken_leave_memory_for_others() {
-    // Ten clients that asked for all they could get and read none of it held all of the fetch memory until
-    // they were cut off; everybody else was answered with nothing.
+    // Regression: ten clients that never read their responses held all fetch memory until they
+    // timed out, and others got empty responses.
     block_on(async {
-        // On this clock nobody is cut off before the end.
+        // No client times out until the end of the test.
         let clock = VirtualClock::new();
         let broker = full_broker(&clock, ROOMY).await;
         let mut deaf = Vec::new();
@@ -347,7 +343,7 @@ fn responses_that_are_not_taken_leave_memory_for_others() {
 
 #[test]
 fn who_takes_nothing_of_a_response_is_cut_off_where_others_need_its_memory() {
-    // A client that read nothing held the fetch memory for as long as it liked.
+    // Regression: a client that read nothing held fetch memory indefinitely.
     block_on(async {
         let clock = VirtualClock::new();
         let broker = full_broker(&clock, TIGHT).await;
@@ -363,8 +359,7 @@ fn who_takes_nothing_of_a_response_is_cut_off_where_others_need_its_memory() {
 
 #[test]
 fn a_consumer_on_a_slow_line_gets_its_answer_while_others_want_the_memory() {
-    // A consumer that took a megabyte a second was cut off as soon as memory was short, and again each time
-    // it came back: it never got on.
+    // Regression: a consumer reading 1 MB/s was disconnected whenever memory was short, and never made progress.
     block_on(async {
         let clock = VirtualClock::new();
         let broker = full_broker(&clock, TIGHT).await;
@@ -375,7 +370,7 @@ fn a_consumer_on_a_slow_line_gets_its_answer_while_others_want_the_memory() {
         for _ in 0..30 {
             let read = slow.stream.read_exact(&mut some).await;
             read.expect("it was cut off");
-            // The broker looks at it each second, and is given the time to.
+            // Let the broker run its once-a-second progress check.
             clock.advance(Duration::from_secs(1));
             SystemClock.sleep(Duration::from_millis(5)).await;
         }
@@ -386,11 +381,10 @@ fn a_consumer_on_a_slow_line_gets_its_answer_while_others_want_the_memory() {
 
 #[test]
 fn a_stop_answers_also_what_more_requests_than_are_taken_at_once_wait_behind() {
-    // With more requests behind a fetch that waited than the broker takes of a connection at a time,
-    // it did not hear of the stop: ten seconds later the connection was cut, and what had been stored
-    // was never acknowledged.
+    // Regression: a connection with a waiting fetch and a full queue missed the stop signal. It was
+    // closed ten seconds later without acknowledging stored batches.
     block_on(async {
-        // On this clock no wait is ever over, the one for connections at the end neither.
+        // The clock never advances, so neither the fetch nor the drain times out.
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
         let mut other = broker.client_with("t").await;
         let mut client: Client = broker.client_with("quiet").await;
@@ -400,7 +394,7 @@ fn a_stop_answers_also_what_more_requests_than_are_taken_at_once_wait_behind() {
                 .send(PRODUCE, &produce("t", 0, -1, Batch::of(1).bytes()))
                 .await;
         }
-        // As many as are taken at once, and the one that finds no place.
+        // The in-flight limit, plus the request that waits for a slot.
         while other.end("t").await < 256 {}
         let stored = other.end("t").await;
         broker.stop().await;
@@ -415,8 +409,8 @@ fn a_stop_answers_also_what_more_requests_than_are_taken_at_once_wait_behind() {
 
 #[test]
 fn a_partition_that_a_fetch_names_many_times_is_read_once() {
-    // A fetch that named a partition two hundred thousand times had each append to it read as often,
-    // and kept a processor busy for ten seconds after its client had gone.
+    // Regression: a fetch that named a partition 200,000 times read every append that often, using
+    // a CPU for ten seconds after its client had left.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -440,7 +434,7 @@ fn a_partition_that_a_fetch_names_many_times_is_read_once() {
 
 #[test]
 fn a_request_weighs_what_its_elements_come_to() {
-    // Forty requests of half a megabyte, each a list of names of one letter, became a gigabyte.
+    // Regression: forty 0.5 MB requests of one-letter names expanded to a gigabyte.
     let keys = vec![StrBytes::from_static_str("a"); MANY as usize];
     let request = FindCoordinatorRequest::default().with_coordinator_keys(keys);
     let weight = |frame: &[u8]| Checked::new(Bytes::copy_from_slice(frame)).weight();
@@ -449,7 +443,7 @@ fn a_request_weighs_what_its_elements_come_to() {
     let batch = Batch::of(1).sized(1_000_000).bytes();
     let frame = encode(PRODUCE, 1, &produce("t", 0, -1, batch));
     assert_eq!(weight(&frame[4..]), 0);
-    // So did a produce request that named a topic that there is not in each of its three bytes.
+    // The same holds for a produce request with an unknown topic in every three bytes.
     let topics = vec![TopicProduceData::default(); MANY as usize];
     let request = ProduceRequest::default().with_topic_data(topics);
     let frame = encode(PRODUCE, 1, &request);

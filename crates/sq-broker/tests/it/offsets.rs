@@ -132,8 +132,8 @@ fn special_times_mean_something_from_their_version_on() {
 
 #[test]
 fn a_batch_whose_header_leaves_out_its_greatest_time_is_found_by_its_records() {
-    // Sarama left −1 there up to 1.45.0. No time found its records, and a segment that held them was as old as
-    // what others had put among them.
+    // Sarama up to 1.45.0 sends −1 there. Trusting it hid the records from timestamp lookups and
+    // from the segment's age.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;

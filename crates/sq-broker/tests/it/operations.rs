@@ -121,7 +121,7 @@ fn a_directory_lost_right_after_the_first_append_is_noticed() {
         let broker = TestBroker::with(|config| config.reserve_bytes = 0).await;
         broker.client_with("t").await;
         assert_eq!(append(&broker).await, (0, 0));
-        // What a kill leaves: the copy has seen no clean shutdown.
+        // As after a kill, the copy has no clean shutdown.
         fs::rename(broker.data_dir().join("t"), broker.dir.path().join("t")).unwrap();
         let broker = TestBroker::again(copy(&broker.dir)).await;
         assert_ne!(append(&broker).await.0, 0);

@@ -15,7 +15,7 @@ use crate::support::{
     produce,
 };
 
-/// A fetch that waits for as long as a client can ask for.
+/// A fetch with the maximum wait.
 fn patient_fetch(topic: &str) -> FetchRequest {
     fetch(topic, 0, 0).with_max_wait_ms(i32::MAX)
 }
@@ -23,7 +23,7 @@ fn patient_fetch(topic: &str) -> FetchRequest {
 #[test]
 fn a_fetch_that_waits_keeps_no_later_request_from_being_executed() {
     block_on(async {
-        // On this clock no wait is ever over.
+        // The clock never advances, so no wait times out.
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
         let mut waiting = broker.client_with("quiet").await;
         let mut other = broker.client_with("loud").await;
@@ -35,7 +35,7 @@ fn a_fetch_that_waits_keeps_no_later_request_from_being_executed() {
         let create = CreateTopicsRequest::default().with_topics(vec![new_topic("later", 1, &[])]);
         let third = waiting.send(CREATE_TOPICS, &create).await;
 
-        // All of it happens although the first answer is not there.
+        // The later requests execute while the first response is still pending.
         while other.end("loud").await < 3 {}
         while other.describe("later").await.error_code != 0 {}
         let mut nothing = [0; 1];
@@ -102,7 +102,7 @@ fn what_wants_no_answer_gets_none_and_keeps_its_place() {
 
 #[test]
 fn the_end_is_told_behind_what_was_produced_before_it_was_asked_for() {
-    // The batch was queued by then and no more, and mostly the end before it was told.
+    // Regression: the batch was only queued, so the lookup usually returned the previous end offset.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -118,8 +118,8 @@ fn the_end_is_told_behind_what_was_produced_before_it_was_asked_for() {
 
 #[test]
 fn what_comes_behind_a_change_of_topics_finds_it_made() {
-    // Deleting a topic and creating it again could swap, and a batch behind both was acknowledged by the old one
-    // and went with it.
+    // Regression: a topic's deletion and re-creation could be reordered, and a later batch was
+    // acknowledged by the old topic and lost.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -144,8 +144,7 @@ fn what_comes_behind_a_change_of_topics_finds_it_made() {
 
 #[test]
 fn a_client_that_hangs_up_its_side_is_answered_first() {
-    // Half-closed connections are rare and legal: what was asked is answered, a fetch that waits
-    // with what there is.
+    // Half-closed connections are rare but legal. Pending requests are answered, and a waiting fetch returns at once.
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
         let mut client = broker.client_with("quiet").await;
@@ -171,7 +170,7 @@ fn a_stop_answers_who_waits_and_what_was_acknowledged_is_there_afterwards() {
         let mut waiting = broker.client_with("quiet").await;
         let mut other = broker.client_with("loud").await;
         waiting.send(FETCH, &patient_fetch("quiet")).await;
-        // The fetch is known to have begun once something behind it is answered elsewhere.
+        // Once the following batch is visible to another client, the fetch has started.
         waiting
             .send(PRODUCE, &produce("loud", 0, -1, Batch::of(3).bytes()))
             .await;
@@ -195,7 +194,7 @@ fn a_stop_answers_who_waits_and_what_was_acknowledged_is_there_afterwards() {
     });
 }
 
-/// A socket that is closed with something in it that nobody read takes away what was written to it.
+/// Closing a socket with unread input discards the responses in transit.
 #[test]
 fn a_stop_leaves_answers_to_who_has_sent_more_than_was_read() {
     block_on(async {
@@ -205,7 +204,7 @@ fn a_stop_leaves_answers_to_who_has_sent_more_than_was_read() {
         other.append("t", Batch::of(1).sized(400_000).bytes()).await;
         client.send(FETCH, &fetch("t", 0, 0)).await;
         client.send(FETCH, &patient_fetch("quiet")).await;
-        // As many as are under way at a time, and the last that is read.
+        // Enough to fill the in-flight limit, plus the last request that is read.
         let more = encode(FETCH, 0, &fetch("quiet", 0, 0)).repeat(256);
         client.stream.write_all(&more).await.unwrap();
         client
@@ -229,7 +228,7 @@ fn a_slow_reader_of_answers_holds_nobody_else_up() {
         for _ in 0..4 {
             slow.append("t", batch.clone()).await;
         }
-        // Answers of 3.6 MB each, none of them taken.
+        // Responses of 3.6 MB each, which are never read.
         for _ in 0..20 {
             slow.send(FETCH, &fetch("t", 0, 0).with_max_bytes(4 << 20))
                 .await;
@@ -276,7 +275,7 @@ fn a_version_that_is_not_spoken_is_answered_so_that_the_client_can_ask_again() {
         let request = ApiVersionsRequest::default()
             .with_client_software_name(StrBytes::from_static_str("test"))
             .with_client_software_version(StrBytes::from_static_str("1.0"));
-        // Version 127, as its header says; the body of a later version is anyone's guess.
+        // Only the header says version 127; the body of a future version is unknown.
         let mut frame = crate::support::encode(3, 77, &request).to_vec();
         frame[6..8].copy_from_slice(&127_i16.to_be_bytes());
         tokio::io::AsyncWriteExt::write_all(&mut client.stream, &frame)
@@ -311,7 +310,7 @@ fn a_fetch_is_answered_when_its_time_is_over() {
         client.send(FETCH, &request).await;
         let answered = client.receive::<FetchRequest>(FETCH);
         let mut answered = std::pin::pin!(answered);
-        // Time goes on in small steps until the answer comes: not before half a second is over.
+        // Advance the clock in small steps. The response must take at least half a second.
         let mut elapsed = Duration::ZERO;
         let (_, response) = loop {
             tokio::select! {

@@ -1,4 +1,4 @@
-//! The real binary: how it starts, how it ends, and what is there when it comes back.
+//! Start-up, shutdown and restart of the real binary.
 
 use std::io::{BufRead, BufReader, Read};
 use std::net::SocketAddr;
@@ -87,7 +87,7 @@ pub(crate) fn output(arguments: &[&str]) -> Output {
     sq(arguments).output().unwrap()
 }
 
-/// Deletes the records of topic `t` up to an offset, -1 for all: the error code, and where the log begins then.
+/// Deletes the records of topic `t` below `to`, or all for -1. Returns the error code and the log start offset.
 pub(crate) async fn delete_records(client: &mut Client, to: i64) -> (i16, i64) {
     let partition = DeleteRecordsPartition::default().with_offset(to);
     let topic = DeleteRecordsTopic::default().with_name(name("t"));
@@ -98,7 +98,7 @@ pub(crate) async fn delete_records(client: &mut Client, to: i64) -> (i16, i64) {
     (answer.error_code, answer.low_watermark)
 }
 
-/// Has a broker do what it logs: creating a topic, rolling from segment to segment, and stopping.
+/// Runs operations that log: topic creation, rolls and shutdown.
 fn works_and_ends_in_order(process: &mut Process) {
     block_on(async {
         let mut client = Client::connect(process.address).await;
@@ -116,8 +116,8 @@ fn works_and_ends_in_order(process: &mut Process) {
 
 #[test]
 fn a_log_that_can_not_be_written_hurts_nobody() {
-    // With `sq serve 2>&1 | head`, or its terminal closed, each line of the log was a panic in whoever logged it:
-    // a topic was created and never served, and the first roll was the last.
+    // Regression: with `sq serve 2>&1 | head` or a closed terminal, every log line panicked, which
+    // broke topic creation and rolls.
     let dir = TempDir::new().unwrap();
     let mut process = Process::run(&mut serve(dir.path()));
     drop(process.child.stderr.take());
@@ -126,15 +126,15 @@ fn a_log_that_can_not_be_written_hurts_nobody() {
 
 #[test]
 fn a_log_that_nobody_reads_holds_nobody_up() {
-    // Each roll writes a line, and holds a lock that appends need. After some two hundred the pipe of whoever had
-    // started the broker and did not read was full, and the partition stood still, and soon all others.
+    // Regression: each roll logs a line under a lock that appends need. After about 200 rolls an
+    // unread pipe filled up and stalled every partition.
     let dir = TempDir::new().unwrap();
     let mut process = Process::run(&mut serve(dir.path()));
     let unread = process.child.stderr.as_ref().unwrap().as_raw_fd();
     let flags = rustix::fs::OFlags::WRONLY | rustix::fs::OFlags::NONBLOCK;
     let path = format!("/proc/self/fd/{unread}");
     let pipe = rustix::fs::open(path, flags, rustix::fs::Mode::empty()).unwrap();
-    // By whole pages, so that no room is left in any.
+    // Write whole pages, so that the pipe is completely full.
     while rustix::io::write(&pipe, &[b'\n'; 4096]).is_ok() {}
     works_and_ends_in_order(&mut process);
 }
@@ -152,7 +152,7 @@ fn it_says_where_it_listens_and_how_to_try_it() {
     let mut log = String::new();
     let mut stderr = process.child.stderr.take().unwrap();
     stderr.read_to_string(&mut log).unwrap();
-    // The steps of its election once hid what there is to know.
+    // openraft's election messages would bury the useful lines.
     assert!(
         log.contains("stopped") && !log.contains("INFO openraft"),
         "{log}"
@@ -161,7 +161,7 @@ fn it_says_where_it_listens_and_how_to_try_it() {
 
 #[test]
 fn a_signal_drains_syncs_and_ends_with_0() {
-    // Whose terminal was closed ended at once, and the next start had to find out how far each log goes.
+    // Regression: SIGHUP killed the broker at once, so the next start had to recover every log.
     for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
         let dir = TempDir::new().unwrap();
         let mut process = Process::start(dir.path());
@@ -170,11 +170,11 @@ fn a_signal_drains_syncs_and_ends_with_0() {
             let mut client = Client::connect(address).await;
             client.call(12, &metadata(Some(&["t"]))).await;
             client.append("t", Batch::of(3).bytes()).await;
-            // One that waits at the end of the log, for an hour.
+            // A fetch that waits an hour at the log end.
             client
                 .send(FETCH, &fetch("t", 0, 3).with_max_wait_ms(3_600_000))
                 .await;
-            // It has begun once a request behind it is answered on another connection.
+            // A round trip on another connection gives the fetch time to start.
             let mut other = Client::connect(address).await;
             assert_eq!(other.end("t").await, 3);
             process.signal(signal);
@@ -196,7 +196,7 @@ fn a_signal_drains_syncs_and_ends_with_0() {
 
 #[test]
 fn who_is_to_outlive_its_terminal_does() {
-    // As `nohup` starts it. Taken for a wish to stop, the signal would end it, or the next one would at once.
+    // Ignore SIGHUP, as `nohup` does. If the broker handled it, it would stop, or exit at once on the next signal.
     let dir = TempDir::new().unwrap();
     let script = format!(
         "trap '' HUP && exec {} serve --listen 127.0.0.1:0 --data-dir {}",
@@ -248,7 +248,7 @@ fn what_was_acknowledged_before_a_kill_is_there_after_it() {
 
 #[test]
 fn what_was_deleted_before_a_kill_is_gone_after_it() {
-    // The watermark that was answered holds, although nothing but the answer came between it and the kill.
+    // The reported low watermark survives a kill right after the response.
     let dir = TempDir::new().unwrap();
     let mut deleted = -1;
     for round in 0..6 {
@@ -261,7 +261,7 @@ fn what_was_deleted_before_a_kill_is_gone_after_it() {
             assert_eq!(earliest.offset, deleted.max(0));
             let end = client.end("t").await;
             assert_eq!(client.append("t", Batch::of(5).bytes()).await, end);
-            // Within the batch, or all there is.
+            // Inside the batch, or everything.
             let to = if round % 2 == 0 { end + 3 } else { -1 };
             let expected = if to == -1 { end + 5 } else { to };
             assert_eq!(delete_records(&mut client, to).await, (0, expected));
@@ -274,7 +274,7 @@ fn what_was_deleted_before_a_kill_is_gone_after_it() {
 
 #[test]
 fn it_may_open_as_many_files_as_the_system_allows() {
-    // With the 1,024 that many systems begin with, a broker of some hundred partitions ran out.
+    // Regression: a broker with a few hundred partitions exhausted the common default limit of 1,024.
     let dir = TempDir::new().unwrap();
     let script = format!(
         "ulimit -S -n 200 && exec {} serve --listen 127.0.0.1:0 --data-dir {}",
@@ -322,7 +322,7 @@ fn a_second_process_on_the_same_directory_is_refused() {
         client.call(12, &metadata(Some(&["t"]))).await;
         client.append("t", Batch::of(1).bytes()).await;
     });
-    // Nor does a kill leave the lock behind.
+    // A kill also releases the lock.
     first.signal(Signal::KILL);
     first.wait();
     let mut third = Process::start(dir.path());
@@ -414,7 +414,7 @@ fn the_last_rolls_of_a_topic_are_shown() {
     assert_eq!(created.0, Some(0), "{}", created.1);
     let mut end = 0;
     let mut rolls = Vec::new();
-    // What a roll leaves to be done is done behind the appends, and then the roll is shown.
+    // A roll is listed only after its background work completes.
     while rolls.len() < 3 {
         block_on(async {
             let mut client = Client::connect(process.address).await;
@@ -470,7 +470,7 @@ fn the_last_rolls_of_a_topic_are_shown() {
 
 #[test]
 fn output_that_is_lost_is_a_failure_and_a_reader_that_has_enough_is_none() {
-    // `sq topic list > file` on a full disk left an empty file, and said that all was well.
+    // Regression: `sq topic list > file` on a full disk left an empty file and reported success.
     let dir = TempDir::new().unwrap();
     let process = Process::start(dir.path());
     block_on(async {
@@ -497,8 +497,8 @@ fn output_that_is_lost_is_a_failure_and_a_reader_that_has_enough_is_none() {
 
 #[test]
 fn a_log_that_is_written_to_is_not_told_to_be_damaged() {
-    // A file that had got its name, or was removed, since the directory was listed ended the command, and what was
-    // written while it read was told to be lost.
+    // Regression: a file renamed or removed after the listing aborted the command, and concurrent
+    // writes were reported as lost.
     let dir = TempDir::new().unwrap();
     let process = Process::start(dir.path());
     block_on(async {

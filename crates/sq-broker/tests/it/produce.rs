@@ -34,7 +34,7 @@ async fn refused(client: &mut Client, records: Bytes, allowed: &[ResponseError])
 
 #[test]
 fn a_timestamp_is_no_later_than_its_topic_allows() {
-    // Topics that were copied from Kafka 4 ask for this, an hour, and were refused.
+    // Regression: topics copied from Kafka 4 set this to an hour, and were rejected.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("any").await;
@@ -60,8 +60,7 @@ fn a_timestamp_is_no_later_than_its_topic_allows() {
 
 #[test]
 fn a_batch_that_lies_about_itself_is_refused_and_the_connection_lives_on() {
-    // A batch whose last offset did not match its count was stored, and the offsets behind it were
-    // wrong for good.
+    // Regression: a batch whose last offset did not match its count was stored, which corrupted all later offsets.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -201,8 +200,8 @@ fn transactions_are_refused_for_good() {
 
 #[test]
 fn the_oldest_versions_are_refused_in_words_their_clients_read() {
-    // librdkafka wants to see Produce 0 to 2 advertised, or it compresses nothing. What it then
-    // sends is version 3 and later; a body of an older one gets an answer and stores nothing.
+    // librdkafka compresses only if Produce 0 to 2 are advertised, but sends version 3 or later. An
+    // older request gets an error and stores nothing.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -270,7 +269,7 @@ fn a_batch_comes_back_byte_for_byte_in_every_version() {
     });
 }
 
-/// Gives one of the threads something to do until the sender is dropped.
+/// Blocks one append thread until the sender is dropped.
 async fn occupy(threads: &AppendThreads, dir: &Path) -> mpsc::Sender<()> {
     let fs = Arc::new(OsFileSystem::inline());
     let writer = WalWriter::new(fs, WalConfig::new(dir), TopicName::new("other").unwrap(), 0);
@@ -291,11 +290,11 @@ async fn occupy(threads: &AppendThreads, dir: &Path) -> mpsc::Sender<()> {
     held
 }
 
-/// One record at a time took twice as long as its sync: one thread was woken to make it, and one to go on behind it.
+/// Regression: a lone record took twice as long as its sync, because of one thread wake-up before it and one after.
 #[test]
 fn one_batch_at_a_time_is_written_where_it_was_read() {
     block_on(async {
-        // Nothing but batches is written.
+        // Disable sync markers, so that only batches are written.
         let quiet = |config: &mut Config| config.idle_mark = Duration::from_hours(1);
         let broker = TestBroker::with(quiet).await;
         let mut client = broker.client_with("t").await;

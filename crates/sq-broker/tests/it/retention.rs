@@ -15,12 +15,12 @@ const EARLIEST: i64 = -2;
 const LIST_OFFSETS: i16 = 7;
 const DELETE_TOPICS: i16 = 3;
 
-/// What the pool of threads does takes real time, and so does the network.
+/// The thread pool and the network need real time.
 async fn a_moment() {
     SystemClock.sleep(Duration::from_millis(2)).await;
 }
 
-/// Lets the broker's tasks run, and time pass by little, until something holds.
+/// Runs the broker, advancing the clock in small steps, until `holds` is true.
 async fn until(clock: &VirtualClock, mut holds: impl AsyncFnMut() -> bool) {
     let mut tries = 0;
     while !holds().await {
@@ -31,7 +31,7 @@ async fn until(clock: &VirtualClock, mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// What is in a directory, sorted by name; nothing if it is not there.
+/// A directory's entries, sorted by name; empty if it is missing.
 async fn list(dir: &Path) -> Vec<DirEntry> {
     let fs = OsFileSystem::blocking_pool();
     fs.list_dir(dir).await.unwrap_or_default()
@@ -48,7 +48,7 @@ async fn segments(topic: &Path) -> Vec<DirEntry> {
     entries
 }
 
-/// What is left of deleted topics.
+/// The remaining directories of deleted topics.
 async fn deleted(data_dir: &Path) -> Vec<PathBuf> {
     let mut entries = list(data_dir).await;
     entries.retain(|e| is(e, "@deleted-"));
@@ -79,14 +79,14 @@ fn a_topic_lets_go_of_what_is_too_old_or_too_much() {
                 client.append(topic, batch.bytes()).await;
             }
         }
-        // Five minutes later it is looked for what is too much, after ten for what is too old.
+        // The check at five minutes enforces the size limit, and the one at ten the age limit.
         clock.advance(Duration::from_mins(5));
         until(&clock, async || earliest(&mut client, "sized").await > 0).await;
         assert_eq!(earliest(&mut client, "aged").await, 0);
-        // A moment more, as a record goes when it is older than that.
+        // One extra second, because a record expires only when it is strictly older.
         clock.advance(Duration::from_secs(301));
         until(&clock, async || earliest(&mut client, "aged").await == 10).await;
-        // The segment that took appends was emptied, and goes with a later check.
+        // The emptied active segment is deleted by a later check.
         until(&clock, async || {
             clock.advance(Duration::from_mins(1));
             assert_eq!(earliest(&mut client, "aged").await, 10);
@@ -96,7 +96,7 @@ fn a_topic_lets_go_of_what_is_too_old_or_too_much() {
         assert_eq!(earliest(&mut client, "kept").await, 0);
         let start = earliest(&mut client, "sized").await;
         assert!(start < 10);
-        // A segment overruns its cap by a record where the next one is not ready yet.
+        // A segment overruns its cap by a record if the successor is late.
         for (topic, start, files) in [("aged", 10, 0..=0), ("sized", start, 2..=3)] {
             let path = broker.data_dir().join(topic);
             until(&clock, async || {
@@ -104,7 +104,7 @@ fn a_topic_lets_go_of_what_is_too_old_or_too_much() {
             })
             .await;
             assert_eq!(client.end(topic).await, 10);
-            // Below the start is out of range, at the end there is nothing yet.
+            // Below the start is out of range; the end returns no records.
             let (error, _) = client.fetch(topic, start - 1).await;
             assert_eq!(error, code(ResponseError::OffsetOutOfRange));
             let (error, records) = client.fetch(topic, start).await;
@@ -115,7 +115,7 @@ fn a_topic_lets_go_of_what_is_too_old_or_too_much() {
             assert_eq!(client.fetch(topic, 10).await, (0, vec![]));
         }
         assert!(segments(&broker.data_dir().join("aged")).await.is_empty());
-        // With nothing left, the offsets go on.
+        // Offsets continue even if no segment is left.
         let broker = broker.restart().await;
         let mut client = broker.client().await;
         assert_eq!(
@@ -134,12 +134,12 @@ fn a_topic_lets_go_of_what_is_too_old_or_too_much() {
     });
 }
 
-/// How many of a topic's files were another segment's before, by their headers.
+/// The number of a topic's segment files whose header marks them as recycled.
 async fn written_again(topic: &Path) -> usize {
     let fs = OsFileSystem::blocking_pool();
     let mut again = 0;
     for entry in segments(topic).await {
-        // One that went meanwhile doesn't count.
+        // Skip a file that was deleted since the listing.
         let Ok(file) = fs.open(&topic.join("0").join(&entry.name)).await else {
             continue;
         };
@@ -160,8 +160,8 @@ fn a_deleted_segment_is_written_again_as_a_later_one_unless_a_setting_forbids_it
             let configs = [("retention.bytes", "6000"), ("segment.bytes", "4096")];
             assert_eq!(client.create("turns", 1, &configs).await, 0);
             let path = broker.data_dir().join("turns");
-            // A file that something still holds when its segment goes, such as a chore of its seal, is not kept:
-            // on a busy machine one turn is not enough.
+            // A file that is still in use when its segment is deleted, such as by a seal job, is
+            // not recycled. A busy machine may need several rounds.
             let (mut expected, mut again) = (0, 0);
             for _ in 0..if is_kept { 100 } else { 3 } {
                 for _ in 0..12 {
@@ -184,7 +184,7 @@ fn a_deleted_segment_is_written_again_as_a_later_one_unless_a_setting_forbids_it
                 }
             }
             assert_eq!(again > 0, is_kept);
-            // And nothing of what it held before.
+            // A recycled file exposes none of its old records.
             until(&clock, async || {
                 let start = earliest(&mut client, "turns").await;
                 let (error, records) = client.fetch("turns", start).await;
@@ -201,7 +201,7 @@ fn a_deleted_segment_is_written_again_as_a_later_one_unless_a_setting_forbids_it
 
 #[test]
 fn a_deleted_topic_goes_in_small_steps_also_across_a_restart() {
-    // One unlink of a large segment held up every other partition's appends.
+    // Regression: unlinking a large segment at once stalled the appends of all other partitions.
     block_on(async {
         let clock = VirtualClock::new();
         let broker = TestBroker::on(Arc::new(clock.clone()), |_| {}).await;
@@ -216,7 +216,7 @@ fn a_deleted_topic_goes_in_small_steps_also_across_a_restart() {
         let request = DeleteTopicsRequest::default().with_topic_names(vec![name("large")]);
         let response = client.call(DELETE_TOPICS, &request).await;
         assert_eq!(response.responses[0].error_code, 0);
-        // Time stands still, so the first step is all that is done.
+        // The clock does not advance, so only the first step runs.
         let mut left = len;
         for _ in 0..5_000 {
             a_moment().await;

@@ -41,7 +41,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Versions of requests where a test does not care.
+/// Default request versions.
 pub(crate) const PRODUCE: i16 = 9;
 pub(crate) const FETCH: i16 = 12;
 pub(crate) const METADATA: i16 = 12;
@@ -70,7 +70,7 @@ pub(crate) fn code(error: ResponseError) -> i16 {
 pub(crate) struct TestBroker {
     pub(crate) address: SocketAddr,
     pub(crate) dir: Arc<TempDir>,
-    /// Two, which write what is not written where it was read.
+    /// Two threads for the appends that are not flushed inline.
     pub(crate) append_threads: AppendThreads,
     config: Config,
     clock: Arc<dyn Clock>,
@@ -87,7 +87,7 @@ impl TestBroker {
         Self::on(Arc::new(SystemClock), set).await
     }
 
-    /// Starts a broker on a clock of the test's.
+    /// Starts a broker with the given clock.
     pub(crate) async fn on(clock: Arc<dyn Clock>, set: impl FnOnce(&mut Config)) -> Self {
         let dir = Arc::new(TempDir::new().unwrap());
         let mut config = Config::default();
@@ -98,7 +98,7 @@ impl TestBroker {
         Self::run(dir, config, clock).await
     }
 
-    /// Starts a broker on a directory that another one left.
+    /// Starts a broker on an existing directory.
     pub(crate) async fn again(dir: Arc<TempDir>) -> Self {
         let mut config = Config::default();
         config.listen.port = 0;
@@ -112,7 +112,7 @@ impl TestBroker {
         let append_threads = AppendThreads::start(2).unwrap();
         let surroundings = Surroundings {
             fs: Arc::new(OsFileSystem::blocking_pool()),
-            // As `sq serve` has it: connections go on on these threads, too.
+            // The same setup as in `sq serve`.
             appends: Appends {
                 fs: Arc::new(OsFileSystem::inline()),
                 executor: Executor::Threads(append_threads.clone()),
@@ -163,7 +163,7 @@ impl TestBroker {
         Client::connect(self.address).await
     }
 
-    /// A client, and a topic of one partition.
+    /// Creates a topic with one partition and returns the client.
     pub(crate) async fn client_with(&self, topic: &str) -> Client {
         let mut client = self.client().await;
         assert_eq!(client.create(topic, 1, &[]).await, 0);
@@ -241,7 +241,7 @@ impl Client {
         self.call(CREATE_TOPICS, &request).await.topics[0].error_code
     }
 
-    /// What the broker says about a topic.
+    /// A topic's metadata.
     pub(crate) async fn describe(&mut self, name: &str) -> MetadataResponseTopic {
         let request = metadata(Some(&[name])).with_allow_auto_topic_creation(false);
         self.call(METADATA, &request).await.topics.remove(0)
@@ -373,7 +373,7 @@ pub(crate) fn fetch(topic: &str, partition: i32, offset: i64) -> FetchRequest {
         .with_topics(vec![topic])
 }
 
-/// What a record is made of, where a test cares.
+/// A builder for test batches.
 #[derive(Clone, Debug)]
 pub(crate) struct Batch {
     pub(crate) producer: (i64, i16, i32),
@@ -439,7 +439,7 @@ impl Batch {
     }
 }
 
-/// A batch with some bytes of its header changed, and its checksum made right again.
+/// Overwrites header bytes of a batch and recomputes its checksum.
 pub(crate) fn forged(batch: &Bytes, at: usize, bytes: &[u8]) -> Bytes {
     let mut forged = batch.to_vec();
     forged[at..at + bytes.len()].copy_from_slice(bytes);
@@ -448,7 +448,7 @@ pub(crate) fn forged(batch: &Bytes, at: usize, bytes: &[u8]) -> Bytes {
     forged.into()
 }
 
-/// The offsets and values in what a fetch gave.
+/// The offsets and values of fetched records.
 pub(crate) fn values(records: Option<Bytes>) -> Vec<(i64, Bytes)> {
     let mut records = records.unwrap_or_default();
     let mut values = Vec::new();
@@ -463,7 +463,7 @@ pub(crate) fn values(records: Option<Bytes>) -> Vec<(i64, Bytes)> {
     values
 }
 
-/// Bytes of the batches that start in what a fetch gave.
+/// Splits fetched records into batches.
 pub(crate) fn batches(records: Option<&Bytes>) -> Vec<Bytes> {
     let mut rest = records.cloned().unwrap_or_default();
     let mut batches = Vec::new();

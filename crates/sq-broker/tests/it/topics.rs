@@ -56,8 +56,7 @@ fn a_topic_comes_into_being_when_it_is_asked_for() {
 
 #[test]
 fn a_name_that_leaves_the_data_directory_creates_nothing_anywhere() {
-    // A topic called ../../../x, created by asking for its metadata, made directories outside of
-    // the broker's own.
+    // Regression: auto-creating the topic ../../../x made directories outside the data directory.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -161,8 +160,7 @@ fn metadata_means_in_each_version_what_it_meant_then() {
 
 #[test]
 fn every_answer_names_the_advertised_address() {
-    // A broker behind another address told its clients the inner one in some of its answers, and
-    // creating a topic timed out.
+    // Regression: some responses held the listen address instead of the advertised one, and topic creation timed out.
     block_on(async {
         let advertised = HostPort::new("broker.test", 19_092);
         let broker = TestBroker::with(|config| {
@@ -202,7 +200,7 @@ fn every_answer_names_the_advertised_address() {
 
 #[test]
 fn who_asks_what_it_may_do_is_told() {
-    // Asked or not, the answer was that nobody knows, which admin tools take for "nothing".
+    // Regression: authorized operations were always omitted, which admin tools read as "none".
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -319,8 +317,8 @@ fn what_can_not_be_created_is_refused_with_the_reason() {
 
 #[test]
 fn a_topic_that_is_there_is_said_to_be_whatever_is_asked_for_it() {
-    // A program that creates its topics at every start, and takes "it exists" for success, was told that
-    // their replication factor is wrong, and ended.
+    // Regression: an application that creates its topics at every start, and treats "already
+    // exists" as success, got a replication factor error and exited.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -374,8 +372,8 @@ fn a_refusal_helps_and_creates_nothing() {
 
 #[test]
 fn who_is_quoted_at_length_is_answered() {
-    // A text on the wire ends at 32,767 bytes. A message that quoted one of almost as many had no encoding, and the
-    // connection was closed instead of an answer.
+    // A protocol string holds at most 32,767 bytes. An error message that quoted a long one could
+    // not be encoded, which closed the connection.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -499,7 +497,7 @@ fn a_deleted_topic_is_gone_and_its_name_begins_anew() {
 
 #[test]
 fn a_topic_that_is_named_twice_is_not_deleted() {
-    // The first time deleted it, and the second was told that there is no such topic.
+    // Regression: the first entry deleted the topic, and the second reported it as unknown.
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;

@@ -19,7 +19,7 @@ pub(crate) const CODECS: [(Codec, Compression); 5] = [
     (Codec::Zstd, Compression::Zstd),
 ];
 
-/// What topics take here, in bytes.
+/// The maximum batch size in these tests.
 pub(crate) const MAX: usize = 1 << 20;
 
 /// The Produce version that current clients use.
@@ -85,7 +85,7 @@ pub(crate) fn batch_of(timestamps: &[i64], codec: Codec) -> Bytes {
     )
 }
 
-/// A batch with some of its bytes overwritten, and its checksum made right again.
+/// Overwrites bytes of a batch and recomputes its checksum.
 pub(crate) fn with(batch: &Bytes, at: usize, bytes: &[u8]) -> Bytes {
     let mut changed = batch.to_vec();
     changed[at..at + bytes.len()].copy_from_slice(bytes);
@@ -141,7 +141,7 @@ fn sequence_numbers_wrap_around() {
     );
 }
 
-/// Each of these, put at that place of a good batch of three records, is refused with that error.
+/// Asserts that each patch to a valid three-record batch is rejected with `error`.
 fn assert_refused<const N: usize>(cases: &[(&str, usize, [u8; N])], error: ResponseError) {
     let good = batch_of(&[1, 2, 3], Codec::None);
     for (what, at, bytes) in cases {
@@ -150,8 +150,8 @@ fn assert_refused<const N: usize>(cases: &[(&str, usize, [u8; N])], error: Respo
     }
 }
 
-/// Batches whose checksum is right and whose header is not were once appended, and the offsets of
-/// everything behind them were wrong for good.
+/// Regression: batches with a valid checksum and an inconsistent header were appended, which
+/// corrupted all later offsets.
 #[test]
 fn a_header_that_contradicts_itself_is_refused() {
     let (offset_delta, count) = (23, 57);
@@ -239,8 +239,7 @@ fn what_only_a_broker_may_write_is_refused() {
     assert_refused(&codecs, ResponseError::UnsupportedCompressionType);
 }
 
-/// A producer without an id says nothing by the two fields behind it, and clients differ in what
-/// they put there.
+/// Without a producer id, clients put arbitrary values in the epoch and sequence.
 #[test]
 fn without_a_producer_id_epoch_and_sequence_mean_nothing() {
     for id in [-1_i64, i64::MIN] {
@@ -305,8 +304,8 @@ fn zstd_needs_a_request_that_knows_it() {
     assert!(validate_produced(&batch_of(&[1, 2], Codec::Lz4), MAX, 3).is_ok());
 }
 
-/// The leader epoch is the one field that the checksum leaves out and nothing else pins down: it is
-/// the broker's to write, and clients put various things there.
+/// The leader epoch is the only field that is neither checksummed nor validated: clients send
+/// arbitrary values, and the broker overwrites it.
 #[test]
 fn every_flipped_bit_is_found_but_in_the_field_the_broker_overwrites() {
     for (codec, _) in CODECS {
@@ -337,7 +336,7 @@ fn an_assigned_batch_has_its_offsets_and_is_otherwise_the_producers_own() {
         let stored = Bytes::from([front, rest].concat());
         assert_eq!(stored[8..12], batch[8..12]);
         assert_eq!(stored[16..], batch[16..]);
-        // Their decoder checks the checksum.
+        // `kafka-protocol`'s decoder verifies the checksum.
         let theirs = RecordBatchDecoder::decode_batch_info(&mut stored.clone())
             .unwrap()
             .remove(0);

@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::alloc::measure;
 
-/// A stream of bytes that gives, or takes, at most so many at a time.
+/// A stream that reads or writes at most `step` bytes at a time.
 struct Trickle {
     bytes: Vec<u8>,
     at: usize,
@@ -230,7 +230,7 @@ fn a_frame_is_not_copied_out_of_the_buffer_and_the_next_one_is_found_behind_it()
 
 #[test]
 fn a_large_frame_takes_its_buffer_with_it() {
-    // A connection kept the largest buffer that it ever read into, and so did each small frame after it.
+    // Regression: a connection kept its largest read buffer, and each later small frame pinned it too.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();
@@ -256,7 +256,7 @@ fn a_dropped_read_loses_nothing() {
         let bytes = framed(&[vec![3; 40]]);
         let mut buf = BytesMut::new();
         for piece in bytes.chunks(7) {
-            // Each read is given up as soon as it has to wait.
+            // Each read is cancelled as soon as it would block.
             let read = read_frame(&mut near, &mut buf, 100);
             tokio::select! {
                 biased;

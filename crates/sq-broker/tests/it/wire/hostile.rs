@@ -10,8 +10,7 @@ use sq_broker::protocol::{Api, DecodeError, decode};
 use super::make::{every_version, raw, request};
 use crate::alloc::{Asked, measure};
 
-/// What a decoder may ask for, for each byte of a frame: the largest structure that the fewest
-/// bytes can stand for, and the doubling of what holds it.
+/// The allowed allocation per frame byte: the worst ratio of decoded to encoded size, doubled for vector growth.
 const GROWTH: usize = 300;
 
 fn assert_modest(frame: &Bytes, asked: Asked) {
@@ -23,8 +22,8 @@ fn assert_modest(frame: &Bytes, asked: Asked) {
     );
 }
 
-/// Decodes, within bounds. Where the walk lets a frame through, `kafka-protocol` must agree about
-/// where everything ends: the one thing it may still refuse is what text and tags say.
+/// Decodes within the memory bound. If the schema check passes, `kafka-protocol` must agree on all
+/// lengths and may reject only strings and tags.
 fn decode_modestly(frame: &Bytes) -> bool {
     let (result, asked) = measure(|| decode(frame.clone()));
     assert_modest(frame, asked);
@@ -38,13 +37,12 @@ fn decode_modestly(frame: &Bytes) -> bool {
     result.is_ok()
 }
 
-/// The bug in another's decoder that all of this is about: a frame of a few bytes that asks for as
-/// many elements as an `i32` can say. Handed straight to it, the process would die.
+/// A few bytes can declare `i32::MAX` elements. Passing them straight to `kafka-protocol` would abort the process.
 #[test]
 fn a_frame_of_a_few_bytes_gets_no_memory() {
     let lie = raw(3, 0, false, &i32::MAX.to_be_bytes());
     assert!(!decode_modestly(&lie));
-    // Smaller, so that it can be shown: 2,000,000 elements from four bytes are 160 MB.
+    // A survivable example: four bytes declare 2,000,000 elements, which take 160 MB.
     let (result, asked) =
         measure(|| MetadataRequest::decode(&mut Bytes::from_static(&[0x00, 0x1e, 0x84, 0x80]), 0));
     assert!(result.is_err());
@@ -69,7 +67,7 @@ fn every_prefix_of_every_request_is_refused() {
     }
 }
 
-/// At every place where a length or a count could be, each of the lies that they could tell.
+/// Writes each invalid length at every position.
 #[test]
 fn a_lie_at_any_place_of_any_request_gets_no_memory() {
     let lies: [&[u8]; 8] = [
@@ -95,7 +93,7 @@ fn a_lie_at_any_place_of_any_request_gets_no_memory() {
             }
         }
     }
-    // Both happen: in most places a request holds a plain number, of which any value is good.
+    // Both outcomes occur, because most positions hold plain numbers that accept any value.
     assert!(
         refused > sq_sim::test_scale(500, 2_000) && accepted > sq_sim::test_scale(500, 2_000),
         "{refused} refused, {accepted} accepted"
@@ -128,8 +126,8 @@ proptest! {
     }
 }
 
-/// Three bytes can stand for a structure of a hundred, so a large frame of honest counts could grow
-/// thirtyfold. The number of elements is bounded, whatever they are.
+/// Three bytes can decode to a 100-byte structure, so even a valid frame could grow thirtyfold. The
+/// element count is therefore limited.
 #[test]
 fn honest_counts_are_bounded_all_the_same() {
     let topics = |count: usize| {

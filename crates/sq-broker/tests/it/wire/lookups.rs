@@ -11,8 +11,8 @@ use sq_broker::batch::{
 use super::batches::{CODECS, MAX, NOW, batch_of, encode, record, with};
 use crate::alloc::measure;
 
-/// Offsets 10 to 13 at 2, 4, 6 and 8 ms: a lookup between two of them finds the later one, with its
-/// own timestamp and not the one asked for, and a lookup behind them finds nothing.
+/// Offsets 10 to 13 are at 2, 4, 6 and 8 ms. A lookup between two finds the later record and its
+/// own timestamp; one after the last finds nothing.
 #[test]
 fn a_lookup_finds_the_first_record_at_or_after_a_time() {
     for (codec, _) in CODECS {
@@ -43,8 +43,7 @@ fn a_header_that_leaves_out_the_greatest_time_hides_no_record() {
     }
 }
 
-/// Where records have the time at which they were appended, the header's is theirs, whatever their own base says:
-/// one from before the time that was asked for was answered.
+/// With log append time, every record has the header's max timestamp, regardless of the base timestamp.
 #[test]
 fn a_time_of_appending_is_every_records() {
     let batch = batch_of(&[5, 9, 7], Codec::None);
@@ -95,14 +94,13 @@ proptest! {
             noisy.truncate(keep);
             let noisy = Bytes::from(noisy);
             let (_, asked) = measure(|| lookup_timestamp(&noisy, 500_000, 0, 1 << 16));
-            // The codecs' own tables and windows, and nothing that the bytes could ask for.
+            // Only the codecs' fixed tables and windows, independent of the input.
             prop_assert!(asked.peak < 9 << 20, "{codec:?}: {asked:?}");
         }
     }
 }
 
-/// Of a batch that a log begins within, the records before that were found, and reading there was out of
-/// range.
+/// Regression: when the log started inside a batch, lookups returned deleted offsets, which were out of range.
 #[test]
 fn a_lookup_finds_nothing_below_where_it_is_to_begin() {
     for (codec, _) in CODECS {
@@ -140,8 +138,8 @@ fn with_log_append_time_every_record_has_the_time_of_the_batch() {
     assert_eq!(lookup_timestamp(&stored, 9, 0, MAX).unwrap(), None);
 }
 
-/// Ten million zeros fit into ten thousand bytes. A lookup behind them must neither hold them nor
-/// read on past what is allowed.
+/// Ten million zeros compress to ten thousand bytes. A lookup past them must neither buffer them
+/// nor exceed the decompression limit.
 #[test]
 fn what_decompresses_into_too_much_is_given_up() {
     let zeros = Bytes::from(vec![0; 10_000_000]);
@@ -155,7 +153,7 @@ fn what_decompresses_into_too_much_is_given_up() {
         );
         let (result, asked) = measure(|| lookup_timestamp(&batch, 2, 0, 1_000_000));
         match result {
-            // A raw Snappy block has to be decompressed whole, so it is refused before.
+            // A raw Snappy block has to be decompressed whole, so it is rejected up front.
             Err(LookupError::Corrupt(_)) if compression == Compression::Snappy => {}
             Err(LookupError::TooLarge { max: 1_000_000 }) => {}
             other => panic!("{codec:?}: {other:?}"),
@@ -170,7 +168,7 @@ fn what_decompresses_into_too_much_is_given_up() {
     }
 }
 
-/// The framing of the Java library, in which its producers send Snappy.
+/// Java producers send Snappy in the snappy-java framing.
 #[test]
 fn framed_snappy_is_read() {
     let plain = batch_of(&[2, 4, 6, 8], Codec::None).slice(61..);
@@ -192,7 +190,7 @@ fn framed_snappy_is_read() {
         Some((2, 6))
     );
 
-    // Two streams, one behind the other.
+    // Two concatenated streams.
     let two: Vec<u8> = plain
         .chunks(plain.len() / 2 + 1)
         .flat_map(|half| [&framing[..], &block(half)].concat())

@@ -57,7 +57,7 @@ impl Make {
         self.random.random()
     }
 
-    /// Fewer where the seed is small: 0 makes empty lists.
+    /// A list of zero to three elements.
     pub(crate) fn list<T>(&mut self, mut one: impl FnMut(&mut Self) -> T) -> Vec<T> {
         let count = self.random.random_range(0..4);
         (0..count).map(|_| one(self)).collect()
@@ -68,7 +68,7 @@ impl Make {
     }
 
     pub(crate) fn text(&mut self) -> StrBytes {
-        // 130 and more take two bytes of a varint, and an é two of UTF-8.
+        // The longest string needs a two-byte varint, and each é takes two bytes of UTF-8.
         let length = [0, 1, 5, 130][self.random.random_range(0..4)];
         StrBytes::from_string("é".repeat(length))
     }
@@ -92,7 +92,7 @@ impl Make {
         }
     }
 
-    /// Tagged fields that nobody knows, where the version has tagged fields.
+    /// Unknown tagged fields, if the version is flexible.
     pub(crate) fn tags(&mut self) -> BTreeMap<i32, Bytes> {
         if !self.flexible {
             return BTreeMap::new();
@@ -442,7 +442,7 @@ fn encode_body(body: &RequestBody, out: &mut BytesMut, version: i16) {
     .unwrap();
 }
 
-/// The first bytes of a request whose client gives no name, and whatever is to follow.
+/// A request header with a null client id, followed by `rest`.
 pub(crate) fn raw(key: i16, version: i16, flexible: bool, rest: &[u8]) -> Bytes {
     let mut out = BytesMut::new();
     out.put_i16(key);

@@ -21,8 +21,8 @@ proptest! {
         }
     }
 
-    /// librdkafka from 2.1.1 on asks for all topics with three bytes behind the request. Kafka ignores them; here the
-    /// connection was closed, and no client of it could list the topics.
+    /// librdkafka 2.1.1 and later append three bytes to a request for all topics. Kafka ignores
+    /// them; rejecting them breaks topic listing.
     #[test]
     fn what_stands_behind_a_request_is_ignored(seed in any::<u64>(), extra in any::<[u8; 3]>()) {
         for (api, version) in every_version() {
@@ -93,9 +93,8 @@ fn an_api_or_version_that_is_not_spoken_closes_the_connection() {
     }
 }
 
-/// A client that speaks a later `ApiVersions` than the broker was answered in that later version, or
-/// not at all, and could not even begin. It must get what version 0 looks like, whatever it sent,
-/// and the connection must stay of use.
+/// A client with a newer `ApiVersions` than the broker must get a version 0 response, whatever it
+/// sent, and the connection must stay usable.
 #[test]
 fn api_versions_of_an_unknown_version_is_answered_in_version_0() {
     for version in [5, 127, i16::MAX, -1] {
@@ -117,9 +116,8 @@ fn api_versions_of_an_unknown_version_is_answered_in_version_0() {
     }
 }
 
-/// Produce 0 to 2 are advertised so that librdkafka compresses, and refused: once, in words that a
-/// client of that version can read, whatever its batches hold. (Sets of several old messages once
-/// failed their checksum by a slip of four bytes; here nothing looks into them.)
+/// Produce 0 to 2 are advertised so that librdkafka compresses. They are rejected in their own
+/// response layout, without parsing the message sets.
 #[test]
 fn old_produce_requests_are_refused_in_their_own_layout() {
     let old_messages = [0x55; 90];
@@ -166,7 +164,7 @@ fn old_produce_requests_are_refused_in_their_own_layout() {
         assert_eq!(bytes[4..], wanted, "version {version}");
         assert_eq!(bytes[..4], (wanted.len() as u32).to_be_bytes());
 
-        // Nobody waits for an answer to acks=0, and a malformed request has none.
+        // Neither acks=0 nor a malformed request gets a response.
         body[1] = 0;
         assert!(
             decode(raw(0, version, false, &body))

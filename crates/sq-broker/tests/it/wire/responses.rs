@@ -293,7 +293,7 @@ fn text(text: String) -> kafka::TopicName {
     kafka::TopicName(text.into())
 }
 
-/// The body behind a response's length and header, both of them checked.
+/// Checks a response's length and header, and returns its body.
 fn body_of(api: Api, version: i16, encoded: &Encoded) -> Bytes {
     assert!(encoded.chunks().iter().all(|chunk| !chunk.is_empty()));
     let mut bytes = Bytes::from(encoded.chunks().concat());
@@ -358,7 +358,7 @@ proptest! {
     }
 }
 
-/// The same response, as `kafka-protocol` has it.
+/// Converts a response to `kafka-protocol`'s type.
 fn as_theirs(own: &FetchResponse, version: i16) -> kafka::FetchResponse {
     let partition = |part: &FetchedPartition| {
         let diverging = part.diverging_epoch.filter(|_| version >= 12);
@@ -400,7 +400,7 @@ fn as_known(error_code: i16, knows_storage_errors: bool) -> i16 {
 
 #[test]
 fn early_versions_are_told_of_a_disk_what_their_clients_know() {
-    // Clients gave a record up after one failed write: they did not know the error, and took it for one that lasts.
+    // Regression: old clients treated the unknown storage error as fatal and dropped the record after one failed write.
     for version in Api::Produce.served() {
         let partition = PartitionProduceResponse::default().with_error_code(56);
         let topic = TopicProduceResponse::default().with_partition_responses(vec![partition]);
@@ -443,7 +443,7 @@ fn fetched_batches_are_not_copied() {
         for batch in &batches {
             assert!(at.contains(&batch.as_ptr()), "version {version}");
         }
-        // The fields before, between and behind the three; one batch follows the other at once.
+        // The three batches, two of them adjacent, and the fields around them.
         assert_eq!(
             at.len(),
             if version >= 12 { 6 } else { 5 },
@@ -452,8 +452,7 @@ fn fetched_batches_are_not_copied() {
     }
 }
 
-/// A flexible `ApiVersions` response with a flexible header could not be read by a client that does
-/// not know yet what the broker speaks: the header has no byte for tagged fields, the body has.
+/// A client cannot parse a flexible header before it knows the broker's versions, so only the body has tagged fields.
 #[test]
 fn an_api_versions_response_has_the_oldest_header_in_every_version() {
     for version in Api::ApiVersions.served() {

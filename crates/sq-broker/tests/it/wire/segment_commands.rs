@@ -34,7 +34,7 @@ async fn partition(count: usize, close: bool) -> Fs {
     fs
 }
 
-/// The same, and its writer.
+/// Like `partition`, but also returns the open writer.
 async fn begun(count: usize, maintenance: MaintenanceMode) -> (Fs, WalWriter<InMemoryFileSystem>) {
     let fs = Arc::new(InMemoryFileSystem::new(1));
     fs.create_dir_all(Path::new("/data")).await.unwrap();
@@ -105,7 +105,7 @@ fn what_the_writer_writes_is_whole() {
             assert_eq!(out.matches("ok\t").count(), 4, "{out}");
             assert!(out.contains("offsets 4..8"), "{out}");
         }
-        // What the broker has put away is no part of its log.
+        // A deleted topic's directory is not verified.
         fs.rename(Path::new("/data/orders"), Path::new("/data/@deleted-1"))
             .await
             .unwrap();
@@ -116,8 +116,8 @@ fn what_the_writer_writes_is_whole() {
     });
 }
 
-/// A crash right behind a switch leaves records in a file that has no segment's name; they were passed over, and
-/// with them what they said of the segment before.
+/// A crash right after a switch leaves records in a successor that is not renamed yet. They must be
+/// read, since they also prove what its predecessor committed.
 #[test]
 fn a_successor_without_its_name_counts_from_its_first_record_on() {
     block_on(async {
@@ -142,7 +142,7 @@ fn a_successor_without_its_name_counts_from_its_first_record_on() {
         assert!(out.contains(line), "{out}");
         assert!(out.contains("5 segments, 16 records, 0 problems"), "{out}");
 
-        // The segment before it has lost its end, and only its successor knows.
+        // The predecessor has lost its tail, which only the successor can prove.
         let active = file(12);
         let len = read(&fs, &active).await.len();
         overwrite(&fs, &active, 32, &vec![0; len - 32]).await;
@@ -151,7 +151,7 @@ fn a_successor_without_its_name_counts_from_its_first_record_on() {
         let lost = "offsets 12..14 were acknowledged and are lost";
         assert!(out.contains(lost), "{out}");
 
-        // What no frame explains is told, and is no damage: it may never have been acknowledged.
+        // Unexplained bytes are reported, but not as damage: they may never have been acknowledged.
         let spare = Path::new(PARTITION).join("000000000000005b.prepared");
         overwrite(&fs, &spare, 32, b"something else").await;
         let (out, _) = verify(&fs, "/data").await;
@@ -198,8 +198,7 @@ fn dump_shows_header_frames_offsets_and_checksums() {
     });
 }
 
-/// One bit, anywhere in the frames of a sealed segment, took the records behind it along, or went
-/// unnoticed. It must be found, and cost no other frame.
+/// A flipped bit in any frame of a sealed segment must be detected and must not affect other frames.
 #[test]
 fn every_flipped_bit_of_a_sealed_segment_is_found_and_named() {
     block_on(async {
@@ -260,7 +259,7 @@ fn a_sealed_segment_that_is_gone_is_missed() {
 
 #[test]
 fn what_retention_let_go_of_is_not_missed() {
-    // Its files are freed in steps, and half of one was reported as lost records.
+    // Regression: files are truncated in steps, and a partly deleted one was reported as lost records.
     block_on(async {
         let fs = partition(7, true).await;
         let topic = TopicName::new("orders").unwrap();
@@ -297,7 +296,7 @@ fn a_segment_in_another_partitions_place_is_found() {
     });
 }
 
-/// The last write before a crash, half of it on the disk, is nothing that anyone was promised.
+/// A torn last write was never acknowledged.
 #[test]
 fn a_torn_tail_that_nobody_was_promised_is_no_damage() {
     block_on(async {
@@ -316,7 +315,7 @@ fn a_torn_tail_that_nobody_was_promised_is_no_damage() {
     });
 }
 
-/// A file that was another segment's before still holds its frames behind the new segment's end.
+/// A recycled file still holds old frames after the new segment's end.
 #[test]
 fn what_an_earlier_segment_left_in_a_file_is_no_part_of_it() {
     block_on(async {
@@ -338,7 +337,7 @@ fn what_an_earlier_segment_left_in_a_file_is_no_part_of_it() {
         assert!(out.starts_with("version    2\n"), "{out}");
         assert_eq!(out.matches("\tbatch\t").count(), 2, "{out}");
 
-        // With its only word of the id gone, an older frame is not taken for it either.
+        // Even if the segment's id is lost, an old frame is not mistaken for one of its own.
         let name = file(0);
         fs.remove_file(&Path::new(PARTITION).join("manifest"))
             .await
@@ -351,7 +350,7 @@ fn what_an_earlier_segment_left_in_a_file_is_no_part_of_it() {
     });
 }
 
-/// A batch whose frame is right and whose own checksum is not was damaged before it was written.
+/// A batch with a bad checksum in a valid frame was damaged before it was written.
 #[test]
 fn a_bad_batch_in_a_good_frame_is_found() {
     block_on(async {
@@ -398,7 +397,7 @@ fn what_is_not_there_or_no_segment_is_said_to_be_so() {
     });
 }
 
-/// The log was stopped properly, and its last file was cut since: that was called a write that nobody was promised.
+/// Regression: truncation after a clean shutdown was reported as an unacknowledged write.
 #[test]
 fn what_a_log_lost_since_it_was_closed_is_damage() {
     block_on(async {
@@ -412,8 +411,7 @@ fn what_a_log_lost_since_it_was_closed_is_damage() {
     });
 }
 
-/// With all its files gone a partition was passed over, and the broker's data called whole. The last segment was not
-/// missed either where others were there.
+/// Regression: neither a partition with no files left nor a missing last segment was reported.
 #[test]
 fn a_partition_whose_files_are_all_gone_is_damage() {
     block_on(async {
@@ -440,7 +438,7 @@ fn a_partition_whose_files_are_all_gone_is_damage() {
     });
 }
 
-/// What retention took is gone for a reason.
+/// Segments deleted by retention are not missing.
 #[test]
 fn a_log_that_was_emptied_lacks_nothing() {
     block_on(async {
@@ -449,15 +447,15 @@ fn a_log_that_was_emptied_lacks_nothing() {
         writer.close().await.unwrap();
         let (out, result) = verify(&fs, "/data").await;
         assert!(result.is_ok(), "{out}");
-        // Nor is it damage that the last file went before it was sealed.
+        // Nor is a last segment that was deleted before it was sealed.
         fs.remove_file(&file(8)).await.unwrap();
         let (out, result) = verify(&fs, "/data").await;
         assert!(result.is_ok(), "{out}");
     });
 }
 
-/// Of the metadata log every frame was reported, since it holds no record batch; and with all that a broker has
-/// it was passed over.
+/// Regression: every frame of the metadata log was reported for holding no record batch, and
+/// verifying the whole data directory skipped that log.
 #[test]
 fn the_log_of_the_metadata_is_checked_as_what_it_is() {
     block_on(async {

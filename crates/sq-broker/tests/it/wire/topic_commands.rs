@@ -26,7 +26,7 @@ struct Sq {
     command: TopicCommand,
 }
 
-/// Answers the requests of one connection until it is closed, or until there is no answer.
+/// Serves one connection until it closes or `say` returns no response.
 async fn answer(
     mut stream: TcpStream,
     seen: &Mutex<Vec<RequestBody>>,
@@ -53,7 +53,7 @@ async fn answer(
     }
 }
 
-/// Runs a command against a broker that answers so; gives what it printed and what it asked.
+/// Runs a command against a mock broker. Returns its output and the requests that it sent.
 fn run(
     arguments: &[&str],
     say: impl Fn(&RequestBody) -> Option<ResponseBody> + Send + Sync + 'static,
@@ -186,7 +186,7 @@ fn list_is_sorted() {
     assert_eq!(request.topics, None);
 }
 
-/// A question about a topic that is not there must not create it.
+/// Describing an unknown topic must not create it.
 #[test]
 fn describe_shows_partitions_and_settings_and_creates_nothing() {
     let say = |request: &RequestBody| {
