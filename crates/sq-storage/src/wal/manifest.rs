@@ -45,7 +45,7 @@ pub use line::{
 /// The manifest's name in a partition's directory.
 pub const MANIFEST_NAME: &str = "manifest";
 
-/// How a manifest that is being written anew is called until it is complete.
+/// The suffix of a manifest rewrite in progress.
 pub(super) const TEMPORARY_SUFFIX: &str = ".manifest-tmp";
 
 /// Reads a partition's manifest.
@@ -68,7 +68,7 @@ pub async fn read_manifest<F: FileSystem>(fs: &F, dir: &Path) -> io::Result<Mani
     if content.is_intact() {
         return Ok(content);
     }
-    // A bit may have been lost on the way from the disk, this time or the next.
+    // Either read may suffer a transient bit flip.
     let again = ManifestContent::decode(&file.read_at(0, len).await?);
     let lost = |c: &ManifestContent| (c.unreadable, c.damaged_lines);
     Ok(if lost(&again) <= lost(&content) {
@@ -78,11 +78,11 @@ pub async fn read_manifest<F: FileSystem>(fs: &F, dir: &Path) -> io::Result<Mani
     })
 }
 
-/// Writes a manifest that was found again in place, and syncs it: what it says may have been in the
-/// page cache only, or its sync may have failed.
+/// Rewrites the recovered manifest in place and syncs it. It may have been only in the page cache, or its sync may have
+/// failed.
 ///
 /// # Errors
-/// The file system's, and where the manifest does not say any more what was found.
+/// An I/O error, or the manifest no longer matches `found`.
 pub(super) async fn rewrite<F: FileSystem>(
     fs: &F,
     dir: &Path,
@@ -103,7 +103,7 @@ pub(super) async fn rewrite<F: FileSystem>(
     file.sync_data().await
 }
 
-/// Whether a file is a manifest that was never completed.
+/// Whether the name is that of an unfinished manifest rewrite.
 pub(super) fn is_temporary(name: &std::ffi::OsStr) -> bool {
     name.to_str().is_some_and(|n| n.ends_with(TEMPORARY_SUFFIX))
 }

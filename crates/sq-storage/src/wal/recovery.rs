@@ -44,8 +44,7 @@ pub(super) use scanned::Scan;
 use scanned::{is_segment, scan};
 use settle::settle;
 
-/// By how much the file of a sealed segment may be longer than its seal says, in bytes, before it is worth looking
-/// whether it can be cut.
+/// Recovery tries to trim a sealed segment's file only if it exceeds the sealed length by more than this.
 const MAX_EXCESS_BYTES: u64 = 64 << 10;
 
 /// The findings and actions of recovery.
@@ -102,61 +101,60 @@ pub struct UnacknowledgedTail {
     pub frames: usize,
 }
 
-/// Where a partition's files are.
+/// A partition's directory and expected segment header.
 #[derive(Clone, Debug)]
 pub(super) struct LogLocation {
     pub(super) dir: PathBuf,
     pub(super) header: SegmentHeader,
 }
 
-/// A partition as recovery leaves it to the writer.
+/// The writer's initial state.
 pub(super) struct Recovered {
     pub(super) segments: Vec<Arc<Segment>>,
     pub(super) active: Option<RecoveredActive>,
-    /// The newest segment, where it takes no further write and the manifest does not say so yet.
+    /// The newest segment, if it takes no more writes and the manifest has not sealed it yet.
     pub(super) retired: Option<Arc<Segment>>,
-    /// The first offset that the log holds, or would hold.
+    /// The log start offset.
     pub(super) start: u64,
     pub(super) next_offset: u64,
     pub(super) next_ordinal: u32,
-    /// The bases of files that are no part of the log and may not be gone.
+    /// The base offsets of files that are not part of the log and may still exist.
     pub(super) leftover_bases: BTreeSet<u64>,
-    /// Segments that take no further write and whose files hold more than their frames, with the
-    /// length that they should have, where that is known.
+    /// Finished segments whose files are longer than their frames, with the correct length if known.
     pub(super) untrimmed: Vec<(Arc<Segment>, Option<u64>)>,
     pub(super) manifest: Manifest,
     pub(super) report: RecoveryReport,
 }
 
-/// The segment that appends continue.
+/// The segment in which appends resume.
 pub(super) struct RecoveredActive {
     pub(super) file: Box<dyn FileHandle>,
     pub(super) segment: Arc<Segment>,
-    /// How old its first frame is, by the wall clock.
+    /// The wall clock age of its first frame.
     pub(super) age: Duration,
-    /// The highest `committed_before` that stands in it.
+    /// The highest `committed_before` in its frames.
     pub(super) recorded_commit: u64,
-    /// Where its recovery point is, or else its first frame.
+    /// The position of its recovery point, or else of its first frame.
     pub(super) read_from: u64,
 }
 
-/// A segment file and what is known of it.
+/// A segment file under recovery.
 pub(super) struct Candidate {
     pub(super) name: SegmentName,
-    /// Where it is, or will be if it is prepared.
+    /// Its final path.
     pub(super) path: PathBuf,
-    /// Its id and where it is, while it is prepared.
+    /// Its id and current path, if it still has its prepared name.
     pub(super) prepared: Option<(u64, PathBuf)>,
     pub(super) entry: Option<ManifestEntry>,
-    /// What is wrong with the file as a whole.
+    /// Damage that affects the whole file.
     pub(super) unfit: Option<DamageReason>,
-    /// Where the rest is missing of a sealed one that is too short: position and offset.
+    /// For a sealed segment whose file is too short, the position and offset at which the data ends.
     pub(super) ends_early: Option<(u64, u64)>,
-    /// Whether a recovery point lies beside it.
+    /// Whether it has a recovery point file.
     pub(super) has_point: bool,
-    /// Whether its file is much longer than its seal says.
+    /// Whether its file is much longer than its sealed length.
     pub(super) is_overlong: bool,
-    /// `None` for a sealed one, and for one that is missing.
+    /// `None` if it is sealed or missing.
     pub(super) scan: Option<Scan>,
 }
 
@@ -170,7 +168,7 @@ impl Candidate {
         self.entry.map(|e| e.ordinal).or(scanned)
     }
 
-    /// What the manifest should say of a segment without a record that is about to be removed.
+    /// The manifest entry for an empty segment that is about to be deleted.
     fn removed_entry(&self) -> Option<ManifestEntry> {
         let entry = self.entry?;
         Some(ManifestEntry {
@@ -180,7 +178,7 @@ impl Candidate {
         })
     }
 
-    /// The same of one that is no part of the log any more, as far as it is known which it was.
+    /// The manifest entry for a segment that has left the log, if its id and ordinal are known.
     fn gone_entry(&self, extent: Extent) -> Option<ManifestEntry> {
         let seal = self.entry.and_then(|entry| entry.seal);
         Some(ManifestEntry {
@@ -192,9 +190,8 @@ impl Candidate {
         })
     }
 
-    /// A segment that was sealed without a record is removed, and its name is free for another, of
-    /// which the manifest may not know yet: even one of the same id, if it was begun again. So its line
-    /// counts only for a file that holds its frames, or nothing at all.
+    /// Applies the entry of a segment that was sealed empty, but only if this file holds its frames or nothing. Such a
+    /// segment is deleted, and one that the manifest does not list yet may reuse its name and even its id.
     fn recognise_removed(&mut self, entry: Option<ManifestEntry>) {
         let Some(entry) = entry.filter(ManifestEntry::is_empty) else {
             return;
@@ -228,12 +225,12 @@ impl Candidate {
         known.or(scanned)
     }
 
-    /// Where its file is now.
+    /// The file's current path.
     fn found_at(&self) -> &Path {
         self.prepared.as_ref().map_or(&self.path, |(_, path)| path)
     }
 
-    /// The offset behind its last readable record.
+    /// The offset after its last readable record.
     pub(super) fn readable_end(&self) -> Option<u64> {
         let scanned = self.scan.as_ref().and_then(|s| s.runs.last());
         let sealed = self.entry.and_then(|e| e.seal).map(|s| s.end_offset);
@@ -241,7 +238,7 @@ impl Candidate {
     }
 }
 
-/// Opens a partition's directory, and shows the log to a visitor.
+/// Recovers a partition's directory and replays the log to `visitor`.
 pub(super) async fn recover<F: FileSystem>(
     fs: &Arc<F>,
     config: &WalConfig,
@@ -312,7 +309,7 @@ pub(super) async fn recover<F: FileSystem>(
     Ok(recovered)
 }
 
-/// The names in a directory in their order, none if it does not exist.
+/// A directory's file names and lengths, sorted by name. Empty if it does not exist.
 async fn list<F: FileSystem>(fs: &F, dir: &Path) -> Result<Vec<(OsString, u64)>> {
     match fs.list_dir(dir).await {
         Ok(entries) => {
@@ -334,7 +331,7 @@ async fn list<F: FileSystem>(fs: &F, dir: &Path) -> Result<Vec<(OsString, u64)>>
     }
 }
 
-/// What the manifest says, if this code can tell.
+/// Reads the manifest. Fails if its version is too new.
 async fn known_manifest<F: FileSystem>(fs: &F, place: &LogLocation) -> Result<ManifestContent> {
     let path = place.dir.join(MANIFEST_NAME);
     let found = read_manifest(fs, &place.dir).await;
@@ -352,7 +349,7 @@ fn check_nothing_is_missing(
     found: &ManifestContent,
 ) -> Result<()> {
     let present = present(names);
-    // One that was sealed without a record is removed, and its line dropped the next time.
+    // A segment that was sealed empty is deleted before its line is dropped.
     let missing = found
         .entries
         .iter()
@@ -366,9 +363,8 @@ fn check_nothing_is_missing(
     }
 }
 
-/// Makes durable that records do not count which another segment begins in front of. What that segment holds
-/// may be nothing but what is left of a torn write, in the page cache only: with it gone, they would be back.
-/// A full disk keeps no log from being opened.
+/// Durably records that segments end where their successors begin. A successor may hold only a torn write in the page
+/// cache, and losing it would bring back the records that it cut off. A full disk does not fail the open.
 async fn keep_cuts<F: FileSystem>(
     fs: &Arc<F>,
     place: &LogLocation,
@@ -383,18 +379,18 @@ async fn keep_cuts<F: FileSystem>(
     }
 }
 
-/// A write is at most a largest frame, and a mark before it may be missing as well.
+/// One write is at most the maximum frame size, and the sync marker before it may be lost too.
 fn longest_write(config: &WalConfig) -> u64 {
     config.max_frame_bytes.saturating_add(FRAME_HEADER_LEN) as u64
 }
 
-/// How far behind the last good frame there may be something left of what a power loss took: in front of the last
-/// write there may have been as much as is acknowledged without a sync, whatever the policy is by now.
+/// How far past the last valid frame a power loss can leave data: the last write, plus the most unsynced bytes that any
+/// sync policy allows, since the policy may have changed.
 fn longest_tear(config: &WalConfig) -> u64 {
     longest_write(config).saturating_add(MAX_UNSYNCED_BYTES)
 }
 
-/// The files that were to be written again.
+/// The paths of the spare files.
 fn spares(place: &LogLocation, names: &[(OsString, u64)]) -> impl Iterator<Item = PathBuf> {
     let names = names.iter().map(|(name, _)| name);
     names
@@ -402,7 +398,7 @@ fn spares(place: &LogLocation, names: &[(OsString, u64)]) -> impl Iterator<Item 
         .map(|name| place.dir.join(name))
 }
 
-/// Where no segment is left, the manifest alone says which offsets were given out.
+/// With no segment left, only the manifest records which offsets were assigned.
 fn check_that_the_start_is_known(
     config: &WalConfig,
     place: &LogLocation,
@@ -427,8 +423,7 @@ fn present(names: &[(OsString, u64)]) -> HashSet<SegmentName> {
         .collect()
 }
 
-/// The segments of which something may count, and what the manifest should say of those that were looked at
-/// and are no part of the log any more.
+/// Returns the segments that may hold live records, and manifest entries for those found to have left the log.
 async fn open_candidates<F: FileSystem>(
     fs: &F,
     config: &WalConfig,
@@ -481,7 +476,7 @@ async fn open_candidates<F: FileSystem>(
             scan(fs, config, place, found, &mut candidate, report, replay).await?;
             candidate.recognise_removed(entry);
         }
-        // Its id may never have been known, where its first write was torn.
+        // If its first write was torn, its id may never have been recorded.
         let is_void = void.is_some() && candidate.scan.as_ref().is_some_and(|s| s.first.is_none());
         let limit = candidate.ordinal().map(|ordinal| found.limit_of(ordinal));
         if is_void || limit.is_some_and(|limit| name.base_offset >= limit) {
@@ -512,7 +507,7 @@ async fn open_candidates<F: FileSystem>(
     Ok((candidates, gone_entries))
 }
 
-/// Where the last frame ends that is whole, in a segment of `length` bytes that was longer.
+/// The position and offset after the last complete frame, in a file that was cut to `length` bytes.
 async fn last_place<F: FileSystem>(
     fs: &F,
     candidate: &Candidate,
@@ -538,10 +533,10 @@ async fn last_place<F: FileSystem>(
     }))
 }
 
-/// Writes again in place what nothing proves durable, and syncs it and the names.
+/// Rewrites in place the frames that are not proven durable, and syncs them and the directory.
 ///
-/// After a process crash the page cache may hold bytes that no disk has, also such as are marked
-/// clean because their sync failed; only a new write makes the next sync mean anything.
+/// After a process crash, the page cache may hold bytes that are not on disk, including pages marked clean by a failed
+/// sync. A sync covers those only after a new write.
 async fn make_durable<F: FileSystem>(
     fs: &F,
     place: &LogLocation,
@@ -554,7 +549,7 @@ async fn make_durable<F: FileSystem>(
         let Some(scan) = &link.candidate.scan else {
             continue;
         };
-        // A mark at a segment's end has no record behind it that would prove it.
+        // No later record proves that a trailing sync marker is durable.
         let proven = chain.committed_before.min(link.extent.end_offset);
         let counts =
             |(position, base): &&(u64, u64)| *base >= proven && *position < link.extent.bytes;
@@ -574,7 +569,7 @@ async fn make_durable<F: FileSystem>(
     if names.is_empty() {
         return Ok(());
     }
-    // The names above it were durable before the first segment was created.
+    // The parent directories were synced before the first segment was created.
     fs.sync_dir(&place.dir)
         .await
         .map_err(Error::io("sync", &place.dir))?;

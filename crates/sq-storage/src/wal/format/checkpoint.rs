@@ -30,23 +30,22 @@ use super::index::{Index, Subject};
 use crate::frame::{Frame, FrameHeader, stored_crc};
 use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN};
 
-/// What a recovery point starts with: magic, version, zero.
+/// Magic, version and two zero bytes.
 const POINT_HEADER: [u8; 8] = *b"SQRP\x00\x01\x00\x00";
 
-/// The bytes in front of the index.
 const INDEX_POSITION: usize = 44;
 
 const CRC_LEN: usize = 4;
 
-/// A place in a segment in front of which all is durable.
+/// A segment position before which all data is durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
-    /// Which segment it is of, where in it, and at which offset.
+    /// The segment, and the position and offset of the point.
     pub(crate) subject: Subject,
     pub(crate) last: LastFrame,
-    /// The wall clock at the segment's first frame, milliseconds since the epoch.
+    /// Wall clock time of the segment's first frame, in milliseconds since the epoch.
     pub(crate) first_append_ms: u64,
-    /// Of what is in front of it.
+    /// The index of the frames before the point.
     pub(crate) index: Index,
 }
 
@@ -55,7 +54,6 @@ pub(crate) struct Checkpoint {
 pub(crate) struct LastFrame {
     pub(crate) position: u64,
     pub(crate) base_offset: u64,
-    /// The checksum that it carries.
     pub(crate) crc: u32,
 }
 
@@ -75,8 +73,7 @@ impl Checkpoint {
         file.freeze()
     }
 
-    /// Reads a recovery point; `None` if it is not whole and valid, or not one of the segment with this id
-    /// and base.
+    /// Returns `None` if the file is invalid or belongs to another segment.
     pub(crate) fn decode(file: &[u8], id: u64, base_offset: u64) -> Option<Self> {
         let (content, crc) = file.split_last_chunk::<CRC_LEN>()?;
         let (head, index) = content.split_at_checked(INDEX_POSITION)?;
@@ -102,7 +99,7 @@ impl Checkpoint {
         point.fits(id, base_offset).then_some(point)
     }
 
-    /// Whether it could be one of this segment.
+    /// Whether the point is consistent with this segment.
     fn fits(&self, id: u64, base_offset: u64) -> bool {
         let Extent { end_offset, bytes } = self.subject.extent;
         let start = SEGMENT_HEADER_LEN as u64;
@@ -120,8 +117,8 @@ impl Checkpoint {
         self.subject.id == id
     }
 
-    /// The frame that ends at the point, if it stands there, all of it as it was, in a file of `file_len`
-    /// bytes; none is longer than `most` bytes.
+    /// Returns the last frame's header if that frame is intact and matches the point. `most` is the maximum frame
+    /// length.
     pub(crate) async fn confirm(
         &self,
         file: &dyn FileHandle,
@@ -161,7 +158,7 @@ mod tests {
     const ID: u64 = 7;
     const BASE: u64 = 1000;
 
-    /// A point behind frames of these lengths, counts and timestamps, and a mark perhaps.
+    /// A point after frames with these lengths, counts and timestamps, and an optional sync marker.
     fn point(frames: &[(u64, u32, i64)], crc: u32, ends_in_mark: bool) -> Checkpoint {
         let mut index = Index::default();
         let (mut position, mut offset) = (SEGMENT_HEADER_LEN as u64, BASE);
@@ -213,7 +210,7 @@ mod tests {
         (frames, any::<u32>(), any::<bool>()).prop_map(|(f, crc, mark)| point(&f, crc, mark))
     }
 
-    /// The file with a right checksum.
+    /// Appends a valid checksum.
     fn sealed(content: &[u8]) -> Vec<u8> {
         [content, &crc32fast::hash(content).to_be_bytes()].concat()
     }

@@ -10,7 +10,7 @@ use sq_sim::FileSystem;
 use super::snapshot;
 use crate::wal::segment::SegmentName;
 
-/// What lies beside a segment's file and goes with it.
+/// A file that belongs to a segment and is deleted with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Companion {
     /// Frame positions.
@@ -24,7 +24,6 @@ pub(crate) enum Companion {
 impl Companion {
     pub(crate) const ALL: [Self; 3] = [Self::Index, Self::StateSnapshot, Self::Checkpoint];
 
-    /// Its file's extension.
     pub(crate) fn extension(self) -> &'static str {
         match self {
             Self::Index => "index",
@@ -41,7 +40,7 @@ impl Companion {
         }
     }
 
-    /// The largest that is read, in bytes: beyond all that is ever written.
+    /// The largest file size accepted, in bytes. No valid file exceeds it.
     fn max_len(self) -> usize {
         match self {
             Self::Index | Self::Checkpoint => 1 << 20,
@@ -49,12 +48,11 @@ impl Companion {
         }
     }
 
-    /// The companion of the segment whose file has this name.
     pub(crate) fn path(self, dir: &Path, name: &SegmentName) -> PathBuf {
         dir.join(format!("{}.{}", stem(name), self.extension()))
     }
 
-    /// Which companion a file is, whole or not, and of which segment.
+    /// Parses a companion's final or temporary file name.
     pub(crate) fn parse(name: &OsStr) -> Option<(Self, SegmentName)> {
         let (stem, extension) = name.to_str()?.rsplit_once('.')?;
         let is_ours = |c: &Self| [c.extension(), c.temporary_extension()].contains(&extension);
@@ -63,14 +61,14 @@ impl Companion {
         Some((companion, of))
     }
 
-    /// Whether a file is a companion that was never completed.
+    /// Whether the name is that of a temporary file.
     pub(crate) fn is_unfinished(name: &OsStr) -> bool {
         let found = Self::parse(name);
         let extension = Path::new(name).extension();
         found.is_some_and(|(c, _)| extension == Some(OsStr::new(c.temporary_extension())))
     }
 
-    /// Reads the companion of a segment; `None` if there is none that could be one.
+    /// Returns `None` if the file is missing, unreadable or too large.
     pub(crate) async fn read<F: FileSystem>(
         self,
         fs: &F,
@@ -80,7 +78,7 @@ impl Companion {
         self.read_at(fs, &self.path(dir, name)).await
     }
 
-    /// [`read`](Self::read) of a companion that is at a path. Takes memory for no more than the file holds.
+    /// Like [`read`](Self::read), by path. Allocates no more than the file's length.
     pub(crate) async fn read_at<F: FileSystem>(self, fs: &F, path: &Path) -> Option<Bytes> {
         let file = fs.open_read_only(path).await.ok()?;
         let len = usize::try_from(file.len().await.ok()?).ok()?;
@@ -90,8 +88,7 @@ impl Companion {
         file.read_at(0, len).await.ok()
     }
 
-    /// Writes a segment's companion, all or nothing, as long as the machine stays up: after a power
-    /// loss its checksum tells, and there is a whole one still if each was synced.
+    /// Replaces the file atomically. Without `sync`, a power loss may corrupt it, which its checksum detects.
     pub(crate) async fn write<F: FileSystem>(
         self,
         fs: &F,
@@ -103,7 +100,7 @@ impl Companion {
         let temporary = dir.join(format!("{}.{}", stem(name), self.temporary_extension()));
         let file = match fs.create_new(&temporary).await {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
-                // An attempt that was cut short. Should it go on after all, it goes on in a file that is gone.
+                // Left by a cancelled attempt. Unlink it, so that a late write cannot reach the new file.
                 fs.remove_file(&temporary).await?;
                 fs.create_new(&temporary).await?
             }
@@ -118,7 +115,7 @@ impl Companion {
         };
         let written = written.await;
         if written.is_err() {
-            // Best effort: what stays is removed when the partition is opened next.
+            // Best effort: recovery removes leftovers.
             let _ = fs.remove_file(&temporary).await;
         }
         written

@@ -29,30 +29,28 @@ use crate::frame::FrameHeader;
 use crate::wal::manifest::SegmentTimes;
 use crate::wal::segment::Extent;
 
-/// What an index file starts with: magic, version, zero.
+/// Magic, version and two zero bytes.
 const INDEX_HEADER: [u8; 8] = *b"SQIX\x00\x01\x00\x00";
 
-/// The bytes of an index file in front of its entries.
 pub(crate) const INDEX_HEADER_LEN: usize = 60;
 
-/// The bytes of an entry.
 pub(crate) const INDEX_ENTRY_LEN: usize = 24;
 
-/// The bytes that say what an index is of.
+/// The encoded length of a [`Subject`].
 const SUBJECT_LEN: usize = 32;
 
 const CRC_LEN: usize = 4;
 
-/// A frame's place is remembered for every so many bytes of a segment at least.
+/// The initial spacing between entries.
 const MIN_INTERVAL_BYTES: u64 = 32 * 1024;
 
-/// So many places are remembered at most. With more, every second one is let go of.
+/// When the index is full, every second entry is dropped and the spacing doubles.
 const MAX_ENTRIES: usize = 4096;
 
 /// No timestamp.
 const NONE: i64 = i64::MIN;
 
-/// Where some frames of a segment stand, in the order of their offsets.
+/// Positions of some of a segment's frames, in offset order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Index {
     entries: Vec<IndexEntry>,
@@ -69,7 +67,7 @@ struct IndexEntry {
     max_timestamp_before_ms: i64,
 }
 
-/// The segment that an index file speaks of.
+/// Identifies the segment and extent that an index file covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Subject {
     pub(crate) id: u64,
@@ -89,8 +87,7 @@ impl Default for Index {
 }
 
 impl Index {
-    /// Notes a frame; frames come in the order of their offsets. One that can't be reached from the
-    /// frame before it, because something between them is damaged, `begins` a run.
+    /// Records a frame. Call it in offset order. `begins` forces an entry, for a frame that follows damage.
     pub(crate) fn note(&mut self, position: u64, header: &FrameHeader, begins: bool) {
         if header.record_count == 0 {
             return;
@@ -120,7 +117,7 @@ impl Index {
         self.interval_bytes = self.interval_bytes.saturating_mul(2);
     }
 
-    /// The index of what is in front of `position`, whose frames are from these times.
+    /// The index of the frames before `position`, which have the given `times`.
     pub(crate) fn up_to(&self, position: u64, times: SegmentTimes) -> Self {
         let behind = self.entries.partition_point(|e| e.position < position);
         Self {
@@ -131,7 +128,7 @@ impl Index {
         }
     }
 
-    /// Takes over what another index says of what is in front of `position`.
+    /// Replaces the entries before `position` with those of `front`.
     pub(crate) fn mend(&mut self, position: u64, front: Self) {
         let behind = self.entries.partition_point(|e| e.position < position);
         self.entries.splice(..behind, front.entries);
@@ -142,7 +139,7 @@ impl Index {
         self.max_timestamp_ms = self.max_timestamp_ms.max(front.max_timestamp_ms);
     }
 
-    /// How far apart in the segment its places are, in bytes.
+    /// The spacing between entries.
     pub(crate) fn interval_bytes(&self) -> u64 {
         self.interval_bytes
     }
@@ -154,7 +151,7 @@ impl Index {
         }
     }
 
-    /// A frame at or before the one that holds `offset`: its offset and position.
+    /// The offset and position of a frame at or before the one that holds `offset`.
     pub(crate) fn before_offset(&self, offset: u64) -> Option<(u64, u64)> {
         let behind = self.entries.partition_point(|e| e.offset <= offset);
         self.place(behind)
@@ -165,7 +162,7 @@ impl Index {
         let behind = self
             .entries
             .partition_point(|e| e.max_timestamp_before_ms < timestamp_ms);
-        // In front of the first there is none, whatever is looked for.
+        // No frame precedes the first entry.
         self.place(behind.max(1))
     }
 
@@ -174,7 +171,7 @@ impl Index {
         Some((entry.offset, entry.position))
     }
 
-    /// When the frames are from; `None` while there is none.
+    /// The segment's timestamps, or `None` if it has no records.
     pub(crate) fn times(&self) -> Option<SegmentTimes> {
         (!self.entries.is_empty()).then_some(SegmentTimes {
             max_timestamp_ms: self.max_timestamp_ms,
@@ -182,12 +179,10 @@ impl Index {
         })
     }
 
-    /// The bytes that it takes in memory.
     pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.entries.capacity() * size_of::<IndexEntry>()
     }
 
-    /// The index file of a segment.
     pub(crate) fn encode(&self, subject: &Subject) -> Bytes {
         let len = INDEX_HEADER_LEN + self.entries.len() * INDEX_ENTRY_LEN + CRC_LEN;
         let mut file = BytesMut::with_capacity(len);
@@ -209,7 +204,7 @@ impl Index {
         file.freeze()
     }
 
-    /// What an index file says that it is of.
+    /// Reads the subject from an index file's header.
     pub(crate) fn subject_of(file: &[u8]) -> Option<Subject> {
         let mut rest = file.strip_prefix(&INDEX_HEADER)?;
         Some(Subject {
@@ -222,7 +217,7 @@ impl Index {
         })
     }
 
-    /// Reads an index file; `None` if it is not whole and valid, or not that of the segment as it is.
+    /// Returns `None` if the file is invalid or does not match `subject`.
     pub(crate) fn decode(file: &[u8], subject: &Subject) -> Option<Self> {
         let (content, crc) = file.split_last_chunk::<CRC_LEN>()?;
         let mut rest = content.strip_prefix(&INDEX_HEADER)?;
@@ -254,7 +249,7 @@ impl Index {
         index.fits(subject).then_some(index)
     }
 
-    /// Whether it could be that of the segment: places in order and within it.
+    /// Whether the entries are ordered and lie within the segment.
     fn fits(&self, subject: &Subject) -> bool {
         let within = |e: &IndexEntry| {
             (subject.base_offset..subject.extent.end_offset).contains(&e.offset)
@@ -273,7 +268,7 @@ impl Index {
     }
 }
 
-/// The checksum at the end of an index file, as the manifest keeps it; 0 for none.
+/// The index file's trailing checksum, which the manifest records; 0 if there is none.
 pub(crate) fn checksum(file: &[u8]) -> u32 {
     let crc = file.last_chunk::<CRC_LEN>();
     crc.map_or(0, |crc| u32::from_be_bytes(*crc))
@@ -300,7 +295,7 @@ mod tests {
         }
     }
 
-    /// An index of frames of these lengths, counts and timestamps, its segment, and the frames.
+    /// Builds an index from frame lengths, counts and timestamps. Also returns its subject and the frames.
     fn index(frames: &[(u64, u32, i64)]) -> (Index, Subject, Vec<(u64, FrameHeader)>) {
         let mut index = Index::default();
         let (mut position, mut offset) = (32, 1000);
@@ -423,8 +418,7 @@ mod tests {
 
     #[test]
     fn offsets_far_behind_the_base_are_kept_whole() {
-        // An index with 32-bit offsets wrapped where a batch stood 2^31 or 2^32 behind its segment's
-        // base, and whoever came across that entry died.
+        // 32-bit relative offsets would wrap at 2^31 or 2^32 records past the base offset.
         let count = i32::MAX.unsigned_abs();
         let (index, subject, all) = index(&[
             (40_000, count, 0),

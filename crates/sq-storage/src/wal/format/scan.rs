@@ -16,46 +16,43 @@ use crate::wal::segment::{
     end_of_zeros,
 };
 
-/// How much is read at a time, in bytes; a larger frame is read in one piece of its own size.
+/// The default read size in bytes. A larger frame gets a read of its own.
 const WINDOW_LEN: usize = 1 << 20;
 
-/// The most that is read at a time where just so much is wanted, in bytes: a read of [`WINDOW_LEN`] of
-/// payload with its frames' headers.
+/// The largest read size that a caller can set: [`WINDOW_LEN`] of payload plus frame headers.
 const MAX_PIECE_LEN: usize = WINDOW_LEN + WINDOW_LEN / 8;
 
-/// A frame that says it is longer than this, in bytes, is summed before it is read in one piece: more likely a bit
-/// of its length has flipped.
+/// A frame that claims to be longer is checksummed in chunks before it is loaded, since its length may be corrupt.
 const TRUSTED_LEN: usize = 4 << 20;
 
-/// How much is read at a time, in bytes, while what was read before is looked at: little enough to still
-/// be in a processor's cache then.
+/// The read-ahead chunk size: small enough to stay in the CPU cache until it is parsed.
 const AHEAD_LEN: usize = 256 << 10;
 
-/// How much is read first where damage may end soon, in bytes.
+/// The initial read size near damage, where a scan may stop early.
 const FIRST_PIECE_LEN: usize = 8 << 10;
 
-/// How much is read for a frame that lies across two such pieces, in bytes; a larger one is read alone.
+/// The read size for a frame that spans two read-ahead chunks. A larger frame gets a read of its own.
 const STRADDLE_LEN: usize = 4096;
 
 const HEADER_LEN: u64 = FRAME_HEADER_LEN as u64;
 
-/// A file read forwards in large pieces, of which frames are slices.
+/// Reads a file forwards in large chunks. Frames are slices of those chunks.
 pub(crate) struct Window<'a> {
     file: &'a dyn FileHandle,
-    /// Nothing at or behind this position is looked at.
+    /// The exclusive upper bound for reads.
     limit: u64,
     piece: Bytes,
     piece_position: u64,
     piece_len: usize,
-    /// How long pieces become: each is twice as long as the one before it.
+    /// The read size doubles up to this limit.
     max_piece_len: usize,
     ahead: Option<Ahead>,
 }
 
-/// Pieces that are read while the one before them is looked at.
+/// Chunks that are prefetched while the previous one is parsed.
 struct Ahead {
     source: Box<dyn ReadAhead>,
-    /// Where the next one begins.
+    /// The start of the next chunk.
     position: u64,
 }
 
@@ -72,7 +69,7 @@ impl<'a> Window<'a> {
         }
     }
 
-    /// Reads little at first, where it may soon be over: around damage, of which there may be much.
+    /// Starts with small reads. Used near damage, where scans may be short and numerous.
     fn growing(self) -> Self {
         Self {
             piece_len: FIRST_PIECE_LEN,
@@ -80,7 +77,7 @@ impl<'a> Window<'a> {
         }
     }
 
-    /// Reads `len` bytes at a time, where it is known how much will be looked at.
+    /// Reads `len` bytes at a time, for callers that know how much they need.
     pub(crate) fn with_piece_len(mut self, len: usize) -> Self {
         self.set_piece_len(len);
         self
@@ -91,19 +88,19 @@ impl<'a> Window<'a> {
         self.max_piece_len = self.piece_len;
     }
 
-    /// Reads ahead from `position` on, where the file can: all of it will be looked at, in order.
+    /// Enables read-ahead from `position`, if the file supports it. For sequential scans to the limit.
     fn reading_ahead(mut self, position: u64) -> Self {
         let source = self.file.read_ahead(position..self.limit, AHEAD_LEN);
         self.ahead = source.map(|source| Ahead { source, position });
         self
     }
 
-    /// A window on the same file that holds nothing of it yet, for one look.
+    /// An empty window on the same file, for a single fresh read.
     fn again(&self) -> Self {
         Self::new(self.file, self.limit).with_piece_len(FRAME_HEADER_LEN)
     }
 
-    /// At least `len` bytes at `position`, or all that there are before the limit.
+    /// Returns at least `len` bytes at `position`, or all bytes up to the limit.
     pub(crate) async fn at(&mut self, position: u64, len: usize) -> io::Result<Bytes> {
         let left = usize::try_from(self.limit.saturating_sub(position)).unwrap_or(usize::MAX);
         let len = len.min(left);
@@ -115,7 +112,7 @@ impl<'a> Window<'a> {
         let piece_len = match self.take_ahead(position, len).await? {
             Some(bytes) => return Ok(bytes),
             None if self.ahead.is_some() => STRADDLE_LEN,
-            // Another one as long has no room in the piece, and what is read of it would be read again.
+            // A second frame of this size would not fit, so a full chunk would be partly read twice.
             None if len > self.piece_len / 2 => len.saturating_add(FRAME_HEADER_LEN),
             None => self.piece_len,
         };
@@ -128,8 +125,7 @@ impl<'a> Window<'a> {
         Ok(self.piece.clone())
     }
 
-    /// Goes on to the piece that was read ahead and begins at or before `position`, if it has `len` bytes
-    /// from there on. `None` for a frame that no one piece has.
+    /// Advances to the prefetched chunk that contains `position`. Returns `None` if it lacks `len` bytes from there.
     async fn take_ahead(&mut self, position: u64, len: usize) -> io::Result<Option<Bytes>> {
         while let Some(ahead) = &mut self.ahead
             && position >= ahead.position
@@ -142,25 +138,25 @@ impl<'a> Window<'a> {
             }
         }
         if len > AHEAD_LEN / 4 {
-            // Of such frames too many would be read twice.
+            // Too many frames of this size would span chunks and be read twice.
             self.ahead = None;
         }
         let held = self.held(position);
         Ok(held.filter(|bytes| bytes.len() >= len))
     }
 
-    /// The frame at `position`, if all of it was read already and it is valid: header and length.
+    /// The header and length of the frame at `position`, if it is fully buffered and valid.
     fn frame_held(&self, position: u64) -> Option<(FrameHeader, usize)> {
         let skip = usize::try_from(position.checked_sub(self.piece_position)?).ok()?;
         Frame::check(self.piece.get(skip..)?).ok()
     }
 
-    /// Lets go of what was read, so that it is read again.
+    /// Drops the buffer, so that the next access reads the file again.
     pub(crate) fn forget(&mut self) {
         self.piece = Bytes::new();
     }
 
-    /// Bytes of the piece that was read last, where it has them.
+    /// A slice of the current chunk, if it covers `range`.
     fn slice(&self, range: Range<u64>) -> Option<Bytes> {
         let start = usize::try_from(range.start.checked_sub(self.piece_position)?).ok()?;
         let end = usize::try_from(range.end.checked_sub(self.piece_position)?).ok()?;
@@ -173,18 +169,18 @@ impl<'a> Window<'a> {
     }
 }
 
-/// What stands at a position of a segment file.
+/// The result of decoding at a position in a segment file.
 #[derive(Debug)]
 pub(crate) enum Found {
     /// A valid frame.
     Frame(Frame),
     /// Nothing was written here: a zero length, or the end of the file.
     End,
-    /// Bytes that are no valid frame.
+    /// Bytes that are not a valid frame.
     Bad(FrameError),
 }
 
-/// Reads what stands at `position`. Holds no more of it in memory than [`TRUSTED_LEN`], or a frame that is valid.
+/// Decodes the frame at `position`. Buffers more than [`TRUSTED_LEN`] only for a valid frame.
 pub(crate) async fn frame_at(window: &mut Window<'_>, position: u64) -> io::Result<Found> {
     let head = window.at(position, FRAME_HEADER_LEN).await?;
     if head.is_empty() {
@@ -208,7 +204,7 @@ pub(crate) async fn frame_at(window: &mut Window<'_>, position: u64) -> io::Resu
     Ok(Frame::decode(&whole).into())
 }
 
-/// Checks the sum of a frame that is said to have `len` bytes, piece by piece.
+/// Verifies, in chunks, the checksum of a frame that claims `len` bytes.
 async fn sum(
     window: &mut Window<'_>,
     position: u64,
@@ -255,17 +251,17 @@ impl From<Result<Frame, FrameError>> for Found {
     }
 }
 
-/// What a segment's frames must fit.
+/// The values that a segment's next frame must have.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expected {
-    /// The segment's id; `None` until its first frame says it.
+    /// The segment id; `None` until the first frame supplies it.
     pub(crate) id: Option<u64>,
     /// The offset of the next record.
     pub(crate) offset: u64,
 }
 
 impl Expected {
-    /// Why a valid frame does not belong here, if it does not.
+    /// Checks the frame's segment id and base offset.
     pub(crate) fn check(&self, header: &FrameHeader) -> Result<(), DamageReason> {
         if let Some(expected) = self.id
             && header.segment_id != expected
@@ -281,7 +277,7 @@ impl Expected {
         Ok(())
     }
 
-    /// Why what was found is not a frame that belongs here, if it is not.
+    /// Checks that `found` is a valid frame that continues the segment.
     pub(crate) fn fit(&self, found: &Found) -> Result<(), Stop> {
         match found {
             Found::Frame(frame) => self.check(&frame.header).map_err(Stop::Bad),
@@ -291,7 +287,7 @@ impl Expected {
     }
 }
 
-/// Where a walk over a segment's frames stopped.
+/// Why a walk stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Stop {
     /// At a zero length or the end of the file.
@@ -301,7 +297,7 @@ pub(crate) enum Stop {
 }
 
 impl Stop {
-    /// What is wrong at the stop, if something should be there.
+    /// The damage to report if a frame was expected here.
     pub(crate) fn reason(&self) -> DamageReason {
         match self {
             Self::End => DamageReason::EndOfFile,
@@ -310,17 +306,16 @@ impl Stop {
     }
 }
 
-/// Walks the frames of a segment from its first on.
+/// Iterates over a segment's frames.
 pub(crate) struct Walk<'a> {
     window: Window<'a>,
     /// Where the next frame starts.
     pub(crate) position: u64,
-    /// What it must fit.
     pub(crate) expected: Expected,
 }
 
 impl<'a> Walk<'a> {
-    /// From a frame known to start at `position` with `offset`.
+    /// Starts at a known frame boundary, `position`, whose base offset is `offset`.
     pub(crate) fn from(window: Window<'a>, position: u64, id: Option<u64>, offset: u64) -> Self {
         Self {
             window,
@@ -329,7 +324,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// The next frame's place and header, if all of it was read already and nothing is wrong with it.
+    /// The next frame's position and header, if it is fully buffered and valid.
     fn next_held(&mut self) -> Option<(u64, FrameHeader)> {
         let position = self.position;
         let (header, len) = self.window.frame_held(position)?;
@@ -340,29 +335,29 @@ impl<'a> Walk<'a> {
         Some((position, header))
     }
 
-    /// The next frame and where it starts, if all of it was read already and nothing is wrong with it.
+    /// The next frame and its position, if it is fully buffered and valid.
     pub(crate) fn next_frame_held(&mut self) -> Option<(u64, Frame)> {
         let (position, header) = self.next_held()?;
         let range = position + HEADER_LEN..self.position;
-        // It was checked where it lies.
+        // `next_held` verified it in the buffer.
         let body = self.window.slice(range).unwrap_or_default();
         Some((position, Frame { header, body }))
     }
 
-    /// Has no more than `len` bytes read at a time from now on, for a frame that is no longer than that.
+    /// Limits further reads to `len` bytes, unless a frame is longer.
     pub(crate) fn read_at_most(&mut self, len: usize) {
         self.window.set_piece_len(len);
     }
 
-    /// The length that the next frame says it has, which nothing has confirmed; 0 where there is none.
+    /// The next frame's unverified length, or 0 if there is no frame.
     pub(crate) async fn next_len(&mut self) -> io::Result<usize> {
         let head = self.window.at(self.position, FRAME_HEADER_LEN).await?;
         Ok(length_and_id(&head).map_or(0, |(len, _)| len))
     }
 
-    /// The next frame and where it starts, or why there is none.
+    /// Returns the next frame and its position, or the reason for stopping.
     ///
-    /// A bit can get lost on the way from the disk, so what seems to end the segment is read again.
+    /// Reads again before stopping, since a read error may be a transient bit flip.
     pub(crate) async fn next(&mut self) -> io::Result<Result<(u64, Frame), Stop>> {
         if let Some(found) = self.next_frame_held() {
             return Ok(Ok(found));
@@ -383,8 +378,7 @@ impl<'a> Walk<'a> {
         Ok(Ok((position, frame)))
     }
 
-    /// Goes to the next frame of the segment that can be found behind what the walk stopped at.
-    /// Whether there is one.
+    /// Skips to the next valid frame after the stop. Returns whether there is one.
     pub(crate) async fn skip(&mut self) -> io::Result<bool> {
         let Window { file, limit, .. } = self.window;
         let (found, _) = search(file, self.position..limit, limit, self.expected).await?;
@@ -397,49 +391,45 @@ impl<'a> Walk<'a> {
     }
 }
 
-/// A stretch of a segment's frames, each right behind the one before it.
+/// A contiguous sequence of frames.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
-    /// The offset at which it begins.
+    /// The base offset.
     pub(crate) offset: u64,
-    /// Where it ends.
     pub(crate) end_position: u64,
     pub(crate) end_offset: u64,
-    /// How many frames were read of it; none only where a segment's first frame can't be read, or nothing
-    /// stands behind a recovery point.
+    /// The number of frames read. Zero only if the segment's first frame is unreadable, or none follows the recovery
+    /// point.
     pub(crate) frames: usize,
-    /// Why it ends.
     pub(crate) stop: Stop,
 }
 
-/// All frames of a segment that can be read.
+/// All readable frames of a segment.
 #[derive(Clone, Debug)]
 pub(crate) struct Runs {
     /// Never empty.
     pub(crate) runs: Vec<Run>,
-    /// Whether any byte behind the last one is not zero, but for what an earlier segment left.
+    /// Whether nonzero bytes follow the last run, ignoring stale data in a recycled file.
     pub(crate) has_data_behind: bool,
 }
 
-/// What the frames of a segment are looked for in and by.
+/// The parameters of a segment scan.
 #[derive(Clone, Copy)]
 pub(crate) struct Scope<'a> {
     pub(crate) file: &'a dyn FileHandle,
-    /// Nothing at or behind this position counts.
+    /// The exclusive upper bound of the scan.
     pub(crate) limit: u64,
-    /// The segment's id, where something but its frames says it.
+    /// The segment id, if it is known without reading frames.
     pub(crate) id: Option<u64>,
     pub(crate) base_offset: u64,
-    /// Where the first frame begins that is looked at, and its offset, if there are others in front of it,
-    /// each right behind the one before it.
+    /// The position and offset at which to resume. The frames before it must be contiguous.
     pub(crate) from: Option<(u64, u64)>,
-    /// The search for further frames ends after so many zeros.
+    /// The search for further frames stops after this many zeros.
     pub(crate) max_zeros: u64,
-    /// Whether the file was another segment's before.
     pub(crate) is_recycled: bool,
 }
 
-/// A frame that a walk came by.
+/// A frame passed to the visitor of [`walk_runs`].
 pub(crate) struct Seen<'a> {
     pub(crate) position: u64,
     pub(crate) header: &'a FrameHeader,
@@ -448,25 +438,23 @@ pub(crate) struct Seen<'a> {
     body: Body<'a>,
 }
 
-/// Where a frame's body is.
 enum Body<'a> {
     BudgetPermit(&'a Window<'a>, Range<u64>),
     Own(&'a Bytes),
 }
 
 impl Seen<'_> {
-    /// What the frame carries. Shares what was read.
+    /// The frame's body, without copying.
     pub(crate) fn body(&self) -> Bytes {
         match &self.body {
-            // It was checked where it lies.
+            // The walk verified it in the buffer.
             Body::BudgetPermit(window, range) => window.slice(range.clone()).unwrap_or_default(),
             Body::Own(body) => Bytes::clone(body),
         }
     }
 }
 
-/// Walks a segment from its first frame on and, wherever that stops, from the next frame of the
-/// segment that can be found behind it. `visit` gets each frame.
+/// Calls `visit` for every readable frame. After each stop, searches for the next valid frame and resumes there.
 pub(crate) async fn walk_runs(
     scope: Scope<'_>,
     mut visit: impl FnMut(Seen<'_>),
@@ -516,7 +504,7 @@ pub(crate) async fn walk_runs(
             frames,
             stop,
         });
-        // No frame yet, and nothing else says the id: the unreadable one may still tell it.
+        // The id is still unknown, but the unreadable first frame may reveal it.
         let id = match expected.id {
             None => {
                 told_id(
@@ -552,14 +540,14 @@ pub(crate) async fn walk_runs(
     }
 }
 
-/// Where the file of a segment can be cut that ends there: behind its last record, or the mark that may follow. `None`
-/// if anything else is behind its end, but for what an earlier segment left.
+/// The length to trim a finished segment's file to: the end of its last record or trailing sync marker. `None` if other
+/// data follows, ignoring stale data in a recycled file.
 pub(crate) async fn end_of_file(
     file: &dyn FileHandle,
     id: u64,
     extent: Extent,
 ) -> io::Result<Option<u64>> {
-    // What a truncation left goes on where the segment ends, for as long as it likes.
+    // Frames left by a truncation directly follow the end, and there may be any number of them.
     let window = Window::new(file, file.len().await?).growing();
     let mut walk = Walk::from(window, extent.bytes, Some(id), extent.end_offset);
     while walk.next().await?.is_ok() {
@@ -584,7 +572,7 @@ pub(crate) async fn end_of_file(
     Ok(runs.last().filter(is_end).map(|run| run.end_position))
 }
 
-/// Whether the frame of a segment that begins with this offset stands at this position, as an index says it.
+/// Verifies an index entry: whether the frame at `position` belongs to segment `id` and starts at `offset`.
 pub(crate) async fn stands_at(
     file: &dyn FileHandle,
     limit: u64,
@@ -597,11 +585,11 @@ pub(crate) async fn stands_at(
     Ok(Expected { id, offset }.fit(&found).is_ok())
 }
 
-/// The id of a segment whose first frame can't be read: that of the valid frame which stands where
-/// the first one says it ends, or else the one that the first one says.
+/// Infers the id of a segment whose first frame is unreadable. Uses the valid frame at that frame's claimed end, or
+/// else the id in the unreadable header.
 ///
-/// Neither is a client's to choose. A frame that is found by search alone is: it can lie inside a
-/// record's value, and may say that everything was committed.
+/// A client controls neither. It could forge a frame that only a search finds: one inside a record's value, which
+/// claims that everything was committed.
 async fn told_id(window: &mut Window<'_>, position: u64, offset: u64) -> io::Result<Option<u64>> {
     let head = window.at(position, FRAME_HEADER_LEN).await?;
     let Some((len, id)) = length_and_id(&head) else {
@@ -613,12 +601,11 @@ async fn told_id(window: &mut Window<'_>, position: u64, offset: u64) -> io::Res
     }
 }
 
-/// Searches a range of a file, at any position, for a frame that carries the segment's id and does not
-/// fall behind the offset expected, until `max_zeros` bytes in a row were zero, or as many as a frame may hold
-/// that can't be read where the range begins, or the file ends. Says also whether there is anything but zeros.
-/// Where the id is not known, no frame counts.
+/// Searches every position in `range` for a frame with the segment's id and at least the expected offset. Stops after
+/// `max_zeros` consecutive zeros, or [`unread_len`] if that is larger. Also returns whether any byte was nonzero. If
+/// the id is unknown, no frame matches.
 ///
-/// A frame that a client put into a record's value does not count: it can't know the id.
+/// A frame embedded in a record's value cannot match, since clients do not know the id.
 async fn search(
     file: &dyn FileHandle,
     range: Range<u64>,
@@ -634,9 +621,9 @@ async fn search(
     look(&mut window, range, max_zeros, expected, last_nonzero).await
 }
 
-/// How long a frame of a segment may be that begins like this and can't be read; 0 where nothing was written.
+/// The possible length of an unreadable frame that starts with `bytes`; 0 if nothing was written.
 ///
-/// What is allowed today does not bound it. It says itself how long it is; that may be just what is wrong with it.
+/// The configured limit may have changed since the write, and the frame's own length may be corrupt.
 fn unread_len(bytes: &[u8], id: Option<u64>) -> u64 {
     let header = bytes.get(..FRAME_HEADER_LEN).unwrap_or(bytes);
     if header.iter().all(|&byte| byte == 0) {
@@ -647,8 +634,8 @@ fn unread_len(bytes: &[u8], id: Option<u64>) -> u64 {
     len.max(DEFAULT_MAX_FRAME_BYTES) as u64
 }
 
-/// The first frame of a segment in a range of a file, and whether anything there is the segment's: `own` finds
-/// the last byte that is in a piece. It ends `most` bytes behind the last such byte.
+/// Finds the segment's first frame in `range`, and whether the range holds any of its data. `own` returns the last such
+/// byte in a chunk. The search stops `most` bytes after that byte.
 async fn look(
     window: &mut Window<'_>,
     range: Range<u64>,
@@ -674,19 +661,18 @@ async fn look(
                 return Ok((Some((at, frame.header)), true));
             }
         }
-        // Overlap, so that a header across two pieces is seen whole in the second.
+        // Overlap the chunks, so that a header that spans two is complete in the second.
         let step = piece.len().saturating_sub(FRAME_HEADER_LEN - 1).max(1);
         position += step as u64;
     }
     Ok((None, has_data))
 }
 
-/// [`search`] in a file that was another segment's before, from where the next frame would begin.
+/// [`search`] for a recycled file. `range` starts where the next frame would.
 ///
-/// What the earlier segment left is no data. Of this segment are the zeros that its last write ended with,
-/// and behind them what carries its id. Of a write that was torn, whatever could be taken for a frame carries
-/// it, so where nothing does, the next write can go. Where the zeros are what they should be, a torn write is
-/// all that may follow: no further than `most` bytes from the last thing that is of the segment.
+/// Stale data is ignored: the segment owns only the zero padding of its last write and later bytes that carry its id.
+/// Any remnant of a torn write that could pass for a frame has that id, so without one it is safe to append. If the
+/// padding is intact, only a torn write can follow, so the search stops `most` bytes after the last match.
 async fn search_recycled(
     file: &dyn FileHandle,
     range: Range<u64>,
@@ -694,7 +680,7 @@ async fn search_recycled(
     expected: Expected,
 ) -> io::Result<(Option<(u64, FrameHeader)>, bool)> {
     let mut searched = (None, false);
-    // A bit can get lost on the way, and the only trace of a write with it.
+    // Read twice: a transient bit flip could hide the only trace of a write.
     for _ in 0..2 {
         searched = look_among_older(file, range.clone(), most, expected).await?;
         if searched != (None, false) {
@@ -722,9 +708,8 @@ async fn look_among_older(
     Ok((found, has_data || is_torn))
 }
 
-/// The first frame of a segment anywhere in its file, and whether there is anything but zeros in front of
-/// it, or at all. What an earlier segment left does not count; where the zeros that end a log are right
-/// behind the header, it is looked no further than a first write of `most` bytes reaches.
+/// Finds a segment's first frame anywhere in its file, and whether the file holds any data. In a recycled file, stale
+/// data is ignored, and intact padding after the header limits the search to one write of `most` bytes.
 pub(crate) async fn first_frame(
     file: &dyn FileHandle,
     id: u64,
@@ -742,9 +727,9 @@ pub(crate) async fn first_frame(
     }
 }
 
-/// Whether a file says that it was another segment's before.
+/// Whether the header marks the file as recycled.
 async fn is_recycled(file: &dyn FileHandle) -> io::Result<bool> {
-    // Twice, as in a walk: a bit may have been lost on the way.
+    // Read twice, in case of a transient bit flip.
     for _ in 0..2 {
         let head = file.read_at(0, SEGMENT_HEADER_LEN).await?;
         if let Ok(header) = SegmentHeader::decode(&head) {
@@ -754,7 +739,7 @@ async fn is_recycled(file: &dyn FileHandle) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Reads a segment's header and checks it against its place.
+/// Reads a segment's header and checks its topic and partition.
 pub(crate) async fn read_header(
     file: &dyn FileHandle,
     place: &SegmentHeader,
@@ -781,8 +766,8 @@ fn last_nonzero(piece: &[u8]) -> Option<usize> {
     Some(start + within)
 }
 
-/// The positions in `piece` at which a frame of the segment could start, by a look that costs no
-/// checksum. Every position whose header lies in the piece is judged.
+/// The positions in `piece` that have a plausible frame header, without verifying checksums. Covers every header that
+/// lies fully within `piece`.
 fn candidates(piece: &Bytes, expected: Expected) -> Vec<usize> {
     let plausible = |at: &usize| {
         piece

@@ -29,21 +29,19 @@ use super::companion::Companion;
 use super::stored_frame::StoredFrame;
 use crate::wal::segment::SegmentName;
 
-/// What a sidecar starts with: magic, version, zero.
+/// Magic, version and two zero bytes.
 const SIDECAR_HEADER: [u8; 8] = *b"SQSC\x00\x01\x00\x00";
 
-/// The sidecar of the last segment that was purged.
+/// The snapshot of the last purged segment.
 const AT_START: &str = "start.sidecar";
 
-/// The bytes in front of the content.
 const CONTENT_POSITION: usize = 24;
 
 const CRC_LEN: usize = 4;
 
-/// The largest that is kept, in bytes.
+/// Larger snapshots are discarded.
 pub(crate) const MAX_CONTENT_BYTES: usize = 256 << 20;
 
-/// The largest file that is read, in bytes.
 pub(crate) const MAX_FILE_LEN: usize = CONTENT_POSITION + MAX_CONTENT_BYTES + CRC_LEN;
 
 /// Opaque application state derived from all records below an offset.
@@ -66,7 +64,7 @@ impl StateSnapshot {
         file.freeze()
     }
 
-    /// The sidecar in a file, and its segment's id.
+    /// Returns the segment id and the snapshot.
     fn decode(file: &Bytes) -> Option<(u64, Self)> {
         let covered = file.len().checked_sub(CRC_LEN)?;
         let (body, crc) = file.split_at_checked(covered)?;
@@ -84,7 +82,7 @@ impl StateSnapshot {
     }
 }
 
-/// Reads the sidecar of a segment at its end; `None` if there is none, or anything is wrong with it.
+/// Reads a segment's final snapshot; `None` if it is missing or invalid.
 pub(crate) async fn read<F: FileSystem>(
     fs: &F,
     dir: &Path,
@@ -96,7 +94,7 @@ pub(crate) async fn read<F: FileSystem>(
     read_at(fs, &path, Some(id), end_offset..=end_offset).await
 }
 
-/// Reads the sidecar of a segment that takes records, if it ends at `offset` or behind it.
+/// Reads the active segment's snapshot, if it ends at or after `offset`.
 pub(crate) async fn read_from<F: FileSystem>(
     fs: &F,
     dir: &Path,
@@ -108,7 +106,7 @@ pub(crate) async fn read_from<F: FileSystem>(
     read_at(fs, &path, Some(id), offset..=u64::MAX).await
 }
 
-/// Reads the sidecar of the last segment that was purged, if it ended at this offset.
+/// Reads the last purged segment's snapshot, if it ends at `end_offset`.
 pub(crate) async fn read_at_start<F: FileSystem>(
     fs: &F,
     dir: &Path,
@@ -126,7 +124,7 @@ async fn read_at<F: FileSystem>(
     let is_it = |of: u64, sidecar: &StateSnapshot| {
         id.is_none_or(|id| id == of) && ends.contains(&sidecar.end_offset)
     };
-    // Twice, as in a walk: a bit may have been lost on the way.
+    // Read twice, in case of a transient bit flip.
     for _ in 0..2 {
         let file = Companion::StateSnapshot.read_at(fs, path).await?;
         if let Some((of, sidecar)) = StateSnapshot::decode(&file)
@@ -138,8 +136,8 @@ async fn read_at<F: FileSystem>(
     None
 }
 
-/// Keeps the sidecar at `path`, if it is that of this segment at its end, as that of the last segment that
-/// was purged. The log must begin there or behind it, durably.
+/// Renames the file at `path` to `start.sidecar` if it is this segment's final snapshot. The durable log start offset
+/// must be at least `end_offset`.
 pub(crate) async fn keep<F: FileSystem>(
     fs: &F,
     path: &Path,
@@ -152,7 +150,7 @@ pub(crate) async fn keep<F: FileSystem>(
     }
 }
 
-/// Writes the sidecar of a segment, and makes it and its name durable.
+/// Writes a segment's snapshot, and syncs the file and its directory.
 pub(crate) async fn write<F: FileSystem>(
     fs: &F,
     dir: &Path,
@@ -174,7 +172,7 @@ pub(crate) async fn write<F: FileSystem>(
 /// # use sq_sim::{OsFileSystem, SystemClock};
 /// # use sq_storage::{RecoveryVisitor, StateSnapshot, StoredFrame, TopicName, WalConfig, WalWriter};
 /// # use std::sync::atomic::{AtomicU64, Ordering};
-/// /// Counts the bytes that a log ever took, and where it stands.
+/// /// Tracks the total bytes appended and the next offset.
 /// #[derive(Default)]
 /// struct Total {
 ///     bytes: u64,
@@ -218,7 +216,7 @@ pub(crate) async fn write<F: FileSystem>(
 /// for frame in log.reader().read(start, 1 << 20).await? {
 ///     total.lock().unwrap().frame(&frame);
 /// }
-/// log.close_active_segment().await?; // ... with its sidecar.
+/// log.close_active_segment().await?; // Also writes the snapshot.
 /// # assert!(dir.path().join("orders/0/00000000000000000000.sidecar").exists());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// # })?;
@@ -241,7 +239,7 @@ pub trait RecoveryVisitor: Send {
     }
 }
 
-/// Says what the layer above knows of all records below an offset.
+/// Returns the application state for all records below an offset.
 pub(crate) type SnapshotSource = Box<dyn FnMut(u64) -> Option<Bytes> + Send + Sync>;
 
 #[cfg(test)]

@@ -12,10 +12,10 @@ use crate::wal::segment::SegmentName;
 /// The version of the format that is written.
 pub const MANIFEST_VERSION: u16 = 2;
 
-/// What a manifest starts with: magic, version, zero.
+/// Magic, version and two zero bytes.
 const MANIFEST_HEADER: [u8; 8] = *b"SQMF\x00\x02\x00\x00";
 
-/// The same of a manifest of version 1, which is read, and written anew as this one.
+/// The header of version 1, which is read and then upgraded.
 const MANIFEST_HEADER_V1: [u8; 8] = *b"SQMF\x00\x01\x00\x00";
 
 /// The decoded content of a manifest.
@@ -68,9 +68,8 @@ impl ManifestContent {
         lines.finish()
     }
 
-    /// Reads a manifest with a header that is not known. Each line has a checksum of its own, so it counts
-    /// although the header is damaged. A version that is too high is damage only if every line can be read:
-    /// a later format may have lines like these, and others.
+    /// Decodes a manifest with an unknown header. Lines have their own checksums, so they survive a damaged header. A
+    /// higher version counts as damage only if every line is readable, since a newer format may add kinds of lines.
     fn behind_another_header(bytes: &[u8]) -> Self {
         let (header, lines) = bytes
             .split_at_checked(MANIFEST_HEADER.len())
@@ -132,28 +131,28 @@ impl ManifestContent {
         cuts.map(|cut| cut.offset).min().unwrap_or(u64::MAX)
     }
 
-    /// Whether no part of a segment is part of the log any more.
+    /// Whether a segment is wholly purged or truncated.
     pub(crate) fn is_void(&self, entry: &ManifestEntry) -> bool {
         let (base, start) = (entry.name.base_offset, self.start_offset());
         let is_purged = base < start && entry.seal.is_some_and(|s| s.end_offset <= start);
         is_purged || base >= self.limit_of(entry.ordinal)
     }
 
-    /// The last segment that was purged, and where it ended, as long as it is listed. It is listed as one
-    /// of the log where it took appends at the time and was sealed since.
+    /// The last purged segment that is still listed, and its end offset. It is in `entries` if it was active during the
+    /// purge and sealed later.
     pub(crate) fn last_purged(&self) -> Option<(ManifestEntry, u64)> {
         let listed = self.removed.iter().chain(&self.entries);
         let purged = listed.filter_map(|entry| {
             let end = entry.seal?.end_offset;
-            // What was cut off the log's end says nothing of what came in its place.
+            // A truncated segment says nothing about the records that replaced it.
             let counts = end <= self.start_offset() && end <= self.limit_of(entry.ordinal);
             (counts && !entry.is_empty()).then_some((*entry, end))
         });
-        // No two of these end alike: each begins where the one before it ends, and holds a record.
+        // The end offsets are distinct, since the segments are contiguous and non-empty.
         purged.max_by_key(|(_, end)| *end)
     }
 
-    /// Takes in a change of a segment, or a new one; whether that is one of the log.
+    /// Adds or replaces an entry. Returns `false` if the segment was removed.
     pub(crate) fn set(&mut self, entry: ManifestEntry) -> bool {
         if self.removed.iter().any(|e| e.id == entry.id) {
             return false;
@@ -165,7 +164,7 @@ impl ManifestContent {
         true
     }
 
-    /// Takes segments out of the log.
+    /// Moves segments to `removed`.
     pub(crate) fn remove(&mut self, removed: &[ManifestEntry]) {
         let ids: HashSet<_> = removed.iter().map(|e| e.id).collect();
         self.entries.retain(|e| !ids.contains(&e.id));
@@ -173,8 +172,7 @@ impl ManifestContent {
         self.removed.extend(removed);
     }
 
-    /// Drops the truncations that say nothing any more: of segments that are gone, or no more than a
-    /// later one says.
+    /// Drops truncations that affect no listed segment or that a later one supersedes.
     pub(crate) fn drop_what_is_settled(&mut self) {
         let segments = self.entries.iter().chain(&self.removed);
         let oldest = segments.map(|e| e.ordinal).min();
@@ -190,7 +188,7 @@ impl ManifestContent {
         }
     }
 
-    /// Whether it says the same as another, in whatever order.
+    /// Compares two manifests, ignoring the order of entries.
     pub(crate) fn says_the_same_as(&self, other: &Self) -> bool {
         let sorted = |content: &Self| {
             let mut content = content.clone();
@@ -201,7 +199,7 @@ impl ManifestContent {
         sorted(self) == sorted(other)
     }
 
-    /// The lines that it takes to say all of it, at most.
+    /// An upper bound on the lines needed to encode it.
     pub(crate) fn line_count(&self) -> usize {
         self.entries.len() + self.removed.len() + self.truncations.len() + 1
     }
@@ -225,7 +223,7 @@ impl ManifestContent {
     }
 }
 
-/// The version in a header, if it is a later one than is known.
+/// The header's version, if it is newer than this code supports.
 fn later_version(header: &[u8]) -> Option<u16> {
     let [b'S', b'Q', b'M', b'F', high, low, ..] = header else {
         return None;
@@ -234,7 +232,7 @@ fn later_version(header: &[u8]) -> Option<u16> {
     (version > MANIFEST_VERSION).then_some(version)
 }
 
-/// A manifest of which some lines were read.
+/// Accumulates decoded lines.
 #[derive(Default)]
 struct Lines {
     content: ManifestContent,
@@ -243,7 +241,7 @@ struct Lines {
 }
 
 impl Lines {
-    /// Takes the next line, or one that could not be read.
+    /// Adds the next line. `None` is an unreadable one.
     fn take(&mut self, line: Option<ManifestLine>) {
         let content = &mut self.content;
         let Some(line) = line else {
@@ -422,7 +420,7 @@ mod tests {
             );
         }
         bytes[5] = 1;
-        // A line that is damaged costs itself.
+        // A damaged line does not affect the others.
         bytes[20] ^= 1;
         let content = ManifestContent::decode(&bytes);
         assert_eq!((content.entries.len(), content.damaged_lines), (1, 1));

@@ -4,10 +4,9 @@ use bytes::{Buf, BufMut};
 
 use crate::wal::segment::{Extent, SegmentName};
 
-/// The bytes of one line.
+/// The length of a line in bytes.
 pub const MANIFEST_LINE_LEN: usize = 64;
 
-/// The bytes of a line of version 1.
 pub(super) const LINE_LEN_V1: usize = 48;
 
 const CRC_LEN: usize = 4;
@@ -18,7 +17,7 @@ const REMOVED: u8 = 3;
 const LOG_START: u8 = 4;
 const TRUNCATED: u8 = 5;
 
-/// The file's name carries the segment's id.
+/// The file name includes the segment id.
 const NAMED: u8 = 1;
 /// The two times of a seal are known.
 const TIMED: u8 = 2;
@@ -117,7 +116,7 @@ pub enum ManifestLine {
     Truncated(Truncation),
 }
 
-/// A line's fields as they stand in it, all but the checksum.
+/// A line's raw fields, without the checksum.
 #[derive(Default)]
 struct Fields {
     kind: u8,
@@ -265,7 +264,7 @@ impl ManifestLine {
     }
 }
 
-/// The bytes of a line that its checksum covers, if it does.
+/// The line without its checksum, if the checksum is valid.
 fn covered(line: &[u8], len: usize) -> Option<&[u8]> {
     let (covered, mut crc) = line.split_at_checked(len - CRC_LEN)?;
     (crc.len() == CRC_LEN && crc.get_u32() == crc32fast::hash(covered)).then_some(covered)
@@ -382,7 +381,7 @@ pub(super) mod tests {
 
         #[test]
         fn what_no_line_of_its_kind_has_is_refused(line in line(), at in 0..60usize, byte in any::<u8>()) {
-            // With a right checksum, so that it is the fields that are judged.
+            // Correct the checksum, so that the fields are validated.
             let mut line = line.encode();
             line[at] = byte;
             let crc = crc32fast::hash(&line[..60]).to_be_bytes();

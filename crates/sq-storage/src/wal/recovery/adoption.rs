@@ -13,15 +13,14 @@ use crate::wal::manifest::{MANIFEST_NAME, ManifestContent};
 use crate::wal::recovery::{Candidate, LogLocation};
 use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentName, prepared_id};
 
-/// What the prepared files of a partition are.
+/// A partition's prepared files, classified.
 #[derive(Default)]
 pub(crate) struct PreparedFiles {
-    /// Those that hold frames: a switch took place, and the file did not get its name. In the order
-    /// of their bases, not scanned yet.
+    /// Files with frames, which were switched to but not renamed. In base offset order, and not scanned yet.
     pub(crate) switched: Vec<Candidate>,
-    /// Those with nothing but zeros behind their header, and what an earlier segment left.
+    /// Files with only zeros or stale recycled data after the header.
     pub(crate) empty: Vec<PathBuf>,
-    /// Those with something in them that is no frame.
+    /// Files with data but no valid frame.
     pub(crate) unexplained: Vec<PathBuf>,
 }
 
@@ -30,9 +29,9 @@ struct Switched {
     id: u64,
     path: PathBuf,
     first: FrameHeader,
-    /// Whether that is the first there is.
+    /// Whether it is the first frame in the file.
     is_whole: bool,
-    /// The base that the first frame states, where it can't be read as a whole.
+    /// The base offset in the header of the file's first frame, if that frame is damaged.
     stated: Option<u64>,
 }
 
@@ -43,7 +42,7 @@ enum Content {
 }
 
 impl Content {
-    /// Whether a bit that was lost on the way from the disk could have made it what it seems to be.
+    /// Whether a transient bit flip could explain this result.
     fn is_doubtful(&self) -> bool {
         match self {
             Self::Frames(found) => !found.is_whole,
@@ -52,7 +51,7 @@ impl Content {
         }
     }
 
-    /// Which of two looks at a file saw more of it.
+    /// Picks the more complete result of two reads.
     fn or_rather(self, again: Self) -> Self {
         match (&self, &again) {
             (Self::Frames(first), Self::Frames(second))
@@ -66,7 +65,7 @@ impl Content {
     }
 }
 
-/// Looks at every prepared file beside the other segments. `most` are the bytes of a first write.
+/// Classifies every prepared file, given the `others` found so far. `most` bounds the size of a first write.
 pub(crate) async fn look<F: FileSystem>(
     fs: &F,
     place: &LogLocation,
@@ -78,7 +77,7 @@ pub(crate) async fn look<F: FileSystem>(
     let ends = others.iter().filter_map(Candidate::readable_end);
     let start = found.log_start.map(|start| start.offset);
     let mut ends: HashSet<_> = ends.chain(start).collect();
-    // One that was never purged begins at 0, but a damaged manifest does not tell whether it was.
+    // A log that was never purged starts at 0, but a damaged manifest cannot rule out a purge.
     let tells = found.is_intact() || !names.iter().any(|(name, _)| name == MANIFEST_NAME);
     let begins = start.or(tells.then_some(0));
     let mut bases: Vec<_> = others
@@ -94,7 +93,7 @@ pub(crate) async fn look<F: FileSystem>(
         let path = place.dir.join(name);
         let mut content = read(fs, &path, id, most).await?;
         if content.is_doubtful() {
-            // A bit may have been lost on the way from the disk, this time or the next.
+            // Either read may suffer a transient bit flip.
             content = content.or_rather(read(fs, &path, id, most).await?);
         }
         match content {
@@ -110,7 +109,7 @@ pub(crate) async fn look<F: FileSystem>(
         .iter()
         .filter_map(|(name, _)| SegmentName::parse(name))
         .chain(found.removed.iter().map(|e| e.name))
-        // That of a segment that is missing too.
+        // Include the names of missing segments.
         .chain(found.entries.iter().map(|e| e.name))
         .collect();
     for Switched {
@@ -121,15 +120,15 @@ pub(crate) async fn look<F: FileSystem>(
         stated,
     } in switched
     {
-        // A base that nothing proves is believed only where it continues another segment.
+        // Trust an unverified base offset only if it continues another segment.
         let base_offset = stated.filter(|b| ends.contains(b));
         let base_offset = base_offset.unwrap_or(first.base_offset);
-        // With no segment in front of it, it goes on where the log begins.
+        // With no earlier segment, it begins at the log start.
         let is_alone = !is_whole && others.is_empty() && files.switched.is_empty();
         let base_offset = begins
             .filter(|start| is_alone && *start < base_offset)
             .unwrap_or(base_offset);
-        // What is left of a torn write may say a later one. No segment begins behind one that came after it.
+        // A torn write may suggest too high a base. A segment never starts after a newer one.
         let later = bases.iter().filter(|(of, _)| *of > first.ordinal);
         let later = later.map(|(_, base)| *base).min();
         let base_offset = later.map_or(base_offset, |base| base_offset.min(base));
@@ -190,7 +189,7 @@ async fn read<F: FileSystem>(fs: &F, path: &Path, id: u64, most: u64) -> Result<
     }))
 }
 
-/// Gives the prepared files that became segments their names. The directory is yet to be synced.
+/// Renames a prepared file that became a segment, and returns whether it did. The caller syncs the directory.
 pub(crate) async fn rename<F: FileSystem>(fs: &F, candidate: &Candidate) -> Result<bool> {
     let Some((_, from)) = &candidate.prepared else {
         return Ok(false);

@@ -7,42 +7,41 @@ use crate::wal::manifest::{ManifestContent, ManifestEntry, Seal};
 use crate::wal::recovery::{Candidate, UnacknowledgedTail};
 use crate::wal::segment::Extent;
 
-/// A segment of the chain, and how much of it counts.
+/// A segment of the chain and its valid extent.
 pub(crate) struct Link {
     pub(crate) candidate: Candidate,
     pub(crate) extent: Extent,
-    /// The offset behind the last record that can be read.
+    /// The offset after the last readable record.
     readable_end: u64,
-    /// What of it is lost.
+    /// Its lost records.
     pub(crate) damage: Vec<Damage>,
-    /// What stands behind its last record that no one was told about.
+    /// Unacknowledged data after its last record.
     pub(crate) tail: Option<UnacknowledgedTail>,
-    /// Whether it holds records that do not count, as another segment begins in front of them.
+    /// Whether it holds records past the start of the next segment, which are ignored.
     pub(crate) is_cut: bool,
 }
 
-/// What a partition's files amount to.
+/// The log that a partition's files form.
 #[derive(Default)]
 pub(crate) struct Chain {
     /// The segments, oldest first, each ending where the next begins.
     pub(crate) links: Vec<Link>,
-    /// Segments that continue nothing, and of which nothing says that they were acknowledged.
+    /// Segments that do not continue the log and are not known to be acknowledged.
     pub(crate) aside: Vec<Candidate>,
-    /// Segments without a byte of data.
+    /// Segments without data.
     pub(crate) empty: Vec<Candidate>,
     /// Everything below this offset is known to have been committed.
     pub(crate) committed_before: u64,
-    /// Segments all of which the log has let go of.
+    /// Segments wholly below the log start.
     pub(crate) purged: Vec<Link>,
-    /// What the manifest should say of others that are no part of the log any more.
+    /// Manifest entries for other segments that have left the log.
     pub(crate) gone: Vec<ManifestEntry>,
-    /// Below this the log has let go of everything.
+    /// Everything below this offset is purged.
     purged_to: u64,
 }
 
 impl Link {
-    /// How much of a segment counts, if everything below `evidence` was committed and another
-    /// segment begins at `bound`.
+    /// Finds a segment's valid extent, given the committed offset in `evidence` and the next segment's base, `bound`.
     fn new(candidate: Candidate, evidence: Known, bound: u64) -> Self {
         let adopted = Adopted::new(&candidate, evidence.committed_before, bound);
         let mut extent = adopted.extent;
@@ -96,7 +95,7 @@ impl Link {
         }
     }
 
-    /// Whether the next append can go to it.
+    /// Whether appends can resume in it.
     pub(crate) fn is_open(&self) -> bool {
         #[cfg(feature = "mutants")]
         if crate::wal::mutants::lacks(crate::wal::mutants::Guard::Tail) {
@@ -110,8 +109,7 @@ impl Link {
             && self.damage.is_empty()
     }
 
-    /// Where the file ends that takes no further write, if it is longer, and holds nothing but zeros
-    /// behind its last frame.
+    /// The length to trim a finished segment's file to, if only zeros follow its last frame.
     pub(crate) fn length_to_trim(&self) -> Option<u64> {
         let scan = self.candidate.scan.as_ref()?;
         let [run] = scan.runs.as_slice() else {
@@ -121,8 +119,7 @@ impl Link {
         (is_whole && scan.file_len > run.end_position).then_some(run.end_position)
     }
 
-    /// The seal that the manifest should hold: what it says, or for a segment that others follow,
-    /// where they begin.
+    /// The seal for the manifest: the existing one, or a new one at the next segment's base.
     pub(crate) fn seal(&self, is_last: bool) -> Option<Seal> {
         match self.candidate.entry.and_then(|e| e.seal) {
             Some(seal) => Some(Seal {
@@ -135,18 +132,18 @@ impl Link {
     }
 }
 
-/// What of a scanned segment's frames counts.
+/// The valid part of a scanned segment.
 struct Adopted {
     extent: Extent,
-    /// Where frames are missing in between: position, offsets, reason.
+    /// The gaps between runs: position, offsets and reason.
     holes: Vec<(u64, Range<u64>, DamageReason)>,
-    /// How many valid frames stand behind the last that counts, if anything does.
+    /// The number of valid frames after the extent; `None` if no data follows it.
     tail_frames: Option<usize>,
 }
 
 impl Adopted {
-    /// A stretch of frames behind a gap counts only if something says that what is missing was
-    /// committed: otherwise the gap is where a tear begins.
+    /// A run after a gap is kept only if the missing records are known to be committed. Otherwise the gap is the start
+    /// of a torn write.
     fn new(candidate: &Candidate, committed_before: u64, bound: u64) -> Self {
         let mut adopted = Self {
             extent: candidate.sealed_extent(),
@@ -188,7 +185,7 @@ impl Adopted {
 }
 
 impl Chain {
-    /// The first offset that the log holds, or would hold.
+    /// The log start offset.
     pub(crate) fn start_offset(&self) -> u64 {
         let first = self
             .links
@@ -197,14 +194,14 @@ impl Chain {
         first.max(self.purged_to)
     }
 
-    /// The offset behind the last record.
+    /// The offset after the last record.
     pub(crate) fn end_offset(&self) -> u64 {
         let last = self.links.last().map_or(0, |l| l.extent.end_offset);
         last.max(self.purged_to)
     }
 
-    /// Takes out what the log has let go of, and what is said of it. Not a segment that the manifest does
-    /// not know to have ended: it took appends then, may go on with it, and would be missed.
+    /// Drops purged segments, and damage below the log start. Keeps a segment that the manifest lists as unsealed: it
+    /// was active during the purge, may still be, and would be reported as missing.
     fn purge(&mut self) {
         let start = self.purged_to;
         let is_purged = |link: &Link| {
@@ -228,17 +225,17 @@ impl Chain {
         }
     }
 
-    /// Whether the log ends where it does on the manifest's word alone, or something was lost by it.
+    /// Whether the log end or reported damage rests on the manifest alone.
     pub(crate) fn relies_on_manifest(&self) -> bool {
         let unread = |candidate: &Candidate| candidate.scan.is_none();
-        // A segment without a record says nothing of the one in front of it.
+        // An empty segment proves nothing about its predecessor.
         let last = self.links.iter().rev().find(|l| !l.candidate.is_empty());
         last.is_some_and(|l| unread(&l.candidate))
             || self.links.iter().any(|l| !l.damage.is_empty())
             || self.empty.iter().any(unread)
     }
 
-    /// Ends the last segment where another begins.
+    /// Ends the last segment at `base`, where the next one begins.
     fn bound_last(&mut self, evidence: Known, base: u64) -> Result<()> {
         let Some(last) = self.links.pop() else {
             return Ok(());
@@ -262,14 +259,13 @@ impl Chain {
 /// Orders the segments by base and age, and joins them.
 ///
 /// # Errors
-/// [`Error::Damaged`] where two segments claim the same acknowledged offsets.
+/// [`Error::Damaged`] if two segments claim the same acknowledged offsets.
 pub(crate) fn build_chain(
     mut candidates: Vec<Candidate>,
     found: &ManifestContent,
 ) -> Result<Chain> {
-    // A file without a frame and without a line of the manifest has no ordinal. If it is older than
-    // another with its base it holds nothing that counts, and if it is younger the other does not
-    // either, or the base would have moved on: so it goes first.
+    // A file with no frame and no manifest line has no ordinal, and sorts first. If it is older than another file with
+    // its base, it holds no live records. If it is newer, neither does the other, or the base would differ.
     candidates.sort_by_key(|c| (c.name.base_offset, c.ordinal(), c.name));
     let evidence = Known::from(&candidates, found);
     let mut chain = Chain {
@@ -277,9 +273,8 @@ pub(crate) fn build_chain(
         purged_to: found.start_offset(),
         ..Chain::default()
     };
-    // An empty file is continued where it is the youngest and fits, and is where records were lost if
-    // the log goes on behind it. Any other is only a name, left by an attempt to roll that came to
-    // nothing.
+    // An empty file that continues the log becomes active if it is the newest, and marks lost records if later segments
+    // exist. Any other is left over from a failed roll.
     let mut left = candidates.into_iter().peekable();
     while let Some(candidate) = left.next() {
         let base = candidate.name.base_offset;
@@ -287,7 +282,7 @@ pub(crate) fn build_chain(
         #[cfg(feature = "mutants")]
         let before =
             before.filter(|_| !crate::wal::mutants::lacks(crate::wal::mutants::Guard::Continuity));
-        // What was purged leaves no gap.
+        // Purged offsets are not a gap.
         let ends = before.map(|l| l.extent.end_offset.max(chain.purged_to));
         // A successor can outlive the unsynced segment that began the log.
         let is_orphan = chain.links.is_empty()
@@ -295,7 +290,7 @@ pub(crate) fn build_chain(
             && candidate.entry.is_none()
             && base > evidence.committed_before;
         let joins = chain.aside.is_empty() && !is_orphan && ends.is_none_or(|end| base <= end);
-        // Where no segment is left, the manifest says where the log is.
+        // With no segment left, the manifest gives the log start.
         let is_elsewhere = found.log_start.is_some_and(|start| start.offset != base);
         let fits = candidate.scan.is_some()
             && joins
@@ -318,7 +313,7 @@ pub(crate) fn build_chain(
     Ok(chain)
 }
 
-/// How far the log is known to have been committed, and by what.
+/// The offset below which the log is known to be committed, and the source of that evidence.
 #[derive(Clone, Copy, Debug)]
 struct Known {
     committed_before: u64,
@@ -346,7 +341,7 @@ impl Known {
 }
 
 impl Candidate {
-    /// Why nothing more can be read behind the last record that can.
+    /// Why reading stops after the last readable record.
     fn end_reason(&self) -> DamageReason {
         let last = self.scan.as_ref().and_then(|s| s.runs.last());
         match (&self.unfit, last) {
@@ -356,7 +351,7 @@ impl Candidate {
         }
     }
 
-    /// The extent that the manifest's seal gives; that of an empty segment where there is none.
+    /// The sealed extent, or an empty one if there is no seal.
     fn sealed_extent(&self) -> Extent {
         let seal = self.entry.and_then(|e| e.seal);
         seal.map_or(self.empty_extent(), |s| Extent {
@@ -365,7 +360,7 @@ impl Candidate {
         })
     }
 
-    /// Whether it holds no byte that could be part of a frame, or was sealed without a record.
+    /// Whether it has no frame data, or was sealed empty.
     fn is_empty(&self) -> bool {
         let had_records = self.entry.is_some_and(|e| e.closed_at.is_some());
         match &self.scan {

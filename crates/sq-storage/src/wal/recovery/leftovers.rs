@@ -14,7 +14,7 @@ use crate::wal::format::snapshot;
 use crate::wal::maintenance::removal::remove_file_unthrottled;
 use crate::wal::manifest::{self, ManifestContent};
 
-/// Renames a segment that continues nothing to a name that no recovery reads again.
+/// Renames a segment that does not continue the log, so that recovery ignores it from now on.
 pub(super) async fn set_aside<F: FileSystem>(
     fs: &F,
     path: &Path,
@@ -36,7 +36,7 @@ pub(super) async fn set_aside<F: FileSystem>(
     Ok(aside)
 }
 
-/// Has the sidecar of the last segment that was purged outlive it, where the removal did not come to that.
+/// Preserves the last purged segment's snapshot, in case its deletion stopped before that step.
 pub(super) async fn keep_last_sidecar<F: FileSystem>(
     fs: &F,
     place: &LogLocation,
@@ -51,13 +51,13 @@ pub(super) async fn keep_last_sidecar<F: FileSystem>(
         return;
     }
     let kept = snapshot::keep(fs, &path, entry.id, end_offset).await;
-    // Before the manifest can forget the segment.
+    // Sync before the manifest can drop the segment.
     if let Err(error) = kept.and(fs.sync_dir(&place.dir).await) {
         tracing::warn!(%error, "failed to keep the state snapshot of a deleted segment");
     }
 }
 
-/// Removes prepared files that were never switched to. A failure costs nothing but the leftover.
+/// Deletes prepared files that were never switched to. A failure only leaves the file in place.
 pub(super) async fn remove_prepared<F: FileSystem>(
     fs: &F,
     place: &LogLocation,
@@ -75,10 +75,11 @@ pub(super) async fn remove_prepared<F: FileSystem>(
     let _ = fs.sync_dir(&place.dir).await;
 }
 
-/// Removes what earlier attempts left: manifests and companions that were never completed, companions of
-/// segments that are gone, recovery points of such as the manifest lists as sealed, and segments without a
-/// record, once the manifest durably says that they have none: a name whose removal was not durable comes back
-/// at a power loss, and must not be taken for more than it was. A failure costs nothing but the leftover.
+/// Deletes temporary files, companions of deleted segments, recovery points of sealed segments, and empty segments. A
+/// failure only leaves the file in place.
+///
+/// The manifest first durably records that those segments are empty, because a power loss can undo an unlink and the
+/// restored file must not be misread.
 pub(super) async fn remove_leftovers<F: FileSystem>(
     fs: &Arc<F>,
     place: &LogLocation,

@@ -21,25 +21,25 @@ use crate::wal::manifest::{ManifestContent, ManifestEntry};
 use crate::wal::recovery::{Candidate, LogLocation, Resumed};
 use crate::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
 
-/// A visitor, and what it has seen.
+/// A visitor and its progress.
 pub(crate) struct Replay<'v> {
     visitor: &'v mut dyn RecoveryVisitor,
-    /// What the manifest said.
+    /// The manifest as recovery found it.
     found: &'v ManifestContent,
     shown: Shown,
 }
 
 enum Shown {
     Nothing,
-    /// What was read so far, as one log.
+    /// The frames so far form one log.
     Live(Live),
-    /// Something that can't be a log's end.
+    /// The frames so far cannot be the end of the log.
     Disorder,
 }
 
-/// Where a visitor began.
+/// Where the visitor started.
 enum Began {
-    /// With the log's first segment.
+    /// At the log's first segment.
     AtStart,
     /// After this segment, whose snapshot was restored.
     Behind(u64),
@@ -47,22 +47,22 @@ enum Began {
     Within(u64, u64),
 }
 
-/// What a visitor has seen so far, in the order in which it was read.
+/// The visitor's progress, in scan order.
 struct Live {
     began: Began,
-    /// Where it wants to see frames from.
+    /// The first offset that it asked for.
     from: u64,
     /// The files whose frames it saw.
     files: Vec<PathBuf>,
-    /// The name and id of the segment that was read last, once a frame told it.
+    /// The name and id of the last segment scanned, once a frame has supplied the id.
     last: Option<(SegmentName, u64)>,
-    /// The offset behind the last frame that was read.
+    /// The offset after the last frame scanned.
     end: u64,
-    /// The sidecar that the last segment but one lacks.
+    /// The snapshot to write for the second-to-last segment, if it lacks one.
     missing: Option<Missing>,
 }
 
-/// A sidecar that is to be written.
+/// A snapshot to write.
 struct Missing {
     name: SegmentName,
     id: u64,
@@ -78,8 +78,8 @@ impl<'v> Replay<'v> {
         }
     }
 
-    /// A segment is about to be read, and has a recovery point perhaps. Gives that if it will do for the
-    /// visitor, which otherwise is to see all of the segment's frames.
+    /// Called before a segment is scanned. Returns its recovery point if the visitor can resume there. Otherwise the
+    /// visitor needs all of the segment's frames.
     pub(crate) async fn before<F: FileSystem>(
         &mut self,
         fs: &F,
@@ -96,7 +96,7 @@ impl<'v> Replay<'v> {
         None
     }
 
-    /// Has the visitor go on from what it knew at a recovery point, if it can.
+    /// Restores the visitor from a recovery point's snapshot, if possible.
     async fn resume<F: FileSystem>(
         &mut self,
         fs: &F,
@@ -105,13 +105,13 @@ impl<'v> Replay<'v> {
         resumed: &Resumed,
     ) -> bool {
         let Subject { id, extent, .. } = resumed.point.subject;
-        // A layer above that misses frames behind it knows less than one that knows none.
+        // State with a gap after its snapshot is worse than no state.
         let least = extent.end_offset.max(self.found.start_offset());
         let sidecar = snapshot::read_from(fs, &place.dir, &candidate.name, id, least).await;
         let Some(sidecar) = sidecar else { return false };
         let from = self.visitor.begin(Some(&sidecar));
         let Some(from) = from.filter(|from| *from >= extent.end_offset) else {
-            // What it had seen before is forgotten.
+            // `begin` discarded the frames seen so far.
             if !matches!(self.shown, Shown::Nothing) {
                 self.shown = Shown::Disorder;
             }
@@ -160,7 +160,7 @@ impl<'v> Replay<'v> {
         }
     }
 
-    /// Asks for the sidecar of the segment that was read last, which has none.
+    /// Asks the visitor for the snapshot that the last scanned segment lacks.
     fn at_an_end(&mut self, mut live: Live) -> Live {
         live.missing = live.last.and_then(|(name, id)| {
             let content = self.visitor.sidecar(live.end)?;
@@ -174,7 +174,7 @@ impl<'v> Replay<'v> {
         live
     }
 
-    /// A frame was read of the segment with this name.
+    /// Passes on a frame scanned from the segment `name`.
     pub(crate) fn see(&mut self, name: SegmentName, seen: &Seen<'_>) {
         let log_start = self.found.start_offset();
         let Shown::Live(live) = &mut self.shown else {
@@ -188,10 +188,10 @@ impl<'v> Replay<'v> {
         }
     }
 
-    /// The chain is known: sees to it that the visitor saw just that.
+    /// Ensures that the visitor has seen exactly the final chain.
     ///
     /// # Errors
-    /// [`Error::Io`] where a segment can't be read.
+    /// [`Error::Io`] if a segment cannot be read.
     pub(crate) async fn finish<F: FileSystem>(
         mut self,
         fs: &F,
@@ -221,7 +221,7 @@ impl<'v> Replay<'v> {
         Ok(())
     }
 
-    /// Begins with the newest sidecar that is of use, and reads what is behind it.
+    /// Restores the newest usable snapshot and replays the segments after it.
     async fn start_over<F: FileSystem>(
         &mut self,
         fs: &F,
@@ -261,7 +261,7 @@ impl<'v> Replay<'v> {
         Ok(missing)
     }
 
-    /// Shows the frames of a segment that count.
+    /// Replays a segment's valid frames.
     async fn show<F: FileSystem>(&mut self, fs: &F, link: &Link, from: u64) -> Result<()> {
         let candidate = &link.candidate;
         let (path, end) = (&candidate.path, link.extent.end_offset);
@@ -273,7 +273,7 @@ impl<'v> Replay<'v> {
         let file = match &candidate.scan {
             Some(scan) => scan.file(),
             None => match fs.open_read_only(path).await {
-                // It was lost, which is in the report.
+                // The report already lists the missing segment.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
                 file => {
                     opened = file.map_err(Error::io("open", path))?;
@@ -332,14 +332,14 @@ impl Live {
         }
     }
 
-    /// Whether what was seen is what the chain holds behind the sidecar, no less and no more.
+    /// Whether the visitor saw exactly the frames that the chain holds after the snapshot.
     fn is_all_of(&self, chain: &Chain) -> bool {
         let links = &chain.links;
         let place = |id| links.iter().position(|l| l.candidate.id() == Some(id));
         let first = match self.began {
             Began::AtStart => Some(0),
             Began::Behind(id) => place(id).map(|n| n + 1),
-            // The records that it was told of have to be there still.
+            // The records that the snapshot covers must still exist.
             Began::Within(id, end) => place(id).filter(|n| {
                 let link = links.get(*n);
                 link.is_some_and(|link| link.extent.end_offset >= end)
@@ -365,7 +365,7 @@ fn is_wanted(header: &FrameHeader, from: u64, log_start: u64) -> bool {
     header.record_count > 0 && header.base_offset >= from && header.end_offset() > log_start
 }
 
-/// The newest segment that the manifest lists as sealed, and where it ends.
+/// The name, id and end offset of the newest segment that the manifest lists as sealed.
 fn newest_sealed(found: &ManifestContent) -> Option<(SegmentName, u64, u64)> {
     let counts = |e: &&ManifestEntry| !e.is_empty() && !found.is_void(e);
     let sealed = found.entries.iter().filter(counts);
@@ -373,8 +373,8 @@ fn newest_sealed(found: &ManifestContent) -> Option<(SegmentName, u64, u64)> {
     sealed.max_by_key(|(.., end)| *end)
 }
 
-/// The sidecar of the last segment that was purged, if the log's first one begins where that ended, and
-/// nothing of it is gone: a layer above that misses frames in between knows less than one that knows none.
+/// The last purged segment's snapshot, if it ends at `first` and the log starts there. State with a gap after its
+/// snapshot is worse than no state.
 async fn kept<F: FileSystem>(
     fs: &F,
     place: &LogLocation,
@@ -385,7 +385,7 @@ async fn kept<F: FileSystem>(
         return None;
     }
     if let Some((entry, end)) = found.last_purged().filter(|(_, end)| *end == first) {
-        // Its removal may not have come to that.
+        // Deletion may not have renamed it yet.
         let sidecar = snapshot::read(fs, &place.dir, &entry.name, entry.id, end).await;
         if sidecar.is_some() {
             return sidecar;
@@ -394,7 +394,7 @@ async fn kept<F: FileSystem>(
     snapshot::read_at_start(fs, &place.dir, first).await
 }
 
-/// The sidecar of a segment of the chain, if there is a good one.
+/// A segment's final snapshot, if it has a valid one.
 async fn read_sidecar<F: FileSystem>(
     fs: &F,
     place: &LogLocation,
@@ -403,7 +403,7 @@ async fn read_sidecar<F: FileSystem>(
 ) -> Option<StateSnapshot> {
     let (candidate, dir) = (&link.candidate, Path::new(""));
     let path = Companion::StateSnapshot.path(dir, &candidate.name);
-    // They are in their order.
+    // `names` is sorted.
     let found = names.binary_search_by(|(name, _)| name.as_os_str().cmp(path.as_os_str()));
     let id = candidate.id().filter(|_| found.is_ok())?;
     snapshot::read(fs, &place.dir, &candidate.name, id, link.extent.end_offset).await

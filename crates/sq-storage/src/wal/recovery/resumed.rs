@@ -13,22 +13,21 @@ use crate::wal::format::companion::Companion;
 use crate::wal::manifest::ManifestContent;
 use crate::wal::segment::SegmentName;
 
-/// A recovery point that fits its segment, and the frame in front of it.
+/// A verified recovery point and the frame that ends at it.
 pub(crate) struct Resumed {
     pub(crate) point: Checkpoint,
     pub(super) last: FrameHeader,
 }
 
-/// Whether a recovery point lies beside a segment, by the names in their directory.
+/// Whether the sorted listing `names` has a recovery point file for a segment.
 pub(super) fn has_point(names: &[(OsString, u64)], name: &SegmentName) -> bool {
     let path = Companion::Checkpoint.path(Path::new(""), name);
     let found = names.binary_search_by(|(name, _)| name.as_os_str().cmp(path.as_os_str()));
     found.is_ok()
 }
 
-/// The recovery point of a segment, if there is one that can be gone by: it is whole, of this segment, the
-/// frame that it names ends there, and no truncation cut off anything in front of it. It says no more than
-/// reading the segment would, so that nothing is lost with one that is not used.
+/// A segment's recovery point, if it is usable: intact, for this segment, matching its last frame, and not past a
+/// truncation. A scan yields the same information, so ignoring a point loses nothing.
 pub(super) async fn resumed<F: FileSystem>(
     fs: &F,
     config: &WalConfig,
@@ -37,7 +36,7 @@ pub(super) async fn resumed<F: FileSystem>(
     found: &ManifestContent,
     candidate: &Candidate,
 ) -> Option<Resumed> {
-    // What is not known to be the segment that the point says is none, and what has no name yet has none.
+    // The point needs a known segment id to check against. Prepared files have no point.
     let id = candidate.id().filter(|_| candidate.has_point)?;
     let name = &candidate.name;
     let written = Companion::Checkpoint.read(fs, &place.dir, name).await;

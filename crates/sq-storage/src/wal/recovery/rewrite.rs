@@ -8,10 +8,10 @@ use sq_sim::FileHandle;
 
 use crate::wal::format::scan::{Expected, Found, Window, frame_at};
 
-/// How much is written at a time, in bytes; a larger frame is written in one piece.
+/// The write size in bytes. A larger frame is written whole.
 const PIECE_LEN: u64 = 1 << 20;
 
-/// Frames right behind each other that are yet to be written.
+/// Consecutive frames waiting to be written.
 #[derive(Default)]
 struct Piece {
     position: u64,
@@ -45,16 +45,15 @@ impl Piece {
     }
 }
 
-/// Writes the frames of segment `id` at these positions, with these base offsets, once more, and the zeros
-/// behind the last of them where something else may be on the disk there, syncs the file, and returns how
-/// many bytes of frames that were.
+/// Rewrites the frames of segment `id`, given as position and base offset, and the `zeros` after them, which may hide
+/// stale data on disk. Syncs the file and returns the frame bytes written.
 ///
-/// They are read anew and checked anew. Since they were found, the kernel may have dropped pages
-/// whose sync had failed, and a bit that gets lost on the way from the disk must not be written to it.
+/// Each frame is read and verified again. The kernel may have dropped pages whose sync failed since the scan, and a
+/// transient bit flip must not be written back.
 ///
 /// # Errors
-/// The file system's; also where a frame is not what it was, of which those behind it are as they
-/// were, and a new attempt will find what is there now.
+/// An I/O error, or a frame has changed. Later frames are left untouched, and the next recovery sees the current
+/// content.
 pub(crate) async fn rewrite(
     file: &dyn FileHandle,
     id: u64,
@@ -82,7 +81,7 @@ pub(crate) async fn rewrite(
     Ok(written)
 }
 
-/// The bytes of the frame at `position`, if it is still the one that is expected there.
+/// The bytes of the frame at `position`, if it still matches `expected`.
 async fn whole_frame(
     window: &mut Window<'_>,
     position: u64,

@@ -20,7 +20,7 @@ use crate::wal::segment::{
     Extent, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError, end_of_zeros,
 };
 
-/// The frame that a segment begins with, as far as that matters.
+/// The fields that recovery needs from a segment's first frame.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct First {
     pub(crate) segment_id: u64,
@@ -38,71 +38,68 @@ impl From<&FrameHeader> for First {
     }
 }
 
-/// What reading a segment gave.
+/// The result of scanning a segment.
 pub(crate) struct Scan {
     pub(super) file: Box<dyn FileHandle>,
     pub(super) header: Result<SegmentHeader, SegmentHeaderError>,
     pub(crate) first: Option<First>,
-    /// The recovery point that reading began at: its position, and the offset there. What is in front of it
-    /// is as a whole scan would have found it, but for damage.
+    /// The position and offset of the recovery point at which the scan started. The result matches a full scan, except
+    /// for damage before the point.
     pub(super) resumed_at: Option<(u64, u64)>,
-    /// Whether a truncation voids all that it could take from now on.
+    /// Whether a truncation would void anything appended to it.
     pub(crate) is_cut: bool,
-    /// The file's length.
     pub(crate) file_len: u64,
     /// Where the last frame starts.
     pub(super) last_position: u64,
-    /// The stretches of frames that can be read; at least one.
+    /// The readable runs of frames; at least one.
     pub(crate) runs: Vec<Run>,
-    /// Whether anything but zeros stands behind the last of them, and what an earlier segment left.
+    /// Whether nonzero bytes follow the last run, ignoring stale data in a recycled file.
     pub(crate) has_data_behind: bool,
-    /// Everything below this is known to have been committed, by its frames or its recovery point.
+    /// Its frames or recovery point prove that everything below this offset was committed.
     pub(crate) committed_before: u64,
     /// The highest `committed_before` in a frame.
     pub(super) recorded_commit: u64,
-    /// Where the frames begin that none of its own says is committed: position and base offset.
+    /// The position and base offset of each frame that this segment does not prove committed.
     pub(super) unproven: VecDeque<(u64, u64)>,
     pub(super) index: Index,
-    /// The zeros behind its last frame, where something else may be on the disk: in a file that was another
-    /// segment's before.
+    /// In a recycled file, the padding after the last frame, where the disk may still hold stale data.
     pub(super) zeros: Option<Range<u64>>,
 }
 
 impl Scan {
-    /// The segment's file.
     pub(crate) fn file(&self) -> &dyn FileHandle {
         &*self.file
     }
 
-    /// How much of its file was written when it was another segment's, as far as that is known, if it was.
+    /// For a recycled file, an estimate of the bytes that earlier segments wrote.
     pub(super) fn recycled(&self) -> Option<u64> {
         let is_recycled = self.header.as_ref().is_ok_and(|header| header.is_recycled);
-        // One without a frame is begun again from nothing.
+        // A file without frames is truncated before it is used again.
         (is_recycled && self.first.is_some()).then_some(self.file_len)
     }
 
-    /// Whether every frame counts, if so much of the segment does.
+    /// Whether all scanned frames lie within `extent`.
     pub(crate) fn all_count(&self, extent: Extent) -> bool {
         let resumed = self.resumed_at;
         self.last_position < extent.bytes
             && resumed.is_none_or(|(_, offset)| offset <= extent.end_offset)
     }
 
-    /// Where reading it began.
+    /// The position at which the scan started.
     pub(super) fn read_from(&self) -> u64 {
         self.resumed_at
             .map_or(SEGMENT_HEADER_LEN as u64, |(position, _)| position)
     }
 
-    /// Where the frame begins whose first offset is `offset`, of those not known to be committed.
+    /// The position of the first unproven frame at or after `offset`.
     pub(crate) fn position_of(&self, offset: u64) -> Option<u64> {
         let frame = self.unproven.iter().find(|(_, base)| *base >= offset);
         frame.map(|(position, _)| *position)
     }
 }
 
-/// Whether a file is that of a removed segment: its first frame says so, whole or not, or there is none, or the file
-/// itself has gone since it was listed.
+/// Whether the file belongs to the removed segment `id`: its first frame, even if torn, has that id, or it has no
+/// frame, or it no longer exists.
 pub(super) async fn is_segment<F: FileSystem>(fs: &F, path: &Path, id: u64) -> Result<bool> {
     let file = match fs.open_read_only(path).await {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(true),
@@ -114,8 +111,7 @@ pub(super) async fn is_segment<F: FileSystem>(fs: &F, path: &Path, id: u64) -> R
     Ok(found.iter().all(|&b| b == 0) || found == id.to_be_bytes()[..])
 }
 
-/// Reads a segment, from its recovery point on where there is one that will do for the visitor too, and shows
-/// it the frames.
+/// Scans a segment and passes its frames to the visitor. Starts at the recovery point if the visitor can use it too.
 pub(super) async fn scan<F: FileSystem>(
     fs: &F,
     config: &WalConfig,
@@ -142,8 +138,7 @@ pub(super) async fn scan<F: FileSystem>(
     };
     let scan = reading.read(file, replay).await;
     let scan = scan.map_err(Error::io("read", path))?;
-    // The header is durable before the first frame is written: where no frame is, the file was never
-    // finished.
+    // The header is synced before the first frame, so a bad header without frames is just an unfinished file.
     if let (Err(source), Some(first)) = (&scan.header, &scan.first) {
         let is_ours = candidate.entry.is_some_and(|e| e.id == first.segment_id);
         let is_foreign = matches!(
@@ -151,8 +146,8 @@ pub(super) async fn scan<F: FileSystem>(
             SegmentHeaderError::Place { .. } | SegmentHeaderError::Version(_)
         );
         if is_foreign && !is_ours {
-            // A segment of another partition must not be served as this one's, nor one of a format
-            // that is not known as one of this. Where the manifest lists it, its header is damaged.
+            // Never serve another partition's segment or an unknown format. If the manifest lists the segment, its
+            // header is merely damaged.
             return Err(Error::SegmentHeader {
                 path: path.to_owned(),
                 source: source.clone(),
@@ -175,7 +170,7 @@ pub(super) async fn scan<F: FileSystem>(
     Ok(())
 }
 
-/// How a segment is read.
+/// The parameters of one segment's scan.
 struct Reading<'a> {
     header: &'a SegmentHeader,
     manifest: &'a ManifestContent,
@@ -193,7 +188,7 @@ impl Reading<'_> {
         let candidate = self.candidate;
         let mut found = read_header(&*file, self.header).await?;
         if found.is_err() {
-            // As in a walk: a bit may have been lost on the way.
+            // Read again, in case of a transient bit flip.
             found = read_header(&*file, self.header).await?;
         }
         let is_recycled = found.as_ref().is_ok_and(|header| header.is_recycled);
@@ -229,7 +224,7 @@ impl Reading<'_> {
         } = walked.await?;
         let ends_in_zeros = is_recycled && !has_data_behind && cut.at.is_none();
         let end = runs.last().filter(|_| ends_in_zeros);
-        // Behind the file's end there is nothing, and may be no room.
+        // Stop at the end of the file: nothing stale lies beyond it, and the disk may be full.
         let zeros = end.map(|run| run.end_position..end_of_zeros(run.end_position).min(limit));
         let zeros = zeros.filter(|zeros| !zeros.is_empty());
         let (runs, has_data_behind) = cut.apply(runs, has_data_behind);
@@ -269,7 +264,7 @@ impl Reading<'_> {
     }
 }
 
-/// What the frames say that were seen so far, or that a recovery point speaks for.
+/// State accumulated from the recovery point and the frames scanned so far.
 #[derive(Default)]
 struct ScanProgress {
     resumed_at: Option<(u64, u64)>,
@@ -293,7 +288,7 @@ impl ScanProgress {
                 append_time_ms: point.first_append_ms,
                 ..First::from(&last)
             }),
-            // It was durable when the point was made.
+            // Everything before the point was durable when it was written.
             committed_before: extent.end_offset,
             recorded_commit: last.committed_before,
             unproven: VecDeque::new(),
@@ -314,23 +309,23 @@ impl ScanProgress {
         {
             self.unproven.pop_front();
         }
-        // A mark too: what follows it can't be reached without it.
+        // Include sync markers: later frames are unreachable without them.
         self.unproven.push_back((position, header.base_offset));
         self.index.note(position, header, begins);
     }
 }
 
-/// Where a segment's frames are cut off by a truncation: it is then as if they were not there.
+/// Hides the frames that a truncation removed.
 #[derive(Default)]
 struct Cut {
-    /// The position and the offset of the first of them.
+    /// The position and offset of the first removed frame.
     at: Option<(u64, u64)>,
-    /// The frames before it in its run.
+    /// The number of frames before it in its run.
     frames: usize,
 }
 
 impl Cut {
-    /// Whether a frame counts, if offsets from `limit` on do not.
+    /// Whether a frame survives a truncation at offset `limit`.
     fn passes(&mut self, position: u64, header: &FrameHeader, begins: bool, limit: u64) -> bool {
         if self.at.is_none() && header.base_offset.max(header.end_offset()) > limit {
             self.at = Some((position, header.base_offset));
@@ -345,7 +340,7 @@ impl Cut {
         true
     }
 
-    /// The runs without what is cut off, and whether anything else stands behind them.
+    /// Drops the removed frames from `runs`, and returns whether other data follows them.
     fn apply(self, mut runs: Vec<Run>, has_data_behind: bool) -> (Vec<Run>, bool) {
         let Some((position, offset)) = self.at else {
             return (runs, has_data_behind);
@@ -353,7 +348,7 @@ impl Cut {
         let cut = runs.iter().position(|run| run.end_position > position);
         runs.truncate(cut.map_or(runs.len(), |n| n + 1));
         if self.frames == 0 && runs.len() > 1 {
-            // It is the first of its run.
+            // The first removed frame starts its run.
             runs.pop();
         } else if let Some(last) = runs.last_mut() {
             last.end_position = position;

@@ -21,7 +21,6 @@ use crate::wal::segment::SEGMENT_HEADER_LEN;
 use crate::wal::state::Segment;
 use crate::wal::state::checkpoints::Checkpoints;
 
-/// Turns the chain into what the writer works with.
 pub(super) async fn settle<F: FileSystem>(
     fs: &F,
     config: &WalConfig,
@@ -62,7 +61,7 @@ pub(super) async fn settle<F: FileSystem>(
         let (mut entry, segment, scan) = settle_link(link, draw, is_last, &mut next_ordinal);
         let seal = entry.seal.as_mut();
         if let Some(seal) = seal.filter(|_| segment.in_live_index(|_| ()).is_some()) {
-            // It was read from end to end, which is not to happen again for the first read of it.
+            // Save the index from this scan, so that the first read need not scan again.
             write_index(fs, &segment, &config.segment_cache).await;
             seal.index_checksum = segment.index_checksum();
         }
@@ -94,7 +93,7 @@ pub(super) async fn settle<F: FileSystem>(
         .collect();
     let deletes = DeleteQueue::found(&removed, &files, RecyclePool::new(config));
     deletes.reserve_ids(found.entries.iter().map(|e| e.id));
-    // It may come back, and the manifest may list it by its name alone for a while yet.
+    // A missing file may reappear, and the manifest may still list it by name for a while.
     deletes.reserve(&missing);
     let manifest = Manifest::adopt(fs, place.dir.clone(), found, entries, removed, deletes).await;
     Ok(Recovered {
@@ -111,9 +110,9 @@ pub(super) async fn settle<F: FileSystem>(
     })
 }
 
-/// What the manifest should say of segments that are no part of the log any more. For as long as their files
-/// may be there it has to list them, and with them the truncations that say what of them is void: what they
-/// hold would count for the next opening, and be evidence of what was cut off.
+/// The manifest entries for segments that have left the log. While their files may exist, the manifest must list them
+/// and the truncations that void them. Otherwise the next recovery would accept their frames, also as evidence that
+/// truncated records were committed.
 fn removed_entries(chain: &Chain, found: &ManifestContent) -> Vec<ManifestEntry> {
     let mut removed = found.removed.clone();
     let void = found.entries.iter().filter(|e| found.is_void(e));
@@ -137,8 +136,7 @@ fn removed_entries(chain: &Chain, found: &ManifestContent) -> Vec<ManifestEntry>
     removed
 }
 
-/// A segment of the chain as the manifest should list it and as readers see it, and what is left of
-/// its scan. Its id is drawn where nothing tells it.
+/// Converts a link into its manifest entry, its readers' view and the rest of its scan. Draws an id if none is known.
 fn settle_link(
     link: Link,
     draw: impl FnOnce() -> u64,
@@ -165,14 +163,13 @@ fn settle_link(
         .recycled(recycled)
         .with_points(points);
     if let Some(seal) = &mut seal {
-        // Of frames behind the segment's end it says too much: then it is kept for longer.
+        // These times may include frames past the segment's end, which only delays retention.
         let scanned = || scan.as_ref().and_then(|s| s.index.times());
         seal.times = seal.times.or_else(scanned);
         segment.set_times(seal.times);
         segment.set_index_checksum(seal.index_checksum);
     }
-    // An index that knows of frames behind the segment's end would find their timestamps: then the
-    // first reader makes one that does not.
+    // An index that covers frames past the segment's end would match their timestamps, so let a reader rebuild it.
     if let Some(scan) = scan.as_mut().filter(|s| s.all_count(extent)) {
         segment = segment.with_index(std::mem::take(&mut scan.index));
     }
@@ -186,7 +183,7 @@ fn settle_link(
     (entry, segment, scan)
 }
 
-/// An ordinal above that of every segment there ever was, as far as that is known.
+/// An ordinal above that of every known segment, past or present.
 fn next_ordinal(chain: &Chain, found: &ManifestContent) -> u32 {
     let linked = chain.links.iter().map(|l| &l.candidate);
     let files = linked
@@ -201,8 +198,8 @@ fn next_ordinal(chain: &Chain, found: &ManifestContent) -> u32 {
     cuts.chain(started).chain(next).max().unwrap_or(0)
 }
 
-/// Makes ready the segment that appends go on in. `None` if it is empty and a full disk has no room for its
-/// header: the next append gets a fresh one, once there is some.
+/// Prepares the segment in which appends resume. `None` if it is empty and the disk has no room for its header; a later
+/// append then creates a new one.
 async fn continue_segment(
     place: &LogLocation,
     clock: &dyn Clock,
@@ -231,7 +228,7 @@ async fn continue_segment(
     }))
 }
 
-/// Makes an empty segment as it is when it is created.
+/// Resets an empty segment's file to just a header.
 async fn begin_again(file: &dyn FileHandle, place: &LogLocation) -> io::Result<()> {
     let header = bytes::Bytes::copy_from_slice(&place.header.encode());
     file.set_len(0).await?;
