@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// What a segment that took little so far leaves to the others, so that many that are filled slowly
-/// never keep one waiting that is filled fast.
+/// A small segment may use only the limit divided by this, so that many slow segments cannot starve a fast one.
 const SHARE_OF_SMALL: u64 = 2;
 
 /// A budget for bytes that are zero-filled but not yet written, including prepared successors. Clones
@@ -32,7 +31,7 @@ impl Zeroing {
         self.0.used.load(Ordering::Acquire)
     }
 
-    /// Takes whole multiples of `unit` bytes, as many of the `wanted` as there are.
+    /// Takes up to `wanted` bytes, in multiples of `unit`.
     pub(super) fn take(&self, wanted: u64, unit: u64, is_small: bool) -> BudgetPermit {
         let limit = self.0.limit / if is_small { SHARE_OF_SMALL } else { 1 };
         let granted = |used: u64| {
@@ -51,7 +50,7 @@ impl Zeroing {
         }
     }
 
-    /// Whether anything can be taken.
+    /// Whether `unit` bytes are available.
     pub(super) fn has_room(&self, unit: u64, is_small: bool) -> bool {
         let limit = self.0.limit / if is_small { SHARE_OF_SMALL } else { 1 };
         self.used_bytes().saturating_add(unit) <= limit
@@ -65,7 +64,7 @@ impl Default for Zeroing {
     }
 }
 
-/// Some of the budget, given back when it is dropped.
+/// A share of a budget, released on drop.
 #[derive(Debug)]
 pub(super) struct BudgetPermit {
     budget: Zeroing,
@@ -77,14 +76,14 @@ impl BudgetPermit {
         self.bytes
     }
 
-    /// Gives all but `bytes` back.
+    /// Releases all but `bytes`.
     pub(super) fn shrink_to(&mut self, bytes: u64) {
         let more = self.bytes.saturating_sub(bytes);
         self.bytes -= more;
         self.budget.0.used.fetch_sub(more, Ordering::AcqRel);
     }
 
-    /// Hands over all of it.
+    /// Moves all its bytes to a new permit.
     pub(super) fn split(&mut self) -> Self {
         Self {
             budget: self.budget.clone(),
@@ -92,7 +91,7 @@ impl BudgetPermit {
         }
     }
 
-    /// Takes over what another holds of the same budget.
+    /// Merges in another permit of the same budget.
     pub(super) fn join(&mut self, mut other: Self) {
         self.bytes += std::mem::take(&mut other.bytes);
     }

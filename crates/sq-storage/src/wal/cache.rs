@@ -24,14 +24,14 @@ struct Shared {
     indexes: Mutex<Lru<IndexCell>>,
 }
 
-/// An index, or the making of it, which whoever else needs it waits for.
+/// An index that is loaded once. Concurrent readers wait for the load.
 pub(super) type IndexCell = Arc<OnceCell<Arc<SealedIndex>>>;
 
-/// The index of a segment that takes no more records.
+/// The index of a finished segment.
 #[derive(Debug)]
 pub(super) struct SealedIndex {
     pub(super) index: Index,
-    /// Whether it is known to be right: made from the segment, or with the checksum that the manifest has.
+    /// Whether it is verified: built from the segment, or matching the manifest's checksum.
     pub(super) is_certain: bool,
 }
 
@@ -39,7 +39,7 @@ pub(super) struct SealedIndex {
 #[derive(Debug)]
 pub(super) struct OpenFile {
     pub(super) file: Arc<dyn FileHandle>,
-    /// Where reads ended last, so that those which follow begin right there: offset and position.
+    /// The offsets and positions at which recent reads ended, so that sequential reads resume there.
     places: Mutex<Places>,
 }
 
@@ -50,7 +50,7 @@ struct Places {
 }
 
 impl OpenFile {
-    /// Where the frame that begins with `offset` stands, if a read ended there.
+    /// The position of the frame that starts at `offset`, if a recent read ended there.
     pub(super) fn place(&self, offset: u64) -> Option<u64> {
         let places = self.places.lock();
         let mut known = places.known.iter().flatten();
@@ -99,7 +99,7 @@ impl SegmentCache {
         file
     }
 
-    /// The place of a segment's index, empty where it has to be found yet.
+    /// The cell for a segment's index; empty if it is not loaded.
     pub(super) fn index(&self, slot: &Slot) -> IndexCell {
         slot.use_cache(self);
         let mut indexes = self.0.indexes.lock();
@@ -107,14 +107,14 @@ impl SegmentCache {
             return cell;
         }
         let cell = IndexCell::default();
-        // It weighs nothing while it is empty, so nothing goes for it.
+        // An empty cell has no weight, so it evicts nothing.
         let gone = indexes.put(slot.key, Arc::clone(&cell), 0);
         drop(indexes);
         drop(gone);
         cell
     }
 
-    /// Counts an index that was found.
+    /// Caches an index, weighted by its size.
     pub(super) fn keep_index(&self, slot: &Slot, index: Arc<SealedIndex>) {
         let weight = index.index.memory_bytes();
         let cell = Arc::new(OnceCell::new_with(Some(index)));
@@ -122,7 +122,6 @@ impl SegmentCache {
         drop(gone);
     }
 
-    /// Lets go of a segment's index.
     pub(super) fn forget_index(&self, slot: &Slot) {
         let gone = self.0.indexes.lock().remove(slot.key);
         drop(gone);
@@ -145,8 +144,7 @@ impl fmt::Debug for SegmentCache {
     }
 }
 
-/// A segment's place in the cache. What is kept of it goes with it: a file that is removed takes up its
-/// space for as long as it is open.
+/// A segment's cache key. Dropping it evicts the entries, since a deleted file takes up space while it is open.
 #[derive(Debug)]
 pub(super) struct Slot {
     key: u64,

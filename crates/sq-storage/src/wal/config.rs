@@ -144,8 +144,8 @@ pub struct SegmentIds(Arc<Mutex<StdRng>>);
 impl SegmentIds {
     /// Ids seeded from the system's entropy.
     pub fn from_system() -> Self {
-        // The standard library keys each `RandomState` from the system, and keyed SipHash gives
-        // nothing of its key away; unlike a call of our own it has no failure to hand on.
+        // The standard library seeds `RandomState` from the system, and keyed SipHash does not leak its key. Unlike a
+        // direct request for entropy, this has no error to handle.
         let mut seed = <StdRng as SeedableRng>::Seed::default();
         for chunk in seed.chunks_mut(8) {
             chunk.copy_from_slice(&RandomState::new().build_hasher().finish().to_le_bytes());

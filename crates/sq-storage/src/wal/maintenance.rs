@@ -32,20 +32,20 @@ use super::prealloc::zero_fill::ZeroFiller;
 use super::state::{Segment, dir};
 use crate::error::{Error, Result};
 
-/// With so many jobs waiting, a writer does them itself, whoever else should have.
+/// Above this many queued jobs, the writer runs them itself in any mode.
 pub(super) const MAX_BACKLOG: usize = 128;
 
-/// How often a job is tried in a row whose outcome is only tidiness.
+/// The attempts that an optional job gets before it is skipped.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// How many of those that failed so often are kept, each to be tried once more with the next job.
+/// How many skipped jobs are kept. Each is retried once when the next job is queued.
 const MAX_POSTPONED: usize = 64;
 
-/// Something to do for a partition behind its appends. To add one: a variant here, what it does in
-/// [`MaintenanceJob::run`], and the place in the writer that puts it on the backlog.
+/// A partition's background job. To add one, add a variant, handle it in [`MaintenanceJob::run`], and queue it from the
+/// writer.
 ///
-/// A job may be run again after it failed, after it was dropped half-way, and beside the late rest
-/// of a run that was dropped. It opens files by their paths, through the file system of whoever runs it.
+/// A job may be rerun after a failure or cancellation, even while I/O from the cancelled run is still in flight. It
+/// opens files by path, through the file system of the task that runs it.
 #[derive(Clone, Debug)]
 pub(super) enum MaintenanceJob {
     /// Durably rename a prepared file that became a segment.
@@ -56,12 +56,10 @@ pub(super) enum MaintenanceJob {
     Sweep(u64, PathBuf),
     /// Close a finished segment's file and truncate it to `length` bytes.
     Trim {
-        /// The segment.
         segment: Arc<Segment>,
-        /// The bytes of its header and frames, a last mark included; `None` where its file has to tell them.
+        /// The length of the header and frames, including a final sync marker. If `None`, the file is scanned.
         length: Option<u64>,
-        /// What it was written through: the first append to the next segment would wait for the system to
-        /// close that.
+        /// The writer's handle. It is closed here so that the next segment's first append does not wait for that.
         written_through: WrittenThrough,
     },
     /// Write a finished segment's index and release it from memory.
@@ -78,7 +76,7 @@ pub(super) enum MaintenanceJob {
     ListSealed(Arc<Segment>),
 }
 
-/// A handle that is closed once, by whoever gets to it first.
+/// A shared handle that the first user takes and closes.
 pub(super) type WrittenThrough = Arc<Mutex<Option<Box<dyn FileHandle>>>>;
 
 impl MaintenanceJob {
@@ -111,14 +109,14 @@ impl MaintenanceJob {
                 checkpoints::write(fs, segment).await;
                 Ok(())
             }
-            // Done with the backlog's help, and together with those behind them.
+            // `Backlog::run` handles these itself, and batches the manifest lines.
             Self::Sweep(..) | Self::ListCreated(_) | Self::ListClosed(_) | Self::ListSealed(_) => {
                 Ok(())
             }
         }
     }
 
-    /// The manifest's line, if that is what the job is about.
+    /// The manifest line that this job writes, if any.
     fn line(&self) -> Option<ManifestEntry> {
         match self {
             Self::ListCreated(segment) => Some(segment.entry(None)),
@@ -134,7 +132,7 @@ impl MaintenanceJob {
         }
     }
 
-    /// The recovery point that is of no use any more once the job is done.
+    /// The recovery point file that this job makes obsolete.
     fn outdated_point(&self) -> Option<PathBuf> {
         match self {
             Self::ListSealed(segment) if segment.points.may_be_there() => {
@@ -144,7 +142,7 @@ impl MaintenanceJob {
         }
     }
 
-    /// Whether it may be left undone, so that it never holds up those behind it for long.
+    /// Whether the job is optional, so that repeated failures do not block later jobs.
     fn is_tidying(&self) -> bool {
         match self {
             Self::Discard(_)
@@ -159,33 +157,33 @@ impl MaintenanceJob {
         }
     }
 
-    /// Whether it gives back room on the disk, at whatever time it is done.
+    /// Whether the job frees disk space, and so is still useful later.
     fn frees_room(&self) -> bool {
         matches!(self, Self::Discard(_) | Self::Sweep(..) | Self::Trim { .. })
     }
 }
 
-/// A job that is to be done.
+/// A queued job.
 #[derive(Debug)]
 struct Task {
     job: MaintenanceJob,
-    /// How often it failed.
+    /// The number of failures so far.
     attempts: u32,
 }
 
-/// Renames a prepared file. No other file has the new name: it was settled at the switch.
+/// Renames a prepared file. The new name is free: it was chosen at the switch.
 async fn name<F: FileSystem>(fs: &F, segment: &Segment) -> Result<()> {
     let path = &segment.path;
     if let Some(from) = segment.prepared() {
         match fs.rename(&from, path).await {
             Ok(()) => {}
-            // An earlier attempt, that was dropped, got that far.
+            // A cancelled attempt already renamed it.
             Err(e) if e.kind() == io::ErrorKind::NotFound && exists(fs, path).await => {}
             Err(e) => return Err(Error::io("rename", from)(e)),
         }
         segment.named();
     }
-    // Also if an earlier attempt failed at just this.
+    // Always sync: an earlier attempt may have failed at this step.
     let dir = path.parent().unwrap_or(path);
     let synced = fs.sync_dir(dir).await;
     synced.map_err(Error::io("sync", dir))
@@ -199,7 +197,7 @@ async fn trim<F: FileSystem>(fs: &F, segment: &Segment, length: Option<u64>) -> 
     let path = &segment.path;
     let operation = segment.reuse.begin();
     let file = match fs.open(path).await {
-        // It was put off until the segment was removed.
+        // The segment was deleted while the job was postponed.
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         opened => opened.map_err(Error::io("open", path))?,
     };
@@ -212,7 +210,7 @@ async fn trim<F: FileSystem>(fs: &F, segment: &Segment, length: Option<u64>) -> 
     };
     if let Some(length) = length.map_err(Error::io("read", path))? {
         file.set_len(length).await.map_err(Error::io("cut", path))?;
-        // Or else what was allocated and not used is back after a power loss.
+        // Otherwise a power loss would restore the unused preallocated space.
         let synced = file.sync_data().await;
         synced.map_err(Error::io("sync", path))?;
     }
@@ -220,11 +218,10 @@ async fn trim<F: FileSystem>(fs: &F, segment: &Segment, length: Option<u64>) -> 
     Ok(())
 }
 
-/// Writes a segment's index. A reader that needs one which is not there makes it, so a failure is not
-/// worth another attempt.
+/// Writes a segment's index. Failures are not retried, since readers rebuild a missing index.
 pub(super) async fn write_index<F: FileSystem>(fs: &F, segment: &Segment, cache: &SegmentCache) {
     let subject = segment.subject();
-    // Whether it is as a recovery point told it, and may be wrong: a reader may mend it before it is written.
+    // `is_told`: the index came from a recovery point and is unverified. A reader may repair it before the write.
     let encoded = segment.in_live_index(|index| {
         (
             index.encode(&subject),
@@ -245,11 +242,11 @@ pub(super) async fn write_index<F: FileSystem>(fs: &F, segment: &Segment, cache:
     segment.move_index_to_cache(cache);
 }
 
-/// The jobs of one partition, shared by its writer and whoever does them.
+/// One partition's job queue, shared by the writer and the task that runs the jobs.
 #[derive(Debug)]
 pub(super) struct Backlog {
     pending: Mutex<Pending>,
-    /// Held by whoever does jobs.
+    /// Held while jobs run.
     manifest: tokio::sync::Mutex<Manifest>,
     /// Held by a preparation that creates or removes its file.
     turn: tokio::sync::Mutex<()>,
@@ -260,13 +257,13 @@ pub(super) struct Backlog {
 #[derive(Debug, Default)]
 struct Pending {
     tasks: VecDeque<Task>,
-    /// What failed too often to hold up others, and is worth another attempt.
+    /// Jobs that were skipped after repeated failures and are worth a retry.
     postponed: Vec<MaintenanceJob>,
-    /// The writer is gone, or about to go: nothing more is done.
+    /// The writer is closing or gone. No new work starts.
     has_ended: bool,
-    /// The writer is gone, and did not wait for what was under way.
+    /// The writer was dropped without waiting for running work.
     is_abandoned: bool,
-    /// The ids of preparations, and of those that were dropped half-way.
+    /// The ids of preparations, including cancelled ones.
     claimed_ids: BTreeSet<u64>,
 }
 
@@ -293,18 +290,18 @@ impl Backlog {
         }
     }
 
-    /// Takes an id for a preparation; whether it was free.
+    /// Claims an id for a preparation. Returns whether it was free.
     pub(super) fn claim(&self, id: u64) -> bool {
         self.pending.lock().claimed_ids.insert(id)
     }
 
-    /// Frees the id of a preparation of which nothing is left.
+    /// Releases the id of a preparation that has ended.
     pub(super) fn release(&self, id: u64) {
         self.pending.lock().claimed_ids.remove(&id);
     }
 
-    /// What it takes to create or remove the file of a preparation. `None` once the writer is gone: by then
-    /// its name may be that of another, in which the next writer appends.
+    /// The lock for creating or removing a prepared file. `None` once the writer is gone, since the next writer may be
+    /// appending to a file of the same name.
     pub(super) async fn turn(&self) -> Option<MutexGuard<'_, ()>> {
         let turn = self.turn.lock().await;
         let has_ended = self.pending.lock().has_ended;
@@ -315,7 +312,7 @@ impl Backlog {
         self.pending.lock().tasks.len()
     }
 
-    /// Nothing is done from now on, but what is under way.
+    /// Drops all queued work. Running work continues.
     pub(super) fn end(&self) {
         let mut pending = self.pending.lock();
         pending.has_ended = true;
@@ -325,14 +322,13 @@ impl Backlog {
         self.news.notify_waiters();
     }
 
-    /// [`end`](Self::end) for a writer that is dropped. What is under way goes no further either.
+    /// Like [`end`](Self::end), for a dropped writer. Also cancels running work.
     pub(super) fn abandon(&self) {
         self.end();
         self.pending.lock().is_abandoned = true;
     }
 
-    /// Does some work as long as there is a writer. A job that went on would be done to what the next writer of the
-    /// log has made of its files.
+    /// Runs `work` until the writer is dropped. After that, it could modify the next writer's files.
     async fn unless_abandoned<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = std::pin::pin!(work);
         std::future::poll_fn(|context| {
@@ -344,20 +340,19 @@ impl Backlog {
         .await
     }
 
-    /// The zeros in front of the active segment's head.
+    /// The active segment's zero filler.
     pub(super) fn ahead(&self) -> &ZeroFiller {
         &self.ahead
     }
 
-    /// Whether what failed last is given up after some more attempts, and no reason to leave the rest.
+    /// Whether the job that failed is optional, so that retrying eventually reaches the jobs after it.
     pub(super) fn may_go_on(&self) -> bool {
         let pending = self.pending.lock();
         let first = pending.tasks.front();
         first.is_some_and(|task| task.job.is_tidying())
     }
 
-    /// Makes room for a write that ends at byte `end` of the active segment. `false` if there is none:
-    /// the segment has to end.
+    /// Reserves the active segment up to byte `end` for a write. On `false`, the segment must be closed.
     pub(super) async fn make_way(&self, end: u64) -> bool {
         let (is_free, is_news) = self.ahead.make_way(end).await;
         if is_news {
@@ -366,7 +361,7 @@ impl Backlog {
         is_free
     }
 
-    /// When there is something to do: after so long, or now.
+    /// The time until work is due, if there is any.
     fn due_in(&self, now: Instant) -> Option<Duration> {
         if self.len() > 0 {
             return Some(Duration::ZERO);
@@ -374,7 +369,7 @@ impl Backlog {
         self.ahead.due_in(now)
     }
 
-    /// [`end`](Self::end), and waits for what is under way.
+    /// Calls [`end`](Self::end) and waits for running work.
     pub(super) async fn end_and_settle(&self) {
         self.end();
         self.ahead.settle().await;
@@ -382,13 +377,12 @@ impl Backlog {
         let _ = self.manifest.lock().await;
     }
 
-    /// The manifest, once whoever does jobs has let go of it.
+    /// Locks the manifest, waiting for running jobs.
     pub(super) async fn manifest(&self) -> MutexGuard<'_, Manifest> {
         self.manifest.lock().await
     }
 
-    /// Does what is pending, in order, up to the first job that fails: that one is tried again with
-    /// the next call.
+    /// Runs queued jobs in order until one fails. The next call retries that job.
     pub(super) async fn run<F: FileSystem>(&self, fs: &Arc<F>) -> Result<()> {
         let mut manifest = self.manifest.lock().await;
         loop {
@@ -423,7 +417,7 @@ impl Backlog {
         removed.map_err(Error::io("remove", path))
     }
 
-    /// The first job, with those behind it that are done in one go.
+    /// The first job, or a batch of consecutive manifest jobs.
     fn next(&self) -> Option<Next> {
         let pending = self.pending.lock();
         let mut jobs = pending.tasks.iter().map(|task| &task.job);
@@ -436,7 +430,7 @@ impl Backlog {
         jobs.next().cloned().map(Next::MaintenanceJob)
     }
 
-    /// Strikes off what was done, or counts a failure.
+    /// Dequeues finished jobs, or counts a failure.
     fn settle(&self, count: usize, done: Result<()>) -> Result<()> {
         let mut pending = self.pending.lock();
         if let Err(error) = done {
@@ -464,14 +458,14 @@ impl Backlog {
 enum Next {
     Lines {
         lines: Vec<ManifestEntry>,
-        /// Files that can go once the lines are written.
+        /// Files to delete once the lines are written.
         outdated: Vec<PathBuf>,
     },
     MaintenanceJob(MaintenanceJob),
 }
 
 impl Next {
-    /// How many jobs it stands for.
+    /// The number of jobs it covers.
     fn len(&self) -> usize {
         match self {
             Self::Lines { lines, .. } => lines.len(),
@@ -480,7 +474,7 @@ impl Next {
     }
 }
 
-/// Removes files, as best it can: what stays is removed when the partition is opened next.
+/// Best effort: recovery removes leftovers.
 async fn remove_all<F: FileSystem>(fs: &F, paths: &[PathBuf]) {
     for path in paths {
         let _ = fs.remove_file(path).await;

@@ -19,17 +19,16 @@ use super::state::{LogState, Segment, dir};
 use crate::error::{Error, Evidence, ReadError};
 use crate::frame::{FRAME_HEADER_LEN, Frame, FrameHeader};
 
-/// How much more than asked for is read at once, in bytes, to reach the first frame wanted from the
-/// nearest one whose place is known.
+/// The extra bytes read to get from the nearest index entry to the first requested frame.
 const READ_AHEAD_LEN: usize = 40 * 1024;
 
-/// What a frame is taken to carry, in bytes, where it is not known yet.
+/// The assumed payload size in bytes, until a frame has been read.
 const USUAL_LEN: usize = 1024;
 
-/// The most frames for which room is made at once in an answer.
+/// The most frames that a result reserves capacity for at once.
 const MAX_RESERVED: usize = 2048;
 
-/// The same before any was found.
+/// The limit for the first reservation.
 const FIRST_RESERVED: usize = 64;
 
 /// A segment as [`LogReader::segments`] lists it.
@@ -109,11 +108,11 @@ impl<F: FileSystem> LogReader<F> {
         let mut watch = self.watch();
         loop {
             let (end, greatest) = {
-                // While the end is borrowed neither of the two changes.
+                // Neither value changes while the end is borrowed.
                 let seen = watch.borrow_and_update();
                 (*seen, self.state.greatest_end())
             };
-            // Whoever saw the log end there may not have heard yet that it was truncated.
+            // The caller may have seen an end offset that has since been truncated.
             let is_cut_off = end < offset && offset <= greatest;
             // The sender lives in the state that this reader shares, so the channel can't close.
             if end > offset || is_cut_off || watch.changed().await.is_err() {
@@ -122,10 +121,10 @@ impl<F: FileSystem> LogReader<F> {
         }
     }
 
-    /// Reads once more what was read while an end was cut off the log: it may be of two logs. Where only the start
-    /// moved, `counts` says whether it has to be: what was read may be an error that is none, of a file that is being
-    /// removed. It has to hold for what does not concern the part that went, or else a read that takes longer than
-    /// the start stays in place would never end.
+    /// Retries a read that overlapped a truncation, since it may mix old and new records.
+    ///
+    /// If only the log start moved, `counts` decides whether to keep the result, which may be a spurious error from a
+    /// file being deleted. It must accept results that the purge did not affect, or a slow read could retry forever.
     async fn undisturbed<T, Attempt>(
         &self,
         attempt: impl Fn() -> Attempt,
@@ -137,7 +136,7 @@ impl<F: FileSystem> LogReader<F> {
         loop {
             let (cuts, start) = (self.state.cuts(), self.start_offset());
             let read = attempt().await;
-            // Odd while it is under way.
+            // The counter is odd during a truncation.
             let is_whole = cuts.is_multiple_of(2) && self.state.cuts() == cuts;
             if is_whole && (self.start_offset() == start || counts(&read)) {
                 return read;
@@ -145,8 +144,8 @@ impl<F: FileSystem> LogReader<F> {
         }
     }
 
-    /// Whether what was looked for in all of the log is right although its start moved: not if a segment went while it
-    /// was looked into, or its file failed since.
+    /// Whether a whole-log search is valid although the start moved. It is not if a segment was purged during the
+    /// search, or the error concerns a purged file.
     fn is_found<T>(&self, found: &Result<T, ReadError>) -> bool {
         match found {
             Ok(_) => true,
@@ -157,8 +156,8 @@ impl<F: FileSystem> LogReader<F> {
         }
     }
 
-    /// Fails if the log began at `start` and has let go of a segment since: whatever was not found in it may have been
-    /// there.
+    /// Fails if the segment was purged after the log started at `start`, since the search may have missed a match in
+    /// it.
     fn check_held(&self, segment: &Segment, start: u64) -> Result<(), ReadError> {
         let (now, last) = (self.start_offset(), segment.extent().end_offset);
         if last <= start || last > now {
@@ -210,8 +209,8 @@ impl<F: FileSystem> LogReader<F> {
         }
     }
 
-    /// That a log has let go of an offset since the writer of this reader went: a later one may have purged it, and
-    /// written its file again. The manifest tells.
+    /// Returns `OutOfRange` if the manifest shows that `offset` was removed after this reader's writer was dropped. A
+    /// later writer may have purged it and recycled its file.
     async fn gone_since(&self, offset: u64) -> Option<ReadError> {
         let segment = self.segment_at(offset)?;
         let found = read_manifest(&*self.fs, dir(&segment)).await.ok()?;
@@ -236,7 +235,7 @@ impl<F: FileSystem> LogReader<F> {
         while next < end && (frames.is_empty() || left > 0) {
             let before = frames.len();
             if !self.state.tail().read(next, end, &mut left, &mut frames) {
-                // What is in memory is read from there, as far as it still is by then.
+                // Read the file only up to the cached tail. The next iteration checks the cache again.
                 let end = self
                     .state
                     .tail()
@@ -274,7 +273,7 @@ impl<F: FileSystem> LogReader<F> {
                 .map(|s| s.name.base_offset)
                 .find(|base| *base > offset);
             let within = match self.segment_at(offset) {
-                // A file that is missing or can't be read has no place to go on from.
+                // A missing or unreadable file has no position to resume from.
                 Some(segment) => self.next_behind(&segment, offset).await.unwrap_or(None),
                 None => None,
             };
@@ -318,8 +317,8 @@ impl<F: FileSystem> LogReader<F> {
         Ok(in_memory.into_iter().find(is_it))
     }
 
-    /// The frames from `offset` on that no file has, as far as the tail in memory does: acknowledged, and to be written
-    /// again since their sync failed.
+    /// The cached frames from `offset` on that are in no file: acknowledged, but awaiting a rewrite after a failed
+    /// sync.
     fn in_no_file(&self, offset: u64) -> Vec<StoredFrame> {
         let written = self.state.segments().last().map(|s| s.extent().end_offset);
         let next = written.unwrap_or(0).max(self.start_offset()).max(offset);
@@ -330,7 +329,7 @@ impl<F: FileSystem> LogReader<F> {
         frames
     }
 
-    /// The first frame of a segment with such a timestamp and any of these offsets, past what is damaged.
+    /// The segment's first frame within `offsets` whose timestamp is at least `timestamp_ms`. Skips damage.
     async fn find_in(
         &self,
         segment: &Segment,
@@ -338,7 +337,7 @@ impl<F: FileSystem> LogReader<F> {
         offsets: &Range<u64>,
     ) -> Result<Option<StoredFrame>, ReadError> {
         let opened = match self.open(segment).await {
-            // What is missing hides nothing else.
+            // A missing segment must not hide the others.
             Err(ReadError::Damaged(_)) => return Ok(None),
             opened => opened?,
         };
@@ -369,7 +368,7 @@ impl<F: FileSystem> LogReader<F> {
         }
     }
 
-    /// Where the first frame of a segment behind `offset` begins, past what is damaged.
+    /// The base offset of the segment's first frame after `offset`. Skips damage.
     async fn next_behind(&self, segment: &Segment, offset: u64) -> Result<Option<u64>, ReadError> {
         let end = segment.extent().end_offset;
         let opened = self.open(segment).await?;
@@ -412,9 +411,9 @@ impl<F: FileSystem> LogReader<F> {
     }
 
     async fn find_max_timestamp_once(&self, from: u64) -> Result<Option<StoredFrame>, ReadError> {
-        // What is told of may not be there yet, or any more: an index has a record a moment before readers do, and the
-        // log's start moves. That is over with the next look. But a seal can say too much: then indexes alone tell,
-        // and frames, where it is not about all of a segment.
+        // The frame with the reported timestamp may not be readable: the index sees a record just before readers do,
+        // and the log start moves. One retry covers that. A seal can also overstate the timestamp, so the last attempt
+        // uses only indexes, and scans a segment that is only partly in range.
         for trusted in [
             TimestampSource::Seals,
             TimestampSource::Seals,
@@ -444,12 +443,12 @@ impl<F: FileSystem> LogReader<F> {
                 return Ok(None);
             };
             let found = self.find_by_timestamp_once(timestamp_ms, from).await?;
-            // Where that one has gone, a later one may be found that is not the greatest.
+            // If that frame is gone, the search may find a later one that is not the greatest.
             if found.as_ref().map(|frame| frame.max_timestamp_ms) == greatest {
                 return Ok(found);
             }
         }
-        // An index still has what has rotted since: then frames alone tell.
+        // An index may still cover frames that are now corrupt, so scan the frames.
         let offsets = self.start_offset().max(from)..self.end_offset();
         let mut greatest = None;
         for segment in self.state.segments().iter() {
@@ -461,14 +460,14 @@ impl<F: FileSystem> LogReader<F> {
         Ok(in_memory.into_iter().map(Some).fold(greatest, greater))
     }
 
-    /// The first frame with the greatest timestamp of those in a segment that have any of these offsets.
+    /// The segment's first frame with the greatest timestamp within `offsets`.
     async fn greatest_in(
         &self,
         segment: &Segment,
         offsets: &Range<u64>,
     ) -> Result<Option<StoredFrame>, ReadError> {
         let opened = match self.open(segment).await {
-            // What is missing hides nothing else.
+            // A missing segment must not hide the others.
             Err(ReadError::Damaged(_)) => return Ok(None),
             opened => opened?,
         };
@@ -504,7 +503,7 @@ impl<F: FileSystem> LogReader<F> {
             .cloned()
     }
 
-    /// Adds frames from the file that holds `offset`, of those that begin below `end`.
+    /// Adds frames that start below `end` from the file that holds `offset`.
     async fn read_file(
         &self,
         offset: u64,
@@ -534,7 +533,7 @@ impl<F: FileSystem> LogReader<F> {
                 None => match self.step(&mut walk, segment, end).await {
                     Ok(Some(found)) => found,
                     Ok(None) => break,
-                    // What is damaged may lie in front of what is wanted.
+                    // The damage may lie before the requested offset.
                     Err(ReadError::Damaged(e)) if frames.is_empty() => {
                         let found = walk.skip().await.map_err(read_error(segment))?;
                         if !found || walk.expected.offset > offset {
@@ -557,10 +556,10 @@ impl<F: FileSystem> LogReader<F> {
             if frames.len() == frames.capacity() {
                 let behind = segment.extent().bytes.saturating_sub(position);
                 let more = more_like(len, behind, *left);
-                // How long the segment is, its manifest may say wrongly.
+                // Grow gradually: the segment length from the manifest may be wrong.
                 frames.reserve(more.min(FIRST_RESERVED + 4 * frames.len()));
             }
-            // Or else there would be no end to empty ones.
+            // Count at least one byte, or empty payloads would never reach the limit.
             *left = left.saturating_sub(len.max(1));
             frames.push(frame.into());
             if *left == 0 {
@@ -571,8 +570,8 @@ impl<F: FileSystem> LogReader<F> {
         Ok(())
     }
 
-    /// Whether the next frame is longer than what is left, as far as it says itself: then none of it is
-    /// read. Called where it is not in memory; what is read for it is no more than is left.
+    /// Whether the next frame's claimed length exceeds `left`, so that it need not be read. Called when the frame is
+    /// not buffered, and limits the read size to what `left` needs.
     async fn is_too_long(
         &self,
         walk: &mut Walk<'_>,
@@ -588,7 +587,7 @@ impl<F: FileSystem> LogReader<F> {
         Ok(len.saturating_sub(FRAME_HEADER_LEN) > left)
     }
 
-    /// The next frame of a walk that begins below `end`.
+    /// The walk's next frame, if it starts below `end`.
     async fn step(
         &self,
         walk: &mut Walk<'_>,
@@ -613,7 +612,7 @@ impl<F: FileSystem> LogReader<F> {
     }
 }
 
-/// The one of two frames with the greater timestamp, the first where they are alike.
+/// The frame with the greater timestamp, or `first` on a tie.
 fn greater(first: Option<StoredFrame>, second: Option<StoredFrame>) -> Option<StoredFrame> {
     let timestamp = |frame: &Option<StoredFrame>| frame.as_ref().map(|f| f.max_timestamp_ms);
     if timestamp(&second) > timestamp(&first) {
@@ -623,16 +622,16 @@ fn greater(first: Option<StoredFrame>, second: Option<StoredFrame>) -> Option<St
     }
 }
 
-/// For how many frames to make room if the others are like one of `len` bytes, with so many bytes `behind`
-/// it in the segment and so many `left` of the answer.
+/// Estimates how many frames of `len` bytes to reserve, with `behind` bytes remaining in the segment and `left` in the
+/// request.
 fn more_like(len: usize, behind: u64, left: usize) -> usize {
     let bytes = usize::try_from(behind).map_or(left, |behind| behind.min(left));
     let more = bytes.checked_div(len).unwrap_or(0);
     more.clamp(1, MAX_RESERVED)
 }
 
-/// How much to read for so many bytes of payload, in frames like one with so much of it. Where that is not
-/// enough, the rest takes another read, of no more than is missing.
+/// The read size for `payload` bytes in frames that carry `like` bytes each. If it is too small, another read fetches
+/// only the remainder.
 fn piece_len(payload: usize, like: usize) -> usize {
     let frames = payload.checked_div(like).unwrap_or(0);
     let headers = frames.saturating_mul(FRAME_HEADER_LEN).min(payload);

@@ -74,7 +74,7 @@ impl Retention {
         })
     }
 
-    /// How many of the first segments are too old.
+    /// The number of leading segments that expire by age.
     fn expired_by_age(&self, segments: &[Candidate]) -> usize {
         let Some(max_age) = self.max_age else {
             return 0;
@@ -91,12 +91,12 @@ impl Retention {
         last.map_or(0, |last| last + 1)
     }
 
-    /// How many of the first segments are too much.
+    /// The number of leading segments that expire by size.
     fn expired_by_size(&self, segments: &[Candidate]) -> usize {
         let Some(max_bytes) = self.max_bytes else {
             return 0;
         };
-        // A manifest may be wrong about a length.
+        // Saturate, since a length from the manifest may be wrong.
         let bytes = segments.iter().map(|s| s.bytes);
         let mut left = bytes.fold(0, u64::saturating_add);
         let goes = |segment: &&Candidate| {
@@ -120,16 +120,15 @@ impl Moments {
             _ => appended_ms,
         };
         let Some(since_append) = self.since_append else {
-            // The opening came behind all that was there, whatever the wall clock said. No more has gone by since than
-            // the monotonic clock says.
+            // The log was opened after all its earlier appends, whatever the wall clock said. The monotonic clock
+            // bounds the time since then.
             let opened_ms = self.opened_ms.max(appended_ms).max(self.appended_before_ms);
             let steady_ms = opened_ms.saturating_add(millis(self.since_opened));
             let now_ms = self.now_ms.min(steady_ms);
             return Duration::from_millis(now_ms.saturating_sub(newest_ms));
         };
-        // The wall clock may have been wrong when it was asked, or when the log was opened, by any amount. Had
-        // it gone on from the opening as the monotonic one did, it would have said this. A timestamp between
-        // the two is that of the append, as far as anybody can tell.
+        // The wall clock may have been arbitrarily wrong at the append or at the open. `steady_ms` is the append time
+        // extrapolated from the open by the monotonic clock. A timestamp between the two counts as the append time.
         let ran = self.since_opened.saturating_sub(since_append);
         let steady_ms = self.opened_ms.saturating_add(millis(ran));
         let late_ms = appended_ms.min(steady_ms).saturating_sub(newest_ms);
@@ -187,7 +186,7 @@ mod tests {
 
     #[test]
     fn by_size_as_many_bytes_are_kept_as_were_asked_for() {
-        // Kafka's rule: a segment goes if what is left without it is still that much.
+        // Kafka's rule: delete a segment if at least that many bytes remain.
         let log = [
             closed(10, 100, None),
             closed(20, 100, None),
@@ -236,7 +235,7 @@ mod tests {
                 "{minutes}"
             );
         }
-        // An older one behind a younger one stays with it.
+        // An old segment after a younger one is kept.
         let log = [
             closed(10, 1, Some(5)),
             closed(20, 1, Some(90)),
@@ -255,7 +254,7 @@ mod tests {
         ];
         assert_eq!(purge(keep(None, Some(30)), &log), Some((20, false)));
         assert_eq!(purge(keep(None, Some(30)), &log[2..]), None);
-        // An active segment without a record is not closed for its age.
+        // An empty active segment does not expire.
         let empty = Candidate {
             is_empty: true,
             ..active(20, 32, None)
@@ -314,28 +313,28 @@ mod tests {
         let ms = |m: Moments, max, appended| {
             u64::try_from(m.age_of(times(max, appended)).as_millis()).unwrap()
         };
-        // Appended 10 s ago, in time, late, ahead of time, and without a timestamp.
+        // Appended 10 s ago, with a current, past, future or missing timestamp.
         let m = moments(Some(10_000), 1_050_000);
         assert_eq!(ms(m, 1_040_000, 1_040_000), 10_000);
         assert_eq!(ms(m, 540_000, 1_040_000), 510_000);
         assert_eq!(ms(m, 1_045_000, 1_040_000), 5_000);
         assert_eq!(ms(m, 9_000_000, 1_040_000), 0);
         assert_eq!(ms(m, -1, 1_040_000), 10_000);
-        // In another life of the process: by the wall clock, which may be behind.
+        // Appended before a restart: uses the wall clock, which may lag.
         assert_eq!(ms(moments(None, 1_050_000), 540_000, 560_000), 510_000);
         assert_eq!(ms(moments(None, 1_050_000), -1, 560_000), 490_000);
         assert_eq!(ms(moments(None, 400_000), 540_000, 560_000), 0);
-        // It was behind when the log was opened, and is ahead now.
+        // The wall clock lagged at the open, and is ahead now.
         assert_eq!(ms(moments(None, u64::MAX), 1_100_000, 1_100_000), 50_000);
-        // The wall clock was set back, a record came, and it was set right: nothing is old.
+        // The wall clock was set back during the append and then corrected: nothing is old.
         assert_eq!(ms(m, 400_000, 400_000), 10_000);
-        // It jumped ahead by a year when a record came whose producer knew the time.
+        // The wall clock was a year ahead during the append, but the producer's timestamp is correct.
         assert_eq!(ms(m, 1_040_000, 31_000_000_000), 10_000);
-        // The log was opened in 1970, and a record came when the time was known.
+        // The log was opened in 1970, and the clock was corrected before the append.
         let set_since = Moments { opened_ms: 0, ..m };
         assert_eq!(ms(set_since, 1_040_000, 1_040_000), 10_000);
         assert_eq!(ms(set_since, 1_045_000, 1_040_000), 5_000);
-        // It jumps only now.
+        // The wall clock jumps after the append.
         assert_eq!(
             ms(moments(Some(10_000), u64::MAX), 1_040_000, 1_040_000),
             10_000

@@ -92,7 +92,7 @@ impl SegmentHeader {
         }
     }
 
-    /// The same of a file that was another segment's before.
+    /// Marks the header as that of a recycled file.
     pub(super) fn recycled(self) -> Self {
         Self {
             is_recycled: true,
@@ -177,7 +177,7 @@ impl SegmentHeader {
         })
     }
 
-    /// How much of the name is in the header: its length, clamped to the 20 bytes.
+    /// The length of the name's part in the header.
     fn clamped_topic_len(&self) -> usize {
         usize::from(self.topic_len).min(HEADER_TOPIC_LEN)
     }
@@ -233,29 +233,29 @@ impl SegmentName {
     }
 }
 
-/// How much of a segment may be read.
+/// The readable part of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Extent {
-    /// The offset behind its last readable record.
+    /// The offset after its last readable record.
     pub(crate) end_offset: u64,
-    /// The bytes up to there.
+    /// The length in bytes.
     pub(crate) bytes: u64,
 }
 
-/// A write ends with a page.
+/// Writes are padded to a page boundary.
 const PAGE_LEN: u64 = 4096;
 
-/// The zeros that tell where a log ends whatever stands behind them: a frame's length.
+/// The size of a zero frame length, which ends the log even if stale data follows.
 const END_LEN: u64 = 4;
 
-/// Where the zeros end that follow a write which ends at `end`, in a file that was another segment's.
+/// The end of the zero padding after a write that ends at `end`, in a recycled file.
 pub(crate) fn end_of_zeros(end: u64) -> u64 {
     end.saturating_add(END_LEN)
         .checked_next_multiple_of(PAGE_LEN)
         .unwrap_or(u64::MAX)
 }
 
-/// The largest frame by default, in bytes.
+/// The default maximum frame size in bytes.
 pub(crate) const DEFAULT_MAX_FRAME_BYTES: usize = 64 << 20;
 
 /// The name of the prepared file of segment `id`.

@@ -28,28 +28,28 @@ pub(crate) struct Segment {
     pub(super) id: u64,
     pub(super) ordinal: u32,
     pub(super) name: SegmentName,
-    /// Where its file is, or will be.
+    /// The file's final path.
     pub(super) path: PathBuf,
-    /// Where its file is until it has its name.
+    /// The file's path until it is renamed.
     prepared: Mutex<Option<PathBuf>>,
     extent: Mutex<Extent>,
-    /// When the last record was appended, if that was in this life of the process.
+    /// The time of the last append, if this process made it.
     appended_at: Mutex<Option<Instant>>,
     /// Set once retention has logged an implausible timestamp.
     pub(super) timestamp_warning: OnceLock<()>,
-    /// When the records of a segment are from that takes no more of them.
+    /// The timestamps of a finished segment.
     times: OnceLock<SegmentTimes>,
-    /// What is known of the frames' places while the segment takes records, and until that is in a file.
+    /// The in-memory index, kept until the index file is written.
     live_index: Mutex<Option<Index>>,
-    /// The checksum of its index file, 0 if that is not known.
+    /// The index file's checksum, or 0 if unknown.
     index_checksum: AtomicU32,
-    /// What there is of recovery points while it takes records.
+    /// The recovery point state while the segment is active.
     pub(super) points: Checkpoints,
-    /// What readers keep of it.
+    /// The segment's slot in the readers' cache.
     pub(super) slot: Slot,
-    /// What was done to its file.
+    /// Whether the file is safe to recycle.
     pub(super) reuse: Arc<ReuseFlag>,
-    /// How much of its file was written when it was an earlier segment's, if it was.
+    /// For a recycled file, the bytes that earlier segments wrote.
     pub(super) recycled: Option<u64>,
 }
 
@@ -80,7 +80,7 @@ impl Segment {
         }
     }
 
-    /// The same segment in a file of which so much was written when it was an earlier segment's.
+    /// Marks the file as recycled, with `written` bytes of stale data.
     pub(super) fn recycled(self, written: Option<u64>) -> Self {
         Self {
             recycled: written,
@@ -88,7 +88,7 @@ impl Segment {
         }
     }
 
-    /// The same segment in a file that does not have its name yet.
+    /// Sets the file's path until it is renamed.
     pub(super) fn prepared_at(self, path: Option<PathBuf>) -> Self {
         Self {
             prepared: Mutex::new(path),
@@ -96,29 +96,29 @@ impl Segment {
         }
     }
 
-    /// Where its file is while it does not have its name.
+    /// The file's path, if it is not renamed yet.
     pub(super) fn prepared(&self) -> Option<PathBuf> {
         self.prepared.lock().clone()
     }
 
-    /// Its file has its name.
+    /// Records that the file was renamed.
     pub(super) fn named(&self) {
         *self.prepared.lock() = None;
     }
 
-    /// Opens its file for reading, wherever it is.
+    /// Opens the file for reading, under its prepared or final name.
     pub(super) async fn open_read_only<F: FileSystem>(
         &self,
         fs: &F,
     ) -> io::Result<Box<dyn FileHandle>> {
         match fs.open_read_only(&self.current_path()).await {
-            // It may have got its name in between.
+            // It may have been renamed concurrently.
             Err(e) if e.kind() == io::ErrorKind::NotFound => fs.open_read_only(&self.path).await,
             opened => opened,
         }
     }
 
-    /// Opens its file for writing, wherever it is.
+    /// Opens the file for writing, under its prepared or final name.
     pub(super) async fn open<F: FileSystem>(&self, fs: &F) -> io::Result<Box<dyn FileHandle>> {
         match fs.open(&self.current_path()).await {
             Err(e) if e.kind() == io::ErrorKind::NotFound => fs.open(&self.path).await,
@@ -126,7 +126,7 @@ impl Segment {
         }
     }
 
-    /// Where its file is, unless it is being renamed just now.
+    /// The file's path. It may be stale during a rename.
     pub(super) fn current_path(&self) -> PathBuf {
         self.prepared().unwrap_or_else(|| self.path.clone())
     }
@@ -138,23 +138,23 @@ impl Segment {
         }
     }
 
-    /// The same segment, of which opening knows these recovery points.
+    /// Sets the recovery point state that recovery found.
     pub(super) fn with_points(self, points: Checkpoints) -> Self {
         Self { points, ..self }
     }
 
-    /// When its records are from: as its seal says, or else its index, if either is there.
+    /// The segment's timestamps, from its seal or else its in-memory index.
     pub(super) fn times(&self) -> Option<SegmentTimes> {
         let sealed = self.times.get().copied();
         sealed.or_else(|| self.in_live_index(Index::times).flatten())
     }
 
-    /// Looks into the index while the segment has it in memory.
+    /// Calls `look` on the in-memory index, if there is one.
     pub(super) fn in_live_index<T>(&self, look: impl FnOnce(&Index) -> T) -> Option<T> {
         self.live_index.lock().as_ref().map(look)
     }
 
-    /// Notes frames that were appended: position and header.
+    /// Indexes appended frames, given as position and header.
     pub(super) fn note(&self, frames: &[(u64, FrameHeader)]) {
         if let Some(index) = &mut *self.live_index.lock() {
             for (position, header) in frames {
@@ -163,7 +163,7 @@ impl Segment {
         }
     }
 
-    /// Takes over an index that was made of what the segment holds in front of `position`.
+    /// Replaces the index entries before `position` with rebuilt ones.
     pub(super) fn mend_index(&self, position: u64, front: Index) {
         if let Some(index) = &mut *self.live_index.lock() {
             index.mend(position, front);
@@ -171,14 +171,14 @@ impl Segment {
         }
     }
 
-    /// Takes back what lies behind `extent`: it may not be durable, and is appended elsewhere.
+    /// Drops the data after `extent`, which may not be durable and is rewritten to another segment.
     pub(super) fn cut_back(&self, extent: Extent) {
         self.extend(extent);
-        // It would go on telling the time of what is behind the cut: one is made of what is left, when needed.
+        // The index includes timestamps of the dropped frames. It is rebuilt on demand.
         *self.live_index.lock() = None;
     }
 
-    /// Hands the index on to the readers' cache: the segment takes no more records.
+    /// Moves a finished segment's index to the readers' cache.
     pub(super) fn move_index_to_cache(&self, cache: &SegmentCache) {
         self.set_times(self.times());
         if let Some(index) = self.live_index.lock().take() {
@@ -187,7 +187,7 @@ impl Segment {
         }
     }
 
-    /// What its index speaks of.
+    /// The segment and extent that its index covers.
     pub(super) fn subject(&self) -> Subject {
         Subject {
             id: self.id,
@@ -196,7 +196,7 @@ impl Segment {
         }
     }
 
-    /// The checksum that its index file has, 0 if that is not known.
+    /// The index file's checksum, or 0 if unknown.
     pub(super) fn index_checksum(&self) -> u32 {
         self.index_checksum.load(Ordering::Acquire)
     }
@@ -205,15 +205,15 @@ impl Segment {
         self.index_checksum.store(checksum, Ordering::Release);
     }
 
-    /// Fixes when the records of a segment are from that takes no more of them.
+    /// Sets the timestamps of a finished segment.
     pub(super) fn set_times(&self, times: Option<SegmentTimes>) {
         if let Some(times) = times {
-            // A segment is sealed once, and what it was sealed with stays.
+            // A segment is sealed once, so the first value wins.
             let _ = self.times.set(times);
         }
     }
 
-    /// What the manifest says of it once it takes no more records.
+    /// The manifest's seal for a finished segment.
     pub(super) fn seal(&self) -> Seal {
         self.set_times(self.times());
         Seal {
@@ -234,7 +234,7 @@ impl Segment {
         }
     }
 
-    /// The same while it takes appends, once all that it holds is durable.
+    /// The active segment's manifest line at a clean close. All its records must be durable.
     pub(super) fn closed_entry(&self) -> ManifestEntry {
         let end = self.extent().end_offset;
         ManifestEntry {
@@ -243,13 +243,13 @@ impl Segment {
         }
     }
 
-    /// The same segment, of which less counts.
+    /// A copy of the segment, truncated to `extent`.
     pub(super) fn cut(&self, extent: Extent) -> Self {
         let (name, path) = (self.name, self.path.clone());
         let cut = Self::new(self.id, self.ordinal, name, path, extent);
-        // What was cut off stays in its file.
+        // The truncated frames stay in the file.
         cut.reuse.taint();
-        // Its records may be older than that: then it is kept for longer.
+        // The remaining records may be older than these times, which only delays retention.
         cut.set_times(self.times());
         *cut.appended_at.lock() = self.appended_at();
         cut
@@ -259,12 +259,12 @@ impl Segment {
         *self.extent.lock()
     }
 
-    /// When its last record was appended, if that was in this life of the process.
+    /// The time of the last append, if this process made it.
     pub(super) fn appended_at(&self) -> Option<Instant> {
         *self.appended_at.lock()
     }
 
-    /// Takes in what was appended at a time.
+    /// Records an append.
     pub(super) fn append(&self, extent: Extent, at: Instant) {
         *self.appended_at.lock() = Some(at);
         self.extend(extent);
@@ -283,11 +283,11 @@ pub(super) struct LogState {
     tail: Arc<Tail>,
     segment_cache: SegmentCache,
     end: watch::Sender<u64>,
-    /// The greatest end that was ever published to readers of this state. It changes under the end's lock.
+    /// The highest end offset ever published. It changes under the lock of `end`.
     greatest_end: AtomicU64,
-    /// How often an end was cut off the log, twice each: before and after.
+    /// Incremented before and after each truncation.
     cuts: AtomicU64,
-    /// The writer is gone: what becomes of the log is not told here any more.
+    /// The writer is gone, so this state no longer follows the log.
     is_left: AtomicBool,
 }
 
@@ -311,7 +311,7 @@ impl LogState {
         }
     }
 
-    /// Takes something out of the log, at either end: these segments are left, and these offsets.
+    /// Applies a purge or truncation that leaves these segments and offsets.
     pub(super) fn remove(&self, segments: Vec<Arc<Segment>>, offsets: Range<u64>) {
         if offsets.end == self.end() {
             self.keep(segments, offsets);
@@ -321,7 +321,7 @@ impl LogState {
     }
 
     fn keep(&self, segments: Vec<Arc<Segment>>, offsets: Range<u64>) {
-        // First: who finds a segment gone can tell by it that it was purged.
+        // Store the start first, so that a reader that misses a segment can tell that it was purged.
         self.start.store(offsets.start, Ordering::Release);
         *self.segments.write() = Arc::new(segments);
         self.tail.forget_before(offsets.start);
@@ -333,7 +333,7 @@ impl LogState {
         });
     }
 
-    /// Changes what a segment holds, or where the log ends: what is read across that is read again.
+    /// Changes a segment's content or the log end. Reads that overlap the change are retried.
     pub(super) fn disturb(&self, change: impl FnOnce()) {
         self.cuts.fetch_add(1, Ordering::AcqRel);
         change();
@@ -349,12 +349,12 @@ impl LogState {
         });
     }
 
-    /// Changes whenever an end is cut off the log: what was read of it across a change may be of two logs.
+    /// Changes on every truncation. A read that overlaps a change may mix old and new records.
     pub(super) fn cuts(&self) -> u64 {
         self.cuts.load(Ordering::Acquire)
     }
 
-    /// The writer goes.
+    /// Records that the writer is gone.
     pub(super) fn leave(&self) {
         self.is_left.store(true, Ordering::Release);
     }
@@ -368,7 +368,7 @@ impl LogState {
         Arc::clone(&self.segments.read())
     }
 
-    /// Whether a segment is part of the log still.
+    /// Whether the segment is still in the log.
     pub(super) fn holds(&self, id: u64) -> bool {
         self.segments().iter().any(|s| s.id == id)
     }
@@ -390,12 +390,11 @@ impl LogState {
         self.greatest_end.load(Ordering::Acquire)
     }
 
-    /// What of the log is held in memory.
+    /// The log's cached tail.
     pub(super) fn tail(&self) -> &Arc<Tail> {
         &self.tail
     }
 
-    /// What readers keep of segments.
     pub(super) fn segment_cache(&self) -> &SegmentCache {
         &self.segment_cache
     }
@@ -416,7 +415,7 @@ impl LogState {
     }
 }
 
-/// The directory that a segment's files are in.
+/// The directory of a segment's files.
 pub(crate) fn dir(segment: &Segment) -> &Path {
     segment.path.parent().unwrap_or(Path::new(""))
 }
@@ -427,8 +426,7 @@ mod tests {
 
     #[test]
     fn the_committed_end_never_moves_backwards() {
-        // Two flushes were in flight and ended in the other order: the committed offset went back, and who
-        // waited for the later one waited for ever.
+        // Flushes may finish out of order. If the end moved back, a task waiting for the later one would hang.
         let (tail, cache) = (TailCache::off(), SegmentCache::default());
         let state = LogState::new(Vec::new(), 0, 10, tail, cache);
         let mut waiting = state.subscribe();

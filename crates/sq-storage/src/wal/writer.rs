@@ -44,7 +44,7 @@ use crate::frame::FRAME_HEADER_LEN;
 use crate::record::{Header, Record, encode_record};
 use crate::topic::TopicName;
 
-/// How long a segment that is too old goes on where the next one could not be opened, before that is tried again.
+/// The delay before a failed roll by age is retried.
 const ROLL_PAUSE: Duration = Duration::from_secs(1);
 
 /// The single writer of a partition's log.
@@ -69,49 +69,49 @@ pub struct WalWriter<F: FileSystem> {
     segment_position: u64,
     next_offset: u64,
     segment_opened_at: Instant,
-    /// How old the segment already was then, from before a restart.
+    /// The segment's age when it was reopened after a restart.
     segment_age_when_opened: Duration,
     /// What the readers see of the active segment.
     segment: Option<Arc<Segment>>,
-    /// The highest `committed_before` that a frame of the active segment says.
+    /// The highest `committed_before` in the active segment's frames.
     recorded_commit: u64,
-    /// Something was written that no sync covers yet.
+    /// A write is not synced yet.
     has_unsynced_write: bool,
-    /// What is acknowledged and may not be durable yet.
+    /// Acknowledged frames that may not be durable yet.
     unsynced: Unsynced,
     previous: Option<Box<Previous>>,
     /// The file of a successor that was dropped because its predecessor failed to sync.
     undone_successor: Option<PathBuf>,
-    /// A write is under way; still set at the next call, it was dropped and its fate is unknown.
+    /// Set during a write. If it is still set at the next call, the write was cancelled and its outcome is unknown.
     write_under_way: bool,
     closed: Vec<ClosedSegment>,
     /// The successor that is ready.
     armed: Option<Prepared<F>>,
     opens: Opens,
-    /// The base of the last file that was created, or was about to be.
+    /// The base offset of the last attempt to create a file.
     last_attempt: Option<u64>,
-    /// When the active segment was found too old and there was no other to go on in.
+    /// When a roll by age last failed.
     outlived_at: Option<Instant>,
-    /// The bases of files that opening left and that are no part of the log.
+    /// The base offsets of leftover files that are not part of the log.
     leftover_bases: BTreeSet<u64>,
-    /// Jobs were left that were not looked at yet.
+    /// Jobs were queued since the last call to `keep_up`.
     has_jobs: bool,
-    /// What ends segments, held back while one of them may alone have records that are acknowledged.
+    /// Seal jobs deferred until acknowledged, unsynced records are rewritten to a new segment.
     deferred_jobs: Vec<MaintenanceJob>,
-    /// Once so much of the active segment is durable, a recovery point is wanted.
+    /// The next recovery point is due once the active segment is durable up to this position.
     point_due: u64,
     next_ordinal: u32,
     poisoned_in_a_row: u32,
-    /// When the log was opened, by either clock.
+    /// When the log was opened, by the monotonic and the wall clock.
     opened_at: Instant,
     opened_ms: u64,
-    /// The last append that was there then, by the wall clock.
+    /// The wall clock time of the last append before the log was opened.
     appended_before_ms: u64,
     backlog: Arc<Backlog>,
     deletes: Arc<DeleteQueue>,
     uncommitted: Uncommitted,
     state: Arc<LogState>,
-    /// Where the sidecars of segments that end come from.
+    /// Supplies state snapshots at seals and recovery points.
     snapshot_source: Option<SnapshotSource>,
     report: RecoveryReport,
 }
@@ -144,7 +144,7 @@ impl<F: FileSystem> WalWriter<F> {
 
     /// The active segment, if there is one.
     pub fn active_segment(&self) -> Option<ActiveSegment> {
-        // A write that was dropped half-way has ended it.
+        // A cancelled write ends the segment.
         let segment = self.segment.as_ref().filter(|_| !self.write_under_way)?;
         Some(ActiveSegment {
             id: segment.id,
@@ -154,7 +154,6 @@ impl<F: FileSystem> WalWriter<F> {
         })
     }
 
-    /// How old the active segment is.
     fn segment_age(&self) -> Duration {
         let now = self.clock.now();
         let open_for = now.saturating_duration_since(self.segment_opened_at);
@@ -259,7 +258,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.append_frames(batches).await
     }
 
-    /// [`append_batches`](Self::append_batches) for whatever becomes frames.
+    /// Like [`append_batches`](Self::append_batches), for any kind of frame.
     pub(crate) async fn append_frames<B: Framed + Sync>(&mut self, frames: &[B]) -> Result<usize> {
         if let Some(reserve) = &self.config.reserve {
             reserve.restore().await?;
@@ -271,7 +270,7 @@ impl<F: FileSystem> WalWriter<F> {
         appended
     }
 
-    /// The disk is full: gives back what is kept for that.
+    /// Handles a full disk by releasing the spares and the reserve.
     async fn make_room(&self) {
         self.deletes.give_up_spares();
         if let Some(reserve) = &self.config.reserve {
@@ -290,7 +289,7 @@ impl<F: FileSystem> WalWriter<F> {
         }
         self.check_writable()?;
         self.settle_unsynced(self.is_full_for(first)).await?;
-        // The segment may have reached its age since: what is not synced yet has to be, before it is left.
+        // The segment may have reached its age limit just now, but it must be synced before a roll.
         let may_go_on = self.is_synced();
         if self.active_segment.is_none() || may_go_on && self.is_full_for(first) {
             self.roll_for(first).await?;
@@ -391,7 +390,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.is_too_old() || !self.has_room(self.segment_position, frame.frame_len())
     }
 
-    /// Whether the active segment has reached its age. Where it went on for want of another, not again for a moment.
+    /// Whether the active segment has reached its age limit. False for [`ROLL_PAUSE`] after a failed roll.
     fn is_too_old(&self) -> bool {
         let since = |then| self.clock.now().saturating_duration_since(then);
         let is_due = self.outlived_at.is_none_or(|at| since(at) >= ROLL_PAUSE);
@@ -402,7 +401,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.segment_base_offset == self.next_offset
     }
 
-    /// Whether a frame at `position` leaves the segment within its size, and room for a mark.
+    /// Whether a frame at `position`, plus a sync marker, fits the segment.
     fn has_room(&self, position: u64, frame_len: usize) -> bool {
         let len = (frame_len + FRAME_HEADER_LEN) as u64;
         position.saturating_add(len) <= self.config.max_segment_bytes
@@ -415,15 +414,15 @@ impl<F: FileSystem> WalWriter<F> {
     /// [`Error::Sync`], [`Error::Write`] or [`Error::Io`]. The next open recovers as after a crash.
     pub async fn close(mut self) -> Result<()> {
         let finished = self.finish().await;
-        // Whoever opens the log next must not meet what is under way: zeros would be written to what it appends, and
-        // files would go that it has just found.
+        // Wait for background work. Otherwise it could zero the next writer's appends or delete files that its recovery
+        // found.
         self.backlog.end_and_settle().await;
         self.deletes.end_and_settle().await;
         finished?;
         self.commit().await
     }
 
-    /// Does what is left to be done for a log that is to be closed, but for the manifest's last line.
+    /// Syncs the log and runs the remaining jobs before a close. The caller commits the manifest.
     async fn finish(&mut self) -> Result<()> {
         self.write_mark(true).await?;
         self.sync_file().await?;
@@ -432,14 +431,14 @@ impl<F: FileSystem> WalWriter<F> {
             self.backlog
                 .push(MaintenanceJob::ListClosed(Arc::clone(segment)));
         }
-        // An armed successor is removed as a job.
+        // Dropping an armed successor queues a job that deletes it.
         self.armed = None;
         while let Some(spare) = self.deletes.take_spare() {
             self.backlog
                 .push(MaintenanceJob::Discard(spare.path().to_owned()));
             spare.used();
         }
-        // Of those that are only tidying up one may fail; where the log ended has to be told.
+        // Optional jobs may fail, but the log end must be recorded.
         loop {
             let done = self.run_all_jobs().await;
             if done.is_ok() || !self.backlog.may_go_on() {
@@ -462,7 +461,7 @@ impl<F: FileSystem> WalWriter<F> {
 
 impl<F: FileSystem> Drop for WalWriter<F> {
     fn drop(&mut self) {
-        // Whoever opens the partition next must not meet what this writer left to be done.
+        // Pending work must not interfere with the next writer of this partition.
         self.backlog.abandon();
         self.deletes.end();
         self.state.leave();
@@ -481,11 +480,11 @@ impl<F: FileSystem> std::fmt::Debug for WalWriter<F> {
     }
 }
 
-/// Who opens segments.
+/// Who creates segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Opens {
-    /// The writer, where it finds no armed successor.
+    /// The writer, if no successor is armed.
     Itself,
-    /// Whoever holds it.
+    /// The writer's owner.
     Caller,
 }

@@ -59,7 +59,7 @@ mod tests {
             steps in proptest::collection::vec((0..3_u8, 0..8_u64, 0..5_usize), 0..100), max in 0..12_usize,
         ) {
             let mut lru = Lru::new(max);
-            // Keys and weights, the one used longest ago first.
+            // Keys and weights, least recently used first.
             let mut expected: Vec<(u64, usize)> = Vec::new();
             for (step, key, weight) in steps {
                 let at = expected.iter().position(|(k, _)| *k == key);

@@ -26,14 +26,14 @@ struct Shared {
     order: Mutex<Order>,
 }
 
-/// Which partition holds what was appended longest ago.
+/// The eviction order across partitions.
 ///
-/// Its lock is taken before that of any tail.
+/// Lock it before any tail.
 #[derive(Default)]
 struct Order {
     bytes: usize,
     next_turn: u64,
-    /// Each tail that holds something, by the turn of the oldest append in it.
+    /// The non-empty tails, by the sequence number of their oldest append.
     oldest: BTreeMap<u64, Weak<Tail>>,
 }
 
@@ -85,7 +85,7 @@ impl fmt::Debug for TailCache {
     }
 }
 
-/// The part of the cache that one partition has.
+/// One partition's part of the cache.
 #[derive(Debug)]
 pub(crate) struct Tail {
     cache: TailCache,
@@ -94,14 +94,13 @@ pub(crate) struct Tail {
 
 #[derive(Debug, Default)]
 struct Held {
-    /// Each append's turn and frames, oldest first, none without a frame. Without a gap; the last one ends
-    /// where the log does.
+    /// Each append's sequence number and frames, oldest first. They are non-empty and contiguous, up to the log end.
     appends: VecDeque<(u64, WriteBuffer)>,
     bytes: usize,
 }
 
 impl Held {
-    /// Lets go of the oldest append, and returns what it counted for.
+    /// Evicts the oldest append and returns its cost.
     fn pop_oldest(&mut self, dropped: &mut Vec<WriteBuffer>) -> usize {
         let popped = self.appends.pop_front();
         self.let_go(popped, dropped)
@@ -145,15 +144,14 @@ impl Tail {
         Arc::new(Self { cache, held })
     }
 
-    /// Whether it would hold anything.
+    /// Whether caching is enabled.
     pub(crate) fn is_on(&self) -> bool {
         self.cache.0.max_partition_bytes > 0
     }
 
-    /// Takes in the frames of one append. They are about to be published, so that whoever is woken by
-    /// that finds them here.
+    /// Caches one append. Call it before publishing, so that woken readers find the frames here.
     pub(crate) fn push(self: &Arc<Self>, mut written: WriteBuffer) {
-        // Memory is freed, and other tails are let go of, when no lock is held any more.
+        // Drop buffers and other tails only after the locks are released.
         let (mut dropped, mut visited) = (Vec::new(), Vec::new());
         let Some(first) = written.start_offset() else {
             return;
@@ -164,7 +162,7 @@ impl Tail {
         self.change(&mut order, |held, next_turn| {
             let (added, start) = (written.cost(), written.start_offset());
             let mut freed = 0;
-            // What is in front of a gap is of no use.
+            // Frames before a gap are useless.
             while held
                 .end()
                 .is_some_and(|end| end != first || start != Some(first))
@@ -183,18 +181,18 @@ impl Tail {
         while order.bytes > shared.max_bytes
             && let Some((_, oldest)) = order.oldest.pop_first()
         {
-            // One that is being dropped takes itself out.
+            // A tail that is being dropped removes itself.
             let Some(tail) = oldest.upgrade() else {
                 continue;
             };
-            // Of one tail no more than that: what it has behind it may be newer than what others have.
+            // Evict only one append: the tail's next one may be newer than those of other tails.
             tail.change(&mut order, |held, _| (0, held.pop_oldest(&mut dropped)));
             visited.push(tail);
         }
         drop(order);
     }
 
-    /// Lets go of what lies at or behind `offset`: it is not in the log any more.
+    /// Drops the frames from `offset` on, after a truncation.
     pub(crate) fn forget_from(self: &Arc<Self>, offset: u64) {
         let mut dropped = Vec::new();
         let mut order = self.cache.0.order.lock();
@@ -214,7 +212,7 @@ impl Tail {
         drop(order);
     }
 
-    /// Lets go of what lies before `offset`: nobody reads it any more.
+    /// Drops the frames before `offset`, after a purge.
     pub(crate) fn forget_before(self: &Arc<Self>, offset: u64) {
         let mut dropped = Vec::new();
         let mut order = self.cache.0.order.lock();
@@ -232,8 +230,8 @@ impl Tail {
         drop(order);
     }
 
-    /// Changes what is held, and keeps the order right. The change gets the next append's turn, and says
-    /// how many bytes came and went.
+    /// Applies `change` and updates the eviction order. `change` gets the next sequence number, and returns the bytes
+    /// added and freed.
     fn change(
         self: &Arc<Self>,
         order: &mut Order,
@@ -255,13 +253,13 @@ impl Tail {
         }
     }
 
-    /// The first offset that is held; `None` if nothing is.
+    /// The first cached offset, if any.
     pub(crate) fn start(&self) -> Option<u64> {
         self.held.lock().start()
     }
 
-    /// Adds the frames from the one that holds `offset` on that begin below `end`, as far as there is
-    /// room; at least one if `frames` is empty. Whether `offset` is held.
+    /// Adds the frames from `offset` that start below `end` and fit in `left`, or at least one if `frames` is empty.
+    /// Returns whether `offset` is cached.
     pub(crate) fn read(
         &self,
         offset: u64,
@@ -288,7 +286,7 @@ impl Tail {
                 break;
             }
             frames.push(frame);
-            // Or else there would be no end to empty ones.
+            // Count at least one byte, or empty payloads would never reach the limit.
             *left = left.saturating_sub(len.max(1));
             if *left == 0 {
                 break;
@@ -317,7 +315,7 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
 
-    /// What is written of frames with bodies of these lengths, two offsets each.
+    /// A write of frames with these body lengths and two records each.
     fn written(offset: u64, lens: &[usize]) -> WriteBuffer {
         let mut bytes = BytesMut::new();
         let mut frames = Vec::new();
@@ -350,8 +348,7 @@ mod tests {
         ]
     }
 
-    /// What is held against all that was appended: each tail has the end of its log without a gap, no
-    /// more than the bounds, and of all appends the newest.
+    /// Checks that each tail is a contiguous suffix of its log, and that the size limits and eviction order hold.
     fn check(cache: &TailCache, tails: &[Arc<Tail>], ends: &[u64]) {
         let mut bytes = 0;
         let mut turns = Vec::new();

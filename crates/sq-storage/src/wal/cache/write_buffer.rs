@@ -8,21 +8,20 @@ use crate::frame::{FRAME_HEADER_LEN, FrameHeader};
 use crate::wal::format::payload::Payload;
 use crate::wal::format::stored_frame::StoredFrame;
 
-/// The frames of one write, in the buffers that were written. What a reader gets is a slice of them.
+/// The frames of one write, in their original buffers. Readers get slices of them.
 #[derive(Debug)]
 pub(crate) struct WriteBuffer {
     buffers: Vec<Bytes>,
-    /// Each frame's place in the buffers, and its header. Without a gap in the offsets.
+    /// Each frame's position in the buffers, and its header. The offsets are contiguous.
     frames: Vec<(usize, FrameHeader)>,
     /// Where the last frame ends.
     end: usize,
-    /// What it counts for, until all of it is let go of.
+    /// Its cost in the cache. Forgetting frames does not reduce it.
     cost: usize,
 }
 
 impl WriteBuffer {
-    /// Frames with their positions in the file, one right behind the other, and the buffers of `bytes`
-    /// bytes that hold them.
+    /// Wraps `buffers` of `bytes` bytes, which hold consecutive `frames` at the given file positions.
     pub(crate) fn new(buffers: Vec<Bytes>, frames: Vec<(u64, FrameHeader)>, bytes: u64) -> Self {
         let first = frames.first().map_or(0, |(position, _)| *position);
         let place = |position: u64| usize::try_from(position - first).unwrap_or(usize::MAX);
@@ -37,12 +36,12 @@ impl WriteBuffer {
         written
     }
 
-    /// What it counts for: its bytes, and what it takes to keep track of them.
+    /// Its size in bytes, including overhead.
     pub(crate) fn cost(&self) -> usize {
         self.cost
     }
 
-    /// What the frames from the `first` on would count for by themselves.
+    /// The cost of only the frames from index `first` on.
     fn cost_from(&self, first: usize) -> usize {
         let Some((place, _)) = self.frames.get(first) else {
             return 0;
@@ -61,8 +60,8 @@ impl WriteBuffer {
         self.frames.last().map(|(_, header)| header.end_offset())
     }
 
-    /// Lets go of frames, the oldest first, until it counts for no more than `most`. What is left of a
-    /// buffer is copied: a slice would keep all of it.
+    /// Drops the oldest frames until the cost is at most `most`. Copies a partly dropped buffer, since a slice would
+    /// keep all of it alive.
     pub(crate) fn shrink_to(&mut self, most: usize) {
         if self.cost <= most {
             return;
@@ -90,7 +89,7 @@ impl WriteBuffer {
         self.cost = self.cost_from(0);
     }
 
-    /// Forgets the frames that reach behind `offset`.
+    /// Forgets the frames that end after `offset`.
     pub(crate) fn forget_from(&mut self, offset: u64) {
         let kept = self.frames_below(offset);
         if let Some((place, _)) = self.frames.get(kept) {
@@ -111,7 +110,7 @@ impl WriteBuffer {
             .partition_point(|(_, header)| header.end_offset() <= offset)
     }
 
-    /// The frames from the one that holds `offset` on, or from the first if they begin behind it.
+    /// The frames that end after `offset`.
     pub(crate) fn frames_from(&self, offset: u64) -> impl Iterator<Item = StoredFrame> {
         let first = self.frames_below(offset);
         let frames = self.frames.get(first..).unwrap_or_default();
@@ -128,15 +127,15 @@ impl WriteBuffer {
     }
 }
 
-/// Buffers that are gone through from front to back.
+/// A forward cursor over buffers.
 struct Reading<'a> {
     rest: &'a [Bytes],
-    /// Where the first of the rest begins.
+    /// The position at which `rest` begins.
     place: usize,
 }
 
 impl Reading<'_> {
-    /// What stands at these places.
+    /// The bytes in `range`, without copying.
     fn payload(&mut self, mut range: Range<usize>) -> Payload {
         let mut parts = Vec::new();
         while let Some((first, behind)) = self.rest.split_first() {
@@ -182,8 +181,8 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
 
-    /// Frames of bodies of these lengths at the offsets from 10 on, two each, as they would be written
-    /// from position 500 on, and what is expected of each: its base offset and its body.
+    /// A write at position 500 of frames with these body lengths and two records each, from offset 10. Also returns
+    /// each frame's base offset and body.
     fn written(lens: &[usize], cuts: &[usize]) -> (WriteBuffer, Vec<(u64, Vec<u8>)>) {
         let mut all = BytesMut::new();
         let (mut frames, mut expected) = (Vec::new(), Vec::new());

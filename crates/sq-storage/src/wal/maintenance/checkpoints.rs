@@ -16,8 +16,8 @@ use crate::wal::state::checkpoints::Reached;
 use crate::wal::state::{Segment, dir};
 
 impl Segment {
-    /// It is durable up to `extent`, where a recovery point is wanted. Whether that has to be said to
-    /// whoever makes it: not while an earlier one waits, which then becomes this.
+    /// Requests a recovery point at `extent`, which must be durable. Returns whether a job must be queued: if a request
+    /// is already pending, this one replaces it.
     pub(crate) fn reached(&self, extent: Extent, sidecar: Option<StateSnapshot>) -> bool {
         let Some(times) = self.in_live_index(Index::times).flatten() else {
             return false;
@@ -31,7 +31,7 @@ impl Segment {
     }
 }
 
-/// Writes the recovery point that a segment waits for. The next one makes good for one that fails.
+/// Writes the segment's pending recovery point. A failure is not retried, since the next point supersedes it.
 pub(crate) async fn write<F: FileSystem>(fs: &F, segment: &Segment) {
     let due = segment.points.due.lock().take();
     let Some(reached) = due else { return };
@@ -42,11 +42,11 @@ pub(crate) async fn write<F: FileSystem>(fs: &F, segment: &Segment) {
         };
         let (dir, name) = (dir(segment), &segment.name);
         if let Some(sidecar) = &reached.sidecar {
-            // Durable first: opening has no use for one that is behind its point.
+            // Make the snapshot durable first: recovery cannot use one that is older than the point.
             snapshot::write(fs, dir, name, segment.id, sidecar).await?;
         }
         segment.points.is_there.store(true, Ordering::Release);
-        // Without one, a layer above would have to be shown all of the segment after a power loss.
+        // Without the point, the application would replay the whole segment after a power loss.
         let sync = reached.sidecar.is_some();
         Companion::Checkpoint
             .write(fs, dir, name, point.encode(), sync)
@@ -58,7 +58,7 @@ pub(crate) async fn write<F: FileSystem>(fs: &F, segment: &Segment) {
 }
 
 impl Checkpoint {
-    /// What a segment gives that is durable up to `reached`; `None` if it does not read as it should.
+    /// Builds the point at `reached`; `None` if the segment's frames do not read back as expected.
     async fn of(
         segment: &Segment,
         file: &dyn FileHandle,

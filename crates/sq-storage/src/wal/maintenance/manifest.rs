@@ -15,8 +15,7 @@ use crate::wal::manifest::{
     TEMPORARY_SUFFIX,
 };
 
-/// How many lines may say what later ones say, beside as many as there have to be, before it is written anew: each close
-/// of a log adds one.
+/// The file is rewritten when it exceeds twice the required lines plus this many. Each clean close adds a line.
 const MAX_OUTDATED_LINES: usize = 256;
 
 /// The manifest of an open partition.
@@ -24,19 +23,18 @@ const MAX_OUTDATED_LINES: usize = 256;
 pub(crate) struct Manifest {
     dir: PathBuf,
     known: ManifestContent,
-    /// How long the file is that lines are appended to; `None` when it has to be written anew first. It
-    /// is open only while that is done: lines are few, and every partition has a manifest.
+    /// The file's length, or `None` if it must be rewritten before the next append. The file is not kept open, since
+    /// appends are rare and every partition has a manifest.
     len: Option<u64>,
-    /// A file that is being written anew.
+    /// A rewrite in progress.
     rewrite: Option<Rewrite>,
-    /// What is known is not what the file says, and nothing but the file could say it.
+    /// `known` has changes that are not in the file and that recovery could not infer.
     is_uncommitted: bool,
     deletes: Arc<DeleteQueue>,
 }
 
 impl Manifest {
-    /// Takes over what recovery found to be there. A manifest that says just that is appended to;
-    /// any other is written anew with the next line.
+    /// Adopts the result of recovery. A file that matches it is appended to; any other is rewritten on the next update.
     pub(crate) async fn adopt<F: FileSystem>(
         fs: &F,
         dir: PathBuf,
@@ -71,32 +69,30 @@ impl Manifest {
         }
     }
 
-    /// The directory that it lists.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// What becomes of the files of removed segments.
+    /// The delete queue for removed segments.
     pub(crate) fn deletes(&self) -> &Arc<DeleteQueue> {
         &self.deletes
     }
 
-    /// Writes the file anew, so that what it says is durable for certain: what was read from it may
-    /// have been in the page cache only.
+    /// Rewrites the file to make it durable: the content that was read may have been only in the page cache.
     pub(crate) async fn make_durable<F: FileSystem>(&mut self, fs: &Arc<F>) -> io::Result<()> {
         self.len = None;
         self.record(fs, &[]).await
     }
 
-    /// Changes what nothing but the manifest can say. It takes effect with
-    /// [`commit`](Self::commit), and no other line is written before that.
+    /// Stages a change that only the manifest can record. [`commit`](Self::commit) applies it, and no other line is
+    /// written before it.
     pub(crate) fn change(&mut self, change: impl FnOnce(&mut ManifestContent)) {
         change(&mut self.known);
         self.len = None;
         self.is_uncommitted = true;
     }
 
-    /// Makes all changes durable, in one step.
+    /// Makes all staged changes durable atomically.
     pub(crate) async fn commit<F: FileSystem>(&mut self, fs: &Arc<F>) -> io::Result<()> {
         self.finish_what_is_left().await;
         if self.is_uncommitted {
@@ -105,7 +101,7 @@ impl Manifest {
         Ok(())
     }
 
-    /// Brings a rewrite to its end whose caller went away: it must not replace a later one.
+    /// Finishes a cancelled caller's rewrite, so that it cannot overwrite a later one.
     async fn finish_what_is_left(&mut self) {
         if let Some(left) = &mut self.rewrite {
             let _ = left.finish().await;
@@ -113,10 +109,9 @@ impl Manifest {
         }
     }
 
-    /// Adds to or replaces entries, and makes that durable.
+    /// Durably adds or replaces entries.
     ///
-    /// On an error, or when the future is dropped, the entries are kept all the same and the next
-    /// call writes the whole file.
+    /// After an error or cancellation, the entries stay in memory and the next call rewrites the file.
     pub(crate) async fn record<F: FileSystem>(
         &mut self,
         fs: &Arc<F>,
@@ -124,13 +119,12 @@ impl Manifest {
     ) -> io::Result<()> {
         let mut lines = BytesMut::with_capacity(changed.len() * MANIFEST_LINE_LEN);
         for entry in changed {
-            // What was removed stays so.
+            // A removed segment stays removed.
             if self.known.set(*entry) {
                 lines.put_slice(&ManifestLine::Segment(*entry).encode());
             }
         }
-        // Taken out while the file is written to: an error or a drop leaves `None`, so that nothing is
-        // ever appended behind a line whose fate is unknown.
+        // An error or cancellation leaves `len` as `None`, so nothing is appended after a line that may be torn.
         let appended = match self.len.take() {
             Some(len) => append(&**fs, &self.dir, len, lines.freeze()).await?,
             None => None,
@@ -142,7 +136,7 @@ impl Manifest {
         Ok(())
     }
 
-    /// Writes the file anew, and gives its length.
+    /// Rewrites the file and returns its length.
     async fn replace_file<F: FileSystem>(&mut self, fs: &Arc<F>) -> io::Result<u64> {
         self.finish_what_is_left().await;
         let mut content = self.known.clone();
@@ -160,7 +154,7 @@ impl Manifest {
     }
 }
 
-/// A file that is being written anew, by whoever polls it. It outlives the call that began it.
+/// A manifest rewrite. It outlives the call that started it, so a later call can finish it.
 struct Rewrite(Mutex<Pin<Box<dyn Future<Output = Written> + Send>>>);
 
 type Written = io::Result<u64>;
@@ -182,9 +176,8 @@ impl fmt::Debug for Rewrite {
     }
 }
 
-/// Appends lines to the manifest, which is `len` bytes long, and gives its length then. `None` if it has
-/// another length: a rewrite that was under way when an earlier writer was dropped has put another file
-/// in its place.
+/// Appends lines and returns the new length. Returns `None` if the file is hard-linked, or is not `len` bytes long
+/// because a dropped writer's late rewrite replaced it.
 async fn append<F: FileSystem>(
     fs: &F,
     dir: &Path,
@@ -201,9 +194,9 @@ async fn append<F: FileSystem>(
     Ok(Some(end))
 }
 
-/// Writes a whole manifest beside the one that is there, and puts it in its place. Gives its length.
+/// Writes a temporary file and renames it over the manifest. Returns its length.
 async fn write_file<F: FileSystem>(fs: Arc<F>, dir: PathBuf, bytes: Bytes) -> Written {
-    // The name is unique among attempts, since one whose writer was dropped may still be under way.
+    // Use a unique name, since a dropped writer's attempt may still be running.
     let len = bytes.len() as u64;
     let mut attempt = u64::from(crc32fast::hash(&bytes));
     let (temporary, file) = loop {
@@ -221,7 +214,7 @@ async fn write_file<F: FileSystem>(fs: Arc<F>, dir: PathBuf, bytes: Bytes) -> Wr
         fs.sync_dir(&dir).await
     };
     if let Err(e) = written.await {
-        // Best effort: what stays is removed when the partition is opened next.
+        // Best effort: recovery removes leftovers.
         let _ = fs.remove_file(&temporary).await;
         return Err(e);
     }

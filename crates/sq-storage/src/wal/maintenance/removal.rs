@@ -21,17 +21,17 @@ use crate::wal::prealloc::recycle::{self, Offer, RecyclePool, Spare};
 use crate::wal::segment::SegmentName;
 use crate::wal::state::Segment;
 
-/// How much of a file is freed at a time, in bytes.
+/// The bytes freed per step.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// How long to let others have the disk in between, where nothing else waits to be removed. A sync that meets a
-/// step takes several times as long as others: of those of 200 µs, one in two hundred does.
+/// The pause between steps when only one file is queued. A sync that overlaps a step takes several times as long; at
+/// this pace, one in 200 syncs of 200 µs does.
 const PAUSE: Duration = Duration::from_millis(40);
 
-/// The same where the disk is full, or much waits.
+/// The pause when the disk is full or many files are queued.
 const LEAST_PAUSE: Duration = Duration::from_millis(1);
 
-/// The pause where so many files are to be removed: as they become more, it becomes shorter.
+/// The pause shrinks as the number of queued files grows.
 fn pause(files: usize) -> Duration {
     let files = u32::try_from(files.max(1)).unwrap_or(u32::MAX);
     (PAUSE / files).max(LEAST_PAUSE)
@@ -57,8 +57,7 @@ pub async fn remove_file_in_steps<F: FileSystem>(
     unlink(fs, path).await
 }
 
-/// Removes a file in steps without pauses, for whoever has no time for them: a sync that comes meanwhile waits for
-/// a step, and not for all of it.
+/// Removes a file in steps without pausing. A concurrent sync waits for one step, not for the whole file.
 pub(crate) async fn remove_file_unthrottled<F: FileSystem>(fs: &F, path: &Path) -> io::Result<()> {
     if let Ok(file) = fs.open(path).await {
         let mut left = file.len().await.unwrap_or(0);
@@ -69,8 +68,7 @@ pub(crate) async fn remove_file_unthrottled<F: FileSystem>(fs: &F, path: &Path) 
     unlink(fs, path).await
 }
 
-/// Cuts a file down in steps, with the pauses that `pause` says, until it says none. A file that can't be cut is
-/// left as it is.
+/// Truncates a file in steps until `pause` returns `None`. Stops if the file cannot be truncated.
 async fn free<F: FileSystem>(
     fs: &F,
     clock: &dyn Clock,
@@ -89,8 +87,8 @@ async fn free<F: FileSystem>(
     }
 }
 
-/// Cuts a file of `left` bytes down by a step, and says how many are left then. `None` where the rest goes with the
-/// name, or it can't be cut.
+/// Truncates a file of `left` bytes by one step and returns the new length. `None` if the rest is small enough to
+/// unlink, or the file cannot be truncated.
 async fn cut<F: FileSystem>(fs: &F, path: &Path, file: &dyn FileHandle, left: u64) -> Option<u64> {
     let next = left.saturating_sub(1) / STEP_BYTES * STEP_BYTES;
     (next > 0 && !is_shared(fs, path).await && file.set_len(next).await.is_ok()).then_some(next)
@@ -109,45 +107,43 @@ async fn unlink<F: FileSystem>(fs: &F, path: &Path) -> io::Result<()> {
     }
 }
 
-/// The files of a partition's removed segments.
+/// The files of a partition's removed segments, queued for deletion.
 #[derive(Debug)]
 pub(crate) struct DeleteQueue {
     state: Mutex<QueueState>,
-    /// Held by whoever removes files.
+    /// Held while files are deleted.
     turn: tokio::sync::Mutex<()>,
-    /// The files that are kept to be written again.
     pub(crate) pool: RecyclePool,
 }
 
 #[derive(Debug, Default)]
 struct QueueState {
-    /// Files that may be removed: the manifest durably says so.
+    /// Files that the manifest durably lists as removed.
     waiting: VecDeque<PendingDelete>,
-    /// Segments whose files are durably gone, and that the manifest may forget.
+    /// Segments whose files are durably deleted. The manifest may drop them.
     gone: HashSet<u64>,
-    /// Names that the log used. They are not used again while the process lives: an operation on the
-    /// old file may still be under way.
+    /// Names that the log has used. This process never reuses them, since I/O on the old file may still be in flight.
     names: HashSet<SegmentName>,
-    /// Ids that the manifest knew, or knows. It can't tell two segments with the same id apart.
+    /// Ids that are or were in the manifest, which cannot tell two segments with the same id apart.
     ids: HashSet<u64>,
-    /// Those of them that the manifest is to say are removed.
+    /// Ids that the manifest is about to list as removed.
     leaving: HashSet<u64>,
-    /// The disk is full: what waits goes quickly.
+    /// The disk is full, so use the shortest pause.
     is_urgent: bool,
     has_ended: bool,
 }
 
-/// A file to remove, and the segment it was, where that is known.
+/// A file to delete, and its segment id if known.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct PendingDelete {
     path: PathBuf,
     id: Option<u64>,
-    /// Its sidecar is kept, if it is that of this end.
+    /// Keep the segment's snapshot if it ends at this offset.
     keeps: Option<u64>,
 }
 
 impl DeleteQueue {
-    /// What recovery found: segments that were removed, and the files that hold nothing of the log.
+    /// Creates the queue from the removed segments and obsolete files that recovery found.
     pub(crate) fn found(
         removed: &[ManifestEntry],
         files: &[(PathBuf, Option<u64>)],
@@ -165,7 +161,7 @@ impl DeleteQueue {
             let pending = |(path, id): &(PathBuf, Option<u64>)| PendingDelete {
                 path: path.clone(),
                 id: *id,
-                // Opening has done that.
+                // Recovery has already kept the snapshot.
                 keeps: None,
             };
             state.waiting = files.iter().map(pending).collect();
@@ -179,49 +175,49 @@ impl DeleteQueue {
         Arc::new(deletes)
     }
 
-    /// Whether the log ever gave this name away.
+    /// Whether the log has used this name.
     pub(crate) fn knows(&self, name: SegmentName) -> bool {
         self.state.lock().names.contains(&name)
     }
 
-    /// Whether a segment had this id whose file may still be there.
+    /// Whether this id belonged to a segment whose file may still exist.
     pub(crate) fn knows_id(&self, id: u64) -> bool {
         self.state.lock().ids.contains(&id)
     }
 
-    /// Whether the manifest has a segment with this id as removed, or will have.
+    /// Whether the manifest lists this id as removed, or is about to.
     pub(crate) fn has_removed(&self, id: u64) -> bool {
         let state = self.state.lock();
         let is_waiting = || state.waiting.iter().any(|c| c.id == Some(id));
         state.gone.contains(&id) || state.leaving.contains(&id) || is_waiting()
     }
 
-    /// Notes names and ids that are not to be used again.
+    /// Prevents reuse of these names and ids.
     pub(crate) fn reserve(&self, removed: &[ManifestEntry]) {
         let mut state = self.state.lock();
         state.names.extend(removed.iter().map(|e| e.name));
         state.ids.extend(removed.iter().map(|e| e.id));
     }
 
-    /// Notes what the manifest is to say is removed, and has names and ids not be used again.
+    /// Marks segments that the manifest is about to list as removed, and reserves their names and ids.
     pub(crate) fn mark_removed(&self, removed: &[ManifestEntry]) {
         self.reserve(removed);
         let ids = removed.iter().map(|e| e.id);
         self.state.lock().leaving.extend(ids);
     }
 
-    /// Notes ids that are not to be used again.
+    /// Prevents reuse of these ids.
     pub(crate) fn reserve_ids(&self, ids: impl Iterator<Item = u64>) {
         self.state.lock().ids.extend(ids);
     }
 
-    /// Takes out of a list the segments whose files are gone.
+    /// Drops the entries whose files are deleted.
     pub(crate) fn retain_undeleted(&self, removed: &mut Vec<ManifestEntry>) {
         let state = self.state.lock();
         removed.retain(|e| !state.gone.contains(&e.id));
     }
 
-    /// The manifest durably says that these are removed: their files may go.
+    /// Queues the files of removed segments. `manifest` must be durable.
     pub(crate) fn schedule_deletes(&self, dir: &Path, manifest: &ManifestContent) {
         let (removed, last) = (&manifest.removed, manifest.last_purged());
         let mut state = self.state.lock();
@@ -230,7 +226,7 @@ impl DeleteQueue {
             if !waiting.contains(&entry.id) && !state.gone.contains(&entry.id) {
                 let keeps = last.filter(|(e, _)| e.id == entry.id).map(|(_, end)| end);
                 if keeps.is_some() {
-                    // An earlier one that is removed later must not take the place of its sidecar.
+                    // An older segment that is deleted later must not overwrite this one's snapshot.
                     state.waiting.iter_mut().for_each(|c| c.keeps = None);
                 }
                 state.waiting.push_back(PendingDelete {
@@ -241,12 +237,12 @@ impl DeleteQueue {
             }
         }
         state.leaving.clear();
-        // Of what the manifest has forgotten nothing need be known.
+        // Forget the segments that the manifest has dropped.
         let listed: HashSet<_> = removed.iter().map(|e| e.id).collect();
         state.gone.retain(|id| listed.contains(id));
     }
 
-    /// Nothing more is removed from now on. The next opening finds what is left.
+    /// Stops deleting. The next recovery finds the remaining files.
     pub(crate) fn end(&self) {
         self.state.lock().has_ended = true;
         while let Some(spare) = self.pool.take() {
@@ -254,13 +250,13 @@ impl DeleteQueue {
         }
     }
 
-    /// [`end`](Self::end), and waits for what is under way.
+    /// Calls [`end`](Self::end) and waits for running work.
     pub(crate) async fn end_and_settle(&self) {
         self.end();
         let _ = self.turn.lock().await;
     }
 
-    /// How long to pause where so many of those that wait are removed already; `None` to stop.
+    /// The pause between steps once `removed` of the queued files are deleted; `None` to stop.
     fn pause(&self, removed: usize) -> Option<Duration> {
         let state = self.state.lock();
         let left = state.waiting.len().saturating_sub(removed);
@@ -281,17 +277,16 @@ impl DeleteQueue {
         !state.has_ended && (!state.waiting.is_empty() || self.pool.is_overdue(now))
     }
 
-    /// A segment is about to be purged: its file may be written again.
+    /// Offers a segment that is about to be purged for recycling.
     pub(crate) fn offer(&self, segment: &Arc<Segment>) {
         self.pool.offer(segment);
     }
 
-    /// A successor is prepared: before long, another will be.
+    /// Records a preparation, which predicts another one soon.
     pub(crate) fn want_spare(&self, now: Instant) {
         self.pool.want(now);
     }
 
-    /// A file that can be written again, if there is one.
     pub(crate) fn take_spare(&self) -> Option<TakenSpare<'_>> {
         let spare = self.pool.take()?;
         Some(TakenSpare {
@@ -301,7 +296,7 @@ impl DeleteQueue {
         })
     }
 
-    /// The disk is full: there is to be no spare for now, and what can be removed is wanted soon.
+    /// Handles a full disk: discards all spares and speeds up deletion.
     pub(crate) fn give_up_spares(&self) {
         self.state.lock().is_urgent = true;
         self.pool.give_up();
@@ -310,14 +305,14 @@ impl DeleteQueue {
         }
     }
 
-    /// Lets go of the spares that were kept for too long, or, on a full disk, of all.
+    /// Discards expired spares, or all of them on a full disk.
     fn give_up_overdue(&self, now: Instant) {
         while self.pool.is_overdue(now) {
             drop(self.take_spare());
         }
     }
 
-    /// A file that nothing knows of any more.
+    /// Queues a file that belongs to no segment.
     fn discard(&self, path: PathBuf) {
         let (id, keeps) = (None, None);
         let pending = PendingDelete { path, id, keeps };
@@ -330,7 +325,7 @@ impl DeleteQueue {
         waiting.get(n).cloned()
     }
 
-    /// Notes that files are durably gone.
+    /// Records that files are durably deleted.
     fn settle(&self, removed: &[PendingDelete]) {
         let settled: HashSet<_> = removed.iter().map(|c| (&c.path, c.id)).collect();
         let mut state = self.state.lock();
@@ -341,14 +336,15 @@ impl DeleteQueue {
         state.gone.extend(removed.iter().filter_map(|c| c.id));
     }
 
-    /// Whether a file is to be kept, beside `more` than there are.
+    /// Whether to recycle a file, counting `more` spares that are not in the pool yet.
     fn claim(&self, pending: &PendingDelete, more: usize, now: Instant) -> Option<Offer> {
         self.pool.claim(pending.id?, more, now)
     }
 
-    /// Puts the file of a removed segment aside instead of removing it, where it is fit for that.
+    /// Renames a removed segment's file to a spare, if it qualifies.
     ///
-    /// Until it is a spare, it waits to be removed under its new name: so it is if this is dropped, or fails.
+    /// The new name stays queued for deletion until the spare joins the pool, so a failure or cancellation leaks
+    /// nothing.
     async fn keep<F: FileSystem>(
         &self,
         fs: &F,
@@ -369,7 +365,7 @@ impl DeleteQueue {
         Some(spare)
     }
 
-    /// The name of a file that was put aside is durable: it can be used.
+    /// Makes a spare available. Its new name must be durable.
     fn add_to_pool(&self, spare: Spare) {
         let mut state = self.state.lock();
         if !state.has_ended {
@@ -419,7 +415,7 @@ impl DeleteQueue {
     }
 }
 
-/// A spare that is about to be used. If that comes to nothing, what is left is removed.
+/// A spare taken from the pool. It is queued for deletion if it is dropped unused.
 pub(crate) struct TakenSpare<'a> {
     deletes: &'a DeleteQueue,
     /// `None` once it is used.
@@ -432,7 +428,7 @@ impl TakenSpare<'_> {
         &self.spare.path
     }
 
-    /// It is somebody else's now.
+    /// Passes ownership of the file to the caller.
     pub(crate) fn used(mut self) {
         self.path = None;
     }
@@ -447,13 +443,13 @@ impl Drop for TakenSpare<'_> {
 }
 
 impl PendingDelete {
-    /// Removes what there is of the segment, but for what is to outlive it.
+    /// Deletes the segment file and its companions.
     async fn remove<F: FileSystem>(&self, fs: &F) -> io::Result<()> {
         unlink(fs, &self.path).await?;
         self.remove_beside(fs).await
     }
 
-    /// Removes what is beside the segment's file.
+    /// Deletes the companion files, except a snapshot that must be kept.
     async fn remove_beside<F: FileSystem>(&self, fs: &F) -> io::Result<()> {
         let beside = |companion: Companion| self.path.with_extension(companion.extension());
         if let (Some(id), Some(end_offset)) = (self.id, self.keeps) {

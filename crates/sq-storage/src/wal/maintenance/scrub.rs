@@ -136,7 +136,7 @@ impl Scrub {
             base_offset: segment.name.base_offset,
             from: None,
             max_zeros: extent.bytes,
-            // Behind its end it is not looked.
+            // The scan never passes the segment's end, so it sees no stale data.
             is_recycled: false,
         };
         match walk_runs(scope, |_| {}).await {
@@ -147,8 +147,7 @@ impl Scrub {
         findings
     }
 
-    /// Checks the index file, if there is one, against the checksum that the manifest has of it. A wrong
-    /// one is made anew by the first reader that needs it.
+    /// Checks the index file, if there is one, against the manifest's checksum. Readers rebuild a bad index on demand.
     async fn check_index<F: FileSystem>(
         &self,
         fs: &F,
@@ -157,7 +156,7 @@ impl Scrub {
     ) -> Option<ScrubFinding> {
         let listed = segment.index_checksum();
         let mut is_right = false;
-        // Twice, as in a walk: a bit may have been lost on the way.
+        // Read twice, in case of a transient bit flip.
         for _ in 0..2 {
             self.pace.wait().await;
             let file = Companion::Index.read(fs, dir(segment), &segment.name);
@@ -183,11 +182,11 @@ impl Scrub {
     }
 }
 
-/// Checks a header against the place that the file's path says.
+/// Checks a header against the topic and partition in the file's path.
 async fn check_header(file: &PacedFile, path: &Path) -> io::Result<Result<(), SegmentHeaderError>> {
     let place = place_of(path);
     let mut fits = Ok(());
-    // Twice, as in a walk: a bit may have been lost on the way.
+    // Read twice, in case of a transient bit flip.
     for _ in 0..2 {
         let head = file.read_at(0, SEGMENT_HEADER_LEN).await?;
         fits = SegmentHeader::decode(&head)
@@ -199,7 +198,7 @@ async fn check_header(file: &PacedFile, path: &Path) -> io::Result<Result<(), Se
     Ok(fits)
 }
 
-/// The header that a segment with this path has.
+/// The expected header of a segment at this path.
 fn place_of(path: &Path) -> Option<SegmentHeader> {
     let dir = path.parent()?;
     let partition = dir.file_name()?.to_str()?.parse().ok()?;
@@ -207,7 +206,7 @@ fn place_of(path: &Path) -> Option<SegmentHeader> {
     Some(SegmentHeader::new(&topic, partition))
 }
 
-/// What is missing between the runs of a segment's frames, and behind the last.
+/// Reports the gaps between runs and after the last one.
 fn holes(runs: &[Run], segment: &Segment, extent: Extent) -> Vec<ScrubFinding> {
     let starts = runs.iter().skip(1).map(|run| run.offset);
     let nexts = starts.map(Some).chain([None]);
@@ -246,12 +245,12 @@ fn unreadable(path: &Path, source: io::Error) -> ScrubFinding {
     ScrubFinding::Unreadable { path, source }
 }
 
-/// So many bytes a second, whoever reads them.
+/// A shared read rate limiter.
 #[derive(Debug)]
 struct Pace {
     clock: Arc<dyn Clock>,
     bytes_per_second: NonZeroU64,
-    /// When the next read may begin. Time that nobody used is not made up for.
+    /// When the next read may start. Idle time earns no credit.
     ready_at: Mutex<Instant>,
 }
 
@@ -274,7 +273,7 @@ impl Pace {
     }
 }
 
-/// A file that is read at a pace.
+/// A rate-limited, read-only file.
 #[derive(Debug)]
 struct PacedFile {
     file: Box<dyn FileHandle>,

@@ -23,45 +23,44 @@ use crate::wal::config::WalConfig;
 use crate::wal::state::Segment;
 use crate::wal::state::reuse::ReuseFlag;
 
-/// How long a spare is kept, and how long after a preparation another one is expected. A log that takes
-/// longer over a segment gains little by a spare, and an idle one nothing.
+/// How long a spare is kept, and how long a preparation counts as demand for one. A log that rolls less often gains
+/// little from recycling.
 const MAX_AGE: Duration = Duration::from_mins(10);
 
-/// How many are kept for a partition at most.
+/// The limit per partition.
 const MAX_SPARES: usize = 64;
 
-/// The name of a spare file that was the file of segment `id`.
+/// The name of segment `id`'s file once it is a spare.
 pub(crate) fn file_name(id: u64) -> String {
     format!("{id:016x}.spare")
 }
 
-/// Whether a file is a spare one.
 pub(crate) fn is_spare(name: &OsStr) -> bool {
     let id = name.to_str().and_then(|name| name.strip_suffix(".spare"));
     let id = id.and_then(|id| u64::from_str_radix(id, 16).ok());
     id.is_some_and(|id| name == OsStr::new(&file_name(id)))
 }
 
-/// A purged segment, as far as its file may be kept.
+/// A purged segment whose file may be recycled.
 #[derive(Debug)]
 pub(crate) struct Offer {
-    /// Alive as long as somebody may read its file, or do something else with it.
+    /// Alive while anything may still use the file.
     segment: Weak<Segment>,
     reuse: Arc<ReuseFlag>,
-    /// The bytes up to its end.
+    /// The segment's length.
     bytes: u64,
 }
 
-/// A file that is kept.
+/// A file kept for recycling.
 #[derive(Debug)]
 pub(crate) struct Spare {
     pub(crate) path: PathBuf,
     since: Instant,
-    /// Its part of the bound.
+    /// Its share of the spares budget.
     _held: BudgetPermit,
 }
 
-/// The spare files of one partition, and what decides on how many there are.
+/// One partition's spare files, and the recent demand that limits their number.
 #[derive(Debug)]
 pub(crate) struct RecyclePool {
     spares: Spares,
@@ -73,11 +72,11 @@ pub(crate) struct RecyclePool {
 
 #[derive(Debug, Default)]
 struct PoolState {
-    /// Segments that were purged, by their ids.
+    /// Purged segments by id.
     offers: HashMap<u64, Offer>,
     /// Oldest first.
     spares: VecDeque<Spare>,
-    /// When successors were prepared, of late.
+    /// The times of recent preparations.
     wanted_at: VecDeque<Instant>,
 }
 
@@ -91,7 +90,7 @@ impl RecyclePool {
         }
     }
 
-    /// A segment that is about to be purged.
+    /// Offers a segment that is about to be purged.
     pub(crate) fn offer(&self, segment: &Arc<Segment>) {
         let offer = Offer {
             segment: Arc::downgrade(segment),
@@ -101,7 +100,7 @@ impl RecyclePool {
         self.state.lock().offers.insert(segment.id, offer);
     }
 
-    /// A successor is prepared: before long, another will be.
+    /// Records a preparation, which predicts another one soon.
     pub(crate) fn want(&self, now: Instant) {
         let wanted_at = &mut self.state.lock().wanted_at;
         if wanted_at.len() == MAX_SPARES {
@@ -110,8 +109,8 @@ impl RecyclePool {
         wanted_at.push_back(now);
     }
 
-    /// Whether the file of a purged segment is to be kept, beside `more` than there are. Asked once: whoever
-    /// goes on with a file, and is dropped, leaves it worn.
+    /// Returns the offer if the file should be kept, counting `more` spares that are not in the pool yet. Each offer is
+    /// tried once, since a cancelled attempt leaves the file unsafe to recycle.
     pub(crate) fn claim(&self, id: u64, more: usize, now: Instant) -> Option<Offer> {
         let mut state = self.state.lock();
         let offer = state.offers.remove(&id)?;
@@ -122,7 +121,7 @@ impl RecyclePool {
         (is_wanted && is_let_go && !offer.reuse.is_tainted()).then_some(offer)
     }
 
-    /// What becomes a spare at `path`, if a file of `len` bytes is fit to be one.
+    /// Returns a spare at `path` if a file of `len` bytes qualifies and the budget has room.
     pub(crate) fn accept(
         &self,
         offer: &Offer,
@@ -130,7 +129,7 @@ impl RecyclePool {
         path: &Path,
         now: Instant,
     ) -> Option<Spare> {
-        // A mark is all that may stand behind the last record.
+        // Only a sync marker may follow the last record.
         let is_whole = len <= offer.bytes.saturating_add(FRAME_HEADER_LEN as u64);
         let segment = self.segment_bytes.load(Ordering::Relaxed);
         let fits = (segment / 2..=segment.saturating_mul(2)).contains(&len);
@@ -142,24 +141,22 @@ impl RecyclePool {
         })
     }
 
-    /// A file is a spare from now on.
     pub(crate) fn put(&self, spare: Spare) {
         self.state.lock().spares.push_back(spare);
     }
 
-    /// Takes a spare, if there is one.
     pub(crate) fn take(&self) -> Option<Spare> {
         self.state.lock().spares.pop_front()
     }
 
-    /// Whether there is a spare that is better removed.
+    /// Whether a spare should be deleted: it has expired or the disk is full.
     pub(crate) fn is_overdue(&self, now: Instant) -> bool {
         let state = self.state.lock();
         let oldest = state.spares.front();
         oldest.is_some_and(|spare| is_old(spare.since, now) || self.is_out_of_space())
     }
 
-    /// Expects no preparation for now, and forgets what was purged.
+    /// Forgets recent demand and all offers.
     pub(crate) fn give_up(&self) {
         let mut state = self.state.lock();
         state.wanted_at.clear();

@@ -5,36 +5,36 @@
 
 use std::time::Duration;
 
-/// How much is written in each way to compare them, in bytes.
+/// The bytes written in each mode for a comparison.
 const TRIED_FOR: u64 = 16 << 20;
 
-/// How much is then written before the other way is tried again, in bytes.
+/// The bytes written in the faster mode before the other is tried again.
 const KEPT_FOR: u64 = 256 << 20;
 
 const MIB: u64 = 1 << 20;
 
-/// Compares the two ways, and says which one it is at present.
+/// Compares writes with and without zero-filling, and selects the current mode.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ZeroFillTuner {
     has_zeros: bool,
-    /// What was written in this way so far, in bytes, of so many.
+    /// The bytes written in this period, which ends at `of`.
     written: u64,
     of: u64,
     took: Duration,
-    /// What the other way took, if it is compared with that: nanoseconds for each MiB.
+    /// The other mode's cost in nanoseconds per MiB, during a comparison.
     other: Option<u128>,
 }
 
 impl ZeroFillTuner {
-    /// Whether there should be zeros in front of the writes.
+    /// Whether to zero-fill.
     pub(crate) fn has_zeros(&self) -> bool {
         self.has_zeros
     }
 
-    /// A write of `len` bytes took so long, with its sync and what it had to wait for.
+    /// Records the duration of a write of `len` bytes, including its sync and waits.
     pub(crate) fn note(&mut self, len: u64, took: Duration, found_zeros: bool) {
         let is_of_other = found_zeros != self.has_zeros;
-        // What the other way has left comes first, and a prepared segment begins with zeros in any case.
+        // Skip writes that still reflect the other mode. A prepared segment always starts with zeros.
         if is_of_other && (found_zeros || self.written == 0) {
             return;
         }
@@ -57,7 +57,7 @@ impl ZeroFillTuner {
                     (other, cost)
                 };
                 Self {
-                    // What is as good without zeros is better for the disk.
+                    // On a near tie, prefer the mode that writes less.
                     has_zeros: with * 20 < without * 19,
                     of: KEPT_FOR,
                     ..Self::default()
@@ -83,7 +83,7 @@ impl Default for ZeroFillTuner {
 mod tests {
     use super::*;
 
-    /// Writes so many MiB, which take these microseconds each with zeros and without: how many had zeros.
+    /// Writes `count` MiB, each taking `with` or `without` microseconds. Returns how many were zero-filled.
     fn write(trial: &mut ZeroFillTuner, count: u32, with: u64, without: u64) -> u32 {
         let mut zeroed = 0;
         for _ in 0..count {
@@ -102,7 +102,7 @@ mod tests {
             let mut trial = ZeroFillTuner::default();
             assert_eq!(write(&mut trial, 32, with, without), 16);
             assert_eq!(write(&mut trial, 256, with, without), zeroed - 16);
-            // Then the other one has its turn, and may be the better one by now.
+            // The other mode is then retried, and may have become faster.
             let other = write(&mut trial, 16, without, with);
             assert_eq!(other, if zeroed > 16 { 0 } else { 16 });
         }
@@ -113,8 +113,7 @@ mod tests {
         let mut trial = ZeroFillTuner::default();
         write(&mut trial, 16, 1_000, 1);
         assert!(!trial.has_zeros());
-        // The head runs through the zeros that are still there, quickly.
-        // So it does where a segment begins that was prepared.
+        // Writes are fast while they use up leftover zeros, as at the start of a prepared segment.
         for _ in 0..4 {
             for _ in 0..4 {
                 trial.note(MIB, Duration::from_micros(1), true);

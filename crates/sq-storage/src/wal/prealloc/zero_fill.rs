@@ -22,123 +22,117 @@ use crate::wal::state::Segment;
 /// Zeros are written and counted in whole pages.
 pub(crate) const PAGE_LEN: u64 = 4096;
 
-/// So many bytes and what is left of the last page: writes are padded to its end.
+/// Rounds up to a page boundary, as writes are padded to one.
 pub(crate) fn whole_pages(bytes: u64) -> u64 {
     bytes.checked_next_multiple_of(PAGE_LEN).unwrap_or(bytes)
 }
 
-/// How much is zeroed at a time, in bytes. An append or two wait for each piece, and the sync behind it also writes the
-/// file system's journal: with records of 1 KiB this keeps them below one in a hundred. Larger pieces hold up fewer, for
-/// longer.
+/// The zero-fill chunk size. Each chunk delays an append or two, and the next sync also writes the file system's
+/// journal. With 1 KiB records, this size affects under 1% of appends. Larger chunks delay fewer, for longer.
 const PIECE_LEN: u64 = 384 << 10;
 
-/// The shortest lead, in bytes: what a segment costs that takes little.
+/// The minimum lead in bytes, which is the cost of a low-traffic segment.
 const LEAST_LEAD: u64 = 256 << 10;
 
-/// How far in front of the head the first piece begins, in bytes, so that appends that go on meanwhile
-/// do not run into it.
+/// The gap between the write position and the first chunk, so that concurrent appends do not reach the chunk.
 const GAP_LEN: u64 = 64 << 10;
 
-/// A segment of no more than this is zeroed without a gap.
+/// Segments up to this size are zero-filled without a gap.
 const SMALL_SEGMENT_LEN: u64 = 1 << 20;
 
 /// A larger segment is zeroed only once it holds this many bytes, so that the first write to thousands of
 /// partitions does not cost gigabytes of zeros.
 const START_LEN: u64 = 16 << 10;
 
-/// The lead is this part of what the segment has taken. Each piece holds up an append or two, so no more
-/// of them are written than a burst needs.
+/// The lead is the segment's length divided by this. Each chunk delays appends, so fill only what a burst needs.
 const LEAD_SHARE: u64 = 4;
 
-/// Nor is the lead longer than so many writes: behind a burst of large ones, small ones would meet one piece after the
-/// other until it was there again.
+/// Caps the lead in average writes. Otherwise, after a burst of large writes, small ones would be delayed by chunk
+/// after chunk while the lead is rebuilt.
 const LEAD_WRITES: u64 = 4096;
 
-/// A segment that has taken less has to leave some of the budget to others.
+/// A segment that holds less than this must leave part of the budget to others.
 const SMALL_LEN: u64 = 1 << 20;
 
-/// Where writes are as long as this, in bytes, zeros in front of them may cost the disk more than they spare it, which
-/// writes everything twice. That is tried.
+/// From this write size on, writing everything twice may cost more than it saves, so the tuner decides.
 const LARGE_WRITE_LEN: u64 = 96 << 10;
 
-/// How much is zeroed at a time in front of large writes, in bytes: each piece costs a change of the file's metadata,
-/// which is what the writes are spared.
+/// The chunk size for large writes. Each chunk costs a metadata update, which is what zero-filling should save.
 const LARGE_PIECE_LEN: u64 = 2 << 20;
 
-/// From this length on, in bytes, zeros never pay.
+/// From this write size on, zero-filling never pays off.
 const LARGEST_WRITE_LEN: u64 = 512 << 10;
 
-/// How often zeroing a segment may fail.
+/// Zero-filling of a segment stops after this many failures.
 const MAX_FAILURES: u32 = 3;
 
-/// The pause between two pieces while more than half of the lead is there: 25 MB a second.
+/// The pause between chunks while at least half of the lead is filled: 25 MB/s.
 const LONG_PAUSE: Duration = Duration::from_millis(10);
 
-/// The pause while more than a quarter is: 250 MB a second.
+/// The pause while at least a quarter is filled: 250 MB/s.
 const SHORT_PAUSE: Duration = Duration::from_millis(1);
 
-/// What is known of the zeros in the active segment.
+/// Tracks and extends the zero-filled range of the active segment.
 #[derive(Debug, Default)]
 pub(crate) struct ZeroFiller {
     zone: Mutex<Option<Zone>>,
-    /// How the segment before was written to.
+    /// The previous segment's write statistics.
     writes: Mutex<Writes>,
-    /// A claimed piece was settled.
+    /// Notified when a claim ends.
     settled: Notify,
-    /// Held by whoever zeroes a piece.
+    /// Held while a chunk is written.
     turn: tokio::sync::Mutex<()>,
 }
 
-/// The zeros of one segment.
+/// The zero-fill state of one segment.
 #[derive(Debug)]
 pub(crate) struct Zone {
     pub(crate) segment: Arc<Segment>,
     pub(crate) budget: Zeroing,
-    /// Where the segment ends, in bytes.
+    /// The segment's maximum size in bytes.
     pub(crate) end: u64,
-    /// In front of this the file was written when it was another segment's: that is as good as zeros.
+    /// In a recycled file, the blocks before this position are already written and need no zeros.
     written: u64,
-    /// The longest lead, in bytes.
+    /// The maximum lead in bytes.
     pub(crate) most: u64,
-    /// Nothing in front of this will be zeroed: it is written, or about to be.
+    /// Positions before this are reserved for appends and are never zero-filled.
     pub(crate) reserved: u64,
-    /// Where zeros are on the disk; what the head has passed is not in it.
+    /// The zero-filled range ahead of the write position.
     pub(crate) zeros: Range<u64>,
-    /// The budget that they take.
+    /// The budget held for `zeros`.
     pub(crate) held: BudgetPermit,
     claimed: Option<Range<u64>>,
-    /// The file, opened for the piece before. Only of a segment that takes much: many that take little
-    /// would keep many files open.
+    /// The handle from the previous chunk. Small segments do not keep it, to limit open files.
     file: Option<Box<dyn FileHandle>>,
-    /// From here on zeros may be written at any time.
+    /// The start of a cancelled fill, which may still complete at any time.
     spoilt_from: Option<u64>,
     failures: u32,
     writes: Writes,
     last_piece_at: Option<Instant>,
-    /// The pause before the next piece that whoever waits knows of; `None` if it waits for news.
+    /// The pause that the waiting task last saw; `None` if it waits for a notification.
     told: Option<Duration>,
 }
 
-/// How a log is written to. What its last segment has shown holds for the next.
+/// A log's write statistics. They carry over to the next segment.
 #[derive(Clone, Copy, Debug, Default)]
 struct Writes {
-    /// The length of one, averaged over the last ones, in bytes.
+    /// The moving average of the write size, in bytes.
     len: u64,
-    /// The length of the one under way, and whether there were zeros for it. `None` where it needs none.
+    /// The current write's length and whether its range was zero-filled. `None` if it needs no zeros.
     under_way: Option<(u64, bool)>,
-    /// Whether zeros in front of large ones pay.
+    /// Decides whether zero-filling pays off for large writes.
     trial: ZeroFillTuner,
     /// Whether the last one went to a shared journal.
     is_journaled: bool,
 }
 
-/// Whether a write may go ahead.
+/// Whether a write may proceed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
     Free,
-    /// A piece is just being zeroed there.
+    /// A chunk in its range is being zero-filled.
     Busy,
-    /// Zeros may be written there at any time.
+    /// A cancelled fill may still overwrite its range.
     Spoilt,
 }
 
@@ -171,7 +165,7 @@ impl Zone {
         }
     }
 
-    /// The same of a file that is zeroed up to some page, on this part of the budget.
+    /// Marks the start of the file as zero-filled, up to the size of `held`.
     pub(crate) fn zeroed(self, held: BudgetPermit) -> Self {
         let mut zone = Self {
             zeros: 0..held.bytes(),
@@ -182,13 +176,13 @@ impl Zone {
         zone
     }
 
-    /// The same of a file of which so much was written when it was another segment's.
+    /// Marks the first `written` bytes of a recycled file as already written.
     pub(crate) fn recycled(self, written: u64) -> Self {
         let written = written - written % PAGE_LEN;
         Self { written, ..self }
     }
 
-    /// The head is about to pass everything in front of `end`.
+    /// Reserves everything before `end` for appends, and releases its budget.
     fn pass(&mut self, end: u64) {
         self.reserved = self.reserved.max(end);
         self.zeros.start = self.zeros.start.max(self.reserved);
@@ -210,10 +204,10 @@ impl Zone {
         Way::Free
     }
 
-    /// How far ahead of the head there should be zeros.
+    /// How far ahead of the write position to zero-fill.
     fn lead(&self) -> u64 {
         let lead = if self.has_large_writes() {
-            // What is there when zeros turn out not to pay was written for nothing.
+            // Keep it short: it is wasted if zero-filling turns out not to pay off.
             2 * LARGE_PIECE_LEN
         } else {
             let writes = self.writes.len.saturating_mul(LEAD_WRITES);
@@ -226,7 +220,7 @@ impl Zone {
         self.writes.len >= LARGE_WRITE_LEN
     }
 
-    /// How much is zeroed at a time, where the lead has room for it.
+    /// The chunk size, if the lead has room for it.
     fn piece_len(&self) -> u64 {
         if self.has_large_writes() {
             LARGE_PIECE_LEN
@@ -235,7 +229,7 @@ impl Zone {
         }
     }
 
-    /// Whether zeros spare the writes more than they cost.
+    /// Whether zero-filling saves more than it costs.
     fn pays(&self) -> bool {
         if self.writes.is_journaled || self.end > SMALL_SEGMENT_LEN && self.reserved < START_LEN {
             return false;
@@ -244,7 +238,7 @@ impl Zone {
             || self.writes.len < LARGEST_WRITE_LEN && self.writes.trial.has_zeros()
     }
 
-    /// What of the lead is there.
+    /// The filled part of the lead, in bytes.
     fn zeroed_ahead(&self) -> u64 {
         let end = self.zeros.end.max(self.written);
         end.saturating_sub(self.reserved)
@@ -254,7 +248,7 @@ impl Zone {
         self.reserved < SMALL_LEN
     }
 
-    /// What should be zeroed next.
+    /// The next range to zero-fill.
     fn next(&self) -> Option<Range<u64>> {
         if self.claimed.is_some() || self.spoilt_from.is_some() || self.failures >= MAX_FAILURES {
             return None;
@@ -278,12 +272,12 @@ impl Zone {
         let stop = target.min(start.saturating_add(piece_len));
         let stop = stop - stop % PAGE_LEN;
         let len = stop.checked_sub(start).filter(|&len| len > 0)?;
-        // Each piece holds up an append, however long it is.
+        // Avoid small chunks: each one delays an append, whatever its size.
         let is_worth_it = len >= piece_len.min(lead / 2) || stop == self.end;
         (is_worth_it && self.budget.has_room(PAGE_LEN, self.is_small())).then_some(start..stop)
     }
 
-    /// How long the head can do without the next piece.
+    /// How long the next chunk can wait.
     fn pause(&self) -> Duration {
         let (ahead, lead) = (self.zeroed_ahead(), self.lead());
         if ahead >= lead / 2 {
@@ -295,13 +289,13 @@ impl Zone {
         }
     }
 
-    /// The pause before the next piece, if one is wanted.
+    /// The pause before the next chunk, if one is needed.
     fn wanted(&self) -> Option<Duration> {
         self.next().map(|_| self.pause())
     }
 
-    /// Whether a piece is wanted of which whoever waits does not know, or not that it is so soon: that is
-    /// told, and not every write.
+    /// Whether to wake the waiting task: a chunk is needed that it does not expect, or sooner than it expects. This
+    /// avoids a wakeup per write.
     fn is_news(&mut self) -> bool {
         let wanted = self.wanted();
         let is_news = wanted.is_some_and(|pause| self.told.is_none_or(|told| pause < told));
@@ -311,7 +305,7 @@ impl Zone {
         is_news
     }
 
-    /// When the next piece is due, if one is wanted.
+    /// The time until the next chunk is due, if one is needed.
     fn due_in(&self, now: Instant) -> Option<Duration> {
         let pause = self.wanted()?;
         let Some(last) = self.last_piece_at else {
@@ -323,26 +317,26 @@ impl Zone {
 }
 
 impl ZeroFiller {
-    /// A segment is active from now on.
+    /// Starts zero-filling a new active segment.
     pub(crate) fn begin(&self, zone: Zone) {
         self.end();
         let writes = *self.writes.lock();
         *self.zone.lock() = Some(Zone { writes, ..zone });
     }
 
-    /// No segment is active any more, or none that should be zeroed.
+    /// Stops zero-filling the current segment.
     pub(crate) fn end(&self) {
         if let Some(zone) = self.zone.lock().take() {
             *self.writes.lock() = zone.writes;
         }
     }
 
-    /// Waits for the piece that is being zeroed.
+    /// Waits for the chunk in progress.
     pub(crate) async fn settle(&self) {
         let _ = self.turn.lock().await;
     }
 
-    /// The file was cut to this length.
+    /// Records that the file was truncated to `length`.
     pub(crate) fn cut(&self, length: u64) {
         if let Some(zone) = &mut *self.zone.lock() {
             let length = length - length % PAGE_LEN;
@@ -352,8 +346,8 @@ impl ZeroFiller {
         }
     }
 
-    /// Makes room for a write that ends at `end`. Not if there is none: then the segment has to end.
-    /// Says also whether a piece is wanted for which nobody has been waiting.
+    /// Reserves the file up to `end` for a write. Returns whether that succeeded (if not, the segment must be closed),
+    /// and whether to wake the waiting task.
     pub(crate) async fn make_way(&self, end: u64) -> (bool, bool) {
         loop {
             let settled = self.settled.notified();
@@ -388,12 +382,12 @@ impl ZeroFiller {
         }
     }
 
-    /// When the next piece is due, if one is wanted.
+    /// The time until the next chunk is due, if one is needed.
     pub(crate) fn due_in(&self, now: Instant) -> Option<Duration> {
         self.zone.lock().as_ref()?.due_in(now)
     }
 
-    /// [`due_in`](Self::due_in) for somebody who is going to wait that long, or for news.
+    /// Like [`due_in`](Self::due_in), for a task that will sleep that long or until it is notified.
     pub(crate) fn wait_for(&self, now: Instant) -> Option<Duration> {
         let mut slot = self.zone.lock();
         let zone = slot.as_mut()?;
@@ -401,7 +395,7 @@ impl ZeroFiller {
         zone.due_in(now)
     }
 
-    /// Zeroes the next piece, if it is due, or where `at_once` if it is wanted at all. Whether it was.
+    /// Zero-fills the next chunk if it is due. `at_once` ignores the pacing. Returns whether a chunk was attempted.
     pub(crate) async fn zero<F: FileSystem>(
         &self,
         fs: &F,
@@ -443,7 +437,7 @@ impl ZeroFiller {
         })
     }
 
-    /// Ends the claim of a segment's piece.
+    /// Releases the claim on a chunk.
     fn unclaim(&self, segment: &Segment, outcome: impl FnOnce(&mut Zone)) {
         if let Some(zone) = &mut *self.zone.lock()
             && zone.segment.id == segment.id
@@ -455,7 +449,7 @@ impl ZeroFiller {
     }
 }
 
-/// A piece that is being zeroed. Dropped before it is settled, it may still be written.
+/// A chunk in progress. If it is dropped before it is settled, the write may still complete.
 struct Piece<'a> {
     ahead: &'a ZeroFiller,
     segment: Arc<Segment>,

@@ -19,7 +19,7 @@ use crate::wal::state::{Segment, dir};
 type Place = (u64, u64);
 
 impl<F: FileSystem> LogReader<F> {
-    /// A segment's file, opened if it is not open.
+    /// Returns the segment's cached file handle, or opens one.
     pub(super) async fn open(&self, segment: &Segment) -> Result<Arc<OpenFile>, ReadError> {
         let cache = self.state.segment_cache();
         if let Some(file) = cache.file(&segment.slot) {
@@ -37,7 +37,7 @@ impl<F: FileSystem> LogReader<F> {
         }
     }
 
-    /// A walk from the nearest place known at or before `offset`, which reads so many bytes at once.
+    /// Starts a walk at the nearest known position at or before `offset`, reading `piece_len` bytes at a time.
     pub(super) async fn walk_to<'f>(
         &self,
         segment: &Segment,
@@ -50,15 +50,14 @@ impl<F: FileSystem> LogReader<F> {
             None => self
                 .place(segment, opened, |index| index.before_offset(offset))
                 .await?
-                // Without a place that is known, damage at the very start is found by walking into it.
+                // With no index entry, start at the first frame, so that the walk reports any damage there.
                 .unwrap_or((segment.name.base_offset, SEGMENT_HEADER_LEN as u64)),
         };
         let window = Window::new(&*opened.file, segment.extent().bytes).with_piece_len(piece_len);
         Ok(Walk::from(window, position, Some(segment.id), first))
     }
 
-    /// What a segment's index says. Where the index could be wrong, and no frame stands where it says, it is
-    /// made anew first.
+    /// Looks up a position in the segment's index. Rebuilds an unverified index if the entry matches no frame.
     pub(super) async fn place(
         &self,
         segment: &Segment,
@@ -90,15 +89,14 @@ impl<F: FileSystem> LogReader<F> {
         Ok(found)
     }
 
-    /// The greatest timestamp of a segment: as its index says, whatever its seal does. `None` for one
-    /// without records, and for one that is missing.
+    /// The segment's greatest timestamp by its index, ignoring its seal. `None` if it is empty or missing.
     pub(super) async fn max_timestamp(&self, segment: &Segment) -> Result<Option<i64>, ReadError> {
         let greatest = |index: &Index| index.times().map(|times| times.max_timestamp_ms);
         if let Some(found) = segment.in_live_index(greatest) {
             return Ok(found);
         }
         let opened = match self.open(segment).await {
-            // What is missing hides nothing else.
+            // A missing segment must not hide the others.
             Err(ReadError::Damaged(_)) => return Ok(None),
             opened => opened?,
         };
@@ -106,7 +104,7 @@ impl<F: FileSystem> LogReader<F> {
         Ok(greatest(&sealed.index))
     }
 
-    /// When a segment's records are from, by its index; `None` where its file does not tell.
+    /// The segment's timestamps by its index; `None` if its file does not provide them.
     pub(crate) async fn times_of(&self, segment: &Segment) -> Option<SegmentTimes> {
         if let Some(times) = segment.in_live_index(Index::times) {
             return times;
@@ -119,7 +117,7 @@ impl<F: FileSystem> LogReader<F> {
             .times()
     }
 
-    /// The index of a segment that takes no more records: from memory, from its file, or made anew.
+    /// A finished segment's index: cached, loaded from its file, or rebuilt.
     async fn sealed_index(
         &self,
         segment: &Segment,
@@ -151,15 +149,14 @@ impl<F: FileSystem> LogReader<F> {
         }
     }
 
-    /// Reads a segment's index file. `None` if it is missing, can't be read or is wrong: nothing that is
-    /// in it is lost with it.
+    /// Reads a segment's index file. `None` if it is missing, unreadable or invalid; it can always be rebuilt.
     async fn load_index(&self, segment: &Segment) -> Option<SealedIndex> {
         let file = Companion::Index.read(&*self.fs, dir(segment), &segment.name);
         let file = file.await?;
         let index = Index::decode(&file, &segment.subject())?;
         let (found, listed) = (checksum(&file), segment.index_checksum());
         let is_certain = found == listed;
-        // The manifest says nothing of it where it was lost with its index, or is older.
+        // If the manifest records no checksum, use the index as unverified.
         (is_certain || listed == 0).then_some(SealedIndex { index, is_certain })
     }
 
@@ -175,7 +172,7 @@ impl<F: FileSystem> LogReader<F> {
         Ok(built)
     }
 
-    /// Makes the index of a segment by reading all of it, and its file.
+    /// Scans the whole segment to build its index, and writes the index file.
     async fn build_index(
         &self,
         segment: &Segment,
@@ -184,10 +181,10 @@ impl<F: FileSystem> LogReader<F> {
         let subject = segment.subject();
         let limit = subject.extent.bytes;
         let index = read_index(segment, opened, limit).await?;
-        // One that was removed meanwhile leaves nothing behind.
+        // Do not leave an index file for a segment that was removed meanwhile.
         if self.state.holds(segment.id) {
             let file = index.encode(&subject);
-            // Of a segment that is damaged it is not the one that the manifest has the checksum of.
+            // A damaged segment's index no longer matches the manifest's checksum.
             segment.set_index_checksum(checksum(&file));
             let written =
                 Companion::Index.write(&*self.fs, dir(segment), &segment.name, file, true);
@@ -202,7 +199,7 @@ impl<F: FileSystem> LogReader<F> {
     }
 }
 
-/// Makes anew the index of a segment that takes records, as far as a recovery point told it.
+/// Rebuilds the part of an active segment's index that came from a recovery point.
 async fn mend_index(
     segment: &Segment,
     opened: &OpenFile,
@@ -215,7 +212,7 @@ async fn mend_index(
     Ok(())
 }
 
-/// The index of what a segment holds in front of a position.
+/// Builds the index of the frames before position `limit`.
 async fn read_index(segment: &Segment, opened: &OpenFile, limit: u64) -> Result<Index, ReadError> {
     let scope = Scope {
         file: &*opened.file,
@@ -224,7 +221,7 @@ async fn read_index(segment: &Segment, opened: &OpenFile, limit: u64) -> Result<
         base_offset: segment.name.base_offset,
         from: None,
         max_zeros: limit,
-        // Behind its end it is not looked.
+        // The scan never passes the segment's end, so it sees no stale data.
         is_recycled: false,
     };
     let end = segment.extent().end_offset;
@@ -238,7 +235,7 @@ async fn read_index(segment: &Segment, opened: &OpenFile, limit: u64) -> Result<
     Ok(index)
 }
 
-/// Whether the frame of the segment that begins with this offset stands there.
+/// Whether the index entry `place` matches a frame of the segment.
 async fn stands_at(segment: &Segment, opened: &OpenFile, place: Place) -> Result<bool, ReadError> {
     let limit = segment.extent().bytes;
     let found = scan::stands_at(&*opened.file, limit, segment.id, place).await;

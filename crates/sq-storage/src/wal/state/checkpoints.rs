@@ -8,7 +8,7 @@ use crate::wal::format::snapshot::StateSnapshot;
 use crate::wal::manifest::SegmentTimes;
 use crate::wal::segment::Extent;
 
-/// How much of a segment is durable, when that is from, and what the layer above made of it.
+/// A segment's durable extent, with its timestamps and application state.
 #[derive(Clone, Debug)]
 pub(crate) struct Reached {
     pub(crate) extent: Extent,
@@ -16,19 +16,18 @@ pub(crate) struct Reached {
     pub(crate) sidecar: Option<StateSnapshot>,
 }
 
-/// What there is to know of a segment's recovery points.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
-    /// Where there is to be one.
+    /// The next recovery point to write.
     pub(crate) due: Mutex<Option<Reached>>,
-    /// Whether there may be a file.
+    /// Whether a recovery point file may exist.
     pub(crate) is_there: AtomicBool,
-    /// Below this position the segment's index is what a recovery point said, which may lie.
+    /// Below this position, the index came from a recovery point and may be wrong.
     unverified_below: AtomicU64,
 }
 
 impl Checkpoints {
-    /// Those of a segment that opening found one of, or a file that could not be used.
+    /// The state after recovery. `is_there` also covers an unusable file.
     pub(crate) fn found(is_there: bool, unverified_below: u64) -> Self {
         Self {
             due: Mutex::default(),
@@ -37,17 +36,17 @@ impl Checkpoints {
         }
     }
 
-    /// Whether there may be a file.
+    /// Whether a recovery point file may exist.
     pub(crate) fn may_be_there(&self) -> bool {
         self.is_there.load(Ordering::Acquire)
     }
 
-    /// Below this position, the segment's index is as a recovery point told it.
+    /// Below this position, the index came from a recovery point.
     pub(crate) fn unverified_below(&self) -> u64 {
         self.unverified_below.load(Ordering::Acquire)
     }
 
-    /// The index was made of what the segment holds.
+    /// Records that the index was rebuilt from the segment.
     pub(crate) fn confirmed(&self) {
         self.unverified_below.store(0, Ordering::Release);
     }

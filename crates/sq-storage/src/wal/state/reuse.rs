@@ -2,12 +2,12 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Whether a segment's file can become another's once the segment is gone.
+/// Whether a segment's file can be recycled after the segment is purged.
 #[derive(Debug, Default)]
 pub(crate) struct ReuseFlag(AtomicBool);
 
 impl ReuseFlag {
-    /// It can't: something may still be done to it, or what it holds is not known.
+    /// Prevents recycling: I/O may still be in flight, or the content is unknown.
     pub(crate) fn taint(&self) {
         self.0.store(true, Ordering::Release);
     }
@@ -16,18 +16,18 @@ impl ReuseFlag {
         self.0.load(Ordering::Acquire)
     }
 
-    /// An operation on the file begins. It spoils the file unless it is [done](Operation::done): one that
-    /// was dropped may take place at any time from then on.
+    /// Starts an operation that taints the file unless it is marked [done](Operation::done), because a cancelled
+    /// operation may complete at any later time.
     pub(crate) fn begin(&self) -> Operation<'_> {
         Operation(Some(self))
     }
 }
 
-/// An operation on a file, under way.
+/// A file operation in progress.
 pub(crate) struct Operation<'a>(Option<&'a ReuseFlag>);
 
 impl Operation<'_> {
-    /// It took place, and did not fail.
+    /// Marks the operation as successful.
     pub(crate) fn done(mut self) {
         self.0 = None;
     }

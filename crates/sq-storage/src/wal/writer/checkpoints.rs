@@ -6,12 +6,12 @@ use super::WalWriter;
 use crate::wal::format::snapshot::{MAX_CONTENT_BYTES, StateSnapshot};
 use crate::wal::maintenance::MaintenanceJob;
 
-/// A close leaves at most so much to be read behind a recovery point, in bytes: about what opening reads at a
-/// time. For less, a file or two more would save nothing.
+/// A close writes a recovery point only if recovery would otherwise scan at least this many bytes, about one read. For
+/// less, the extra files save nothing.
 const MAX_LEFT_BYTES: u64 = 1 << 20;
 
 impl<F: FileSystem> WalWriter<F> {
-    /// Where the next recovery point is due, if the last one is at `position`, or else the first frame.
+    /// Where the next recovery point is due. `position` is that of the last one, or of the first frame.
     pub(super) fn next_point(&self, position: u64) -> u64 {
         match self.config.recovery_point_bytes {
             0 => u64::MAX,
@@ -19,15 +19,15 @@ impl<F: FileSystem> WalWriter<F> {
         }
     }
 
-    /// Leaves a recovery point to be written if one is due, all that was appended is durable, and the layer
-    /// above has heard of it: called where any of that may have come about.
+    /// Queues a recovery point if one is due, all appends are durable, and the snapshot source has caught up. Call it
+    /// wherever one of these may have become true.
     pub(super) fn reach_point(&mut self) {
         if self.segment_position >= self.point_due {
             self.leave_point();
         }
     }
 
-    /// The same at the end of a log, for less.
+    /// Like `reach_point`, with the lower threshold that applies at a close.
     pub(super) fn reach_last_point(&mut self) {
         let spared = self.config.recovery_point_bytes;
         let spared = spared.saturating_sub(MAX_LEFT_BYTES);
@@ -40,7 +40,7 @@ impl<F: FileSystem> WalWriter<F> {
         let Some(segment) = self.segment.clone().filter(|_| self.is_durable()) else {
             return;
         };
-        // Without a mark behind the last record, which may not be synced.
+        // The extent excludes a trailing sync marker, which may not be durable.
         let extent = segment.extent();
         let sidecar = self.sidecar(extent.end_offset);
         if self.snapshot_source.is_some() && sidecar.is_none() {
@@ -53,7 +53,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.point_due = self.next_point(extent.bytes);
     }
 
-    /// What the layer above knows of all records below an offset, if it stands there.
+    /// The application state at `end_offset`, if the source is at that offset.
     pub(super) fn sidecar(&mut self, end_offset: u64) -> Option<StateSnapshot> {
         let content = self.snapshot_source.as_mut()?(end_offset)?;
         (content.len() <= MAX_CONTENT_BYTES).then_some(StateSnapshot {
@@ -62,7 +62,7 @@ impl<F: FileSystem> WalWriter<F> {
         })
     }
 
-    /// Whether all records of the active segment are.
+    /// Whether all records of the active segment are durable.
     fn is_durable(&self) -> bool {
         #[cfg(feature = "mutants")]
         if crate::wal::mutants::lacks(crate::wal::mutants::Guard::PointsSync) {

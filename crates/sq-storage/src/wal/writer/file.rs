@@ -9,16 +9,15 @@ use crate::frame::{FRAME_HEADER_LEN, FrameHeader, FrameKind};
 use crate::reserve::is_out_of_space;
 use crate::wal::segment::end_of_zeros;
 
-/// Each write ends at a multiple of this, padded with zeros: a partial page that is not in the cache
-/// would first be read back.
+/// Writes are zero-padded to a multiple of this. An uncached partial page would have to be read first.
 const PAGE_LEN: usize = 4096;
 
-/// What a write is padded with: at most a page and what has to follow the last frame.
+/// The longest padding: a page, plus the zeros that must follow the last frame.
 static ZEROS: [u8; 2 * PAGE_LEN] = [0; 2 * PAGE_LEN];
 
 impl<F: FileSystem> WalWriter<F> {
-    /// Writes buffers of `bytes` bytes at the segment's position, padded to the page, and moves the
-    /// position behind them. The padding is added to the buffers for as long as that takes.
+    /// Writes `bytes` bytes at the write position, padded to a page boundary, and advances the position. The padding is
+    /// in `buffers` only during the write.
     pub(super) async fn write(
         &mut self,
         buffers: &mut Vec<Bytes>,
@@ -32,7 +31,7 @@ impl<F: FileSystem> WalWriter<F> {
         let end = position + bytes;
         let count = buffers.len();
         let padded = match segment.recycled {
-            // What an earlier segment left follows right behind.
+            // Stale data follows directly, so the padding must mark the end.
             Some(_) => end_of_zeros(end),
             None => end.next_multiple_of(PAGE_LEN as u64),
         };
@@ -65,8 +64,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.unsynced.leave_remains();
         match error {
             DurableWriteError::Write(source) => {
-                // What was written of it is overwritten by the next frame; cutting it off as well
-                // leaves nothing behind a shorter one.
+                // The next frame overwrites the partial write. Truncate too, in case that frame is shorter.
                 let cut = is_out_of_space(&source) && file.set_len(position).await.is_ok();
                 self.backlog.ahead().cut(position);
                 self.write_under_way = false;
@@ -96,7 +94,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.write_mark(false).await
     }
 
-    /// Makes what was written without a sync durable: a mark, or frames.
+    /// Syncs any unsynced frames or sync marker.
     pub(super) async fn sync_file(&mut self) -> Result<()> {
         let (Some(file), Some(segment)) = (&self.active_segment, &self.segment) else {
             return Ok(());

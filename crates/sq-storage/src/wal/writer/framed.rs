@@ -5,12 +5,12 @@ use bytes::Bytes;
 use super::batch::Batch;
 use crate::frame::{FRAME_HEADER_LEN, FrameKind};
 
-/// What the writer lays out as one frame.
+/// Content that the writer stores as one frame.
 pub(crate) trait Framed {
-    /// The payload, in parts that follow each other.
+    /// The payload, in consecutive parts.
     fn parts(&self) -> &[Bytes];
 
-    /// The bytes that it takes in a segment.
+    /// The encoded frame length in bytes.
     fn frame_len(&self) -> usize {
         FRAME_HEADER_LEN + self.parts().iter().map(Bytes::len).sum::<usize>()
     }
@@ -19,14 +19,14 @@ pub(crate) trait Framed {
     fn summary(&self) -> Summary;
 }
 
-/// What a frame's header says of its payload, wherever that is written.
+/// The frame header fields that depend only on the payload.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Summary {
     pub(crate) record_count: u32,
     pub(crate) max_timestamp_ms: i64,
     pub(crate) leader_epoch: u32,
     pub(crate) kind: FrameKind,
-    /// The CRC-32 of the payload, if it was summed before.
+    /// The payload's CRC-32, if already computed.
     pub(crate) payload_crc: Option<u32>,
 }
 
@@ -46,7 +46,7 @@ impl Framed for Batch {
     }
 }
 
-/// What becomes a frame, of whatever kind. Cheap to clone.
+/// An owned record or batch. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct FrameContent {
     payload: Parts,
@@ -54,7 +54,7 @@ pub(crate) struct FrameContent {
     summary: Summary,
 }
 
-/// A record is one part, and needs no list of them.
+/// A record has one part, which avoids a `Vec`.
 #[derive(Clone, Debug)]
 enum Parts {
     One(Bytes),
@@ -62,7 +62,7 @@ enum Parts {
 }
 
 impl FrameContent {
-    /// A record, encoded.
+    /// Wraps an encoded record.
     pub(crate) fn record(payload: Bytes, max_timestamp_ms: i64, payload_crc: Option<u32>) -> Self {
         Self {
             frame_len: FRAME_HEADER_LEN + payload.len(),
@@ -77,7 +77,6 @@ impl FrameContent {
         }
     }
 
-    /// A batch.
     pub(crate) fn batch(batch: Batch, payload_crc: Option<u32>) -> Self {
         Self {
             frame_len: batch.frame_len(),
@@ -89,7 +88,7 @@ impl FrameContent {
         }
     }
 
-    /// The same as `frame`.
+    /// Clones `frame`, sharing its buffers.
     pub(crate) fn of<B: Framed>(frame: &B) -> Self {
         Self {
             payload: Parts::Several(frame.parts().to_vec()),

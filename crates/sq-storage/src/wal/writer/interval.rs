@@ -11,19 +11,19 @@ use crate::wal::config::{MAX_UNSYNCED_BYTES, SyncPolicy};
 use crate::wal::segment::Extent;
 use crate::wal::state::{LogState, Segment};
 
-/// Frames that are acknowledged and not known to be durable, in the order of their offsets.
+/// Acknowledged frames that are not known to be durable, in offset order.
 #[derive(Default)]
 pub(super) struct Unsynced {
     frames: Vec<FrameContent>,
     bytes: u64,
-    /// What is durable of the segment that they were written to.
+    /// The durable extent of the segment that they were written to.
     pub(super) durable: Option<Extent>,
     /// When the first was acknowledged.
     since: Option<Instant>,
-    /// That segment is lost: they have to be written to another.
+    /// That segment failed, so they must be rewritten to another.
     stranded: bool,
-    /// From the next offset on, a write that failed or was dropped may have left frames on the disk: in this
-    /// file, where the cut after it is not durable, or in the one before it.
+    /// A failed or cancelled write may have left frames on disk from the next offset on: in the previous file, or in
+    /// this one if its truncation is not durable.
     has_remains: bool,
 }
 
@@ -32,7 +32,7 @@ impl Unsynced {
         self.frames.is_empty()
     }
 
-    /// Whether the file that they were written to is lost, and no other has them yet.
+    /// Whether their file failed and they are not rewritten yet.
     pub(super) fn is_stranded(&self) -> bool {
         self.stranded
     }
@@ -49,13 +49,12 @@ impl Unsynced {
         *self = earlier;
     }
 
-    /// They are durable.
+    /// Drops the frames once they are durable.
     pub(super) fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// Frames were written at `now`; `durable` is what the segment held before, if these are the
-    /// first.
+    /// Adds frames written at `now`. `durable` is the segment's previous extent, used only for the first frames.
     pub(super) fn add<'a, B: Framed + 'a>(
         &mut self,
         frames: impl Iterator<Item = &'a B>,
@@ -70,8 +69,8 @@ impl Unsynced {
         }
     }
 
-    /// A write failed or was dropped. The next one is synced: until then a power loss may bring back a frame that
-    /// was refused in the place of one that was acknowledged, and have those that follow that one follow it.
+    /// Records a failed or cancelled write, and forces a sync of the next one. Otherwise a power loss could restore a
+    /// rejected frame in place of an acknowledged one, followed by later acknowledged frames.
     pub(super) fn leave_remains(&mut self) {
         #[cfg(feature = "mutants")]
         if crate::wal::mutants::lacks(crate::wal::mutants::Guard::RefusalSync) {
@@ -80,7 +79,7 @@ impl Unsynced {
         self.has_remains = true;
     }
 
-    /// The segment that they were written to takes no further write, and may not hold them.
+    /// Marks the frames for rewriting: their segment takes no more writes and may have lost them.
     pub(super) fn strand(&mut self, segment: &Segment, state: &LogState) {
         if let Some(durable) = self.durable
             && !self.frames.is_empty()
@@ -140,12 +139,12 @@ impl<F: FileSystem> WalWriter<F> {
         if !matches!(&settled, Err(error) if error.is_out_of_space()) {
             return settled;
         }
-        // There may be no further append that would.
+        // Free space here, since no further append may come to do it.
         self.make_room().await;
         self.settle_unsynced(true).await
     }
 
-    /// Writes what is stranded anew, and makes the rest durable where that is wanted.
+    /// Rewrites stranded frames. With `all`, also syncs the rest.
     pub(super) async fn settle_unsynced(&mut self, all: bool) -> Result<()> {
         self.check_previous();
         if all || self.active_segment.is_none() {
@@ -161,7 +160,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.rescue().await
     }
 
-    /// Writes what is stranded anew if that is possible now; the next append or sync tries again.
+    /// Tries to rewrite stranded frames. On failure, the next append or sync retries.
     pub(super) async fn rescue_unsynced(&mut self) {
         if let Err(error) = self.settle_unsynced(false).await {
             let (dir, from) = (self.place.dir.display(), self.durable_offset());

@@ -12,11 +12,11 @@ use crate::wal::config::Rotation;
 /// The most buffers handed to one write; Linux takes 1,024 (`IOV_MAX`).
 const MAX_WRITE_BUFFERS: usize = 1000;
 
-/// Parts of up to this many bytes are copied behind their header, so that small frames make one
-/// buffer together: the system takes longer over a buffer of its own than over such a copy.
+/// Parts up to this size are copied after their header, so that small frames share a buffer. The copy costs less than a
+/// separate buffer in the system call.
 const COPY_BYTES: usize = 4096;
 
-/// One write: frames laid out behind each other.
+/// The consecutive frames of one write.
 #[derive(Default)]
 pub(super) struct Group {
     pub(super) buffers: Vec<Bytes>,
@@ -24,7 +24,7 @@ pub(super) struct Group {
     pub(super) headers: Vec<(u64, FrameHeader)>,
     pub(super) bytes: u64,
     pub(super) end_offset: u64,
-    /// What its frames say is committed.
+    /// The `committed_before` of its frames.
     pub(super) committed_before: u64,
     pub(super) count: usize,
 }
@@ -36,7 +36,7 @@ impl Group {
         }
     }
 
-    /// Adds a frame's bytes. What is small of it goes into the buffer of those that are.
+    /// Adds a frame. Its header and small parts are copied into `small`.
     fn add<B: Framed>(
         &mut self,
         header: &FrameHeader,
@@ -68,9 +68,8 @@ impl Group {
 }
 
 impl<F: FileSystem> WalWriter<F> {
-    /// Lays out one write from `base_offset` on: the first frame, and those behind it that still fit the
-    /// segment and the size of a largest frame. A write that is torn leaves no more zeros in front of
-    /// what is left of it than recovery looks through.
+    /// Lays out one write from `base_offset`: the first frame, plus those that fit both the segment and the maximum
+    /// frame size. That limit keeps the zero gap of a torn write within the distance that recovery searches.
     pub(super) fn group<B: Framed>(&self, frames: &[B], base_offset: u64) -> Result<Group> {
         let (most, mut len) = (self.config.max_frame_bytes, 0);
         let may_fit = frames.iter().take_while(|frame| {
@@ -80,7 +79,7 @@ impl<F: FileSystem> WalWriter<F> {
                 || self.has_room(self.segment_position, len);
             is_first || len <= most && has_room
         });
-        // No more than this write can take: what it is laid out in is kept for readers.
+        // Size the buffer for this write only, since the tail cache retains it.
         let (count, copied) = may_fit.fold((0, 0), |(count, copied), frame| {
             (count + 1, copied + small_bytes(frame))
         });

@@ -81,7 +81,7 @@ impl<F: FileSystem> WalWriter<F> {
                 .join(partition.to_string()),
             header: SegmentHeader::new(&topic, partition),
         };
-        // Boxed for the sake of whoever opens a log: it is several kilobytes.
+        // Boxed to keep the caller's future small: this one is several kilobytes.
         let recovered = Box::pin(recover(&fs, &config, &place, &*clock, visitor)).await?;
         Ok(Self::continue_from(
             fs, config, topic, partition, clock, place, recovered,

@@ -25,14 +25,14 @@ use crate::wal::prealloc::zero_fill::{PAGE_LEN, whole_pages};
 use crate::wal::segment::{SegmentHeader, prepared_name};
 use crate::wal::state::LogState;
 
-/// A whole page is written, so that the first frame, which shares it, need not read it back: it is in the
-/// cache then, or, where writes go past that, not in there, from where it would have to be removed.
+/// The header is written as a whole page, so the first frame, which shares it, needs no read. Buffered writes then find
+/// the page cached, and direct writes have nothing to evict.
 const FIRST_PAGE_LEN: usize = 4096;
 
-/// How much of a successor is zeroed before it counts as ready, in bytes.
+/// The bytes of a successor that are zero-filled before it is ready.
 const ZEROED_WHEN_READY: u64 = 4 << 20;
 
-/// How much of it is zeroed at a time where that is paced, in bytes.
+/// The chunk size for paced zero-filling.
 const PIECE_LEN: u64 = 256 << 10;
 
 /// Creates [`Preparation`]s without access to the writer.
@@ -103,32 +103,32 @@ pub struct Preparation<F: FileSystem> {
     sync: SyncPolicy,
     /// The bytes to allocate.
     pub(super) length: u64,
-    /// What to zero of it, on the budget.
+    /// The budget for the bytes to zero-fill.
     pub(super) zeroed: BudgetPermit,
-    /// Through which the work is done.
+    /// The file system for the preparation.
     pub(super) fs: Arc<F>,
-    /// Through which the writer writes.
+    /// The file system for the writer's appends.
     pub(super) append_fs: Arc<F>,
     pub(super) backlog: Arc<Backlog>,
-    /// Room that is no successor's.
+    /// Disk space that successors must not use.
     pub(super) reserve: Option<Reserve>,
-    /// Whether a segment has the id, or had it, or another preparation.
+    /// Whether a current or past segment, or another preparation, has the id.
     pub(super) is_taken: bool,
-    /// Where there may be a file to use again.
+    /// The source of spare files.
     pub(super) deletes: Arc<DeleteQueue>,
-    /// `None`: all of it in one go.
+    /// `None` zero-fills in one write.
     pub(super) pace: Option<Arc<dyn Pace>>,
 }
 
-/// What a segment has to know of the file that was prepared for it.
+/// Details of a prepared file that its segment needs.
 pub(super) struct Origin {
     pub(super) path: PathBuf,
     pub(super) zeroed: BudgetPermit,
-    /// How much of the file was written when it was another segment's, if it was.
+    /// For a recycled file, the bytes that earlier segments wrote.
     pub(super) recycled: Option<u64>,
 }
 
-/// A prepared file, and how much of it was written when it was another segment's.
+/// A prepared file and, if it is recycled, the bytes that earlier segments wrote.
 type Made = (Box<dyn FileHandle>, Option<u64>);
 
 /// A successor that is ready for [`WalWriter::arm`](crate::wal::WalWriter::arm). If it is dropped,
@@ -138,7 +138,7 @@ pub struct Prepared<F: FileSystem> {
     pub(super) id: u64,
     pub(super) file: Option<Box<dyn FileHandle>>,
     zeroed: BudgetPermit,
-    /// How much of the file was written when it was another segment's, if it was.
+    /// For a recycled file, the bytes that earlier segments wrote.
     recycled: Option<u64>,
     fs: Arc<F>,
     backlog: Arc<Backlog>,
@@ -190,7 +190,7 @@ impl<F: FileSystem> Preparation<F> {
                 }
             }
             Err(e) => {
-                // What stays is removed by maintenance, or the next attempt, or the next opening.
+                // Maintenance, the next attempt or recovery removes a leftover file.
                 if let Some(_turn) = self.backlog.turn().await
                     && let Err(e) = self.fs.remove_file(&path).await
                     && e.kind() != io::ErrorKind::NotFound
@@ -205,8 +205,7 @@ impl<F: FileSystem> Preparation<F> {
         Ok(prepared)
     }
 
-    /// Makes the file where there is room beside the reserve: a successor must not use up what was given
-    /// back for others.
+    /// Creates the file only while the reserve is intact: a successor must not consume the released space.
     async fn make_beside_reserve(&self, path: &Path, zeroed: u64) -> Result<Made> {
         let Some(reserve) = &self.reserve else {
             return self.make(path, zeroed).await;
@@ -225,7 +224,7 @@ impl<F: FileSystem> Preparation<F> {
             let made = create_dir_durably(&*self.fs, dir).await;
             made.map_err(Error::io("create", dir))?;
             let file = self.create(path).await.map_err(Error::io("create", path))?;
-            // The rest is done to the file, whatever has its name by then, and may take long.
+            // The rest uses the handle, not the name, and may be slow.
             drop(turn);
             self.fill(&*file, zeroed)
                 .await
@@ -246,8 +245,7 @@ impl<F: FileSystem> Preparation<F> {
         Ok((opened, recycled))
     }
 
-    /// Makes the file of what a purged segment left, if there is one, and says how much of it was written.
-    /// A failure costs nothing but that file.
+    /// Recycles a spare file, if there is one, and returns its previous length. A failure only loses that spare.
     async fn recycle(&self, path: &Path) -> Option<u64> {
         let spare = self.deletes.take_spare()?;
         if is_shared(&*self.fs, spare.path()).await {
@@ -266,8 +264,7 @@ impl<F: FileSystem> Preparation<F> {
         }
     }
 
-    /// The first page is durable under the old name already: the new one never stands for what the
-    /// earlier segment had there.
+    /// Syncs the new first page before the rename, so that the new name never refers to the old segment's content.
     async fn begin_again(&self, spare: &TakenSpare<'_>, path: &Path) -> io::Result<u64> {
         let file = self.fs.open(spare.path()).await?;
         let written = file.len().await?;
@@ -278,7 +275,7 @@ impl<F: FileSystem> Preparation<F> {
         Ok(written)
     }
 
-    /// Creates the file; one that an earlier attempt left is another file, which may still be written.
+    /// Creates the file. Unlinks one from an earlier attempt first, since a write to it may still be in flight.
     async fn create(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
         match self.fs.create_new(path).await {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
@@ -322,7 +319,7 @@ impl<F: FileSystem> Preparation<F> {
     }
 }
 
-/// The id of a preparation is another's.
+/// The error for an id that is already in use.
 fn taken(path: &Path) -> Error {
     Error::io("create", path)(io::ErrorKind::AlreadyExists.into())
 }
@@ -354,12 +351,12 @@ impl<F: FileSystem> Prepared<F> {
         removed.map_err(Error::io("remove", path))
     }
 
-    /// Whether it was prepared for the writer that has this backlog.
+    /// Whether it was prepared for the writer that owns `backlog`.
     pub(super) fn is_for(&self, backlog: &Arc<Backlog>) -> bool {
         Arc::ptr_eq(&self.backlog, backlog)
     }
 
-    /// The file, and where it comes from, to be a segment from now on.
+    /// Hands over the file to become a segment.
     pub(super) fn into_segment(mut self) -> Option<(Box<dyn FileHandle>, Origin)> {
         let file = self.file.take()?;
         let origin = Origin {

@@ -99,7 +99,7 @@ impl<F: FileSystem> WalWriter<F> {
         let segment = self.segment.clone()?;
         let (successor, durable) = (self.armed()?, self.unsynced.durable?);
         let (state, failed) = (Arc::clone(&self.state), Arc::clone(&segment));
-        // Readers must not take lost pages for damage while the writer is idle.
+        // Readers must not report lost pages as damage while the writer is idle.
         let hide = move || state.end_with(&failed, durable);
         let sync = SegmentSync::new(self.active_segment.take()?, hide);
         let trim = MaintenanceJob::Trim {

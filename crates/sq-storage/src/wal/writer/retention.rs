@@ -33,7 +33,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.retire_if_abandoned();
         let segments = self.state.segments();
         let mut candidates = Vec::with_capacity(segments.len());
-        // Behind the first that is young enough, none is looked at: its age may be unknown.
+        // Skip the segments after the first unexpired one, since their age may be unknown.
         let mut by_age = retention.max_age.is_some();
         for segment in segments.iter() {
             let extent = segment.extent();
@@ -61,8 +61,7 @@ impl<F: FileSystem> WalWriter<F> {
     /// As for [`apply_retention`](Self::apply_retention).
     pub async fn expire(&mut self, expiry: Option<Expiry>) -> Result<bool> {
         if expiry.is_none() && !self.has_leftovers() {
-            // What an earlier call took out is not listed any more, also if that could not be written. Only then, as
-            // this waits for a roll's jobs.
+            // An earlier purge may have failed to write the manifest. Commit only then, as it waits for a roll's jobs.
             if self.uncommitted != Uncommitted::Nothing {
                 self.commit().await?;
             }
@@ -71,13 +70,13 @@ impl<F: FileSystem> WalWriter<F> {
         if expiry.is_some_and(|expiry| expiry.closes_active) {
             self.close_active_segment().await?;
         }
-        // A purge lets go of what was left of earlier ones, wherever it ends itself.
+        // Any purge also removes what earlier ones left, whatever its offset.
         self.purge_to(expiry.map_or(0, |expiry| expiry.purge_to))
             .await?;
         Ok(true)
     }
 
-    /// The age of a segment's newest record; `None` where its file does not tell.
+    /// The age of a segment's newest record; `None` if its file does not provide it.
     async fn age_of(&self, segment: &Arc<Segment>) -> Option<Duration> {
         let times = if let Some(times) = segment.times() {
             times

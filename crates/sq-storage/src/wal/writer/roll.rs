@@ -21,14 +21,14 @@ use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN, SegmentName};
 use crate::wal::state::Segment;
 
 impl<F: FileSystem> WalWriter<F> {
-    /// Ends the active file after a failure: nothing is ever written to it again.
+    /// Retires the active file after a failure. It is never written again.
     pub(super) fn poison(&mut self) {
         self.poisoned_in_a_row = self.poisoned_in_a_row.saturating_add(1);
         self.taint_active();
         self.retire();
     }
 
-    /// Ends the active file if an earlier call was dropped while it wrote.
+    /// Retires the active file if an earlier write was cancelled.
     pub(crate) fn retire_if_abandoned(&mut self) {
         if std::mem::take(&mut self.write_under_way) {
             self.unsynced.leave_remains();
@@ -37,14 +37,14 @@ impl<F: FileSystem> WalWriter<F> {
         }
     }
 
-    /// What the active file holds is not known, or may change: it is never another segment's.
+    /// Prevents recycling of the active file, whose content is unknown or may still change.
     fn taint_active(&self) {
         if let Some(segment) = &self.segment {
             segment.reuse.taint();
         }
     }
 
-    /// Lets go of the active segment; it ends at what is acknowledged.
+    /// Releases the active segment, which ends at the last acknowledged record.
     pub(crate) fn retire(&mut self) {
         self.active_segment = None;
         self.backlog.ahead().end();
@@ -73,8 +73,8 @@ impl<F: FileSystem> WalWriter<F> {
         });
     }
 
-    /// Leaves to be done what ends segments, unless one of them may alone have records that are acknowledged: once it is
-    /// said to end in front of them, a process that dies has lost them.
+    /// Queues the deferred seal jobs, unless acknowledged records are stranded. Sealing a segment before those records
+    /// would lose them if the process crashed.
     pub(super) fn queue_deferred_jobs(&mut self) {
         if self.unsynced.is_stranded() {
             return;
@@ -84,7 +84,7 @@ impl<F: FileSystem> WalWriter<F> {
         }
     }
 
-    /// Goes on in the next segment: the armed successor, or else one that is created now.
+    /// Switches to the armed successor, or creates a new segment.
     pub(super) async fn roll(&mut self) -> Result<()> {
         if self.switch() {
             return Ok(());
@@ -93,13 +93,13 @@ impl<F: FileSystem> WalWriter<F> {
         self.open_segment(self.free_id()).await
     }
 
-    /// An id that no segment has, or had as far as that is known.
+    /// An id that no current or known past segment has.
     pub(super) fn free_id(&self) -> u64 {
         let is_taken = |id| self.state.holds(id) || self.deletes.knows_id(id);
         self.config.segment_ids.draw_free(is_taken)
     }
 
-    /// Goes on in the next segment for `frame`. Where there is none, a segment that is merely too old takes it.
+    /// Rolls before `frame`. If that fails, an active segment that is too old but has room is kept.
     pub(super) async fn roll_for<B: Framed>(&mut self, frame: &B) -> Result<()> {
         let Err(error) = self.roll().await else {
             return Ok(());
@@ -113,7 +113,7 @@ impl<F: FileSystem> WalWriter<F> {
         Ok(())
     }
 
-    /// Whether the writer opens segments by itself.
+    /// Fails unless the writer may create segments itself.
     pub(super) fn may_open(&self) -> Result<()> {
         if self.opens == Opens::Itself {
             return Ok(());
@@ -122,7 +122,7 @@ impl<F: FileSystem> WalWriter<F> {
         Err(Error::NoSuccessor { path })
     }
 
-    /// Zeroes ahead of the active segment's head, if that is up to the writer and some is wanted.
+    /// Zero-fills the next chunk, if maintenance is inline and one is needed.
     pub(super) async fn zero_a_piece(&self) {
         if self.config.maintenance == MaintenanceMode::Inline {
             let ahead = self.backlog.ahead();
@@ -130,8 +130,7 @@ impl<F: FileSystem> WalWriter<F> {
         }
     }
 
-    /// Creates the next segment and makes it the active one. Where that fails, the segment before
-    /// it stays as it is.
+    /// Creates the next segment and makes it active. On failure, the previous segment is unchanged.
     pub(super) async fn open_segment(&mut self, id: u64) -> Result<()> {
         let base_offset = self.durable_offset();
         let (name, file) = self.create_file(base_offset, id).await?;
@@ -145,11 +144,9 @@ impl<F: FileSystem> WalWriter<F> {
         Ok(())
     }
 
-    /// Makes a file that holds a header and nothing else the active segment. It does not have its name
-    /// yet if it is `prepared` somewhere.
+    /// Makes a file that holds only a header the active segment. A `prepared` file is renamed later.
     ///
-    /// There is no await in here: a call that is dropped leaves one segment active or the other, and no
-    /// operation under way on the one that takes the next write.
+    /// This is synchronous, so cancellation leaves exactly one segment active, with no I/O in flight on it.
     pub(super) fn begin_segment(
         &mut self,
         id: u64,
@@ -172,7 +169,7 @@ impl<F: FileSystem> WalWriter<F> {
             .prepared_at(prepared)
             .recycled(recycled);
         let segment = Arc::new(segment.with_index(Index::default()));
-        // The manifest lists a segment under the name that it has, durably.
+        // The new name must be durable before the manifest lists it.
         if is_prepared {
             self.queue_job(MaintenanceJob::Name(Arc::clone(&segment)));
         }
@@ -193,7 +190,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.has_jobs = true;
     }
 
-    /// Has the active segment zeroed in front of its head, which is at `position`.
+    /// Starts zero-filling ahead of `position` in the active segment.
     pub(super) fn zero_ahead(
         &self,
         segment: &Arc<Segment>,
@@ -222,7 +219,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.backlog.ahead().begin(zone);
     }
 
-    /// Creates a file under the plain name, or with the id in it where an older one has that.
+    /// Creates a file under the plain name, or with the id in its name if the plain one is taken.
     async fn create_file(
         &mut self,
         base_offset: u64,
@@ -237,7 +234,7 @@ impl<F: FileSystem> WalWriter<F> {
             base_offset,
             id: None,
         };
-        // A segment that begins here too, not the last one maybe, gets the name only later.
+        // Another segment with this base, not necessarily the last, may still be waiting to take the plain name.
         let segments = self.state.segments();
         let from_here = segments.iter().rev();
         let from_here = from_here.take_while(|s| s.name.base_offset == base_offset);
@@ -259,7 +256,7 @@ impl<F: FileSystem> WalWriter<F> {
         };
         let path = dir.join(name.file_name());
         let created = match self.fs.create_new(&path).await {
-            // Only an earlier attempt under the same id, which came to nothing, can have left it.
+            // Only a failed attempt with the same id can have left it.
             Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {
                 let removed = self.fs.remove_file(&path).await;
                 removed.map_err(Error::io("remove", &path))?;
@@ -270,7 +267,7 @@ impl<F: FileSystem> WalWriter<F> {
         Ok((name, created.map_err(Error::io("create", path))?))
     }
 
-    /// Writes a new file's header and makes it and its name durable.
+    /// Writes a new file's header, and syncs the file and its directory.
     async fn finish_file(&self, file: &dyn FileHandle, path: &Path) -> Result<()> {
         let header = Bytes::copy_from_slice(&self.place.header.encode());
         file.write_at(0, &[header])
@@ -285,7 +282,7 @@ impl<F: FileSystem> WalWriter<F> {
         Ok(())
     }
 
-    /// Lets go of the active segment, all of whose records are durable.
+    /// Finishes the active segment. All its records must be durable.
     pub(super) fn finish_active(&mut self) {
         let length = self.segment_position;
         if let (Some(file), Some(segment)) = (self.active_segment.take(), &self.segment) {
@@ -298,7 +295,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.retire();
     }
 
-    /// Does what is left to be done, if that is up to the writer.
+    /// Runs queued jobs if maintenance is inline or the backlog is too long.
     pub(super) async fn keep_up(&mut self) {
         match self.config.maintenance {
             MaintenanceMode::Handed if self.backlog.len() <= MAX_BACKLOG => {}
@@ -306,10 +303,9 @@ impl<F: FileSystem> WalWriter<F> {
         }
     }
 
-    /// Does what is left to be done. Nothing waits for it, so a failure is logged and made good with
-    /// the next attempt.
+    /// Runs queued jobs. Appends do not depend on them, so a failure is only logged and retried later.
     pub(super) async fn run_jobs(&mut self) {
-        // What failed is logged where it did.
+        // The backlog has logged the error.
         let _ = self.backlog.run(&self.fs).await;
     }
 
@@ -334,7 +330,7 @@ impl<F: FileSystem> WalWriter<F> {
         }
         self.finish_active();
         self.keep_up().await;
-        // Taken out last: a call that is dropped leaves it to `take_closed`.
+        // Pop it last, so that a cancelled call leaves it for `take_closed`.
         Ok(self.closed.pop())
     }
 }

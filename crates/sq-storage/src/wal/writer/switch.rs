@@ -119,7 +119,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.begin_armed(self.next_offset)
     }
 
-    /// Whether the active segment holds what is acknowledged and not synced.
+    /// Whether acknowledged records are unsynced.
     fn waits_for_sync(&self) -> bool {
         #[cfg(feature = "mutants")]
         if crate::wal::mutants::lacks(crate::wal::mutants::Guard::SwitchSync) {
@@ -145,8 +145,8 @@ impl<F: FileSystem> WalWriter<F> {
         true
     }
 
-    /// Whether a file may have the plain name of a segment with this base. The name of a switched-to
-    /// successor is settled here, before it has it, so that no two segments ever reach for the same.
+    /// Whether the plain name for this base offset may be taken. A successor's name is chosen here, before the rename,
+    /// so that two segments never compete for one.
     pub(super) fn is_base_taken(&self, base_offset: u64) -> bool {
         let plain = SegmentName {
             base_offset,

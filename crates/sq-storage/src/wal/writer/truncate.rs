@@ -15,22 +15,22 @@ use crate::wal::manifest::{LogStart, MANIFEST_NAME, ManifestContent, ManifestEnt
 use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN};
 use crate::wal::state::Segment;
 
-/// What the manifest may not say yet of a log.
+/// Changes that are not yet committed to the manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Uncommitted {
     Nothing,
-    /// Segments that are gone.
+    /// Removed segments.
     Removals,
-    /// Where the log ends, which nothing else can say: until that is written, nothing is appended.
+    /// A new log end, which only the manifest records. No append proceeds until it is committed.
     End,
 }
 
-/// What is left of a log.
+/// The log after a purge or truncation.
 struct Change {
-    /// Its segments, those as they are of which a part is cut off.
+    /// The remaining segments, with any truncation applied.
     left: Vec<Arc<Segment>>,
     removed: Vec<ManifestEntry>,
-    /// Those of the removed segments whose files may be written again.
+    /// The removed segments whose files may be recycled.
     purged: Vec<Arc<Segment>>,
     start: u64,
     end: u64,
@@ -167,12 +167,12 @@ impl<F: FileSystem> WalWriter<F> {
     async fn purge_before(&mut self, offset: u64, keeps_active: bool) -> Result<()> {
         self.retire_if_abandoned();
         self.commit().await?;
-        // On a full disk this may be what makes room for records that could not be synced.
+        // On a full disk, this purge may be what frees space for the unsynced records.
         if let Err(error) = self.sync().await
             && offset > self.durable_offset()
         {
             if error.is_out_of_space() {
-                // The rest of what is to go makes room for them.
+                // Purge the durable part to free space for them.
                 let durable = self.durable_offset();
                 Box::pin(self.purge_before(durable, keeps_active)).await?;
             }
@@ -187,7 +187,7 @@ impl<F: FileSystem> WalWriter<F> {
             self.retire();
         }
         if self.state.segments().is_empty() {
-            // Nothing was ever appended, and only the manifest can say where the log begins.
+            // The log is empty, so only the manifest can record its start.
             let dir = &self.place.dir;
             let made = create_dir_durably(&*self.fs, dir).await;
             made.map_err(Error::io("create", dir))?;
@@ -212,7 +212,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.commit().await
     }
 
-    /// Whether segments are listed that took appends when all of them was let go of, and take none now.
+    /// Whether any inactive segment lies wholly below the log start, because it was active during the purge.
     pub(super) fn has_leftovers(&self) -> bool {
         let start = self.state.start();
         let segments = self.state.segments();
@@ -231,7 +231,7 @@ impl<F: FileSystem> WalWriter<F> {
         Removal::new(fs, self.clock(), dir, Arc::clone(&self.deletes))
     }
 
-    /// Changes the log, all at once, and what the manifest will say of it.
+    /// Applies a change in memory atomically, and stages it in the manifest.
     async fn apply(&mut self, change: Change, also: impl FnOnce(&mut ManifestContent)) {
         let mut manifest = self.backlog.manifest().await;
         let Change {
@@ -241,7 +241,7 @@ impl<F: FileSystem> WalWriter<F> {
             start,
             end,
         } = change;
-        // Not before: where this is dropped, they stay, and a truncation may take them.
+        // Offer them only after the await: a cancelled call leaves them in the log, where they may be truncated.
         for segment in &purged {
             self.deletes.offer(segment);
         }
@@ -271,7 +271,7 @@ impl<F: FileSystem> WalWriter<F> {
         }
     }
 
-    /// Does what is left to be done, so that nothing of it is about a segment that goes.
+    /// Drains the backlog, so that no queued job refers to a segment that is about to be removed.
     pub(super) async fn run_all_jobs(&self) -> Result<()> {
         let done = self.backlog.run(&self.fs).await;
         match (done, &self.config.reserve) {
@@ -284,14 +284,14 @@ impl<F: FileSystem> WalWriter<F> {
         }
     }
 
-    /// Makes durable what [`apply`](Self::apply) did, if that has not been done yet.
+    /// Durably commits any changes staged by [`apply`](Self::apply).
     pub(super) async fn commit(&mut self) -> Result<()> {
         let mut manifest = self.backlog.manifest().await;
         let mut committed = manifest.commit(&self.fs).await;
         if let (Err(e), Some(reserve)) = (&committed, &self.config.reserve)
             && reserve.give_back_for(e).await
         {
-            // This is what makes room on a full disk.
+            // Retry with the reserve released: this commit is what frees space on a full disk.
             committed = manifest.commit(&self.fs).await;
         }
         committed.map_err(Error::io("write", manifest.dir().join(MANIFEST_NAME)))?;
@@ -299,8 +299,7 @@ impl<F: FileSystem> WalWriter<F> {
         Ok(())
     }
 
-    /// Where the segment ends of which a part is cut off, if the log is to end at `offset`; `None` if
-    /// that is where a segment begins.
+    /// The id and new extent of the segment that a truncation at `offset` splits; `None` at a segment boundary.
     async fn cut_at(&self, offset: u64) -> Result<Option<(u64, Extent)>> {
         let segments = self.state.segments();
         let holds =
@@ -314,7 +313,7 @@ impl<F: FileSystem> WalWriter<F> {
     }
 }
 
-/// Whether nothing is left of a segment in a log that begins at `start`.
+/// Whether a segment lies wholly below `start`.
 fn is_gone(segment: &Segment, start: u64) -> bool {
     segment.name.base_offset < start && segment.extent().end_offset <= start
 }
@@ -325,9 +324,9 @@ impl Change {
     }
 }
 
-/// The position in a segment behind its last record below `offset`, which it holds.
+/// The position after the segment's last record below `offset`. The segment must contain `offset`.
 ///
-/// It waits for no reader, and for none of what they open.
+/// Opens its own handle, so it never waits for readers or their cache.
 async fn end_of<F: FileSystem>(fs: &F, segment: &Segment, offset: u64) -> Result<u64> {
     let path = &segment.path;
     let opened = segment.open_read_only(fs).await;
@@ -336,7 +335,7 @@ async fn end_of<F: FileSystem>(fs: &F, segment: &Segment, offset: u64) -> Result
     let start = (segment.name.base_offset, SEGMENT_HEADER_LEN as u64);
     let extent = segment.extent();
     let (first, position) = match known.flatten() {
-        // What a recovery point said may be wrong.
+        // An index entry from a recovery point may be wrong.
         Some(place) if place.1 < segment.points.unverified_below() => {
             let is_there = stands_at(&*file, extent.bytes, segment.id, place).await;
             let is_there = is_there.map_err(Error::io("read", path))?;
