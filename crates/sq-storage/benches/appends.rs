@@ -2,10 +2,9 @@
 //!
 //! `cargo bench -p sq-storage --bench appends -- [window|callers|batches] [COUNT] [SECONDS]`
 //!
-//! One producer that keeps COUNT appends on their way (256 by default), COUNT threads that each wait
-//! for theirs, or one that appends COUNT records with each call. The bare disk, a write and a sync to a file of
-//! zeros, is measured before and after. Under `perf stat` or `time -v` it tells what an append costs in processor
-//! time and switches, which other load on the machine does not change.
+//! Runs one producer with COUNT appends in flight (256 by default), COUNT threads with one blocking append each, or one
+//! thread that appends COUNT records per call. The raw disk, a write and sync to a zero-filled file, is measured before
+//! and after. `perf stat` or `time -v` shows the CPU time and context switches, which do not depend on other load.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -63,7 +62,7 @@ fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Does what no append has to wait for, until the log is closed.
+/// Runs background maintenance until the log is closed.
 fn do_chores(chores: &Maintenance<OsFileSystem>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -95,7 +94,7 @@ async fn open(
     Ok((Log::new(writer, config), chores))
 }
 
-/// Appends a second on the bare disk.
+/// Appends per second on the raw disk.
 async fn floor(dir: &Path) -> Result<f64, Failure> {
     let fs = OsFileSystem::inline();
     let path = dir.join("floor");

@@ -1,10 +1,9 @@
-//! How fast a log is opened and read, as ratios to a plain read of the same bytes with the same checksum.
+//! Recovery and read speed, relative to a plain read and checksum of the same bytes.
 //!
 //! `cargo bench -p sq-storage --bench reads -- [MIB]`
 //!
-//! Writes a segment of 1 KiB records (1 GiB by default) to the temporary directory, leaves it
-//! as a crash would, and times, in turn and warm: the plain read, opening the log, reading it from its
-//! start to its end. Prints the medians of the rounds.
+//! Writes a segment of 1 KiB records (1 GiB by default) to the temporary directory, without a clean close. Each round
+//! times the plain read, recovery and a full sequential read, with a warm page cache. Prints the medians.
 
 use std::error::Error;
 use std::path::Path;

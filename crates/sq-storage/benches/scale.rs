@@ -2,10 +2,9 @@
 //!
 //! `cargo bench -p sq-storage --bench scale -- [MOST]`
 //!
-//! With 1, 100 and 10,000 (or less, if told so) partitions open, and with as many segments in the one
-//! partition, appends of 1 KiB are timed in turn, each with its sync; medians. Every partition that was
-//! written to keeps one file open, so 10,000 of them need a hard limit of some more (`ulimit -Hn`). They
-//! are made in the system's directory for temporary files, which should be on a disk (`TMPDIR`).
+//! Reports the median latency of synced 1 KiB appends with 1, 100 and 10,000 open partitions (up to MOST), and with as
+//! many segments in one partition. Each partition keeps a file open, so `ulimit -Hn` must exceed the count. The logs
+//! are created in `TMPDIR`, which should be on a disk.
 
 use std::error::Error;
 use std::path::Path;
@@ -50,7 +49,7 @@ async fn run(most: usize) -> Result<(), Box<dyn Error>> {
         let files = open_files().await? - before;
         places.push((count, among, files, behind_segments(count).await?));
     }
-    // In turn, so that whatever else the machine does hits all alike.
+    // Interleave the cases, so that other load affects them equally.
     for _ in 0..APPENDS {
         for (_, among, _, behind) in &mut places {
             among.append().await?;
@@ -77,7 +76,7 @@ async fn run(most: usize) -> Result<(), Box<dyn Error>> {
 
 async fn among_partitions(count: usize) -> Result<Place, Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
-    // Its clones share their bounds, as a node's partitions do.
+    // Clones share their caches and budgets, as a broker's partitions do.
     let config = WalConfig::new(dir.path());
     let mut log = open(&config, 0).await?;
     log.append_batches(&[batch()]).await?;

@@ -167,7 +167,7 @@ pub enum Error {
         /// Its version.
         version: u16,
     },
-    /// The segment belongs to another topic or partition.
+    /// The segment belongs to another topic or partition, or has an unknown format version.
     #[error("{path}: {source}")]
     SegmentHeader {
         /// The segment file.

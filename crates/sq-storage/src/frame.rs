@@ -21,7 +21,6 @@ pub const FRAME_HEADER_LEN: usize = 64;
 /// The size of the length and CRC fields, which neither of them covers.
 pub const FRAME_PREFIX_LEN: usize = 8;
 
-/// Where in a frame its CRC stands.
 const CRC_POSITION: usize = 4;
 
 /// The byte position of the segment id in a frame.
@@ -192,7 +191,7 @@ impl FrameHeader {
         Ok(())
     }
 
-    /// The bytes of the header, with zeros in the place of the CRC.
+    /// The encoded header, with a zero CRC.
     fn without_crc(&self, body_len: usize) -> Result<[u8; FRAME_HEADER_LEN], BodyTooLong> {
         let length = u32::try_from(MIN_LENGTH + body_len).map_err(|_| BodyTooLong(body_len))?;
         let mut bytes = [0; FRAME_HEADER_LEN];
@@ -299,12 +298,12 @@ impl Frame {
         })
     }
 
-    /// The header and the whole length of the frame at the start of `bytes`, its checksum verified.
+    /// Verifies the frame at the start of `bytes`, and returns its header and total length.
     pub(crate) fn check(bytes: &[u8]) -> Result<(FrameHeader, usize), FrameError> {
         let decoded = FrameHeader::decode(bytes);
         let frame_len = match (&decoded, length_at_start(bytes)) {
             (Ok((_, len)), _) => *len,
-            // A field that can't be is judged by the checksum first: rot is what it mostly is.
+            // An invalid field usually means corruption, so report a checksum mismatch first.
             (Err(FrameError::Kind(_) | FrameError::Reserved | FrameError::Offsets { .. }), len) => {
                 len
             }
@@ -332,21 +331,20 @@ impl Frame {
     }
 }
 
-/// The checksum that the frame which `bytes` starts with carries.
+/// The checksum stored in the frame at the start of `bytes`.
 pub(crate) fn stored_crc(bytes: &[u8]) -> Option<u32> {
     let mut crc = bytes.get(CRC_POSITION..FRAME_PREFIX_LEN)?;
     crc.try_get_u32().ok()
 }
 
-/// The whole length and the segment id of the frame that `bytes` starts with, by its own word;
-/// `None` where no frame says anything.
+/// The unverified length and segment id of the frame at the start of `bytes`; `None` if the id is missing or zero.
 pub(crate) fn length_and_id(bytes: &[u8]) -> Option<(usize, u64)> {
     let mut id = bytes.get(SEGMENT_ID_POSITION..)?;
     let id = id.try_get_u64().ok()?;
     (id != 0).then(|| (length_at_start(bytes), id))
 }
 
-/// The whole length of the frame that `bytes` starts with, by its own word.
+/// The unverified total length of the frame at the start of `bytes`.
 fn length_at_start(mut bytes: &[u8]) -> usize {
     bytes
         .try_get_u32()

@@ -20,7 +20,7 @@
 //! let mut log = WalWriter::new(fs.clone(), config.clone(), orders.clone(), 0).await?;
 //! let headers = [Header::new("trace", "4bf92f")];
 //! let offset = log.append(Some(b"customer-7"), b"two of them", &headers, 1_700_000_000_000).await?;
-//! assert_eq!(offset, 0); // ... and durable.
+//! assert_eq!(offset, 0); // The record is durable.
 //! drop(log); // Not closed: as if the process had died.
 //!
 //! let log = WalWriter::new(fs, config, orders, 0).await?;
@@ -28,7 +28,7 @@
 //! let frames = log.reader().read(0, 1 << 20).await?;
 //! let record = Record::decode(frames[0].payload.clone())?;
 //! assert_eq!(record.value.as_deref(), Some(&b"two of them"[..]));
-//! log.close().await?; // The next opening has nothing to find out.
+//! log.close().await?; // Records the log end for the next open.
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! # })?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())

@@ -98,10 +98,10 @@ pub enum RecordError {
     },
 }
 
-/// The fewest bytes a header takes: two lengths.
+/// The smallest encoded header: two lengths.
 const MIN_HEADER_LEN: usize = 8;
 
-/// The fewest bytes a record takes: two lengths and a count.
+/// The smallest encoded record: two lengths and a count.
 const MIN_RECORD_LEN: usize = 12;
 
 /// Encodes a record from its parts, without an intermediate copy of them.
@@ -118,7 +118,7 @@ pub fn encode_record(
     Ok(out.freeze())
 }
 
-/// The bytes that a record takes when it is encoded.
+/// The encoded length of a record.
 pub(crate) fn record_len(key: Option<&[u8]>, value: Option<&[u8]>, headers: &[Header]) -> usize {
     let header = |h: &Header| MIN_HEADER_LEN + h.key.len() + h.value.as_ref().map_or(0, Bytes::len);
     MIN_RECORD_LEN
@@ -127,7 +127,7 @@ pub(crate) fn record_len(key: Option<&[u8]>, value: Option<&[u8]>, headers: &[He
         + headers.iter().map(header).sum::<usize>()
 }
 
-/// Appends an encoded record to `out`; what is there of one that can't be encoded is of no use.
+/// Appends an encoded record to `out`. An error leaves a partial record there.
 ///
 /// # Errors
 /// As for [`encode_record`].

@@ -14,15 +14,14 @@ use tokio::sync::Mutex;
 
 use crate::error::{Error, Result};
 
-/// How often it is tried to take the room back, at most.
+/// The minimum interval between attempts to reacquire the space.
 const TRY_EVERY: Duration = Duration::from_secs(1);
 
-/// The part of its size that has to be free beside it before it is taken again: as much as was given back is there
-/// anyway, and with no more than that, the next append would find the disk full.
+/// Reacquiring needs the size divided by this as headroom. The released space itself is always free, and taking only
+/// that would leave the disk full for the next append.
 const SHARE_BESIDE: u64 = 8;
 
-/// The same when a program starts. It needs a few blocks to do so, and logs whose segments have their room go on, as
-/// they did before.
+/// The divisor at startup, which needs only a few blocks. Logs with preallocated segments then continue as before.
 const SHARE_AT_START: u64 = 256;
 
 /// A file that reserves disk space for closing, sealing and deleting.
@@ -39,11 +38,11 @@ struct Shared {
     path: PathBuf,
     bytes: u64,
     given_back: AtomicBool,
-    /// The file may have room that it was to keep only if there was enough.
+    /// An unfinished fill may have left space allocated to the file.
     is_filling: AtomicBool,
-    /// What is made ahead of its need found no room.
+    /// The last preparation of a successor ran out of space.
     is_short: AtomicBool,
-    /// When it may be tried again to take it back.
+    /// The earliest time for the next attempt to reacquire the space.
     next_try: Mutex<Option<Instant>>,
 }
 
@@ -84,8 +83,8 @@ impl Reserve {
         self.0.given_back.load(Ordering::Acquire)
     }
 
-    /// Says whether there was room for something that is made ahead of its need. Nobody is refused for
-    /// it yet: what is there already may have room for long.
+    /// Records whether a preparation ran out of space. Appends are not rejected yet, since active segments may still
+    /// have plenty of room.
     pub(crate) fn note_ahead(&self, is_short: bool) {
         self.0.is_short.store(is_short, Ordering::Release);
     }
@@ -99,7 +98,7 @@ impl Reserve {
         if !self.0.is_short.load(Ordering::Acquire) {
             return Ok(());
         }
-        // One log's next segment may need far more room than all that the others still write.
+        // One successor may need far more space than all other logs are still writing.
         if !self.has_room_beside().await {
             self.give_back().await;
         }
@@ -108,7 +107,7 @@ impl Reserve {
         })
     }
 
-    /// Whether appends find room beside what is kept; not looked at if it was a moment ago.
+    /// Whether there is headroom for appends besides the reserve. Checks the disk at most once per [`TRY_EVERY`].
     async fn has_room_beside(&self) -> bool {
         let mut next_try = self.0.next_try.lock().await;
         let now = self.0.clock.now();
@@ -172,7 +171,7 @@ impl Reserve {
         Ok(())
     }
 
-    /// Has the file take its room, if there is so much and a share beside it. What it took is given back if there isn't.
+    /// Allocates the reserve if there is also headroom of its size divided by `share`. Otherwise releases it.
     async fn fill(&self, share: u64) -> io::Result<()> {
         let room = self.0.bytes.saturating_add(self.0.bytes / share);
         let fs = &self.0.fs;
@@ -181,9 +180,9 @@ impl Reserve {
             file => file?,
         };
         self.0.is_filling.store(true, Ordering::Release);
-        // Not synced: what a power loss takes of it is taken again by the next start.
+        // Not synced: the next start reacquires whatever a power loss undoes.
         let filled = occupy(&*file, self.0.bytes, room).await;
-        // What it holds beyond its size would be missing elsewhere.
+        // Release the headroom.
         let kept = filled.as_ref().map_or(0, |()| self.0.bytes);
         let cut = file.set_len(kept).await;
         self.0.is_filling.store(cut.is_err(), Ordering::Release);
@@ -210,7 +209,7 @@ impl fmt::Debug for Reserve {
     }
 }
 
-/// Whether an operation failed for want of space, which leaves a file's earlier bytes alone.
+/// Whether an operation failed for lack of space, which leaves a file's earlier bytes intact.
 pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
     use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull, WriteZero};
     matches!(

@@ -14,7 +14,7 @@ const LENGTHS: [usize; 8] = [20_000; 8];
 
 const ENTRY_LEN: usize = 24;
 
-/// Where in a recovery point its index begins, and how much of that is in front of the number of entries.
+/// The positions of the index and its entry count in a recovery point file.
 const INDEX_POSITION: usize = 44;
 const COUNT_POSITION: usize = INDEX_POSITION + 56;
 
@@ -58,7 +58,7 @@ async fn check_all(log: &Log) {
     }
 }
 
-/// The input as it is, or as entries of the index in the right recovery point, or with right checksums.
+/// Builds a recovery point from the input, optionally with a valid header and checksums.
 fn point(how: u8, input: &[u8]) -> Vec<u8> {
     let mut file = Vec::new();
     if how & 0x01 != 0 {
@@ -75,7 +75,7 @@ fn point(how: u8, input: &[u8]) -> Vec<u8> {
     file
 }
 
-/// The input as it is, or as entries behind a right header, or with a right checksum.
+/// Builds an index file from the input, optionally with a valid header and checksum.
 fn file(how: u8, input: &[u8]) -> Vec<u8> {
     let mut file = Vec::new();
     if how & 0x01 != 0 {
@@ -94,7 +94,7 @@ fn file(how: u8, input: &[u8]) -> Vec<u8> {
     file
 }
 
-/// It is a record of the log.
+/// Checks that the frame holds the expected record.
 fn check(frame: &StoredFrame) {
     let record = Record::decode(frame.payload.clone()).unwrap();
     let expected = match LENGTHS.get(frame.base_offset as usize) {

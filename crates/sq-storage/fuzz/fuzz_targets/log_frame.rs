@@ -12,7 +12,7 @@ fuzz_target!(|input: &[u8]| {
         let covered = &covered[..length.min(covered.len())];
         let crc = crc32fast::hash(covered).to_be_bytes();
         check([&prefix[..4], &crc, covered].concat().into());
-        // And the length, too.
+        // Correct the length too.
         let length = (covered.len() as u32).to_be_bytes();
         check([&length, &crc, covered].concat().into());
     }

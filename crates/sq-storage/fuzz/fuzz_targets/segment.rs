@@ -20,7 +20,7 @@ use sq_storage::{
 
 const DIR: &str = "/data/t/0";
 
-/// What a run takes whatever the input is: the simulated disk's list of operations, for the most part.
+/// Memory that a run needs for any input, mostly the simulated disk's operation log.
 const FIXED_BYTES: usize = 256 << 10;
 
 fuzz_target!(|input: &[u8]| {
@@ -59,8 +59,7 @@ impl How {
         if self.is(0x20) { 7 } else { 0 }
     }
 
-    /// The input as it is, or behind a right header, that of a file which was another segment's before among
-    /// them, or as frames with right checksums, too.
+    /// Builds a segment from the input, optionally with a valid new or recycled header and valid frame checksums.
     fn segment(&self, input: &[u8]) -> Vec<u8> {
         let header = SegmentHeader {
             is_recycled: self.is(0x40),
@@ -88,7 +87,7 @@ impl How {
         bytes
     }
 
-    /// The input as it is, or behind a right header, and with right checksums.
+    /// Builds a manifest from the input, optionally with a valid header and checksums.
     fn manifest(&self, input: &[u8]) -> Vec<u8> {
         if !self.is(0x08) {
             return input.to_vec();
@@ -180,7 +179,7 @@ async fn all(reader: &LogReader<InMemoryFileSystem>) -> Vec<StoredFrame> {
     found
 }
 
-/// The base offset and the payload of whatever in the file has a right length and a right checksum.
+/// The base offset and payload of every frame in the file with a valid length and checksum.
 fn frames_in(bytes: &[u8]) -> HashSet<(u64, &[u8])> {
     let frame = |at: usize| {
         let frame = &bytes[at..];
@@ -194,14 +193,14 @@ fn frames_in(bytes: &[u8]) -> HashSet<(u64, &[u8])> {
     (0..bytes.len()).filter_map(frame).collect()
 }
 
-/// The system's allocator, and how much was ever held at once.
+/// Wraps the system allocator and tracks peak usage.
 struct Counting {
     held: AtomicUsize,
     peak: AtomicUsize,
 }
 
 impl Counting {
-    /// How much is held now, from which the peak counts anew.
+    /// Resets the peak and returns the current usage.
     fn start(&self) -> usize {
         let held = self.held.load(Ordering::Relaxed);
         self.peak.store(held, Ordering::Relaxed);
@@ -214,7 +213,7 @@ impl Counting {
     }
 }
 
-// SAFETY: every call is handed on to the system's allocator as it is.
+// SAFETY: every call is forwarded unchanged to the system allocator.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         self.add(layout.size());

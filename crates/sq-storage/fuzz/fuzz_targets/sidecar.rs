@@ -39,7 +39,7 @@ fuzz_target!(|input: &[u8]| {
     assert_eq!(layer.frames, frames);
 });
 
-/// The input as it is, or behind a right header, of the right segment and end, or with a right checksum.
+/// Builds a snapshot from the input, optionally with a valid header, segment id, end offset and checksum.
 fn file(how: u8, input: &[u8], image: &Image) -> Vec<u8> {
     let mut file = Vec::new();
     if how & 0x01 != 0 {
@@ -56,7 +56,7 @@ fn file(how: u8, input: &[u8], image: &Image) -> Vec<u8> {
     file
 }
 
-/// What a sidecar holds, of a segment that ended there.
+/// The snapshot's content, if it is valid and matches `id` and `end_offset`.
 fn content(file: &[u8], id: Option<u64>, end_offset: u64) -> Option<&[u8]> {
     let (body, crc) = file.split_last_chunk::<4>()?;
     let rest = body.strip_prefix(b"SQSC\x00\x01\x00\x00")?;
@@ -71,7 +71,7 @@ fn content(file: &[u8], id: Option<u64>, end_offset: u64) -> Option<&[u8]> {
 #[derive(Default)]
 struct Layer {
     began: Option<Vec<u8>>,
-    /// The offsets of the frames that it was shown.
+    /// The offsets of the replayed frames.
     frames: Vec<u64>,
 }
 

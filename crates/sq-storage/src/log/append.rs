@@ -8,20 +8,20 @@ use crate::error::{Error, Result};
 use crate::record::{Header, RecordError, encode_record, put_record, record_len};
 use crate::wal::{Batch, FrameContent, Framed, Summary};
 
-/// Payloads from this many bytes on are summed by whoever submits them, while the disk is busy with
-/// others. Smaller ones are summed with their header as fast as the two sums are joined.
+/// Payloads of at least this size are checksummed by the submitter, while the disk is busy with other writes. For
+/// smaller ones, combining two CRCs costs as much as checksumming them with the header.
 const SUM_EARLY_BYTES: usize = 4096;
 
-/// Encoded records of up to this many bytes share memory with others of their thread.
+/// Encoded records up to this size share a per-thread buffer.
 const SHARED_RECORD_BYTES: usize = 4096;
 
-/// How much memory they share at a time. A record that waits may keep all of it: no more than what an
-/// entry of a log's queue counts as at least, by default.
+/// The size of that buffer. One queued record may pin all of it, so it does not exceed the default minimum weight of a
+/// queue entry.
 const SHARED_BYTES: usize = 16 << 10;
 
 thread_local! {
-    /// Where this thread encodes its small records, one behind the other. An allocation for each, freed by
-    /// another thread, would cost both more than the copy of a record of 1 KiB.
+    /// The buffer for this thread's small records. An allocation per record, freed by another thread, would cost both
+    /// threads more than copying a 1 KiB record.
     static SHARED: RefCell<BytesMut> = RefCell::new(BytesMut::new());
 }
 
@@ -33,7 +33,7 @@ pub struct Append(FrameContent);
 #[derive(Clone, Debug)]
 pub struct ChecksummedBytes {
     bytes: Bytes,
-    /// Left out where it does not pay.
+    /// `None` for small payloads.
     crc: Option<u32>,
 }
 
@@ -112,7 +112,6 @@ fn sum(parts: &[Bytes]) -> crc32fast::Hasher {
     crc
 }
 
-/// An encoded record.
 fn encoded(
     key: Option<&[u8]>,
     value: Option<&[u8]>,
@@ -131,7 +130,7 @@ fn encoded(
         let record = shared.split().freeze();
         put.map(|()| record)
     });
-    // While the thread ends, its locals may be gone already.
+    // Thread-locals may already be destroyed while the thread exits.
     shared.unwrap_or_else(|_| encode_record(key, value, headers))
 }
 

@@ -17,7 +17,7 @@ use super::queue::{Phase, Queued, SubmissionQueue, Work};
 use super::slots::{Answered, SlotId};
 use super::writer::LogWriter;
 
-/// Half-way through a turn, or between two.
+/// The state of the flusher: between group commits or in one.
 enum Driver<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     Idle(Box<Flusher<F, I, H>>),
     Turning(TurnFuture<F, I, H>),
@@ -25,7 +25,7 @@ enum Driver<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     Gone,
 }
 
-/// Whether frames are left of the last turn, which the next one writes.
+/// Whether the last group commit left frames for the next one to write.
 fn is_under_way<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>>(
     driver: &Driver<F, I, H>,
 ) -> bool {
@@ -34,12 +34,12 @@ fn is_under_way<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>>(
 
 type TurnFuture<F, I, H> = Pin<Box<dyn Future<Output = Box<Flusher<F, I, H>>> + Send>>;
 
-/// What the handles of a log share.
+/// State shared by a log's handles.
 pub(super) struct Core<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     front: Mutex<QueueOf<F, I, H>>,
-    /// How many entries the queue has, to look at without a lock.
+    /// The queue length, readable without the lock.
     queued: AtomicUsize,
-    /// Locked by the one that takes a turn, and by nobody else.
+    /// Locked only by the thread that runs a group commit.
     driver: Mutex<Driver<F, I, H>>,
     room: Semaphore,
     closed: watch::Sender<bool>,
@@ -47,16 +47,16 @@ pub(super) struct Core<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     clock: Arc<dyn Clock>,
 }
 
-/// What an entry counts for.
+/// An entry's cost against the queue and group commit limits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Size {
-    /// Permits of the queue's room.
+    /// Permits of queue capacity.
     pub(super) weight: u32,
-    /// Bytes of a turn's limit.
+    /// Bytes toward the group commit limit.
     pub(super) bytes: usize,
 }
 
-/// What is left to do once the next turn may begin.
+/// Work deferred until the next group commit can start.
 #[derive(Default)]
 struct Deferred {
     wakers: Vec<Waker>,
@@ -64,11 +64,11 @@ struct Deferred {
     garbage: Vec<Append>,
 }
 
-/// A wait for others looks at the clock so many times at most: a simulated one may stand still.
+/// Bounds the iterations of the fill wait, since a simulated clock may not advance.
 const MOST_LOOKS: usize = 10_000;
 
-/// Ends the log unless it is forgotten, as it is where no turn panics: whoever waits for it must not wait for
-/// ever. The thread may be panicking already, for a reason of its own.
+/// Closes the log if a group commit panics, so that callers do not wait forever. It is forgotten on success.
+/// `thread::panicking` would not do: the thread may already be unwinding for an unrelated reason.
 struct PoisonGuard<'a, F: FileSystem, I: AppendHook<F>, H: LogWriter<F>>(&'a Core<F, I, H>);
 
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Drop for PoisonGuard<'_, F, I, H> {
@@ -79,7 +79,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Drop for PoisonGuard<'_, 
     }
 }
 
-/// One who waits for room, until it is dropped.
+/// Registers a caller that waits for queue capacity, until it is dropped.
 struct RoomWaiter<'a, F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     core: &'a Core<F, I, H>,
     id: u64,
@@ -87,7 +87,7 @@ struct RoomWaiter<'a, F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
 
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Drop for RoomWaiter<'_, F, I, H> {
     fn drop(&mut self) {
-        // Dropped behind the lock, as in `abandon`.
+        // Drop the waker after the lock is released, as in `abandon`.
         let _waker = self.core.front.lock().leave_room(self.id);
     }
 }
@@ -110,8 +110,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         }
     }
 
-    /// Queues what holds `weight` permits of room already. An answer that it is closed may be there
-    /// at once.
+    /// Queues work that already holds its `weight` permits. If the log is closed, the result is ready at once.
     pub(super) fn push(self: &Arc<Self>, size: Size, work: Work<I::Entry, Job<I, H>>) -> SlotId {
         let (slot, schedule) = self.push_only(size, work);
         if schedule {
@@ -120,7 +119,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         slot
     }
 
-    /// [`push`](Self::push) that takes the turn which it would have the executor take.
+    /// Like [`push`](Self::push), but runs the group commit on this thread instead of scheduling it.
     pub(super) fn push_here(
         self: &Arc<Self>,
         size: Size,
@@ -133,11 +132,11 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         slot
     }
 
-    /// Queues work; whether the executor is to be told.
+    /// Queues work. Returns its slot and whether to schedule the executor.
     fn push_only(self: &Arc<Self>, size: Size, work: Work<I::Entry, Job<I, H>>) -> (SlotId, bool) {
         let mut front = self.front.lock();
         let (slot, schedule) = self.queue(&mut front, size, work, false);
-        // There may have been nothing yet by which those could make room who wait for it.
+        // Callers waiting for capacity may have had nothing to commit until now.
         let idle = front.phase == Phase::Idle;
         let wakers = idle.then(|| front.take_room_waiters());
         drop(front);
@@ -145,8 +144,8 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         (slot, schedule)
     }
 
-    /// [`push`](Self::push) for a caller that is going to wait for the answer, and takes a turn now where
-    /// nobody else does. Whether it is to wait until it is woken.
+    /// Like [`push`](Self::push), for a caller that blocks on the result and leads a group commit if no one else does.
+    /// Also returns whether the caller should park until it is woken.
     pub(super) fn push_and_lead(
         self: &Arc<Self>,
         size: Size,
@@ -163,13 +162,13 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
             self.executor.schedule(self);
         }
         if lead {
-            // What has come of it, the next poll tells.
+            // The next poll picks up the result.
             let _ = self.take_turn(Some(slot), true);
         }
         (slot, waits && !lead)
     }
 
-    /// Queues work; whether the executor is to be told.
+    /// Queues work. Returns its slot and whether to schedule the executor.
     fn queue(
         &self,
         front: &mut QueueOf<F, I, H>,
@@ -180,7 +179,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         let slot = front.slots.allocate();
         let refusal = match work {
             Work::Append(_) if front.closed => Some(Answered::Append(I::closed())),
-            // Behind a close there may be need of somebody to go on with it.
+            // Jobs are accepted after a close, since another caller may have to finish it.
             Work::Job(_) if front.poisoned => Some(Answered::Closed),
             _ => None,
         };
@@ -204,7 +203,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         (slot, schedule)
     }
 
-    /// Takes room in the queue if there is some.
+    /// Acquires queue capacity if it is available.
     pub(super) fn try_room(&self, weight: u32) -> bool {
         match self.room.try_acquire_many(weight) {
             Ok(room) => {
@@ -212,13 +211,12 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
                 true
             }
             Err(tokio::sync::TryAcquireError::NoPermits) => false,
-            // The answer is given in place of the room.
+            // The push that follows reports that the log is closed.
             Err(tokio::sync::TryAcquireError::Closed) => true,
         }
     }
 
-    /// Takes room in the queue, in the order of the calls; takes turns meanwhile where nobody else
-    /// does.
+    /// Acquires queue capacity in call order. While waiting, leads group commits if no one else does.
     pub(super) async fn room(self: &Arc<Self>, weight: u32) {
         if self.try_room(weight) {
             return;
@@ -251,7 +249,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         .await;
     }
 
-    /// The answer, once it is there. Where nobody takes the turns, this does.
+    /// Polls for a result, and leads group commits if no one else does.
     pub(super) fn poll_answer(
         self: &Arc<Self>,
         slot: SlotId,
@@ -272,9 +270,9 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         }
     }
 
-    /// Nobody waits for this answer any more. If a turn was offered to its task, it was to others too.
+    /// Abandons a result. Any offer to lead that its task received also went to other tasks.
     pub(super) fn abandon(&self, slot: SlotId) {
-        // Dropped behind the lock: with a waker may go a task that waits for other answers.
+        // Drop the waker after the lock is released: it may own a task that waits for other results.
         let _waker = self.front.lock().slots.abandon(slot);
     }
 
@@ -282,7 +280,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         &*self.clock
     }
 
-    /// Refuses appends from now on, also those that wait for room.
+    /// Rejects further appends, including those that wait for capacity.
     pub(super) fn refuse_more(&self) {
         self.front.lock().closed = true;
         self.room.close();
@@ -294,7 +292,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         self.closed.subscribe()
     }
 
-    /// Goes on with the turn under way, or takes one. The caller leads; it does no more afterwards.
+    /// Resumes or starts a group commit. The caller must be the leader, and stops being it on return.
     fn take_turn(self: &Arc<Self>, own: Option<SlotId>, may_wait: bool) -> Poll<()> {
         let poison = PoisonGuard(self);
         let mut deferred = Deferred::default();
@@ -384,14 +382,14 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
             {
                 break;
             }
-            // Others need the processor in order to come.
+            // Other callers need the CPU to submit.
             std::thread::yield_now();
         }
     }
 }
 
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Wake for Core<F, I, H> {
-    /// The file system has something for the turn that is under way.
+    /// Called when I/O of the current group commit can make progress.
     fn wake(self: Arc<Self>) {
         let mut front = self.front.lock();
         let wakers = match front.phase {

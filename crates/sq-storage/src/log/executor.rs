@@ -27,30 +27,30 @@ pub enum Executor {
 }
 
 thread_local! {
-    /// Whether no log stood in line when this thread took the turn that it is at.
+    /// Whether no other log was queued when this thread started its current group commit.
     static IS_ALONE: Cell<bool> = const { Cell::new(false) };
-    /// What [`AppendThreads::has_time`] says.
+    /// The value of [`AppendThreads::has_time`].
     static HAS_TIME: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Wakes the only one that a turn was for, behind which its log has nothing to do.
+/// Wakes the only caller of a group commit that left its log idle.
 pub(super) fn wake_the_only_one(waker: Waker) {
     HAS_TIME.set(IS_ALONE.get());
     waker.wake();
     HAS_TIME.set(false);
 }
 
-/// Takes one turn. Whether there is something for another.
+/// Runs one group commit. Returns whether work remains.
 pub(super) fn take_turn_of<T: Turns + ?Sized>(turns: &Arc<T>) -> bool {
     let turn = || Arc::clone(turns).take_one();
     catch_unwind(AssertUnwindSafe(turn)).unwrap_or_else(|_| {
-        // It has ended its log and told everybody; the others go on.
+        // The poison guard has closed that log and woken its callers. Other logs continue.
         tracing::error!("a group commit panicked; the log is closed and must be reopened");
         false
     })
 }
 
-/// Something that takes turns.
+/// A log whose group commits an executor runs.
 pub(super) trait Turns: Send + Sync {
     /// Runs one group commit. Returns whether work remains.
     fn take_one(self: Arc<Self>) -> bool;
@@ -67,7 +67,7 @@ impl Executor {
             Self::Threads(threads) => threads.owner.ready.push(Arc::clone(turns) as _),
             Self::Runtime(runtime) => {
                 let turns = Arc::clone(turns);
-                // It ends by itself when there is nothing to do.
+                // The task ends when the log is idle.
                 drop(runtime.spawn(async move {
                     while Arc::clone(&turns).take_one() {
                         tokio::task::yield_now().await;
@@ -87,7 +87,7 @@ pub struct AppendThreads {
     owner: Arc<Owner>,
 }
 
-/// Whoever can still hand something to the threads holds it.
+/// Shared by all users of the pool. Dropping it stops the threads.
 struct Owner {
     ready: Arc<Ready>,
 }
@@ -100,8 +100,8 @@ struct Ready {
 #[derive(Default)]
 struct Line {
     turns: VecDeque<Arc<dyn Turns>>,
-    /// Threads that wait. The last is woken first: its caches are the warmest, and under little load
-    /// the same thread takes every turn.
+    /// Parked threads, woken last in, first out. The last has the warmest caches, and under light load it runs every
+    /// group commit.
     idle: Vec<Thread>,
     over: bool,
 }
@@ -162,14 +162,13 @@ impl Ready {
         }
     }
 
-    /// Puts back what has more to do, and takes what is next. Nobody is woken for it: as much is in the line as
-    /// before, and this thread is no less there.
+    /// Requeues a log that has more work, and takes the next one. No thread is woken, since the queue does not grow.
     fn next(&self, again: Option<Arc<dyn Turns>>) -> Option<Arc<dyn Turns>> {
         let me = std::thread::current();
         let mut line = self.line.lock();
         line.turns.extend(again);
         loop {
-            // A thread may wake for no reason, and stand here still.
+            // After a spurious wakeup, this thread is still on the idle list.
             line.idle.retain(|thread| thread.id() != me.id());
             if let Some(turns) = line.turns.pop_front() {
                 IS_ALONE.set(line.turns.is_empty());
@@ -199,7 +198,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::sync::mpsc;
 
-    /// Has some turns to take, and tells of each.
+    /// A log with a fixed number of group commits, which reports each one.
     struct Busy {
         name: usize,
         left: AtomicUsize,
@@ -231,7 +230,7 @@ mod tests {
         assert_eq!(order, [0, 1, 2, 3, 4, 1, 2, 3, 4, 2, 3, 4, 3, 4, 4]);
     }
 
-    /// Another thread was woken for every turn of a log that had more to do, and the disk waited for it.
+    /// Waking another thread for each commit of a busy log would leave the disk idle meanwhile.
     #[test]
     fn a_log_that_has_more_to_do_wakes_nobody_for_it() {
         let ready = Ready::default();

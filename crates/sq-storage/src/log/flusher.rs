@@ -14,7 +14,7 @@ use super::slots::{Answered, SlotId};
 use super::writer::LogWriter;
 use crate::error::Error;
 
-/// Something that needs the writer for itself.
+/// An operation that needs exclusive access to the writer.
 pub(super) type Job<I, H> = Box<
     dyn for<'a> FnOnce(
             &'a mut Option<H>,
@@ -26,25 +26,25 @@ pub(super) type Job<I, H> = Box<
 pub(super) type QueueOf<F, I, H> =
     SubmissionQueue<<I as AppendHook<F>>::Entry, <I as AppendHook<F>>::Answer, Job<I, H>>;
 
-/// How much one turn takes.
+/// The limits of one group commit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TurnLimits {
     pub(super) bytes: usize,
     pub(super) entries: usize,
 }
 
-/// Who waits for a write.
+/// A staged entry that waits for its write.
 struct Waiting<S> {
     slot: SlotId,
     weight: u32,
     staged: S,
-    /// So many of the turn's frames have to be durable first.
+    /// The number of this commit's frames that must be durable first.
     frames: usize,
 }
 
-/// The one who writes.
+/// Runs the steps of a group commit.
 pub(super) struct Flusher<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
-    /// Gone once the log is closed.
+    /// `None` once the log is closed.
     head: Option<H>,
     hook: I,
     limits: TurnLimits,
@@ -54,10 +54,10 @@ pub(super) struct Flusher<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     written: usize,
     waiting: VecDeque<Waiting<I::Staged>>,
     failure: Option<Arc<Error>>,
-    /// How many entries the turn answers by its write.
+    /// The number of entries that the last write settled.
     pub(super) entries: usize,
     pub(super) answers: Vec<(SlotId, Answered<I::Answer>)>,
-    /// Permits of the queue's room to give back.
+    /// Permits of queue capacity to release.
     pub(super) freed: usize,
     pub(super) fill_wait: Duration,
     /// The callers that the last group commit answered or left queued.
@@ -83,13 +83,12 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
         }
     }
 
-    /// Frames are left of the turn before.
+    /// Whether the last group commit left frames unwritten.
     pub(super) fn is_under_way(&self) -> bool {
         self.written < self.frames.len()
     }
 
-    /// Takes from the queue what goes into a turn: a job alone, or entries up to the limits, at least
-    /// one. Whether there was something.
+    /// Dequeues the next group: a single job, or at least one entry up to the limits. Returns whether there was any.
     pub(super) fn take(&mut self, front: &mut QueueOf<F, I, H>) -> bool {
         let TurnLimits { bytes, entries } = self.limits;
         if let Some(all) = front.take_all(bytes, entries, std::mem::take(&mut self.taken)) {
@@ -112,7 +111,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
         !self.taken.is_empty()
     }
 
-    /// Has the hook decide about what was taken.
+    /// Passes the dequeued entries to the hook.
     pub(super) fn stage(&mut self) {
         let is_job = matches!(self.taken.front(), Some(q) if matches!(q.work, Work::Job(_)));
         if is_job {
@@ -154,7 +153,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
         }
     }
 
-    /// The write and the sync of a turn, or its job.
+    /// Writes and syncs the group, or runs its job.
     pub(super) async fn write(mut self: Box<Self>) -> Box<Self> {
         if let Some(Queued {
             slot, weight, work, ..
@@ -178,8 +177,8 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
         self
     }
 
-    /// Settles what the write decided. Returns the frames that are of no more use, to be dropped when
-    /// nobody waits for it.
+    /// Settles the entries that the write completed. Returns finished frames, for the caller to drop off the critical
+    /// path.
     pub(super) fn settle(&mut self) -> Vec<Append> {
         let Some(head) = &mut self.head else {
             return Vec::new();

@@ -115,13 +115,13 @@ impl<F: FileSystem> AppendHook<F> for Direct {
             DirectEntry::One(one) => frames.push(one),
             DirectEntry::Many(many) => frames.extend(many),
         }
-        // Where offsets end, the writer refuses the frame.
+        // On offset overflow, the writer rejects the frame.
         Stage::Settle(offset..offset.saturating_add(records))
     }
 
     fn settle(&mut self, staged: Self::Staged, outcome: Outcome<'_>) -> Self::Answer {
         let failure = match outcome.failure {
-            // No record has the last offset: there the range was cut short.
+            // No record has offset `u64::MAX`, so that range was saturated.
             Some(failure) if staged.end > outcome.end_offset || staged.start == u64::MAX => failure,
             _ => return Ok(staged.start),
         };

@@ -17,7 +17,7 @@
 //! let writer = runtime.block_on(WalWriter::new(fs, config, orders, 0))?;
 //! let log = Log::new(writer, LogConfig::default());
 //!
-//! // Threads that block: one of those that wait writes for all of them.
+//! // Blocking callers: one of the waiting threads writes for all.
 //! std::thread::scope(|threads| {
 //!     for n in 0..4_u8 {
 //!         let log = log.clone();
@@ -25,7 +25,7 @@
 //!     }
 //! });
 //!
-//! // A producer that keeps some appends on their way. They are stored in the order of submission.
+//! // A producer with several appends in flight. They are stored in submission order.
 //! runtime.block_on(async {
 //!     let mut window = std::collections::VecDeque::new();
 //!     for n in 0..100_u8 {
@@ -218,7 +218,7 @@ impl<F: FileSystem, H: LogWriter<F>> Log<F, Direct, H> {
         Ok(DirectEntry::Many(checked.collect::<Result<_>>()?))
     }
 
-    /// Refuses what the writer would refuse, so that it does not fail what it is written with.
+    /// Rejects what the writer would reject, so that an invalid append does not fail its whole group.
     fn checked(&self, append: Append) -> Result<Append> {
         let (bytes, limit) = (append.frame_len(), self.limits.frame_bytes);
         if bytes > limit {
@@ -331,14 +331,14 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
             _ = closed.wait_for(|closed| *closed) => {}
             () = self.sync_again_and_again(interval) => {}
         }
-        // What a close leaves is durable, but whoever called it may have given up half-way: this comes behind
-        // it, and ends it where callers take the turns.
+        // A close syncs everything, but its caller may have been cancelled. This job queues after it, and so completes
+        // it under the inline executor.
         let _ = self.sync().await;
     }
 
     async fn sync_again_and_again(&self, interval: Duration) {
         let mut end = self.reader.watch();
-        // What was appended before counts as new.
+        // Treat earlier appends as new.
         end.mark_changed();
         let mut is_durable = true;
         while !is_durable || end.changed().await.is_ok() {
@@ -409,7 +409,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
     }
 }
 
-/// Work on the head, as a job that leaves its output where it is looked for.
+/// Wraps `work` as a job that stores its result in `output`.
 fn job<I, H, T: Send + 'static>(
     work: impl for<'a> FnOnce(
         &'a mut Option<H>,
@@ -450,7 +450,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> fmt::Debug for Log<F, I, 
 #[must_use = "await it to learn whether the append succeeded"]
 pub struct Pending<F: FileSystem, I: AppendHook<F> = Direct, H: LogWriter<F> = WalWriter<F>> {
     core: Arc<Core<F, I, H>>,
-    /// Gone once the answer was fetched.
+    /// `None` once the result is taken.
     slot: Option<SlotId>,
     may_wait: bool,
 }
@@ -493,7 +493,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> fmt::Debug for Pending<F,
     }
 }
 
-/// A job on its way.
+/// Resolves when a queued job has finished.
 struct Finished<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>>(Pending<F, I, H>);
 
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Future for Finished<F, I, H> {

@@ -28,12 +28,12 @@ pub(super) fn block_on<T>(future: impl Future<Output = T>) -> T {
     block_on_begun(|_| (future, false))
 }
 
-/// Blocks the thread until the future is done that `begin` makes. Where `begin` says that it waits, it
-/// will wake the waker that it was given, and is not polled before.
+/// Blocks the thread on the future that `begin` returns. If `begin` also returns `true`, it has registered the waker,
+/// and the thread parks before the first poll.
 pub(super) fn block_on_begun<F: Future>(begin: impl FnOnce(&Waker) -> (F, bool)) -> F::Output {
     with_waker(|waker| {
         let (future, waits) = begin(waker);
-        // Where a task has had its turn, a runtime has it wait for others, which is for ever on a thread that is blocked.
+        // Disable tokio's cooperative budget: a forced yield would never resume on a blocked thread.
         let mut future = pin!(tokio::task::coop::unconstrained(future));
         let mut context = Context::from_waker(waker);
         if waits {
@@ -48,10 +48,10 @@ pub(super) fn block_on_begun<F: Future>(begin: impl FnOnce(&Waker) -> (F, bool))
     })
 }
 
-/// A waker of this thread. It is made once.
+/// Calls `work` with this thread's cached waker.
 fn with_waker<T>(work: impl FnOnce(&Waker) -> T) -> T {
     let new = || Waker::from(Arc::new(Unpark(std::thread::current())));
-    // While the thread ends, its locals may be gone already.
+    // Thread-locals may already be destroyed while the thread exits.
     let waker = WAKER.try_with(|waker| waker.get_or_init(new).clone());
     work(&waker.unwrap_or_else(|_| new()))
 }

@@ -5,15 +5,15 @@ use std::task::Waker;
 
 use super::slots::{Answered, SlotId, Slots};
 
-/// What waits for a turn.
+/// An entry that waits for a group commit.
 #[derive(Debug)]
 pub(super) struct Queued<E, J> {
     pub(super) slot: SlotId,
-    /// Permits of the queue's room that it holds.
+    /// The permits of queue capacity that it holds.
     pub(super) weight: u32,
-    /// What it counts of a turn's limit.
+    /// Its size toward the group commit limit.
     pub(super) bytes: usize,
-    /// Its caller blocks a thread until the answer is there.
+    /// Its caller blocks a thread until the result is ready.
     pub(super) blocks: bool,
     pub(super) work: Work<E, J>,
 }
@@ -21,11 +21,11 @@ pub(super) struct Queued<E, J> {
 #[derive(Debug)]
 pub(super) enum Work<E, J> {
     Append(E),
-    /// Runs alone, in its place in the queue.
+    /// Runs alone, in queue order.
     Job(J),
 }
 
-/// Where a log is on its way to its next turn.
+/// A log's scheduling state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// No group commit is scheduled.
@@ -34,7 +34,7 @@ pub(super) enum Phase {
     Scheduled,
     /// A group commit is being polled.
     Running {
-        /// It is to be polled again.
+        /// It was woken meanwhile and must be polled again.
         again: bool,
     },
     /// A group commit is waiting for I/O.
@@ -44,17 +44,17 @@ pub(super) enum Phase {
 #[derive(Debug)]
 pub(super) struct SubmissionQueue<E, A, J> {
     pub(super) queue: VecDeque<Queued<E, J>>,
-    /// What the queue's entries count together.
+    /// The total `bytes` of the queued entries.
     queued_bytes: usize,
     queued_jobs: usize,
     pub(super) slots: Slots<A>,
     pub(super) phase: Phase,
-    /// Who waits for room, and could take a turn to make some.
+    /// Callers that wait for capacity and could lead a group commit to free some.
     room_waiters: BTreeMap<u64, Waker>,
     next_room_waiter: u64,
-    /// No append is taken any more.
+    /// Appends are rejected.
     pub(super) closed: bool,
-    /// Nor is anything else: a turn panicked.
+    /// A group commit panicked, so jobs are rejected too.
     pub(super) poisoned: bool,
 }
 
@@ -86,8 +86,8 @@ impl<E, A, J> SubmissionQueue<E, A, J> {
         Some(queued)
     }
 
-    /// The whole queue, if it is within a turn's limits and has no job; it goes on in `empty`. Nothing in
-    /// it is looked at, so that whoever wants to queue something is not held up.
+    /// Swaps the queue with `empty`, if it fits one group commit and has no job. This takes constant time, so
+    /// submitters are not delayed.
     pub(super) fn take_all(
         &mut self,
         most_bytes: usize,
@@ -103,7 +103,7 @@ impl<E, A, J> SubmissionQueue<E, A, J> {
         })
     }
 
-    /// Becomes the one to take the next turn, if nobody is and there is something to do.
+    /// Becomes the leader of the next group commit, if there is work and no leader.
     pub(super) fn lead(&mut self) -> bool {
         let free = match self.phase {
             Phase::Idle => !self.queue.is_empty(),
@@ -116,8 +116,8 @@ impl<E, A, J> SubmissionQueue<E, A, J> {
         free
     }
 
-    /// Who should take the next turn: the first that blocks its thread until it can. Any other may never be
-    /// polled again, so where there is none, everybody is asked.
+    /// The callers to wake as the next leader: the first blocking one, or else all, since an async caller may never be
+    /// polled again.
     pub(super) fn successors(&mut self) -> Vec<Waker> {
         if self.queue.is_empty() && self.phase != Phase::Suspended {
             return Vec::new();
@@ -129,14 +129,14 @@ impl<E, A, J> SubmissionQueue<E, A, J> {
         }
     }
 
-    /// Everybody who could go on with a turn that waited for its file system.
+    /// All callers that could resume a suspended group commit.
     pub(super) fn everybody(&mut self) -> Vec<Waker> {
         let mut all: Vec<_> = self.slots.wakers().cloned().collect();
         all.extend(self.take_room_waiters());
         all
     }
 
-    /// A name for one who is going to wait for room.
+    /// Allocates an id for a caller that waits for capacity.
     pub(super) fn room_waiter(&mut self) -> u64 {
         self.next_room_waiter += 1;
         self.next_room_waiter
@@ -150,12 +150,12 @@ impl<E, A, J> SubmissionQueue<E, A, J> {
         self.room_waiters.remove(&who)
     }
 
-    /// Those who wait for room, to be woken.
+    /// Takes the wakers of callers that wait for capacity.
     pub(super) fn take_room_waiters(&mut self) -> impl Iterator<Item = Waker> + use<E, A, J> {
         std::mem::take(&mut self.room_waiters).into_values()
     }
 
-    /// Ends everything that is still to be answered, and returns whom to wake.
+    /// Fails all pending entries and returns their wakers.
     pub(super) fn poison(&mut self, mut closed: impl FnMut() -> A) -> Vec<Waker> {
         (self.closed, self.poisoned) = (true, true);
         self.phase = Phase::Idle;

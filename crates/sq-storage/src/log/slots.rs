@@ -4,11 +4,10 @@ use std::task::Waker;
 
 use slab::Slab;
 
-/// The place of one answer in [`Slots`].
+/// An index into [`Slots`].
 pub(super) type SlotId = usize;
 
-/// Answers that are awaited or not yet fetched. A place that is free again is used again, so that an
-/// append that waits for one allocates nothing.
+/// Results that are pending or not yet taken. Slots are reused, so an append normally allocates nothing.
 #[derive(Debug)]
 pub(super) struct Slots<A> {
     slots: Slab<Slot<A>>,
@@ -22,7 +21,7 @@ enum Slot<A> {
     Answered(Answered<A>),
 }
 
-/// What became of an entry of the queue.
+/// The result of a queued entry.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Answered<A> {
     /// An append completed.
@@ -42,12 +41,12 @@ impl<A> Slots<A> {
         self.slots.insert(Slot::Waiting(None))
     }
 
-    /// Answers, and returns whom to wake.
+    /// Stores a result and returns the caller's waker.
     pub(super) fn answer(&mut self, id: SlotId, answer: Answered<A>) -> Option<Waker> {
         self.resolve(id, Slot::Answered(answer))
     }
 
-    /// The answer, if it is there. Its place is free then.
+    /// Takes the result if it is ready, and frees the slot.
     pub(super) fn fetch(&mut self, id: SlotId) -> Option<Answered<A>> {
         if !matches!(self.slots.get(id)?, Slot::Answered(_)) {
             return None;
@@ -58,7 +57,7 @@ impl<A> Slots<A> {
         Some(answer)
     }
 
-    /// Who is woken when the answer is there.
+    /// Registers the waker for a result.
     pub(super) fn wait(&mut self, id: SlotId, waker: &Waker) {
         match self.slots.get_mut(id) {
             Some(Slot::Waiting(Some(known))) => known.clone_from(waker),
@@ -67,7 +66,7 @@ impl<A> Slots<A> {
         }
     }
 
-    /// Gives up waiting, and returns who would have been woken.
+    /// Abandons a result and returns its waker.
     pub(super) fn abandon(&mut self, id: SlotId) -> Option<Waker> {
         self.resolve(id, Slot::Abandoned)
     }
@@ -85,7 +84,6 @@ impl<A> Slots<A> {
         None
     }
 
-    /// Who waits for this one.
     pub(super) fn waker(&self, id: SlotId) -> Option<&Waker> {
         match self.slots.get(id) {
             Some(Slot::Waiting(waker)) => waker.as_ref(),
@@ -93,12 +91,11 @@ impl<A> Slots<A> {
         }
     }
 
-    /// All who wait.
     pub(super) fn wakers(&self) -> impl Iterator<Item = &Waker> {
         self.slots.iter().filter_map(|(id, _)| self.waker(id))
     }
 
-    /// The places of answers that are still to come.
+    /// The slots whose results are pending.
     pub(super) fn unanswered(&self) -> Vec<SlotId> {
         let open = |slot: &Slot<A>| matches!(slot, Slot::Waiting(_) | Slot::Abandoned);
         let slots = self.slots.iter();
