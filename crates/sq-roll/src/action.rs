@@ -36,7 +36,7 @@ pub enum Action {
     Reopen {
         /// The segment that is active again.
         segment: SegmentId,
-        /// The one that was active.
+        /// The successor that was switched to.
         abandoned: SegmentId,
         /// Frames to rewrite there, with unchanged offsets and payloads.
         reissue: Range<u64>,

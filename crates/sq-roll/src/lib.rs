@@ -13,7 +13,7 @@
 //! # The state machine
 //! ```text
 //! Filling ──soft mark──▶ Preparing ──ready──▶ Armed ──cap, age or seal──▶ (switch) ──▶ Filling on N+1
-//!    ▲                      │ failed: again after a pause, under the same id
+//!    ▲                      │ failed: retried after a backoff, with the same id
 //!    └──── abandoned ◀──────┘
 //! Preparing at the cap: Overrun ──▶ Backpressure: a retriable error
 //! ```

@@ -3,31 +3,30 @@
 /// A guard of [`Roll`](crate::Roll) or [`Fence`](crate::Fence).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Guard {
-    /// Only a successor that is ready is switched to.
+    /// Switch only to a ready successor.
     Readiness,
     /// A successor's base is bound at the switch.
     BaseAtSwitch,
-    /// A request is repeated under the id that it had.
+    /// A retried request keeps its id.
     SameId,
-    /// A deposed leader is kept out, and stops.
+    /// A deposed leader is rejected and stops.
     Fence,
     /// A successor that can't be used is abandoned.
     CleanUp,
-    /// A seal is repeated with the end that it had.
+    /// A retried seal keeps its end offset.
     SameEnd,
-    /// An old segment whose replica failed before the seal was asked for is reopened.
+    /// The old segment is reopened if a replica fails before the seal is requested.
     Reopen,
-    /// Nothing on the successor is acknowledged before the old segment is whole.
+    /// Nothing on the successor is acknowledged until the old segment is fully durable.
     Order,
-    /// The seal is asked for only when the old segment is committed to its end.
+    /// The seal is requested only once the old segment is fully committed.
     SealWhenWhole,
-    /// Once a seal was asked for, its successor is never abandoned.
+    /// A successor is never abandoned once the seal is requested.
     SealIsFinal,
-    /// After a switch was taken back, nothing past the old end is acknowledged before the abandonment
-    /// is committed.
+    /// After a switch is undone, nothing past the old end is acknowledged until the abandonment commits.
     Hold,
-    /// A successor that was asked to be abandoned is never switched to.
+    /// Never switch to a successor whose abandonment was requested.
     Abandoned,
-    /// A segment never ends below what is acknowledged.
+    /// A segment never ends below the acknowledged offset.
     CutAtCommitted,
 }

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, broadcast};
 
 use crate::{Latencies, Limits, Preparations, RollRecord, Slack};
 
-/// How many roll records wait for a subscriber that is slow. It misses those before.
+/// Roll records buffered for a slow subscriber, which misses older ones.
 const RECORDS_IN_FLIGHT: usize = 256;
 
 /// Shared by all logs on a node: limits concurrent file preparations, tracks their latency and publishes
@@ -27,7 +27,7 @@ struct Shared {
     zero: Instant,
     next_key: AtomicU64,
     state: Mutex<State>,
-    /// Somebody begins to wait for a turn.
+    /// Notified when a log starts waiting for a permit.
     crowded: Notify,
     records: broadcast::Sender<Arc<RollRecord>>,
 }
@@ -35,7 +35,7 @@ struct Shared {
 struct State {
     preparations: Preparations<u64>,
     latencies: Latencies,
-    /// Those that wait for their turn.
+    /// Logs waiting for a permit, by key.
     waiting: BTreeMap<u64, Arc<Notify>>,
 }
 
@@ -80,7 +80,7 @@ impl Node {
         &*self.shared.clock
     }
 
-    /// A number for a log.
+    /// Allocates a unique key for a log.
     pub(crate) fn key(&self) -> u64 {
         self.shared.next_key.fetch_add(1, Ordering::Relaxed)
     }
@@ -102,12 +102,11 @@ impl Node {
     }
 
     pub(crate) fn publish(&self, record: &Arc<RollRecord>) {
-        // Nobody may have subscribed.
+        // There may be no subscribers.
         let _ = self.shared.records.send(Arc::clone(record));
     }
 
-    /// Waits until a log that needs its successor at `due` may make its file. It does so until the turn is
-    /// dropped.
+    /// Waits for a permit to create a successor's file. `due` is when the log needs it.
     pub(crate) async fn turn(self, key: u64, due: Duration) -> PreparationPermit {
         let turn = PreparationPermit { node: self, key };
         let told = {
@@ -125,7 +124,7 @@ impl Node {
         turn
     }
 
-    /// A log needs its successor at `due` by now, which counts if it still waits for its turn.
+    /// Updates a log's deadline if it is still waiting for a permit.
     pub(crate) fn hurry(&self, key: u64, due: Duration) {
         let mut state = self.shared.state.lock();
         if state.waiting.contains_key(&key) {
@@ -133,7 +132,7 @@ impl Node {
         }
     }
 
-    /// Returns as soon as somebody waits for a turn.
+    /// Waits until any log is queued for a permit.
     pub(crate) async fn crowded(&self) {
         let crowded = self.shared.crowded.notified();
         if self.preparations().1 == 0 {

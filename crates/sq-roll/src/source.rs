@@ -70,11 +70,10 @@ impl Error for SourceError {
 /// still be running.
 #[async_trait]
 pub trait SuccessorSource: Send + Sync + 'static {
-    /// Commits a successor's placement. When this returns, and the file is there, the successor may
-    /// be written to at any time.
+    /// Commits a successor's placement. Once this returns and the file exists, the successor may be written to.
     async fn prepare(&self, request: Request) -> Result<(), SourceError>;
 
-    /// Commits where a segment ended. Everything below that is durable on all of its replicas.
+    /// Commits a segment's end offset. Everything below it is durable on all replicas.
     async fn sealed(&self, seal: Seal) -> Result<(), SourceError>;
 
     /// Commits that a successor will never be used. Nothing acknowledged was written to it.

@@ -25,7 +25,7 @@ impl Roll {
         self.account(bytes);
     }
 
-    /// Never below what is acknowledged, or what another segment holds.
+    /// Never rewinds below the committed offset or the active segment's base.
     pub(super) fn withdraw(&mut self, bytes: u64, records: u64) {
         let least = self.committed.max(self.active.base);
         self.next = self.next.saturating_sub(records).max(least);
@@ -38,14 +38,14 @@ impl Roll {
 
     pub(super) fn account(&mut self, bytes: u64) {
         self.active.bytes = self.size_with(bytes);
-        // A header makes no segment old.
+        // Age counts from the first record, not the header.
         if !self.is_empty() {
             self.active.began.get_or_insert(self.now);
         }
         self.active.last_append = self.now;
     }
 
-    /// Why a frame of that length belongs on the next segment, if it does.
+    /// The cap that a frame of `bytes` would exceed, if any.
     pub(super) fn passes_cap(&self, bytes: u64, age: Duration) -> Option<Trigger> {
         if self.is_empty() {
             None
@@ -58,7 +58,7 @@ impl Roll {
         }
     }
 
-    /// Notes that the soft mark is passed. Age alone makes nobody prepare for a segment that is idle.
+    /// Sets the trigger once the soft mark is passed. Age does not trigger an idle segment.
     pub(super) fn judge(&mut self) {
         if self.is_empty() || self.active.trigger.is_some() {
             return;
@@ -82,7 +82,7 @@ impl Roll {
         }
     }
 
-    /// Whoever was refused may try again: there is somewhere to go, or will be with the next append.
+    /// Lifts backpressure so that rejected appends can retry.
     pub(super) fn relieve(&mut self, actions: &mut Vec<Action>) {
         if std::mem::take(&mut self.backpressure) {
             actions.push(Action::Resume);

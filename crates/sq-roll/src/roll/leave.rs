@@ -5,7 +5,7 @@ use crate::mutants::Guard;
 use crate::{Action, Switch};
 
 impl Roll {
-    /// Binds the successor to the active segment's end and goes on there, if it is ready.
+    /// Switches to the successor, if ready, basing it at the active segment's end.
     pub(super) fn switch(&mut self, actions: &mut Vec<Action>) {
         let to = match self.successor {
             Successor::Ready { id } => id,
@@ -15,7 +15,7 @@ impl Roll {
         if self.old.is_some() {
             return;
         }
-        // What a failed replica may lack goes out again on the successor.
+        // Frames that a failed replica may lack are rewritten on the successor.
         let end = if self.active.failed && self.has(Guard::CutAtCommitted) {
             self.committed
         } else if self.active.failed {
@@ -42,7 +42,7 @@ impl Roll {
         self.relieve(actions);
     }
 
-    /// Where the successor of a segment that ends at `end` begins.
+    /// The base offset of the successor of a segment that ends at `end`.
     #[cfg_attr(
         not(feature = "mutants"),
         expect(clippy::unused_self, reason = "it has every guard")
@@ -64,7 +64,7 @@ impl Roll {
         }
     }
 
-    /// Acknowledges what every replica of its segment has, in order.
+    /// Acknowledges, in order, the offsets that are durable on all replicas of their segment.
     pub(super) fn commit(&mut self, actions: &mut Vec<Action>) {
         let mut end = self.active.durable;
         if let Some(old) = &self.old
@@ -84,7 +84,7 @@ impl Roll {
         }
     }
 
-    /// Asks for the seal once the old segment is whole. After that there is no way back.
+    /// Requests the seal once the old segment is fully committed. This makes the switch irreversible.
     pub(super) fn ask_for_seal(&mut self, actions: &mut Vec<Action>) {
         let again = self.now.saturating_add(self.patience.answer);
         let epoch = self.epoch;
@@ -131,7 +131,8 @@ impl Roll {
         }
     }
 
-    /// The old segment lost a replica before it was whole, so it can't be sealed where it was to end.
+    /// Undoes the switch: the old segment lost a replica before it was fully committed, so it cannot be sealed at its
+    /// planned end.
     fn reopen(&mut self, old: Old, actions: &mut Vec<Action>) {
         let abandoned = std::mem::replace(&mut self.active, old.segment);
         self.active.fail();

@@ -20,18 +20,18 @@ pub struct Roll {
     limits: Limits,
     patience: RetryPolicy,
     now: Duration,
-    /// The next offset to give.
+    /// The next offset to assign.
     next: u64,
     /// The first offset that is not acknowledged.
     committed: u64,
     active: Segment,
-    /// The segment before it, from the switch until its seal is committed.
+    /// The previous segment, from the switch until its seal commits.
     old: Option<Old>,
     successor: Successor,
-    /// No preparation is begun before then, and how long the next pause is.
+    /// Backoff: the earliest start of the next preparation, and the next delay.
     pause_until: Duration,
     pause: Duration,
-    /// An append was refused, and nobody was told yet that it can be tried again.
+    /// An append was rejected and `Resume` has not been emitted yet.
     backpressure: bool,
     stopped: Option<Refusal>,
     #[cfg(feature = "mutants")]
@@ -48,13 +48,13 @@ struct Segment {
     bytes: u64,
     /// Every replica has its frames below this offset.
     durable: u64,
-    /// When the first frame was written, less the age that it had when this leader began.
+    /// When the first frame was written, or when this leader resumed a non-empty segment of age `age_before`.
     began: Option<Duration>,
     age_before: Duration,
     last_append: Duration,
-    /// What first made it end, once something did.
+    /// The first cause of its roll.
     trigger: Option<Trigger>,
-    /// It ends as soon as a successor is ready, whatever its size.
+    /// Switch as soon as a successor is ready, regardless of size.
     at_once: bool,
     failed: bool,
 }
@@ -82,13 +82,13 @@ impl Segment {
     }
 }
 
-/// A segment that takes no more offsets, and that the metadata still calls the active one.
+/// A segment that takes no more appends but is still active in the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Old {
     segment: Segment,
-    /// The first offset that it doesn't hold.
+    /// The exclusive end offset.
     end: u64,
-    /// When to ask for the seal again, once it was asked for.
+    /// When to retry the seal; `None` until it is requested.
     seal: Option<Duration>,
 }
 
@@ -97,8 +97,7 @@ struct Old {
 pub struct Start {
     /// The leader epoch.
     pub epoch: Epoch,
-    /// The segment that it writes: a fresh one after a failover; on one broker, after a restart, the
-    /// last one that holds a frame.
+    /// The active segment: a new one after a failover, or the last non-empty one after a single broker restarts.
     pub active: SegmentId,
     /// That segment's first offset.
     pub base: u64,
@@ -238,7 +237,7 @@ impl Roll {
         }
     }
 
-    /// Does what the state allows by now, whatever led to it.
+    /// Takes every step that the current state allows. Runs after each event.
     fn proceed(&mut self, actions: &mut Vec<Action>, draw: &mut dyn FnMut() -> SegmentId) {
         self.commit(actions);
         if self.active.at_once {
@@ -258,7 +257,7 @@ impl Roll {
         }
     }
 
-    /// A successor that was never written to is removed. One that was is left to the failover.
+    /// Discards an unwritten successor. A written one is left to the failover.
     fn stop(&mut self, refusal: Refusal, actions: &mut Vec<Action>) {
         self.stopped = Some(refusal);
         if let Some(segment) = self.successor.unwritten() {
@@ -275,7 +274,7 @@ impl Roll {
         }
     }
 
-    /// Whether an answer is to a request of this leader about that segment.
+    /// Whether `ticket` matches this leader's request for `segment`.
     fn fits(&self, ticket: Ticket, segment: SegmentId) -> bool {
         ticket == self.ticket(segment)
     }
@@ -391,7 +390,7 @@ impl Roll {
         [seal, successor, prepare].into_iter().flatten().min()
     }
 
-    /// When a preparation can begin that waits for nothing but time.
+    /// When the next preparation starts if no other event occurs.
     fn next_preparation(&self) -> Option<Duration> {
         if self.active.trigger.is_some() {
             return Some(self.pause_until);

@@ -9,12 +9,12 @@ use crate::{Action, PrepareFailure};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Successor {
     None,
-    /// Asked for, and asked for again at `again`.
+    /// Requested; retried at `again`.
     Asked {
         id: SegmentId,
         again: Duration,
     },
-    /// A try failed. The next is made at `again`, under the same id.
+    /// An attempt failed; retried with the same id at `again`.
     Pausing {
         id: SegmentId,
         again: Duration,
@@ -22,8 +22,8 @@ pub(super) enum Successor {
     Ready {
         id: SegmentId,
     },
-    /// Never to be used. `hold`: it was written to, and nothing from that offset on is acknowledged
-    /// before its abandonment is committed.
+    /// Never to be used. If it was written to, nothing from offset `hold` on is acknowledged until the abandonment
+    /// commits.
     Abandoning {
         id: SegmentId,
         again: Duration,
@@ -75,8 +75,7 @@ impl Successor {
 }
 
 impl Roll {
-    /// Begins a preparation if one is due. Not while the segment before the active one is unsealed:
-    /// at most two segments of a partition are.
+    /// Requests a successor if one is due. Waits for the previous seal, so that at most two segments are unsealed.
     pub(super) fn ask_for_successor(
         &mut self,
         actions: &mut Vec<Action>,
@@ -109,7 +108,7 @@ impl Roll {
         self.now.saturating_add(self.patience.answer)
     }
 
-    /// Makes the requests again that were not answered in time.
+    /// Retries requests whose deadline has passed.
     pub(super) fn repeat(
         &mut self,
         actions: &mut Vec<Action>,
@@ -173,7 +172,7 @@ impl Roll {
         }
     }
 
-    /// When the next try is due. Each pause is twice as long as the one before.
+    /// Returns the time of the next attempt and doubles the backoff.
     fn pause_before_next(&mut self) -> Duration {
         let until = self.now.saturating_add(self.pause);
         self.pause = self

@@ -6,7 +6,6 @@ use std::task::Poll;
 
 use crate::Ticket;
 
-/// What a call is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Place,
@@ -17,7 +16,6 @@ pub(super) enum Kind {
     Tail,
 }
 
-/// A call that was made.
 pub(super) type Call<A> = Pin<Box<dyn Future<Output = A> + Send>>;
 
 struct Made<A> {
@@ -26,7 +24,7 @@ struct Made<A> {
     call: Call<A>,
 }
 
-/// Calls under way.
+/// The calls in flight.
 pub(super) struct Calls<A> {
     calls: Vec<Made<A>>,
 }
@@ -45,13 +43,13 @@ impl<A> Calls<A> {
         self.calls.iter().filter(same).count()
     }
 
-    /// Drops the calls of these kinds about `ticket`.
+    /// Cancels the calls of these kinds for `ticket`.
     pub(super) fn drop_all(&mut self, kinds: &[Kind], ticket: Ticket) {
         self.calls
             .retain(|call| call.ticket != ticket || !kinds.contains(&call.kind));
     }
 
-    /// Drops the call about `ticket` that was made first.
+    /// Cancels the oldest call of this kind for `ticket`.
     pub(super) fn drop_oldest(&mut self, kind: Kind, ticket: Ticket) {
         let same = |call: &Made<A>| call.kind == kind && call.ticket == ticket;
         if let Some(at) = self.calls.iter().position(same) {
@@ -59,7 +57,7 @@ impl<A> Calls<A> {
         }
     }
 
-    /// The next answer. Never, where no call is under way.
+    /// Waits for the next response. Never completes if no call is in flight.
     pub(super) async fn next(&mut self) -> A {
         poll_fn(|context| {
             for at in 0..self.calls.len() {

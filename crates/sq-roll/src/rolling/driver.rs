@@ -13,8 +13,8 @@ use crate::{
     Event, PrepareFailure, Request, Seal, SegmentId, SourceError, SuccessorSource, Ticket, Trigger,
 };
 
-/// How many calls about the same thing are under way at most. One may never be answered, so the oldest
-/// is given up for a further one; one that is only slow has time for so many repeats.
+/// The maximum in-flight attempts per request. A call may hang, so a further retry cancels the oldest; a slow call has
+/// this many timeouts to finish.
 const CALLS_AT_ONCE: usize = 8;
 
 /// The background half of a [`RollingWriter`](super::RollingWriter): prepares successors and reports
@@ -36,7 +36,7 @@ struct Pending<F: FileSystem> {
     is_placed: bool,
     file: Option<Prepared<F>>,
     has_failed: bool,
-    /// How long the part of it took that took longest, of those that are done.
+    /// The latency of the slowest finished step.
     latency: Duration,
 }
 
@@ -116,7 +116,7 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
         }
     }
 
-    /// Places the successor and makes its file, at the same time.
+    /// Commits the successor's placement and creates its file, concurrently.
     fn prepare(&mut self, request: Request) {
         let ticket = request.successor;
         if let Some(other) = self.pending.take_if(|p| p.request.successor != ticket) {
@@ -144,7 +144,7 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
     fn seal(&mut self, seal: Seal) {
         let (source, shared) = (Arc::clone(&self.source), Arc::clone(&self.shared));
         let call = async move {
-            // Whoever waits for the record that crossed is woken with this, and goes first.
+            // Let the crossing record's waiter, woken at the same time, run first.
             tokio::task::yield_now().await;
             let done = until_done(&shared, || source.sealed(seal)).await;
             Answer::Sealed(seal.segment, done)
@@ -153,7 +153,7 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
     }
 
     fn abandon(&mut self, successor: Ticket) {
-        // Or else its placement might be committed behind this.
+        // Otherwise the placement could commit after the abandonment.
         self.forget(successor);
         let (source, shared) = (Arc::clone(&self.source), Arc::clone(&self.shared));
         let call = async move {
@@ -163,7 +163,7 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
         self.repeat(Kind::Abandon, successor, Box::pin(call));
     }
 
-    /// Makes a call, beside those about the same thing that were not answered yet.
+    /// Starts another attempt alongside those still in flight.
     fn repeat(&mut self, kind: Kind, ticket: Ticket, call: Call<Answer<F>>) {
         if self.calls.count(kind, ticket) >= CALLS_AT_ONCE {
             self.calls.drop_oldest(kind, ticket);
@@ -220,13 +220,13 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
         pending.filter(|pending| pending.request.successor == ticket)
     }
 
-    /// The successor is ready, if all of it is. Else its file is made, if it needs one.
+    /// Reports the successor ready if all steps are done, or starts creating its file if it needs one.
     fn finish(&mut self) {
         let Some(pending) = &self.pending else {
             return;
         };
         let successor = pending.request.successor;
-        // No append may come between what is seen and what is done.
+        // Hold the lock so that no append runs between the check and the update.
         let mut core = self.shared.core.lock();
         if pending.file.is_none() && needs_file(&core, &self.reader) {
             drop(core);
@@ -241,7 +241,7 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
             return;
         };
         let latency = pending.file.is_some().then_some(pending.latency);
-        // Another that is not wanted any more is removed by being dropped.
+        // Dropping the file of an obsolete successor deletes it.
         if core.roll.successor() == Some(successor.segment) {
             core.unmade = pending.file.is_none().then_some(successor.segment);
             core.prepared = pending.file;
@@ -259,7 +259,7 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
         let Some(pending) = self.pending_for(ticket) else {
             return;
         };
-        // On a full disk each log comes here every few seconds.
+        // Warn only once: on a full disk every log gets here every few seconds.
         if std::mem::replace(&mut pending.has_failed, true) {
             tracing::debug!(successor = %ticket, %error, "cannot prepare the next segment; will retry");
         } else {
@@ -283,7 +283,7 @@ impl<F: FileSystem, S: SuccessorSource> Driver<F, S> {
         }
     }
 
-    /// The source says that this leader is none any more.
+    /// Stops the state machine if the source reports fencing or deletion.
     fn stop(&self, error: &SourceError) {
         match error {
             SourceError::Fenced(epoch) => self.tell(Event::Fenced { epoch: *epoch }),
@@ -319,16 +319,16 @@ impl<F: FileSystem, S: SuccessorSource> std::fmt::Debug for Driver<F, S> {
     }
 }
 
-/// Whether a successor is ready only with its file. An emptied log that ends its segment may be idle for good, and
-/// a file would take a segment's room: on a full disk, what the emptied segment holds.
+/// Whether the successor needs its file to be ready. An emptied log may stay idle forever, and a file would take a
+/// segment's worth of space: on a full disk, the space of the emptied segment.
 fn needs_file<F: FileSystem>(core: &Core<F>, reader: &LogReader<F>) -> bool {
-    // With what is being written.
+    // `next_offset` includes writes in flight.
     let is_emptied = reader.start_offset() == core.roll.next_offset();
     let is_lost = core.roll.trigger() == Some(Trigger::Failure);
     !is_emptied || !core.roll.is_ending() || is_lost
 }
 
-/// Makes a successor's file in the log's turn.
+/// Creates a successor's file under a preparation permit.
 async fn make_file<F: FileSystem>(
     shared: Arc<Shared<F>>,
     preparer: Arc<Preparer<F>>,
@@ -347,7 +347,7 @@ async fn make_file<F: FileSystem>(
     Answer::File(successor, worked.saturating_sub(began), made)
 }
 
-/// Makes a call again and again until it succeeds, or will never be wanted any more.
+/// Retries a call until it succeeds, the leader is fenced or the partition is deleted.
 async fn until_done<F, T>(
     shared: &Shared<F>,
     mut call: impl FnMut() -> T,

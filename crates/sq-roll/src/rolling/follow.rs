@@ -7,26 +7,26 @@ use super::shared::{Core, Work};
 use super::writer::RollingWriter;
 use crate::{Event, SegmentId, State, Switch, Ticket};
 
-/// How the writer stands to what the machine says.
+/// The writer's state once it matches the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Condition {
-    /// The active segment takes writes, or nothing is written any more.
+    /// The active segment is writable, or the state machine has stopped.
     Good,
-    /// It takes none any more, and there is no other yet.
+    /// The active segment is unwritable and has no successor yet.
     Ended,
 }
 
-/// What brings the writer to where the machine is.
+/// The next step that aligns the writer with the state machine.
 enum Step {
     None(Condition),
     Switch(Switch),
     Begin(SegmentId),
-    /// Nothing does: the log's end was moved.
+    /// They cannot be aligned: the log end was moved.
     Lost,
 }
 
 impl<F: FileSystem> RollingWriter<F> {
-    /// Brings the writer to where the machine is, and tells the machine what became of the segment.
+    /// Aligns the writer with the state machine, and reports a segment that ended.
     pub(super) async fn take_over(&mut self) -> Result<Condition> {
         loop {
             match self.next_step() {
@@ -44,7 +44,7 @@ impl<F: FileSystem> RollingWriter<F> {
         self.report_previous(&mut core);
         let active = self.writer.active_segment();
         let segment = core.roll.active();
-        // What was dropped in the middle of its write has ended the segment.
+        // An append cancelled in mid-write has ended the segment.
         if std::mem::take(&mut core.was_dropped)
             && active.is_none_or(|active| active.id != segment.0)
         {
@@ -76,10 +76,10 @@ impl<F: FileSystem> RollingWriter<F> {
             if core.roll.is_ending() {
                 return Step::None(Condition::Ended);
             }
-            // Retention ends a segment in good order, and leaves nothing that has to be written again.
+            // Retention ends a segment cleanly, with nothing to rewrite.
             let is_lost = self.has_failed || self.writer.unsynced_since().is_some();
             let event = if is_lost || is_empty {
-                // A mark's sync is not told to the machine.
+                // The state machine has not seen syncs of sync markers.
                 let end = self.writer.durable_offset();
                 let _ = shared.tell(&mut core, Event::Durable { segment, end });
                 Event::ReplicaFailed { segment }
@@ -114,16 +114,15 @@ impl<F: FileSystem> RollingWriter<F> {
         active.is_some_and(|active| active.id == segment.0)
     }
 
-    /// Whether another leads, or the partition is deleted.
+    /// Whether the leader is fenced or the partition is deleted.
     pub(super) fn is_stopped(&self) -> bool {
         self.shared.core.lock().roll.state() == State::Stopped
     }
 
-    /// Makes a switch that the machine has decided on.
+    /// Performs a switch that the state machine decided on.
     ///
     /// # Errors
-    /// Nothing is written to the successor, as the log is read-only or its file can't be made now. The switch is
-    /// still to be made.
+    /// The log is read-only or the successor's file cannot be created. The switch stays pending.
     pub(super) async fn make_switch(&mut self, switch: &Switch) -> Result<()> {
         if self.switch_unsynced(switch) {
             self.finish_switch(switch);
@@ -131,18 +130,17 @@ impl<F: FileSystem> RollingWriter<F> {
         }
         let segment = switch.from;
         if self.writer.unsynced_since().is_some() && self.writer.active_segment().is_some() {
-            // What a failure leaves is seen below.
+            // A failure shows in the durable offset below.
             let _ = self.writer.sync().await;
         }
-        // A sync that was under way when the switch was decided on tells nothing, nor how it ended.
+        // Report the outcome of any sync that was in flight when the switch was decided.
         let end = self.writer.durable_offset();
         self.tell(Event::Durable { segment, end });
         if end < switch.end {
             {
                 let mut core = self.shared.core.lock();
                 core.switch.take_if(|next| next.to == switch.to);
-                // A machine that has stopped takes nothing back, nor does it have anything discarded that it had
-                // decided to go to.
+                // A stopped state machine neither undoes the switch nor discards its target.
                 if core.roll.state() == State::Stopped {
                     core.prepared = None;
                 }
@@ -155,7 +153,7 @@ impl<F: FileSystem> RollingWriter<F> {
             (core.prepared.take(), core.unmade == Some(switch.to))
         };
         if let Some(prepared) = prepared {
-            // None is armed, unless the switch to it came to nothing.
+            // A file is armed here only if an earlier switch to it was aborted.
             drop(self.writer.disarm());
             let _ = self.writer.arm(prepared);
         }
@@ -204,7 +202,7 @@ impl<F: FileSystem> RollingWriter<F> {
         self.has_failed = false;
         let active = self.writer.active_segment();
         let mut core = self.shared.core.lock();
-        // Another may have been decided on meanwhile.
+        // Another switch may be pending by now.
         core.switch.take_if(|next| next.to == switch.to);
         if let Some(active) = active
             && active.id == core.roll.active().0

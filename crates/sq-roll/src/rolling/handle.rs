@@ -59,7 +59,7 @@ impl<F: FileSystem> RollHandle<F> {
         let segment = {
             let mut core = self.shared.core.lock();
             if core.switch.is_some() {
-                // One has just ended, and nothing is in the next yet.
+                // A switch is pending, so the new segment is still empty.
                 return;
             }
             let segment = core.roll.active();

@@ -19,7 +19,7 @@ pub struct RollHistory {
     node: Node,
     topic: TopicName,
     partition: u32,
-    /// How many records are kept.
+    /// The maximum number of records kept.
     most: usize,
     kept: VecDeque<Arc<RollRecord>>,
     draft: Draft,
@@ -28,17 +28,17 @@ pub struct RollHistory {
     gaps: Gaps,
 }
 
-/// What is known so far of the active segment's roll.
+/// Measurements so far for the active segment's roll.
 #[derive(Clone, Copy, Debug, Default)]
 struct Draft {
     soft_mark: Option<Mark>,
     request: Option<Mark>,
     ready: Option<Mark>,
-    /// How long appends waited for it.
+    /// How long appends waited for the successor.
     waited: Duration,
 }
 
-/// A roll whose switch is decided on.
+/// A roll that has switched but whose record is incomplete.
 #[derive(Debug)]
 struct Finishing {
     record: RollRecord,
@@ -46,7 +46,7 @@ struct Finishing {
     last_ack: Option<Duration>,
     /// A record of the new segment was acknowledged.
     is_acknowledged: bool,
-    /// And a reader has it to read.
+    /// The new segment's first record is readable.
     is_seen: bool,
 }
 
@@ -197,7 +197,7 @@ impl RollHistory {
     }
 }
 
-/// The times between acknowledgements.
+/// Recent intervals between acknowledgements.
 #[derive(Clone, Debug, Default)]
 struct Gaps {
     last: VecDeque<Duration>,
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn as_many_records_are_kept_as_are_wanted() {
-        // One was kept where none was wanted.
+        // Regression: a limit of zero kept one record.
         for most in [0, 1, 3] {
             let node = Node::new(Arc::new(VirtualClock::new()), 1);
             let mut told = node.subscribe();
@@ -260,7 +260,7 @@ mod tests {
                 };
                 history.switched(&switch, mark);
             }
-            // The last roll is not over.
+            // The last roll is still incomplete.
             let kept: Vec<u64> = history.records().iter().map(|r| r.end).collect();
             let last: Vec<u64> = (0..5).skip(5 - most).collect();
             assert_eq!(kept, last);

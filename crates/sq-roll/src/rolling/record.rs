@@ -46,12 +46,12 @@ pub struct RollRecord {
     pub overrun_bytes: u64,
     /// How long appends waited for this roll.
     pub waited: Duration,
-    /// From the last acknowledgement in the old segment to the first in the new, as a producer gets
-    /// them. `None` where there was no earlier one, or no later one before the next roll.
+    /// From the old segment's last acknowledgement to the new segment's first. `None` if there was no earlier one, or
+    /// no later one before the next roll.
     pub producer_gap: Option<Duration>,
     /// From the old segment's last acknowledgement until the next record was readable.
     pub tail_gap: Option<Duration>,
-    /// The median time between two acknowledgements, of the last 64 that were not at a roll.
+    /// The median of the last 64 intervals between acknowledgements, excluding those across a roll.
     pub usual_gap: Option<Duration>,
 }
 
@@ -61,7 +61,7 @@ impl RollRecord {
         self.ready.at.saturating_sub(self.request.at)
     }
 
-    /// Says so where what happens is followed.
+    /// Logs the record.
     pub(super) fn trace(&self) {
         let micros = |gap: Option<Duration>| gap.map(|gap| gap.as_micros());
         tracing::info!(

@@ -19,16 +19,16 @@ use crate::{
     Ticket,
 };
 
-/// Something for the driver to do.
+/// A task for the driver.
 #[derive(Debug)]
 pub(super) enum Work {
     Prepare(Request),
-    /// Sync the segment that a switch ended at this offset.
+    /// Sync the old segment, which ends at this offset.
     Sync(Ticket, u64, SegmentSync),
     Seal(Seal),
     Abandon(Ticket),
     Discard(SegmentId),
-    /// Note when a reader has the record at this offset to read.
+    /// Record when this offset becomes readable.
     Watch(Ticket, u64),
 }
 
@@ -39,14 +39,14 @@ pub(super) enum DriverState {
     Gone,
 }
 
-/// What the writer of a log and its driver share.
+/// State shared by a log's writer and driver.
 pub(super) struct Shared<F: FileSystem> {
     pub(super) core: Mutex<Core<F>>,
-    /// There is something for the driver.
+    /// Wakes the driver.
     news: Notify,
-    /// What appends wait for may have come.
+    /// Wakes stalled appends.
     pub(super) relief: Notify,
-    /// The successor is needed from now on.
+    /// Notified when the successor becomes urgent.
     pub(super) hurry: Notify,
     pub(super) node: Node,
     pub(super) key: u64,
@@ -54,35 +54,35 @@ pub(super) struct Shared<F: FileSystem> {
     ids: SegmentIds,
 }
 
-/// What is behind the lock. Nobody holds that over an await.
+/// The locked state. The lock is never held across an await.
 pub(super) struct Core<F: FileSystem> {
     pub(super) roll: Roll,
     pub(super) slack: Slack,
     pub(super) history: RollHistory,
     actions: Vec<Action>,
-    /// For the driver.
+    /// The driver's queue.
     work: VecDeque<Work>,
-    /// For the driver behind the [`Crossing`].
+    /// Driver work deferred until the [`Crossing`] ends.
     held: VecDeque<Work>,
     is_crossing: bool,
-    /// What the machine gave a place to and is not written yet: bytes, and records.
+    /// The bytes and records that have offsets but are not written yet.
     pub(super) placed: Option<(u64, u64)>,
-    /// An append was dropped before its write was over, and the writer has not looked since.
+    /// An append was cancelled in mid-write, and the writer has not handled that yet.
     pub(super) was_dropped: bool,
-    /// What came meanwhile.
+    /// Events deferred while `placed` is set.
     pub(super) inbox: Vec<Event>,
     /// The successor's file, for the writer.
     pub(super) prepared: Option<Prepared<F>>,
-    /// A successor that is ready without a file: whoever appends there first makes it.
+    /// A successor that is ready without a file. The first append to it creates one.
     pub(super) unmade: Option<SegmentId>,
-    /// A switch that was decided on, until the writer has made it.
+    /// A switch that the writer has yet to perform.
     pub(super) switch: Option<Switch>,
-    /// Since when appends wait, or fail.
+    /// When appends began to stall or fail.
     pub(super) stalled_since: Option<Duration>,
-    /// How long this try to make a successor's file has left the disk to appends.
+    /// How long the current file preparation has paused in favor of appends.
     pub(super) paused: Duration,
     pub(super) driver: DriverState,
-    /// When the driver will look by itself.
+    /// The driver's next timer wake-up.
     driver_wakes_at: Option<Duration>,
     pub(super) is_closed: bool,
 }
@@ -129,7 +129,7 @@ impl<F: FileSystem> Shared<F> {
         }
     }
 
-    /// Where the marks of the active segment are by now.
+    /// The active segment's current limits.
     pub(super) fn limits(&self, slack: &Slack) -> Limits {
         let limits = self.node.limits(slack);
         match self.settings.mode {
@@ -138,7 +138,7 @@ impl<F: FileSystem> Shared<F> {
         }
     }
 
-    /// When the successor is needed: now, or when the active segment will be at its cap.
+    /// When the successor is needed: now, or when the active segment reaches its cap.
     pub(super) fn due(&self, core: &Core<F>) -> Duration {
         let now = self.node.now();
         if core.needs_successor() {
@@ -148,7 +148,7 @@ impl<F: FileSystem> Shared<F> {
         core.slack.due(now, core.roll.limits(), bytes, age)
     }
 
-    /// Tells the machine what happened, and sees to what it wants. The answer is that to an append.
+    /// Applies an event to the state machine and dispatches its actions. Fails if an append is refused.
     pub(super) fn tell(&self, core: &mut Core<F>, event: Event) -> Result<(), Refusal> {
         let now = self.node.now();
         let before = core.roll.active_bytes();
@@ -186,8 +186,8 @@ impl<F: FileSystem> Shared<F> {
         answer
     }
 
-    /// [`tell`](Self::tell) for whoever is not the writer. A switch is no answer to it while something
-    /// has a place on the old segment that may never be written there: then it is told behind that.
+    /// [`tell`](Self::tell) for callers other than the writer. Defers the event while a write is in flight: it could
+    /// cause a switch after offsets that may never be written to the old segment.
     pub(super) fn tell_between(&self, core: &mut Core<F>, event: Event) {
         if core.placed.is_some() {
             core.inbox.push(event);
@@ -196,7 +196,7 @@ impl<F: FileSystem> Shared<F> {
         }
     }
 
-    /// Tells the machine what came while something was being written.
+    /// Applies the events deferred during a write.
     pub(super) fn take_in(&self, core: &mut Core<F>) {
         if core.inbox.is_empty() {
             return;
@@ -233,7 +233,7 @@ impl<F: FileSystem> Shared<F> {
                 core.switch = Some(switch);
                 self.relief.notify_waiters();
             }
-            // The writer has not made the switch, or has undone it.
+            // The writer has not performed the switch, or has undone it.
             Action::Reopen { .. } => {
                 core.switch = None;
                 core.history.reopened();
@@ -261,7 +261,7 @@ impl<F: FileSystem> Shared<F> {
         }
     }
 
-    /// What the segment holds besides what was appended: its header, marks.
+    /// Accounts for segment bytes other than appends: the header and sync markers.
     pub(super) fn account(&self, core: &mut Core<F>, bytes: u64) {
         let more = bytes.saturating_sub(core.roll.active_bytes());
         if more > 0 {
@@ -269,7 +269,7 @@ impl<F: FileSystem> Shared<F> {
         }
     }
 
-    /// Takes back what was given a place and not written.
+    /// Withdraws offsets that were assigned but not written.
     pub(super) fn withdraw(&self, core: &mut Core<F>) {
         if let Some((bytes, records)) = core.placed.take() {
             let _ = self.tell(core, Event::Withdrawn { bytes, records });
@@ -277,7 +277,7 @@ impl<F: FileSystem> Shared<F> {
         }
     }
 
-    /// An append of so many bytes was acknowledged.
+    /// Records an acknowledged append.
     pub(super) fn acknowledged(&self, core: &mut Core<F>, bytes: u64) {
         let now = self.node.now();
         core.slack.appended(now, bytes);
@@ -285,8 +285,7 @@ impl<F: FileSystem> Shared<F> {
         core.history.acknowledged(now);
     }
 
-    /// All that was acknowledged is durable. Who waits next does so for the whole time, unless appends still have
-    /// nowhere to go.
+    /// Called once all acknowledged records are durable. Resets the stall timer unless a successor is still needed.
     pub(super) fn synced(&self) {
         let mut core = self.core.lock();
         if !core.needs_successor() {
@@ -294,18 +293,18 @@ impl<F: FileSystem> Shared<F> {
         }
     }
 
-    /// When the driver has to look, if nothing is told before.
+    /// The driver's next deadline if no event comes first.
     fn deadline(&self, core: &Core<F>) -> Option<Duration> {
         let longest = self.settings.longest_wait;
         let stall = core
             .stalled_since
             .map(|since| since.saturating_add(longest));
-        // Those who fail at once need nobody to wake them.
+        // After the stall timeout, appends fail at once and need no wake-up.
         let stall = stall.filter(|at| *at > self.node.now());
         [stall, core.roll.deadline()].into_iter().flatten().min()
     }
 
-    /// Not while a record crosses: that is seen to behind it.
+    /// Wakes the driver for new work or an earlier deadline. Deferred until a crossing ends.
     pub(super) fn wake_driver_in_time(&self, core: &Core<F>) {
         if core.is_crossing {
             return;
@@ -316,8 +315,8 @@ impl<F: FileSystem> Shared<F> {
         }
     }
 
-    /// Does what is due by now and takes what there is to do, and how long the driver may sleep then, at
-    /// most for ever. `None` if the log is closed.
+    /// Handles expired deadlines and takes the queued work. Returns how long the driver may sleep, or `None` if the log
+    /// is closed.
     pub(super) fn take_work(&self, work: &mut VecDeque<Work>) -> Option<Duration> {
         let now = self.node.now();
         let mut core = self.core.lock();
@@ -360,13 +359,13 @@ impl<F: FileSystem> fmt::Debug for Shared<F> {
 }
 
 impl<F: FileSystem> Core<F> {
-    /// Whether the successor is needed by now: the active segment is past its cap, or takes nothing more.
+    /// Whether the successor is needed now: the active segment is past its cap or ending.
     fn needs_successor(&self) -> bool {
         let state = self.roll.state();
         self.roll.is_ending() || matches!(state, State::Overrun | State::Backpressure)
     }
 
-    /// Leaves something to the driver.
+    /// Queues work for the driver.
     pub(super) fn ask(&mut self, work: Work) {
         if self.is_crossing {
             self.held.push_back(work);
@@ -376,10 +375,9 @@ impl<F: FileSystem> Core<F> {
     }
 }
 
-/// The time from a switch that an append brings about until that append is written, or comes to nothing.
+/// A guard held from an append's switch until that append completes or fails.
 ///
-/// What the switch leaves to the driver waits for its end: a commit of the metadata is a sync as well, and
-/// the record that crosses would share the disk with it.
+/// It defers the driver's work: a metadata commit also syncs, and would compete with the crossing record for the disk.
 pub(super) struct Crossing<F: FileSystem>(pub(super) Arc<Shared<F>>);
 
 impl<F: FileSystem> Drop for Crossing<F> {
@@ -392,8 +390,8 @@ impl<F: FileSystem> Drop for Crossing<F> {
     }
 }
 
-/// The time from when an append has a place until its write is over. If it is dropped before, the place is taken
-/// back: the log may be idle from then on, and others have something to tell the machine.
+/// A guard held from offset assignment until the write ends. Dropping it early withdraws the offsets, since the log may
+/// then stay idle and deferred events must still be applied.
 pub(super) struct Placed<F: FileSystem>(Option<Arc<Shared<F>>>);
 
 impl<F: FileSystem> Placed<F> {
@@ -401,7 +399,7 @@ impl<F: FileSystem> Placed<F> {
         Self(Some(Arc::clone(shared)))
     }
 
-    /// The writer sees to what is left of it.
+    /// Disarms the guard; the writer handles the outcome.
     pub(super) fn end(mut self) {
         self.0 = None;
     }

@@ -14,12 +14,12 @@ use crate::State;
 pub(super) enum Stall {
     /// The segment is at its hard limit.
     Full,
-    /// It takes no further write.
+    /// The segment accepts no more writes.
     Ended,
 }
 
 impl<F: FileSystem> Shared<F> {
-    /// Waits until appends may go on. `false`: for too long.
+    /// Waits for the stall to end. Returns `false` on giving up.
     pub(super) async fn wait(&self, stall: Stall) -> bool {
         let began = self.node.now();
         loop {
@@ -39,7 +39,7 @@ impl<F: FileSystem> Shared<F> {
         }
     }
 
-    /// Whether appends have waited for long enough.
+    /// Whether the stall timed out, the log closed or the driver stopped.
     fn gives_up(&self, core: &mut Core<F>) -> bool {
         let now = self.node.now();
         let since = *core.stalled_since.get_or_insert(now);
@@ -49,19 +49,18 @@ impl<F: FileSystem> Shared<F> {
     }
 }
 
-/// The longest pause of a preparation. An append that meets a piece takes longer; between two of them,
-/// hundreds go on undisturbed.
+/// The longest pause in a preparation. An append that overlaps a chunk is slower, but hundreds run undisturbed between
+/// two chunks.
 const LONGEST_PAUSE: Duration = Duration::from_millis(40);
 
-/// The shortest: timers are no finer.
+/// The shortest pause, which is the timer resolution.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
 
-/// Which part of the time until the successor is needed may pass in pauses: the slack is twice what a
-/// preparation takes without them, and the rate may rise.
+/// Pauses may use one part in this many of the time left. The slack is twice the unpaced preparation time, and the
+/// write rate may rise.
 const PART_IN_PAUSES: u32 = 4;
 
-/// The pause between two of so many pieces, where the successor is needed after so long; `None` where there
-/// is no time for one.
+/// The pause between `pieces` chunks if the successor is needed in `left`, or `None` if there is no time to pause.
 fn pause(left: Duration, pieces: u64) -> Option<Duration> {
     let pieces = u32::try_from(pieces.max(1)).unwrap_or(u32::MAX);
     let pause = left / PART_IN_PAUSES / pieces;
@@ -70,7 +69,7 @@ fn pause(left: Duration, pieces: u64) -> Option<Duration> {
 
 #[async_trait]
 impl<F: FileSystem> Pace for Shared<F> {
-    /// It ends as soon as the successor is needed, or another log waits for its turn to make one's file.
+    /// Ends early if the successor is needed or another log is waiting for a permit.
     async fn pause(&self, pieces: u64) {
         let hurry = self.hurry.notified();
         let due = self.due(&self.core.lock());

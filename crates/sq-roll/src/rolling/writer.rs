@@ -37,7 +37,7 @@ use crate::{
 pub struct RollingWriter<F: FileSystem> {
     pub(super) writer: WalWriter<F>,
     pub(super) shared: Arc<Shared<F>>,
-    /// The machine's active segment has, or had, its file.
+    /// The file of the state machine's active segment was created.
     pub(super) is_begun: bool,
     /// A write of the active segment failed.
     pub(super) has_failed: bool,
@@ -52,11 +52,11 @@ impl<F: FileSystem> Drop for CloseOnDrop<F> {
     }
 }
 
-/// What the machine said about an append.
+/// The state machine's placement of an append.
 struct Place {
-    /// How many frames have one.
+    /// The number of frames placed.
     count: usize,
-    /// What is to be made first.
+    /// A switch to perform before writing.
     switch: Option<Switch>,
 }
 
@@ -163,13 +163,13 @@ impl<F: FileSystem> RollingWriter<F> {
         }
     }
 
-    /// Whether the log has no record.
+    /// Whether the log has no records.
     fn is_bare(&self) -> bool {
         let reader = self.writer.reader();
         self.writer.unsynced_since().is_none() && reader.start_offset() == reader.end_offset()
     }
 
-    /// What is to go where the active segment's records were all deleted: it holds room for nothing.
+    /// An expiry that frees the active segment if all its records were deleted.
     fn expiry_of_nothing(&self) -> Option<Expiry> {
         let active = self.writer.active_segment()?;
         let purge_to = self.writer.reader().end_offset();
@@ -180,8 +180,7 @@ impl<F: FileSystem> RollingWriter<F> {
         })
     }
 
-    /// Lets go of a segment that the log has left and that holds nothing any more, on a disk that has no room
-    /// elsewhere. Retention would do so with its next check.
+    /// Deletes an empty former segment on a full disk, without waiting for the next retention check.
     async fn make_room(&mut self) {
         let nothing = self.expiry_of_nothing().filter(|_| !self.is_in_step());
         if let Err(error) = self.writer.expire(nothing).await {
@@ -189,8 +188,7 @@ impl<F: FileSystem> RollingWriter<F> {
         }
     }
 
-    /// Leaves the successor's file to the append that goes there, where one was prepared for a log that is left with
-    /// nothing.
+    /// Deletes an emptied log's prepared file. The next append creates it again.
     fn keep_no_file(&self) {
         if self.writer.active_segment().is_some() || !self.is_bare() {
             return;
@@ -206,7 +204,7 @@ impl<F: FileSystem> RollingWriter<F> {
         }
     }
 
-    /// Asks the machine for a place for as many of `frames` as fit one segment, and at least for so many.
+    /// Assigns offsets to as many of `frames` as fit one segment, and to no fewer than `at_least`.
     fn place(&mut self, frames: &[Append], at_least: usize) -> Result<Place, Refusal> {
         let mut core = self.shared.core.lock();
         let limits = self.shared.limits(&core.slack);
@@ -238,8 +236,7 @@ impl<F: FileSystem> RollingWriter<F> {
         Ok(Place { count, switch })
     }
 
-    /// Makes the switch that an append brings about, and has those of the frames behind it written with
-    /// it that fit as well. Returns how many these are.
+    /// Performs an append's switch, then places the frames of `behind` that fit the same write. Returns their count.
     async fn cross(&mut self, switch: &Switch, behind: &[Append]) -> Result<usize> {
         self.make_switch(switch).await?;
         Ok(self.place(behind, 0).map_or(0, |place| place.count))
@@ -275,7 +272,7 @@ impl<F: FileSystem> RollingWriter<F> {
         let _ = self.shared.tell(&mut core, Event::Durable { segment, end });
     }
 
-    /// Writes frames that have a place, and says how many went into one write.
+    /// Writes placed frames. Returns how many went into one write.
     async fn write(&mut self, frames: &[Append]) -> Result<usize> {
         let count = LogWriter::append(&mut self.writer, frames).await?;
         let (bytes, records) = size(frames.get(count..).unwrap_or_default());
@@ -294,7 +291,7 @@ impl<F: FileSystem> RollingWriter<F> {
         Ok(count)
     }
 
-    /// Writes as many of `frames` as fit one segment, at least one, and says how many.
+    /// Writes as many of `frames` as fit one segment, at least one. Returns the count.
     async fn append_some(&mut self, frames: &[Append]) -> Result<usize> {
         let Some(first) = frames.first() else {
             return Ok(0);
@@ -306,7 +303,7 @@ impl<F: FileSystem> RollingWriter<F> {
                 continue;
             }
             match self.sync_before_switch(first.frame_len() as u64).await {
-                // The segment goes on, and the next try would find the same.
+                // The segment stays active, so a retry would fail the same way.
                 Err(error) if self.is_in_step() => return Err(error),
                 Err(error) => {
                     failure = Some(error);
@@ -320,7 +317,7 @@ impl<F: FileSystem> RollingWriter<F> {
                 Err(Refusal::Backpressure) => return Err(self.gave_up(None).await),
                 Err(refusal) => return Err(self.stopped(&refusal.to_string())),
             };
-            // Ends with this append, however that ends.
+            // Dropped when this append ends, whatever its outcome.
             let _crossing = switch.is_some().then(|| Crossing(Arc::clone(&self.shared)));
             let placed = Placed::new(&self.shared);
             if let Some(switch) = &switch {
@@ -345,8 +342,8 @@ impl<F: FileSystem> RollingWriter<F> {
         }
     }
 
-    /// Ends a segment that takes writes and had no room for one, if there is a successor to go to. Returns
-    /// whether there is. While the reserve is given back appends are refused there as well.
+    /// Ends a writable segment that ran out of space, if a successor is ready, and returns whether it did. Does nothing
+    /// while the reserve is released, because the successor would reject appends too.
     fn leaves_for_room(&self, error: &Error) -> bool {
         let reserve = self.writer.config().reserve.as_ref();
         let is_refused = reserve.is_some_and(Reserve::is_given_back);
@@ -359,8 +356,7 @@ impl<F: FileSystem> RollingWriter<F> {
         core.switch.is_some()
     }
 
-    /// Waits for a successor, after `failure`. A log that is read-only has no use for one yet, and says so at once
-    /// where something waits to be written again.
+    /// Waits for a successor after `failure`. Fails at once if the log is read-only and has records to rewrite.
     async fn wait_for_successor(&mut self, failure: &mut Option<Error>) -> Result<()> {
         if let Err(error @ Error::ReadOnly { .. }) = self.sync_writer().await {
             return Err(error);
@@ -371,7 +367,7 @@ impl<F: FileSystem> RollingWriter<F> {
         Err(self.gave_up(failure.take()).await)
     }
 
-    /// Why nothing goes on: what failed before, the disk has no room for a successor, or there is none.
+    /// The error for a stall that gave up: the earlier failure, a full disk, or no successor.
     async fn gave_up(&self, failure: Option<Error>) -> Error {
         if let Some(failure) = failure {
             return failure;
@@ -393,7 +389,7 @@ impl<F: FileSystem> RollingWriter<F> {
     }
 }
 
-/// The bytes and records of frames.
+/// The total bytes and records of `frames`.
 fn size(frames: &[Append]) -> (u64, u64) {
     frames.iter().fold((0, 0), |(bytes, records), frame| {
         let more = u64::from(frame.record_count());
@@ -427,7 +423,7 @@ impl<F: FileSystem> LogWriter<F> for RollingWriter<F> {
             }
             match self.sync_writer().await {
                 Err(error) if self.is_in_step() => return Err(error),
-                // No successor comes any more.
+                // No successor will arrive.
                 Err(_) if self.is_stopped() => {
                     return Err(self.stopped("the leader is fenced or the partition is deleted"));
                 }
@@ -440,8 +436,8 @@ impl<F: FileSystem> LogWriter<F> for RollingWriter<F> {
     }
 
     async fn close(mut self) -> Result<()> {
-        // What a failed sync left in memory may need the driver to find it a place. However long others waited for
-        // that in vain, this is its last chance.
+        // Records left in memory by a failed sync may need a successor. This is their last chance, so reset the stall
+        // timer.
         self.shared.core.lock().stalled_since = None;
         let synced = self.sync().await;
         let Self {
@@ -459,7 +455,7 @@ impl<F: FileSystem> LogWriter<F> for RollingWriter<F> {
             }
             gone.await;
         }
-        // Removed by the writer as it closes.
+        // The writer deletes the file as it closes.
         drop(shared.core.lock().prepared.take());
         let closed = writer.close().await;
         synced.and(closed)

@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// How many preparations are remembered. What they cost drifts, so older ones say nothing.
+/// The number of samples kept. Latency drifts, so older ones are irrelevant.
 const REMEMBERED: usize = 1024;
-/// Fewer than these say little.
+/// The fewest samples that are trusted.
 const ENOUGH: usize = 8;
 
 /// Recent latencies of successful preparations, including queueing. Share one per node: a single
@@ -13,9 +13,9 @@ const ENOUGH: usize = 8;
 #[derive(Clone, Debug, Default)]
 pub struct Latencies {
     last: VecDeque<Duration>,
-    /// The same, in order.
+    /// The same samples, sorted.
     sorted: Vec<Duration>,
-    /// How long something took that a preparation waits for.
+    /// The latency of a step that preparations wait for; a lower bound.
     hint: Option<Duration>,
 }
 
@@ -38,9 +38,8 @@ impl Latencies {
         self.hint = Some(latency);
     }
 
-    /// The time to be ready for; `None` before the first observation or hint. That is the given
-    /// percentile, up to twice where it is more than the usual one: what has a long tail has seldom shown
-    /// all of it.
+    /// The latency to plan for; `None` before the first sample or hint. The percentile is scaled by its ratio to the
+    /// median, at most 2, because samples tend to understate a long tail.
     pub(super) fn expected(&self, percentile: f64) -> Option<Duration> {
         let observed = self.percentile(0.5).zip(self.percentile(percentile));
         let observed = observed.map(|(usual, high)| {
@@ -58,7 +57,7 @@ impl Latencies {
         self.last.len() >= ENOUGH
     }
 
-    /// The shortest time that this share of them did not exceed; `None` before the first.
+    /// The latency at percentile `share`, a fraction; `None` without samples.
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,

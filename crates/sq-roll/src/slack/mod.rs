@@ -14,12 +14,11 @@ use crate::{Limits, SegmentId};
 
 /// Computes the soft marks and caps of one partition's segments.
 ///
-/// The slack between soft mark and cap has to cover the time that a preparation takes, at the rate at
-/// which the segment is written by then. Both are measured: the rate here, how long preparations take
-/// in [`Latencies`], which partitions of one node can share.
+/// The slack must cover one preparation at the segment's write rate. This type measures the rate. [`Latencies`], which
+/// a node's partitions can share, measures preparation time.
 ///
-/// Partitions that fill together would roll together, so each segment's cap is lower than the configured
-/// one by a share that is drawn from the seed and the segment's id. The hard limit stays.
+/// Partitions that fill together would roll together, so each cap is lowered by a jitter derived from the seed and the
+/// segment id. The hard limit is unchanged.
 #[derive(Clone, Debug)]
 pub struct Slack {
     settings: SlackSettings,
@@ -81,7 +80,7 @@ impl Slack {
 
     fn slack_bytes(&self, cap: u64, latencies: &Latencies) -> u64 {
         let share = self.share(latencies, |time| {
-            // The append that passes the mark may be followed by the largest there is.
+            // The largest frame may follow the append that passes the mark.
             let bytes = time.as_secs_f64() * self.rate.estimate(time) + as_f64(self.largest_frame);
             bytes / as_f64(cap).max(1.0)
         });
@@ -96,7 +95,7 @@ impl Slack {
         scale_time(cap, self.share(latencies, share))
     }
 
-    /// The slack as a share of the cap. `needed` says what share passes in a time.
+    /// The slack as a fraction of the cap. `needed` gives the fraction consumed in a given time.
     fn share(&self, latencies: &Latencies, needed: impl Fn(Duration) -> f64) -> f64 {
         let fallback = 1.0 - SoftMark::FALLBACK;
         if let SoftMark::Fraction(fraction) = self.settings.soft_mark {
@@ -108,7 +107,7 @@ impl Slack {
         let band = self.settings.band();
         let time = latency.mul_f64(self.settings.safety());
         let share = needed(time).clamp(*band.start(), *band.end());
-        // A few observations can show that more is needed, but not that less is.
+        // A few samples may raise the slack but not lower it.
         if latencies.are_enough() {
             share
         } else {
@@ -131,8 +130,8 @@ impl Slack {
     }
 }
 
-/// A number between 0 and 1 that only these two decide: the output function of `SplitMix64`
-/// (Steele, Lea, Flood, "Fast splittable pseudorandom number generators", 2014).
+/// Hashes the seed and segment to a number between 0 and 1, with the output function of `SplitMix64` (Steele, Lea,
+/// Flood, "Fast splittable pseudorandom number generators", 2014).
 fn share(seed: u64, segment: SegmentId) -> f64 {
     let mut mixed = (seed ^ segment.0).wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -162,7 +161,7 @@ fn scale(value: u64, share: f64) -> u64 {
 }
 
 fn scale_time(time: Duration, share: f64) -> Duration {
-    // Without a limit there is nothing to scale. All of a time is that time: as a float it can be too long.
+    // `MAX` means no limit. A share of 1 skips the float conversion, which could overflow.
     if time == Duration::MAX || share >= 1.0 {
         time
     } else {

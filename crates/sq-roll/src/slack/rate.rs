@@ -4,16 +4,14 @@ use std::time::Duration;
 
 use super::as_f64;
 
-/// What was written counts for less the older it is: after this time, for 1/e. The short memory sees a
-/// burst at once; the long one is right about frames that come seldom.
+/// Exponential decay time constants. The short one reacts to bursts; the long one is accurate for infrequent frames.
 const SHORT: Duration = Duration::from_millis(100);
 const LONG: Duration = Duration::from_secs(1);
-/// How many segments a rate is remembered for, counting for less with each.
+/// A peak rate is kept for this many segments, decaying with each.
 const SEGMENTS: usize = 8;
 const FADING: f64 = 0.8;
 
-/// The rate to be ready for: the highest that was seen lately. Bursts come again, and a rate that is
-/// averaged over them is too low for every one.
+/// The recent peak write rate. Bursts recur, and an average would underestimate each of them.
 #[derive(Clone, Debug)]
 pub(super) struct WriteRate {
     short: Memory,
@@ -40,8 +38,8 @@ impl WriteRate {
         self.long.segment_ended();
     }
 
-    /// The rate to be ready for over the next `horizon`, in bytes a second. A burst that is under way
-    /// counts whole, and one that is remembered for what it was over such a time.
+    /// The rate to plan for over the next `horizon`, in bytes per second. A current burst counts in full; a past one is
+    /// averaged over a similar period.
     pub(super) fn estimate(&self, horizon: Duration) -> f64 {
         if horizon < LONG {
             self.short.peak()
@@ -51,16 +49,16 @@ impl WriteRate {
     }
 }
 
-/// A rate over one memory.
+/// An exponentially decayed rate with one time constant.
 #[derive(Clone, Debug)]
 struct Memory {
     length: f64,
-    /// Bytes, faded, as of `at`.
+    /// Decayed byte count as of `at`.
     recent: f64,
     at: Duration,
-    /// Before the last append, which says nothing yet about how fast they come.
+    /// The rate before the last append, which alone says nothing about the pace.
     rate: f64,
-    /// The highest rate of this segment and of those before it.
+    /// The peak rates of this segment and earlier ones.
     peaks: [f64; SEGMENTS],
 }
 

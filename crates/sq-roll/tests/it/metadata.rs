@@ -1,4 +1,4 @@
-//! The metadata log's part, modelled: a partition's chain, and the guards of its five commands.
+//! A model of the metadata log: a partition's chain and the guards of its five commands.
 
 use crate::model::chain::{Placed, SLOTS, Stage, UNPLACED, Verdict};
 
@@ -42,14 +42,13 @@ impl Meta {
         self.elected && self.epoch == epoch
     }
 
-    /// What a request of now will say, so that it does nothing once it is late. Here ids are told apart
-    /// for ever, and so none needs to.
+    /// The attempt number that invalidates late requests. This model remembers every id, so it needs none.
     #[expect(clippy::unused_self, reason = "another metadata has to look")]
     pub(crate) fn attempt(&self) -> u32 {
         0
     }
 
-    /// `again`: without the guard that an id is prepared once only.
+    /// `again` disables the guard that an id is prepared only once.
     pub(crate) fn prepare(
         &mut self,
         slot: u8,
@@ -78,7 +77,7 @@ impl Meta {
         applies
     }
 
-    /// `again`: without the guard that a sealed segment stays as it is.
+    /// `again` disables the guard that a sealed segment never changes.
     pub(crate) fn seal(
         &mut self,
         slot: u8,
@@ -118,8 +117,7 @@ impl Meta {
         self.elected = false;
     }
 
-    /// `ends` holds what the failover keeps and `known` the highest commit it knows; `fresh` takes what
-    /// lies between.
+    /// `ends` is what the failover keeps and `known` its highest known commit; `fresh` takes the offsets between.
     pub(crate) fn elect(
         &mut self,
         epoch: u8,

@@ -8,7 +8,7 @@ use sq_roll::{Action, Event, Limits, PrepareFailure, Refusal, SegmentId, State, 
 
 use crate::support::{EPOCH, Leader, limits, ms, ticket};
 
-/// A step: an event, or one whose ticket is any that was ever handed out.
+/// An event, possibly with any ticket ever issued.
 fn event() -> impl Strategy<Value = Event> {
     let id = 1..8u64;
     let ticket = id.clone().prop_map(|segment| Ticket {
@@ -32,7 +32,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// Time passes to the next deadline, and whatever is asked for succeeds.
+/// Advances to the next deadline and completes every request.
 fn answer_everything(leader: &mut Leader) {
     let before = leader.said.len();
     leader.now = leader.roll.deadline().unwrap_or(leader.now).max(leader.now);
@@ -58,8 +58,8 @@ fn answer_everything(leader: &mut Leader) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(64, 1_000)))]
 
-    /// Offsets are given once and in order, what is acknowledged grows, a segment passes its hard limit
-    /// by no append, one successor exists at a time, and a seal is the same each time.
+    /// Offsets are assigned once and in order, the commit offset only grows, no append exceeds the hard limit, there is
+    /// one successor at a time, and a retried seal is unchanged.
     #[test]
     fn the_rules_hold_after_any_events(
         steps in prop::collection::vec((event(), 0..3_000u64), 1..120)
@@ -136,7 +136,7 @@ proptest! {
         }
     }
 
-    /// A tick at the deadline does something or moves it: nobody is woken in vain for ever.
+    /// A tick at the deadline acts or moves the deadline, so the caller never spins.
     #[test]
     fn a_deadline_is_never_in_vain(
         steps in prop::collection::vec((event(), 0..3_000u64), 1..60)

@@ -61,8 +61,7 @@ fn the_seal_follows_once_the_old_segment_is_committed_to_its_end() {
     assert_eq!(leader.sealed(1), [], "told twice");
 }
 
-/// A time-based roll fired while the successor of a size-based one was being made: there were two
-/// successors, and records went to the one that was then dropped.
+/// An age-based roll during a size-based preparation must not create a second successor.
 #[test]
 fn whatever_asks_for_a_roll_meanwhile_there_is_one_successor() {
     let orders = permutations(&["size", "time", "manual", "complete", "complete"]);
@@ -122,8 +121,8 @@ fn permutations(steps: &[&'static str]) -> Vec<Vec<&'static str>> {
     all
 }
 
-/// Two appends were in flight to the old ledger and both failed. The second failure was handled after
-/// the switch, and closed the healthy new ledger.
+/// Two in-flight appends to the old segment fail. The second failure, handled after the switch, must not close the
+/// healthy new segment.
 #[test]
 fn a_second_failure_of_the_old_segment_leaves_the_new_one_alone() {
     let mut leader = Leader::new(limits());
@@ -165,7 +164,7 @@ fn a_second_failure_of_the_old_segment_leaves_the_new_one_alone() {
     assert_eq!(leader.switches().len(), 1);
 }
 
-/// An append that was made again on the new ledger was completed by the old one's callback as well.
+/// The old segment's response must not also complete an append that was rewritten on the successor.
 #[test]
 fn what_was_issued_again_is_acknowledged_once_and_by_the_successor() {
     let mut leader = Leader::new(limits());
@@ -185,8 +184,7 @@ fn what_was_issued_again_is_acknowledged_once_and_by_the_successor() {
     assert_eq!(leader.durable(2, 9), [Action::Commit { end: 9 }]);
 }
 
-/// A successor's creation failed on a full disk. The failed future was kept, so that every append that
-/// followed met it again, logged it and tried once more.
+/// After a preparation fails on a full disk, appends must not each trigger a retry.
 #[test]
 fn a_full_disk_costs_one_try_a_pause_and_no_append() {
     let mut leader = Leader::new(limits());
@@ -284,7 +282,7 @@ fn a_request_without_an_answer_is_repeated_word_for_word() {
     assert_eq!(leader.after(ms(4_999), Event::Tick), []);
     let again = leader.after(ms(1), Event::Tick);
     assert_eq!(first[1..], again[..]);
-    // Both tries are answered.
+    // Both attempts get responses.
     leader.ready();
     assert_eq!(leader.roll.state(), State::Armed);
     leader.ready();
@@ -339,7 +337,7 @@ fn a_late_successor_is_met_by_a_bounded_overrun_and_then_by_backpressure() {
     assert_eq!(leader.switches()[0].overrun_bytes, 100);
 }
 
-/// After a switch that needed no append, those that had been refused were told nothing.
+/// A switch without an append must also resume rejected appends.
 #[test]
 fn whatever_switches_lets_refused_appends_try_again() {
     for failed in [false, true] {
@@ -534,7 +532,7 @@ fn both_segments_losing_a_replica_leave_by_the_old_one() {
     assert_eq!(leader.switches()[1].reissue, 10..11);
 }
 
-/// A deposed writer was in the middle of its roll, and went on writing into the next segment.
+/// A writer deposed in mid-roll must not continue in the next segment.
 #[test]
 fn a_deposed_leader_writes_nothing_and_removes_what_it_prepared() {
     let newer = Event::Fenced { epoch: Epoch(4) };
@@ -575,8 +573,7 @@ fn a_deleted_partition_lets_go_of_everybody() {
     assert_eq!(leader.append(1), Err(Refusal::Deleted));
 }
 
-/// An age-based roll compared the wall clock with the records' own timestamps, so that replayed data
-/// rolled with nearly every batch, and data from the future kept a segment open for ever.
+/// Age must ignore record timestamps. Otherwise replayed data rolls on every batch, and future data never rolls.
 #[test]
 fn only_elapsed_time_makes_a_segment_old() {
     let mut leader = Leader::new(Limits::bytes(1 << 30).with_age(ms(10_000)));
@@ -592,7 +589,7 @@ fn only_elapsed_time_makes_a_segment_old() {
     leader.now = ms(9_500);
     leader.append(100).unwrap();
     leader.ready();
-    // The time handed in goes backwards: no roll, no negative age.
+    // The caller's time goes backwards: no roll, no negative age.
     leader.now = ms(4_000);
     assert_eq!(leader.append(100).unwrap().0, 1);
     assert_eq!(leader.roll.active_age(leader.now), ms(9_500));
@@ -646,8 +643,7 @@ fn a_segment_in_use_is_prepared_for_before_its_age() {
     assert_eq!(leader.append(1), Ok((2, 2)));
 }
 
-/// A segment's header made it old. There was nothing to prepare for at its soft mark, so the deadline stood still,
-/// and whoever went by it was woken again and again.
+/// If a header aged an empty segment, the deadline would stay at its soft mark and the caller would spin.
 #[test]
 fn an_empty_segment_does_not_grow_old() {
     let limits = Limits {

@@ -27,8 +27,7 @@ fn the_most_urgent_of_those_that_wait_begins_next() {
 }
 
 proptest! {
-    /// Whatever is asked and done: no more run than may, what begins was waiting and was due first, and
-    /// everybody gets a turn.
+    /// The limit always holds, the earliest deadline starts next, and every request eventually runs.
     #[test]
     fn no_more_run_than_may_and_everybody_gets_a_turn(
         limit in 0..5usize,

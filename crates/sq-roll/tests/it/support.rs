@@ -26,7 +26,7 @@ pub(crate) fn ticket(segment: u64) -> Ticket {
     }
 }
 
-/// A roll whose ids are 2, 3, 4, and all that it ever said.
+/// A state machine that draws ids 2, 3, 4 and so on, and all its actions.
 pub(crate) struct Leader {
     pub(crate) roll: Roll,
     pub(crate) said: Vec<Action>,
@@ -64,7 +64,7 @@ impl Leader {
         self.on(event)
     }
 
-    /// Appends one record; where it went, or why not.
+    /// Appends one record and returns its segment and offset, or the refusal.
     pub(crate) fn append(&mut self, bytes: u64) -> Result<(u64, u64), Refusal> {
         let actions = self.on(Event::Append { bytes, records: 1 });
         let mut placed = actions.iter().filter_map(|action| match action {
@@ -77,7 +77,7 @@ impl Leader {
         answer
     }
 
-    /// The successor that was asked for last is ready.
+    /// Reports the last requested successor as ready.
     pub(crate) fn ready(&mut self) -> Vec<Action> {
         let successor = self.requests().last().copied().unwrap();
         self.on(Event::Ready { successor })
@@ -128,7 +128,7 @@ impl Leader {
     }
 }
 
-/// One of 100-byte records: nine reach the soft mark, ten the cap, eleven the hard limit.
+/// Limits for 100-byte records: nine reach the soft mark, ten the cap, eleven the hard limit.
 pub(crate) fn limits() -> Limits {
     Limits::bytes(1000)
 }

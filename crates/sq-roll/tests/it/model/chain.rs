@@ -1,8 +1,8 @@
-//! A partition's chain of segments, as the properties look at it.
+//! A partition's segment chain, as the invariants see it.
 
 use crate::metadata::Meta;
 
-/// How many segments a world has room for.
+/// The maximum number of segments in a model state.
 pub(crate) const SLOTS: usize = 10;
 /// No segment, no offset, no epoch.
 pub(crate) const NONE: u8 = u8::MAX;
@@ -25,7 +25,7 @@ pub(crate) struct Placed {
     pub(crate) predecessor: u8,
     pub(crate) base: u8,
     pub(crate) end: u8,
-    /// A leader's seal did it, not a failover.
+    /// Whether a leader sealed it, as opposed to a failover.
     pub(crate) by_seal: bool,
 }
 
@@ -38,7 +38,7 @@ pub(crate) const UNPLACED: Placed = Placed {
     by_seal: false,
 };
 
-/// What a failover decided, offsets held exclusively.
+/// A failover decision. End offsets are exclusive.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Verdict {
     /// Kept up to here.
@@ -47,7 +47,7 @@ pub(crate) struct Verdict {
     pub(crate) successor_base: Option<u8>,
 }
 
-/// How the world looks at the chain, whatever applies the commands to it.
+/// Chain queries shared by the modelled and the real metadata.
 impl Meta {
     pub(crate) fn at(&self, slot: u8) -> &Placed {
         &self.chain[usize::from(slot)]
@@ -60,7 +60,7 @@ impl Meta {
             .map(|(slot, _)| slot)
     }
 
-    /// How many segments there ever were.
+    /// The number of segments ever placed.
     pub(crate) fn placed(&self) -> usize {
         self.chain
             .iter()

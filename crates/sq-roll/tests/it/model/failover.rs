@@ -20,7 +20,7 @@ impl World {
             .filter(move |broker| self.brokers[usize::from(*broker)].fence.epoch() == epoch)
     }
 
-    /// What those that were fenced have; `None` as long as too few were.
+    /// The decision from the fenced replicas; `None` until enough are fenced.
     pub(super) fn verdict(&self) -> Option<Verdict> {
         let active = self.meta.active()?;
         let base = self.meta.at(active).base;
@@ -56,7 +56,7 @@ impl World {
         })
     }
 
-    /// The commits that a broker can have heard of, from the active segment's base on.
+    /// The commit offsets that a broker could know, from the active segment's base on.
     pub(super) fn known_commits(&self, ends: Verdict) -> std::ops::RangeInclusive<u8> {
         let count = self
             .acknowledged
@@ -71,7 +71,7 @@ impl World {
         base..=known.max(base)
     }
 
-    /// Copies what may have been acknowledged to a fresh segment, elects, and lets the leader know.
+    /// Copies possibly acknowledged records to a new segment, then elects and starts the leader.
     pub(super) fn elect(&mut self, bounds: &Bounds, known: u8, replicas: u8, broker: u8) -> bool {
         let epoch = self.meta.epoch;
         let Some(ends) = self.verdict() else {
@@ -130,8 +130,8 @@ impl World {
         true
     }
 
-    /// The only broker restarts: its segments can be nobody else's, so their leader goes on where its
-    /// disk ends. What it had asked of the metadata, in the same process, was done before or never is.
+    /// Restarts the only broker, whose leader resumes at the end of its disk. Its metadata requests ran in the same
+    /// process, so each has been applied or never will be.
     pub(super) fn resume(&mut self, bounds: &Bounds, epoch: u8) -> bool {
         let (Some(active), Some(leader)) = (self.meta.active(), self.leader(epoch)) else {
             return false;

@@ -10,7 +10,7 @@ impl World {
     /// files begin where the metadata says.
     pub(super) fn is_contiguous(&self) -> bool {
         let mut chain: Vec<(u8, u8, u8)> = self.chain().collect();
-        // An empty segment has the base of the one behind it, which the active one is at the latest.
+        // An empty segment shares its base with the next, so sort the active one last.
         chain.sort_by_key(|(slot, base, end)| (*base, self.is_active(*slot), *end));
         let mut next = 0;
         for (slot, base, end) in chain {
@@ -38,8 +38,8 @@ impl World {
         self.meta.at(slot).stage == Stage::Active
     }
 
-    /// I2: what was acknowledged is at its offset, with the same bytes, on every replica of the sealed
-    /// segment that covers it, or of one of the unsealed.
+    /// I2: every acknowledged record is intact at its offset, on all replicas of the sealed segment that covers it or
+    /// of an unsealed one.
     pub(super) fn keeps_what_it_acknowledged(&self) -> bool {
         (0..)
             .zip(&self.acknowledged)
@@ -83,8 +83,7 @@ impl World {
         })
     }
 
-    /// I6: a segment has one successor at most, and one that is prepared is known to the leader: it
-    /// will use it or have it removed.
+    /// I6: a segment has at most one successor, and the leader knows of a prepared one, to use or abandon it.
     pub(super) fn has_no_stray_successor(&self) -> bool {
         let prepared: Vec<u8> = self.meta.slots(Stage::Prepared).collect();
         if prepared.len() > 1 {

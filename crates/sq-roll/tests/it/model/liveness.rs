@@ -1,4 +1,4 @@
-//! I7: from every state, with any one broker gone for good, a new record can be acknowledged.
+//! I7: from every state, with any one broker permanently lost, a new record can be acknowledged.
 
 use sq_roll::Roll;
 
@@ -8,8 +8,8 @@ use super::steps::Step;
 use super::world::{EPOCHS, World, slot};
 
 impl World {
-    /// From here on everything that is sent arrives, but for the broker that is gone. The leader has
-    /// to manage if it is there, and another has to be able to take over in any case.
+    /// Assumes that all messages arrive, except at the lost broker. A surviving leader must make progress, and a
+    /// failover must always be possible.
     pub(super) fn can_go_on(&self, bounds: &Bounds) -> bool {
         let roomy = Bounds {
             segments: SLOTS,
@@ -81,7 +81,7 @@ impl Healing {
         false
     }
 
-    /// All frames, commands and answers that are under way arrive.
+    /// Delivers all in-flight frames, commands and responses.
     fn carry_everything(&self, world: &mut World, epoch: u8) {
         for written in Self::written(world, epoch) {
             self.carry_frames(world, epoch, written);

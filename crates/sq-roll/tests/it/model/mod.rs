@@ -1,11 +1,9 @@
-//! The state machine that ships, in a world where whatever is sent arrives late, repeatedly or never,
-//! explored exhaustively within bounds.
+//! Bounded model checking of the real state machine, with messages that arrive late, repeatedly or never.
 //!
-//! Real: [`Roll`](sq_roll::Roll) for each epoch's leader and [`Fence`](sq_roll::Fence) for each replica.
-//! Modelled: replicas' disks, and failover. Messages are a set that nothing ever leaves, so loss, delay,
-//! repetition and reordering are all the same thing. What applies the metadata's five commands is
-//! `crate::metadata`: a model of their guards in this crate's tests, and the state machine that ships in
-//! those of the first crate that has both, which explores the same worlds.
+//! Each leader's [`Roll`](sq_roll::Roll) and each replica's [`Fence`](sq_roll::Fence) are real; disks and failover are
+//! modelled. Sent messages stay in a set forever, which covers loss, delay, duplication and reordering.
+//! `crate::metadata` applies the five metadata commands: a model in sq-roll's tests, and the real state machine in
+//! sq-meta's, which explore the same states.
 //!
 //! `SQ_DEEP=1 SQ_MODEL="offsets=4" cargo test --profile deep -p sq-roll --test it three_brokers -- --nocapture` explores
 //! a larger world; the names are those of [`Bounds`].
@@ -23,7 +21,7 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 use steps::Step;
 use world::{Broken, World};
 
-/// Carelessness of the metadata.
+/// A disabled metadata guard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Careless {
     /// An id that was abandoned is prepared again.
@@ -32,7 +30,7 @@ enum Careless {
     SealsAgain,
 }
 
-/// How large a world is explored.
+/// The bounds of the search.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
     brokers: u8,
@@ -44,11 +42,11 @@ struct Bounds {
     crashes: u8,
     seal_requests: bool,
     ticks: bool,
-    /// Whether to check in every state that there is a way on.
+    /// Whether to check liveness in every state.
     liveness: bool,
     /// The guard that the state machine lacks.
     lacking: Option<Guard>,
-    /// What the metadata does that it may not.
+    /// The guard that the metadata lacks.
     careless: Option<Careless>,
     /// The initial states.
     start: fn(&Bounds) -> Vec<World>,
@@ -74,8 +72,7 @@ impl Bounds {
         self.lacking.is_none() && self.careless.is_none()
     }
 
-    /// The replica sets that a leader on `broker` can have. In the last epoch, which no failover
-    /// follows, nothing depends on it.
+    /// The possible replica sets of a leader on `broker`. They do not matter in the last epoch, which has no failover.
     fn placements(&self, broker: u8, epoch: u8) -> impl Iterator<Item = u8> + use<> {
         let wanted = u32::from(self.replicas);
         let sets = if epoch == self.epochs && self.epochs > 1 {

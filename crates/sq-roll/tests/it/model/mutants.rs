@@ -10,7 +10,7 @@ use super::{
     Bounds, CONTIGUOUS, Careless, GOES_ON, KEPT, ONCE, ONE_SUCCESSOR, SEALED, SMALL, STOPPED, WHOLE,
 };
 
-/// A world in which no broker crashes, and where nobody asks whether there is a way on.
+/// Bounds without crashes or liveness checks.
 const QUIET: Bounds = Bounds {
     crashes: 0,
     liveness: false,
@@ -42,7 +42,7 @@ fn after_undone_switch(bounds: &Bounds) -> Vec<World> {
     bounds.placements(0, 1).map(world).collect()
 }
 
-/// The search comes upon a world in which `property` does not hold.
+/// Asserts that the search finds a violation of `property`.
 fn is_caught(bounds: Bounds, property: &'static str) {
     let wanted = HasDiscoveries::AnyOf([property].into());
     let checker = bounds
@@ -112,7 +112,7 @@ fn a_seal_repeated_with_another_end_is_noticed() {
     );
 }
 
-/// ... and by that name too, if the metadata applies it.
+/// The sealed-end invariant catches it too, if the metadata applies the seal.
 #[test]
 fn a_sealed_end_that_changes_is_noticed() {
     is_caught(
@@ -183,9 +183,8 @@ fn an_end_below_what_is_acknowledged_is_noticed() {
     is_caught(without(Guard::CutAtCommitted), KEPT);
 }
 
-/// A request for a successor was delayed until that successor had been used, found wanting and
-/// abandoned. Applied then, it brought back a segment with old frames in it: the failover that
-/// followed took them for the newest, and dropped what had been acknowledged on the reopened segment.
+/// A prepare request arrives after its successor was used and abandoned. Applying it would revive old frames, which the
+/// next failover would prefer to those acknowledged on the reopened segment.
 #[test]
 fn a_late_request_may_not_bring_back_what_was_abandoned() {
     let story = [

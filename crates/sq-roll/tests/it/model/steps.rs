@@ -15,7 +15,7 @@ pub(super) enum Step {
         slot: u8,
         broker: u8,
     },
-    /// A leader hears how far a segment is durable.
+    /// A leader learns a segment's durable offset.
     Hear {
         epoch: u8,
         slot: u8,
@@ -31,12 +31,12 @@ pub(super) enum Step {
         slot: u8,
         index: u8,
     },
-    /// A leader hears that its successor is ready.
+    /// A leader learns that its successor is ready.
     Ready {
         epoch: u8,
         slot: u8,
     },
-    /// ... that it can never be.
+    /// A leader learns that its successor failed permanently.
     Unready {
         epoch: u8,
         slot: u8,
@@ -54,10 +54,10 @@ pub(super) enum Step {
         slot: u8,
     },
     SealRequested(u8),
-    /// Every answer is overdue.
+    /// Every request times out.
     Tick(u8),
     HearFenced(u8),
-    /// A leader's broker crashes and comes back with what it had on disk.
+    /// A leader's broker crashes and restarts from its disk.
     Crash(u8),
     BeginFailover,
     Fence {
@@ -71,7 +71,7 @@ pub(super) enum Step {
 }
 
 impl World {
-    /// Everything that can happen, and some things that can't.
+    /// All possible steps, and some that are not enabled.
     pub(super) fn steps(&self, bounds: &Bounds, steps: &mut Vec<Step>) {
         for epoch in 1..=self.meta.epoch {
             self.leader_steps(bounds, epoch, steps);
@@ -115,8 +115,7 @@ impl World {
         for id in written.into_iter().flatten() {
             let slot = super::world::slot(id);
             steps.push(Step::Hear { epoch, slot });
-            // A failure that is known before the successor is ready changes nothing that one known
-            // right after that doesn't.
+            // A failure before the successor is ready is equivalent to one just after.
             if id != roll.active() || roll.state() == State::Armed || self.is_empty(slot) {
                 steps.push(Step::ReplicaFailed { epoch, slot });
             }
@@ -177,7 +176,7 @@ impl World {
             .is_none_or(|frames| frames.base == frames.end)
     }
 
-    /// Whether anybody would still take notice of a frame of that segment.
+    /// Whether a frame of that segment can still matter.
     fn is_awaited(&self, slot: u8) -> bool {
         let id = segment(slot);
         let unsealed = matches!(self.meta.at(slot).stage, Stage::Active | Stage::Prepared);
@@ -293,8 +292,8 @@ impl World {
         }
     }
 
-    /// One broker has one flush in flight: a successor's frames are never durable before the old
-    /// segment's, and what is taken back was never under way.
+    /// A single broker has one flush in flight, so a successor's frames are never durable before the old segment's, and
+    /// withdrawn frames were never sent.
     fn is_next_on_disk(&self, slot: u8) -> bool {
         let Some(roll) = self.roll(self.meta.epoch) else {
             return false;
@@ -321,7 +320,7 @@ impl World {
         true
     }
 
-    /// Takes a step, and forgets what can no longer matter.
+    /// Takes a step and drops state that no longer matters.
     pub(super) fn after(&self, bounds: &Bounds, step: Step) -> Option<Self> {
         let mut world = self.clone();
         if self.broken.is_some() || !world.take(bounds, step) {
@@ -336,8 +335,7 @@ impl World {
         Some(world)
     }
 
-    /// A leader that can acknowledge nothing any more is gone, and so is what is known about segments
-    /// that nobody asks for.
+    /// Drops leaders that can no longer acknowledge, and the state of unreferenced segments.
     fn forget(&mut self, bounds: &Bounds) {
         for epoch in 1..self.meta.epoch {
             if self.can_acknowledge_nothing(bounds, epoch)
@@ -352,7 +350,7 @@ impl World {
         {
             match self.meta.at(slot).stage {
                 Stage::Abandoned | Stage::Dropped => self.strip(slot, 0),
-                // Whole, and it will not change. Where it is plays no part any more.
+                // Complete and immutable, so its placement no longer matters.
                 Stage::Sealed => self.strip(slot, 1),
                 _ => {}
             }
@@ -376,9 +374,8 @@ impl World {
         };
     }
 
-    /// Whether a deposed leader's next offset is kept from it for ever: on the segment where that
-    /// would have to be acknowledged, and on the one that it could still switch to, a fenced replica
-    /// lacks it.
+    /// Whether a deposed leader can never acknowledge its next offset: a fenced replica lacks it, on both its segment
+    /// and any successor it could switch to.
     fn can_acknowledge_nothing(&self, bounds: &Bounds, epoch: u8) -> bool {
         let Some(roll) = self.roll(epoch) else {
             return false;

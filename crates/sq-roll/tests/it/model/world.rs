@@ -15,7 +15,7 @@ pub(super) const BROKERS: usize = 4;
 pub(super) const OFFSETS: usize = 7;
 pub(super) const EPOCHS: usize = 5;
 
-/// A replica's file: which offsets it has, durably.
+/// The durable offsets of a replica's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct File {
     pub(super) base: u8,
@@ -28,7 +28,7 @@ pub(super) struct Broker {
     pub(super) files: [Option<File>; SLOTS],
 }
 
-/// What was ever sent about a segment. It arrives late, repeatedly or never.
+/// All messages ever sent about a segment. They arrive late, repeatedly or never.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Sent {
     pub(super) writer: u8,
@@ -36,10 +36,10 @@ pub(super) struct Sent {
     pub(super) frames: Option<File>,
     pub(super) prepare: bool,
     pub(super) predecessor: u8,
-    /// What the metadata said when it was asked for first.
+    /// The metadata's attempt number at the first request.
     pub(super) attempt: u32,
     pub(super) abandon: bool,
-    /// Ends and successors of the seals. A sound leader asks for one.
+    /// The end and successor of each requested seal. A correct leader requests one.
     pub(super) seals: [Option<(u8, u8)>; 3],
 }
 
@@ -57,9 +57,9 @@ pub(super) const NOTHING: Sent = Sent {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Leader {
     pub(super) broker: u8,
-    /// Gone with a crash, or once nothing that it does can matter.
+    /// `None` after a crash, or once the leader can have no effect.
     pub(super) roll: Option<Arc<Roll>>,
-    /// It heard of a newer epoch.
+    /// Whether it learned of a newer epoch.
     pub(super) deposed: bool,
     /// Which epoch's record each offset holds.
     pub(super) payload: [u8; OFFSETS],
@@ -71,9 +71,9 @@ pub(super) enum Broken {
     TwoAcknowledged,
     /// I4: a sealed end changed.
     SealedEndChanged,
-    /// An offset that a failover keeps is held by nobody who answered.
+    /// No responding replica holds an offset that a failover keeps.
     Hole,
-    /// An offset was acknowledged by a leader that had heard that it was deposed, or given by it.
+    /// A leader assigned or acknowledged an offset after learning that it was deposed.
     WentOnDeposed,
 }
 
@@ -92,8 +92,7 @@ pub(super) struct World {
     pub(super) broken: Option<Broken>,
 }
 
-/// Two bytes reach soft mark and cap at once: every segment wants to end as soon as it has a record,
-/// and does so wherever the successor happens to be ready.
+/// The soft mark and cap coincide, so each segment rolls after one record, as soon as its successor is ready.
 const LIMITS: Limits = Limits {
     soft_bytes: 1,
     cap_bytes: 1,
@@ -103,7 +102,7 @@ const LIMITS: Limits = Limits {
     idle_after: Duration::MAX,
 };
 
-/// Time stands still, and every answer is overdue.
+/// Time does not advance, and every request has timed out.
 const PATIENCE: RetryPolicy = RetryPolicy {
     answer: Duration::ZERO,
     pause: Duration::ZERO,
@@ -159,7 +158,7 @@ impl World {
         world
     }
 
-    /// A leader begins.
+    /// Starts a leader.
     pub(super) fn lead(
         &mut self,
         bounds: &Bounds,
@@ -177,7 +176,7 @@ impl World {
             payload,
         };
         self.leaders[usize::from(epoch)] = Some(leader);
-        // What is below its start can be read from it.
+        // Offsets below its start are readable, so they count as acknowledged.
         for at in 0..start.next {
             self.acknowledge(epoch, offset(at));
         }
@@ -220,7 +219,7 @@ impl World {
         self.replicas(slot).map(end).min().unwrap_or(0)
     }
 
-    /// Tells a leader what happened, and sends what it says.
+    /// Applies an event to a leader and sends its actions.
     pub(super) fn tell(&mut self, epoch: u8, event: Event) -> bool {
         let Some(before) = self.roll(epoch).cloned() else {
             return false;
@@ -235,7 +234,7 @@ impl World {
             segment(id)
         };
         let mut actions = roll.on(Duration::ZERO, event, &mut draw);
-        // Frames are written again right away.
+        // Frames are rewritten at once.
         let again = actions.iter().map(reissued).sum();
         if again > 0 {
             let bytes = again;
@@ -339,7 +338,7 @@ impl World {
         frames.end = frames.end.max(offset(end));
     }
 
-    /// A leader that writes to a successor before it knows where that is placed.
+    /// Picks replicas for a leader that writes to a successor before its placement is known.
     fn guess_replicas(&mut self, slot: u8, epoch: u8) {
         let broker = self.leader(epoch).map_or(0, |leader| leader.broker);
         self.meta.chain[usize::from(slot)].replicas = (1 << broker) | (1 << ((broker + 1) % 3));

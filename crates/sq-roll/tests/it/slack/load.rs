@@ -6,13 +6,13 @@ use std::time::Duration;
 /// How fast a partition is written.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Load {
-    /// In bytes a second.
+    /// In bytes per second.
     Constant(u64),
-    /// From a hundredth of it to all of it.
+    /// Rises from 1% of this rate to all of it.
     Ramp(u64),
-    /// A hundredth of it, but for half a second in every ten.
+    /// 1% of this rate, with a half-second burst every ten seconds.
     Burst(u64),
-    /// Three seconds of it, then five of nothing.
+    /// Three seconds at this rate, then five idle.
     StopAndGo(u64),
 }
 
@@ -29,7 +29,7 @@ impl fmt::Display for Load {
 }
 
 impl Load {
-    /// When a partition that wrote `bytes` at `now` writes next. `offset` sets partitions apart.
+    /// The time of the next write after `bytes` at `now`. `offset` staggers partitions.
     pub(super) fn next(
         self,
         now: Duration,
@@ -79,10 +79,9 @@ fn share_of(rate: u64, share: f64) -> u64 {
 pub(super) enum Delay {
     /// 50 ms.
     Fixed,
-    /// A Pareto distribution from 20 ms on with an exponent of 1.5, cut at a second: a mean of about
-    /// 55 ms, and one in a hundred above 430.
+    /// A Pareto distribution with minimum 20 ms and exponent 1.5, capped at 1 s: mean about 55 ms, p99 430 ms.
     HeavyTailed,
-    /// From 20 to 400 ms in the course of the run, give or take a quarter.
+    /// Drifts from 20 to 400 ms over the run, with 25% noise.
     Drifting,
 }
 
@@ -100,7 +99,7 @@ impl Delay {
     }
 }
 
-/// A generator that its seed decides.
+/// A seeded random number generator.
 pub(super) struct Random(u64);
 
 impl Random {

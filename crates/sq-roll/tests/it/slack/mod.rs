@@ -64,8 +64,8 @@ fn row(outcome: &Outcome) -> String {
     format!("{rolls:7} {late:5} {stalled:6} {avoidable:5} {unused:7} {ahead:6}")
 }
 
-/// The table: for each load, delay and number of partitions what the fixed mark and the measured one
-/// come to. `unused` is KiB a roll, the others are counts.
+/// Prints the fixed and automatic soft marks' results per load, delay and partition count. `unused` is KiB per roll;
+/// the others are counts.
 #[test]
 fn auto_stalls_no_append_that_could_have_been_spared() {
     let head = "  rolls  late  stall avoid  unused  ahead";
@@ -110,8 +110,7 @@ fn the_same_seed_twice_is_the_same_run() {
     );
 }
 
-/// A hundred partitions of equal rate, created in the same millisecond, all finished their segments at
-/// the same moment, each time: a burst of work, and a spike of latency.
+/// Without jitter, partitions created together with equal rates would all roll at once and cause latency spikes.
 #[test]
 fn partitions_that_fill_together_do_not_roll_together() {
     let age = Duration::from_mins(1);

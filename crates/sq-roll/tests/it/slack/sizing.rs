@@ -103,8 +103,7 @@ fn a_few_observations_raise_the_slack_and_do_not_lower_it() {
 
 #[test]
 fn what_else_takes_long_raises_the_slack_until_enough_is_observed_and_never_lowers_it() {
-    // Commits that took a millisecond, one for each topic, were taken for observed preparations: with
-    // eight of them a node believed that a file takes no longer to make than that.
+    // Fast metadata commits must not count as preparation samples, or eight of them would shrink the slack.
     let mut slack = slack(EXACT);
     write(&mut slack, Duration::ZERO, 32 * MIB);
     let left = |observed: usize, hint: Duration| {
@@ -162,7 +161,7 @@ fn age_gets_the_same_treatment() {
 
 #[test]
 fn a_limit_of_age_can_be_as_long_as_there_is() {
-    // The first append panicked: all of 2^64 - 1 seconds is 2^64 as a float, which is too long.
+    // 2^64 - 1 seconds rounds to 2^64 as a float, which overflows `Duration`.
     for age in [Duration::from_secs(u64::MAX), Duration::MAX] {
         for jitter in [0.0, 0.2] {
             let settings = SlackSettings { jitter, ..EXACT };

@@ -30,7 +30,7 @@ pub(super) struct Scenario {
     pub(super) seed: u64,
 }
 
-/// What a run came to.
+/// The results of a run.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Outcome {
     pub(super) rolls: u64,
@@ -38,20 +38,18 @@ pub(super) struct Outcome {
     pub(super) late: u64,
     /// Appends that waited for a roll.
     pub(super) stalled: u64,
-    /// Rolls at which that would not have been so, had the successor been asked for as early as can be:
-    /// when the segment began, or when the one before it was sealed. A preparation more than twice as
-    /// long, or writes more than twice as fast, as any that were known when the segment began are a
-    /// surprise, and do not count.
+    /// Stalled rolls that the earliest possible request (at the segment's start, or the previous seal) would have
+    /// avoided. Excludes preparation times or write rates over twice any known at the segment's start.
     pub(super) avoidable: u64,
-    /// Bytes that were still to come when the successor was ready, on all rolls.
+    /// The total bytes left in segments when their successors became ready.
     pub(super) unused_slack: u64,
     /// The most successors that were ready at one time.
     pub(super) ahead: usize,
     /// The most preparations that ran at one time.
     pub(super) running: usize,
-    /// The largest a segment was.
+    /// The largest segment size.
     pub(super) largest: u64,
-    /// When segments were switched to, and each partition's first such time.
+    /// The time of each partition's first roll.
     pub(super) first_rolls: Vec<Duration>,
 }
 
@@ -69,13 +67,12 @@ struct Partition {
     slack: Slack,
     tick: Option<Duration>,
     refused: bool,
-    /// Since when a successor could have been asked for.
+    /// The earliest time that a successor could have been requested.
     possible: Duration,
     asked: Option<(Duration, Ticket)>,
     /// How long this roll's preparation takes once it runs.
     takes: Duration,
-    /// What was known when the segment began: the longest preparation of the node, and the highest rate
-    /// of the partition.
+    /// The node's longest preparation and the partition's highest rate, as of the segment's start.
     longest: Duration,
     fastest: f64,
     armed: bool,
@@ -294,7 +291,7 @@ impl World {
         }
     }
 
-    /// Counts successors that are ready, and keeps one tick under way.
+    /// Counts ready successors and keeps one tick scheduled.
     fn settle(&mut self, who: usize) {
         let partition = &mut self.partitions[who];
         let armed = partition.roll.state() == State::Armed;

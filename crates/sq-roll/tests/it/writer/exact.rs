@@ -15,12 +15,12 @@ use sq_storage::{Action, Error};
 use super::world::{SEGMENT_BYTES, SYNC, World, block_on, record, value, values};
 use crate::support::ms;
 
-/// What an append asks of the file system.
+/// The kinds of the operations in a trace.
 pub(super) fn shape(trace: &[Op]) -> Vec<OpKind> {
     trace.iter().map(|op| op.kind).collect()
 }
 
-/// What a future gives, and the operations that it carries out itself, whatever others do meanwhile.
+/// A future's output and its own I/O, excluding that of other tasks.
 pub(super) async fn with_operations<T>(
     world: &World,
     work: impl Future<Output = T>,
@@ -51,7 +51,7 @@ fn the_first_append_after_a_switch_is_like_any_other() {
         let mut files = BTreeSet::new();
         let mut usual = None;
         for n in 0..400 {
-            // What is done behind the appends is done before the next one.
+            // Let background work finish before the next append.
             world.pass(ms(5)).await;
             let tail = reader.clone();
             let clock = world.clock.clone();
@@ -93,8 +93,7 @@ fn the_first_append_after_a_switch_is_like_any_other() {
 
 #[test]
 fn nothing_is_asked_of_the_source_before_the_record_that_crosses_is_acknowledged() {
-    // The metadata is on the same disk, and the first record of each segment took half as long again as
-    // others: the commit that sealed the one before was synced at the same time.
+    // The metadata shares the disk, so a concurrent seal commit would slow the crossing record by half.
     block_on(async {
         let world = World::new(12).with_slow_syncs();
         let mut open = world.open().await;
@@ -154,7 +153,7 @@ fn reacting_at_the_cap_makes_an_append_wait_for_the_successor() {
     });
 }
 
-/// Delays of the source, where a tenth of a segment takes longer to fill.
+/// Each source delay is shorter than the time to fill a tenth of a segment.
 #[test]
 fn no_append_waits_where_the_successor_can_be_ready() {
     for delay in [0, 5, 50, 500] {
@@ -199,7 +198,7 @@ fn a_successor_that_is_late_is_met_by_overrun_then_a_wait_then_an_error_and_noth
         let held = open.writer.writer().active_segment().unwrap().bytes;
         let hard = world.settings.limits.hard_bytes();
         assert!(held > SEGMENT_BYTES && held <= hard, "{held} bytes");
-        // Those behind it fail at once, until it is over.
+        // Later appends fail at once until the stall ends.
         let began = world.clock.now();
         assert!(world.append(&mut open, n).await.is_err());
         assert_eq!(world.clock.now(), began);
@@ -230,7 +229,7 @@ fn an_append_that_waits_goes_on_when_the_successor_comes() {
 
 #[test]
 fn an_idle_log_costs_nothing() {
-    // A new cluster elsewhere preallocated the next file of everything straight away.
+    // An idle log must not preallocate its next file.
     block_on(async {
         let world = World::new(5);
         let mut open = Vec::new();
@@ -260,7 +259,7 @@ fn an_idle_log_costs_nothing() {
 
 #[test]
 fn a_node_prepares_a_few_at_a_time() {
-    // Elsewhere all partitions of a topic rolled at the same moment.
+    // All partitions of a topic may roll at the same moment.
     block_on(async {
         let world = World::new(6);
         let slow = Fault::delay(ms(5)).on(&[OpKind::Allocate]);

@@ -16,7 +16,7 @@ use sq_storage::{Action, Error, Reserve, SyncPolicy};
 use super::world::{Disk, Open, SYNC, World, block_on, record, value, values};
 use crate::support::ms;
 
-/// Appends until there is a successor to go to, and says how many records that were.
+/// Appends until a successor is ready, and returns the record count.
 async fn arm(world: &World, open: &mut Open) -> u64 {
     let mut n = 0;
     while open.rolls.state() != State::Armed {
@@ -29,8 +29,8 @@ async fn arm(world: &World, open: &mut Open) -> u64 {
 
 #[test]
 fn an_append_that_comes_to_nothing_is_no_part_of_the_segment_that_it_was_to_end_in() {
-    // A switch that was decided on while an append was under way counted that into the old segment's
-    // end. The append was dropped, and the successor began behind a record that there never was.
+    // A switch decided during an append must not count it into the old segment's end: if the append is cancelled, the
+    // successor would start after a nonexistent record.
     block_on(async {
         let world = World::new(7).with_slow_syncs();
         let mut open = world.open().await;
@@ -77,8 +77,7 @@ fn an_append_that_comes_to_nothing_is_no_part_of_the_segment_that_it_was_to_end_
 
 #[test]
 fn a_source_that_never_answers_is_asked_until_it_does() {
-    // Calls without an answer used up the number of those that may be under way, and no further one was
-    // made, for ever.
+    // Hung calls must not use up the in-flight limit forever.
     block_on(async {
         let world = World::new(8).with_slow_syncs();
         world.source.with(|source| source.unanswered = 20);
@@ -97,8 +96,8 @@ fn a_successor_is_not_placed_behind_its_abandonment() {
     block_on(async {
         let world = World::new(9).with_slow_syncs();
         let mut open = world.open().await;
-        // A second call, made while the first is under way, says that it can never be. The first would be
-        // done when the abandonment is committed, and before that is answered.
+        // A retry fails permanently while the first call is still running. That one would finish after the abandonment
+        // commits but before its response.
         let answer = world.settings.patience.answer;
         world.source.with(|source| source.delay = answer + ms(750));
         for n in 0..57 {
@@ -122,7 +121,7 @@ fn a_successor_is_not_placed_behind_its_abandonment() {
 
 #[test]
 fn a_close_brings_to_a_disk_what_a_failed_sync_left_in_memory() {
-    // It needs a successor for that, and the driver was ended first.
+    // That needs a successor, so the driver must stop last.
     block_on(async {
         let mut world = World::new(10);
         world.config.sync = SyncPolicy::Every(ms(20));
@@ -143,7 +142,7 @@ fn a_close_brings_to_a_disk_what_a_failed_sync_left_in_memory() {
 
 #[test]
 fn a_deposed_leader_writes_nothing_more_and_leaves_no_file_behind() {
-    // Elsewhere one that was in the middle of a roll went on writing to the segment that it had made.
+    // A leader deposed in mid-roll must not write to the segment that it prepared.
     block_on(async {
         let world = World::new(11).with_slow_syncs();
         let mut open = world.open().await;
@@ -161,7 +160,7 @@ fn a_deposed_leader_writes_nothing_more_and_leaves_no_file_behind() {
 
 #[test]
 fn a_switch_whose_append_is_dropped_is_followed_all_the_same() {
-    // What a switch leaves to be done waits for the append that brought it about.
+    // A switch's follow-up work waits for the append that caused it.
     block_on(async {
         let world = World::new(13).with_slow_syncs();
         let mut open = world.open().await;
@@ -179,7 +178,7 @@ fn a_switch_whose_append_is_dropped_is_followed_all_the_same() {
 
 #[test]
 fn a_first_record_whose_write_fails_goes_to_the_next_successor() {
-    // That one is asked for once the old segment is sealed, which is among what waits for the append.
+    // The next successor is requested after the seal, which itself waits for the append.
     block_on(async {
         let world = World::new(14).with_slow_syncs();
         let mut open = world.open().await;
@@ -200,7 +199,7 @@ fn a_first_record_whose_write_fails_goes_to_the_next_successor() {
 
 #[test]
 fn an_append_that_waits_hears_of_a_newer_leader_at_once() {
-    // One whose segment had failed went on waiting for a successor until its time was over.
+    // An append whose segment failed must not wait out its timeout.
     block_on(async {
         let world = World::new(15).with_slow_syncs();
         let mut open = world.open().await;
@@ -228,14 +227,14 @@ fn an_append_that_waits_hears_of_a_newer_leader_at_once() {
 
 #[test]
 fn what_a_full_disk_has_no_room_for_goes_to_a_successor_that_is_ready() {
-    // It was refused, though the successor had its room: it had taken the last that there was.
+    // The successor took the last free space, so the append fits there.
     block_on(async {
         let world = World::new(16).with_slow_syncs();
         let mut open = world.open().await;
         let begun = arm(&world, &mut open).await;
         let active = open.rolls.active();
         world.fs.set_free_space(Some(0));
-        // More than what is left of a page.
+        // More than the rest of a page.
         let end = begun + 5;
         for n in begun..end {
             world.append(&mut open, n).await.unwrap();
@@ -276,7 +275,7 @@ fn a_full_disk_ends_no_segment_while_all_appends_are_refused() {
 
 #[test]
 fn a_log_whose_end_was_moved_has_to_be_opened_again() {
-    // The state machine went on from the old end, and the next append turned in circles for ever.
+    // The state machine still has the old end, so the next append must fail instead of looping.
     block_on(async {
         let world = World::new(18);
         let mut open = world.open().await;
@@ -297,7 +296,7 @@ fn a_log_whose_end_was_moved_has_to_be_opened_again() {
     });
 }
 
-/// Whether a request to end the active segment is answered.
+/// Whether a seal request completes.
 async fn ends_a_segment(world: &World, rolls: &RollHandle<Disk>) -> bool {
     let answered = async {
         tokio::select! {
@@ -311,8 +310,7 @@ async fn ends_a_segment(world: &World, rolls: &RollHandle<Disk>) -> bool {
 
 #[test]
 fn a_log_that_is_idle_behind_a_dropped_append_hears_what_it_is_told() {
-    // It heard of nothing until the next append: a request to end the segment hung, and a deposed leader kept the
-    // successor's file.
+    // Events must not be deferred until the next append, or a seal request hangs and a deposed leader keeps its file.
     block_on(async {
         let world = World::new(35).with_slow_syncs();
         let mut open = world.open().await;
@@ -342,7 +340,7 @@ fn a_log_that_is_idle_behind_a_dropped_append_hears_what_it_is_told() {
 
 #[test]
 fn nobody_waits_for_a_segment_to_end_that_has_no_driver() {
-    // Appends failed by then, and who had asked for the end waited for ever.
+    // Appends fail without a driver, and a seal request must not hang either.
     block_on(async {
         let world = World::new(36);
         let mut open = world.open().await;

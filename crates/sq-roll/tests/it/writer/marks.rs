@@ -9,8 +9,7 @@ use sq_storage::log::{Append, Head};
 use super::world::{Open, SEGMENT_BYTES, World, block_on};
 use crate::support::ms;
 
-/// Appends records of 1,000 bytes until there were so many more rolls, and says how large each segment was at
-/// its soft mark.
+/// Appends 1,000-byte records through `rolls` more rolls, and returns each segment's size at its soft mark.
 async fn soft_marks(world: &World, open: &mut Open, rolls: usize) -> Vec<u64> {
     let before = open.rolls.records().len();
     while open.rolls.records().len() < before + rolls {
@@ -26,7 +25,7 @@ async fn soft_marks(world: &World, open: &mut Open, rolls: usize) -> Vec<u64> {
 
 #[test]
 fn each_segment_has_a_jitter_of_its_own() {
-    // It was drawn once for as long as a log was open: nobody told the slack of a switch.
+    // The jitter is redrawn only if the slack is told of each switch.
     block_on(async {
         let mut world = World::new(21);
         world.settings.slack.jitter = 0.5;
@@ -40,7 +39,7 @@ fn each_segment_has_a_jitter_of_its_own() {
 
 #[test]
 fn a_large_record_is_forgotten_after_some_segments() {
-    // Each successor after it was asked for in time for another, for as long as the log was open.
+    // Otherwise every later soft mark would leave room for another such record.
     block_on(async {
         let world = World::new(22);
         let mut open = world.open().await;
@@ -56,8 +55,8 @@ fn a_large_record_is_forgotten_after_some_segments() {
 
 #[test]
 fn an_outage_is_no_time_that_a_preparation_takes() {
-    // A minute of it counted as a preparation of a minute, and for a thousand more, of every log on the node,
-    // successors were asked for as soon as a segment began: on a full disk, too.
+    // A one-minute outage counted as latency would make every log on the node request successors at once, even on a
+    // full disk, for the next thousand preparations.
     let outages: [fn(&World); 3] = [
         |world| {
             let full = Fault::new(Effect::Fail(Errno::NoSpace)).on(&[OpKind::CreateNew]);

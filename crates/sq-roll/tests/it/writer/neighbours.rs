@@ -16,7 +16,7 @@ const SEGMENT_BYTES: u64 = 2 << 20;
 const RECORD: [u8; 16_000] = [7; 16_000];
 const LOGS: u32 = 12;
 
-/// What became of a log's appends.
+/// The results of a log's appends.
 #[derive(Debug, Default)]
 struct Outcome {
     rolls: usize,
@@ -34,7 +34,7 @@ async fn write(mut open: Open, clock: VirtualClock, interval: Duration, until: I
         let appended = open.writer.append(&record).await;
         let took = clock.now() - began;
         outcome.refused += usize::from(appended.is_err());
-        // The first makes the first segment.
+        // The first append creates the first segment.
         outcome.waited += usize::from(outcome.appends > 0 && took > SYNC);
         outcome.appends += 1;
         clock.sleep(interval).await;
@@ -43,7 +43,7 @@ async fn write(mut open: Open, clock: VirtualClock, interval: Duration, until: I
     outcome
 }
 
-/// What became of those whose metadata answer, and of the others.
+/// Returns the results of the logs whose metadata responds, and of the others.
 async fn run(seed: u64) -> (Vec<Outcome>, Vec<Outcome>) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut world = World::new(seed).with_slow_syncs();
@@ -63,7 +63,7 @@ async fn run(seed: u64) -> (Vec<Outcome>, Vec<Outcome>) {
             source.delay = Duration::from_micros(random.random_range(0..5_000));
             source.unanswered = if is_answered { 0 } else { usize::MAX };
         });
-        // A segment is full after a quarter of a second to two.
+        // A segment fills in 0.25 to 2 seconds.
         let interval = ms(2).mul_f64(8_f64.powf(random.random()));
         world.pass(ms(random.random_range(0..20))).await;
         let open = world.open_partition(partition).await;
@@ -84,7 +84,7 @@ async fn run(seed: u64) -> (Vec<Outcome>, Vec<Outcome>) {
 
 #[test]
 fn no_append_waits_for_what_other_logs_on_the_node_do() {
-    // A log that paused, or that waited for the metadata, kept its turn to prepare a successor meanwhile.
+    // A log must not hold a contended preparation permit while it pauses or waits for metadata.
     for seed in 0..sq_sim::test_scale(1, 2) {
         let (answered, others) = block_on(run(seed));
         for log in &answered {
@@ -92,7 +92,7 @@ fn no_append_waits_for_what_other_logs_on_the_node_do() {
         }
         let rolls: usize = answered.iter().map(|log| log.rolls).sum();
         assert!(rolls > sq_sim::test_scale(5, 30), "seed {seed}: {rolls}");
-        // These truly have no successor: one append waits, and those behind it are refused at once.
+        // These have no successor: one append waits, and later ones fail at once.
         for log in &others {
             assert!(log.rolls == 0 && log.waited <= 1, "seed {seed}: {log:?}");
         }

@@ -13,7 +13,7 @@ use sq_storage::log::{Append, Head};
 use super::world::{Open, World, block_on};
 use crate::support::ms;
 
-/// Segments of some five hundred records, whose preparation zeroes eight pieces.
+/// Segments of about 500 records, whose preparation zeroes eight chunks.
 fn world_with_large_segments(seed: u64) -> World {
     let mut world = World::new(seed);
     world.config.max_segment_bytes = 2 << 20;
@@ -26,14 +26,14 @@ fn large_record() -> [Append; 1] {
     [Append::record(None, Some(&[7; 4_000]), &[], 0).unwrap()]
 }
 
-/// Appends one, and lets so much time pass.
+/// Appends one record, then advances time by `interval`.
 async fn append(world: &World, open: &mut Open, interval: Duration) {
     let appended = world.wait(open.writer.append(&large_record())).await;
     assert_eq!(appended.unwrap(), 1);
     world.pass(interval).await;
 }
 
-/// Appends at this pace until a successor is asked for.
+/// Appends at this interval until a successor is requested.
 async fn fill_to_soft_mark(world: &World, open: &mut Open, interval: Duration) {
     while open.rolls.state() == State::Filling {
         pieces(world);
@@ -41,7 +41,7 @@ async fn fill_to_soft_mark(world: &World, open: &mut Open, interval: Duration) {
     }
 }
 
-/// How many pieces were zeroed of files that nothing was written to yet.
+/// The number of chunks zeroed in prepared files.
 fn pieces(world: &World) -> usize {
     let trace = world.fs.take_trace();
     let is_piece = |op: &&Op| {
@@ -50,12 +50,12 @@ fn pieces(world: &World) -> usize {
     trace.iter().filter(is_piece).count()
 }
 
-/// One successor's file is made at a time from now on.
+/// Limits the node to one preparation at a time.
 fn one_at_a_time(world: &mut World) {
     world.node = Node::new(Arc::new(world.clock.clone()), 1);
 }
 
-/// Ends the active segment, and whether that was done in no time.
+/// Seals the active segment and returns whether that took no time.
 async fn seals_at_once(world: &World, open: &Open) -> bool {
     let rolls = open.rolls.clone();
     let sealing = tokio::spawn(async move { rolls.seal().await });
@@ -65,13 +65,12 @@ async fn seals_at_once(world: &World, open: &Open) -> bool {
 
 #[test]
 fn a_preparation_leaves_the_disk_to_appends_for_a_moment_again_and_again() {
-    // The zeros that a successor begins with were written in one go, and appends meanwhile took twice as
-    // long; then with pauses of 1 ms, and every twentieth append met a piece; then with pauses of 20 ms, and one in a
-    // hundred still did.
+    // Zeroing without pauses doubles append latency. With 1 ms pauses one append in 20 meets a chunk, and with 20 ms
+    // one in 100.
     block_on(async {
         let world = world_with_large_segments(7);
         let mut open = world.open().await;
-        // What is left takes two seconds to fill.
+        // The rest takes two seconds to fill.
         fill_to_soft_mark(&world, &mut open, ms(40)).await;
         let mut zeroed = pieces(&world);
         while open.rolls.state() != State::Armed {
@@ -88,13 +87,12 @@ fn a_preparation_leaves_the_disk_to_appends_for_a_moment_again_and_again() {
 
 #[test]
 fn the_pauses_of_a_preparation_take_no_more_than_a_part_of_the_time_that_it_has() {
-    // They were to take a quarter of it and took a half: each was a share of what was left for the pieces that
-    // were left.
+    // Pauses must total a quarter of the time. Dividing by only the remaining chunks would make it half.
     for (placing, fails) in sq_sim::test_sample(3, [(ms(0), false), (ms(40), false), (ms(0), true)])
     {
         block_on(async {
             let mut world = world_with_large_segments(7);
-            // The least slack has time for another try.
+            // The minimum slack has time for a retry.
             world.settings.patience.pause = ms(5);
             world.source.with(|source| source.delay = placing);
             let needed = if fails {
@@ -110,7 +108,7 @@ fn the_pauses_of_a_preparation_take_no_more_than_a_part_of_the_time_that_it_has(
                 let now_active = Some(open.rolls.active());
                 if fails && active != now_active {
                     active = now_active;
-                    // The last piece of the next preparation.
+                    // The last chunk of the next preparation.
                     let failure = Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::ZeroRange]);
                     world.fs.inject(failure.path_ends_with(".prepared").skip(7));
                 }
@@ -124,9 +122,8 @@ fn the_pauses_of_a_preparation_take_no_more_than_a_part_of_the_time_that_it_has(
                 assert!(took(roll) <= needed + had(roll) / 4 * tries, "{roll:?}");
                 assert_eq!(roll.overrun_bytes, 0, "{roll:?}");
             }
-            // They are not taken for time that a preparation needs, or else each one would be asked for
-            // earlier for the pauses of the one before, and have longer pauses for that. Those of a try that
-            // failed were.
+            // Pauses, even those of a failed attempt, must not count as preparation time. Otherwise each request would
+            // come earlier and pause longer.
             let slack = had(rolls.last().unwrap());
             assert!(slack >= 2 * needed, "{slack:?}");
             assert!(slack <= 2 * needed + ms(45), "{slack:?}");
@@ -167,7 +164,7 @@ fn a_preparation_hurries_for_an_append_that_waits() {
 
 #[test]
 fn a_pause_ends_when_the_segment_passes_its_cap() {
-    // It went on until an append had to wait.
+    // The pause must not last until an append stalls.
     block_on(async {
         let world = world_with_large_segments(9);
         let mut open = world.open().await;
@@ -181,7 +178,7 @@ fn a_pause_ends_when_the_segment_passes_its_cap() {
 
 #[test]
 fn who_ends_a_segment_waits_for_no_pause() {
-    // It took 0.3 s, since the segment had time.
+    // Pacing by the segment's remaining time would delay the seal by 0.3 s.
     block_on(async {
         let world = world_with_large_segments(10);
         let mut open = world.open().await;
@@ -195,7 +192,7 @@ fn who_ends_a_segment_waits_for_no_pause() {
 
 #[test]
 fn an_append_that_waits_does_not_wait_for_the_pauses_of_another_log() {
-    // That kept its turn for as long as it paused, up to 20 ms.
+    // A pausing log must not hold up one that waits for its permit.
     block_on(async {
         let mut world = world_with_large_segments(11);
         one_at_a_time(&mut world);
@@ -214,7 +211,7 @@ fn an_append_that_waits_does_not_wait_for_the_pauses_of_another_log() {
 
 #[test]
 fn a_successor_that_is_not_placed_yet_holds_up_no_other_log() {
-    // It kept its turn until the metadata answered.
+    // The permit must not be held until the metadata responds.
     block_on(async {
         let mut world = World::new(12);
         one_at_a_time(&mut world);
@@ -230,7 +227,7 @@ fn a_successor_that_is_not_placed_yet_holds_up_no_other_log() {
     });
 }
 
-/// The file of this partition's next successor takes so long.
+/// Delays the file of this partition's next successor by `time`.
 fn slow_file(world: &World, partition: u32, time: Duration) {
     let slow = Fault::new(Effect::Delay(time..=time)).on(&[OpKind::Allocate]);
     let partition = format!("orders/{partition}/");
@@ -239,8 +236,7 @@ fn slow_file(world: &World, partition: u32, time: Duration) {
 
 #[test]
 fn a_segment_grows_old_while_nothing_happens_to_it() {
-    // Its age was that of the last event. One that waited for its turn until it was too old had pauses for the
-    // time that it had had before.
+    // Age must be current, not that of the last event. A log that passes its age limit while queued must not pause.
     block_on(async {
         let mut world = world_with_large_segments(13);
         one_at_a_time(&mut world);
@@ -252,7 +248,7 @@ fn a_segment_grows_old_while_nothing_happens_to_it() {
         append(&world, &mut old, ms(0)).await;
         slow_file(&world, 1, ms(3_000));
         assert!(!seals_at_once(&world, &other).await);
-        // It asks for its turn after 9 s.
+        // It requests a permit after 9 s.
         world.pass(ms(2_999)).await;
         assert_eq!(world.node.preparations(), (1, 1));
         world.pass(ms(1)).await;
@@ -262,7 +258,7 @@ fn a_segment_grows_old_while_nothing_happens_to_it() {
 
 #[test]
 fn a_segment_past_its_cap_has_the_next_turn() {
-    // Turns went by when each segment would have been full at the rate of when it asked.
+    // Queue order must follow current deadlines, not those at request time.
     block_on(async {
         let mut world = World::new(14);
         one_at_a_time(&mut world);

@@ -161,7 +161,7 @@ impl Life {
         }
     }
 
-    /// What a log holds, behind what it has let go of.
+    /// The log's records, preceded by those it has purged.
     async fn stored(&self, open: &Open) -> Vec<Vec<u8>> {
         let start = open.writer.writer().reader().start_offset();
         let mut stored = self.acknowledged[..usize::try_from(start).unwrap()].to_vec();
@@ -169,7 +169,7 @@ impl Life {
         stored
     }
 
-    /// Offsets are those of what was acknowledged, whatever failed in between.
+    /// Checks that offsets match the acknowledged records, despite failures.
     fn check(&self, open: &Open) {
         let next = open.writer.writer().next_offset();
         assert_eq!(next, self.acknowledged.len() as u64);
@@ -209,7 +209,7 @@ impl Life {
         open.writer.writer_mut().allow_writes();
         stop.strike(&self.world.fs);
         drop(open);
-        // What a failed sync left in memory only goes with the process.
+        // A process crash loses the records that a failed sync left only in memory.
         let is_synced = self.world.config.sync == SyncPolicy::Always;
         let least = if is_synced {
             self.acknowledged.len()
@@ -238,8 +238,7 @@ impl Life {
         self.reopen(end).await
     }
 
-    /// Opens what a stop has left. So much is there at least; what is behind what was acknowledged can be
-    /// what was never answered.
+    /// Reopens the log after a crash. At least `least` records must survive, and unacknowledged ones may follow.
     async fn reopen(&mut self, least: usize) -> Open {
         self.world.settle().await;
         self.world.fs.clear_faults();
@@ -258,7 +257,7 @@ impl Life {
         open
     }
 
-    /// Once nothing fails any more everything goes on, and nothing is left behind.
+    /// Clears all faults, then checks that the log continues and leaks no files.
     async fn heal(&mut self, open: Open) {
         self.world.fs.clear_faults();
         self.world.fs.crash_after(1 << 40);

@@ -11,7 +11,7 @@ use sq_storage::{Action, Error, SyncPolicy};
 use super::world::{Open, World, block_on, value, values};
 use crate::support::ms;
 
-/// A log that syncs by the minute, with five records that no sync covers.
+/// A log with a one-minute sync interval and five unsynced records.
 async fn unsynced(world: &mut World) -> Open {
     world.config.sync = SyncPolicy::Every(Duration::from_mins(1));
     let mut open = world.open().await;
@@ -26,12 +26,12 @@ fn lose_next_sync(world: &World) {
     world.fs.inject(Fault::new(lost).on(&[OpKind::SyncData]));
 }
 
-/// The file of a segment whose base another has, too, under any of its names.
+/// Matches any name of a segment that shares its base with another.
 fn file_of(segment: SegmentId) -> PathPattern {
     PathPattern::Contains(format!("{:016x}", segment.0))
 }
 
-/// Appends until there is a successor to go to, and says how many records there are.
+/// Appends until a successor is ready, and returns the record count.
 async fn arm(world: &World, open: &mut Open) -> u64 {
     let mut n = 5;
     while open.rolls.state() != State::Armed {
@@ -42,7 +42,7 @@ async fn arm(world: &World, open: &mut Open) -> u64 {
     n
 }
 
-/// Fails if `test` turns in circles, which gives no runtime a chance to end it.
+/// Fails if `test` spins without yielding, which a runtime timeout could not catch.
 fn ends(test: impl FnOnce() + Send + 'static) {
     let (done, ended) = mpsc::channel();
     let thread = std::thread::Builder::new().name("test".to_owned());
@@ -56,8 +56,7 @@ fn ends(test: impl FnOnce() + Send + 'static) {
 
 #[test]
 fn a_deposed_leader_gives_up_what_a_failed_sync_left_in_memory() {
-    // Nobody makes a successor for it any more, and its sync or close tried again without a pause, for ever: the
-    // thread was lost to every log on it.
+    // No successor will arrive, so a sync or close that kept retrying would block every log on its thread.
     ends(|| {
         block_on(async {
             let mut world = World::new(31);
@@ -74,8 +73,7 @@ fn a_deposed_leader_gives_up_what_a_failed_sync_left_in_memory() {
 
 #[test]
 fn a_close_waits_for_a_successor_however_long_a_sync_did() {
-    // A sync had given up after the longest wait, and a clean stop behind it gave up at once: what had been
-    // acknowledged was lost, although there was a successor a moment later.
+    // A close after a timed-out sync must wait again, or it loses acknowledged records just before a successor arrives.
     block_on(async {
         let mut world = World::new(38);
         let mut open = unsynced(&mut world).await;
@@ -94,8 +92,7 @@ fn a_close_waits_for_a_successor_however_long_a_sync_did() {
 
 #[test]
 fn an_append_waits_for_a_successor_although_a_sync_once_did_in_vain() {
-    // The records had long been synced, and the next append whose write failed was refused at once, for the time that
-    // the sync had waited.
+    // The time that an earlier sync waited must not count against a later append.
     block_on(async {
         let mut world = World::new(39);
         let mut open = unsynced(&mut world).await;
@@ -117,7 +114,7 @@ fn an_append_waits_for_a_successor_although_a_sync_once_did_in_vain() {
 
 #[test]
 fn a_deposed_leader_makes_no_switch_that_its_disk_does_not_allow() {
-    // The machine takes no switch back once it has stopped, and the writer came to the same one for ever.
+    // A stopped state machine does not undo the switch, so the writer must not retry it forever.
     ends(|| {
         block_on(async {
             let mut world = World::new(32);
@@ -126,7 +123,7 @@ fn a_deposed_leader_makes_no_switch_that_its_disk_does_not_allow() {
             lose_next_sync(&world);
             open.rolls.delete();
             world.wait(open.writer.sync()).await.unwrap_err();
-            // Nor does it keep the file.
+            // The file is deleted too.
             world.pass(ms(50)).await;
             assert_eq!(world.prepared_files().len(), 0);
         });
@@ -135,8 +132,7 @@ fn a_deposed_leader_makes_no_switch_that_its_disk_does_not_allow() {
 
 #[test]
 fn an_append_that_can_not_cross_for_want_of_room_says_so() {
-    // What had to be written again had no room in the segment, which stayed. A record that belonged on the next one
-    // tried again without a pause, for ever.
+    // The segment stays active but has no space for the rewrite. A crossing append must fail instead of spinning.
     ends(|| {
         block_on(async {
             let mut world = World::new(40);
@@ -162,8 +158,8 @@ fn an_append_that_can_not_cross_for_want_of_room_says_so() {
 
 #[test]
 fn a_switch_that_is_decided_on_while_another_is_made_is_made_too() {
-    // Records went to the successor after a failed sync, and took their time. Whoever had the segment sealed meanwhile
-    // ended the log: no append found a segment to go to any more.
+    // A seal request arrives while records are rewritten to the successor after a failed sync. Later appends must still
+    // find a segment.
     block_on(async {
         let mut world = World::new(34);
         let mut open = unsynced(&mut world).await;
@@ -184,8 +180,7 @@ fn a_switch_that_is_decided_on_while_another_is_made_is_made_too() {
 
 #[test]
 fn a_log_that_is_read_only_keeps_one_successor_until_it_is_written_again() {
-    // Its unsynced records could go nowhere, and each sync or append used up one successor after the other for as
-    // long as it may wait.
+    // Unsynced records cannot be written, so syncs and appends must not use up one successor after another.
     block_on(async {
         let mut world = World::new(33).with_slow_syncs();
         world.config.max_poisoned_in_a_row = 1;
@@ -218,7 +213,7 @@ fn a_log_that_is_read_only_keeps_one_successor_until_it_is_written_again() {
 
 #[test]
 fn ending_the_segment_of_a_read_only_log_uses_up_no_successor() {
-    // The log could not go to the one that it had, and each request to end its segment had another made.
+    // The log cannot switch to its successor, so seal requests must not prepare more.
     block_on(async {
         let mut world = World::new(41);
         world.config.max_poisoned_in_a_row = 1;
@@ -240,8 +235,8 @@ fn ending_the_segment_of_a_read_only_log_uses_up_no_successor() {
 
 #[test]
 fn what_a_failed_mark_left_in_memory_goes_to_the_successor_that_is_ready() {
-    // The segment was to end behind records that it had lost. That was taken back, the successor with it, and the
-    // next append waited for another.
+    // Ending the segment after the lost records would undo the switch and make the next append wait for a new
+    // successor.
     block_on(async {
         let mut world = World::new(34);
         let mut open = unsynced(&mut world).await;
@@ -262,7 +257,7 @@ fn what_a_failed_mark_left_in_memory_goes_to_the_successor_that_is_ready() {
 
 #[test]
 fn a_segment_that_fails_behind_a_mark_ends_behind_what_that_made_durable() {
-    // The machine had not heard of the mark's sync, and told the source of an end in front of the records that it
+    // The state machine must learn of the marker's sync, or it seals the segment before the records that the sync
     // covered.
     block_on(async {
         let mut world = World::new(37);

@@ -22,12 +22,12 @@ use crate::support::ms;
 
 pub(crate) type Disk = InMemoryFileSystem;
 
-/// The size of a segment: some sixty records of 1,000 bytes.
+/// The segment size: about 60 records of 1,000 bytes.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 10;
-/// What a sync takes.
+/// The duration of a sync.
 pub(crate) const SYNC: Duration = Duration::from_micros(90);
 
-/// A source that takes its time, and fails when it is told to.
+/// A source with configurable delays and failures.
 #[derive(Debug)]
 pub(crate) struct Source {
     clock: VirtualClock,
@@ -37,18 +37,18 @@ pub(crate) struct Source {
 #[derive(Debug, Default)]
 pub(crate) struct SourceState {
     pub(crate) delay: Duration,
-    /// How the next calls of `prepare` end.
+    /// Errors for the next calls of `prepare`.
     pub(crate) failures: Vec<SourceError>,
-    /// So many of the next calls are never answered.
+    /// The number of upcoming calls that hang.
     pub(crate) unanswered: usize,
-    /// When it was asked for something.
+    /// The time of each request.
     pub(crate) asked: Vec<Instant>,
     pub(crate) prepared: Vec<Request>,
     pub(crate) sealed: Vec<Seal>,
     pub(crate) abandoned: Vec<Ticket>,
     /// Successors that are placed and neither in use nor abandoned, with their predecessors.
     pub(crate) open: BTreeMap<SegmentId, SegmentId>,
-    /// What was asked for and must not be.
+    /// Requests that broke the protocol.
     pub(crate) wrong: Vec<String>,
 }
 
@@ -121,7 +121,7 @@ impl SuccessorSource for Source {
     }
 
     async fn abandon(&self, successor: Ticket) -> Result<(), SourceError> {
-        // It takes place before it is answered.
+        // The change takes effect before the response.
         self.with(|state| {
             let used = state
                 .sealed
@@ -155,7 +155,7 @@ pub(crate) struct Open {
     tasks: Tasks,
 }
 
-/// What runs beside a log, for as long as this is there.
+/// A log's background tasks, aborted on drop.
 pub(crate) struct Tasks(Vec<JoinHandle<()>>);
 
 impl Drop for Tasks {
@@ -221,8 +221,7 @@ impl World {
     pub(crate) async fn open_partition(&self, partition: u32) -> Open {
         let writer = self.open_writer(partition).await.unwrap();
         let mut start = Start::resume(&writer, Epoch(1));
-        // A successor that nothing was written to before a stop is the active one all the same, if the
-        // seal was committed.
+        // If the seal committed, the successor is active even if it was empty at the crash.
         let is_sealed = |seal: &&Seal| seal.segment.segment == start.active;
         let successor = self
             .source
@@ -252,14 +251,14 @@ impl World {
         }
     }
 
-    /// Everything that waits for nothing but others is done.
+    /// Runs all tasks that are not waiting for time.
     pub(crate) async fn settle(&self) {
         for _ in 0..64 {
             tokio::task::yield_now().await;
         }
     }
 
-    /// So much time passes.
+    /// Advances time.
     pub(crate) async fn pass(&self, time: Duration) {
         self.wait(self.clock.sleep(time)).await;
         self.settle().await;
@@ -271,7 +270,7 @@ impl World {
         self.fs.files().into_iter().filter(is_prepared).collect()
     }
 
-    /// Time passes until something is done.
+    /// Advances time until `work` completes.
     pub(crate) async fn wait<T>(&self, work: impl Future<Output = T>) -> T {
         let passing = async {
             loop {
@@ -301,7 +300,7 @@ impl World {
         }
     }
 
-    /// Appends one record, and says how long that took.
+    /// Appends one record and returns its latency.
     pub(crate) async fn append(&self, open: &mut Open, n: u64) -> Result<Duration> {
         let began = self.clock.now();
         let count = self.wait(open.writer.append(&[record(n)])).await?;
