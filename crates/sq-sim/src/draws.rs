@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 /// A `SplitMix64` generator (Steele, Lea and Flood, 2014).
 ///
-/// It is spelt out here so that a seed that found a bug finds it again after any upgrade of a crate.
+/// Implemented here so that seeds stay reproducible across dependency upgrades.
 #[derive(Clone, Debug)]
 pub(crate) struct Draws(u64);
 
@@ -21,9 +21,9 @@ impl Draws {
         z ^ (z >> 31)
     }
 
-    /// A number of the range; its start if the range is empty.
+    /// A number in the range, or its start if the range is empty.
     ///
-    /// The modulo favours small numbers by less than one part in 2^32 for any range used here.
+    /// The modulo bias is below 2^-32 for any range used here.
     pub(crate) fn within(&mut self, range: RangeInclusive<u64>) -> u64 {
         let (start, end) = range.into_inner();
         let span = end.saturating_sub(start);

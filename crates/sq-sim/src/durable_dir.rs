@@ -43,8 +43,7 @@ async fn exists<F: FileSystem + ?Sized>(fs: &F, dir: &Path) -> io::Result<bool> 
     }
 }
 
-/// The directory that holds a directory's name; the root is its own, and a relative path of one
-/// component stands in the working directory.
+/// The parent directory: the root for the root, and `.` for a relative path of one component.
 fn parent(dir: &Path) -> &Path {
     match dir.parent() {
         None => dir,

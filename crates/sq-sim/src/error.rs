@@ -34,7 +34,7 @@ impl std::error::Error for PathError {
     }
 }
 
-/// Wraps an error with what was tried on which path, keeping its kind.
+/// Adds the operation and path to an error, keeping its kind.
 pub(crate) fn name_path(operation: &'static str, path: &Path, source: io::Error) -> io::Error {
     let kind = source.kind();
     io::Error::new(

@@ -43,13 +43,13 @@ pub struct PathInfo {
     pub id: Option<u128>,
 }
 
-/// How [`FileHandle::write_and_sync_at`] failed: the two failures leave a file in different states.
+/// The step at which [`FileHandle::write_and_sync_at`] failed. Each leaves the file in a different state.
 #[derive(Debug)]
 pub enum DurableWriteError {
     /// The write failed or was cut short: a prefix of the data may be in the file.
     Write(io::Error),
-    /// The data was written, the sync failed: what the disk holds is unknown, and a second sync of
-    /// the same file that succeeds would prove nothing (the kernel may have marked the pages clean).
+    /// The write succeeded but the sync failed. The disk's content is unknown, and a later successful sync proves
+    /// nothing, because the kernel may have marked the pages clean.
     Sync(io::Error),
 }
 
@@ -71,7 +71,7 @@ impl std::fmt::Display for DurableWriteError {
     }
 }
 
-/// For whoever does the same about both.
+/// For callers that treat both failures alike.
 impl From<DurableWriteError> for io::Error {
     fn from(error: DurableWriteError) -> Self {
         match error {
@@ -92,8 +92,8 @@ impl std::error::Error for DurableWriteError {
 /// [`FileHandle::sync_all`], a name (created, renamed, removed) by [`FileSystem::sync_dir`] of the
 /// directory that holds it. Dropping a handle makes nothing durable.
 ///
-/// Every error is the operating system's own, its kind kept: `NotFound`, `AlreadyExists`,
-/// `StorageFull`, `WouldBlock` (a lock that is held), and so on.
+/// Errors keep the operating system's kind: `NotFound`, `AlreadyExists`, `StorageFull`, `WouldBlock` (a held lock), and
+/// so on.
 #[async_trait]
 pub trait FileSystem: Debug + Send + Sync + 'static {
     /// Creates a file and opens it for reading and writing; `AlreadyExists` if the name is taken.
@@ -153,8 +153,8 @@ pub trait ReadAhead: Debug + Send {
 
 /// An open file. Positions are bytes from its start.
 ///
-/// Data is taken as [`Bytes`], so that an implementation can hand it to another thread without a
-/// copy. A call whose future is dropped may still take place, wholly or in part.
+/// Data is passed as [`Bytes`] so that it can move to another thread without a copy. A cancelled call may still take
+/// effect, wholly or in part.
 #[async_trait]
 #[expect(
     clippy::len_without_is_empty,

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
-/// Gives way once, on any executor.
+/// Yields once, on any executor.
 pub(crate) async fn yield_once() {
     struct Yield(bool);
     impl Future for Yield {

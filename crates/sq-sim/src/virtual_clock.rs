@@ -34,7 +34,7 @@ pub struct VirtualClock {
 }
 
 struct State {
-    /// Where the monotonic clock began. Only differences to it mean anything.
+    /// The monotonic clock's origin. Only differences from it are meaningful.
     origin: Instant,
     elapsed: Duration,
     /// The wall clock, in milliseconds, as it was at `wall_set_at`.
@@ -58,7 +58,7 @@ impl State {
             if entry.key().0 > self.elapsed {
                 break;
             }
-            // A sleeper that was dropped does not listen any more.
+            // The sleeper may have been dropped.
             let _ = entry.remove().send(());
         }
     }
@@ -120,7 +120,7 @@ impl VirtualClock {
     /// sleepers.
     pub fn advance_to_next(&self) -> Option<Duration> {
         let mut state = self.lock();
-        // A sleeper that was dropped is no reason to stop.
+        // Skip dropped sleepers.
         state.sleepers.retain(|_, sleeper| !sleeper.is_closed());
         let (deadline, _) = *state.sleepers.first_key_value()?.0;
         let passed = deadline.saturating_sub(state.elapsed);
@@ -135,7 +135,7 @@ impl VirtualClock {
         state.wall_set_at = state.elapsed;
     }
 
-    /// How much time has passed since the clock was made.
+    /// The time since the clock was created.
     pub fn elapsed(&self) -> Duration {
         self.lock().elapsed
     }
@@ -165,7 +165,7 @@ impl Clock for VirtualClock {
             state.sleepers.insert((deadline, arrival), sleeper);
             woken
         };
-        // An error means that the clock is gone, which this borrow of it rules out.
+        // Cannot fail: the borrow keeps the clock alive.
         let _ = woken.await;
     }
 }

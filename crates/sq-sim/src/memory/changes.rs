@@ -3,24 +3,24 @@
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 
-/// The number of a file or directory.
+/// An inode number.
 pub(super) type Ino = u64;
 
-/// What a name stands for.
+/// The target of a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Node {
     File(Ino),
     Directory(Ino),
 }
 
-/// A place for a name: a directory and the name in it.
+/// A directory and a name in it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Slot {
     pub(super) dir: Ino,
     pub(super) name: OsString,
 }
 
-/// A change of names. A rename is one change: both names never go at once.
+/// A directory change. A rename is atomic, so a crash never loses both names.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
     Link { at: Slot, node: Node },
@@ -37,7 +37,7 @@ impl Change {
         std::iter::once(first).chain(second)
     }
 
-    /// The slot whose directory has to be synced: of a rename, the new name's.
+    /// The slot whose directory must be synced; for a rename, the new name's.
     pub(super) fn target(&self) -> &Slot {
         match self {
             Self::Link { at, .. } | Self::Unlink { at, .. } => at,
@@ -54,8 +54,7 @@ impl Change {
     }
 }
 
-/// The changes that are not durable, in order. One builds on an earlier one that shares a name with
-/// it.
+/// Unsynced changes, in order. A change depends on earlier ones that share a name with it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UnsyncedNames(Vec<Change>);
 
@@ -68,12 +67,12 @@ impl UnsyncedNames {
         self.0.push(change);
     }
 
-    /// Whether a change is about this file or directory.
+    /// Whether any change refers to `node`.
     pub(super) fn mention(&self, node: Node) -> bool {
         self.0.iter().any(|change| change.node() == node)
     }
 
-    /// Takes out the changes that are wanted, and those they build on.
+    /// Removes and returns the selected changes and their dependencies.
     pub(super) fn settle(&mut self, wanted: impl Fn(usize, &Change) -> bool) -> Vec<Change> {
         let mut needed = BTreeSet::new();
         let mut settled = Vec::new();
@@ -92,13 +91,12 @@ impl UnsyncedNames {
         settled
     }
 
-    /// Takes out all, and gives back those that reach the disk: those that `keep` keeps, unless
-    /// they build on one that it does not.
+    /// Drains all changes and returns the survivors: those that `keep` selects and that depend on no lost change.
     pub(super) fn resolve(&mut self, mut keep: impl FnMut(u32) -> bool) -> Vec<Change> {
         let mut lost = BTreeSet::new();
         let mut kept = Vec::new();
         for (index, change) in (0..).zip(std::mem::take(&mut self.0)) {
-            // Drawn for every change, so that one fate does not shift the draws of the others.
+            // Draw for every change, so that one outcome does not shift later draws.
             let reaches = keep(index);
             if reaches && !change.slots().any(|slot| lost.contains(slot)) {
                 kept.push(change);

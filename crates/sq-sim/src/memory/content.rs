@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::ranges::RangeSet;
 
-/// A change that no sync has made durable.
+/// An unsynced change.
 #[derive(Clone, Debug)]
 pub(super) enum Unsynced {
     Write { offset: u64, data: Bytes },
@@ -18,21 +18,21 @@ pub(super) enum Unsynced {
 pub(super) struct Content {
     /// What a read sees.
     pub(super) cached: Vec<u8>,
-    /// What the disk holds if nothing un-synced reaches it.
+    /// The disk's content if all unsynced changes are lost.
     pub(super) disk: Vec<u8>,
-    /// Bytes that a sync would write: those that an un-synced write gave a new value.
+    /// Bytes changed by unsynced writes, which a sync would write.
     pub(super) dirty: RangeSet,
-    /// Bytes that are clean, though the disk does not hold them: their sync failed.
+    /// Bytes marked clean by a failed sync that never reached the disk.
     pub(super) lost: RangeSet,
-    /// The shortest the file was since its last sync, if shorter than on disk.
+    /// The minimum length since the last sync, if below the length on disk.
     pub(super) cut_to: Option<u64>,
-    /// The un-synced changes, in order.
+    /// The unsynced changes, in order.
     pub(super) journal: Vec<Unsynced>,
     /// The bytes that occupy space.
     pub(super) allocated: RangeSet,
 }
 
-/// Positions are below `isize::MAX` wherever there is memory behind them.
+/// Converts a position to an index. Positions backed by memory are below `isize::MAX`.
 pub(super) fn at(position: u64) -> usize {
     usize::try_from(position).unwrap_or(usize::MAX)
 }
@@ -41,8 +41,7 @@ pub(super) fn length(bytes: &[u8]) -> u64 {
     bytes.len() as u64
 }
 
-/// Copies `range` of `from` to the same place in `to`; what `from` lacks is zero, what `to` lacks is
-/// left out.
+/// Copies `range` from `from` to `to`, padding `from` with zeros and clipping to `to`.
 pub(super) fn copy_range(from: &[u8], to: &mut [u8], range: Range<u64>) {
     let end = at(range.end).min(to.len());
     let start = at(range.start).min(end);
@@ -58,7 +57,7 @@ pub(super) fn copy_range(from: &[u8], to: &mut [u8], range: Range<u64>) {
 }
 
 impl Content {
-    /// A file that is durable as it is.
+    /// Creates a fully synced file.
     pub(super) fn durable(bytes: Vec<u8>) -> Self {
         let mut content = Self {
             cached: bytes.clone(),
@@ -112,7 +111,7 @@ impl Content {
         self.journal.push(Unsynced::SetLen(self.len()));
     }
 
-    /// Bytes that the disk puts here by mistake, as far as the file reaches.
+    /// Applies a misdirected write, clipped to the file's length on disk.
     pub(super) fn write_to_disk_only(&mut self, offset: u64, data: &[u8]) {
         let start = at(offset).min(self.disk.len());
         let end = start.saturating_add(data.len()).min(self.disk.len());
@@ -128,8 +127,8 @@ impl Content {
         }
     }
 
-    /// Marks the bytes to which a write gives a new value. Rewriting a clean byte with the value it
-    /// has puts nothing at risk, unless the disk never got it.
+    /// Marks the bytes that a write changes. Rewriting a clean byte with the same value risks nothing, unless it never
+    /// reached the disk.
     fn mark_changed(&mut self, offset: u64, data: &[u8]) {
         let range = offset..offset + length(data);
         let known = self.cached.get(at(offset)..).unwrap_or_default();
@@ -151,7 +150,7 @@ impl Content {
         }
     }
 
-    /// Cuts the file or grows it with zeros, and says how much space that gave back.
+    /// Truncates or zero-extends the file. Returns the bytes freed.
     pub(super) fn set_len(&mut self, len: u64) -> u64 {
         let mut freed = 0;
         if len < self.len() {
@@ -169,7 +168,7 @@ impl Content {
         freed
     }
 
-    /// A sync that succeeds. It writes what is dirty, and only that.
+    /// A successful sync. Writes only the dirty bytes.
     pub(super) fn sync(&mut self) {
         self.sync_len();
         for range in self.dirty.iter() {
@@ -186,7 +185,7 @@ impl Content {
         self.disk.resize(self.cached.len(), 0);
     }
 
-    /// Whether a power loss can change what a read sees.
+    /// Whether a power loss would leave the file unchanged.
     pub(super) fn is_durable(&self) -> bool {
         self.dirty.is_empty()
             && self.lost.is_empty()

@@ -6,7 +6,7 @@ use super::fault::SyncFailure;
 use crate::draws::Draws;
 
 impl Content {
-    /// A sync that fails, and how much space that gave back.
+    /// Applies a failed sync. Returns the bytes freed.
     pub(super) fn fail_sync(&mut self, failure: SyncFailure, draws: &mut Draws) -> u64 {
         match failure {
             SyncFailure::StillDirty => {}
@@ -26,8 +26,7 @@ impl Content {
         0
     }
 
-    /// The dirty bytes are clean without having been written. The length is metadata, which a later
-    /// sync still writes.
+    /// Marks dirty bytes clean without writing them. The length is metadata, which a later sync still writes.
     fn mark_clean(&mut self) {
         for range in self.dirty.iter() {
             self.lost.insert(range);
@@ -56,7 +55,7 @@ impl Content {
         self.allocated.truncate(length(&self.disk))
     }
 
-    /// The kernel drops clean pages: where their sync had failed, a read sees the disk again.
+    /// Drops clean pages, so bytes whose sync failed revert to the disk's content.
     pub(super) fn evict(&mut self) {
         for range in self.lost.iter() {
             copy_range(&self.disk, &mut self.cached, range);

@@ -35,7 +35,7 @@ impl Keep {
 /// The outcome for a sector's unsynced bytes. Its other bytes are unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SectorFate {
-    /// As before the un-synced writes.
+    /// As before the unsynced writes.
     Old,
     /// As after them.
     New,
@@ -45,7 +45,7 @@ pub enum SectorFate {
     Zero,
     /// Random bytes.
     Garbage,
-    /// New up to some byte and old from there, or the other way round.
+    /// New up to some byte and old after it, or the reverse.
     Torn,
 }
 
@@ -83,7 +83,7 @@ pub enum ContentFate {
 pub enum LengthFate {
     /// As at the last sync.
     Old,
-    /// As a process saw it last.
+    /// The latest length.
     New,
     /// Anything from the old to the new.
     Between,
@@ -99,7 +99,7 @@ pub enum LengthFate {
 pub enum EntryFate {
     /// The directory is as at its last sync.
     Lost,
-    /// The directory is as a process saw it last.
+    /// All changes survive.
     Kept,
     /// Each change survives at random, unless it depends on a lost one.
     Any,
@@ -166,7 +166,7 @@ impl PowerLoss {
         self
     }
 
-    /// Whether the `index`th un-synced change of names reaches the disk.
+    /// Whether the `index`th unsynced directory change survives.
     pub(super) fn keeps_entry(&self, index: u32, draws: &mut Draws) -> bool {
         match self.entries {
             EntryFate::Lost => false,

@@ -238,7 +238,7 @@ impl Fault {
         self.times(u64::MAX)
     }
 
-    /// Happens to one in `n` matching operations, drawn from the file system's seed.
+    /// Triggers on one in `n` matching operations, drawn from the file system's seed.
     #[must_use]
     pub fn one_in(mut self, n: u64) -> Self {
         self.one_in = n;
@@ -293,7 +293,7 @@ impl Fault {
     }
 }
 
-/// The faults that wait for their operations.
+/// The pending faults.
 #[derive(Debug, Default)]
 pub(super) struct Faults(Vec<Fault>);
 
@@ -310,8 +310,8 @@ impl Faults {
         self.0.len()
     }
 
-    /// What happens to an operation, and how long it takes. Where several faults match, the one
-    /// that was injected first happens and the others go on waiting.
+    /// Returns an operation's fault effect and delay. If several faults match, the oldest triggers and the others stay
+    /// pending.
     pub(super) fn decide(&mut self, op: &Op, draws: &mut Draws) -> (Option<Effect>, Duration) {
         let mut effect = None;
         let mut delay = Duration::ZERO;

@@ -13,7 +13,7 @@ use super::state::Request;
 use super::trace::OpKind;
 use crate::fs::{DurableWriteError, FileHandle, FileLock};
 
-/// Zeroing writes pieces of this many bytes.
+/// The chunk that zero-filling writes.
 static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl MemoryFile {
         Request::at(kind, self.path.clone(), offset, len)
     }
 
-    /// Writing nothing succeeds on any handle: it takes no system call.
+    /// An empty write succeeds on any handle, since it makes no system call.
     fn check_writable(&self, len: u64) -> io::Result<()> {
         if self.writable || len == 0 {
             return Ok(());
@@ -133,7 +133,7 @@ impl FileHandle for MemoryFile {
                 state.sync(ino, fault.as_ref())
             })
             .await;
-        // One call is one hop: the longer delay of its two halves is its delay.
+        // The write and sync are one call, so only the longer delay applies.
         self.shared.finish(write_delay.max(sync_delay)).await;
         synced.map_err(DurableWriteError::Sync)
     }
@@ -180,7 +180,7 @@ impl FileHandle for MemoryFile {
         let request = self.request(OpKind::SetLen, len, 0);
         self.shared
             .run(request, self.generation, |state, _| {
-                // ftruncate(2) has an error of its own for this.
+                // ftruncate(2) reports `EINVAL` here, not `EBADF`.
                 self.check_writable(1)
                     .map_err(|_| rustix::io::Errno::INVAL)?;
                 state.set_len(self.ino, len)
@@ -189,7 +189,7 @@ impl FileHandle for MemoryFile {
     }
 }
 
-/// A lock that is held.
+/// A held lock.
 #[derive(Debug)]
 pub(super) struct MemoryLock {
     shared: Arc<Shared>,

@@ -55,7 +55,7 @@ impl InMemoryFileSystem {
         state.dead = operations == 0;
     }
 
-    /// Whether the process has crashed and no other has started.
+    /// Whether the process has crashed and not yet restarted.
     pub fn is_crashed(&self) -> bool {
         self.shared.lock().dead
     }
@@ -132,7 +132,7 @@ impl InMemoryFileSystem {
     }
 }
 
-/// Looking and touching past the model: none of these counts as an operation.
+/// Direct access that bypasses the model and does not count as an operation.
 impl InMemoryFileSystem {
     /// Returns a file's cached content.
     ///
@@ -163,7 +163,7 @@ impl InMemoryFileSystem {
     /// Durably creates or replaces a file, creating its directories.
     ///
     /// # Errors
-    /// `NotADirectory` or `IsADirectory` where the path leads through a file or to a directory.
+    /// `NotADirectory` or `IsADirectory` if the path leads through a file or to a directory.
     pub fn write_file(&self, path: impl AsRef<Path>, bytes: impl Into<Vec<u8>>) -> io::Result<()> {
         let path = path.as_ref();
         let mut state = self.shared.lock();

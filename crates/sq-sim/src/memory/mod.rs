@@ -44,7 +44,7 @@ use crate::step::yield_once;
 #[derive(Clone)]
 pub struct InMemoryFileSystem {
     shared: Arc<Shared>,
-    /// The process that this one belongs to, if it is that of one process.
+    /// The process generation that this view is bound to, if any.
     process: Option<u64>,
 }
 
@@ -70,12 +70,11 @@ impl fmt::Debug for InMemoryFileSystem {
 }
 
 impl Shared {
-    /// A panic in a test that holds the lock must not hide its message behind a poisoned mutex.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
 
-    /// Carries out an operation; what its fault asks for beyond that is left to `finish`.
+    /// Performs an operation. The caller passes the returned delay to `finish`.
     async fn start<T>(
         &self,
         request: &Request,
@@ -90,8 +89,7 @@ impl Shared {
         )
     }
 
-    /// The effect comes before the delay: a sync covers what was written before it was called, not
-    /// what is written while it runs.
+    /// The delay follows the effect, so a sync covers only writes made before it was called.
     async fn finish(&self, delay: Duration) {
         if let Some(clock) = &self.clock
             && !delay.is_zero()
@@ -114,12 +112,12 @@ impl Shared {
 }
 
 impl InMemoryFileSystem {
-    /// An empty disk, on which delays take no time.
+    /// Creates an empty disk that ignores delays.
     pub fn new(seed: u64) -> Self {
         Self::with(seed, None)
     }
 
-    /// An empty disk, on which delays are slept on `clock`.
+    /// Creates an empty disk that sleeps on `clock` for delays.
     pub fn with_clock(seed: u64, clock: Arc<dyn Clock>) -> Self {
         Self::with(seed, Some(clock))
     }
@@ -149,7 +147,7 @@ impl InMemoryFileSystem {
             .unwrap_or_else(|| self.shared.lock().generation)
     }
 
-    /// An operation of the process that runs now.
+    /// Runs an operation as the current process.
     async fn run<T>(
         &self,
         request: Request,
@@ -174,7 +172,7 @@ impl InMemoryFileSystem {
             .shared
             .start(&request, generation, |state, _| effect(state))
             .await;
-        // The handle exists before the next yield: dropped there, it closes.
+        // Create the handle before the next yield, so that cancellation there closes it.
         let file =
             opened.map(|ino| MemoryFile::new(self.shared.clone(), ino, generation, path, writable));
         self.shared.finish(delay).await;

@@ -25,16 +25,16 @@ impl Directory {
     }
 }
 
-/// Which names to look at.
+/// A view of the directory tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum View {
-    /// Those a process sees.
+    /// The entries that a process sees.
     Now,
-    /// Those that survive if nothing un-synced does.
+    /// The entries that remain if all unsynced changes are lost.
     Durable,
 }
 
-/// The tree of names. The working directory is the root.
+/// The directory tree. The working directory is the root.
 #[derive(Clone, Debug)]
 pub(super) struct Names {
     directories: BTreeMap<Ino, Directory>,
@@ -91,7 +91,7 @@ impl Names {
         self.directory(node).is_ok_and(|d| d.now.is_empty())
     }
 
-    /// Gives a new file a name; `AlreadyExists` if it is taken.
+    /// Creates a file's entry; `AlreadyExists` if the name is taken.
     pub(super) fn create_file(&mut self, path: &Path) -> io::Result<Ino> {
         let at = self.slot(path)?;
         if self.get(&at).is_some() {
@@ -136,7 +136,7 @@ impl Names {
         ino
     }
 
-    /// Takes a file's name away and says which file it was.
+    /// Unlinks a file and returns its inode.
     pub(super) fn remove_file(&mut self, path: &Path) -> io::Result<Ino> {
         let at = self.slot(path)?;
         match self.get(&at).ok_or(io::ErrorKind::NotFound)? {
@@ -159,7 +159,7 @@ impl Names {
         Ok(())
     }
 
-    /// Renames, and gives back the file that had the new name.
+    /// Renames an entry and returns the file it replaced, if any.
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<Option<Ino>> {
         let (old, new) = (components(from)?, components(to)?);
         let (from, to) = (self.slot(from)?, self.slot(to)?);
@@ -232,8 +232,7 @@ impl Names {
         }
     }
 
-    /// Makes a directory's changes durable, with the earlier ones of other directories that they
-    /// build on.
+    /// Makes a directory's changes durable, including their dependencies in other directories.
     pub(super) fn sync_dir(&mut self, path: &Path) -> io::Result<()> {
         let Node::Directory(dir) = self.resolve(path, View::Now)? else {
             return Err(io::ErrorKind::NotADirectory.into());
@@ -249,7 +248,7 @@ impl Names {
         }
     }
 
-    /// Resolves every un-synced change: `keep` says of each whether it reached the disk.
+    /// Resolves every unsynced change; `keep` selects those that reached the disk.
     pub(super) fn power_loss(&mut self, keep: impl FnMut(u32) -> bool) {
         let kept = self.pending.resolve(keep);
         self.set_durable(&kept);
@@ -295,12 +294,12 @@ impl Names {
         files
     }
 
-    /// How many changes are not durable.
+    /// The number of unsynced changes.
     pub(super) fn unsynced(&self) -> usize {
         self.pending.len()
     }
 
-    /// Whether a power loss can bring the file back, or leave it.
+    /// Whether the file could exist after a power loss.
     pub(super) fn may_survive(&self, ino: Ino) -> bool {
         let node = Node::File(ino);
         self.pending.mention(node)
@@ -310,7 +309,7 @@ impl Names {
                 .any(|d| d.durable.values().any(|n| *n == node))
     }
 
-    /// Makes the changes that `change` makes durable at once, with those they build on.
+    /// Runs `change` and makes its changes and their dependencies durable.
     pub(super) fn durably<T>(&mut self, change: impl FnOnce(&mut Self) -> T) -> T {
         let earlier = self.pending.len();
         let done = change(self);
@@ -320,7 +319,7 @@ impl Names {
     }
 }
 
-/// The names on a path, with `.` and `..` taken out as a shell would.
+/// A path's components, with `.` and `..` resolved lexically.
 fn components(path: &Path) -> io::Result<Vec<OsString>> {
     let mut names = Vec::new();
     for component in path.components() {

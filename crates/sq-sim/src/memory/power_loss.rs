@@ -7,11 +7,11 @@ use super::content::{Content, Unsynced, at, copy_range, length};
 use super::fate::{ContentFate, FileFate, LengthFate, SectorFate};
 use crate::draws::Draws;
 
-/// The unit that a disk writes whole or not, in bytes.
+/// The disk's atomic write unit, in bytes.
 const SECTOR: u64 = 512;
 
 impl Content {
-    /// The power fails. Of what was not synced remains what `fate` says, and it is durable.
+    /// Applies `fate` to unsynced data and makes the result durable.
     pub(super) fn power_loss(&mut self, fate: &FileFate, draws: &mut Draws) {
         if !self.is_durable() {
             let (image, _) = self.resolve(fate, draws);
@@ -25,8 +25,7 @@ impl Content {
         self.allocated.truncate(self.len());
     }
 
-    /// What the disk holds once the un-synced changes have met their fate, and whether a cut was
-    /// among those that reached it.
+    /// Returns the disk's content under `fate`, and whether a truncation survived.
     pub(super) fn resolve(&self, fate: &FileFate, draws: &mut Draws) -> (Vec<u8>, bool) {
         let content = match &fate.content {
             ContentFate::Mixed => match draws.within(0..=3) {
@@ -62,7 +61,7 @@ impl Content {
         (image, cut)
     }
 
-    /// The length that reached the disk, and whether cuts did.
+    /// Returns the surviving length, and whether truncations survived.
     fn draw_len(&self, fate: LengthFate, draws: &mut Draws) -> (u64, bool) {
         let (old, new) = (length(&self.disk), self.len());
         let fate = match fate {
@@ -91,7 +90,7 @@ impl Content {
         }
     }
 
-    /// The changes up to a moment: whole ones, and some bytes of the next.
+    /// Keeps a random number of whole changes and a prefix of the next.
     fn resolve_prefix(&self, length_fate: LengthFate, draws: &mut Draws) -> (Vec<u8>, bool) {
         let whole = at(draws.within(0..=self.journal.len() as u64));
         let mut image = self.disk.clone();
@@ -181,7 +180,7 @@ impl Content {
         }
     }
 
-    /// The sector after some of the writes to it.
+    /// Sets a sector to its state after some of its writes.
     fn resolve_earlier(
         &self,
         start: u64,

@@ -1,9 +1,9 @@
-//! Sets of byte positions, kept as ranges that neither touch nor overlap.
+//! Sets of byte positions, stored as disjoint, non-adjacent ranges.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// A set of positions. Every operation costs the ranges it meets, not the positions.
+/// A set of positions. An operation's cost depends on the number of ranges it touches, not their length.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RangeSet {
     /// Start to end, exclusive.
@@ -55,7 +55,7 @@ impl RangeSet {
             return;
         }
         let (mut start, mut end) = (range.start, range.end);
-        // Whatever begins at or before the end and reaches the start is merged, neighbours too.
+        // Merge all overlapping and adjacent ranges.
         while let Some((&s, &e)) = self.ranges.range(..=end).next_back() {
             if e < start {
                 break;
@@ -85,7 +85,7 @@ impl RangeSet {
         }
     }
 
-    /// Takes out everything from `len` on, and says how many positions that were.
+    /// Removes all positions from `len` on and returns their count.
     pub(super) fn truncate(&mut self, len: u64) -> u64 {
         let cut = self.count_in(len..u64::MAX);
         self.remove(len..u64::MAX);

@@ -34,11 +34,11 @@ fn crashed() -> io::Error {
 #[derive(Debug, Default)]
 pub(super) struct File {
     pub(super) content: Content,
-    /// How many handles the running process has on it.
+    /// The current process's open handles on it.
     pub(super) open: usize,
 }
 
-/// What an operation is about, before it happens.
+/// An operation's arguments.
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) kind: OpKind,
@@ -68,15 +68,15 @@ impl Request {
 pub(super) struct State {
     pub(super) names: Names,
     pub(super) files: BTreeMap<Ino, File>,
-    /// Files that lost their last name: open still, or back after a power loss.
+    /// Unlinked files that are still open or that a power loss could restore.
     orphans: BTreeSet<Ino>,
     pub(super) locks: BTreeSet<Ino>,
     pub(super) faults: Faults,
     pub(super) draws: Draws,
-    /// The process that runs; handles of earlier ones are dead.
+    /// The current process. Handles of earlier ones are invalid.
     pub(super) generation: u64,
     pub(super) dead: bool,
-    /// How many more operations until the process dies.
+    /// Operations left until the process crashes.
     pub(super) crash_in: Option<u64>,
     pub(super) operations: u64,
     pub(super) trace: Vec<Op>,
@@ -105,8 +105,7 @@ impl State {
         }
     }
 
-    /// Carries out one operation of the process `generation`, with what faults do to it. The answer
-    /// comes with how long it took.
+    /// Performs one operation of process `generation`, applying faults. Returns its result and delay.
     pub(super) fn perform<T>(
         &mut self,
         request: &Request,
@@ -155,7 +154,7 @@ impl State {
         (result, delay)
     }
 
-    /// Takes back the handle or lock of an operation whose caller gets an error instead.
+    /// Releases the handle or lock of an operation that reports an error after taking effect.
     fn abandon_handle(&mut self, op: &Op) {
         let opens = matches!(
             op.kind,
@@ -175,7 +174,7 @@ impl State {
         self.trace.push(op);
     }
 
-    /// Records what is not an operation.
+    /// Traces an event that is not an operation.
     pub(super) fn record_event(&mut self, kind: OpKind) {
         self.trace.push(Op {
             number: self.operations,
@@ -239,7 +238,7 @@ impl State {
         self.files.values().map(|file| file.open).sum()
     }
 
-    /// Whether there is a handle to be had: a directory, too, is opened to be listed or synced.
+    /// Checks the open file limit. Listing or syncing a directory also needs a handle.
     pub(super) fn check_open_files(&self) -> io::Result<()> {
         match self.max_open_files {
             Some(most) if self.open_files() >= most => Err(Errno::TooManyOpenFiles.error()),
@@ -247,7 +246,7 @@ impl State {
         }
     }
 
-    /// Closes a handle. That makes nothing durable.
+    /// Closes a handle without syncing.
     pub(super) fn close(&mut self, ino: Ino, generation: u64) {
         if generation != self.generation {
             return;
@@ -258,8 +257,7 @@ impl State {
         self.reap(ino);
     }
 
-    /// Gives back the space of a file that has neither name nor handle, and forgets it if no power
-    /// loss can bring it back.
+    /// Frees the space of an unlinked, closed file, and forgets it unless a power loss could restore it.
     pub(super) fn reap(&mut self, ino: Ino) {
         let open = self.files.get(&ino).is_some_and(|file| file.open > 0);
         if open || !self.orphans.contains(&ino) {
@@ -275,20 +273,20 @@ impl State {
         }
     }
 
-    /// A file lost its last name.
+    /// Records that a file's last name was removed.
     pub(super) fn unlinked(&mut self, ino: Ino) {
         self.orphans.insert(ino);
         self.reap(ino);
     }
 
-    /// Forgets the files that nothing can bring back.
+    /// Forgets the files that cannot be restored.
     pub(super) fn forget_unreachable(&mut self) {
         for ino in self.orphans.clone() {
             self.reap(ino);
         }
     }
 
-    /// A new process: handles of the old one are dead, its locks gone.
+    /// Starts a new process, invalidating handles and releasing locks.
     pub(super) fn next_process(&mut self) {
         self.generation += 1;
         self.dead = false;
@@ -300,7 +298,7 @@ impl State {
         self.forget_unreachable();
     }
 
-    /// The power fails: what is un-synced meets its fate, and a new process finds the rest.
+    /// Applies `loss` to unsynced data and starts a new process.
     pub(super) fn power_loss(&mut self, loss: &PowerLoss) {
         let paths = self.paths_by_file();
         let used = self.used_space();
@@ -313,7 +311,7 @@ impl State {
             let names = paths.get(ino).map_or(&[][..], Vec::as_slice);
             file.content
                 .power_loss(loss.fate_of(names), &mut self.draws);
-            // Its removal had given its space back.
+            // The lost removal had freed its space.
             if self.orphans.contains(ino) {
                 file.content.allocated.insert(0..file.content.len());
             }
@@ -332,7 +330,7 @@ impl State {
             .sum()
     }
 
-    /// Every name that a file has or had durably.
+    /// Each file's current and durable paths.
     fn paths_by_file(&self) -> BTreeMap<Ino, Vec<PathBuf>> {
         let mut paths: BTreeMap<Ino, Vec<PathBuf>> = BTreeMap::new();
         for view in [View::Now, View::Durable] {

@@ -2,10 +2,10 @@
 
 use super::{InMemoryFileSystem, Keep};
 
-/// The ways in which a machine or a process can stop.
+/// A way for a machine or process to crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// The process dies; what the page cache holds stays readable.
+    /// The process dies; the page cache survives.
     Process,
     /// The power fails, and this unsynced data survives.
     Power(Keep),

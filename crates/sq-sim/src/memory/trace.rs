@@ -37,7 +37,7 @@ pub enum OpKind {
 }
 
 impl OpKind {
-    /// How an error names what was tried.
+    /// The operation's name in error messages.
     pub(super) fn verb(self) -> &'static str {
         match self {
             Self::CreateNew => "create",

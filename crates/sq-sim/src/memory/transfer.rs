@@ -11,8 +11,7 @@ use super::fault::{Effect, Errno};
 use super::names::View;
 use super::state::State;
 
-/// The longest file there can be, in bytes. Files are not sparse here, and a position that was read
-/// from damaged bytes must not take the memory of the machine.
+/// The maximum file size. Files are not sparse here, so a corrupt position must not exhaust memory.
 const MAX_FILE_BYTES: u64 = 1 << 31;
 
 fn end_of(offset: u64, len: u64) -> io::Result<u64> {
@@ -27,7 +26,7 @@ impl State {
         self.free_space = self.free_space.map(|free| free.saturating_add(bytes));
     }
 
-    /// Takes space for a range of a file, as much of it as there is, and says where it ended.
+    /// Allocates as much of a range as free space allows. Returns the position reached.
     pub(super) fn take_space(&mut self, ino: Ino, start: u64, end: u64) -> io::Result<u64> {
         let Some(free) = self.free_space else {
             return Ok(end);
@@ -128,7 +127,7 @@ impl State {
             self.free_space = free;
             return Err(Errno::NoSpace.error());
         }
-        // ext4 keeps what it got, and the file is as long as that (`ext4_alloc_file_blocks`).
+        // ext4 keeps a partial allocation and extends the file to it (`ext4_alloc_file_blocks`).
         let file = self.file_mut(ino)?;
         if offset < reached {
             file.allocated.insert(offset..reached);

@@ -13,10 +13,10 @@ use super::Executor;
 use super::file::OsFile;
 use crate::fs::ReadAhead;
 
-/// How many pieces each thread has read that are not yet taken, at most.
+/// The maximum unconsumed chunks per thread.
 const DEPTH: usize = 2;
 
-/// Copying takes longer than looking, so two threads share it.
+/// Copying a chunk is slower than scanning it, so two threads read.
 const LANES: usize = 2;
 
 /// A shorter range is read faster than a thread starts.
@@ -24,7 +24,7 @@ const LEAST_LEN: u64 = 4 << 20;
 
 type Piece = io::Result<Bytes>;
 
-/// Starts to read a range; `None` if it is short, or there is no thread to be had.
+/// Starts reading a range; `None` if it is short or no thread can be spawned.
 pub(super) fn start(
     file: Arc<OsFile>,
     executor: Executor,
@@ -61,7 +61,7 @@ pub(super) fn start(
     }
 }
 
-/// The pieces that one thread reads: every so many-th of a range.
+/// One thread's share of a range: every nth chunk.
 struct Plan {
     start: u64,
     end: u64,
@@ -81,7 +81,7 @@ impl Plan {
     }
 }
 
-/// Reads piece by piece until the range or the file ends, something fails, or nobody wants more.
+/// Reads chunks until the range or file ends, a read fails or the consumer is gone.
 fn read(file: &OsFile, plan: &Plan, mut give: impl FnMut(Piece) -> bool) {
     let mut start = plan.start;
     while start < plan.end {
@@ -96,12 +96,12 @@ fn read(file: &OsFile, plan: &Plan, mut give: impl FnMut(Piece) -> bool) {
     }
 }
 
-/// On threads of their own, which take turns; whoever waits for a piece blocks their thread, as inline
-/// operations do.
+/// Read-ahead on dedicated threads that alternate chunks. Waiting for a chunk blocks the calling thread, like other
+/// inline operations.
 #[derive(Debug)]
 struct OnThreads {
     lanes: Vec<Lane>,
-    /// Whose piece is the next one.
+    /// The lane that has the next chunk.
     next: usize,
 }
 
@@ -116,12 +116,12 @@ impl ReadAhead for OnThreads {
     async fn next(&mut self) -> Piece {
         let lane = self.lanes.get(self.next);
         self.next = (self.next + 1) % self.lanes.len().max(1);
-        // The other end is gone once all was read.
+        // The sender is dropped after the last chunk.
         let pieces = lane.and_then(|lane| lane.pieces.as_ref());
         let piece = pieces.and_then(|pieces| pieces.recv().ok());
         let piece = piece.unwrap_or(Ok(Bytes::new()));
         if piece.as_ref().map_or(true, Bytes::is_empty) {
-            // Behind the end, and behind a failure, there is nothing.
+            // No chunks follow the end or an error.
             self.lanes.clear();
         }
         piece
@@ -130,29 +130,28 @@ impl ReadAhead for OnThreads {
 
 impl Drop for Lane {
     fn drop(&mut self) {
-        // Which ends the thread, at its next piece.
+        // The thread exits at its next send.
         self.pieces = None;
         if let Some(thread) = self.thread.take() {
-            // It does not panic; if it did, nobody is left to be told.
+            // The thread does not panic, and a panic could not be reported here.
             let _ = thread.join();
         }
     }
 }
 
-/// On tokio's blocking pool. None of its threads waits there for whoever wants the pieces: that one may need another
-/// thread of the pool first.
+/// Read-ahead on tokio's blocking pool. Pool threads never wait for the consumer, which may itself need one.
 #[derive(Debug)]
 struct OnPool {
     file: Arc<OsFile>,
-    /// What is still to be begun.
+    /// The range not yet requested.
     rest: Range<u64>,
     piece_len: usize,
-    /// Pieces under way or read, and how long each should be.
+    /// Running or finished reads, with their expected lengths.
     pieces: VecDeque<(usize, tokio::task::JoinHandle<Piece>)>,
 }
 
 impl OnPool {
-    /// Has the next pieces read.
+    /// Starts the next reads.
     fn advance(&mut self) {
         while self.pieces.len() < DEPTH && !self.rest.is_empty() {
             let start = self.rest.start;
@@ -175,10 +174,10 @@ impl ReadAhead for OnPool {
         };
         let (wanted, piece) = (*wanted, piece.await);
         self.pieces.pop_front();
-        // The runtime may be about to end.
+        // The runtime may be shutting down.
         let piece = piece.unwrap_or_else(|error| Err(io::Error::other(error)));
         if piece.as_ref().map_or(true, |piece| piece.len() < wanted) {
-            // Behind the end, and behind a failure, there is nothing.
+            // No chunks follow the end or an error.
             self.pieces.clear();
             self.rest.start = self.rest.end;
         }

@@ -9,16 +9,16 @@ use std::io;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// Reads below this have memory of their own; an allocator has that at hand.
+/// Smaller reads bypass the pool, since the allocator serves them cheaply.
 pub(super) const LEAST_LEN: usize = 128 << 10;
 
-/// Bytes that are kept for those who come next, at most.
+/// The maximum bytes pooled.
 const MAX_KEPT_LEN: usize = 32 << 20;
 
-/// How many times as long as what is asked for a buffer may be that is taken for it.
+/// The maximum ratio of a reused buffer's length to the requested length.
 const MAX_WASTE: usize = 2;
 
-/// What nobody holds at the moment, the longest unused first.
+/// Free buffers, least recently used first.
 static KEPT: Mutex<Kept> = Mutex::new(Kept {
     buffers: VecDeque::new(),
     len: 0,
@@ -26,16 +26,16 @@ static KEPT: Mutex<Kept> = Mutex::new(Kept {
 
 struct Kept {
     buffers: VecDeque<Vec<u8>>,
-    /// Their lengths together, in bytes.
+    /// Their total length in bytes.
     len: usize,
 }
 
-/// A buffer to read into or to write from. Dropped, also as [`Bytes`], it is kept for the next one.
+/// An I/O buffer that returns to the pool on drop, even after conversion to [`Bytes`].
 #[derive(Debug)]
 pub(super) struct Buffer {
-    /// All of it has a value, of zeros or of whoever had it before.
+    /// Fully initialized, with zeros or a previous user's data.
     bytes: Vec<u8>,
-    /// How much of it is what was read.
+    /// The number of bytes read.
     filled: usize,
 }
 
@@ -69,7 +69,7 @@ impl AsRef<[u8]> for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        // What had to make room is freed once the lock is.
+        // Evicted buffers are freed after the lock is released.
         let _freed = KEPT
             .lock()
             .keep(std::mem::take(&mut self.bytes), MAX_KEPT_LEN);
@@ -77,8 +77,8 @@ impl Drop for Buffer {
 }
 
 impl Kept {
-    /// The shortest buffer that `len` bytes go into and do not waste, of several the one used last: some of
-    /// it may be in the processor's caches still.
+    /// Takes the smallest buffer that fits `len` without much waste. Ties go to the most recently used, which may still
+    /// be in the CPU cache.
     fn take(&mut self, len: usize) -> Option<Vec<u8>> {
         let fits = |buffer: &Vec<u8>| (len..=len.saturating_mul(MAX_WASTE)).contains(&buffer.len());
         let candidates = self.buffers.iter().enumerate().rev();
@@ -90,7 +90,7 @@ impl Kept {
         Some(buffer)
     }
 
-    /// Keeps a buffer and gives back those that are then too many, the longest unused first.
+    /// Pools a buffer and returns those evicted, least recently used first.
     fn keep(&mut self, buffer: Vec<u8>, most: usize) -> Vec<Vec<u8>> {
         self.len += buffer.len();
         self.buffers.push_back(buffer);

@@ -53,7 +53,7 @@ pub(super) fn create_dir_all(path: &Path) -> io::Result<()> {
             let parent = path.parent().ok_or(io::ErrorKind::NotFound)?;
             create_dir_all(parent)?;
             match retry_on_intr(|| fs::mkdir(path, Mode::from_raw_mode(0o755))) {
-                // Someone else made it in between.
+                // Created concurrently.
                 Err(Errno::EXIST) => Ok(()),
                 made => Ok(made?),
             }
@@ -82,7 +82,7 @@ pub(super) fn list(path: &Path) -> io::Result<Vec<DirEntry>> {
             continue;
         }
         let stat = match retry_on_intr(|| fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)) {
-            // It was removed in between.
+            // Removed concurrently.
             Err(Errno::NOENT) => continue,
             stat => stat?,
         };
@@ -135,15 +135,14 @@ pub(super) fn len(fd: impl AsFd) -> io::Result<u64> {
     Ok(size_of(&fs::fstat(fd)?))
 }
 
-/// Reads up to `wanted` bytes; takes memory for no more than the file holds there.
+/// Reads up to `wanted` bytes, allocating no more than the file holds after `offset`.
 pub(super) fn read(fd: impl AsFd, offset: u64, wanted: usize) -> io::Result<Bytes> {
     read_by(&fd, offset, wanted, |room, position| {
         rustix::io::pread(&fd, room, position)
     })
 }
 
-/// The same where the page cache has all of it; `None` where a disk would be waited for, and where the file
-/// system can't tell. See `RWF_NOWAIT` in preadv2(2).
+/// Reads from the page cache only; `None` if that would block or is unsupported. See `RWF_NOWAIT` in preadv2(2).
 pub(super) fn read_cached(fd: impl AsFd, offset: u64, wanted: usize) -> Option<Bytes> {
     read_by(&fd, offset, wanted, |room, position| {
         platform::read_cached(&fd, room, position)
@@ -171,7 +170,7 @@ fn read_by(
     Ok(bytes.into())
 }
 
-/// Reads until `room` is full or the file ends, and returns how much that was.
+/// Reads until `room` is full or the file ends. Returns the bytes read.
 fn fill(
     offset: u64,
     room: &mut [u8],
@@ -190,7 +189,7 @@ fn fill(
     Ok(filled)
 }
 
-/// Writes all of `data`, going on after short writes.
+/// Writes all of `data`, continuing after short writes.
 pub(super) fn write(fd: impl AsFd, offset: u64, data: &[Bytes]) -> io::Result<()> {
     let mut position = offset;
     for group in data.chunks(MAX_BUFFERS) {
@@ -224,8 +223,7 @@ pub(super) fn set_len(fd: impl AsFd, len: u64) -> io::Result<()> {
     Ok(retry_on_intr(|| fs::ftruncate(&fd, len))?)
 }
 
-/// Reserves a range. Where the file system can't, the file only grows: space that runs out later
-/// is then met by the write.
+/// Allocates a range. If that is unsupported, only extends the file, so a later write may run out of space.
 pub(super) fn allocate(fd: impl AsFd, offset: u64, wanted: u64) -> io::Result<()> {
     if wanted == 0 {
         return Ok(());

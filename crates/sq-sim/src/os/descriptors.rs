@@ -125,7 +125,7 @@ impl DescriptorCache {
         calls::unlink(path)
     }
 
-    /// Opens the handles of a name that is about to go, since they cannot be reopened afterwards.
+    /// Opens the handles of a path that is about to be removed, since they cannot be reopened afterwards.
     fn hold_open(&self, path: &Path) -> Vec<Arc<OwnedFd>> {
         self.files_under(path)
             .iter()

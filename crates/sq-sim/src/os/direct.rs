@@ -17,21 +17,20 @@ use super::pages::Room;
 use super::{calls, platform};
 use crate::error::is_out_of_handles;
 
-/// What direct access is aligned to, in memory and in the file: no device asks for more.
+/// The memory and file alignment for direct I/O. No device needs more.
 pub(super) const PAGE: usize = 4096;
 
-/// How many descriptors are kept for direct access: that many files at least are written to without opening
-/// one first, and a process with tens of thousands of idle ones keeps no more.
+/// The maximum cached direct I/O descriptors, even with tens of thousands of idle files.
 pub(super) const MAX_OPEN: usize = 512;
 
-/// A file's second descriptor, for direct access, and what its last page holds.
+/// A file's second descriptor, for direct I/O, and a copy of its last page.
 #[derive(Debug)]
 pub(super) struct Direct(Arc<Slot>, &'static Mutex<Ring>);
 
 #[derive(Debug, Default)]
 struct Slot {
     access: Mutex<Access>,
-    /// Whether it was used since the last time that one was looked for that is not.
+    /// Whether it was used since the last eviction sweep.
     is_used: AtomicBool,
 }
 
@@ -43,23 +42,23 @@ struct Access {
 
 #[derive(Debug, Default)]
 enum Descriptor {
-    /// To be opened at the next need.
+    /// Opened on next use.
     #[default]
     Closed,
     Open(Arc<OwnedFd>),
-    /// There is no direct access.
+    /// Direct I/O is unsupported.
     Refused,
 }
 
-/// Files with an open descriptor. Where there are too many, one goes that was not used lately.
+/// Files with an open descriptor, with second-chance (clock) eviction.
 #[derive(Debug)]
 pub(super) struct Ring {
     slots: VecDeque<Weak<Slot>>,
     most: usize,
 }
 
-/// What is known of the page that the next direct write begins in, as far as nothing else was written
-/// since: most begin in the one that the last ended with.
+/// The known content of the page where the next direct write begins, usually the last write's final page. Any other
+/// write invalidates it.
 #[derive(Debug, Default)]
 struct LastPage {
     start: u64,
@@ -74,12 +73,12 @@ impl Ring {
         }
     }
 
-    /// Takes in one that is open now. Where all others are in use, there is one too many for a while.
+    /// Adds a newly opened slot. If all others are in use, the limit is exceeded temporarily.
     fn admit(&mut self, slot: &Arc<Slot>) {
         if self.slots.len() >= self.most {
             self.slots.retain(|slot| slot.strong_count() > 0);
         }
-        // The first time round, those that were used are passed over.
+        // The first pass skips recently used slots.
         for _ in 0..2 * self.slots.len() {
             if self.slots.len() < self.most {
                 break;
@@ -96,12 +95,12 @@ impl Ring {
 }
 
 impl Slot {
-    /// Closes the descriptor, unless it was used lately; whether it did.
+    /// Closes the descriptor unless it was used recently. Returns whether it did.
     fn let_go(&self) -> bool {
         if self.is_used.swap(false, Ordering::Relaxed) {
             return false;
         }
-        // One that is held is in use.
+        // A locked slot is in use.
         let Some(mut access) = self.access.try_lock() else {
             return false;
         };
@@ -111,7 +110,7 @@ impl Slot {
 }
 
 impl Access {
-    /// The descriptor. Opened through the first, not by path: the file may have been renamed.
+    /// Opens the descriptor if needed, through `file` and not by path, since the file may have been renamed.
     fn descriptor(&mut self, Direct(slot, ring): &Direct, file: impl AsFd) -> Option<Arc<OwnedFd>> {
         slot.is_used.store(true, Ordering::Relaxed);
         if matches!(self.descriptor, Descriptor::Closed) {
@@ -121,7 +120,7 @@ impl Access {
                     ring.lock().admit(slot);
                     Descriptor::Open(Arc::new(fd))
                 }
-                // There may be one for the next write.
+                // Try again on the next write.
                 Err(e) if is_out_of_handles(&e) => Descriptor::Closed,
                 // `tmpfs` and others refuse direct access, and `/proc` may not be mounted.
                 Err(_) => Descriptor::Refused,
@@ -139,17 +138,17 @@ impl Direct {
         Self(Arc::default(), ring)
     }
 
-    /// The descriptor, as long as it is held.
+    /// The descriptor, which stays open while it is held.
     pub(super) fn fd(&self, file: impl AsFd) -> Option<Arc<OwnedFd>> {
         self.0.access.lock().descriptor(self, file)
     }
 
-    /// Something else writes to the file.
+    /// Invalidates the cached page when the file is written another way.
     pub(super) fn forget(&self) {
         self.0.access.lock().last.bytes = Vec::new();
     }
 
-    /// Opens the descriptor for a write at `offset`, in a page that holds `before` in front of that.
+    /// Prepares a write at `offset`, in a page that begins with `before`.
     pub(super) fn expect(&self, file: impl AsFd, offset: u64, before: &[u8]) {
         let mut access = self.0.access.lock();
         if access.descriptor(self, file).is_some()
@@ -160,8 +159,8 @@ impl Direct {
         }
     }
 
-    /// Writes all of `data`, which has to end where a page does; `false` if it doesn't, or the file
-    /// takes no direct write: nothing was done then that a buffered write does not do again.
+    /// Writes all of `data`. Returns `false` if it does not end on a page boundary or direct I/O is refused; a buffered
+    /// write can then safely redo it.
     pub(super) fn write(&self, file: impl AsFd, offset: u64, data: &[Bytes]) -> io::Result<bool> {
         let len: usize = data.iter().map(Bytes::len).sum();
         let before = usize::try_from(offset % PAGE as u64).unwrap_or(0);
@@ -184,7 +183,7 @@ impl Direct {
             let (known, new) = pages.split_at_mut_checked(head).unwrap_or_default();
             last.read(&file, start, known)?;
             parts.fill(new);
-            // Until it is known what the page holds.
+            // The page's content is unknown until the write succeeds.
             last.bytes.clear();
             if !write_pages(&fd, start, pages)? {
                 return Ok(false);
@@ -202,7 +201,7 @@ impl Direct {
 }
 
 impl LastPage {
-    /// The first bytes of a page of the file.
+    /// Fills `head` with the start of the page at `start`.
     fn read(&self, file: impl AsFd, start: u64, head: &mut [u8]) -> io::Result<()> {
         if head.is_empty() {
             return Ok(());
@@ -221,9 +220,9 @@ impl LastPage {
     }
 }
 
-/// What is written, part after part.
+/// A cursor over the buffers to write.
 struct Parts<'a> {
-    /// What is left of the part that was begun.
+    /// The rest of the current buffer.
     begun: &'a [u8],
     rest: std::slice::Iter<'a, Bytes>,
 }
@@ -236,7 +235,7 @@ impl<'a> Parts<'a> {
         }
     }
 
-    /// Copies the next bytes to `room`, as far as there are any.
+    /// Copies the next bytes into `room` until either runs out.
     fn fill(&mut self, mut room: &mut [u8]) {
         while !room.is_empty() {
             if self.begun.is_empty() {
@@ -254,7 +253,7 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// Writes whole pages; `false` if the file system takes no such write.
+/// Writes whole pages; `false` if the file system refuses direct I/O.
 fn write_pages(fd: &OwnedFd, mut start: u64, mut pages: &[u8]) -> io::Result<bool> {
     while !pages.is_empty() {
         let written = match retry_on_intr(|| rustix::io::pwrite(fd, pages, start)) {
@@ -263,7 +262,7 @@ fn write_pages(fd: &OwnedFd, mut start: u64, mut pages: &[u8]) -> io::Result<boo
             Err(Errno::INVAL | Errno::OPNOTSUPP) => return Ok(false),
             Err(e) => return Err(e.into()),
         };
-        // Behind a short write, the page that it ended in is written again.
+        // After a short write, rewrite the partial page.
         let whole = written - written % PAGE;
         if whole == 0 {
             return Ok(false);
@@ -290,7 +289,7 @@ mod tests {
         [Bytes::from(vec![byte; len])]
     }
 
-    /// Were all writes buffered, nothing but the time would tell.
+    /// A silent fallback to buffered writes would only show in timings.
     #[test]
     fn what_ends_with_a_page_is_written_directly_whatever_the_file_is_called() {
         let dir = tempfile::tempdir().unwrap();
@@ -358,20 +357,20 @@ mod tests {
         assert!(direct.0.access.lock().last.bytes.is_empty());
     }
 
-    /// The first write to a file that others had made ready opened it anew and read its first page back:
-    /// who crossed to the next segment of a log waited for that.
+    /// Regression: the first write to a prepared file reopened it and read back its first page, which delayed the
+    /// crossing record.
     #[test]
     fn a_write_that_is_expected_finds_its_page_known() {
         let dir = tempfile::tempdir().unwrap();
         let file = calls::open(&dir.path().join("a"), OFlags::RDWR | OFlags::CREATE).unwrap();
         let expecting = |offset: u64, before: usize| {
             let direct = Direct::default();
-            // Not what the file holds, so that it shows whether that was read.
+            // Differs from the file's content, to show whether the file was read.
             direct.expect(&file, offset, &vec![2; before]);
             direct
         };
         let takes_it = Direct::default().fd(&file).is_some();
-        // Where it is told of another place, or of more or less than what is in front of it, nothing is known.
+        // A hint with the wrong offset or prefix length is ignored.
         for (offset, before, byte) in [
             (PAGE + 100, 100, 2),
             (100, 100, 1),
@@ -395,7 +394,7 @@ mod tests {
         matches!(direct.0.access.lock().descriptor, Descriptor::Open(_))
     }
 
-    /// A file's, with a descriptor that was not used yet.
+    /// An open descriptor that has not been used yet.
     fn open() -> Direct {
         let null = calls::open(std::path::Path::new("/dev/null"), OFlags::RDWR).unwrap();
         let direct = Direct::default();
@@ -403,8 +402,7 @@ mod tests {
         direct
     }
 
-    /// Ten thousand partitions that were written to once held twenty thousand descriptors: more than a
-    /// process has by default on many systems.
+    /// Regression: 10,000 partitions, each written once, held 20,000 descriptors, above many systems' default limit.
     #[test]
     fn no_more_stay_open_than_that_and_what_is_used_stays() {
         let mut ring = Ring::new(3);
@@ -418,12 +416,12 @@ mod tests {
             assert!(is_open(&busy));
             assert!(idle.iter().filter(|direct| is_open(direct)).count() <= 2);
         }
-        // One whose file was closed makes room before any that is open.
+        // A closed file's slot is reclaimed before any open one.
         drop(idle.pop());
         let next = open();
         ring.admit(&next.0);
         assert!(is_open(&busy) && is_open(&next) && is_open(&idle[8]));
-        // Nothing is closed that is being written through.
+        // A descriptor in use is never closed.
         let held: Vec<_> = [&busy, &next, &idle[8]]
             .into_iter()
             .map(|direct| direct.0.access.lock())
@@ -433,8 +431,7 @@ mod tests {
         assert!(is_open(&busy) && is_open(&next) && is_open(&idle[8]));
     }
 
-    /// Were those in use only passed over, there would be one more with each file that is opened, for as
-    /// long as all of them are written to in between.
+    /// If recently used slots were always skipped, the ring would grow without bound while all files stay busy.
     #[test]
     fn where_all_were_used_lately_the_first_of_them_goes() {
         let mut ring = Ring::new(3);
@@ -451,7 +448,7 @@ mod tests {
         }
     }
 
-    /// The bound is of no use to a descriptor that it is not told of.
+    /// An untracked descriptor would escape the limit.
     #[test]
     fn a_descriptor_that_is_opened_is_counted() {
         let dir = tempfile::tempdir().unwrap();

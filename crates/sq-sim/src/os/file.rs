@@ -19,7 +19,7 @@ use crate::fs::{DurableWriteError, FileHandle, ReadAhead};
 pub(super) struct OsFile {
     file: Arc<CachedFile>,
     direct: Direct,
-    /// Whether durable writes go past the page cache.
+    /// Whether synced writes bypass the page cache.
     writes_directly: bool,
     path: PathBuf,
 }
@@ -82,7 +82,7 @@ impl OsFile {
     }
 }
 
-/// A handle that runs its system calls where its file system does.
+/// A handle that runs system calls on its file system's executor.
 #[derive(Debug)]
 pub(super) struct OsHandle {
     file: Arc<OsFile>,
@@ -114,12 +114,12 @@ impl OsHandle {
 #[async_trait]
 impl FileHandle for OsHandle {
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        // To copy what is in the page cache takes less than to hand it to another thread and back.
+        // Copying from the page cache is faster than a round trip to another thread.
         if matches!(self.executor, Executor::BlockingPool)
             && let Some(bytes) = self.file.read_cached(offset, len)
         {
             if bytes.len() >= buffers::LEAST_LEN {
-                // Who reads much goes behind the others after each piece.
+                // Yield after a large read so that other tasks can run.
                 tokio::task::yield_now().await;
             }
             return Ok(bytes);
@@ -152,7 +152,7 @@ impl FileHandle for OsHandle {
                 let (file, data) = (self.file.clone(), data.to_vec());
                 on_pool(move || file.write_and_sync(offset, &data))
                     .await
-                    // Whether it ran is not known, so neither is what the disk holds.
+                    // The write may or may not have run, so the disk's content is unknown.
                     .map_err(DurableWriteError::Sync)?
             }
         }
@@ -162,7 +162,7 @@ impl FileHandle for OsHandle {
         if !self.file.writes_directly {
             return;
         }
-        // What can't be made ready is met by the write.
+        // The write itself reports any error.
         let _ = self
             .run(move |f| {
                 f.direct.expect(f.file.fd()?, offset, &before);

@@ -101,7 +101,7 @@ impl OsFileSystem {
         Ok(Box::new(OsHandle::new(file, self.executor)))
     }
 
-    /// Runs `work` where this file system runs its system calls.
+    /// Runs `work` on this file system's executor.
     async fn at_path<T: Send + 'static>(
         &self,
         path: &Path,
@@ -124,7 +124,7 @@ enum Executor {
     BlockingPool,
 }
 
-/// Runs `work` on tokio's blocking pool. Its panic is the caller's.
+/// Runs `work` on tokio's blocking pool, propagating panics.
 async fn on_pool<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => Ok(done),
@@ -230,8 +230,8 @@ impl FileSystem for OsFileSystem {
     }
 }
 
-/// A lock that is held. It belongs to the open file description, so that a second one conflicts in
-/// the same process too, and it goes with the descriptor (flock(2)).
+/// A held flock(2) lock. It belongs to the open file description, so it also conflicts within one process and is
+/// released with the descriptor.
 #[derive(Debug)]
 struct OsLock {
     fd: OwnedFd,

@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 use super::buffers::Buffer;
 use super::direct::PAGE;
 
-/// The length in bytes of a huge page, where an ordinary one has 4 KiB.
+/// The huge page size on systems with 4 KiB pages.
 const HUGE: usize = 2 << 20;
 
-/// How many huge pages there are at most. A write holds one while the disk takes it, not while it syncs.
+/// The maximum number of huge pages. A write holds one during the transfer, but not during the sync.
 const MAX_HUGE: usize = 4;
 
-/// Those that no write holds, the one used last at the end: some of it may be in the processor's caches still.
+/// Free huge pages. The most recently used, which may still be in the CPU cache, is last.
 static POOL: Mutex<Pool> = Mutex::new(Pool {
     free: Vec::new(),
     made: 0,
@@ -28,21 +28,20 @@ struct Pool {
     made: usize,
 }
 
-/// Room for pages of a file, to be written from.
+/// An aligned buffer for direct writes.
 #[derive(Debug)]
 pub(super) enum Room {
     Huge(HugePage),
-    /// There are too many writes at the moment for each to have a huge page.
+    /// The fallback when all huge pages are in use.
     Ordinary(Buffer),
 }
 
-/// Twice as much address space, of which the huge page that lies within is used. Dropped, it is kept for the next
-/// write.
+/// A mapping of twice the huge page size, of which the aligned huge page is used. Returns to the pool on drop.
 #[derive(Debug)]
 pub(super) struct HugePage(Option<MmapMut>);
 
 impl Room {
-    /// Room for `len` bytes, or for as many as are written at a time.
+    /// A buffer for `len` bytes, capped at the size of one write.
     pub(super) fn for_pages(len: usize) -> io::Result<Self> {
         if let Some(page) = HugePage::take() {
             return Ok(Self::Huge(page));
@@ -51,7 +50,7 @@ impl Room {
         Ok(Self::Ordinary(Buffer::with_room(len.next_power_of_two())?))
     }
 
-    /// All of it, in whole pages.
+    /// The aligned part of the buffer, in whole pages.
     pub(super) fn pages(&mut self) -> &mut [u8] {
         let (room, alignment) = match self {
             Self::Huge(page) => (page.0.as_deref_mut().unwrap_or_default(), HUGE),

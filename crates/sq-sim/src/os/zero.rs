@@ -14,14 +14,12 @@ use super::pages::Room;
 
 const PAGE: u64 = direct::PAGE as u64;
 
-/// How many bytes one write zeroes at most: what there is memory in one piece for. Who wants no foreground sync to be
-/// held up for that long zeroes less at a time.
+/// The largest zeroing write: one huge page. To delay foreground syncs less, callers zero smaller ranges.
 const PIECE: usize = 2 << 20;
 
 static ZEROS: [u8; PIECE] = [0; PIECE];
 
-/// Overwrites a range with zeros: whole pages past the cache where the file system takes that, the
-/// ragged edges, and all of it elsewhere, through the cache.
+/// Zeroes a range: whole pages with direct I/O if supported, and the rest through the page cache.
 pub(super) fn zero_range(fd: impl AsFd, direct: &Direct, offset: u64, len: u64) -> io::Result<()> {
     let end = offset.checked_add(len).ok_or(io::ErrorKind::FileTooLarge)?;
     let start = offset.checked_next_multiple_of(PAGE).unwrap_or(end);
@@ -41,7 +39,7 @@ fn zero_around(fd: impl AsFd, direct: Option<&OwnedFd>, offset: u64, end: u64) -
     zero_buffered(&fd, reached, end)
 }
 
-/// Zeroes whole pages, as far as the file system takes direct writes, and says how far it got.
+/// Zeroes whole pages until direct I/O is refused. Returns the position reached.
 fn zero_direct(direct: &OwnedFd, start: u64, end: u64) -> io::Result<u64> {
     let len = piece(end - start).len();
     let mut room = Room::for_pages(len)?;
@@ -81,7 +79,7 @@ mod tests {
 
     use super::*;
 
-    /// A direct write that the kernel refuses half-way leaves the rest to the cache.
+    /// If the kernel refuses a direct write midway, buffered I/O does the rest.
     #[test]
     fn falls_back_where_direct_writes_are_refused() {
         let dir = tempfile::tempdir().unwrap();
@@ -95,8 +93,8 @@ mod tests {
         assert!(bytes[19_000..].iter().all(|&b| b == 7));
     }
 
-    /// Direct writes were once opened by path: a file renamed since it was opened got none, and a
-    /// new file of the old name would have got the zeros.
+    /// Regression: opening the direct descriptor by path missed a renamed file, and could zero a new file with the old
+    /// name.
     #[test]
     fn a_renamed_file_is_still_the_one_that_is_zeroed() {
         let dir = tempfile::tempdir().unwrap();
@@ -110,7 +108,7 @@ mod tests {
         assert_eq!(calls::len(&other).unwrap(), 0);
     }
 
-    /// They are written from memory that other writes were made from.
+    /// Zeros are written from buffers that other writes have used.
     #[test]
     fn zeros_show_nothing_of_what_was_written_before() {
         let dir = tempfile::tempdir().unwrap();

@@ -6,8 +6,7 @@ use sq_sim::{FileSystem, InMemoryFileSystem, OpKind, poll_n_then_drop};
 
 use crate::{b, block_on, durable_file, p};
 
-/// The kinds of the operations that took place, for each number of polls after which one was
-/// dropped; the last one was not.
+/// The operations performed before cancellation, for each poll count. The last run is not cancelled.
 fn dropped_everywhere(
     run: &impl AsyncFn(&InMemoryFileSystem),
 ) -> Vec<(Vec<OpKind>, InMemoryFileSystem)> {

@@ -10,8 +10,8 @@ use sq_sim::{
 
 use crate::block_on;
 
-/// Three hundred operations on a few files under random faults, with a crash now and then; the
-/// operations follow a counter, everything else the seed.
+/// Runs 300 operations on a few files under random faults and crashes. A counter picks the operations and the seed
+/// picks the rest.
 async fn run(seed: u64) -> (String, Vec<Vec<u8>>) {
     let fs = InMemoryFileSystem::new(seed);
     fs.inject(Fault::new(Effect::Fail(Errno::Io)).one_in(10).always());

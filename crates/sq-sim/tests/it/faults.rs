@@ -64,7 +64,7 @@ fn space_is_taken_by_new_bytes_only_and_given_back() {
 
 #[test]
 fn an_allocation_that_fails_may_keep_what_it_got() {
-    // It was all or nothing here. ext4 keeps what it got, and until that file is gone nobody else has any room.
+    // ext4 keeps a partial allocation, which leaves the disk full until that file is deleted.
     let mut left = Vec::new();
     for seed in 0..40 {
         block_on(async {
@@ -222,7 +222,7 @@ fn a_read_can_be_wrong_by_one_bit() {
     });
 }
 
-/// A frame that is whole and well-formed, in the place of another.
+/// Models a valid frame written in the place of another.
 #[test]
 fn a_write_can_land_elsewhere() {
     let fs = InMemoryFileSystem::new(1);
@@ -330,7 +330,7 @@ fn operations_take_time_on_the_clock() {
         fs.inject(Fault::delay(Duration::from_millis(4)).on(&[OpKind::WriteAt]));
         let start = clock.now();
         let data = b(b"x");
-        // One call is one hop, as long as its longer half.
+        // The combined call takes the longer of its two delays.
         let mut write = Box::pin(file.write_and_sync_at(0, &data));
         while poll_n_then_drop(&mut write, 1).await.is_none() {
             clock.advance_to_next();
@@ -341,8 +341,7 @@ fn operations_take_time_on_the_clock() {
     });
 }
 
-/// A sync covers what was written before it was called. What is written while it runs was once
-/// taken for covered as well.
+/// Writes made while a sync runs are not covered by it.
 #[test]
 fn a_sync_covers_only_what_was_written_before_it() {
     block_on(async {

@@ -19,7 +19,7 @@ fn all(fate: SectorFate) -> ContentFate {
     ContentFate::Sectors(vec![fate])
 }
 
-/// What is left of a durable file of `old` bytes over which `new` was written at `offset`.
+/// The contents after a power loss of a durable file `old`, overwritten with `new` at `offset`.
 fn after(seed: u64, old: &[u8], offset: u64, new: &[u8], loss: impl Into<PowerLoss>) -> Vec<u8> {
     let fs = InMemoryFileSystem::new(seed);
     block_on(async {
@@ -81,8 +81,8 @@ fn a_sector_may_hold_an_earlier_of_several_writes() {
     assert_eq!(seen, expected.into_iter().map(<[u8]>::to_vec).collect());
 }
 
-/// Frames share sectors: what was durable in a sector that a later write touched must survive, and
-/// so must bytes that recovery rewrites in place with the value they have.
+/// Frames share sectors, so durable bytes beside a later write must survive, as must bytes rewritten with the same
+/// value.
 #[test]
 fn durable_bytes_beside_new_ones_and_rewritten_ones_stay() {
     let old: Vec<u8> = (0..100).collect();
@@ -114,11 +114,11 @@ fn a_run_of_sectors_meets_one_fate() {
                 .unwrap()
         })
         .max();
-    // By fair coins alone a run of 16 in 64 comes about once in 2,500 tries.
+    // With independent coin flips, a run of 16 in 64 occurs about once in 2,500 tries.
     assert!(longest >= Some(16));
 }
 
-/// Length and content reach the disk apart.
+/// Length and content reach the disk independently.
 #[test]
 fn length_and_content_are_resolved_apart() {
     let grown = |content, length| after(1, b"12", 2, b"345", loss(content, length));
@@ -180,7 +180,7 @@ fn a_prefix_is_what_was_written_up_to_a_moment() {
     assert_eq!(seen, moments.into_iter().map(<[u8]>::to_vec).collect());
 }
 
-/// Two appended pages reached the disk in the wrong order, and opening the log failed.
+/// Models two appended pages that reach the disk out of order.
 #[test]
 fn a_test_can_say_which_bytes_survive() {
     let second_page = std::iter::once(4096..9000).collect();
@@ -194,8 +194,7 @@ fn a_test_can_say_which_bytes_survive() {
     assert!(left[..4096] == [0; 4096] && left[4096..] == [b'x'; 4242]);
 }
 
-/// The old segment's tail is lost and the new segment's bytes survive: only where files meet their
-/// fates independently can a recovery without that case be caught.
+/// Recovery tests need the case in which the old segment's tail is lost and the new segment's bytes survive.
 #[test]
 fn files_meet_their_fates_independently() {
     let run = |seed, keep: Keep| {

@@ -28,7 +28,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What is known of one byte: the value that is durable, if that is certain.
+/// Each byte's durable value, if known.
 type Certain = Vec<Option<u8>>;
 
 struct Run {
@@ -36,9 +36,9 @@ struct Run {
     file: Box<dyn FileHandle>,
     cached: Vec<u8>,
     durable: Certain,
-    /// The shortest the file was since it was last certain.
+    /// The minimum length since the state was last known.
     least_len: usize,
-    /// Whether no sync has failed since: what it did to cache and disk is not followed here.
+    /// False after a failed sync, whose effects this model does not track.
     cache_certain: bool,
 }
 

@@ -7,7 +7,7 @@ use sq_sim::{FileSystem, InMemoryFileSystem, Keep};
 
 use crate::{block_on, durable_file, p};
 
-/// Every outcome of a power loss after `change`, as lists of path and content, over many seeds.
+/// The distinct file listings after `change` and a power loss, over many seeds.
 fn outcomes(change: &impl AsyncFn(&InMemoryFileSystem)) -> BTreeSet<Vec<(PathBuf, String)>> {
     (0..200)
         .map(|seed| {

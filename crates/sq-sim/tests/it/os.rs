@@ -152,13 +152,13 @@ fn a_dropped_write_on_the_pool_still_takes_place() {
         );
         release.send(()).unwrap();
         occupant.await.unwrap().unwrap();
-        // The only thread of the pool takes this call after that one.
+        // The pool's only thread runs this call after that one.
         file.sync_data().await.unwrap();
         assert_eq!(file.read_at(0, 9).await.unwrap(), &b"whole"[..]);
     });
 }
 
-/// A consumer that caught up had each megabyte handed to another thread and back, to copy it from memory.
+/// Otherwise a catch-up read would make a thread round trip for each cached megabyte.
 #[test]
 #[cfg(all(target_os = "linux", not(feature = "portable")))]
 fn what_is_in_the_page_cache_is_read_without_the_pool() {
@@ -191,7 +191,7 @@ fn what_is_in_the_page_cache_is_read_without_the_pool() {
         }
         release.send(()).unwrap();
         occupant.await.unwrap().unwrap();
-        // What is not there any more, in whole or in part, comes from the disk.
+        // Fully or partly evicted data comes from the disk.
         file.sync_all().await.unwrap();
         let (flags, mode) = (rustix::fs::OFlags::RDONLY, rustix::fs::Mode::empty());
         let cached = rustix::fs::open(&path, flags, mode).unwrap();
@@ -241,7 +241,7 @@ fn a_read_only_handle_cannot_allocate() {
     });
 }
 
-/// One step of the comparison. Paths are picked from a few, so that steps meet.
+/// One step of the comparison. Paths come from a small set, so that steps collide.
 #[derive(Clone, Debug)]
 enum Step {
     CreateNew(usize),
@@ -296,7 +296,7 @@ struct Side {
 }
 
 impl Side {
-    /// What a step answers, as text: the value, or the kind of the error.
+    /// Runs a step and returns its value or error kind as text.
     async fn take(&mut self, step: &Step) -> String {
         fn text<T: std::fmt::Debug>(result: std::io::Result<T>) -> String {
             format!("{:?}", result.map_err(|e| e.kind()))
@@ -351,8 +351,7 @@ impl Side {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(8, 64)))]
 
-    /// Without faults the simulated file system answers as the real one does, also where it
-    /// refuses.
+    /// Without faults, the simulated file system matches the real one, including its errors.
     #[test]
     fn the_simulated_one_answers_as_the_real_one(steps in prop::collection::vec(step(), 1..60)) {
         let dir = tempfile::tempdir().unwrap();
@@ -377,10 +376,10 @@ proptest! {
     }
 }
 
-/// What is done to one file through one handle.
+/// An operation on one file through one handle.
 #[derive(Clone, Debug)]
 enum Change {
-    /// Durable, as many bytes as given and then zeros to the end of the page.
+    /// A synced write, zero-padded to the end of the page.
     Padded(u64, Vec<u8>),
     Durable(u64, Vec<u8>),
     Plain(u64, Vec<u8>),
@@ -411,7 +410,7 @@ fn overwrite(content: &mut Vec<u8>, offset: u64, data: &[u8]) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(8, 64)))]
 
-    /// A direct write goes to whole pages, of which most begin with what an earlier write left there.
+    /// A direct write covers whole pages, which usually begin with bytes of an earlier write.
     #[test]
     fn direct_writes_leave_the_bytes_that_were_written_and_no_others(
         changes in prop::collection::vec((any::<bool>(), change()), 1..30),
@@ -425,7 +424,7 @@ proptest! {
             let file = fs.create_new(&path).await.unwrap();
             let reader = fs.open_read_only(&path).await.unwrap();
             for (goes_on, change) in &changes {
-                // Most writes of a log go on where the one before ended, padding aside.
+                // Most log writes start where the last one ended, ignoring padding.
                 let place = |offset: u64| if *goes_on { head } else { offset };
                 let mut data = Vec::new();
                 match change {
@@ -467,7 +466,7 @@ proptest! {
 
 #[test]
 fn what_is_opened_for_reading_is_not_written_to() {
-    // Direct writes have a descriptor of their own, which was always one for writing.
+    // The separate descriptor for direct I/O must not grant write access.
     for fs in EXECUTORS.map(|new| new()) {
         let dir = tempfile::tempdir().unwrap();
         block_on(async {

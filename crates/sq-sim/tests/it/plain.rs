@@ -228,7 +228,7 @@ fn the_trace_tells_what_was_done() {
     });
 }
 
-/// A task that outlived its process went on renaming files under the next one.
+/// A task that outlives its process must not touch the next process's files.
 #[test]
 fn a_process_that_died_touches_nothing_any_more() {
     block_on(async {

@@ -14,8 +14,8 @@ fn fail(fs: &InMemoryFileSystem, failure: SyncFailure) {
     fs.inject(Fault::new(Effect::FailSync(failure)));
 }
 
-/// After a failed sync of "NEW" over "old": what a read sees, what it sees when the next sync has
-/// reported success, when the clean pages are evicted, and when the power is gone.
+/// Reads after a failed sync of "NEW" over "old": at once, after a successful sync, after eviction and after a power
+/// loss.
 fn states(failure: SyncFailure) -> [String; 4] {
     let fs = InMemoryFileSystem::new(7);
     let seen = || String::from_utf8_lossy(&fs.read_file("/a").unwrap()).into_owned();
@@ -37,8 +37,7 @@ fn states(failure: SyncFailure) -> [String; 4] {
     [first, second, evicted, seen()]
 }
 
-/// Kernels mark the pages clean: a program that retries the sync believes in bytes that are
-/// nowhere but in the cache.
+/// Kernels mark the pages clean, so a retried sync succeeds although the bytes are only in the cache.
 #[test]
 fn the_next_sync_succeeds_and_persists_nothing() {
     assert_eq!(
@@ -83,7 +82,7 @@ fn a_failed_sync_may_tear_the_disk_and_hide_it_in_the_cache() {
     }));
 }
 
-/// Opening rewrites what it can't prove durable; that must work although the bytes do not change.
+/// Recovery rewrites what it cannot prove durable, which must work although the bytes do not change.
 #[test]
 fn rewriting_lost_bytes_with_the_same_value_makes_them_durable() {
     let fs = InMemoryFileSystem::new(1);
@@ -102,7 +101,7 @@ fn rewriting_lost_bytes_with_the_same_value_makes_them_durable() {
     assert_eq!(fs.read_file("/a").unwrap(), b"new");
 }
 
-/// A file of `bytes`, over which "LOST" was written at 2 with a sync that lost it.
+/// A file of `bytes`, overwritten with "LOST" at 2 and then hit by a failed sync.
 async fn with_lost_bytes(fs: &InMemoryFileSystem, bytes: &[u8]) -> Box<dyn FileHandle> {
     let file = durable_file(fs, "/a", bytes).await;
     file.write_at(2, &b(b"LOST")).await.unwrap();
@@ -122,7 +121,7 @@ fn dirty_pages_are_not_evicted() {
     });
 }
 
-/// The sync after the failed one covers what was written since, and nothing beside it.
+/// The next sync covers only the bytes written since the failed one.
 #[test]
 fn lost_bytes_stay_lost_beside_new_ones() {
     for (seed, keep) in (0..40).flat_map(|seed| Keep::ALL.map(|keep| (seed, keep))) {
@@ -202,7 +201,6 @@ fn the_caller_learns_whether_the_write_or_the_sync_failed() {
     });
 }
 
-/// Its absence was tested everywhere, its failure nowhere.
 #[test]
 fn a_directory_sync_can_fail() {
     let fs = InMemoryFileSystem::new(1);
