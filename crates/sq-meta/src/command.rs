@@ -35,7 +35,7 @@ pub struct NewPartition {
 }
 
 impl NewPartition {
-    /// A partition that holds nothing yet.
+    /// Creates an empty partition.
     pub fn empty(leader: BrokerId, first: NewSegment) -> Self {
         Self {
             leader,
@@ -71,7 +71,7 @@ pub struct NewTopic {
     pub partitions: Vec<NewPartition>,
 }
 
-/// Where a failover ends the segments that it found. See [`crate::failover::decide`].
+/// The end offsets that a failover gives the open segments. See [`crate::failover::decide`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ends {
     /// The active segment's end offset (exclusive).
@@ -123,7 +123,7 @@ pub enum Command {
     },
     /// Raises the next producer id. A lower value is a no-op.
     SkipProducerIds {
-        /// The first id that may still be given.
+        /// The lowest id that may still be allocated.
         below: i64,
     },
     /// Adds a successor to the active segment, or returns the existing one.
@@ -137,7 +137,7 @@ pub enum Command {
         /// The expected [`Partition::attempt`](crate::Partition::attempt), so that a late retry cannot
         /// revive an abandoned successor.
         attempt: u32,
-        /// What to prepare.
+        /// The proposed successor.
         successor: NewSegment,
     },
     /// Ends the active segment and makes its prepared successor the active one. A repeat with the
@@ -173,13 +173,13 @@ pub enum Command {
     ElectLeader {
         /// The partition.
         partition: PartitionId,
-        /// The epoch that `BeginFailover` gave.
+        /// The epoch from `BeginFailover`.
         epoch: u32,
         /// The leader.
         leader: BrokerId,
         /// The final end offsets of the open segments.
         ends: Ends,
-        /// The segment to write to from now on. It begins where those end.
+        /// The new active segment, which begins at `ends`.
         segment: NewSegment,
     },
     /// Raises the log start offset and drops sealed segments that end at or below it.

@@ -143,7 +143,7 @@ pub fn decide(
 }
 
 impl SuccessorCopy {
-    /// `None` is below every end, as it should be: one copy that was not begun decides.
+    /// `None` sorts below every end, so a single empty copy decides the minimum.
     fn end(self) -> Option<u64> {
         match self {
             Self::Unbegun => None,
@@ -154,7 +154,7 @@ impl SuccessorCopy {
 
 type Copies<T> = BTreeMap<BrokerId, T>;
 
-/// The answers that matter for a segment are those of its replicas.
+/// Selects the responses from a segment's replicas.
 fn of_replicas<T>(
     replicas: &ReplicaSet,
     answers: &BTreeMap<BrokerId, FenceAnswer>,
@@ -178,7 +178,7 @@ fn successor_copies(
     of_replicas(&successor.replicas, answers, |answer| answer.successor)
 }
 
-/// The base that all begun copies of a successor have.
+/// The base offset that all non-empty copies of a successor share.
 fn base_of(
     active: &ActiveSegment,
     segment: &Segment,
@@ -205,7 +205,7 @@ fn base_of(
     Ok(found)
 }
 
-/// Leaves the copies that have what is known to be committed, of which there must be one.
+/// Keeps the copies that hold all known committed records. At least one must remain.
 fn retain_intact<T>(
     copies: Copies<T>,
     segment: SegmentId,

@@ -144,7 +144,7 @@ struct Inner<F: FileSystem> {
     node: Mutex<Slot<F>>,
 }
 
-/// What there is of the node.
+/// The node's lifecycle state.
 enum Slot<F: FileSystem> {
     /// Opened, but Raft has not started.
     Read(LogStore<F>),
@@ -155,7 +155,7 @@ enum Slot<F: FileSystem> {
 }
 
 impl<F: FileSystem> Slot<F> {
-    /// The node, or why there will be none; `None` if it has to be started.
+    /// The running node or a permanent error; `None` if it must be started.
     fn running(&self) -> Option<Result<Arc<Node<F>>, SubmitError>> {
         match self {
             Self::Runs(node) if !node.has_stopped() => Some(Ok(Arc::clone(node))),
@@ -201,7 +201,7 @@ impl<F: FileSystem> MetaLog<F> {
 
     /// Like [`start`](Self::start), but starts Raft in the background and needs no free disk space.
     ///
-    /// The only voter's state holds all that was ever committed once this returns.
+    /// For a sole voter, the state includes every committed command on return.
     ///
     /// # Errors
     /// [`StartError::Open`]: nothing was changed on disk.
@@ -248,12 +248,12 @@ impl<F: FileSystem> MetaLog<F> {
         })
     }
 
-    /// Submits a command, and returns what it did once it is committed and applied.
+    /// Submits a command and returns its result once it is committed and applied.
     ///
-    /// If the log's storage had failed, the log is opened again first.
+    /// Reopens the log first if its storage failed.
     ///
     /// # Errors
-    /// [`SubmitError`] says whether the command can still take place.
+    /// [`SubmitError`] says whether the command may still be applied.
     pub async fn submit(&self, command: Command) -> Result<Applied, SubmitError> {
         match self.commit(command.into()).await? {
             Ok(Outcome::Applied(applied)) => Ok(applied),
@@ -376,7 +376,7 @@ impl<F: FileSystem> MetaLog<F> {
         }
     }
 
-    /// The state that is applied now.
+    /// The current applied state.
     ///
     /// While it is held, the next command copies what it changes.
     pub fn state(&self) -> Arc<MetaState> {
@@ -388,7 +388,7 @@ impl<F: FileSystem> MetaLog<F> {
         self.inner.machine.watch()
     }
 
-    /// The last entry of the log that is in the state.
+    /// The index of the last applied entry.
     #[cfg(test)]
     pub(crate) fn applied_index(&self) -> Option<u64> {
         self.inner.machine.applied_index()
@@ -406,12 +406,12 @@ impl<F: FileSystem> MetaLog<F> {
 }
 
 impl<F: FileSystem> Inner<F> {
-    /// The node; a fresh one if the last has stopped.
+    /// Returns the node, restarting it if it has stopped.
     async fn running(self: &Arc<Self>) -> Result<Arc<Node<F>>, SubmitError> {
         if let Some(running) = self.node.lock().await.running() {
             return running;
         }
-        // To its end, even if the caller goes away: what is half started may write all the same.
+        // Spawned so that cancellation cannot leave a half-started node writing.
         let inner = Arc::clone(self);
         let started = tokio::spawn(async move { inner.start().await }).await;
         started.unwrap_or_else(|e| Err(StartError::Failed(e.to_string()).into()))

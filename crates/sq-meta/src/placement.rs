@@ -25,7 +25,7 @@ pub enum Unplaceable {
     TooFew {
         /// The number of healthy brokers, including the leader.
         well: usize,
-        /// How many replicas there have to be.
+        /// The minimum number of replicas.
         needed: usize,
     },
     /// The leader never registered.
@@ -137,7 +137,7 @@ impl Placer {
     }
 }
 
-/// The finaliser of `SplitMix64`: a bijection in which every bit of the input moves every bit.
+/// The `SplitMix64` finalizer: a bijection in which every input bit affects every output bit.
 fn mixed(segment: SegmentId, broker: BrokerId) -> u64 {
     let mut x = segment.0 ^ u64::from(broker.0).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   version = 1   1
-//!   kind          1   as in `Kind`
+//!   kind          1   as in `kind`
 //!   fields        …   in the order of `Command`'s; texts with their length in 4 bytes, lists with
 //!                     their count in 4, replicas with theirs in 1, optional values after a 0 or 1
 //! ```

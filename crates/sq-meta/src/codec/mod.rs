@@ -39,7 +39,7 @@ pub enum Damage {
     Content(&'static str),
 }
 
-/// Reads from the front of what is left.
+/// A cursor over the remaining input.
 #[derive(Debug)]
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
@@ -99,7 +99,7 @@ impl<'a> Reader<'a> {
         self.rest.split_off(..len).ok_or(Damage::TooShort)
     }
 
-    /// A text with its length in 32 bits.
+    /// A string with a 32-bit length prefix.
     pub(crate) fn text(&mut self) -> Result<&'a str, Damage> {
         let len = self.count(1)?;
         let bytes = self.bytes(len)?;
@@ -137,7 +137,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Nothing is left.
+    /// Fails if any input remains.
     pub(crate) fn end(self) -> Result<(), Damage> {
         if self.rest.is_empty() {
             Ok(())
@@ -163,7 +163,7 @@ pub(crate) fn put_option<T>(
 }
 
 pub(crate) fn put_count(out: &mut BytesMut, count: usize) {
-    // What is counted lives in memory, and takes more than a byte each there.
+    // In-memory collections stay far below this limit.
     out.put_u32(u32::try_from(count).unwrap_or(u32::MAX));
 }
 

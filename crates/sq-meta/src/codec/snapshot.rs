@@ -24,7 +24,7 @@
 //!   …  last proposals (v2)   4   then for each, sorted by broker: broker 4, session 8, sequence 8
 //!   …  access (v3)           4   then the decoy key, credentials and ACLs, sorted, as in `access.rs`
 //!   …  listeners (v3)            for each member: count 4, each name 4 + n and address 4 + n, sorted
-//!   …  CRC-32 of all before  4   and nothing behind it
+//!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -172,7 +172,7 @@ fn put_segment(out: &mut BytesMut, segment: &Segment) {
 /// Decodes and [validates](MetaState::validate) a snapshot.
 ///
 /// # Errors
-/// [`Damage`]: any flipped bit, any other length, and any content that no commands lead to.
+/// [`Damage`] for a flipped bit, a wrong length, or a state that no commands can produce.
 pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     let (content, crc) = bytes
         .split_last_chunk::<CRC_LEN>()
@@ -242,7 +242,7 @@ fn read_state(reader: &mut Reader<'_>) -> Result<MetaState, Damage> {
     ))
 }
 
-/// Entries come in the order of their keys, each once.
+/// Inserts an entry, requiring strictly ascending keys.
 fn insert<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: V) -> Result<(), Damage> {
     if map.last_key_value().is_some_and(|(last, _)| *last >= key) {
         return Err(Damage::Content("entries are not in order"));

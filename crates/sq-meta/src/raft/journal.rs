@@ -15,17 +15,16 @@ use super::view::{StoredSnapshot, View};
 use super::{Entry, LogId, SnapshotMeta, StoreConfig};
 use crate::codec::Damage;
 
-/// What the journal's directory is called within the node's.
+/// The journal's subdirectory name.
 const TOPIC: &str = "log";
 
-/// A snapshot is written in pieces of this size, so that entries get in between.
+/// Snapshots are written in chunks of this size, so that entries can interleave.
 const PIECE_LEN: usize = 256 << 10;
 
-/// How much of the journal is read at a time when it is opened.
+/// The read size during replay.
 const READ_LEN: usize = 4 << 20;
 
-/// A failed sync ends a file, and the next try goes to a fresh one: so one failure is no reason to
-/// stop, and a few in a row are.
+/// Attempts per write. A failed sync ends a file and the retry uses a new one, so only repeated failures are fatal.
 const MAX_TRIES: u32 = 3;
 
 /// Why the journal can't be read or written.
@@ -42,9 +41,9 @@ pub enum JournalError {
     Damaged {
         /// The node's directory.
         dir: PathBuf,
-        /// Which record.
+        /// The record's offset.
         offset: u64,
-        /// What is wrong with it.
+        /// The decoding error.
         damage: Damage,
     },
     /// The journal was closed.
@@ -55,7 +54,7 @@ pub enum JournalError {
     SnapshotLost {
         /// The node's directory.
         dir: PathBuf,
-        /// Up to where entries were purged.
+        /// The last purged index.
         purged: u64,
     },
 }
@@ -69,13 +68,12 @@ pub(crate) struct Journal<F: FileSystem> {
 #[derive(Debug)]
 struct Inner<F: FileSystem> {
     dir: PathBuf,
-    /// Held from a record's writing until the view has followed it.
-    /// Gone once the journal is retired.
+    /// Held from writing a record until it is applied to the view. `None` once the journal is closed.
     writer: Mutex<Option<WalWriter<F>>>,
-    /// Held by whoever keeps a snapshot: of two whose pieces are mixed, one would be lost.
+    /// Serializes snapshot writes: interleaved chunks would lose one snapshot.
     keeping: Mutex<()>,
     view: RwLock<View>,
-    /// Given back where the disk is full.
+    /// Released when the disk is full.
     reserve: Option<Reserve>,
 }
 
@@ -88,7 +86,7 @@ impl<F: FileSystem> Clone for Journal<F> {
 }
 
 impl<F: FileSystem> Journal<F> {
-    /// Opens the journal of a node, and reads all of it.
+    /// Opens a node's journal and replays it.
     ///
     /// # Errors
     /// [`JournalError`]: nothing was changed.
@@ -127,7 +125,7 @@ impl<F: FileSystem> Journal<F> {
         })
     }
 
-    /// An error that says of the snapshot what is wrong with it.
+    /// A corruption error at the snapshot's offset.
     pub(super) fn damaged(&self, damage: Damage) -> JournalError {
         JournalError::Damaged {
             dir: self.inner.dir.clone(),
@@ -144,7 +142,7 @@ impl<F: FileSystem> Journal<F> {
         self.inner.view.read()
     }
 
-    /// The term of the last entry, or of what was purged or snapshotted last.
+    /// The term of the last entry, purge or snapshot.
     pub(super) fn last_term(&self) -> u64 {
         let view = self.view();
         let held = view.snapshot.as_ref().and_then(|s| s.meta.last_log_id);
@@ -164,7 +162,7 @@ impl<F: FileSystem> Journal<F> {
         self.view().committed
     }
 
-    /// Notes a position, to be written with the next record.
+    /// Sets the commit position, which is written with the next record.
     pub(super) fn set_committed(&self, committed: Option<LogId>) {
         self.inner.view.write().committed = committed;
     }
@@ -178,7 +176,7 @@ impl<F: FileSystem> Journal<F> {
     }
 
     pub(super) async fn append(&self, entries: Vec<Entry>) -> Result<(), JournalError> {
-        // openraft does not do that. The entries would be durable, follow nothing, and stop every later start.
+        // openraft never appends here. The entries would leave a durable gap that fails every later start.
         let awaits_snapshot = self.view().awaits_snapshot();
         if let Some(purged) = awaits_snapshot {
             return Err(JournalError::SnapshotLost {
@@ -196,8 +194,8 @@ impl<F: FileSystem> Journal<F> {
         self.write(vec![Body::Truncated { since }]).await
     }
 
-    /// Purges entries, as soon as there is a snapshot of what they did: openraft asks for it while the one that
-    /// it was sent is still being written. If that comes to nothing, the next opening finds the entries.
+    /// Purges entries once a snapshot covers them. openraft requests this while a received snapshot is still being
+    /// written; if that write fails, the entries survive a reopen.
     pub(super) async fn purge(&self, upto: LogId) -> Result<(), JournalError> {
         self.inner.view.write().begin_to_purge(upto);
         self.purge_what_is_due().await
@@ -212,7 +210,7 @@ impl<F: FileSystem> Journal<F> {
         Ok(())
     }
 
-    /// Removes the files that nothing needs any more. Where that fails the next time will do.
+    /// Deletes obsolete files. The next call retries after a failure.
     async fn trim(&self) {
         let mut writer = self.inner.writer.lock().await;
         let Some(writer) = writer.as_mut() else {
@@ -232,7 +230,7 @@ impl<F: FileSystem> Journal<F> {
         }
     }
 
-    /// Keeps a snapshot. The one before it is no longer needed then, nor are entries that were to be purged.
+    /// Saves a snapshot, which makes the previous one and any entries awaiting a purge obsolete.
     pub(super) async fn save_snapshot(
         &self,
         meta: &SnapshotMeta,
@@ -262,11 +260,11 @@ impl<F: FileSystem> Journal<F> {
         self.purge_what_is_due().await
     }
 
-    /// Takes no further record: whoever opens the journal again is its only writer. What is known only
-    /// in memory is written down first, so that the next opening has nothing to find out.
+    /// Closes the journal so that it can be reopened. Persists in-memory state first, so the next open needs no
+    /// recovery.
     ///
     /// # Errors
-    /// As for any record. Nothing that was acknowledged is in danger, and the journal is retired.
+    /// As for any write. Acknowledged records are safe, and the journal is closed anyway.
     pub(super) async fn retire(&self) -> Result<(), JournalError> {
         let mut slot = self.inner.writer.lock().await;
         let Some(mut writer) = slot.take() else {
@@ -279,7 +277,7 @@ impl<F: FileSystem> Journal<F> {
         Ok(())
     }
 
-    /// Takes no further record, and writes nothing down.
+    /// Closes the journal without writing anything.
     pub(crate) async fn abandon(&self) {
         self.inner.writer.lock().await.take();
     }
@@ -290,7 +288,7 @@ impl<F: FileSystem> Journal<F> {
         self.write_with(writer, bodies).await
     }
 
-    /// Writes records, durably, and lets the view follow.
+    /// Writes and syncs records, then applies them to the view.
     async fn write_with(
         &self,
         writer: &mut WalWriter<F>,

@@ -38,7 +38,7 @@ impl<F: FileSystem> LogStore<F> {
         }
     }
 
-    /// Whether the node has voted, and there is no log of anything.
+    /// Whether the node has a vote but an empty log.
     pub(crate) async fn has_only_a_vote(&self) -> bool {
         let voted = self.vote.lock().await.vote().is_some();
         voted && self.is_empty()
@@ -48,8 +48,7 @@ impl<F: FileSystem> LogStore<F> {
         self.journal.last_log_id().is_none() && self.journal.snapshot().is_none()
     }
 
-    /// Makes the node's directory, and the vote that was read, durable. Entries and votes can be taken
-    /// from then on.
+    /// Makes the node's directory and the loaded vote durable. Required before writing entries or votes.
     ///
     /// # Errors
     /// [`VoteFileError::Io`].

@@ -18,10 +18,9 @@ use crate::codec::{Damage, snapshot};
 use crate::operation::{Outcome, Proposal, ProposalId, Rejection};
 use crate::state::MetaState;
 
-/// What was applied. Cheap to clone: clones share it.
+/// The applied state. Cheap to clone: clones share it.
 ///
-/// It outlives the storage that it was restored from: what was applied was committed, so a node that
-/// opens its log again goes on with it.
+/// It outlives its storage: applied entries are committed, so a node that reopens its log keeps them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Machine {
     inner: Arc<Inner>,
@@ -41,7 +40,7 @@ struct Position {
 }
 
 impl Machine {
-    /// Follows the state: each value is the state after some command.
+    /// Subscribes to state changes.
     pub(crate) fn watch(&self) -> watch::Receiver<Arc<MetaState>> {
         self.inner.state.subscribe()
     }
@@ -87,7 +86,7 @@ impl Machine {
         None
     }
 
-    /// Takes the journal's snapshot, if it is ahead of what was applied.
+    /// Installs the journal's snapshot if it is ahead of the applied state.
     pub(super) fn restore<F: FileSystem>(&self, journal: &Journal<F>) -> Result<(), JournalError> {
         let Some(stored) = journal.snapshot() else {
             return Ok(());
@@ -99,8 +98,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Applies all that the log holds: where there is one voter, what is durable there is committed, or
-    /// will be before anything else is.
+    /// Applies every entry in the log. With one voter, a durable entry is committed, or will be before any other.
     pub(crate) fn apply_all<F: FileSystem>(&self, journal: &Journal<F>) {
         let applied = self.position().applied;
         self.apply(journal.entries(applied.map_or(0, |id| id.index.saturating_add(1)), None));
@@ -137,7 +135,7 @@ impl Machine {
         outcomes
     }
 
-    /// openraft's handle on it.
+    /// Creates openraft's handle to the state machine.
     pub(crate) fn on<F: FileSystem>(&self, journal: &Journal<F>) -> Store<F> {
         Store {
             machine: self.clone(),
@@ -146,14 +144,14 @@ impl Machine {
     }
 }
 
-/// The state machine with where its snapshots go.
+/// The state machine and the journal that stores its snapshots.
 #[derive(Debug)]
 pub(crate) struct Store<F: FileSystem> {
     machine: Machine,
     journal: Journal<F>,
 }
 
-/// A state to make a snapshot of.
+/// A state captured for a snapshot.
 #[derive(Debug)]
 pub(crate) struct SnapshotBuilder<F: FileSystem> {
     state: Arc<MetaState>,
@@ -164,7 +162,7 @@ pub(crate) struct SnapshotBuilder<F: FileSystem> {
 impl<F: FileSystem> RaftSnapshotBuilder<Types> for SnapshotBuilder<F> {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
         let bytes = snapshot::encode(&self.state);
-        // The same entries give the same bytes everywhere, so their last one names them.
+        // Snapshots are deterministic, so the last log id identifies one.
         let last = self.position.applied;
         let meta = SnapshotMeta {
             last_log_id: last,
@@ -214,7 +212,7 @@ impl<F: FileSystem> RaftStateMachine<Types> for Store<F> {
         meta: &SnapshotMeta,
         bytes: Box<Bytes>,
     ) -> Result<(), StorageError> {
-        // Looked at before it is kept: one that can't be read would take the place of one that can.
+        // Validate before saving, or an unreadable snapshot would replace a good one.
         let bad = |damage| {
             fatal(
                 |e| StorageIOError::read_snapshot(Some(meta.signature()), e),

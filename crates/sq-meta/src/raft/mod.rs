@@ -51,7 +51,7 @@ use crate::ids::BrokerId;
 use crate::operation::{Outcome, Proposal, Rejection};
 
 openraft::declare_raft_types!(
-    /// What openraft is told to work with.
+    /// openraft's type configuration.
     pub(crate) Types:
         D = Proposal,
         R = Response,
@@ -109,7 +109,7 @@ pub enum OpenError {
     /// The vote can't be read.
     #[error(transparent)]
     Vote(#[from] VoteFileError),
-    /// There is a vote and no log. An only voter writes its first entry before it votes.
+    /// There is a vote but no log. A sole voter writes its first entry before it votes.
     #[error("{0} holds a vote and an empty log: the log was lost")]
     LogLost(PathBuf),
     /// The vote is older than the log. Starting could cast two votes in one term.
@@ -119,13 +119,13 @@ pub enum OpenError {
         dir: PathBuf,
         /// The vote's term.
         vote: u64,
-        /// The log's.
+        /// The log's last term.
         log: u64,
     },
 }
 
-/// Reads the log and the state of a node. That needs no room on the disk, nor a directory; the log takes
-/// nothing before it is [settled](LogStore::settle), which does.
+/// Reads a node's log and state, without needing free space or an existing directory. The log accepts writes only after
+/// it is [settled](LogStore::settle), which needs both.
 ///
 /// # Errors
 /// [`OpenError`].
@@ -153,7 +153,7 @@ pub(crate) fn broker_id(node: u64) -> Option<BrokerId> {
     u32::try_from(node).ok().map(BrokerId)
 }
 
-/// An error of ours as one of openraft's, which stops the node.
+/// Converts an error to an openraft storage error, which stops the node.
 fn fatal<E: std::error::Error + Send + Sync + 'static>(
     kind: impl FnOnce(openraft::AnyError) -> StorageIOError<u64>,
     error: &E,
@@ -162,10 +162,10 @@ fn fatal<E: std::error::Error + Send + Sync + 'static>(
     kind(openraft::AnyError::new(error)).into()
 }
 
-/// Decodes bytes as everything that comes from a disk or a network. What is accepted encodes to them.
+/// Decodes bytes as every disk and network format, and checks that accepted input round-trips.
 ///
 /// # Panics
-/// If it does not.
+/// If accepted input does not round-trip.
 #[cfg(fuzzing)]
 pub fn check_any_bytes(bytes: &::bytes::Bytes) {
     if let Ok(record) = record::Record::decode(bytes) {

@@ -23,10 +23,10 @@ use crate::ids::BrokerId;
 use crate::operation::Proposal;
 use crate::quorum::{QuorumChange, QuorumStatus};
 
-/// How many entries that a snapshot holds are kept all the same, for a follower that is a little behind.
+/// Entries retained below a snapshot, for slightly lagging followers.
 const ENTRIES_BEHIND_SNAPSHOT: u64 = 256;
 
-/// How many entries go into one request.
+/// The maximum entries per append request.
 const ENTRIES_PER_REQUEST: u64 = 64;
 
 /// Heartbeats after which a write's outcome is reported as unknown.
@@ -38,17 +38,17 @@ const NEVER: Duration = Duration::from_hours(24);
 #[derive(Clone, Debug)]
 pub(crate) struct NodeConfig {
     pub(crate) id: u64,
-    /// How many entries make a snapshot worth while.
+    /// The number of entries between snapshots.
     pub(crate) snapshot_every: u64,
-    /// None for the only voter there is.
+    /// `None` for a sole voter.
     pub(crate) peers: Option<Peers>,
     pub(crate) signals: Arc<Signals>,
 }
 
-/// The others.
+/// Replication settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Peers {
-    /// Every voter, this node too. Only a log that is empty is begun with them.
+    /// All voters, including this node. Used only to initialize an empty log.
     pub(crate) voters: BTreeSet<u64>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) heartbeat: Duration,
@@ -105,11 +105,11 @@ impl<F: FileSystem> Drop for Node<F> {
 }
 
 impl<F: FileSystem> Node<F> {
-    /// Starts a node on what was [read](super::read). The only voter there is leads once this returns,
-    /// and all that was committed before is applied; one of several will find out who leads.
+    /// Starts a node on a store that was [read](super::read). On return, a sole voter is leader and has applied all
+    /// committed entries; a cluster node learns its leader later.
     ///
     /// # Errors
-    /// Nothing writes to the node's files any more.
+    /// The node failed to start and no longer writes to its files.
     pub(crate) async fn start(
         store: LogStore<F>,
         config: &NodeConfig,
@@ -168,7 +168,7 @@ impl<F: FileSystem> Node<F> {
         begun.map(|()| node)
     }
 
-    /// Every voter may begin the same log: the first to be elected does.
+    /// Every voter may initialize the same log; the first one elected wins.
     async fn join(&self, peers: &Peers) -> Result<(), NodeError> {
         let initialized = self.raft.is_initialized().await;
         if initialized.map_err(NodeError::failed)? {
@@ -189,7 +189,7 @@ impl<F: FileSystem> Node<F> {
                 .await;
             match begun {
                 Err(RaftError::Fatal(fatal)) => return Err(NodeError::failed(fatal)),
-                // Another one was faster, and this log is no longer empty.
+                // Another voter initialized the log first.
                 Err(RaftError::APIError(InitializeError::NotAllowed(_))) | Ok(()) => {}
                 Err(other) => return Err(NodeError::failed(other)),
             }
@@ -216,8 +216,8 @@ impl<F: FileSystem> Node<F> {
         let wait = self.raft.wait(None);
         let leads = wait.state(ServerState::Leader, "to lead").await;
         leads.map_err(NodeError::failed)?;
-        // What was committed before is applied behind this node's back, and the position that was
-        // written down lags. When this entry is applied, which changes nothing, all before it is.
+        // Earlier commits are applied in the background, and the stored commit position lags. Once this no-op entry is
+        // applied, all earlier ones are.
         let barrier = self
             .write(Command::SkipProducerIds { below: 0 }.into())
             .await;
@@ -330,7 +330,7 @@ impl<F: FileSystem> Node<F> {
         Ok(Answer::Append(answer))
     }
 
-    /// Answers another node.
+    /// Handles a request from another node.
     pub(crate) async fn receive(&self, request: &Bytes) -> Result<Bytes, ReceiveError> {
         let stopped = |e: &dyn std::fmt::Display| ReceiveError::Stopped(e.to_string());
         let answer = match Request::decode(request)? {
@@ -359,7 +359,7 @@ impl<F: FileSystem> Node<F> {
                 Answer::Vote(answer.map_err(|e| stopped(&e))?)
             }
             Request::Snapshot(vote, meta, bytes) => {
-                // One that can't be read would stop the node.
+                // An unreadable snapshot would stop the node.
                 snapshot::decode(&bytes)?;
                 let snapshot = Snapshot {
                     meta,
@@ -372,18 +372,18 @@ impl<F: FileSystem> Node<F> {
         Ok(answer.encode())
     }
 
-    /// Who leads, as far as this node knows.
+    /// The last known leader.
     pub(crate) fn leader(&self) -> Option<u64> {
         self.raft.metrics().borrow().current_leader
     }
 
-    /// Whether it takes no more commands: its storage failed, or it panicked, which ends its metrics without a word.
+    /// Whether the node stopped after a storage failure or a panic. A panic only closes the metrics channel.
     pub(crate) fn has_stopped(&self) -> bool {
         let metrics = self.raft.metrics();
         metrics.has_changed().is_err() || metrics.borrow().running_state.is_err()
     }
 
-    /// Stops it. Nothing writes to its files any more once this returns.
+    /// Stops the node. Nothing writes to its files after this returns.
     pub(crate) async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "the metadata log did not stop cleanly");

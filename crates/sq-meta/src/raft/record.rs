@@ -49,13 +49,13 @@ pub(super) enum Body {
     Snapshot(Piece),
 }
 
-/// A piece of a snapshot.
+/// A snapshot chunk.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Piece {
     pub(super) first: u64,
     pub(super) number: u32,
     pub(super) of: u32,
-    /// In the first piece.
+    /// Only in the first chunk.
     pub(super) meta: Option<SnapshotMeta>,
     pub(super) bytes: Bytes,
 }
@@ -119,7 +119,7 @@ impl Piece {
         out.put_slice(&self.bytes);
     }
 
-    /// The piece's bytes share the record's.
+    /// The chunk shares the record's buffer.
     fn read(reader: &mut Reader<'_>, record: &Bytes) -> Result<Self, Damage> {
         let (first, number, of) = (reader.u64()?, reader.u32()?, reader.u32()?);
         if number >= of {

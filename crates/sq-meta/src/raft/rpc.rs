@@ -20,7 +20,7 @@ const SNAPSHOT: u8 = 3;
 const PRE_VOTE: u8 = 4;
 const YIELDING_APPEND: u8 = 5;
 
-/// Answers have kinds of their own, so that none is taken for a request.
+/// Responses have their own kinds, so none is mistaken for a request.
 const APPENDED: u8 = 11;
 const VOTED: u8 = 12;
 const INSTALLED: u8 = 13;

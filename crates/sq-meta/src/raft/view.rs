@@ -8,32 +8,32 @@ use super::record::{Body, Piece, Record};
 use super::{Entry, LogId, SnapshotMeta};
 use crate::codec::Damage;
 
-/// A snapshot that is whole.
+/// A complete snapshot.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct StoredSnapshot {
     pub(super) meta: SnapshotMeta,
     pub(super) bytes: Bytes,
-    /// The journal's offset of its first piece.
+    /// The journal offset of its first chunk.
     pub(super) first: u64,
 }
 
-/// The log, as it stands after some records.
+/// The log state after the records replayed so far.
 #[derive(Clone, Debug, Default)]
 pub(super) struct View {
     purged: Option<LogId>,
-    /// Up to where entries are to be purged. No record says so before there is a snapshot of what they did.
+    /// A pending purge. It is not written until a snapshot covers it.
     purging: Option<LogId>,
     pub(super) committed: Option<LogId>,
     pub(super) snapshot: Option<StoredSnapshot>,
-    /// The entries behind the purged ones, each with its record's offset.
+    /// The unpurged entries, each with its journal offset.
     entries: VecDeque<(Entry, u64)>,
-    /// The offset of the record that says up to where entries are purged.
+    /// The journal offset of the last purge record.
     purged_at: Option<u64>,
     /// A snapshot that is being written.
     partial: Option<Partial>,
 }
 
-/// A snapshot of which some pieces are there.
+/// An incomplete snapshot.
 #[derive(Clone, Debug)]
 struct Partial {
     meta: SnapshotMeta,
@@ -43,7 +43,7 @@ struct Partial {
 }
 
 impl View {
-    /// The next record, and the journal's offset of it.
+    /// Applies the record at journal offset `offset`.
     pub(super) fn follow(&mut self, record: Record, offset: u64) -> Result<(), Damage> {
         self.committed = self.committed.max(record.committed);
         match record.body {
@@ -61,11 +61,11 @@ impl View {
             .purged
             .is_some_and(|purged| entry.log_id.index <= purged.index)
         {
-            // It is part of what the snapshot holds.
+            // The snapshot covers it.
             return Ok(());
         }
-        // The first one of all may have any index: replay may begin with an entry whose predecessors
-        // are gone with their files, since they, and with them this one, were truncated later.
+        // The first entry may have any index: replay can begin at an entry that was later truncated, and whose
+        // predecessors' files are deleted.
         let last = self.entries.back().map(|(last, _)| last.log_id.index);
         if last.is_some_and(|last| last.checked_add(1) != Some(entry.log_id.index)) {
             return Err(Damage::Content("entry indexes are not consecutive"));
@@ -97,8 +97,7 @@ impl View {
         Ok(())
     }
 
-    /// Checks that the first entry follows what was purged, as it does after every record but in the
-    /// middle of a replay.
+    /// Checks that the first entry follows the purged prefix. This holds except during a replay.
     pub(super) fn check_begin(&self) -> Result<(), Damage> {
         let first = self.entries.front().map(|(first, _)| first.log_id.index);
         match (self.purged, first) {
@@ -132,7 +131,7 @@ impl View {
             if piece.first != offset {
                 return Err(Damage::Content("snapshot start offset mismatch"));
             }
-            // An earlier one that was not finished never will be.
+            // Discards any earlier incomplete snapshot.
             self.partial = Some(Partial {
                 meta,
                 first: offset,
@@ -167,31 +166,31 @@ impl View {
         Ok(())
     }
 
-    /// Up to where entries are purged, or are to be, which nobody can tell apart.
+    /// The purge position, including a pending purge.
     pub(super) fn purged(&self) -> Option<LogId> {
         self.purged.max(self.purging)
     }
 
-    /// Notes up to where entries are to be purged.
+    /// Records a pending purge.
     pub(super) fn begin_to_purge(&mut self, upto: LogId) {
         self.purging = self.purging.max(Some(upto));
     }
 
-    /// Up to where entries can be purged that are to be: there is a snapshot of what they did.
+    /// The pending purge, if a snapshot now covers it.
     pub(super) fn purge_due(&self) -> Option<LogId> {
         let held = self.snapshot.as_ref().and_then(|s| s.meta.last_log_id);
         self.purging
             .filter(|upto| self.purged < Some(*upto) && Some(*upto) <= held)
     }
 
-    /// Where the log begins, if that is behind all that it holds and there is no snapshot of what was before.
+    /// The pending purge, if it lies past the last entry and still awaits its snapshot.
     pub(super) fn awaits_snapshot(&self) -> Option<LogId> {
         let last = self.entries.back().map(|(last, _)| last.log_id.index);
         self.purging
             .filter(|upto| self.purged < Some(*upto) && last < Some(upto.index))
     }
 
-    /// The last entry, or where they were purged to.
+    /// The id of the last entry, or else the purge position.
     pub(super) fn last_log_id(&self) -> Option<LogId> {
         let purged = self.purged();
         let last = self.entries.back().map(|(entry, _)| entry.log_id);
@@ -199,7 +198,7 @@ impl View {
         last.filter(is_left).or(purged)
     }
 
-    /// The entries of these indexes, as far as they are there.
+    /// The stored entries in this index range.
     pub(super) fn entries(&self, from: u64, to: Option<u64>) -> Vec<Entry> {
         let purged = self.purged().map(|id| id.index);
         let is_before = |e: &Entry| e.log_id.index < from || Some(e.log_id.index) <= purged;
@@ -211,7 +210,7 @@ impl View {
             .collect()
     }
 
-    /// The first offset of the journal that anything here still needs; `end` if nothing does.
+    /// The lowest journal offset still needed, or `end` if none is.
     pub(super) fn needed_from(&self, end: u64) -> u64 {
         let needed = [
             self.entries.front().map(|(_, offset)| *offset),

@@ -29,7 +29,7 @@ use super::Vote;
 /// The file's name in the node's directory.
 const VOTE_FILE: &str = "vote";
 
-/// What it is called until it is complete.
+/// Its temporary name until it is complete.
 const NEW_FILE: &str = "vote-new";
 
 const MAGIC: &[u8; 4] = b"SQVT";
@@ -65,7 +65,7 @@ pub enum VoteFileError {
     Latched(PathBuf),
 }
 
-/// The file, open.
+/// The open vote file.
 #[derive(Debug)]
 pub(crate) struct VoteFile<F: FileSystem> {
     fs: Arc<F>,
@@ -78,7 +78,7 @@ pub(crate) struct VoteFile<F: FileSystem> {
 struct Slot(Option<Vote>);
 
 impl<F: FileSystem> VoteFile<F> {
-    /// Reads the file in a node's directory; one that is not there has no vote. Changes nothing.
+    /// Reads the file in a node's directory, changing nothing. A missing file means no vote.
     ///
     /// # Errors
     /// [`VoteFileError`].
@@ -93,15 +93,15 @@ impl<F: FileSystem> VoteFile<F> {
             fs,
             path,
             slot,
-            // Until it was settled.
+            // Until `settle` succeeds.
             failed: true,
         })
     }
 
-    /// Makes the directory and what was read durable; votes can be saved from then on.
+    /// Makes the directory and the loaded vote durable. Required before saving votes.
     ///
-    /// After a process crash the page cache may show a vote that no disk has, or one whose sync failed.
-    /// A fresh file, synced before it takes the name, holds what this node says.
+    /// After a process crash, the page cache may show a vote that is unsynced or whose sync failed. So the vote is
+    /// written to a new file, which is synced and then renamed.
     ///
     /// # Errors
     /// [`VoteFileError::Io`].
@@ -120,14 +120,13 @@ impl<F: FileSystem> VoteFile<F> {
     /// Saves a vote, durably.
     ///
     /// # Errors
-    /// [`VoteFileError`]: the vote that was saved before may or may not be there still, and no further
-    /// one is taken.
+    /// [`VoteFileError`]: either vote may be on disk, and further saves fail.
     pub(crate) async fn save(&mut self, vote: Vote) -> Result<(), VoteFileError> {
         if self.failed {
             return Err(VoteFileError::Latched(self.path.clone()));
         }
         let slot = Slot(Some(vote));
-        // Set first: a call that is dropped may still take place.
+        // Set first: a cancelled write may still take effect.
         self.failed = true;
         self.write(&slot.encode()).await?;
         self.failed = false;
@@ -145,7 +144,7 @@ impl<F: FileSystem> VoteFile<F> {
         Ok(())
     }
 
-    /// Puts a fresh file with the present slot, twice, in the place of the one there is.
+    /// Replaces the file with a new one that has the current vote in both slots.
     async fn replace(&self) -> std::io::Result<()> {
         let dir = self.path.parent().unwrap_or(Path::new("/"));
         create_dir_durably(&*self.fs, dir).await?;
@@ -218,7 +217,7 @@ impl Slot {
         out.freeze()
     }
 
-    /// `None` for anything that `encode` does not give.
+    /// `None` for anything that `encode` cannot produce.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..SLOT_LEN)?;
         let mut rest = bytes.strip_prefix(MAGIC)?;

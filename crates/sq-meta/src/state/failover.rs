@@ -98,7 +98,7 @@ impl Partition {
         }
     }
 
-    /// The ends must continue the chain. That they lose nothing is not to be seen from here.
+    /// Checks that the ends continue the chain. Data loss cannot be detected here.
     fn check_ends(&self, ends: Ends) -> Result<(), Refusal> {
         let (base, end) = (self.active.base, ends.active_end);
         if end < base || end > i64::MAX.unsigned_abs() {
@@ -120,7 +120,7 @@ impl Partition {
         }
     }
 
-    /// Ends what the terms before left open, and begins the new segment there.
+    /// Seals the open segments of earlier epochs and starts the new segment at their end.
     fn elect(&mut self, leader: BrokerId, ends: Ends, new: &NewSegment) -> u64 {
         let base = ends.end();
         let successor = self.prepared.take();
@@ -138,7 +138,7 @@ impl Partition {
         });
         let ended = [Some(active), kept].into_iter().flatten();
         for mut ended in ended.filter(|s| s.base < s.end) {
-            // The one before may have been empty, and dropped.
+            // The predecessor may have been dropped as empty.
             ended.segment.predecessor = last;
             last = Some(ended.segment.id);
             self.sealed.push_back(ended);

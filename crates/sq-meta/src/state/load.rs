@@ -44,7 +44,7 @@ impl Loads {
         }
     }
 
-    /// A broker that carries nothing has no entry, so that equal states are equal.
+    /// Removes an unloaded broker's entry, so that equivalent states compare equal.
     fn lower(&mut self, broker: BrokerId, part: impl FnOnce(&mut Load) -> &mut u64) {
         if let Some(load) = self.0.get_mut(&broker) {
             let part = part(load);

@@ -45,9 +45,9 @@ pub struct MetaState {
     /// The last proposal applied for each broker, to skip duplicates.
     pub(crate) last_proposals: BTreeMap<BrokerId, ProposalId>,
     pub(crate) access: Arc<AccessControl>,
-    /// The topics by name; follows from `topics`.
+    /// The topics by name, derived from `topics`.
     names: BTreeMap<TopicName, TopicId>,
-    /// What each broker carries; follows from `topics`.
+    /// Each broker's load, derived from `topics`.
     loads: Loads,
 }
 
@@ -106,7 +106,7 @@ impl MetaState {
     /// Applies a command.
     ///
     /// # Errors
-    /// The reason why it was refused; nothing has changed then.
+    /// The reason it was refused. The state is unchanged.
     pub fn apply(&mut self, command: &Command) -> Result<Applied, Refusal> {
         match command {
             Command::RegisterBroker(broker) => self.register_broker(broker),
@@ -229,7 +229,7 @@ impl MetaState {
         last.is_some_and(|last| last.session == id.session && last.sequence >= id.sequence)
     }
 
-    /// A partition, whoever leads it.
+    /// Looks up a partition in any epoch.
     fn known(&self, id: PartitionId) -> Result<&Partition, Refusal> {
         let partition = self.partition(id);
         partition
@@ -237,7 +237,7 @@ impl MetaState {
             .ok_or(Refusal::UnknownPartition(id))
     }
 
-    /// A partition whose elected leader's epoch is this one.
+    /// Looks up a partition that has an elected leader in `epoch`.
     fn led(&self, id: PartitionId, epoch: u32) -> Result<&Partition, Refusal> {
         let partition = self.known(id)?;
         partition.check_epoch(epoch)?;
@@ -248,7 +248,7 @@ impl MetaState {
         }
     }
 
-    /// Changes a partition that is known to be there, and keeps the loads in step.
+    /// Changes an existing partition and updates the loads.
     fn change<T>(
         &mut self,
         id: PartitionId,
@@ -281,7 +281,7 @@ impl MetaState {
         }
     }
 
-    /// What follows from the rest, for a state that was read.
+    /// Builds a decoded state and derives its indexes.
     pub(crate) fn from_parts(
         revision: u64,
         next_producer_id: i64,

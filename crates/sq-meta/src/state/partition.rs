@@ -12,7 +12,7 @@ pub struct Segment {
     pub id: SegmentId,
     /// Its replicas.
     pub replicas: ReplicaSet,
-    /// The segment before it in the chain when it was made; none for a partition's first.
+    /// The previous segment when this one was created; `None` for a partition's first.
     pub predecessor: Option<SegmentId>,
     /// The one epoch in which it is written.
     pub writer_epoch: u32,
@@ -43,7 +43,7 @@ pub struct ActiveSegment {
 pub struct Partition {
     /// The leader epoch.
     pub epoch: u32,
-    /// Whether this epoch has its leader; if not, a failover is under way.
+    /// Whether this epoch has a leader; if not, a failover is in progress.
     pub elected: bool,
     /// The leader, or during a failover the candidate (the previous leader if none was named).
     pub leader: BrokerId,
@@ -145,7 +145,7 @@ impl Partition {
         }
     }
 
-    /// What a new segment of this partition would be.
+    /// Builds a new segment for this partition.
     pub(super) fn successor(&self, new: &NewSegment, predecessor: Option<SegmentId>) -> Segment {
         Segment {
             id: new.id,

@@ -94,8 +94,7 @@ impl Partition {
         }
     }
 
-    /// Whether a seal was applied before. It is told by the successor, which outlives the segment:
-    /// retention may have taken that in between.
+    /// Whether a seal was already applied. Checks the successor, since retention may have dropped the segment.
     fn is_repeated_seal(
         &self,
         segment: SegmentId,
@@ -125,7 +124,7 @@ impl Partition {
         }
     }
 
-    /// Makes `next` the active segment, from `base` on, and gives the one before, ended there.
+    /// Activates `next` at `base` and returns the previous segment, sealed there.
     pub(super) fn begin(&mut self, next: Segment, base: u64) -> SealedSegment {
         let next = ActiveSegment {
             segment: next,

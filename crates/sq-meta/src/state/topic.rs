@@ -229,7 +229,7 @@ impl MetaState {
         for partition in &topic.partitions {
             self.loads.remove(partition);
         }
-        // Any broker may have held a segment that is no longer in the chain, files and all.
+        // Any broker may still have files of a segment that has left the chain.
         let deleted = Deleted {
             name: topic.name.clone(),
             holders: self.broker_ids(),
@@ -252,7 +252,7 @@ impl MetaState {
         Applied::DeletedForgotten { name_is_free }
     }
 
-    /// Whether a segment that a leader is to write can be where it was placed.
+    /// Validates the replicas of a segment that `leader` will write.
     pub(super) fn check_placement(
         &self,
         new: &NewSegment,

@@ -122,7 +122,7 @@ impl Partition {
         Ok(())
     }
 
-    /// Each segment follows the one before it, and none was written in an epoch after its follower's.
+    /// Checks that each segment follows its predecessor and that epochs never decrease.
     fn check_order(&self) -> Result<(), &'static str> {
         let ids: BTreeSet<_> = self.chain().map(|link| link.segment.id).collect();
         let written = self.active.segment.writer_epoch;

@@ -82,7 +82,7 @@ fn every_flipped_bit_and_every_other_length_of_a_snapshot_is_refused() {
     assert!(snapshot::decode(&longer).is_err());
 }
 
-/// Puts the right checksum under a snapshot.
+/// Fixes a snapshot's checksum.
 fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
     let at = bytes.len() - 4;
     let crc = crc32fast::hash(&bytes[..at]);
@@ -96,7 +96,7 @@ fn a_snapshot_of_another_version_is_named_and_one_of_an_impossible_state_refused
     let mut later = bytes.clone();
     later[5] = 4;
     assert_eq!(snapshot::decode(&sealed(later)), Err(Damage::Version(4)));
-    // Whatever byte of it is another, with a right checksum: it decodes to a valid state or not at all.
+    // With any byte changed and the checksum fixed, it decodes to a valid state or fails.
     let mut refused = 0;
     for at in 8..bytes.len() - 4 {
         for flip in [0x01, 0x80, 0xff] {
@@ -141,7 +141,7 @@ fn every_command_comes_back_and_no_cut_one_does() {
 
 #[test]
 fn a_count_that_the_bytes_can_not_fill_allocates_nothing() {
-    // Twelve bytes once asked for 150 GB.
+    // Unchecked, twelve bytes could allocate 150 GB.
     let mut create = command::encode(&commands()[1]).to_vec();
     let at = create.len() - (4 + 8 + 4 + (8 + 1 + 4) + 16 + (8 + 1 + 8) + 8) - 4;
     assert_eq!(create[at..at + 4], 1_u32.to_be_bytes());

@@ -20,7 +20,7 @@ fn a_failover_returns_what_is_open_and_begins_the_next_epoch() {
     assert_eq!((active.segment.id, active.base), (SegmentId(1), 0));
     assert_eq!(successor.unwrap().id, SegmentId(2));
     assert!(!cluster.state().elected);
-    // Another one gave up on the first.
+    // A second failover supersedes the first.
     let Applied::FailoverBegun { epoch, .. } = cluster.must(&cluster.begin()) else {
         panic!("not begun")
     };

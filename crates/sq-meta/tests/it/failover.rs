@@ -116,7 +116,7 @@ fn one_replica_of_each_open_segment_has_to_answer() {
     let none = Err(Undecided::NoCopy(SegmentId(A)));
     let only_s = and_unbegun(FenceAnswer::default());
     assert_eq!(decide(&a, Some(&s), &answers([(2, only_s)])), none);
-    // An answer for a segment of which the broker is no replica counts for nothing.
+    // A response from a broker that is not a replica is ignored.
     assert_eq!(decide(&a, None, &answers([(3, holds(12, 11))])), none);
     let both = answers([(1, holds(12, 11)), (2, only_s)]);
     assert_eq!(decide(&a, Some(&s), &both).unwrap().tail, 11..12);
@@ -124,7 +124,7 @@ fn one_replica_of_each_open_segment_has_to_answer() {
 
 #[test]
 fn a_copy_that_lacks_what_another_knows_to_be_committed_does_not_count() {
-    // A disk that lost acknowledged records answered with less, and the failover cut there.
+    // A replica that lost acknowledged records must not set the failover's end.
     let a = active(10, &[0, 1, 2]);
     let damaged = answers([(0, holds(13, 13)), (1, holds(16, 15)), (2, holds(17, 11))]);
     let decision = decide(&a, None, &damaged).unwrap();
@@ -160,16 +160,16 @@ fn copies_that_contradict_each_other_decide_nothing() {
     }
 }
 
-/// What a leader did before it went: how far each replica has a segment, how much was acknowledged,
-/// what each broker heard of that, and who answers.
+/// The history before a failover: each replica's end, the commit offset, each broker's high watermark, and who
+/// responds.
 #[derive(Clone, Debug)]
 struct Past {
     base: u64,
-    /// Of each broker: whether it is a replica, and the end of its copy.
+    /// Each broker's end offset, if it is a replica.
     a: Vec<Option<u64>>,
-    /// The leader switched there.
+    /// The switch offset.
     switch: u64,
-    /// As `a`; a copy that ends at the switch was not begun, or was begun with no record left.
+    /// As `a`, for the successor. A copy that ends at the switch is empty, whether begun or not.
     s: Option<Vec<Option<u64>>>,
     begun: Vec<bool>,
     committed: u64,
@@ -198,7 +198,7 @@ prop_compose! {
             heard: heard.into_iter().map(|h| base + h).collect(),
             answers,
         };
-        // The leader is broker 0, a replica of both, and neither is acknowledged beyond what all hold.
+        // Broker 0 leads and replicates both segments. Only offsets on all replicas are acknowledged.
         past.a[0].get_or_insert(past.switch);
         let all_of_a = past.a.iter().flatten().copied().min().unwrap();
         let mut limit = all_of_a;
@@ -208,7 +208,7 @@ prop_compose! {
             if all_of_a >= past.switch {
                 limit = s.iter().flatten().copied().min().unwrap();
             }
-            // What holds a record was begun.
+            // A copy with a record was begun.
             for (copy, begun) in s.iter().zip(&mut past.begun) {
                 *begun |= copy.is_some_and(|end| end > past.switch);
             }

@@ -12,7 +12,7 @@ use sq_meta::{
 use crate::oracle::Oracle;
 use crate::support::{broker, new_topic, segment, topic_id};
 
-/// One draw: what to do, and numbers to do it with.
+/// A random operation and its arguments.
 type Draw = (u8, u8, u8, u8);
 
 const TOPICS: u8 = 2;
@@ -20,7 +20,7 @@ const PARTITIONS: u8 = 2;
 
 struct History {
     meta: MetaState,
-    /// All that was ever proposed.
+    /// Every command proposed so far.
     past: Vec<Command>,
     next_segment: u64,
     oracles: BTreeMap<PartitionId, Oracle>,
@@ -172,7 +172,7 @@ impl History {
         }
     }
 
-    /// Applies a command and checks all that must hold of a step.
+    /// Applies a command and checks the invariants.
     fn apply(&mut self, command: &Command) {
         assert_eq!(
             &command::decode(&command::encode(command)).unwrap(),
@@ -196,7 +196,7 @@ impl History {
     }
 
     fn follow_new(&mut self, topic: sq_meta::TopicId) {
-        // What it was before it was deleted and forgotten is of no matter.
+        // Forget any earlier, deleted topic with this id.
         self.leaders.retain(|(id, _), _| id.topic != topic);
         self.gone.retain(|(id, _)| id.topic != topic);
         for (number, partition) in (0..).zip(&self.meta.topic(topic).unwrap().partitions) {
@@ -296,7 +296,7 @@ proptest! {
 
 #[test]
 fn the_histories_reach_every_command_and_its_refusal() {
-    // A generator that only ever got refusals would show nothing.
+    // A generator whose commands are all refused would test nothing.
     let mut reached = BTreeMap::<(&str, bool), u32>::new();
     let mut rng = 1_u64;
     let mut draw = || {

@@ -1,4 +1,4 @@
-//! The log as a broker holds it: one voter on a simulated disk.
+//! A single-voter log on a simulated disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -164,7 +164,7 @@ fn a_change_is_seen_before_its_submission_is_answered() {
             .unwrap();
         assert!(seen.has_changed().unwrap());
         assert_eq!(seen.borrow_and_update().next_producer_id(), 5);
-        // What changes nothing wakes nobody.
+        // A no-op wakes no watcher.
         log.submit(Command::SkipProducerIds { below: 2 })
             .await
             .unwrap();
@@ -236,8 +236,7 @@ fn a_log_whose_disk_failed_runs_again_once_it_is_well() {
 
 #[test]
 fn an_only_voters_log_is_read_without_room_on_the_disk_and_runs_once_there_is_some() {
-    // A broker whose disk was full could not start, for want of room for the vote it says again, and so
-    // nobody could read or delete.
+    // A start rewrites the vote. If that were required on a full disk, nothing could be read or deleted.
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let log = begin(&fs).await;
@@ -269,14 +268,13 @@ fn an_only_voters_log_is_read_without_room_on_the_disk_and_runs_once_there_is_so
 
 #[test]
 fn a_full_disk_stops_no_log_that_has_a_reserve() {
-    // Something else than a partition filled the disk, and no topic could be deleted to make room: the reserve was
-    // given back for appends only.
+    // If other data fills the disk, the reserve must be released for metadata too, so that a topic can be deleted.
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         begin(&fs).await.shut_down().await;
         let mut active = 1;
         for (seed, was_full_at_start) in [(2, false), (3, true)] {
-            // Taken before the log is there, as a broker does.
+            // Acquired before the log opens, as in the broker.
             fs.set_free_space(None);
             let reserve_fs = Arc::new(fs.for_this_process());
             let clock = Arc::new(VirtualClock::new());
@@ -286,7 +284,7 @@ fn a_full_disk_stops_no_log_that_has_a_reserve() {
             fs.set_free_space(was_full_at_start.then_some(0));
             let mut config = config(seed);
             config.store.reserve = Some(reserve.clone());
-            // So that it is a command that finds no room.
+            // So that a command, not a snapshot, runs out of space.
             config.snapshot_every = 1000;
             let log = MetaLog::start(reserve_fs, config).await.unwrap();
             assert_eq!(reserve.is_given_back(), was_full_at_start);
@@ -310,7 +308,7 @@ fn a_log_that_was_only_read_holds_its_files_no_longer_once_shut_down() {
         let read = MetaLog::open(Arc::new(fs.clone()), config(2))
             .await
             .unwrap();
-        // Before the start behind it had its turn.
+        // Before the background start has run.
         read.shut_down().await;
         let log = start(&fs, 3).await;
         roll(&log, 1, 10).await;
@@ -340,7 +338,7 @@ fn a_commit_delay_is_what_a_submission_takes_longer() {
         config.commit_delay = Duration::from_millis(500);
         let log = MetaLog::start(fs, config).await.unwrap();
         let began = SystemClock.now();
-        // Those that are under way together wait together.
+        // Concurrent commands wait concurrently.
         let (a, b) = tokio::join!(
             log.submit(Command::AllocateProducerIds { count: 1 }),
             log.submit(Command::AllocateProducerIds { count: 1 }),
@@ -378,7 +376,7 @@ fn a_damaged_log_does_not_start_and_says_why() {
 
 #[test]
 fn a_log_of_which_only_the_vote_is_left_does_not_begin_anew() {
-    // It was taken for a node that no cluster has begun yet, and the start waited for a leader for ever.
+    // If it were taken for a new node, the start would wait forever for a leader.
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         begin(&fs).await.shut_down().await;

@@ -14,19 +14,18 @@ use crate::model::chain::{NONE, Placed, SLOTS, Stage, UNPLACED, Verdict};
 
 const BROKERS: u8 = 4;
 
-/// The state machine, and what the world sees of it. A world's segments are numbered; the numbers are
-/// their ids.
+/// The state machine and the model's view of it. Slot numbers serve as segment ids.
 #[derive(Clone, Debug)]
 pub(crate) struct Meta {
-    /// The first term is 1 in a world, and 0 here.
+    /// The model's first epoch is 1, and the state machine's is 0.
     pub(crate) epoch: u8,
     pub(crate) elected: bool,
-    /// What it says of each segment, and of those that it has forgotten what it said last.
+    /// Each segment's state, or its last state if it has left the chain.
     pub(crate) chain: [Placed; SLOTS],
     state: Arc<MetaState>,
 }
 
-/// What a command was.
+/// The kind of command applied.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum How {
     Seal,
@@ -34,8 +33,7 @@ enum How {
     Otherwise,
 }
 
-/// Worlds are the same in which the same can happen. What the state machine holds besides what is seen
-/// is how many commands there were, which decides nothing.
+/// States with the same futures are equal. The only hidden state is the revision, which affects nothing.
 impl PartialEq for Meta {
     fn eq(&self, other: &Self) -> bool {
         self.key() == other.key()
@@ -121,7 +119,7 @@ impl Meta {
         self.state.partition(id()).unwrap()
     }
 
-    /// Applies a command. Whether it changed anything.
+    /// Applies a command and returns whether it changed anything.
     fn apply(&mut self, command: &Command, how: How) -> bool {
         let before = self.state.revision();
         let applied = Arc::make_mut(&mut self.state).apply(command);
@@ -137,7 +135,7 @@ impl Meta {
         changed
     }
 
-    /// Brings what the world sees up to date.
+    /// Updates the model's view.
     fn look(&mut self, how: How) {
         let state = Arc::clone(&self.state);
         let partition = state.partition(id()).unwrap();
@@ -164,12 +162,12 @@ impl Meta {
         (prepared.predecessor == Some(segment(slot))).then(|| small(prepared.id.0))
     }
 
-    /// What a request of now says, so that it does nothing once it is late.
+    /// The attempt number that invalidates late requests.
     pub(crate) fn attempt(&self) -> u32 {
         self.partition().attempt
     }
 
-    /// `again`: the request says that it is of now, whenever it was made.
+    /// `again` makes a late request carry the current attempt number.
     pub(crate) fn prepare(
         &mut self,
         slot: u8,
@@ -189,7 +187,7 @@ impl Meta {
         self.apply(&command, How::Otherwise)
     }
 
-    /// `again`: a sealed segment is seen to change, as if its guard were missing.
+    /// `again` lets a sealed segment appear to change, as if its guard were missing.
     pub(crate) fn seal(
         &mut self,
         slot: u8,
@@ -225,8 +223,7 @@ impl Meta {
         self.apply(&Command::BeginFailover { partition: id() }, How::Otherwise);
     }
 
-    /// `ends` holds what the failover keeps and `known` the highest commit it knows; `fresh` takes what
-    /// lies between.
+    /// `ends` is what the failover keeps and `known` its highest known commit; `fresh` takes the offsets between.
     pub(crate) fn elect(
         &mut self,
         epoch: u8,
@@ -254,7 +251,7 @@ impl Meta {
     }
 }
 
-/// Of a sealed segment the world may have forgotten where it was, since that plays no part any more.
+/// The model may have dropped a sealed segment's placement, which no longer matters.
 fn see(seen: &mut Placed, segment: &sq_meta::Segment, state: LinkState, by_seal: bool) {
     let predecessor = segment.predecessor.map_or(NONE, |id| small(id.0));
     let replicas = mask(&segment.replicas);
@@ -290,8 +287,7 @@ fn see(seen: &mut Placed, segment: &sq_meta::Segment, state: LinkState, by_seal:
     };
 }
 
-/// What a segment was that is no longer in the chain: an abandoned successor, or one that a failover
-/// found to be empty or unbound.
+/// Marks a segment that left the chain: an abandoned successor, or one that a failover found empty or unbound.
 fn forget(seen: &mut Placed, how: How) {
     let (stage, end) = match (seen.stage, how) {
         (Stage::Prepared, How::Abandonment) => (Stage::Abandoned, seen.end),

@@ -68,7 +68,7 @@ impl Oracle {
         self.epoch == epoch && self.elected
     }
 
-    /// Whether it applies, and applies it.
+    /// Applies a command if it is valid, and returns whether it was.
     fn step(&mut self, command: &Command) -> bool {
         match command {
             Command::PrepareSegment {
@@ -218,7 +218,7 @@ impl Oracle {
         true
     }
 
-    /// Follows one command that the crate has answered, and compares.
+    /// Applies a command and compares the result with the crate's.
     pub(crate) fn follow(
         &mut self,
         command: &Command,
@@ -233,9 +233,9 @@ impl Oracle {
                 assert!(applies, "applied against the rules: {command:?}");
                 *self = next;
             }
-            // The crate has to refuse what names an id that came and went, without remembering it.
+            // The crate must refuse an abandoned id without remembering it.
             Err(Refusal::Attempt { .. }) => {}
-            // So with the repeat of a seal whose successor, too, was dropped meanwhile.
+            // Likewise a repeated seal whose successor was also dropped.
             Err(Refusal::NotActive { segment, .. }) if self.was_dropped(segment.0) => {}
             Err(refusal) => assert!(
                 !applies,
@@ -267,7 +267,7 @@ impl Oracle {
                 let base = i64::try_from(base).unwrap();
                 (link.segment.id.0, st, base, end, link.segment.writer_epoch)
             })
-            // Those that hold nothing may be kept a while.
+            // Empty segments may be kept for a while.
             .filter(|link| link.1 != St::Sealed || link.2 <= link.3)
             .collect();
         let mut slots: Vec<_> = self.slots.iter().collect();

@@ -1,4 +1,4 @@
-//! Three brokers that keep the log together, on simulated disks and a network that can be cut.
+//! Three replicated brokers, on simulated disks and a network that can be partitioned.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +20,7 @@ type Log = MetaLog<InMemoryFileSystem>;
 
 const HEARTBEAT: Duration = Duration::from_millis(100);
 
-/// Who runs, and who is cut off from all others.
+/// The running and the partitioned brokers.
 #[derive(Debug, Default)]
 struct Network {
     running: Mutex<BTreeMap<BrokerId, Log>>,
@@ -31,7 +31,7 @@ struct Network {
     drop_next_snapshot_reply: AtomicBool,
 }
 
-/// The network as one process of a broker has it.
+/// One broker process's view of the network.
 #[derive(Debug)]
 struct Link {
     network: Arc<Network>,
@@ -144,7 +144,7 @@ impl Cluster {
         self.network.running.lock().unwrap()[&BrokerId(id)].clone()
     }
 
-    /// Waits until one that is not cut off leads, and all that are not know it.
+    /// Waits until the connected brokers agree on a leader among them.
     async fn leader(&self) -> u32 {
         for _ in 0..10_000 {
             let cut_off = *self.network.cut_off.lock().unwrap();
@@ -165,7 +165,7 @@ impl Cluster {
         panic!("nobody is elected")
     }
 
-    /// Takes producer ids from whoever leads, until some are given.
+    /// Allocates producer ids from the leader, retrying until it succeeds.
     async fn allocate(&self) -> std::ops::Range<i64> {
         for _ in 0..200 {
             let log = self.log(self.leader().await);
@@ -174,14 +174,14 @@ impl Cluster {
                 Ok(Ok(Applied::ProducerIds(ids))) => return ids,
                 Ok(Ok(other)) => panic!("{other:?}"),
                 Ok(Err(SubmitError::Refused(refusal))) => panic!("{refusal}"),
-                // Leaders come and go; what is not known to be given is not used.
+                // Ids from an attempt with an unknown outcome are not used.
                 Ok(Err(_)) | Err(_) => SystemClock.sleep(HEARTBEAT).await,
             }
         }
         panic!("no ids are given")
     }
 
-    /// Waits until every broker has this much.
+    /// Waits until every broker reaches `next_producer_id`.
     async fn settle(&self, next_producer_id: i64) {
         for id in 0..3 {
             let mut watch = self.log(id).watch();
@@ -196,8 +196,7 @@ impl Cluster {
 
 #[test]
 fn a_commit_reaches_the_others_at_once() {
-    // Followers learned of a commit with the next heartbeat only: rolls took half a second, although
-    // their commits took two milliseconds.
+    // Waiting for the next heartbeat would add half a second to a roll whose commits take two milliseconds.
     block_on(async {
         let cluster = Cluster::new(1).await;
         cluster.allocate().await;
@@ -268,7 +267,7 @@ fn one_that_was_away_for_long_comes_back_by_a_snapshot() {
     });
 }
 
-/// Brokers lose their power one at a time or are cut off, and ids are taken all the while.
+/// Allocates ids while brokers lose power or are partitioned, one at a time.
 async fn storm(seed: u64) {
     let mut cluster = Cluster::new(seed).await;
     let mut given = 0;
@@ -304,7 +303,7 @@ fn nothing_committed_is_lost_when_brokers_fail_one_after_the_other() {
     }
 }
 
-/// Ids are taken, then the power fails everywhere; gives what is left.
+/// Allocates ids, then cuts all power. Returns the next id before and after.
 async fn blackout(seed: u64, ignore_syncs: bool) -> (i64, i64) {
     let mut cluster = Cluster::new(seed).await;
     if ignore_syncs {
@@ -329,13 +328,13 @@ async fn blackout(seed: u64, ignore_syncs: bool) -> (i64, i64) {
 
 #[test]
 fn nothing_committed_is_lost_when_the_power_fails_everywhere() {
-    // One node that lost un-synced entries and votes, in the right moment, split a cluster in two.
+    // One node that loses unsynced entries and votes at the wrong moment can split a cluster.
     block_on(async {
         for seed in 30..34 {
             let (given, next) = blackout(seed, false).await;
             assert!(next >= given, "{next} was given before, up to {given}");
         }
-        // Drives that ignore flushes: with them the same has to show.
+        // Negative control: drives that ignore flushes must lose data.
         let (given, next) = blackout(34, true).await;
         assert!(next < given, "the test would not notice");
     });

@@ -53,9 +53,8 @@ fn a_second_successor_is_answered_with_the_first() {
 
 #[test]
 fn a_prepare_that_comes_late_brings_no_abandoned_segment_back() {
-    // A leader asked twice, as the first answer did not come. The first request was applied and its
-    // segment written to and abandoned, as a replica had failed; then the second arrived. The segment
-    // stood in the metadata again, and a failover would have counted what its replicas still held.
+    // A duplicate prepare arrives after its segment was written to and abandoned. Reviving it would let a failover
+    // count its stale frames.
     let mut cluster = Cluster::new();
     let prepare = cluster.prepare(2, &[0, 2]);
     cluster.must(&prepare);
@@ -104,7 +103,7 @@ fn a_seal_whose_answer_was_lost_can_be_repeated_although_retention_took_the_segm
 
 #[test]
 fn a_deposed_leader_can_neither_prepare_seal_abandon_nor_drop() {
-    // A deposed writer entered its rolling path, took the next segment and went on writing.
+    // A deposed writer must not roll to a new segment and keep writing.
     let mut cluster = Cluster::new();
     cluster.must(&cluster.prepare(2, &[0, 2]));
     let stale = [

@@ -9,7 +9,7 @@ use crate::command::{Applied, Command, Ends, Kept, NewPartition, NewSegment, New
 use crate::ids::{BrokerId, PartitionId, ReplicaSet, SegmentId, TopicId};
 use crate::state::{Broker, MetaState, Partition};
 
-/// What is not as it was promised to be.
+/// A violated guarantee.
 pub(super) type Violation = String;
 
 pub(super) fn broker(id: u32) -> Broker {
@@ -22,18 +22,18 @@ pub(super) fn broker(id: u32) -> Broker {
     }
 }
 
-/// The only one that changes a topic of one partition, one command at a time.
+/// The only writer of a one-partition topic, with one command in flight.
 #[derive(Debug)]
 pub(super) struct Client {
     draws: Draws,
     topic: TopicId,
     name: TopicName,
-    /// All that was answered, applied to nothing else.
+    /// The state that the acknowledged commands alone produce.
     model: MetaState,
-    /// What was submitted and not answered.
+    /// The command in flight.
     pending: Option<Command>,
     segments: u64,
-    /// Commands whose outcome was looked up, and that had taken place or had not.
+    /// Counts of in-doubt commands found applied and not applied.
     pub(super) found: [u32; 2],
 }
 
@@ -52,19 +52,19 @@ impl Client {
         }
     }
 
-    /// The next command; it is under way from now on.
+    /// Draws the next command and marks it pending.
     pub(super) fn propose(&mut self) -> Command {
         let command = self.draw();
         self.pending = Some(command.clone());
         command
     }
 
-    /// It is known that the command was not taken.
+    /// Forgets a command known not to have been proposed.
     pub(super) fn withdraw(&mut self) {
         self.pending = None;
     }
 
-    /// Hears what came of the command.
+    /// Checks the command's result against the model.
     pub(super) fn hear(&mut self, outcome: &Result<Applied, Refusal>) -> Result<(), Violation> {
         let command = self.pending.take().unwrap();
         let expected = self.model.apply(&command);
@@ -74,7 +74,7 @@ impl Client {
         Err(format!("{command:?} gave {outcome:?}, not {expected:?}"))
     }
 
-    /// Looks at a state in which the command under way has taken place or never will.
+    /// Checks a state in which the pending command is either applied or never will be.
     pub(super) fn look(&mut self, state: &MetaState) -> Result<(), Violation> {
         let pending = self.pending.take();
         if self.is_as(state, &self.model) {
@@ -178,17 +178,17 @@ impl Client {
     }
 }
 
-/// The producer ids that were given.
+/// The allocated producer ids.
 #[derive(Debug, Default)]
 pub(super) struct Ids(BTreeSet<i64>);
 
 impl Ids {
-    /// Below this one all may be given.
+    /// One past the highest allocated id.
     pub(super) fn end(&self) -> i64 {
         self.0.last().map_or(0, |last| last + 1)
     }
 
-    /// Notes what was given for a request that was made when all below `floor` were.
+    /// Records an allocation that was requested when all ids below `floor` were taken.
     pub(super) fn take(&mut self, floor: i64, outcome: &Applied) -> Result<(), Violation> {
         let Applied::ProducerIds(ids) = outcome else {
             return Err(format!("{outcome:?} for producer ids"));

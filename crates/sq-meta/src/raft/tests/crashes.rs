@@ -6,18 +6,18 @@ use sq_sim::{InMemoryFileSystem, Keep};
 use super::support::{Durable, Opened, Stop, block_on, entries, id};
 use crate::raft::{StorageError, Vote};
 
-/// What a node is asked to do, one after the other.
+/// One storage operation of a workload.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     Vote(u64),
-    /// Entries of a term, from an index on, so many.
+    /// The term, first index and number of entries.
     Append(u64, u64, u64),
     Truncate(u64, u64),
     Snapshot(u64),
     Purge(u64, u64),
 }
 
-/// A follower's life: two leaders, a tail that gives way, two snapshots, entries that go.
+/// A follower's workload: two leaders, a truncation, two snapshots and purges.
 fn life() -> Vec<Step> {
     vec![
         Step::Vote(1),
@@ -47,7 +47,7 @@ pub(super) async fn perform(node: &mut Opened, step: &Step) -> Result<(), Storag
     }
 }
 
-/// What a step leaves, and what it may leave when it is cut short.
+/// The state after a step, and the states allowed if it is interrupted.
 pub(super) fn after(before: &Durable, step: &Step) -> (Durable, Vec<Durable>) {
     let mut done = before.clone();
     let mut between = vec![before.clone()];
@@ -73,7 +73,7 @@ pub(super) fn after(before: &Durable, step: &Step) -> (Durable, Vec<Durable>) {
     (done, between)
 }
 
-/// Lives until the crash, and gives what the disk may hold then.
+/// Runs the workload until the crash and returns the allowed durable states.
 async fn live(fs: &InMemoryFileSystem, seed: u64) -> Vec<Durable> {
     let mut state = Durable::default();
     let Ok(mut node) = Opened::try_on(fs, seed).await else {
@@ -98,8 +98,7 @@ fn operations_of_a_life() -> u64 {
 
 #[test]
 fn after_a_crash_at_any_operation_everything_answered_is_there_and_nothing_is_half_there() {
-    // A vote and appended entries were synced, truncations and purges were not: after a power loss a
-    // new vote stood beside a tail that it had truncated.
+    // Truncations and purges must be synced too, or a power loss leaves a new vote beside a truncated tail.
     let operations = operations_of_a_life();
     let mut cut_short = 0;
     for at in 0..operations {
@@ -143,7 +142,7 @@ fn after_a_crash_while_it_is_opened_everything_is_still_there() {
             Stop::Power(Keep::Mixed).strike(&fs);
             let found = block_on(async { Opened::on(&fs, seed).await.durable().await });
             assert!(may_be.contains(&found), "after {at} and {again}: {found:?}");
-            // Whoever was told may have acted on it.
+            // A caller may have acted on the earlier result.
             if let Some(told) = told {
                 assert_eq!(told, found, "after {at} and {again}");
             }

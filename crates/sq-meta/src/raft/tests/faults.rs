@@ -56,7 +56,7 @@ fn fault(draw: u8) -> Fault {
         .times(u64::from(draw / 64) + 1)
 }
 
-/// A step that a follower could be asked for in this state.
+/// A step that is valid for a follower in this state.
 fn step(state: &Durable, what: u8, x: u8) -> Option<Step> {
     let term = state.vote.map_or(0, |v| v.leader_id.term);
     let purged = state.purged.map(|id| id.index);
@@ -68,7 +68,7 @@ fn step(state: &Durable, what: u8, x: u8) -> Option<Step> {
         .get(usize::from(x) % state.entries.len().max(1));
     match what % 8 {
         0 => Some(Step::Vote(term + 1)),
-        // What the snapshot holds was committed.
+        // Entries in the snapshot are committed.
         1 => nth
             .filter(|e| Some(e.log_id.index) > held)
             .map(|e| Step::Truncate(e.log_id.leader_id.term, e.log_id.index)),
@@ -87,7 +87,7 @@ fn step(state: &Durable, what: u8, x: u8) -> Option<Step> {
     }
 }
 
-/// What an opening finds must be one of these.
+/// Reopens the node and checks that its state is one of `may_be`.
 async fn reopen(fs: &InMemoryFileSystem, seed: u64, may_be: &[Durable]) -> (Opened, Durable) {
     let mut node = Opened::on(fs, seed).await;
     let found = node.durable().await;
@@ -118,7 +118,7 @@ async fn run(seed: u64, draws: Vec<(u8, u8, u8)>) -> u32 {
         state = done;
         if crash || may_be.len() > 1 {
             failures += 1;
-            // A node that stopped is opened again by its process, or by the next one.
+            // A stopped node is reopened by the same process or after a restart.
             if crash || x % 2 == 0 {
                 Stop::ALL[usize::from(x) % Stop::ALL.len()].strike(&fs);
             } else {

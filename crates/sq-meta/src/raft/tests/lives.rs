@@ -24,29 +24,29 @@ const JOURNAL: &str = "/data/node/log";
 const LIVES: u64 = 6;
 const CLIENTS: u8 = 3;
 
-/// More than a disk fails in a life.
+/// More than the disk faults in one process run.
 const MAX_TRIES: u32 = 8;
 
-/// Seeds that the lives are led with, and those within which a disk that does not sync is found out.
+/// The seeds to run. A disk that ignores syncs must be detected within `SEEDS_TO_NOTICE`.
 fn seed_count() -> u64 {
     sq_sim::test_scale(4, 40)
 }
 
 const SEEDS_TO_NOTICE: u64 = 10;
 
-/// What outlives a process, and what is remembered of all of them.
+/// The state that outlives process restarts.
 struct World {
     draws: Draws,
     disk: InMemoryFileSystem,
     clients: Vec<Arc<Mutex<Client>>>,
     ids: Arc<Mutex<Ids>>,
     applied: Option<u64>,
-    /// The disk fails a few times in this life.
+    /// Whether this process run injects disk faults.
     is_failing: bool,
     seen: Seen,
 }
 
-/// What the lives went through, so that the test can tell that it tests something.
+/// Coverage counters, to check that the test exercises each case.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Seen {
     commands: u64,
@@ -57,7 +57,7 @@ struct Seen {
     removed: u64,
 }
 
-/// The end of what was begun.
+/// The result of a simulation.
 struct End {
     outcome: Result<(), Violation>,
     trace: Vec<Op>,
@@ -65,7 +65,7 @@ struct End {
     found: [u32; 2],
 }
 
-/// Lives on a disk. `schedule` is the seed of the tasks' turns; syncs of what `unsynced` says do nothing.
+/// Runs successive processes on one disk. `schedule` seeds the task order; syncs of `unsynced` paths are ignored.
 fn lives(seed: u64, schedule: u64, unsynced: Option<&PathPattern>) -> End {
     let mut world = World {
         draws: Draws::new(seed),
@@ -114,7 +114,7 @@ impl World {
         lived
     }
 
-    /// Decides when the process dies, and what the disk does until then.
+    /// Draws the crash point and the disk faults before it.
     fn draw_troubles(&mut self) {
         let draws = &mut self.draws;
         match draws.below(4) {
@@ -134,7 +134,7 @@ impl World {
         }
     }
 
-    /// The log; nothing if the process died before there was one.
+    /// Starts the log; `None` if the process crashed first.
     async fn start(&mut self, life: u64) -> Result<Option<Log>, Violation> {
         let config = MetaLogConfig {
             store: config(life),
@@ -156,7 +156,7 @@ impl World {
                     self.seen.crashed_starts += 1;
                     return Ok(None);
                 }
-                // The disk failed, and will be well.
+                // A transient disk fault.
                 Err(_) if self.is_failing && tries < MAX_TRIES => {
                     tries += 1;
                     self.seen.failed_starts += 1;
@@ -166,7 +166,7 @@ impl World {
         }
     }
 
-    /// All that was answered is there, and all that was applied.
+    /// Checks that every acknowledged or applied command survived.
     fn look(&self, log: &Log) -> Result<(), Violation> {
         let state = log.state();
         state.validate().map_err(|v| v.to_string())?;
@@ -213,7 +213,7 @@ impl World {
     }
 }
 
-/// Looks at every state that the log goes through, as far as it is seen; ends at one that can't be.
+/// Watches state changes and returns at the first invalid one.
 async fn follow(log: Log) -> Violation {
     let mut states = log.watch();
     let mut last = (0, None);
@@ -234,7 +234,7 @@ async fn follow(log: Log) -> Violation {
     }
 }
 
-/// One client at work, for one life.
+/// One client during one process run.
 struct Worker {
     log: Log,
     disk: InMemoryFileSystem,
@@ -291,7 +291,7 @@ impl Worker {
         })
     }
 
-    /// Waits until the log was reopened, and looks up what it did not say; false if it never will.
+    /// Waits for the log to reopen and resolves the in-doubt command; false if the process crashed.
     async fn reopens(&mut self) -> Result<bool, Violation> {
         let nothing = Command::SkipProducerIds { below: 0 };
         if !submits(&self.log, &self.disk, &nothing).await? {
@@ -303,13 +303,13 @@ impl Worker {
     }
 }
 
-/// Submits a command that can be repeated until it is applied; false if the process died.
+/// Retries an idempotent command until it is applied; false if the process crashed.
 async fn submits(
     log: &Log,
     disk: &InMemoryFileSystem,
     command: &Command,
 ) -> Result<bool, Violation> {
-    // A disk has fewer faults, and is well then.
+    // The disk recovers within this many attempts.
     for _ in 0..MAX_TRIES {
         match log.submit(command.clone()).await {
             Ok(_) => return Ok(true),
@@ -320,7 +320,7 @@ async fn submits(
     Err(format!("it does not run again, nor take {command:?}"))
 }
 
-/// Fails with what a failing disk is no reason for.
+/// Rejects errors that a disk fault cannot explain.
 fn check_error(error: &SubmitError) -> Result<(), Violation> {
     match error {
         SubmitError::Unknown(_) | SubmitError::Unavailable(_) => Ok(()),
@@ -393,8 +393,7 @@ fn a_vote_or_a_journal_that_is_not_synced_is_found_out() {
     }
 }
 
-/// openraft's timer ran all the time, only to find that it had nothing to tell: an idle broker was woken 13 times a
-/// second.
+/// Regression: openraft's timer woke an idle broker 13 times a second.
 #[test]
 fn who_is_alone_sets_no_timer() {
     runtime::run(1, async {

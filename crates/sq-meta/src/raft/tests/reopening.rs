@@ -14,8 +14,7 @@ use crate::raft::{
 
 #[test]
 fn what_was_purged_stays_purged() {
-    // A log store did not write down up to where it was purged; after a compaction no restart was
-    // possible any more.
+    // The purge position must be durable, or a restart after compaction fails.
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let mut node = Opened::on(&fs, 1).await;
@@ -49,7 +48,7 @@ fn a_truncation_that_was_answered_outlives_a_power_loss() {
     });
 }
 
-/// What a leader sends whose log begins behind entry 40.
+/// A leader's snapshot up to entry 40.
 async fn leaders_snapshot() -> Snapshot<Types> {
     let mut leader = Opened::on(&InMemoryFileSystem::new(2), 1).await;
     leader.append(entries(2, 0..50)).await.unwrap();
@@ -87,8 +86,8 @@ fn a_log_may_go_on_behind_a_snapshot_that_is_ahead_of_it() {
 
 #[test]
 fn a_follower_that_stops_before_it_has_the_snapshot_it_is_sent_goes_on_with_its_old_log() {
-    // openraft has the log purged up to a snapshot while that is still being written. The purge was durable
-    // first, and where the power failed in between, the follower never started again.
+    // Regression: openraft purges up to a snapshot that is still being written. If the purge became durable first and
+    // the power failed, the follower could not restart.
     block_on(async {
         let snapshot = leaders_snapshot().await;
         let (mut with_its_log, mut with_the_snapshot) = (0, 0);
@@ -148,8 +147,7 @@ fn nothing_is_appended_behind_a_snapshot_that_is_not_there_yet() {
 
 #[test]
 fn of_two_snapshots_that_are_written_at_a_time_none_is_lost() {
-    // A follower was sent one while it made one of its own. The first piece of the later took the place of what
-    // there was of the earlier, which was answered and not kept.
+    // Regression: a snapshot received while another was being built displaced it, although that one was acknowledged.
     block_on(async {
         for [first, second] in [[10, 20], [20, 10]] {
             let node = Opened::on(&InMemoryFileSystem::new(1), 1).await;
@@ -158,7 +156,7 @@ fn of_two_snapshots_that_are_written_at_a_time_none_is_lost() {
                 last_membership: StoredMembership::default(),
                 snapshot_id: index.to_string(),
             };
-            // Of a few pieces each.
+            // Several chunks each.
             let bytes =
                 |meta: &SnapshotMeta| ::bytes::Bytes::from(meta.snapshot_id.repeat(300_000));
             let (one, other) = (meta(first), meta(second));
@@ -236,7 +234,7 @@ fn a_vote_of_which_nothing_is_left_stops_the_start() {
             node.append(entries(4, 0..3)).await.unwrap();
         });
     };
-    // One slot that rots leaves the other.
+    // The other slot survives the corruption of one.
     for slot in [0, 4096] {
         let fs = InMemoryFileSystem::new(1);
         lived(&fs);
@@ -286,8 +284,7 @@ fn lived(seed: u64) -> InMemoryFileSystem {
 
 #[test]
 fn a_damaged_journal_stops_the_start() {
-    // A node whose metadata snapshot was damaged took its data directories for orphans and deleted
-    // them.
+    // A node that ignored a damaged metadata snapshot would delete its data directories as orphans.
     let fs = lived(1);
     let is_journal = |p: &std::path::PathBuf| p.extension().is_some_and(|e| e == "wal");
     let files: Vec<_> = fs.files().into_iter().filter(is_journal).collect();
@@ -436,7 +433,7 @@ fn what_nothing_needs_any_more_is_removed() {
         }
         // Each round fills more than two.
         assert!(most <= 6, "{most} files");
-        // All is purged and snapshotted anew, so that only two records still count.
+        // Purge everything and snapshot again, so that only two records stay live.
         node.snapshot(1199).await.unwrap();
         node.log.purge(id(0, 1199)).await.unwrap();
         for _ in 0..40 {
@@ -450,10 +447,9 @@ fn what_nothing_needs_any_more_is_removed() {
 
 #[test]
 fn a_journal_may_begin_with_entries_that_were_truncated_and_whose_predecessors_are_gone() {
-    // Entries 6 to 30 lay before the record that purged 0 to 5, entry 31 behind it. Then 6 to 31 were
-    // truncated, another 6 came, and with a snapshot of it all before the purge's record went. The next
-    // opening read first that 0 to 5 are purged, then entry 31, took that for damage and refused to
-    // start, although the records behind it say that 31 is gone.
+    // Regression: the record that purged 0 to 5 lay between entries 30 and 31. Then 6 to 31 were truncated, a new 6 was
+    // snapshotted, and the journal was trimmed up to the purge record. Replay saw the purge followed by entry 31 and
+    // reported damage, although later records truncate 31.
     block_on(async {
         for last in 31..50 {
             let fs = InMemoryFileSystem::new(1);
@@ -505,9 +501,9 @@ fn the_membership_is_in_the_snapshot() {
 
 #[test]
 fn a_leader_that_has_no_entry_of_its_term_yet_still_begins_with_all_that_was_committed() {
-    // "Elected" was taken for "all of my log is committed": reads showed what was rolled back later.
-    // The other way round, who is elected and stops before the first entry of its term knows of no
-    // commit at all, and a start that does not wait for one shows an empty state.
+    // Election does not commit the whole log, so reads must not see entries that may be rolled back. Conversely, a
+    // leader that stops before its term's first entry knows of no commit, so a start that does not wait for one shows
+    // an empty state.
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let mut node = Opened::on(&fs, 1).await;

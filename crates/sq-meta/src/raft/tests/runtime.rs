@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 use crate::raft::runtime::{Runtime, TIMERS};
 use crate::simulation::set_seed;
 
-/// What is drawn from a seed.
+/// A seeded random number generator.
 #[derive(Debug)]
 pub(super) struct Draws(StdRng);
 
@@ -35,7 +35,7 @@ impl Draws {
     }
 }
 
-/// Runs a future to its end, and drops all that it spawned: a process.
+/// Simulates a process: runs a future to completion, then drops all spawned tasks.
 pub(super) fn run<T>(seed: u64, future: impl Future<Output = T>) -> T {
     set_seed(Some(seed));
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -54,7 +54,7 @@ pub(super) fn timers() -> u64 {
     TIMERS.get()
 }
 
-/// Spawns a task whose turns follow from the seed.
+/// Spawns a task with seeded scheduling.
 pub(super) fn spawn<T>(future: T) -> JoinHandle<T::Output>
 where
     T: Future + Send + 'static,

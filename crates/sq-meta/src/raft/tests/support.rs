@@ -30,7 +30,7 @@ pub(super) fn id(term: u64, index: u64) -> LogId {
     LogId::new(LeaderId::new(term, 1), index)
 }
 
-/// An entry that tells its term and index from any other's.
+/// An entry whose payload is unique to its term and index.
 pub(super) fn entry(term: u64, index: u64) -> Entry {
     let below = i64::try_from(term * 1_000_000 + index).unwrap();
     Entry {
@@ -52,7 +52,7 @@ pub(super) fn config(seed: u64) -> StoreConfig {
     }
 }
 
-/// Opens a node's storage, up to where it takes votes and entries.
+/// Opens a node's storage, ready for votes and entries.
 pub(super) async fn open<F: FileSystem>(
     fs: Arc<F>,
     config: &StoreConfig,
@@ -70,7 +70,7 @@ pub(super) struct Opened {
     pub(super) store: Store<InMemoryFileSystem>,
 }
 
-/// All that a restart has to bring back, or one state of it.
+/// The state that must survive a restart.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Durable {
     pub(super) vote: Option<Vote>,
@@ -104,7 +104,7 @@ impl Opened {
         self.log.save_vote(&Vote::new(term, 1)).await
     }
 
-    /// Applies what the log holds up to an index, and makes a snapshot of it.
+    /// Applies the log up to an index and snapshots it.
     pub(super) async fn snapshot(&mut self, upto: u64) -> Result<(), StorageError> {
         let applied = self.store.applied_state().await?.0;
         let from = applied.map_or(0, |id| id.index + 1);

@@ -26,7 +26,7 @@ type Log = MetaLog<InMemoryFileSystem>;
 const VOTERS: u32 = 3;
 const HEARTBEAT: Duration = Duration::from_millis(100);
 
-/// How long a call is waited for, and a command.
+/// The timeout for calls and commands.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 const TROUBLES: u32 = 10;
@@ -37,19 +37,19 @@ fn seed_count() -> u64 {
 
 const SEEDS_TO_NOTICE: u64 = 6;
 
-/// What everyone shares. Tasks take turns, so that no lock is ever waited for.
+/// Shared test state. Tasks run on one thread, so locks are never contended.
 #[derive(Debug)]
 struct World {
     draws: Mutex<Draws>,
     running: Mutex<BTreeMap<u32, Log>>,
-    /// Calls from and to it are lost.
+    /// The partitioned node.
     cut_off: Mutex<Option<u32>>,
-    /// The state after each entry, as whoever applied it first had it.
+    /// The state after each entry, as first observed on any node.
     states: Mutex<BTreeMap<u64, Arc<MetaState>>>,
     is_over: AtomicBool,
 }
 
-/// The network as one process has it.
+/// One process's view of the network.
 #[derive(Debug)]
 struct Link {
     world: Arc<World>,
@@ -87,7 +87,7 @@ impl Transport for Link {
         for _ in 0..times {
             let log = self.world.running.lock().unwrap().get(&to.0).cloned();
             let log = log.ok_or(io::ErrorKind::ConnectionRefused)?;
-            // It is carried out even if the caller has gone.
+            // The request runs even if the caller is cancelled.
             let request = request.clone();
             let carried_out = runtime::spawn(async move { log.receive(&request).await });
             answer = carried_out.await.unwrap();
@@ -105,7 +105,7 @@ impl World {
         self.draws.lock().unwrap().below(n)
     }
 
-    /// One that says of itself that it leads; any if none does, and none if the one drawn is down.
+    /// A node that claims to lead, or else a random one; `None` if that one is down.
     async fn leader(&self) -> Option<Log> {
         let running = self.running.lock().unwrap().clone();
         for (id, log) in &running {
@@ -117,7 +117,7 @@ impl World {
         running.get(&id).cloned()
     }
 
-    /// Nobody has a state that another did not have after the same entry.
+    /// Checks that all nodes have the same state after the same entry.
     fn compare(&self) -> Result<(), Violation> {
         for (id, log) in &*self.running.lock().unwrap() {
             let (Some(applied), state) = (log.applied_index(), log.state()) else {
@@ -133,7 +133,7 @@ impl World {
         Ok(())
     }
 
-    /// Submits to whoever leads; `None` if there was no answer for long.
+    /// Submits to the leader; `None` on a timeout.
     async fn submit(&self, command: Command) -> Option<Result<Applied, SubmitError>> {
         let Some(log) = self.leader().await else {
             SystemClock.sleep(HEARTBEAT).await;
@@ -163,7 +163,7 @@ impl World {
     }
 }
 
-/// A client at work, until the storm is over; gives how many commands it had an answer to.
+/// Runs a client until the faults end. Returns the number of acknowledged commands.
 async fn work(world: Arc<World>, client: Arc<Mutex<Client>>) -> Result<u64, Violation> {
     let mut answered = 0;
     while !world.is_over.load(Ordering::Relaxed) {
@@ -234,7 +234,7 @@ impl Cluster {
             store: StoreConfig {
                 segment_bytes: 4096,
                 segment_ids: SegmentIds::seeded(self.starts),
-                // It stamps files; the machine's would with the time of the test.
+                // Files carry timestamps, so the system clock would make runs differ.
                 clock: Arc::new(VirtualClock::new()),
                 ..StoreConfig::new(DIR)
             },
@@ -260,7 +260,7 @@ impl Cluster {
         stop.strike(&self.disks[id as usize]);
     }
 
-    /// One is cut off or fails for a while, or all do.
+    /// Partitions or crashes one node for a while, or crashes all.
     async fn trouble(&mut self) -> Result<(), Violation> {
         let id = u32::try_from(self.world.below(VOTERS.into())).unwrap();
         let down = match self.world.below(5) {
@@ -282,13 +282,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Lets some time pass: at most what an election takes, twice.
+    /// Sleeps for up to two election times.
     async fn pass(&self) {
         let time = Duration::from_millis(self.world.below(2000));
         SystemClock.sleep(time).await;
     }
 
-    /// Everyone comes to have the same state, which is all that was answered.
+    /// Checks that all nodes converge on a state with every acknowledged command.
     async fn heal(&self, clients: &[Arc<Mutex<Client>>]) -> Result<(), Violation> {
         let state = self.world.settled().await?;
         for client in clients {
@@ -305,7 +305,7 @@ impl Cluster {
         Err("not all have the same state in the end".to_owned())
     }
 
-    /// Gives how many commands were answered.
+    /// Returns the number of acknowledged commands.
     async fn storm(&mut self, clients: &[Arc<Mutex<Client>>]) -> Result<u64, Violation> {
         for id in 0..VOTERS {
             self.start(id).await?;
