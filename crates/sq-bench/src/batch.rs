@@ -9,7 +9,7 @@ use kafka_protocol::records::{
 
 /// One uncompressed batch of the values, without keys.
 pub(crate) fn batch(values: &[&[u8]]) -> Result<Bytes> {
-    // The encoder puts records into one batch whose sequences go up with their offsets.
+    // The encoder puts records in one batch if their sequences rise with their offsets.
     let records: Vec<_> = (0_i64..)
         .zip(NO_SEQUENCE..)
         .zip(values)
@@ -38,7 +38,7 @@ pub(crate) fn batch(values: &[&[u8]]) -> Result<Bytes> {
     Ok(out.freeze())
 }
 
-/// A record's value of `bytes` bytes that no codec makes much of.
+/// An incompressible value of `bytes` bytes.
 pub(crate) fn value(bytes: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     (0..bytes)

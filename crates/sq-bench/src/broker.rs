@@ -31,7 +31,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// The broker, and a run of so many steps.
+    /// Returns the broker binary and a run of `steps` steps.
     pub(crate) fn begin(&self, steps: u64) -> Result<(PathBuf, Run)> {
         let sq = find_sq(self.sq.clone())?;
         Ok((sq, self.begin_without_sq(steps)?))
@@ -47,7 +47,7 @@ impl Args {
 pub(crate) struct Broker {
     process: Subprocess,
     address: SocketAddr,
-    /// From before the process was started to the first answer.
+    /// The time from process start to the first response.
     pub(crate) start_up: Duration,
 }
 
@@ -121,7 +121,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Ends it as a crash would: `kill -9`.
+    /// Kills the broker with SIGKILL.
     pub(crate) fn kill(mut self) -> Result<()> {
         self.process.0.kill()?;
         self.process.0.wait()?;
@@ -167,7 +167,7 @@ fn greeting(process: &mut Subprocess) -> Result<SocketAddr> {
     Ok(address.parse()?)
 }
 
-/// The `sq` to measure: the one that was named, or this tree's, built for release.
+/// The given `sq` binary, or else this tree's release build.
 fn find_sq(named: Option<PathBuf>) -> Result<PathBuf> {
     if let Some(path) = named {
         return Ok(path);
@@ -185,7 +185,7 @@ fn find_sq(named: Option<PathBuf>) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Where this program's own build put it: a place on a real disk, for scratch data too.
+/// This program's target directory. It is on a real disk, so it also holds scratch data.
 pub(crate) fn target_dir() -> Result<PathBuf> {
     let exe = std::env::current_exe()?;
     let dir = exe.ancestors().nth(2).context("no target directory")?;

@@ -39,7 +39,7 @@ pub(crate) struct Args {
     settings: Vec<Setting>,
 }
 
-/// What one way of reading gave: its speed, and which part of a core each process took for it.
+/// One read method's throughput, and each process's share of a core.
 #[derive(Clone, Copy)]
 struct Reading {
     megabytes_per_second: f64,
@@ -67,7 +67,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     librdkafka::batched(&bootstrap, TOPIC, 1, &value(RECORD_BYTES), args.records)?;
     let stand_in = StandIn::start(broker.address(), args.records, run.dir())?;
     let with_file = StandIn::with_file(broker.address(), args.records, run.dir())?;
-    // Has it write the file.
+    // Makes the stub write its file.
     librdkafka::consume(&with_file.address, TOPIC, 0, 1, &args.settings)?;
     let partition = data_dir.join(TOPIC).join("0");
     let mut rounds = Vec::new();
@@ -100,7 +100,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     crate::run::print(&table, &load)
 }
 
-/// What `read` takes, in bytes and time, and how busy it keeps both processes.
+/// Measures the throughput of `read` and the CPU use of both processes.
 fn measured(server: Pid, read: impl FnOnce() -> Result<(u64, Duration)>) -> Result<Reading> {
     let server_before = server.cpu_time()?;
     let client_before = Pid::this().cpu_time()?;
@@ -117,7 +117,7 @@ fn measured(server: Pid, read: impl FnOnce() -> Result<(u64, Duration)>) -> Resu
     })
 }
 
-/// Fetches everything over one connection, and looks at the batches' headers only.
+/// Fetches everything over one connection, parsing only batch headers.
 fn raw(connection: &mut Connection, records: u64) -> Result<(u64, Duration)> {
     let begun = now();
     let (mut bytes, mut next) = (0, 0);
@@ -131,7 +131,7 @@ fn raw(connection: &mut Connection, records: u64) -> Result<(u64, Duration)> {
     Ok((bytes, now().duration_since(begun)))
 }
 
-/// Reads the partition's files through once: the speed of the page cache, in MB/s.
+/// Reads the partition's files once and returns the page cache's speed in MB/s.
 fn plain(partition: &Path) -> Result<f64> {
     let mut buffer = vec![0; AT_A_TIME as usize];
     let begun = now();
@@ -190,12 +190,12 @@ fn report(rounds: &[Round], table: &mut Table) {
     };
     let (row, ratio) = beside("in the CPU cache", |r| r.client_alone);
     table.push(row.ratio(ratio));
-    // The verdict goes by this one: a log has its bytes in files, and other ones for each answer.
+    // The target uses this baseline, because a log serves different bytes from files for each response.
     let (row, ratio) = beside("in a file", |r| r.client_of_file);
     table.push(row.judge(ratio, Unit::Times, Target::AtLeast(0.9)));
 }
 
-/// Which part of a core each process took.
+/// Each process's share of a core.
 fn shares(rounds: &[Round], get: fn(&Round) -> Reading) -> String {
     let part =
         |part: fn(&Reading) -> f64| 100.0 * median(rounds.iter().map(|round| part(&get(round))));

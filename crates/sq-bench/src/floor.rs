@@ -12,10 +12,10 @@ use rustix::io::pwrite;
 
 use crate::stats::{Latencies, Summary};
 
-/// The file's size in bytes. What is appended past its end begins anew at its start.
+/// The file size. Appends wrap around at its end.
 pub(crate) const FILE_BYTES: u64 = 64 << 20;
 
-/// The size in bytes of a file whose space is only allocated.
+/// The size of a file that is allocated but unwritten.
 const FRESH_FILE_BYTES: u64 = 2 << 30;
 
 /// A file to append to.
@@ -26,7 +26,7 @@ pub(crate) struct Floor {
     position: u64,
 }
 
-/// What one round of appends gave.
+/// The result of one round of appends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FloorRound {
     pub(crate) latency: Summary,
@@ -34,7 +34,7 @@ pub(crate) struct FloorRound {
 }
 
 impl FloorRound {
-    /// Of appends one after the other.
+    /// Summarizes sequential appends.
     pub(crate) fn of(appends: &Latencies) -> Self {
         Self {
             latency: appends.summary(),
@@ -68,8 +68,7 @@ impl Floor {
         })
     }
 
-    /// A file in `dir` whose space is allocated and was never written: what a log has to grow into. It is gone
-    /// when it is closed.
+    /// Creates an allocated but unwritten file in `dir`, like the space a log grows into. It is deleted on close.
     pub(crate) fn fresh(dir: &Path) -> Result<Self> {
         let path = dir.join("fresh");
         let file = create(&path)?;
@@ -83,7 +82,7 @@ impl Floor {
         })
     }
 
-    /// Appends `block` durably, one after the other, for `duration`.
+    /// Appends and syncs `block` repeatedly for `duration`.
     pub(crate) fn round(&mut self, block: &[u8], duration: Duration) -> Result<FloorRound> {
         let mut latencies = Latencies::new()?;
         latencies.record_for(duration, || self.append(block))?;

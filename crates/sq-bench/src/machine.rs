@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// What `/proc/PID/stat` counts in: `USER_HZ`, 100 on every Linux that there is.
+/// `USER_HZ`, the unit of `/proc/PID/stat`: 100 on Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 const KIB_PER_MIB: f64 = 1024.0;
 
-/// The number of a process.
+/// A process id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pid(pub(crate) u32);
 
@@ -21,13 +21,13 @@ impl Pid {
         Self(process::id())
     }
 
-    /// The processor time that the process has taken, in its own code and in the kernel's.
+    /// The process's user and system CPU time.
     pub(crate) fn cpu_time(self) -> Result<Duration> {
         let stat = read(&format!("/proc/{}/stat", self.0))?;
         cpu_time(&stat).with_context(|| format!("process {} has no times", self.0))
     }
 
-    /// The memory that the process has now, and the most it had, in MiB.
+    /// The process's current and peak memory.
     pub(crate) fn memory(self) -> Result<Memory> {
         let status = read(&format!("/proc/{}/status", self.0))?;
         let mib = |key| {
@@ -49,7 +49,7 @@ pub(crate) struct Memory {
     pub(crate) peak_mib: f64,
 }
 
-/// Raises the number of files that may be open to what the system allows at most, as the broker does.
+/// Raises the open file limit to its hard limit, as the broker does.
 pub(crate) fn allow_open_files() -> Result<()> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let current = maximum;
@@ -64,8 +64,7 @@ pub(crate) fn load() -> Result<String> {
 }
 
 fn cpu_time(stat: &str) -> Option<Duration> {
-    // The name is in parentheses and may hold anything; behind it are the state and the numbers, of
-    // which utime and stime are the 12th and 13th.
+    // The parenthesized name may contain anything. `utime` and `stime` are the 12th and 13th fields after it.
     let (_, behind_the_name) = stat.rsplit_once(')')?;
     let mut fields = behind_the_name.split_whitespace().skip(11);
     let user: u32 = fields.next()?.parse().ok()?;

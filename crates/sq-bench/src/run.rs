@@ -11,7 +11,7 @@ use crate::broker::target_dir;
 use crate::machine::load;
 use crate::table::Table;
 
-/// A scratch directory, a bar that shows how far the run is, and the load it ran under.
+/// A scratch directory, a progress bar and the initial load average.
 #[derive(Debug)]
 pub(crate) struct Run {
     dir: TempDir,
@@ -20,8 +20,8 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// A run of so many steps, whose scratch data is in a new directory in `parent`; by default
-    /// beside the build's own files, as a system's directory for such things is often no disk.
+    /// Starts a run with a scratch directory in `parent`. The default is the target directory, since the system's
+    /// temporary directory is often in memory.
     #[expect(
         clippy::disallowed_methods,
         reason = "a scratch directory of a benchmark"
@@ -45,13 +45,13 @@ impl Run {
         self.dir.path()
     }
 
-    /// Says what is done next.
+    /// Advances the progress bar.
     pub(crate) fn step(&self, what: impl Into<String>) {
         self.bar.set_message(what.into());
         self.bar.inc(1);
     }
 
-    /// Ends the bar, and says under what load the run was.
+    /// Clears the bar and reports the load average.
     pub(crate) fn finish(&self) -> Result<String> {
         self.bar.finish_and_clear();
         Ok(format!(
@@ -62,7 +62,7 @@ impl Run {
     }
 }
 
-/// Prints a table, and under what load it was made.
+/// Prints a table and the load average.
 pub(crate) fn print(table: &Table, load: &str) -> Result<()> {
     writeln!(std::io::stdout(), "{table}\n{load}")?;
     Ok(())

@@ -29,10 +29,10 @@ use crate::wire::{Connection, PREFIX, batches};
 /// The longest request, in bytes.
 const MAX_REQUEST: usize = 16 << 20;
 
-/// Requests that wait for the disk, at most. A producer of librdkafka's has no more under way than it is told.
+/// The maximum requests waiting for the disk. librdkafka limits its in-flight requests as configured.
 const MAX_WAITING: usize = 8;
 
-/// Bytes of answers in a file: several times what a processor's caches hold.
+/// The response file's size: several times the CPU caches.
 const FILE_BYTES: u64 = 512 << 20;
 
 /// Arguments of the stub broker.
@@ -48,7 +48,7 @@ pub(crate) struct Args {
     file: bool,
 }
 
-/// Says where it listens, and serves until it is killed.
+/// Prints its address and serves until it is killed.
 pub(crate) fn run(args: &Args) -> Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let here = listener.local_addr()?;
@@ -69,7 +69,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         };
         thread::Builder::new().spawn(move || {
             if let Err(error) = client.serve() {
-                // An error means that nobody reads it.
+                // An error means that stderr is closed.
                 let _ = writeln!(std::io::stderr(), "stand-in: {error:#}");
             }
         })?;
@@ -83,20 +83,20 @@ struct Client {
     broker: Connection,
     here: SocketAddr,
     end: u64,
-    /// From the first fetch that the broker answered with batches.
+    /// Built from the broker's first non-empty fetch response.
     ready: Arc<Mutex<Option<Ready>>>,
     has_file: bool,
     dir: PathBuf,
-    /// Takes requests to produce, from the second on.
+    /// Handles produce requests after the first.
     disk: Option<SyncSender<Vec<u8>>>,
 }
 
-/// What a request begins with.
+/// A request's header fields.
 struct Asked {
     api: Option<ApiKey>,
     version: i16,
     correlation_id: i32,
-    /// What is behind the header, where that is looked at.
+    /// The request body, if it is needed.
     body: Bytes,
 }
 
@@ -135,7 +135,7 @@ impl Client {
         send(&mut self.stream, answer)
     }
 
-    /// Hands the first one on. The others get the same answer, from a thread that writes and syncs them.
+    /// Proxies the first request. A thread writes and syncs later ones, and repeats the first response.
     fn produce(&mut self, frame: &mut Vec<u8>) -> Result<()> {
         if let Some(disk) = &self.disk {
             return disk
@@ -156,7 +156,7 @@ impl Client {
         Ok(())
     }
 
-    /// Hands it on, and puts itself in the broker's place.
+    /// Proxies the request and substitutes its own address for the broker's.
     fn metadata(&mut self, frame: &[u8], version: i16) -> Result<()> {
         let mut answer = Bytes::copy_from_slice(self.broker.exchange(frame)?);
         let header_version = MetadataResponse::header_version(version);
@@ -173,7 +173,7 @@ impl Client {
     }
 }
 
-/// Writes what waits, all at once, syncs it, and answers each.
+/// Writes all queued requests, syncs once and responds to each.
 fn store(
     requests: &Receiver<Vec<u8>>,
     mut floor: Floor,
@@ -184,7 +184,7 @@ fn store(
         let waiting: Vec<_> = std::iter::once(first).chain(requests.try_iter()).collect();
         floor.append_all(&waiting)?;
         for request in &waiting {
-            // Behind the length and the request's kind stands its number, with which the answer begins.
+            // The correlation id follows the length, API key and version. The response begins with it.
             let number = request.get(PREFIX + 4..PREFIX + 8);
             let place = answer.get_mut(PREFIX..PREFIX + 4);
             let (number, place) = number
@@ -197,7 +197,7 @@ fn store(
     Ok(())
 }
 
-/// Reads a request, its length before it; `false` once the client is gone.
+/// Reads a length-prefixed request; `false` once the client disconnects.
 fn receive(client: &mut TcpStream, frame: &mut Vec<u8>) -> Result<bool> {
     let mut prefix = [0; PREFIX];
     match client.read_exact(&mut prefix) {
@@ -245,7 +245,7 @@ fn write_all(client: &mut TcpStream, bytes: &[u8]) -> Result<()> {
     unless_gone(client.write_all(bytes))
 }
 
-/// A client that is gone is noticed when it is read from.
+/// Ignores a disconnect, which the next read detects.
 fn unless_gone(sent: io::Result<()>) -> Result<()> {
     match sent {
         Err(e) if matches!(e.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) => Ok(()),
@@ -258,9 +258,9 @@ fn with_length(answer: &[u8]) -> Result<Vec<u8>> {
     Ok([&length, answer].concat())
 }
 
-/// The answer to a fetch, for any offset.
+/// A fetch response that can be patched for any offset.
 struct Ready {
-    /// With its length before it.
+    /// Includes the length prefix.
     frame: Vec<u8>,
     /// Where each batch begins, and how many records it has.
     batches: Vec<(usize, u64)>,
@@ -270,7 +270,7 @@ struct Ready {
 }
 
 impl Ready {
-    /// From what a broker answered; `None` if it holds no batch.
+    /// Builds one from a broker's response; `None` if that has no batch.
     fn of(answer: &[u8], version: i16) -> Result<Option<Self>> {
         let whole = Bytes::copy_from_slice(answer);
         let mut rest = whole.clone();
@@ -281,7 +281,7 @@ impl Ready {
         let Some(bytes) = partition.and_then(|partition| partition.records.as_ref()) else {
             return Ok(None);
         };
-        // The records are a part of the answer, not a copy.
+        // The records are a slice of the response, not a copy.
         let start = PREFIX + bytes.as_ptr().addr() - whole.as_ptr().addr();
         let batches: Vec<_> = batches(bytes)?
             .into_iter()
@@ -297,8 +297,8 @@ impl Ready {
         }))
     }
 
-    /// What differs for a request with this number, and batches that begin at `offset`: the place in the frame, and
-    /// what stands there then. The batches' checksums do not cover that.
+    /// The patches, as position and bytes, for correlation id `number` and base `offset`. Batch checksums do not cover
+    /// these fields.
     fn changes(&self, number: i32, offset: u64) -> impl Iterator<Item = (usize, [u8; 8])> {
         let mut base = offset;
         let offsets = self.batches.iter().map(move |(at, records)| {
@@ -306,7 +306,7 @@ impl Ready {
             base += records;
             (*at, bytes)
         });
-        // The number stands behind the length.
+        // The correlation id follows the length.
         let length = self.frame.first_chunk::<PREFIX>().copied();
         let head = (u64::from(u32::from_be_bytes(length.unwrap_or_default())) << 32)
             | u64::from(number.cast_unsigned());
@@ -331,17 +331,17 @@ impl Ready {
     }
 }
 
-/// An answer many times over, in a file that has no name.
+/// Many copies of a response in an unlinked file.
 struct Copies {
     file: OwnedFd,
-    /// Of one, in bytes.
+    /// The length of one copy.
     length: usize,
     count: u64,
     sent: u64,
 }
 
 impl Copies {
-    /// At least one of them, and at least `bytes` bytes.
+    /// Writes at least one copy and at least `bytes` bytes.
     fn write(answer: &[u8], dir: &Path, bytes: u64) -> Result<Self> {
         let path = dir.join("answers");
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -380,7 +380,7 @@ impl Copies {
     }
 }
 
-/// The stand-in, from outside; killed when dropped.
+/// The stub broker's process; killed when dropped.
 #[derive(Debug)]
 pub(crate) struct StandIn {
     process: Subprocess,
@@ -388,12 +388,12 @@ pub(crate) struct StandIn {
 }
 
 impl StandIn {
-    /// Starts one for a broker, with a partition that ends at `end`. What is produced is written in `dir`.
+    /// Starts a stub in front of `broker`, with log end offset `end`. Produced data goes to `dir`.
     pub(crate) fn start(broker: SocketAddr, end: u64, dir: &Path) -> Result<Self> {
         Self::with(broker, end, dir, &[])
     }
 
-    /// One that answers fetches from a file in `dir`.
+    /// Starts a stub that serves fetches from a file in `dir`.
     pub(crate) fn with_file(broker: SocketAddr, end: u64, dir: &Path) -> Result<Self> {
         Self::with(broker, end, dir, &["--file"])
     }
@@ -428,7 +428,7 @@ mod tests {
     use kafka_protocol::messages::fetch_response::{FetchableTopicResponse, PartitionData};
     use kafka_protocol::protocol::Encodable as _;
 
-    /// An answer of version 16 with batches of so many records each.
+    /// A version 16 fetch response with batches of these record counts.
     fn answer(batches: &[usize]) -> BytesMut {
         let mut records = BytesMut::new();
         for count in batches {
@@ -464,7 +464,7 @@ mod tests {
             assert_eq!(frame[4..8], number.to_be_bytes());
             assert_eq!([at(&ready, 0), at(&ready, 1)], [offset, offset + 3]);
         }
-        // With the first number and offsets it is what the broker sent: nothing else was touched.
+        // Restoring the correlation id and offsets gives the original response.
         for (at, _) in ready.batches.clone() {
             ready.frame[at..at + 8].fill(0);
         }
@@ -482,7 +482,7 @@ mod tests {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut server, _) = listener.accept().unwrap();
-        // The third is the first one again.
+        // The third response reuses the first copy.
         for number in 7..10 {
             let changes: Vec<_> = ready.changes(number, 40).collect();
             copies.send(&changes, &mut server).unwrap();

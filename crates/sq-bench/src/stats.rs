@@ -7,10 +7,10 @@ use hdrhistogram::Histogram;
 
 use crate::time::now;
 
-/// The longest that is told apart, in nanoseconds.
+/// The highest recordable latency, in nanoseconds.
 const LONGEST_NS: u64 = 60_000_000_000;
 
-/// Latencies of one job, to three digits.
+/// A latency histogram with three significant digits.
 #[derive(Debug)]
 pub(crate) struct Latencies(Histogram<u64>);
 
@@ -26,7 +26,7 @@ impl Latencies {
         self.0.saturating_record(ns);
     }
 
-    /// Does something again and again for `duration`, and records how long each took.
+    /// Repeats `work` for `duration` and records each latency.
     pub(crate) fn record_for(
         &mut self,
         duration: Duration,
@@ -43,7 +43,7 @@ impl Latencies {
         Ok(())
     }
 
-    /// How many there are a second, one after the other.
+    /// The rate of sequential operations.
     pub(crate) fn per_second(&self) -> f64 {
         1e9 / self.0.mean()
     }
@@ -69,7 +69,7 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
-    /// Of values that are numbers, to the last digit; NaN of none.
+    /// Exact quantiles, ignoring NaN values. NaN if there are none.
     pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Self {
         let mut values: Vec<f64> = values.into_iter().filter(|v| !v.is_nan()).collect();
         values.sort_unstable_by(f64::total_cmp);
@@ -93,7 +93,7 @@ impl Summary {
     }
 }
 
-/// The middle one; of an even number, the mean of the two in the middle. NaN of none.
+/// The median; NaN if there are no values.
 pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     let mut sorted: Vec<f64> = values.into_iter().collect();
     sorted.sort_by(f64::total_cmp);
@@ -105,7 +105,7 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     }
 }
 
-/// The least of some values, in order, that so large a share of them does not exceed. NaN of none.
+/// The nearest-rank quantile of sorted values; NaN if there are none.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
@@ -120,7 +120,6 @@ pub(crate) fn quantile(sorted: &[f64], share: f64) -> f64 {
         .unwrap_or(f64::NAN)
 }
 
-/// A count as a number to calculate with.
 #[expect(
     clippy::cast_precision_loss,
     reason = "figures are printed to three digits"
@@ -129,7 +128,6 @@ pub(crate) fn float(count: u64) -> f64 {
     count as f64
 }
 
-/// How many of something there are a second.
 pub(crate) fn per_second(count: u64, took: Duration) -> f64 {
     float(count) / took.as_secs_f64()
 }

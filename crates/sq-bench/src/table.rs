@@ -4,14 +4,14 @@ use std::fmt;
 
 use anyhow::{Result, ensure};
 
-/// What a figure is to reach.
+/// A figure's target.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Target {
     AtLeast(f64),
     AtMost(f64),
 }
 
-/// How numbers of a row are written.
+/// The unit that a number is formatted in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unit {
     /// A ratio to the row's baseline.
@@ -28,7 +28,7 @@ pub(crate) enum Unit {
     Count,
 }
 
-/// One line: a figure, what it is measured against, and what it should be.
+/// A figure, its baseline and its target.
 #[derive(Clone, Debug)]
 pub(crate) struct Row {
     job: String,
@@ -53,7 +53,7 @@ impl Row {
         }
     }
 
-    /// What was measured.
+    /// Sets the measured figure.
     #[must_use]
     pub(crate) fn figure(mut self, value: f64, unit: Unit) -> Self {
         self.figure = write(value, unit);
@@ -61,21 +61,21 @@ impl Row {
         self
     }
 
-    /// What was measured beside it in the same rounds: the floor, most often.
+    /// Sets the baseline from the same rounds, usually the floor.
     #[must_use]
     pub(crate) fn beside(mut self, value: f64, unit: Unit) -> Self {
         self.beside = write(value, unit);
         self
     }
 
-    /// What the target speaks of, without one.
+    /// Sets a ratio that has no target.
     #[must_use]
     pub(crate) fn ratio(mut self, value: f64) -> Self {
         self.value = Some((value, Unit::Times));
         self
     }
 
-    /// What the target speaks of: a ratio, or the figure itself.
+    /// Sets a target for a ratio or for the figure itself.
     #[must_use]
     pub(crate) fn judge(mut self, value: f64, unit: Unit, target: Target) -> Self {
         self.value = Some((value, unit));
@@ -83,7 +83,6 @@ impl Row {
         self
     }
 
-    /// What else there is to say.
     #[must_use]
     pub(crate) fn note(mut self, note: impl Into<String>) -> Self {
         self.note = note.into();
@@ -123,7 +122,7 @@ impl Target {
         } else if gap.is_finite() {
             format!("missed by {:.0} %", gap * 100.0)
         } else if value.is_finite() {
-            // There is no share of nothing.
+            // There is no percentage of zero.
             "missed".to_owned()
         } else {
             "not measured".to_owned()
@@ -152,7 +151,7 @@ impl Table {
 }
 
 impl Table {
-    /// The same without a word about what should be reached.
+    /// Removes the targets.
     #[must_use]
     pub(crate) fn without_verdicts(mut self) -> Self {
         for row in &mut self.rows {
@@ -161,7 +160,7 @@ impl Table {
         self
     }
 
-    /// Checks that each figure is a number that something can be.
+    /// Checks that every figure is finite and positive.
     pub(crate) fn check_plausible(&self) -> Result<()> {
         ensure!(!self.rows.is_empty(), "nothing was measured");
         for row in &self.rows {
@@ -193,7 +192,7 @@ impl fmt::Display for Table {
         writeln!(f, "{}\n", self.title)?;
         for (at, line) in lines.iter().enumerate() {
             for (column, (cell, width)) in line.iter().zip(widths).enumerate() {
-                // Numbers are read from the right.
+                // Right-align numbers.
                 if (1..=3).contains(&column) {
                     write!(f, "| {cell:>width$} ")?;
                 } else {
@@ -266,7 +265,7 @@ mod tests {
         assert!(line("far").contains(">= 836,000/s"), "{text}");
         assert!(line("far").contains("missed by 100 %"), "{text}");
         assert!(line("unknown").contains("not measured"), "{text}");
-        // More than none was taken for something that was not measured.
+        // Regression: missing a target of zero was shown as "not measured".
         assert!(line("none").contains("| reached "), "{text}");
         assert!(line("some").contains("| missed "), "{text}");
         assert!(line("stopped").contains("| missed "), "{text}");

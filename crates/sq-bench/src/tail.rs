@@ -18,7 +18,7 @@ pub(crate) struct Args {
     end: u64,
 }
 
-/// Reads from the first offset to `end`, and says what processor time that took, in microseconds.
+/// Reads up to `end` and prints the CPU time used, in microseconds.
 pub(crate) fn run(args: &Args) -> Result<()> {
     librdkafka::consume(&args.bootstrap, &args.topic, 0, args.end, &[])?;
     let cpu = Pid::this().cpu_time()?;
@@ -26,7 +26,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// The consumer, from outside.
+/// The consumer's process.
 #[derive(Debug)]
 pub(crate) struct Tail(Subprocess);
 
@@ -41,7 +41,7 @@ impl Tail {
         Ok(Self(process))
     }
 
-    /// Waits until it has read all, and gives the processor time that it took.
+    /// Waits for the consumer to finish and returns its CPU time.
     pub(crate) fn finish(mut self) -> Result<Duration> {
         let line = self.0.first_line()?;
         let status = self.0.0.wait()?;

@@ -15,7 +15,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Decodable, Encodable as _, HeaderVersion, Request, StrBytes};
 
-/// Bytes of a frame's length, before it.
+/// The size of a frame's length prefix.
 pub(crate) const PREFIX: usize = 4;
 const PRODUCE_VERSION: i16 = 8;
 const FETCH_VERSION: i16 = 4;
@@ -39,7 +39,7 @@ impl Connection {
         })
     }
 
-    /// Asks, and waits for the answer.
+    /// Sends a request and waits for the response.
     pub(crate) fn call<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response> {
         self.correlation_id += 1;
         let frame = encode(request, version, self.correlation_id)?;
@@ -53,7 +53,7 @@ impl Connection {
         R::Response::decode(&mut answer, version)
     }
 
-    /// Sends a request as it is, and waits for the answer.
+    /// Sends an encoded request and waits for the response.
     pub(crate) fn exchange(&mut self, frame: &[u8]) -> Result<&[u8]> {
         self.send(frame)?;
         self.receive()
@@ -133,7 +133,7 @@ impl Connection {
         Ok(u64::try_from(answer.offset)?)
     }
 
-    /// Sends a produce request and checks its answer: the batch's offset.
+    /// Sends a produce request, checks the response and returns the base offset.
     pub(crate) fn produce(&mut self, frame: &[u8]) -> Result<i64> {
         self.send(frame)?;
         self.produced()
@@ -156,7 +156,7 @@ impl Connection {
         offset.context("the response lacks the partition")
     }
 
-    /// Fetches from partition 0 on, and gives the bytes of batches and the offset behind the last.
+    /// Fetches partition 0 from `offset`.
     pub(crate) fn fetch(&mut self, topic: &str, offset: u64, most: i32) -> Result<Fetched> {
         let partition = FetchPartition::default()
             .with_fetch_offset(i64::try_from(offset)?)
@@ -175,15 +175,15 @@ impl Connection {
     }
 }
 
-/// What a fetch gave.
+/// A summary of a fetch response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fetched {
     pub(crate) bytes: u64,
-    /// Behind the last batch; `None` if there is none.
+    /// The last batch's end offset; `None` without batches.
     pub(crate) next_offset: Option<u64>,
 }
 
-/// Looks into a fetch response of version 4 with one partition, at the headers of its batches only.
+/// Parses the batch headers of a version 4 fetch response for one partition.
 fn fetched(mut answer: &[u8]) -> Result<Fetched> {
     let from = &mut answer;
     let _correlation_id = from.try_get_i32()?;
@@ -207,20 +207,19 @@ fn fetched(mut answer: &[u8]) -> Result<Fetched> {
     })
 }
 
-/// One of several batches, by its header.
+/// A batch's position and header fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchAt {
-    /// Where it begins.
     pub(crate) position: usize,
     pub(crate) base_offset: u64,
     pub(crate) records: u64,
 }
 
-/// The batches that stand behind each other in a fetch's answer.
+/// The batches in a fetch response.
 pub(crate) fn batches(bytes: &[u8]) -> Result<Vec<BatchAt>> {
     let mut batches = Vec::new();
     let mut position = 0;
-    // The last batch may be cut short, in the protocol; sq never does.
+    // The protocol allows a truncated last batch, but sq never sends one.
     while let Some(mut header) = bytes.get(position..).filter(|rest| rest.len() >= 27) {
         let base_offset = u64::try_from(header.try_get_i64()?)?;
         let length = usize::try_from(header.try_get_i32()?)?;
@@ -257,7 +256,7 @@ pub(crate) fn produce_frame_for(topic: &str, partitions: &[i32], batch: Bytes) -
     encode(&request, PRODUCE_VERSION, 1)
 }
 
-/// A request as a frame, its length before it.
+/// Encodes a length-prefixed request.
 fn encode<R: Request>(request: &R, version: i16, correlation_id: i32) -> Result<BytesMut> {
     let mut frame = BytesMut::zeroed(PREFIX);
     RequestHeader::default()

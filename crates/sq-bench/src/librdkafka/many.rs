@@ -13,10 +13,10 @@ use anyhow::{Context as _, Result, bail};
 use rdkafka::bindings as c;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 
-/// Messages of one call.
+/// Messages per call.
 const AT_A_TIME: usize = 10_000;
 
-/// What a consumer has fetched.
+/// A consumer's fetched messages.
 pub(super) struct Messages<'a> {
     queue: NonNull<c::rd_kafka_queue_t>,
     taken: Vec<*mut c::rd_kafka_message_t>,
@@ -36,14 +36,14 @@ impl<'a> Messages<'a> {
         })
     }
 
-    /// Waits for messages and gives the offset and the value's length of each to `each`.
+    /// Waits for messages and passes each offset and value length to `each`.
     pub(super) fn take(
         &mut self,
         patience: Duration,
         mut each: impl FnMut(i64, usize) -> Result<()>,
     ) -> Result<()> {
         let wait_ms = i32::try_from(patience.as_millis())?;
-        // SAFETY: the queue is ours until dropped, and there is room for so many pointers.
+        // SAFETY: we own the queue until drop, and the buffer has room for this many pointers.
         let count = unsafe {
             c::rd_kafka_consume_batch_queue(
                 self.queue.as_ptr(),
@@ -55,7 +55,7 @@ impl<'a> Messages<'a> {
         let count = usize::try_from(count).context("no messages can be taken")?;
         let mut outcome = Ok(());
         for message in self.taken.iter().take(count) {
-            // SAFETY: the call before has set so many pointers, each to a message that is ours.
+            // SAFETY: the call above set this many pointers, each to a message that we own.
             let (error, offset, len) = unsafe {
                 let message = &**message;
                 (message.err, message.offset, message.len)

@@ -25,14 +25,14 @@ use crate::stats::{Latencies, Summary};
 use crate::time::now;
 use many::Messages;
 
-/// How long an answer is waited for before a run counts as failed.
+/// The response timeout after which a run fails.
 pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// How long a producer with a full queue rests. The library's own polling would spin instead: it
-/// rounds less than a millisecond down to nothing.
+/// The sleep when the producer's queue is full. librdkafka's poll would spin, since it rounds down to whole
+/// milliseconds.
 const PAUSE: Duration = Duration::from_micros(500);
 
-/// Records before those whose latency is measured.
+/// Records sent before latency is measured.
 const WARM_UP: usize = 200;
 
 /// Counts the records that failed.
@@ -51,7 +51,7 @@ impl ProducerContext for Failures {
     }
 }
 
-/// Says when the library reported each record, and whether it was stored.
+/// Forwards each delivery report's time and success.
 #[derive(Debug)]
 struct Reports(SyncSender<(Instant, bool)>);
 
@@ -61,12 +61,12 @@ impl ProducerContext for Reports {
     type DeliveryOpaque = ();
 
     fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {
-        // An error means that the run has failed and nobody listens.
+        // An error means that the run has failed and dropped the receiver.
         let _ = self.0.send((now(), result.is_ok()));
     }
 }
 
-/// What a run of a producer or consumer gave.
+/// The result of a producer or consumer run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Transfer {
     pub(crate) records: u64,
@@ -100,7 +100,7 @@ pub(crate) fn config(bootstrap: &str) -> ClientConfig {
     config
 }
 
-/// The library's own broker, which stores nothing: what is measured against it is the client.
+/// librdkafka's mock broker. It stores nothing, so it measures the client alone.
 pub(crate) fn mock() -> Result<MockCluster<'static, DefaultProducerContext>> {
     MockCluster::new(1).context("no mock broker")
 }
@@ -117,8 +117,7 @@ pub(crate) fn one_at_a_time(
         .set("acks", "all")
         .set("linger.ms", "0")
         .create_with_context(Reports(reports))?;
-    // From before the record is handed to the library to when the library reports it; this thread's
-    // own waking up comes after.
+    // Measured from the send to the delivery callback, excluding this thread's wake-up.
     let send = || -> Result<Duration> {
         let record = BaseRecord::<[u8], [u8]>::to(topic)
             .partition(0)
@@ -169,8 +168,7 @@ pub(crate) fn batched_with(
         .set("acks", "all")
         .set("linger.ms", "5")
         .set("queue.buffering.max.messages", "200000")
-        // Millions of calls that say "stored" are work that few programs ask for: that all are
-        // stored is known when the queue is empty and none has failed.
+        // Like most applications, skip success reports: an empty queue with no failures means all are stored.
         .set("delivery.report.only.error", "true")
         .create_with_context(Failures::default())?;
     producer
@@ -179,7 +177,7 @@ pub(crate) fn batched_with(
     let begun = now();
     let mut partition = 0;
     for sent in 0..records {
-        // A stretch of records for each partition in turn, so that batches are full.
+        // Send runs of records to each partition in turn, to fill batches.
         if sent % 2_000 == 0 {
             partition = (partition + 1) % partitions;
         }
@@ -218,8 +216,7 @@ pub(crate) fn batched_with(
     })
 }
 
-/// When each record of partition 0 below offset `end` came to a consumer that is at the tail. `end` can
-/// be set to less once it is known to be.
+/// The arrival time at a tailing consumer of each record of partition 0 below `end`, which may be lowered meanwhile.
 pub(crate) fn arrivals(bootstrap: &str, topic: &str, end: &AtomicU64) -> Result<Vec<Instant>> {
     let consumer: BaseConsumer = config(bootstrap)
         .set("group.id", "unused")
@@ -253,9 +250,8 @@ pub(crate) fn arrivals(bootstrap: &str, topic: &str, end: &AtomicU64) -> Result<
     Ok(arrived)
 }
 
-/// Reads partition 0 from `from` on, until it has had the record before offset `end`. The time runs
-/// from the first record on: what comes before is the client's search for the broker. `settings` go over
-/// those that a consumer has here.
+/// Reads offsets `from..end` of partition 0. Timing starts at the first record, to exclude broker discovery. `settings`
+/// override the defaults.
 pub(crate) fn consume(
     bootstrap: &str,
     topic: &str,

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 use crate::floor::Floor;
 use crate::wire::PREFIX;
 
-/// A thread that takes one connection, until that is closed.
+/// A thread that serves one connection until it closes.
 #[derive(Debug)]
 pub(super) struct Bare {
     address: SocketAddr,
@@ -18,8 +18,8 @@ pub(super) struct Bare {
 }
 
 impl Bare {
-    /// Requests have `request_len` bytes with their prefix, of which `value_len` are written to a file in `dir`.
-    /// Answers have `answer_len` without theirs.
+    /// `request_len` includes the length prefix and `answer_len` does not. Each request writes `value_len` bytes to a
+    /// file in `dir`.
     pub(super) fn start(
         dir: &Path,
         request_len: usize,
@@ -52,7 +52,7 @@ impl Bare {
         self.address
     }
 
-    /// Once its connection is closed: what went wrong at the other end.
+    /// Waits for the connection to close and returns the server's result.
     pub(super) fn finish(self) -> Result<()> {
         self.thread.join().ok().context("the other end panicked")?
     }

@@ -15,13 +15,11 @@ use crate::table::{Row, Table, Target, Unit};
 use crate::tail::Tail;
 use crate::wire::Connection;
 
-/// Twice what Apache Kafka does with a sync before each acknowledgement, on the machine whose disk
-/// took 10,964 appends of 1 KiB a second.
+/// Twice Apache Kafka's rate with a sync per acknowledgement, on a disk that did 10,964 appends of 1 KiB per second.
 const RECORDS_PER_SECOND: f64 = 836_000.0;
 const APPENDS_PER_SECOND: f64 = 10_964.0;
 
-/// Has logs let go of as much as they take: what they write to are files that they wrote before. So it is with any
-/// log that is as long as it may be.
+/// Retention that keeps up with appends, so that logs write to recycled files, as any log at its size limit does.
 const STEADY: &str = "
 retention_check_interval_ms = 100
 [topic]
@@ -32,7 +30,7 @@ retention.bytes = 67108864
 const STEADY_TOPIC: &str = "steady";
 const NO_LOG_TOPIC: &str = "no-log";
 
-/// What one stretch of producing gave, and which part of a core each process took for it.
+/// One run's throughput, and each process's share of a core.
 #[derive(Clone, Copy)]
 struct Produced {
     records_per_second: f64,
@@ -48,7 +46,7 @@ struct Round {
     alone: Produced,
     steady: Produced,
     mock_per_second: f64,
-    /// To a process that writes and syncs, and does nothing else.
+    /// The rate against a stub broker that only writes and syncs.
     no_log_per_second: f64,
     with_tail: Produced,
 }
@@ -219,7 +217,7 @@ fn float_record() -> f64 {
     crate::stats::float(RECORD_BYTES as u64)
 }
 
-/// Which part of one core each process takes.
+/// Each process's share of a core.
 fn shares(get: fn(&Round) -> Produced, rounds: &[Round]) -> String {
     let of =
         |part: fn(&Produced) -> f64| 100.0 * median(rounds.iter().map(|round| part(&get(round))));

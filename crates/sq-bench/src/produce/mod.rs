@@ -15,7 +15,7 @@ use crate::broker::{self, Broker};
 use crate::run::Run;
 use crate::table::Table;
 
-/// Bytes of a record's value.
+/// The size of a record's value.
 const RECORD_BYTES: usize = 1024;
 
 /// Arguments of `produce`.
@@ -60,7 +60,7 @@ enum Job {
     StartUp,
 }
 
-/// A broker under test and what drives it.
+/// The settings and scratch space of a run.
 struct Bench<'a> {
     args: &'a Args,
     sq: PathBuf,
@@ -95,7 +95,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 }
 
 impl Bench<'_> {
-    /// Starts a broker on a directory of that name.
+    /// Starts a broker in the named scratch directory.
     fn broker(&self, name: &str) -> Result<Broker> {
         Broker::start(&self.sq, &self.run.dir().join(name))
     }

@@ -15,11 +15,10 @@ use crate::stats::{Latencies, Summary, median};
 use crate::table::{Row, Table, Target, Unit};
 use crate::wire::{Connection, produce_frame};
 
-/// How many turns the disk, a bare connection and the broker have in a round: what else the machine does changes from
-/// second to second, and is not to fall on one of them.
+/// How often the disk, a bare connection and the broker alternate in a round, so that noise affects all equally.
 const TURNS: u32 = 16;
 
-/// Requests at the beginning of each turn that are not measured.
+/// Unmeasured requests at the start of each turn.
 const WARM_UP: usize = 50;
 
 const TOPIC: &str = "single";

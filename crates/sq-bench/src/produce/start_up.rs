@@ -35,7 +35,7 @@ pub(super) fn run(bench: &Bench<'_>, table: &mut Table) -> Result<()> {
         let begun = now();
         broker = bench.broker(TOPIC)?;
         answer_ms.push(broker.start_up.as_secs_f64() * 1e3);
-        // An answer for a partition waits until it is open.
+        // A request for a partition waits until it is open.
         let found = end_offsets(bench, &broker)?;
         all_ms.push(now().duration_since(begun).as_secs_f64() * 1e3);
         ensure!(found == ends, "{found:?} after the crash, {ends:?} before");
@@ -57,7 +57,7 @@ pub(super) fn run(bench: &Bench<'_>, table: &mut Table) -> Result<()> {
     Ok(())
 }
 
-/// A broker with as much data in as many segments as was asked for.
+/// Starts a broker and fills it with the requested bytes and segments.
 fn fill(bench: &Bench<'_>) -> Result<Broker> {
     let args = bench.args;
     let partitions = i32::try_from(args.start_up_partitions)?;
@@ -72,7 +72,7 @@ fn fill(bench: &Bench<'_>) -> Result<Broker> {
     Ok(broker)
 }
 
-/// Writes a little to every partition, so that each has something that a crash leaves open.
+/// Writes to every partition, so that each has something to recover after a crash.
 fn touch(bench: &Bench<'_>, broker: &Broker) -> Result<Vec<u64>> {
     let partitions = i32::try_from(bench.args.start_up_partitions)?;
     let bootstrap = broker.address().to_string();

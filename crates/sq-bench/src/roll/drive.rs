@@ -17,34 +17,34 @@ use crate::batch::value;
 use crate::librdkafka::{CLIENT_TIMEOUT, arrivals, config};
 use crate::time::now;
 
-/// How many appends are made at the end of a run with a pause before each.
+/// The number of appends at the end of a run that each follow a pause.
 const IDLE_APPENDS: usize = 500;
 
 /// The pause before each of those.
 const IDLE: Duration = Duration::from_micros(5_500);
 
-/// What is sent.
+/// The offered load.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Load {
     pub(crate) records: u64,
-    /// Records a second.
+    /// Records per second.
     pub(crate) rate: u64,
 }
 
-/// What was seen of it. Latencies and gaps are in microseconds.
+/// The measurements. Latencies and gaps are in microseconds.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Seen {
-    /// When each record was sent since the first was, and its latency, by offset.
+    /// Each record's send time, relative to the first, and its latency, by offset.
     pub(crate) acknowledged: Vec<(f64, f64)>,
-    /// The time between the arrival of each record at the consumer and that of the one before.
+    /// The intervals between records arriving at the consumer.
     pub(crate) tail_gaps: Vec<f64>,
-    /// The latency of records that nothing was sent before for 5 ms.
+    /// The latencies of records sent after 5 ms of idleness.
     pub(crate) after_idleness: Vec<f64>,
-    /// Records that were not stored: each would have been sent again.
+    /// Failed records, each of which a normal client would retry.
     pub(crate) errors: u64,
 }
 
-/// When a record was reported, which, and where it is stored.
+/// A delivery report.
 struct Report {
     sequence: usize,
     offset: Option<u64>,
@@ -64,7 +64,7 @@ impl ProducerContext for Reports {
             .as_ref()
             .ok()
             .and_then(|m| u64::try_from(m.offset()).ok());
-        // An error means that the run has failed and nobody listens.
+        // An error means that the run has failed and dropped the receiver.
         let _ = self.0.send(Report {
             sequence,
             offset,
@@ -78,7 +78,7 @@ pub(crate) fn run(bootstrap: &str, topic: &str, load: Load) -> Result<Seen> {
     let producer: ThreadedProducer<Reports> = config(bootstrap)
         .set("acks", "all")
         .set("linger.ms", "0")
-        // Every error is to be seen, not only those that outlast the client's patience.
+        // Count every error, not only those that outlast the retries.
         .set("retries", "0")
         .create_with_context(Reports(reports))?;
     producer
@@ -152,7 +152,7 @@ pub(crate) fn run(bootstrap: &str, topic: &str, load: Load) -> Result<Seen> {
             _ => f64::NAN,
         })
         .collect();
-    // By the offset of the later one.
+    // Index each gap by the later record's offset.
     seen.tail_gaps.insert(0, f64::NAN);
     Ok(seen)
 }

@@ -21,10 +21,10 @@ pub(crate) use report::Series;
 
 const TOPIC: &str = "rolls";
 
-/// Bytes of a record's value, such that four frames make a page or so.
+/// The value size, chosen so that about four frames fill a page.
 const RECORD_BYTES: usize = 1000;
 
-/// What a record takes in a segment, in bytes, with the header of its batch and frame.
+/// A record's size in a segment, including batch and frame headers.
 const FRAME_BYTES: u64 = 1160;
 
 /// Arguments of `roll`.

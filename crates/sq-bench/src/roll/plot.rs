@@ -14,7 +14,7 @@ const ROLLS: usize = 12;
 /// The delay of commits that is shown, in milliseconds, if it was measured.
 const SHOWN_DELAY_MS: u64 = 50;
 
-/// Draws the reactive broker above the one that anticipates, at one scale.
+/// Draws the reactive series above the anticipatory one, at the same scale.
 pub(crate) fn draw(path: &Path, all: &[Series]) -> Result<()> {
     let delays: Vec<u64> = all.iter().map(|series| series.delay_ms).collect();
     let shown = delays
@@ -51,7 +51,7 @@ struct Panel {
 }
 
 impl Panel {
-    /// From the middle of the series.
+    /// Selects rolls from the middle of the series.
     fn of(series: &Series) -> Self {
         let ends = series.ends();
         let first = ends.len().saturating_sub(ROLLS) / 2;

@@ -11,11 +11,11 @@ pub(crate) struct Roll {
     pub(crate) overrun_bytes: u64,
     /// How long appends waited for the new one.
     pub(crate) waited_us: u64,
-    /// From the request to its being ready.
+    /// The time from request to ready.
     pub(crate) prepare_us: u64,
 }
 
-/// Takes the records out of what a broker logged.
+/// Parses the roll records in a broker's log.
 pub(crate) fn parse(log: &str) -> Result<Vec<Roll>> {
     let lines = log.lines().filter(|line| line.contains(": rolled "));
     let mut rolls = lines.map(roll).collect::<Result<Vec<_>>>()?;

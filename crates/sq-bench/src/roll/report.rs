@@ -47,7 +47,7 @@ impl Series {
             .collect()
     }
 
-    /// What rolls had, of those whose records were measured.
+    /// Sums a field over the measured rolls.
     fn sum(&self, get: fn(&Roll) -> u64) -> u64 {
         self.rolls.iter().map(get).sum()
     }
@@ -137,7 +137,7 @@ fn cell(of: Summary) -> String {
     )
 }
 
-/// What only one that anticipates has to reach.
+/// Applies a target only in anticipatory mode.
 fn judged(series: &Series, row: Row, ratio: f64, bound: f64) -> Row {
     match series.mode {
         Mode::Anticipatory => row.judge(ratio, Unit::Times, Target::AtMost(bound)),
@@ -164,7 +164,7 @@ fn judge(table: &mut Table, series: &Series, what: &str, seen: Comparison) {
     }
 }
 
-/// The record that crosses, against the first after 5 ms of idleness, which costs more without any roll.
+/// Compares the crossing record with the first after 5 ms of idleness, which is slower even without a roll.
 fn judge_crossing(table: &mut Table, series: &Series, latencies: &[f64]) {
     let crossing = series.crossing(latencies);
     let idle = Summary::of(series.seen.after_idleness.iter().copied());
@@ -179,7 +179,7 @@ fn judge_crossing(table: &mut Table, series: &Series, latencies: &[f64]) {
     table.push(judged(series, row, crossing.p50 / idle.p50, 1.2));
 }
 
-/// What there must be none of.
+/// Adds the counts that must be zero: stalls and errors.
 fn judge_losses(table: &mut Table, series: &Series) {
     if series.mode == Mode::Reactive {
         return;

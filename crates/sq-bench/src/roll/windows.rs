@@ -8,23 +8,23 @@ use rand::seq::IndexedRandom;
 
 use crate::stats::{Summary, quantile};
 
-/// Records of a window.
+/// Records per window.
 pub(super) const WINDOW: usize = 50;
 
-/// How often windows away from rolls are drawn.
+/// The number of random samples of mid-segment windows.
 const DRAWS: usize = 400;
 
-/// Which records are near a roll.
+/// Record ranges near and far from rolls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Windows {
     /// The first records of a segment.
     pub(super) after: Vec<Range<usize>>,
-    /// Those of as many as that which are in the midst of one.
+    /// Mid-segment windows of the same length.
     pub(super) away: Vec<Range<usize>>,
 }
 
 impl Windows {
-    /// `ends`: the first offset of each segment but the first, in order, of so many records.
+    /// `ends` holds the base offsets of all segments but the first, in order.
     pub(super) fn new(ends: &[usize], records: usize) -> Self {
         let mut windows = Self::default();
         let next = ends.iter().skip(1).copied().chain([records]);
@@ -48,9 +48,9 @@ impl Windows {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Comparison {
     pub(super) after: Summary,
-    /// The middle of the draws.
+    /// The median over the samples.
     pub(super) away: Summary,
-    /// What 95 of 100 draws' p99.9 do not exceed.
+    /// The 95th percentile of the samples' p99.9.
     pub(super) away_p999_high: f64,
 }
 
@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(windows.away, away);
     }
 
-    /// What is slow after rolls only is found, and what is slow everywhere is not held against them.
+    /// A slowdown after rolls is detected, and uniform noise is not blamed on them.
     #[test]
     fn a_cost_of_rolls_shows_and_noise_does_not() {
         let ends: Vec<usize> = (1..200).map(|n| n * 400).collect();

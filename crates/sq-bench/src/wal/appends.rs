@@ -20,10 +20,10 @@ use crate::stats::{float, median, per_second};
 use crate::table::{Row, Table, Target, Unit};
 use crate::time::now;
 
-/// Steps of a round: the floor, callers without a log, and what is done with either kind of files.
+/// Steps per round: the floor, the no-log baselines, and the jobs for each kind of file.
 pub(super) const STEPS: u64 = 3 + 2 * (3 + SLICES as u64 + 7);
 
-/// What is compared takes turns so often in a round: from one second to the next the disk is another.
+/// How often subjects alternate in a round, since disk speed varies from second to second.
 const SLICES: u32 = 4;
 
 /// Threads that the asynchronous handle appends on.
@@ -41,10 +41,10 @@ struct Round {
     floor: FloorRound,
     floor_64k: FloorRound,
     floor_batch: FloorRound,
-    /// Half a window at a time: while that is written, the other half is appended.
+    /// Half a window per write: one half is written while the other is queued.
     floor_half: FloorRound,
     floor_large: FloorRound,
-    /// The same three where the space was never written.
+    /// The same three in unwritten extents.
     fresh_batch: FloorRound,
     fresh_half: FloorRound,
     fresh_large: FloorRound,
@@ -54,19 +54,19 @@ struct Round {
     new: Side,
 }
 
-/// What is done in files of one kind, slice by slice.
+/// The results for one kind of file, per slice.
 struct Side {
     logs: Vec<[Jobs; Subject::ALL.len()]>,
     one_async: Vec<Paired>,
     one_batch: Vec<Paired>,
     window: Vec<Paired>,
-    /// Beside half a window at a time.
+    /// Compared with the floor at half a window per write.
     window_halves: Vec<Paired>,
     large: Vec<Paired>,
     large_window: Vec<Paired>,
 }
 
-/// What every log does, in records a second.
+/// The jobs that every log runs, in records per second.
 struct Jobs {
     one: Paired,
     /// In microseconds.
@@ -76,7 +76,7 @@ struct Jobs {
     batches: Paired,
 }
 
-/// A figure, and what the floor was a moment before.
+/// A figure and the floor measured just before it.
 #[derive(Clone, Copy)]
 struct Paired {
     ours: f64,
@@ -181,7 +181,7 @@ fn side(bench: &Bench, disk: &mut Floor, files: Files, threads: &AppendThreads) 
     })
 }
 
-/// Short measurements, each with the floor in front of it.
+/// Short measurements, each preceded by the floor.
 struct Slices<'a> {
     time: Duration,
     disk: &'a mut Floor,
@@ -193,7 +193,7 @@ impl<'a> Slices<'a> {
         Self { time, disk }
     }
 
-    /// Of a job, beside durable writes of so many bytes that count for so much each.
+    /// Measures `job` against synced writes of `bytes`, each worth `count` units.
     fn take(
         &mut self,
         bytes: usize,
@@ -213,7 +213,7 @@ impl<'a> Slices<'a> {
     }
 }
 
-/// Has the logs take turns.
+/// Measures the logs in alternation.
 fn compare(
     bench: &Bench,
     disk: &mut Floor,
@@ -226,7 +226,7 @@ fn compare(
         anyhow::Ok((subject.begin(dir.path(), files)?, dir))
     };
     let [a, b, c] = Subject::ALL.map(open);
-    // Each with its directory, which goes behind it.
+    // Each log is dropped before its directory.
     let logs = [a?, b?, c?];
     let mut slices = Slices::of(bench, disk);
     let turn = |_| {
@@ -241,7 +241,7 @@ fn compare(
     (0..SLICES).map(turn).collect()
 }
 
-/// A log of sq in an empty directory, and what does its chores until it is dropped.
+/// Opens an sq log in an empty directory, with a guard that runs its maintenance.
 fn own(dir: &Path, config: LogConfig, files: Files) -> Result<(Log<OsFileSystem>, Box<dyn Debug>)> {
     Ok(match files {
         Files::Written => {
@@ -316,7 +316,7 @@ fn large_window(time: Duration, log: &Log<OsFileSystem>) -> Result<f64> {
     runtime()?.block_on(windowed(time, log, LARGE_WINDOW, next))
 }
 
-/// Keeps so many appends on their way: appends a second.
+/// Keeps a window of appends in flight and returns appends per second.
 pub(super) async fn windowed<H: Head<OsFileSystem>>(
     time: Duration,
     log: &Log<OsFileSystem, Direct, H>,
@@ -382,7 +382,7 @@ fn row(job: String, rounds: impl Iterator<Item = Paired> + Clone, unit: Unit) ->
     (row, median(rounds.map(|b| b.ours / b.floor)))
 }
 
-/// The rows of what was done in files of one kind.
+/// The rows for one kind of file.
 struct Rows<'a> {
     rounds: &'a [Round],
     files: Files,
@@ -401,7 +401,7 @@ impl<'a> Rows<'a> {
         format!("{job}, {}", self.files.name())
     }
 
-    /// A row for each log; sq's is judged by its ratio to the floor, and to the best of the others.
+    /// Adds a row per log. sq's targets are its ratios to the floor and to the best other log.
     fn compare(
         &self,
         table: &mut Table,
@@ -483,7 +483,7 @@ impl<'a> Rows<'a> {
         self.judge(table, &job, |side| &side.large_window, 0.9);
     }
 
-    /// How near a figure comes to the floor where the space was never written, if that is so here.
+    /// For new files, adds the ratio to the floor in unwritten extents.
     fn beside_fresh(
         &self,
         table: &mut Table,

@@ -26,16 +26,16 @@ use crate::time::now;
 /// Threads that append: as many as the broker has.
 const THREADS: usize = 8;
 
-/// Bytes of a segment that takes all that one log appends.
+/// A segment size that holds all of one log's appends.
 const SEGMENT_BYTES: u64 = 1 << 30;
 
-/// Who writes beside the one log that is looked at, which has one record on its way.
+/// The load beside the observed log, which has one record in flight.
 #[derive(Clone, Copy)]
 struct Load {
     others: usize,
-    /// Records that each of the others has on its way.
+    /// Records in flight per other log.
     window: usize,
-    /// How many times as long as another measurement it takes to see enough turns of the one.
+    /// The duration multiplier needed to see enough group commits of the observed log.
     times: u32,
 }
 
@@ -47,10 +47,10 @@ const LOADS: [Load; 5] = [
     Load::new(100, 64, 2),
 ];
 
-/// The most others of a quick run.
+/// The maximum number of other logs in a quick run.
 const FEW: usize = 20;
 
-/// Steps of a round, and before the first.
+/// Steps per round, and before the first round.
 pub(super) const STEPS: u64 = LOADS.len() as u64;
 pub(super) const STEPS_BEFORE: u64 = 1;
 
@@ -75,25 +75,25 @@ impl Load {
     }
 }
 
-/// What one load gave in a round.
+/// One round's results for a load.
 #[derive(Clone, Copy)]
 struct Round {
-    /// Turns of the one, a second.
+    /// The observed log's group commits per second.
     one: f64,
     /// The mean of the others.
     others: f64,
-    /// The least that one of the others got.
+    /// The minimum of the others.
     least: f64,
-    /// Of all of them.
+    /// The total of all logs.
     turns: f64,
     records: f64,
 }
 
-/// What all rounds of a load gave.
+/// All rounds of a load.
 struct Measured {
     load: Load,
     rounds: Vec<Round>,
-    /// Of the one's appends.
+    /// The observed log's append latencies.
     latencies: Latencies,
 }
 
@@ -131,7 +131,7 @@ struct Node {
     _dir: TempDir,
 }
 
-/// A log, and what it has done.
+/// A log and its counters.
 struct Counted {
     log: Log<OsFileSystem, Direct, Counter>,
     counts: Arc<Counts>,
@@ -143,7 +143,7 @@ struct Counts {
     records: AtomicU64,
 }
 
-/// Counts a log's turns.
+/// Counts a log's group commits.
 struct Counter {
     writer: WalWriter<OsFileSystem>,
     counts: Arc<Counts>,
@@ -176,7 +176,7 @@ impl Head<OsFileSystem> for Counter {
 }
 
 impl Node {
-    /// Opens so many logs and appends a record to each.
+    /// Opens `logs` logs and appends a record to each.
     fn open(bench: &Bench, logs: usize) -> Result<Self> {
         machine::allow_open_files()?;
         let dir = bench.dir("fair")?;
@@ -199,7 +199,7 @@ impl Node {
                 // It ends with the runtime.
                 drop(runtime.spawn(async move {
                     while background.wait().await {
-                        // It is said where it fails; what is left is tried again.
+                        // Failures are logged and retried.
                         let _ = background.run().await;
                     }
                 }));
@@ -229,7 +229,7 @@ impl Node {
         let (one, others) = logs.split_first().context("no log")?;
         let value = Bytes::from(bench.value.clone());
         self.runtime.block_on(async {
-            // All begin at once; by then each is somewhere else in its turn.
+            // The logs start together, so wait until they have drifted apart.
             let from = now() + time / 4;
             let until = from + time;
             let log = one.log.clone();
@@ -258,8 +258,7 @@ impl Node {
     }
 }
 
-/// Appends one record after the other until a time range is over, and gives how long each took that was
-/// appended within it.
+/// Appends sequentially until `within` ends, and returns the latencies of the appends inside it.
 async fn one_at_a_time(
     log: Log<OsFileSystem, Direct, Counter>,
     value: Bytes,
@@ -278,7 +277,7 @@ async fn one_at_a_time(
     Ok(took)
 }
 
-/// What each log has done until some time.
+/// Each log's counters at one time.
 struct Snapshot {
     at: Instant,
     turns: Vec<u64>,
@@ -299,7 +298,7 @@ impl Snapshot {
         }
     }
 
-    /// What was done between this and a later one.
+    /// The rates between this snapshot and a later one.
     fn round(&self, later: &Self) -> Result<Round> {
         let time = later.at.duration_since(self.at);
         let turns = self.turns.iter().zip(&later.turns).map(|(a, b)| b - a);

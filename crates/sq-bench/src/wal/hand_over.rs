@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::subject::DurableLog;
 use crate::floor::Floor;
 
-/// What a caller is told.
+/// Signals to a waiting caller.
 const NOTHING: u8 = 0;
 const LEAD: u8 = 1;
 const DONE: u8 = 2;
@@ -36,8 +36,8 @@ thread_local! {
     });
 }
 
-/// Takes appends as a log's group commit does, without records, sums, offsets or anything behind the write: the first
-/// of those who wait writes and syncs for all, hands that on, and wakes the others one by one.
+/// Group commit without records, checksums, offsets or post-write work. The first waiter writes and syncs for all,
+/// passes on the lead, and wakes the others one by one.
 pub(super) struct HandOver {
     front: Mutex<Front>,
     disk: Mutex<Disk>,
@@ -65,7 +65,7 @@ impl HandOver {
         })
     }
 
-    /// Writes and syncs for all who wait.
+    /// Writes and syncs for all waiters.
     fn lead(&self, me: &Arc<Caller>, len: usize) -> Result<()> {
         let group = std::mem::take(&mut self.front.lock().waiting);
         let mut disk = self.disk.lock();

@@ -24,7 +24,7 @@ use crate::table::Table;
 
 pub(crate) use open::{FillArgs, fill};
 
-/// Bytes of a record's value.
+/// The size of a record's value.
 const RECORD_BYTES: usize = 1024;
 
 /// Arguments of `wal`.
@@ -75,12 +75,12 @@ impl Job {
     ];
 }
 
-/// What every job is told.
+/// Settings shared by all jobs.
 struct Bench {
     run: Run,
     rounds: usize,
     time: Duration,
-    /// Bytes that are written, to be opened or read.
+    /// The log size for the open and read jobs.
     bytes: u64,
     value: Vec<u8>,
     quick: bool,

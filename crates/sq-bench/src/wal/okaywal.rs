@@ -11,8 +11,7 @@ use okaywal::{
 
 use super::subject::{DurableLog, FILLED_BYTES};
 
-/// How much a file holds before it is checkpointed, and what it is allocated with: as much as it
-/// takes in a run, so that no checkpoint falls into one.
+/// The checkpoint threshold and preallocated size: enough that no checkpoint falls within a run.
 const FILE_BYTES: u32 = 2 << 30;
 
 #[derive(Debug)]
@@ -23,7 +22,7 @@ impl Okaywal {
         Self::open_with(Configuration::default_for(dir))
     }
 
-    /// One whose file was written with zeros.
+    /// Opens a log with a zero-filled file.
     pub(super) fn filled(dir: &Path) -> Result<Self> {
         let bytes = u32::try_from(FILLED_BYTES)?;
         Self::open_with(Configuration::default_for(dir).preallocate_bytes(bytes))

@@ -35,7 +35,7 @@ pub(crate) struct FillArgs {
     segment_bytes: u64,
 }
 
-/// Writes, says so, and waits for its end.
+/// Writes, reports that it is done, and waits to be killed.
 pub(crate) fn fill(args: &FillArgs) -> Result<()> {
     let value = value(super::RECORD_BYTES);
     let records = vec![Bytes::from(value.clone()); BATCH_RECORDS];
@@ -52,12 +52,12 @@ pub(crate) fn fill(args: &FillArgs) -> Result<()> {
         log.append_all(0, &records)?;
     }
     writeln!(std::io::stdout(), "written")?;
-    // Whoever reads that kills this process. Should it have ended itself, so has its end of this.
+    // The parent kills this process. If the parent exits first, stdin closes.
     std::io::stdin().lock().read_line(&mut String::new())?;
     Ok(())
 }
 
-/// Has a process write, and kills it.
+/// Fills a log in a subprocess, then kills it.
 fn written(bench: &Bench, subject: Subject, dir: &Path, segment_bytes: u64) -> Result<()> {
     let mut process = Command::new(std::env::current_exe()?)
         .args(["fill", subject.name()])
@@ -73,7 +73,7 @@ fn written(bench: &Bench, subject: Subject, dir: &Path, segment_bytes: u64) -> R
     warm(dir)
 }
 
-/// Milliseconds that each opening took.
+/// Open times in milliseconds.
 struct Round {
     peers: Vec<f64>,
     sq: f64,
@@ -139,7 +139,7 @@ fn round(bench: &Bench) -> Result<Round> {
     Ok(Round { peers, sq, sealed })
 }
 
-/// How long opening takes, with everything there that was acknowledged.
+/// Measures the open time and checks that every acknowledged record survived.
 fn open_sq(bench: &Bench, dir: &Path, segment_bytes: u64) -> Result<f64> {
     let begun = now();
     let writer = writer(dir, segment_bytes)?;

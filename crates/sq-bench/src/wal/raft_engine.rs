@@ -1,4 +1,4 @@
-//! raft-engine, the log of `TiKV`'s Raft groups. Each caller is a group of its own, as there.
+//! raft-engine, `TiKV`'s Raft log. Each caller is its own Raft group, as in `TiKV`.
 
 use std::path::Path;
 
@@ -10,10 +10,10 @@ use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};
 
 use super::subject::{DurableLog, FILLED_BYTES};
 
-/// The most callers that there are.
+/// The maximum number of callers.
 const CALLERS: usize = 64;
 
-/// An entry: any message does that carries an index and bytes.
+/// The entry type: any message with an index and bytes will do.
 struct Indexed;
 
 impl MessageExt for Indexed {
@@ -29,7 +29,7 @@ pub(super) struct RaftEngine {
     callers: Vec<Mutex<Caller>>,
 }
 
-/// What a caller uses again and again.
+/// A caller's reusable buffers.
 #[derive(Default)]
 struct Caller {
     batch: LogBatch,
@@ -42,11 +42,11 @@ impl RaftEngine {
         Self::open_with(dir, Config::default())
     }
 
-    /// One whose files were written with zeros.
+    /// Opens a log with zero-filled files.
     pub(super) fn filled(dir: &Path) -> Result<Self> {
         let config = Config {
             prefill_for_recycle: true,
-            // It makes half as many more.
+            // raft-engine prefills 1.5 times this limit.
             prefill_limit: Some(ReadableSize(FILLED_BYTES / 3 * 2)),
             ..Config::default()
         };
@@ -56,7 +56,7 @@ impl RaftEngine {
     fn open_with(dir: &Path, config: Config) -> Result<Self> {
         let engine = Engine::open(Config {
             dir: dir.to_string_lossy().into_owned(),
-            // The records are not to be compressed by anyone.
+            // No subject compresses records.
             batch_compression_threshold: ReadableSize(0),
             ..config
         })?;

@@ -16,7 +16,7 @@ use crate::time::now;
 /// Steps of a round: plain, with a checksum of each record, and sq.
 pub(super) const STEPS: u64 = 3;
 
-/// Bytes of one read.
+/// Bytes per read.
 const AT_A_TIME: usize = 1 << 20;
 
 pub(super) fn run(bench: &Bench, table: &mut Table) -> Result<()> {
@@ -30,7 +30,7 @@ pub(super) fn run(bench: &Bench, table: &mut Table) -> Result<()> {
     while records * (super::RECORD_BYTES as u64) < bench.bytes {
         records += runtime.block_on(log.append_batches(&batches))? as u64;
     }
-    // Opened anew, it has nothing in memory.
+    // Reopen so that nothing is cached in the log.
     runtime.block_on(log.close())?;
     let log = writer(dir.path(), SEGMENT_BYTES)?;
     let (mut plains, mut by_record, mut ours) = (Vec::new(), Vec::new(), Vec::new());
@@ -74,7 +74,7 @@ pub(super) fn run(bench: &Bench, table: &mut Table) -> Result<()> {
     Ok(())
 }
 
-/// Reads the files through with the same checksum over all of them, of so many bytes at a time, in MB/s.
+/// Reads the files with the log's checksum over chunks of `checked` bytes. Returns MB/s.
 fn plain(dir: &Path, checked: usize) -> Result<f64> {
     let mut buffer = vec![0; AT_A_TIME];
     let begun = now();
@@ -85,7 +85,7 @@ fn plain(dir: &Path, checked: usize) -> Result<f64> {
     Ok(float(bytes) / 1e6 / now().duration_since(begun).as_secs_f64())
 }
 
-/// Brings everything below a directory into the page cache: what was written past it is not there yet.
+/// Loads a directory tree into the page cache, which direct writes bypassed.
 pub(super) fn warm(dir: &Path) -> Result<()> {
     let mut buffer = vec![0; AT_A_TIME];
     for path in crate::machine::files(dir)? {
@@ -99,7 +99,7 @@ pub(super) fn warm(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The bytes of a file, each of which went into a checksum of so many.
+/// Reads a file, checksumming chunks of `checked` bytes, and returns its length.
 fn read_through(path: &Path, buffer: &mut [u8], checked: usize) -> Result<u64> {
     let file = rustix::fs::open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
     let mut at = 0;

@@ -35,7 +35,7 @@ struct Round {
     undisturbed: Summary,
     preparing: Summary,
     removing: Summary,
-    /// Beside another log that writes segment after segment.
+    /// While another log fills segments.
     kept: Summary,
     removed: Summary,
     written_again: Summary,
@@ -81,11 +81,11 @@ pub(super) fn run(bench: &Bench, table: &mut Table) -> Result<()> {
 /// One of the series of a round.
 type Of = fn(&Round) -> &Summary;
 
-/// As fast as they are written, another log's segments are removed, or written again.
+/// Adds rows for appends while another log's segments are deleted or recycled as fast as it fills them.
 fn beside_another(rounds: &[Round], table: &mut Table) {
     let row = |name: String, get: fn(&Summary) -> f64, of: Of, bound| {
         let ratios = rounds.iter().map(|round| get(of(round)) / get(&round.kept));
-        // Two logs that write share a disk, whatever becomes of the segments.
+        // Two busy logs share the disk, whatever happens to their segments.
         let alone = rounds
             .iter()
             .map(|round| get(of(round)) / get(&round.undisturbed));
@@ -131,7 +131,7 @@ fn round(bench: &Bench) -> Result<Round> {
     })?;
     let removing = latencies.summary();
     bench.run.step("undisturbed");
-    // For as long: the longest of many appends is longer than that of few.
+    // Use the same duration, since the maximum grows with the number of appends.
     let undisturbed = repeat(took, || sq.append(0, &bench.value))?.latency;
     bench.run.step("a successor is prepared");
     let mut latencies = Latencies::new()?;
@@ -164,7 +164,7 @@ fn another(bench: &Bench, sq: &Sq, past: Past) -> Result<Summary> {
     Ok(latencies.summary())
 }
 
-/// A file of so many bytes that are on the disk, as a log leaves it: written past the page cache.
+/// Writes and syncs a file of `bytes` with direct I/O, as a log does.
 async fn write(path: &Path, bytes: u64) -> Result<()> {
     let file = OsFileSystem::inline()
         .with_direct_writes()
@@ -172,7 +172,7 @@ async fn write(path: &Path, bytes: u64) -> Result<()> {
         .await?;
     let piece = Bytes::from(vec![0x5a; 1 << 20]);
     for at in (0..bytes).step_by(piece.len()) {
-        // Only a durable write goes past the cache.
+        // Only synced writes bypass the page cache.
         file.write_and_sync_at(at, std::slice::from_ref(&piece))
             .await?;
     }
@@ -180,7 +180,7 @@ async fn write(path: &Path, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// As a driver of rolls goes about a successor that nothing waits for.
+/// The roll driver's pacing for a successor that is not urgent.
 #[derive(Debug)]
 struct Throttled;
 
@@ -211,7 +211,7 @@ fn prepare(bench: &Bench, sq: &Sq, latencies: &mut Latencies) -> Result<()> {
     Ok(())
 }
 
-/// Appends for as long as `work` takes on another thread, and says how long that was.
+/// Appends while `work` runs on another thread, and returns how long it ran.
 fn beside(
     bench: &Bench,
     sq: &Sq,

@@ -14,12 +14,12 @@ use tokio::sync::oneshot;
 
 use super::subject::DurableLog;
 
-/// Bytes of a segment that takes all that one run appends.
+/// A segment size that holds all of one run's appends.
 pub(super) const SEGMENT_BYTES: u64 = 4 << 30;
 
 const TIMESTAMP_MS: u64 = 1_700_000_000_000;
 
-/// A log, and the thread that does what no append has to wait for.
+/// A log and its maintenance thread.
 #[derive(Debug)]
 pub(super) struct Sq {
     pub(super) log: Log<OsFileSystem>,
@@ -41,12 +41,12 @@ impl Sq {
     }
 }
 
-/// Opens the one partition there is in a directory.
+/// Opens the only partition in a directory.
 pub(super) fn writer(dir: &Path, segment_bytes: u64) -> Result<WalWriter<OsFileSystem>> {
     writer_with(dir, segment_bytes, Spares::default())
 }
 
-/// [`writer`], with a bound on the files that are kept to be written again.
+/// [`writer`], with a limit on recycled files.
 pub(super) fn writer_with(
     dir: &Path,
     segment_bytes: u64,
@@ -63,7 +63,7 @@ pub(super) fn writer_with(
     Ok(runtime()?.block_on(WalWriter::new(fs, config, topic, 0))?)
 }
 
-/// Something to wait on, for calls that are futures.
+/// A runtime to block on.
 pub(super) fn runtime() -> Result<Runtime> {
     Builder::new_current_thread()
         .enable_time()
@@ -71,7 +71,6 @@ pub(super) fn runtime() -> Result<Runtime> {
         .context("no runtime")
 }
 
-/// One batch that carries so many records.
 pub(super) fn batch(records: &[Bytes]) -> Result<Batch> {
     Ok(Batch {
         payload: records.to_vec(),
@@ -105,7 +104,7 @@ impl DurableLog for Sq {
     }
 }
 
-/// A thread that does a log's chores until it is dropped.
+/// Runs a log's maintenance until it is dropped.
 #[derive(Debug)]
 pub(super) struct BackgroundThread {
     stop: Option<oneshot::Sender<()>>,
@@ -116,7 +115,7 @@ impl BackgroundThread {
     fn start(background: Maintenance<OsFileSystem>) -> Result<Self> {
         Self::spawn(async move {
             while background.wait().await {
-                // It is said where it fails; what is left is tried again.
+                // Failures are logged and retried.
                 let _ = background.run().await;
             }
         })

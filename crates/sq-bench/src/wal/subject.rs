@@ -12,16 +12,16 @@ use sq_storage::log::LogConfig;
 use crate::stats::{Latencies, Summary, per_second};
 use crate::time::now;
 
-/// Records of one batch.
+/// Records per batch.
 pub(super) const BATCH_RECORDS: usize = 100;
 
-/// Operations before those that are measured.
+/// Unmeasured warm-up operations.
 const WARM_UP: usize = 50;
 
-/// Bytes of a log's files that were written before, where they are to be: more than a run appends.
+/// The size of prewritten files: more than a run appends.
 pub(super) const FILLED_BYTES: u64 = 384 << 20;
 
-/// What was in a log's files when it was opened.
+/// The state of a log's files when it is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Files {
     /// Newly allocated files.
@@ -80,14 +80,13 @@ impl Subject {
                 LogConfig::default(),
             )?),
         };
-        // Zeros that still have to get to the disk would hold up what is measured.
+        // Flush the zeros so that their write-back does not disturb the measurement.
         let dir = rustix::fs::open(dir, OFlags::RDONLY, Mode::empty())?;
         rustix::fs::syncfs(&dir)?;
         Ok(log)
     }
 
-    /// Opens a log in a directory, new or with what was written to it before. It keeps whatever is
-    /// written in one place, as long as that is no more than 2 GiB.
+    /// Opens a new or existing log, which retains everything written, up to 2 GiB.
     pub(super) fn open(self, dir: &Path) -> Result<Box<dyn DurableLog>> {
         Ok(match self {
             Self::Okaywal => Box::new(super::okaywal::Okaywal::open(dir)?),
@@ -97,15 +96,15 @@ impl Subject {
     }
 }
 
-/// What a measurement gave.
+/// The result of a measurement.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Measured {
-    /// Of records or of bytes, as the job has it.
+    /// Records or bytes, depending on the job.
     pub(super) per_second: f64,
     pub(super) latency: Summary,
 }
 
-/// Does `operation` again and again on one thread for `time`.
+/// Repeats `operation` on one thread for `time`.
 pub(super) fn repeat(
     time: Duration,
     mut operation: impl FnMut() -> Result<()>,
@@ -130,8 +129,7 @@ pub(super) fn repeat(
     })
 }
 
-/// So many threads, each of which appends `record` again and again for `time`: records a second of
-/// all together.
+/// Appends `record` from `callers` threads for `time`. Returns total records per second.
 pub(super) fn callers(
     log: &dyn DurableLog,
     callers: usize,

@@ -12,13 +12,13 @@ use sq_storage::{Maintenance, Preparation, Removal, Spares, WalWriter};
 use super::sq::{BackgroundThread, batch, writer_with};
 use super::subject::DurableLog;
 
-/// Bytes of a segment of a log that keeps little.
+/// The segment size of a log with short retention.
 const SHORT_BYTES: u64 = 64 << 20;
 
-/// How often such a log is looked after.
+/// The interval between maintenance passes.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// What becomes of the segments behind the last.
+/// What happens to closed segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Past {
     /// Closed segments are kept.
@@ -29,7 +29,7 @@ pub(super) enum Past {
     WrittenAgain,
 }
 
-/// A log, and the thread that does what no append has to wait for.
+/// A log and its maintenance thread.
 #[derive(Debug)]
 pub(super) struct Turning {
     pub(super) log: Log<OsFileSystem>,
@@ -57,14 +57,14 @@ impl Turning {
         })
     }
 
-    /// One of short segments, each of which is soon purged, that has come to write their files again.
+    /// Opens a log with short segments and writes until it is recycling their files.
     pub(super) fn written_again(dir: &Path, config: LogConfig) -> Result<Self> {
         let turning = Self::open(dir, config, SHORT_BYTES, Past::WrittenAgain)?;
         turning.write(4 * SHORT_BYTES)?;
         Ok(turning)
     }
 
-    /// Appends so many bytes, 1 MiB at a time.
+    /// Appends `bytes` bytes, 1 MiB at a time.
     pub(super) fn write(&self, bytes: u64) -> Result<()> {
         let piece = Bytes::from(vec![0x5a; 1 << 20]);
         for _ in 0..bytes >> 20 {
@@ -85,7 +85,7 @@ impl DurableLog for Turning {
     }
 }
 
-/// Has a log go on in prepared segments, and does what is to become of those behind it.
+/// Prepares successors and disposes of closed segments.
 async fn turn(
     log: Log<OsFileSystem>,
     background: Maintenance<OsFileSystem>,
@@ -93,13 +93,13 @@ async fn turn(
     past: Past,
 ) {
     loop {
-        // What fails is said where it does, and tried again.
+        // Failures are logged and retried.
         let _ = background.run().await;
         let looked = log.with_writer(move |writer, _| Box::pin(look(writer.as_mut(), past)));
         let Ok(preparation) = looked.await else {
             return;
         };
-        // A file that is to be written again is one before the next is prepared; to free one takes long.
+        // Recycling must finish before the next preparation. Deleting is slow, so it runs concurrently.
         let (removed, armed) = if past == Past::WrittenAgain {
             let removed = removal.run().await;
             (removed, arm(&log, preparation).await)
@@ -114,7 +114,7 @@ async fn turn(
     }
 }
 
-/// Lets go of segments but the last, if that is to be, and says what it takes to prepare the next.
+/// Purges closed segments unless they are kept, and returns the next preparation if one is needed.
 async fn look(
     writer: Option<&mut WalWriter<OsFileSystem>>,
     past: Past,
@@ -122,13 +122,13 @@ async fn look(
     let writer = writer?;
     let active = writer.active_segment()?;
     if !writer.take_closed().is_empty() && past != Past::Kept {
-        // Tried again with the next one.
+        // The next purge retries it.
         let _ = writer.purge_to(active.base_offset).await;
     }
     writer.armed().is_none().then(|| writer.preparation(None))
 }
 
-/// Prepares what there is to prepare; `None` once the log is closed.
+/// Runs the preparation, if any, and arms the successor; `None` once the log is closed.
 async fn arm(
     log: &Log<OsFileSystem>,
     preparation: Option<Preparation<OsFileSystem>>,
