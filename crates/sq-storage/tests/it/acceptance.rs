@@ -80,7 +80,7 @@ fn rotates_by_size() {
                     machine.fs.read_file(&closed.path).unwrap().len() as u64
                 );
                 assert!(closed.bytes <= 1000, "{} bytes", closed.bytes);
-                // The write that opened the next one would not have fitted this one.
+                // The write that started the next segment would not have fit in this one.
                 let frame = 64 + 12 + value(n).len() as u64;
                 assert!(
                     closed.bytes + frame + 64 > 1000,
@@ -99,7 +99,7 @@ fn rotates_by_size() {
 
 #[test]
 fn a_record_larger_than_a_segment_gets_one_of_its_own() {
-    // Elsewhere such a batch could never be stored, and the producer retried it for ever.
+    // Rejecting such a batch would make its producer retry forever.
     block_on(async {
         let machine = Machine::new(3).with_segment_bytes(1024);
         let mut log = machine.open().await;
@@ -141,7 +141,7 @@ fn rotates_by_age() {
 
 #[test]
 fn a_wall_clock_set_back_neither_stops_rotation_nor_storms() {
-    // Elsewhere a roll by wall clock stopped, or came with every batch, after NTP set it back.
+    // An NTP step backwards must neither stop age-based rolls nor cause one per batch.
     block_on(async {
         let mut machine = Machine::new(4);
         machine.config.max_segment_age = Duration::from_secs(10);
@@ -183,8 +183,7 @@ fn failed_sync_is_an_error() {
 
 #[test]
 fn failed_sync_does_not_advance_the_offset() {
-    // Elsewhere a second sync of the same file "succeeded", the record was acknowledged, and no
-    // disk ever had it: the kernel had marked the pages clean.
+    // After a failed sync the kernel marks the pages clean, so a retry on the same file succeeds without writing them.
     for failure in SyncFailure::ALL {
         for evict in [false, true] {
             for keep in Keep::ALL {
@@ -222,8 +221,7 @@ fn failed_sync_does_not_advance_the_offset() {
 
 #[test]
 fn a_failed_sync_then_a_restart_without_a_retry() {
-    // The page cache shows a record whose sync failed. Opening adopts it, and then nothing may be
-    // promised before it was written and synced again.
+    // The page cache shows a record whose sync failed. Recovery adopts it, so must rewrite and sync it first.
     for failure in SyncFailure::ALL {
         for keep in Keep::ALL {
             block_on(async {
@@ -267,7 +265,7 @@ fn directory_structure() {
         let log = machine.open_as(&name, u32::MAX).await.unwrap();
         assert_eq!(log.next_offset(), 1);
 
-        // The same first 20 bytes and another length are another topic's file.
+        // The same first 20 bytes with a different length mean another topic's file.
         machine
             .fs
             .write_file(format!("/data/{}/0/{:020}.wal", &name[..30], 0), bytes)
@@ -277,7 +275,7 @@ fn directory_structure() {
     });
 }
 
-/// Appends until the machine stops, with two rotations if it does not.
+/// Appends across two rolls, or until the machine crashes.
 async fn run(machine: &Machine, oracle: &mut Oracle) {
     let Ok(mut log) = machine.try_open().await else {
         assert!(is_crash(&machine.fs));
@@ -295,7 +293,7 @@ async fn run(machine: &Machine, oracle: &mut Oracle) {
     let _ = log.close().await;
 }
 
-/// A machine with small segments, and recovery points in them if that is wanted.
+/// A machine with small segments, and optionally checkpoints.
 fn small(has_points: bool) -> Machine {
     let mut machine = Machine::new(9).with_segment_bytes(1100);
     if has_points {
@@ -332,8 +330,8 @@ fn reopens_where_it_left_off() {
     }
 }
 
-/// Crashes after `at` operations of a run, and after `again` of the opening that follows. Whether
-/// that opening was long enough to be hit.
+/// Crashes after `at` operations of a run, then after `again` operations of recovery. Returns whether the second crash
+/// hit.
 fn crash_twice(stop: Stop, at: u64, again: u64) -> bool {
     block_on(async {
         let machine = small(!again.is_multiple_of(3));
@@ -384,7 +382,7 @@ fn reopens_after_a_tail_torn_at_every_byte() {
         let whole = machine.fs.read_file(segment(0)).unwrap();
         let last = 76 + value(3).len();
         for cut in 0..last {
-            // The record was written up to here, with zeros or nothing behind it.
+            // The record was written up to here, followed by zeros or nothing.
             for pad in [false, true] {
                 let mut bytes = whole[..end + cut].to_vec();
                 if pad {
@@ -412,8 +410,8 @@ fn reopens_after_a_tail_torn_at_every_byte() {
 
 #[test]
 fn dropped_append_is_safe() {
-    // An append that rotates, and one that does not, dropped at every await; then the next append,
-    // and a restart after each kind of stop.
+    // Cancels a rolling and a non-rolling append at every await, then appends again and restarts after each kind of
+    // crash.
     for appended_before in [2, 4] {
         for stop in Stop::ALL {
             for polls in 0.. {
@@ -475,7 +473,7 @@ fn a_dropped_append_ends_its_file_only_if_it_was_writing() {
 
 #[test]
 fn a_segment_that_a_dropped_call_closed_is_told_of_later() {
-    // The call took it out of the list first, and whoever followed the list never heard of it.
+    // A segment closed by a cancelled call must still be reported.
     for polls in 0.. {
         let done = block_on(async {
             let machine = Machine::new(13);
@@ -501,7 +499,7 @@ fn a_segment_that_a_dropped_call_closed_is_told_of_later() {
     }
 }
 
-/// All that a log holds.
+/// A log's offsets and frames.
 async fn content(log: &Writer) -> (u64, u64, Vec<String>) {
     let reader = log.reader();
     let mut frames = Vec::new();
@@ -513,7 +511,7 @@ async fn content(log: &Writer) -> (u64, u64, Vec<String>) {
 
 #[test]
 fn a_recovery_that_is_cut_short_leaves_the_log_of_an_undisturbed_one() {
-    // Also what was never acknowledged is there or not, whatever happens to the opening that finds it.
+    // An interrupted recovery must reach the same result, even for unacknowledged records.
     let mut cut_short = 0;
     for (at, stop) in (3..70)
         .step_by(5)

@@ -24,7 +24,7 @@ fn config(dir: &Path) -> WalConfig {
     }
 }
 
-/// A segment whose frames are of all sizes, so that they lie across every kind of boundary.
+/// A segment with frames of all sizes, so that they cross every kind of boundary.
 async fn segment_bytes(rng: &mut StdRng, largest: usize, total: usize) -> Vec<u8> {
     let fs = Arc::new(InMemoryFileSystem::new(1));
     let topic = TopicName::new("orders").unwrap();
@@ -47,7 +47,7 @@ async fn segment_bytes(rng: &mut StdRng, largest: usize, total: usize) -> Vec<u8
     fs.read_file(segment(0)).unwrap()
 }
 
-/// What opening finds, and what is read then. Of the report, what does not depend on the directory.
+/// Opens and reads the log. Directory-specific parts of the report are left out.
 async fn opened<F: FileSystem>(fs: F, dir: &Path) -> (u64, RecoveryReport, Vec<StoredFrame>) {
     let topic = TopicName::new("orders").unwrap();
     let log = WalWriter::new(Arc::new(fs), config(dir), topic, 7)
@@ -113,7 +113,7 @@ fn a_file_that_is_read_ahead_opens_as_any_other() {
             let bytes = segment_bytes(&mut rng, largest, total).await;
             for pool in sq_sim::test_sample(2, [true, false]) {
                 compare(&bytes, pool).await;
-                // With preallocated space behind it, torn, and rotten.
+                // Followed by preallocated space, torn, and corrupted.
                 compare(&[&bytes[..], &vec![0; 5 << 20]].concat(), pool).await;
                 let cut = rng.random_range(4 << 20..bytes.len());
                 compare(&bytes[..cut], pool).await;
@@ -159,7 +159,7 @@ fn a_range_is_read_ahead_in_order_and_to_its_end() {
                 assert!(read == bytes[50..end]);
                 assert!(ahead.next().await.unwrap().is_empty());
             }
-            // Let go of in the middle.
+            // Dropped midway.
             let mut ahead = file.read_ahead(0..bytes.len() as u64, 4096).unwrap();
             ahead.next().await.unwrap();
             drop(ahead);
@@ -169,8 +169,8 @@ fn a_range_is_read_ahead_in_order_and_to_its_end() {
 
 #[test]
 fn reading_ahead_needs_no_more_threads_than_there_are() {
-    // Each log that was opened had a thread of the pool wait for it, and needed another for a frame that lay across
-    // two pieces. Where all threads waited like that, they did so for ever.
+    // Recovery needs a pool thread for a frame that spans two chunks. If read-ahead parked one thread per log, the pool
+    // would deadlock.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .max_blocking_threads(1)

@@ -12,7 +12,7 @@ use sq_storage::{Action, Reserve, SyncPolicy};
 use crate::disk::Disk;
 use crate::support::{Machine, Stop, block_on, segment, value, values};
 
-/// Room for what must work on a full disk, in bytes.
+/// Bytes reserved for operations that must work on a full disk.
 const RESERVE: u64 = 256 << 10;
 
 async fn open(machine: &Machine) -> Log<Disk> {
@@ -28,7 +28,7 @@ async fn append(log: &Log<Disk>, n: u64) -> Result<u64, AppendError> {
     log.append(None, &value(n), &[], n).await
 }
 
-/// A condition of the disk: how it comes about. It ends when faults, limits and all are lifted.
+/// Starts a disk condition, which lasts until faults and limits are cleared.
 type Begin = fn(&Machine);
 
 fn always(machine: &Machine, effect: Effect, kinds: &[OpKind]) {
@@ -121,7 +121,7 @@ fn when_a_condition_ends_the_log_goes_on_without_a_restart() {
                 assert!(refused > 0, "{name} was not felt");
                 lift(&machine);
                 if let Err(error) = append(&log, 200).await {
-                    // After several files in a row it is for someone to say that it may go on.
+                    // After several failed files in a row, writes must be re-enabled explicitly.
                     assert_eq!(error.action(), Action::Reopen, "{name}: {error}");
                     let allow = |writer: &mut Option<_>| -> Option<()> {
                         let writer: &mut sq_storage::WalWriter<Disk> = writer.as_mut()?;
@@ -161,7 +161,7 @@ fn when_a_condition_ends_the_log_goes_on_without_a_restart() {
 
 #[test]
 fn out_of_handles_at_a_roll_one_roll_happens_when_there_are_some() {
-    // Elsewhere the roll panicked, or the topic hung with no reason given.
+    // The roll must neither panic nor hang without an error.
     block_on(async {
         let machine = Machine::new(20).with_segment_bytes(2000);
         let log = open(&machine).await;
@@ -191,7 +191,7 @@ fn out_of_handles_at_a_roll_one_roll_happens_when_there_are_some() {
     });
 }
 
-/// A segment had room and was too old, and there was no handle for the next one: every append was refused.
+/// A segment past its age limit must keep accepting appends if there is no handle for the next one.
 #[test]
 fn out_of_handles_a_segment_outlives_its_age() {
     block_on(async {
@@ -218,8 +218,7 @@ fn out_of_handles_a_segment_outlives_its_age() {
 
 #[test]
 fn too_many_open_files_are_told_lose_nothing_and_end() {
-    // The process's limit and the system's are two errors of open(2), and the same to a log: no file was
-    // touched, and there is nothing to set aside.
+    // `EMFILE` and `ENFILE` are the same to a log: no file was touched, so none is set aside.
     for errno in [Errno::TooManyOpenFiles, Errno::TooManyOpenFilesInSystem] {
         block_on(async {
             let machine = Machine::new(23).with_segment_bytes(1000);
@@ -248,7 +247,7 @@ fn too_many_open_files_are_told_lose_nothing_and_end() {
                     assert!(stored.len() < 100);
                 }
                 lift(&machine);
-                // What was refused comes back, and has the offset that it would have had.
+                // A retry gets the offset that the rejected append would have had.
                 let next = stored.len() as u64;
                 assert_eq!(
                     append(&log, next).await.unwrap(),
@@ -271,7 +270,7 @@ fn too_many_open_files_are_told_lose_nothing_and_end() {
     }
 }
 
-/// Gives the log a reserve of so many bytes.
+/// Gives the log a reserve of `bytes` bytes.
 pub(crate) async fn with_reserve(machine: &mut Machine, bytes: u64) -> Reserve {
     let fs: Arc<dyn FileSystem> = Arc::new(Disk::new(&machine.fs, machine.habits));
     let clock: Arc<dyn Clock> = Arc::new(machine.clock.clone());
@@ -287,8 +286,8 @@ pub(crate) async fn with_reserve(machine: &mut Machine, bytes: u64) -> Reserve {
 
 #[test]
 fn a_reserve_that_was_being_taken_again_gives_back_what_it_got() {
-    // An allocation that fails may keep all that there was. Where its caller was dropped it did, and as the reserve was
-    // given back already, nothing could be deleted any more to make room.
+    // A failed allocation may keep all free space. If a cancelled caller leaked it while the reserve was released,
+    // nothing could be deleted to make room.
     block_on(async {
         for (seed, polls) in (0..8).flat_map(|seed| (0..20).map(move |polls| (seed, polls))) {
             let mut machine = Machine::new(seed);
@@ -307,7 +306,7 @@ fn a_reserve_that_was_being_taken_again_gives_back_what_it_got() {
 
 #[test]
 fn on_a_full_disk_the_reserve_is_for_everything_but_appends() {
-    // Elsewhere nothing could be deleted or closed any more, since that took room as well.
+    // Deleting and closing need space too.
     block_on(async {
         let mut machine = Machine::new(21).with_segment_bytes(64 << 10);
         machine.fs.set_free_space(Some(700 << 10));
@@ -326,8 +325,8 @@ fn on_a_full_disk_the_reserve_is_for_everything_but_appends() {
         assert!(reserve.is_given_back());
         let room = machine.fs.free_space().unwrap();
         assert!(room >= RESERVE, "{room}");
-        // However often it is tried, appends use none of it up. Nor is it taken again for as long as there is no
-        // more room than its own: once a second it was, and the next append found the disk full.
+        // Retried appends never consume the reserve. It is not reacquired while only its own space is free, or the next
+        // append would find the disk full.
         for _ in 0..20 {
             match append(&log, 0).await {
                 Err(AppendError::Failed { error, .. }) => {
@@ -339,7 +338,7 @@ fn on_a_full_disk_the_reserve_is_for_everything_but_appends() {
             assert_eq!(machine.fs.free_space().unwrap(), room);
             machine.clock.advance(Duration::from_millis(200));
         }
-        // Sealing, and what it leaves to be done, works.
+        // Sealing and its follow-up work succeed.
         let sealed = log.with_writer(|writer, _| {
             Box::pin(async move { writer.as_mut()?.close_active_segment().await.ok().flatten() })
         });
@@ -347,7 +346,7 @@ fn on_a_full_disk_the_reserve_is_for_everything_but_appends() {
         log.close().await.unwrap();
         assert_eq!(values(&log.reader()).await, stored);
 
-        // Room comes back: no restart is needed, and the reserve is taken again first.
+        // Once space is freed, the reserve is reacquired first and appends resume without a restart.
         let log = open(&machine).await;
         machine.fs.set_free_space(Some(2 << 20));
         machine.clock.advance(Duration::from_secs(1));
@@ -360,8 +359,8 @@ fn on_a_full_disk_the_reserve_is_for_everything_but_appends() {
     });
 }
 
-/// What was acknowledged had to be written anew as its sync failed, and the disk was full. Only an append gave the
-/// reserve back: where nobody appended any more, the records stayed in memory however often a sync was called.
+/// Acknowledged records must be rewritten after a failed sync, on a full disk. A sync must release the reserve too, or
+/// an idle log would keep them only in memory.
 #[test]
 fn what_is_acknowledged_becomes_durable_on_a_full_disk_without_an_append() {
     for closes in [false, true] {
@@ -393,8 +392,7 @@ fn what_is_acknowledged_becomes_durable_on_a_full_disk_without_an_append() {
 
 #[test]
 fn a_full_disk_lets_go_of_old_segments_while_records_wait_to_be_synced() {
-    // Those had no place to go to before there was room for another segment, and nothing made room before they were
-    // synced.
+    // Unsynced records need space for a new segment, so freeing space must not wait for their sync.
     block_on(async {
         let mut machine = Machine::new(25);
         machine.config.sync = SyncPolicy::Every(Duration::from_mins(1));
@@ -422,8 +420,8 @@ fn a_full_disk_lets_go_of_old_segments_while_records_wait_to_be_synced() {
 
 #[test]
 fn one_log_without_room_for_its_next_segment_takes_no_reserve_from_the_others() {
-    // The reserve was given back for it and taken again for the others, once a second, and in between all appends were
-    // refused, those to segments that have their room already as well.
+    // Releasing and reacquiring the reserve for that log would reject all appends in between, even to allocated
+    // segments.
     block_on(async {
         let mut machine = Machine::new(26).with_segment_bytes(4 * RESERVE);
         let reserve = with_reserve(&mut machine, RESERVE).await;
@@ -442,7 +440,7 @@ fn one_log_without_room_for_its_next_segment_takes_no_reserve_from_the_others() 
 
 #[test]
 fn a_restart_on_a_disk_that_is_nearly_full_keeps_its_reserve() {
-    // Appends to segments that had their room went on before it, and were refused after it.
+    // Appends to allocated segments work before the restart, so they must work after it.
     block_on(async {
         let mut machine = Machine::new(27);
         for (free, is_given_back) in [(None, false), (Some(RESERVE / 64), false), (Some(0), true)] {
@@ -462,7 +460,7 @@ fn a_program_starts_on_a_full_disk() {
         drop(log);
         machine.fs.power_loss(Keep::None);
         machine.fs.set_free_space(Some(0));
-        // The directory is there; the reserve gets its name and no room.
+        // The directory exists, so the reserve file is created but gets no space.
         let reserve = with_reserve(&mut machine, RESERVE).await;
         assert!(reserve.is_given_back());
         let log = open(&machine).await;

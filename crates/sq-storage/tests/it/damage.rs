@@ -26,7 +26,7 @@ fn frame_len(n: u64) -> usize {
     76 + value(n).len()
 }
 
-/// A frame laid out by hand.
+/// Encodes a frame directly.
 pub(crate) fn frame(
     id: u64,
     ordinal: u32,
@@ -63,8 +63,7 @@ pub(crate) fn file(frames: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
 
 #[test]
 fn a_stale_frame_behind_a_torn_one_is_never_taken_up() {
-    // Elsewhere recovery went on past a torn record and adopted an older one with a lower offset;
-    // offsets that had been read were given again.
+    // Scanning past a torn record and adopting an older one would reassign offsets that were already read.
     block_on(async {
         let machine = Machine::new(20);
         let frames = (0..50).map(|n| frame(77, 0, n, n, &value(n)));
@@ -104,8 +103,7 @@ fn a_frame_that_skips_offsets_does_not_continue_the_log() {
 
 #[test]
 fn frames_of_another_segment_in_a_reused_file_are_not_records() {
-    // Elsewhere a preallocated file still held the records of its earlier life, and replay took
-    // them for new ones.
+    // Replay must not mistake a reused file's old records for new ones.
     block_on(async {
         let machine = Machine::new(21);
         let old = file((0..100).map(|n| frame(1, 0, n, n, &value(n))));
@@ -116,7 +114,7 @@ fn frames_of_another_segment_in_a_reused_file_are_not_records() {
         assert_eq!(log.next_offset(), 503);
         assert_eq!(log.append(None, b"next", &[], 0).await.unwrap(), 503);
 
-        // Nor where the old frames continue the offsets exactly.
+        // Even if the old frames continue the offsets exactly.
         let machine = Machine::new(21);
         let mixed = (0..3).map(|n| frame(2, 1, n, n, &value(n)));
         let mixed = file(mixed.chain((3..6).map(|n| frame(1, 0, n, n, &value(n)))));
@@ -150,8 +148,7 @@ fn a_frame_forged_inside_a_value_is_no_evidence() {
 
 #[test]
 fn pages_that_reached_the_disk_out_of_order_are_an_unacknowledged_tail() {
-    // Elsewhere the second of two appended pages was on disk and the first was not, and start-up
-    // aborted. Or a record was half there, across a page.
+    // The second of two appended pages reached the disk without the first, or half of a record that spans pages did.
     let batch = |n: u8, len: usize| Batch {
         payload: vec![vec![n; len].into()],
         record_count: 1,
@@ -191,7 +188,7 @@ fn pages_that_reached_the_disk_out_of_order_are_an_unacknowledged_tail() {
 
 #[test]
 fn a_record_of_which_only_the_first_sectors_are_there_is_a_tear() {
-    // Elsewhere a half-written record across a page boundary of a preallocated file broke start-up.
+    // A half-written record across a page boundary of a preallocated file must not fail recovery.
     block_on(async {
         for sectors in 0..8 {
             let machine = Machine::new(24);
@@ -203,7 +200,7 @@ fn a_record_of_which_only_the_first_sectors_are_there_is_a_tear() {
             let first = SEGMENT_HEADER_LEN + 76 + 3000;
             bytes[(first + 64 + sectors * 512).min(whole.len())..].fill(0);
             bytes.resize(65536, 0);
-            // Old bytes behind a zero sector, valid but of another life.
+            // After a zeroed sector, a valid frame from the file's previous use.
             bytes.splice(20_000..20_000, frame(4, 0, 1, 0, b"old"));
             machine.fs.write_file(segment(0), bytes).unwrap();
             let mut log = machine.open().await;
@@ -216,8 +213,8 @@ fn a_record_of_which_only_the_first_sectors_are_there_is_a_tear() {
 
 #[test]
 fn a_successor_that_survived_its_predecessors_tail_is_set_aside() {
-    // The old segment's tail was not durable when the new one's first bytes already were; after a
-    // crash there was a hole between them. Laid out by hand: the writer syncs the old one first.
+    // The new segment's first bytes were durable before the old one's tail, so a crash left a gap. The files are built
+    // directly, because the writer syncs the old segment first.
     block_on(async {
         let machine = Machine::new(25);
         machine
@@ -250,11 +247,11 @@ fn a_successor_that_survived_its_predecessors_tail_is_set_aside() {
 
 #[test]
 fn a_segment_that_was_set_aside_does_not_come_back() {
-    // Its new name was not durable. The log went on in the old segment, past the offset at which the
-    // other began; the power brought that back, and it hid what had been acknowledged behind it.
+    // The rename must be durable. Otherwise a power loss restores the segment after the old one has grown past its
+    // base, and hides acknowledged records.
     block_on(async {
         let mut machine = Machine::new(36);
-        // The frames laid out by hand are old.
+        // These frames have old timestamps.
         machine.config.max_segment_age = Duration::MAX;
         let old = file((0..9).map(|n| frame(1, 0, n, n, &value(n))));
         let later = file((10..12).map(|n| frame(2, 1, n, 9, b"later")));
@@ -315,7 +312,7 @@ fn a_successor_that_says_the_lost_tail_was_committed_is_damage() {
     });
 }
 
-/// The offsets that can be read; the others of the log must answer with the damage.
+/// The readable offsets. All others must report damage.
 async fn readable(reader: &Reader) -> Vec<u64> {
     let mut offsets = Vec::new();
     for offset in reader.start_offset()..reader.end_offset() {
@@ -349,7 +346,7 @@ async fn of_three_segments(machine: &Machine) -> (Writer, Vec<PathBuf>) {
     (log, segments)
 }
 
-/// The same once it is closed.
+/// The same log, closed.
 async fn three_segments(machine: &Machine) -> Vec<PathBuf> {
     let (log, segments) = of_three_segments(machine).await;
     log.close().await.unwrap();
@@ -358,7 +355,7 @@ async fn three_segments(machine: &Machine) -> Vec<PathBuf> {
 
 #[test]
 fn a_segment_that_is_gone_is_named() {
-    // Elsewhere recovery skipped a segment it could not open and replayed the ones behind it.
+    // Recovery must not silently skip a segment and replay later ones.
     block_on(async {
         for gone in 0..3 {
             let machine = Machine::new(27).with_segment_bytes(1100);
@@ -370,7 +367,7 @@ fn a_segment_that_is_gone_is_named() {
             assert_eq!(error.action(), sq_storage::Action::Repair);
             assert_eq!(machine.segments().len(), 2);
 
-            // Told to, it serves what is around it.
+            // If configured to, it serves the other segments.
             let bases = [0, 5, 8, 9];
             let mut machine = machine;
             machine.config.serve_around_missing = true;
@@ -397,8 +394,7 @@ fn a_segment_that_is_gone_is_named() {
     });
 }
 
-/// A log whose newest segment is gone after a crash, opened around that: nothing says how much it held, so it goes
-/// on at offset 8.
+/// Opens a log whose newest segment is missing after a crash. Its length is unknown, so the log resumes at offset 8.
 async fn around_the_newest(seed: u64) -> (Machine, Writer) {
     let mut machine = Machine::new(seed).with_segment_bytes(1100);
     let (log, segments) = of_three_segments(&machine).await;
@@ -417,9 +413,8 @@ async fn append_up_to(log: &mut Writer, end: u64) {
     }
 }
 
-/// Opened around a newest segment that was gone, the log went on in a file that took its name. Before the manifest
-/// told of that one, its frames passed for another segment's after a crash; and once the lost segment was purged,
-/// its removal took the file.
+/// If the next file reused the missing segment's name, a crash before the manifest update would misattribute its
+/// frames, and purging the lost segment would delete it.
 #[test]
 fn what_follows_a_segment_that_is_gone_has_a_name_of_its_own() {
     for purges in [false, true] {
@@ -438,7 +433,7 @@ fn what_follows_a_segment_that_is_gone_has_a_name_of_its_own() {
     }
 }
 
-/// The same where that file was a successor that a crash kept from getting its name.
+/// The same for a successor that was not renamed before a crash.
 #[test]
 fn a_successor_never_gets_the_name_of_a_segment_that_is_gone() {
     block_on(async {
@@ -456,8 +451,7 @@ fn a_successor_never_gets_the_name_of_a_segment_that_is_gone() {
     });
 }
 
-/// A line of the manifest said that a segment has 2^64 - 1 bytes. Whoever summed up the segments' bytes stopped
-/// there, or let go of everything.
+/// A manifest entry claiming 2^64 - 1 bytes must not overflow the total size or make retention delete everything.
 #[test]
 fn a_length_that_no_file_has_spoils_no_sum() {
     block_on(async {
@@ -483,8 +477,7 @@ fn a_length_that_no_file_has_spoils_no_sum() {
     });
 }
 
-/// Opens a log in which one bit is flipped at `place`, counted from its start, in every fourth of 1,000 records of a
-/// kilobyte, and looks at how much is read for it.
+/// Flips a bit at byte `place` of every fourth of 1,000 records of 1 KB, then checks how much recovery reads.
 async fn open_with_rot_all_over(place: u64, bit: u8) {
     let mut machine = Machine::new(42).with_segment_bytes(2 << 20);
     machine.config.recovery_point_bytes = 0;
@@ -512,15 +505,13 @@ async fn open_with_rot_all_over(place: u64, bit: u8) {
 
 #[test]
 fn what_opening_reads_of_a_segment_does_not_grow_with_each_damaged_place() {
-    // Behind each damaged frame a whole megabyte was read, and another one to go on: a segment with rot all over took
-    // minutes to open.
+    // Reading 2 MB after each damaged frame would make a widely corrupted segment take minutes to open.
     block_on(open_with_rot_all_over(80, 0));
 }
 
 #[test]
 fn a_length_that_can_not_be_costs_no_read() {
-    // One flipped bit made a frame of a kilobyte say that it had a gigabyte, and all that was left of the segment
-    // was read into memory for it, twice.
+    // One flipped bit makes a 1 KB frame claim 1 GB. That must not load the rest of the segment into memory.
     block_on(async {
         for bit in [4, 6] {
             open_with_rot_all_over(0, bit).await;
@@ -530,7 +521,7 @@ fn a_length_that_can_not_be_costs_no_read() {
 
 #[test]
 fn the_greatest_timestamp_is_that_of_a_record_that_can_be_read() {
-    // Where the record with the greatest one had rotted, the log was said to be empty.
+    // The log must not appear empty when the record with the highest timestamp is corrupt.
     block_on(async {
         let machine = Machine::new(36);
         let mut log = machine.open().await;
@@ -573,7 +564,7 @@ fn a_sealed_segment_that_is_too_short_is_named() {
 
 #[test]
 fn a_manifest_of_no_bytes_costs_a_scan_and_nothing_else() {
-    // Elsewhere an empty main file beside a valid log made recovery wipe the log.
+    // An empty manifest beside a valid log must not make recovery wipe the log.
     block_on(async {
         for bytes in [Vec::new(), b"SQMF".to_vec(), vec![0; 500], vec![0xff; 500]] {
             let machine = Machine::new(29).with_segment_bytes(1100);
@@ -589,7 +580,7 @@ fn a_manifest_of_no_bytes_costs_a_scan_and_nothing_else() {
                 (0..9).map(value).collect::<Vec<_>>()
             );
             assert_eq!(machine.segments(), segments);
-            // The next segment makes it whole again.
+            // The next roll repairs the manifest.
             log.append(None, &vec![0; 800], &[], 0).await.unwrap();
             drop(log);
             assert_eq!(machine.open().await.recovery_report().segments_scanned, 1);
@@ -599,8 +590,8 @@ fn a_manifest_of_no_bytes_costs_a_scan_and_nothing_else() {
 
 #[test]
 fn every_flipped_bit_is_noticed_or_harmless() {
-    // Every byte of every file, header and padding too. Acknowledged records are either read back
-    // or their damage is reported; none is missing silently, none is another's.
+    // Covers every byte of every file, including headers and padding. Each acknowledged record is read back intact or
+    // reported as damaged.
     let files = block_on(async {
         let machine = Machine::new(30).with_segment_bytes(1100);
         three_segments(&machine).await;
@@ -664,7 +655,7 @@ fn rot_behind_which_a_later_frame_tells_is_damage_not_a_tear() {
                 machine.fs.read_file(segment(0)).unwrap()[at],
                 before[at] ^ 8
             );
-            // The log goes on, in another file, and opens again as it is.
+            // The log continues in a new file and reopens unchanged.
             assert_eq!(log.append(None, b"next", &[], 0).await.unwrap(), 5);
             drop(log);
             let log = machine.open().await;
@@ -686,12 +677,12 @@ fn rot_behind_which_a_later_frame_tells_is_damage_not_a_tear() {
     });
 }
 
-/// A record held 10 MiB of zeros. A bit of its header flipped, and by then a frame was not allowed to be that large. So
-/// many zeros passed for the end of the log: what stood behind them was not found, and its offset was given again.
+/// A record holds 10 MiB of zeros, its header is corrupted, and the frame size limit is then lowered. The zeros must
+/// not pass for the log end, or later offsets would be reassigned.
 #[test]
 fn damage_to_a_frame_that_is_larger_than_any_may_be_today_is_not_a_tear() {
     block_on(async {
-        // Of its offset, and of its length, which is a fifth then.
+        // Corrupt its offset, then its length, which shrinks to a fifth.
         for (byte, bit) in [(20, 0), (1, 7)] {
             let mut machine = Machine::new(45).with_segment_bytes(64 << 20);
             machine.config.max_frame_bytes = 64 << 20;
@@ -713,8 +704,8 @@ fn damage_to_a_frame_that_is_larger_than_any_may_be_today_is_not_a_tear() {
 
 #[test]
 fn rot_while_a_segment_is_open_hides_no_neighbour() {
-    // The places of frames were known from the time before, one for every 32 KiB. A reader walked
-    // from such a place into the damage, and what stood behind it was out of reach until a restart.
+    // The index, one entry per 32 KiB, predates the damage. A reader that scans from an entry into the damage must
+    // still reach the frames after it.
     for sealed in [false, true] {
         block_on(async {
             let machine = Machine::new(35);
@@ -746,8 +737,8 @@ fn rot_while_a_segment_is_open_hides_no_neighbour() {
 
 #[test]
 fn that_a_segment_was_begun_tells_what_the_one_before_it_held() {
-    // The older one's last record rotted, and so did the line that says where it ends. The newer one
-    // holds nothing yet; only its own line tells that everything before it was acknowledged.
+    // The older segment's last record and the manifest entry with its end are both corrupt. The newer one is empty, so
+    // only its entry proves that everything before it was acknowledged.
     block_on(async {
         let machine = Machine::new(37).with_segment_bytes(1100);
         let mut log = machine.open().await;
@@ -763,7 +754,7 @@ fn that_a_segment_was_begun_tells_what_the_one_before_it_held() {
         machine.fs.power_loss(Keep::None);
         let at = SEGMENT_HEADER_LEN + (0..4).map(frame_len).sum::<usize>() + 70;
         machine.fs.flip_bit(segment(0), at as u64, 3).unwrap();
-        // Behind the header, the older one's first line.
+        // The older segment's first entry follows the header.
         let manifest = PathBuf::from(DIR).join("manifest");
         machine.fs.flip_bit(&manifest, 8 + 64 + 30, 0).unwrap();
         for _ in 0..2 {
@@ -826,7 +817,7 @@ fn a_segment_of_another_format_is_refused_unless_the_manifest_knows_it() {
 
 #[test]
 fn a_header_only_segment_is_no_damage() {
-    // Elsewhere a clean restart reported an active segment without records as corrupt.
+    // A clean restart must not report an empty active segment as corrupt.
     block_on(async {
         for bytes in [file([]), file([])[..10].to_vec(), Vec::new(), vec![0; 8192]] {
             let machine = Machine::new(32);
@@ -846,8 +837,7 @@ fn a_header_only_segment_is_no_damage() {
 
 #[test]
 fn a_second_write_that_reached_the_disk_before_the_first_is_no_record_and_hinders_no_start() {
-    // Two appends reached the disk in the wrong order before the power failed: where the first should be
-    // there were zeros, and start-up gave up on what it found behind them.
+    // Two appends reached the disk out of order before a power loss, leaving zeros in place of the first.
     block_on(async {
         let machine = Machine::new(61);
         let frames: Vec<_> = [20, 4_000, 4_242]
@@ -873,19 +863,19 @@ fn a_second_write_that_reached_the_disk_before_the_first_is_no_record_and_hinder
     });
 }
 
-/// What happens to the last file of a log while nobody has it open.
+/// Damage to a closed log's last file.
 #[derive(Clone, Copy, Debug)]
 enum Lost {
     /// The file ends in the middle of a frame.
     Half,
-    /// From a frame on there are zeros.
+    /// Zeros from a frame onward.
     Zeroed,
-    /// There is no byte left.
+    /// The file is empty.
     All,
 }
 
 impl Lost {
-    /// Does it to a file in which a record begins at `position`.
+    /// Damages a file in which a record begins at `position`.
     fn strike(self, machine: &Machine, path: &Path, position: usize) {
         let mut bytes = machine.fs.read_file(path).unwrap();
         match self {
@@ -899,8 +889,8 @@ impl Lost {
 
 #[test]
 fn a_log_that_was_closed_says_what_it_lost_since_and_gives_no_offset_again() {
-    // The end of the last segment was gone after a clean stop, the file restored from an older copy. That passed for
-    // a write that was cut short, and the next records got offsets that consumers had read others under.
+    // The last segment loses its tail after a clean shutdown, as in a restore from an older copy. Treating that as a
+    // torn write would reassign offsets that consumers have read.
     for lost in [Lost::Half, Lost::Zeroed, Lost::All] {
         for purged in [0, 3] {
             block_on(async {
@@ -964,7 +954,7 @@ fn what_a_truncation_took_from_a_log_that_was_closed_is_no_loss() {
     });
 }
 
-/// Zeroes the file of a log of ten records from the seventh on, and says where the next opening goes on.
+/// Zeroes a ten-record log from the seventh record on, and returns the next offset after reopening.
 async fn after_a_loss(machine: &Machine) -> u64 {
     machine.fs.clear_faults();
     machine.fs.set_free_space(None);
@@ -975,7 +965,7 @@ async fn after_a_loss(machine: &Machine) -> u64 {
 
 #[test]
 fn a_log_that_could_not_note_where_it_ended_does_not_say_that_it_was_closed() {
-    // The manifest could not be written, and that was not told: a loss after that passed for a crash's.
+    // Close must report a failed manifest write, because a later loss would then look like a crash.
     for errno in [Errno::Io, Errno::NoSpace] {
         block_on(async {
             let machine = Machine::new(93);
@@ -992,7 +982,7 @@ fn a_log_that_could_not_note_where_it_ended_does_not_say_that_it_was_closed() {
             assert_eq!(after_a_loss(&machine).await, 6);
         });
     }
-    // What is only tidying up holds up nothing, and on a full disk there is room for it.
+    // Failed cleanup does not fail the close, and a full disk leaves room for it.
     for is_full in [false, true] {
         block_on(async {
             let mut machine = Machine::new(94);

@@ -10,30 +10,30 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use sq_sim::{DirEntry, DurableWriteError, FileHandle, FileLock, FileSystem, InMemoryFileSystem};
 
-/// How a process uses its disk; by default as it was told to.
+/// How a process performs I/O. The default passes calls through unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Habits {
-    /// An operation goes on when its future is dropped, as on a pool of threads.
+    /// A cancelled operation still runs, as on a thread pool.
     pub(crate) detached: bool,
-    /// How often zeroing gives way before it takes place.
+    /// How often zeroing yields before it takes effect.
     pub(crate) zero_lag: usize,
     pub(crate) bad: Option<BadHabit>,
 }
 
-/// What loses data.
+/// A bug that loses data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BadHabit {
     /// Directories are never synced.
     ForgetsDirectories,
-    /// A sync that failed is tried once more on the same file.
+    /// A failed sync is retried on the same file.
     RetriesSyncs,
-    /// Bytes that the file seems to have already are not written again.
+    /// Writes of bytes that the file appears to hold already are skipped.
     SkipsKnownBytes,
-    /// A segment takes its name from a file that has it.
+    /// A segment overwrites an existing file with its name.
     OverwritesNames,
 }
 
-/// The disk of one process: dead for good when that dies.
+/// One process's view of the disk. It fails permanently once the process dies.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     fs: Arc<dyn FileSystem>,
@@ -161,7 +161,7 @@ impl DiskFile {
         self.habits.run(work(self.clone())).await
     }
 
-    /// Whether a write may be left out.
+    /// Whether to skip a write.
     async fn has(&self, offset: u64, data: &[Bytes]) -> bool {
         let wanted = data.concat();
         self.habits.bad == Some(BadHabit::SkipsKnownBytes)

@@ -10,7 +10,7 @@ use crate::support::{DIR, Machine, Stop, block_on, segment, value, values};
 
 #[test]
 fn a_close_whose_sync_fails_removes_nothing_and_claims_nothing() {
-    // Elsewhere a clean close removed the log although the sync just before had failed.
+    // A close must not delete anything after a failed sync.
     block_on(async {
         let machine = Machine::new(40);
         let mut log = machine.open().await;
@@ -34,8 +34,7 @@ fn a_close_whose_sync_fails_removes_nothing_and_claims_nothing() {
 
 #[test]
 fn a_new_segments_name_is_durable_before_its_first_record_is_acknowledged() {
-    // Elsewhere the bytes were synced and acknowledged, the directory was not, and the file was
-    // gone after a power loss.
+    // Without a directory sync, a power loss would remove a file with acknowledged records.
     block_on(async {
         let machine = Machine::new(41).with_segment_bytes(900);
         let mut log = machine.open().await;
@@ -54,8 +53,8 @@ fn a_new_segments_name_is_durable_before_its_first_record_is_acknowledged() {
 
 #[test]
 fn nothing_lands_behind_a_write_that_was_cut_short() {
-    // Elsewhere the file was opened for appending: a few bytes got in before the disk was full, the
-    // next good record landed behind them, and the tear in the middle could not be repaired.
+    // A full disk cuts a write short. A record appended after the fragment would leave an unrepairable tear in
+    // mid-file.
     let len = 76 + value(1).len() as u64;
     for bytes in 0..len {
         for cut_fails in [false, true] {
@@ -112,7 +111,7 @@ fn a_write_that_fails_for_want_of_anything_but_space_ends_its_file() {
 
 #[test]
 fn a_full_disk_refuses_appends_and_nothing_else() {
-    // Elsewhere a node could not even start on a full disk.
+    // A node must be able to start on a full disk.
     block_on(async {
         let machine = Machine::new(43);
         let mut log = machine.open().await;
@@ -139,8 +138,8 @@ fn a_full_disk_refuses_appends_and_nothing_else() {
     });
 }
 
-/// A roll had created the next file and no more when the process ended. On a disk that was full by then there was no
-/// room for the file's header, and the log did not open.
+/// The process died just after a roll created the next file. The log must open even without space for that file's
+/// header.
 #[test]
 fn a_full_disk_opens_a_log_whose_newest_segment_is_empty() {
     block_on(async {
@@ -193,7 +192,7 @@ fn a_full_disk_that_gets_room_again_needs_no_restart() {
 
 #[test]
 fn a_roll_that_fails_is_undone() {
-    // Elsewhere a failed roll left a half-made segment, and writes went on into it.
+    // Writes must not go to the partial segment of a failed roll.
     for (kind, errno) in [
         (OpKind::CreateNew, Errno::TooManyOpenFiles),
         (OpKind::CreateNew, Errno::NoSpace),
@@ -297,7 +296,7 @@ fn several_poisoned_files_in_a_row_make_it_read_only_until_told_otherwise() {
             oracle.check(&machine.open().await).await;
         }
         assert_eq!(oracle.end(), 2);
-        // Files that hold nothing that was acknowledged are gone, the others stay.
+        // Only files without acknowledged records are removed.
         assert_eq!(machine.segments().len(), 2, "{:?}", machine.segments());
     });
 }
@@ -374,7 +373,7 @@ fn what_can_never_be_appended_is_refused_for_good() {
 
 #[test]
 fn batches_of_the_greatest_counts_pass_every_32_bit_limit() {
-    // Elsewhere an offset minus its segment's base did not fit 31 bits, and index entries wrapped.
+    // An offset relative to its segment's base may exceed 31 bits; index entries must not wrap.
     block_on(async {
         let machine = Machine::new(50);
         let mut log = machine.open().await;
@@ -418,14 +417,14 @@ async fn poisoned_at_its_first_record(
             .path(PathPattern::Exactly(segment(1))),
     );
     oracle.append(&mut log, value(1)).await.unwrap_err();
-    // A manifest that can't be synced is told.
+    // Close reports a failed manifest sync.
     let _ = log.close().await;
 }
 
 #[test]
 fn a_removed_segment_that_comes_back_is_not_taken_for_more_than_it_was() {
-    // Opening removed a segment in which nothing was acknowledged and dropped it from the manifest.
-    // The removal was not durable, the file came back with the power, and its failed record with it.
+    // Recovery removes a segment with no acknowledged records and drops it from the manifest. If the removal is not
+    // durable, a power loss restores the file and its failed record.
     for keep in Keep::ALL {
         block_on(async {
             let machine = Machine::new(51);
@@ -448,8 +447,8 @@ fn a_removed_segment_that_comes_back_is_not_taken_for_more_than_it_was() {
 
 #[test]
 fn a_new_segment_under_a_removed_ones_name_is_not_taken_for_it() {
-    // The manifest still said that the segment of that name was empty, the line of the new one could
-    // not be written, and opening removed a file full of acknowledged records.
+    // The manifest still lists that name as empty, and the new entry cannot be written. Recovery must not delete the
+    // new file's acknowledged records.
     block_on(async {
         let machine = Machine::new(52);
         let mut oracle = Oracle::default();
@@ -478,8 +477,8 @@ fn a_new_segment_under_a_removed_ones_name_is_not_taken_for_it() {
 
 #[test]
 fn no_file_is_removed_on_the_word_of_a_manifest_that_may_not_be_durable() {
-    // The line that said "empty" was in the page cache only, its sync had failed. Opening read it,
-    // removed the file, and after a power loss the manifest missed a segment.
+    // The entry that marks the segment empty is only in the page cache, since its sync failed. Deleting the file would
+    // leave the manifest missing a segment after a power loss.
     for failure in SyncFailure::ALL {
         for keep in Keep::ALL {
             block_on(async {
@@ -503,14 +502,13 @@ fn no_file_is_removed_on_the_word_of_a_manifest_that_may_not_be_durable() {
 
 #[test]
 fn a_seal_counts_no_mark_that_was_not_synced() {
-    // The seal's length took in a mark that was written when the partition was idle. It was lost with
-    // the power, and the next opening found the segment too short.
+    // If the sealed length included an unsynced idle marker, a power loss would leave the segment too short.
     for keep in Keep::ALL {
         block_on(async {
             let machine = Machine::new(54);
             let mut log = machine.open().await;
             let mut oracle = Oracle::default();
-            // The mark lies beyond the page that the record's write padded.
+            // The sync marker lies beyond the page that the record's write padded.
             oracle
                 .append(&mut log, vec![7; 4096 - 32 - 76])
                 .await
@@ -529,8 +527,7 @@ fn a_seal_counts_no_mark_that_was_not_synced() {
 
 #[test]
 fn no_manifest_line_is_written_behind_one_that_failed() {
-    // A line behind a torn one could be read, and the torn one not: its segment would be scanned at
-    // every opening from then on, and the manifest be reported as damaged after a full disk.
+    // A valid entry after a torn one would make every open scan that segment and report a damaged manifest.
     block_on(async {
         let machine = Machine::new(55).with_segment_bytes(900);
         let mut log = machine.open().await;
@@ -558,8 +555,8 @@ fn no_manifest_line_is_written_behind_one_that_failed() {
 
 #[test]
 fn a_manifest_that_lacks_a_segment_is_written_anew_with_the_next_line() {
-    // Its lines could not be written, and then the process ended. Lines that are only added to such a
-    // manifest leave out for ever what it lacks.
+    // The process died after its manifest writes failed. Only appending to that manifest would omit the segment
+    // forever.
     block_on(async {
         let machine = Machine::new(56).with_segment_bytes(900);
         let mut log = machine.open().await;
@@ -585,8 +582,8 @@ fn a_manifest_that_lacks_a_segment_is_written_anew_with_the_next_line() {
 
 #[test]
 fn a_segment_that_is_begun_again_is_not_the_empty_one_it_was() {
-    // Whoever has ids of its own may begin a segment again of which a restart left nothing. The manifest still had
-    // the first one as empty, and the next opening removed the file of the second with all that was acknowledged.
+    // A caller with its own ids may begin a segment again that a restart left empty. The stale manifest entry must not
+    // make recovery delete the new file.
     for stop in Stop::ALL {
         block_on(async {
             let mut machine = Machine::new(60);
@@ -616,7 +613,7 @@ fn a_segment_that_is_begun_again_is_not_the_empty_one_it_was() {
 
 #[test]
 fn no_write_is_larger_than_what_recovery_looks_through() {
-    // What a torn write leaves is looked for as far behind the last good frame as a write can reach.
+    // Recovery looks for remnants of a torn write only up to the maximum write size past the last valid frame.
     block_on(async {
         let machine = Machine::new(54);
         let mut log = machine.open().await;

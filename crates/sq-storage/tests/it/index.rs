@@ -7,7 +7,7 @@ use sq_storage::{Batch, SegmentCache, StoredFrame};
 
 use crate::support::{DIR, Machine, Reader, Stop, block_on, segment};
 
-/// Records that a sealed segment holds, in frames of one each, over more than one of an index's intervals.
+/// Records in a sealed segment, one per frame, spanning several index intervals.
 const RECORDS: u64 = 80;
 
 fn batch(n: u64) -> Batch {
@@ -25,7 +25,7 @@ fn index(base: u64) -> PathBuf {
     format!("{DIR}/{base:020}.index").into()
 }
 
-/// A machine whose log has one sealed segment and one record behind it.
+/// A machine whose log has one sealed segment and one record after it.
 async fn sealed() -> Machine {
     let machine = Machine::new(90);
     let mut log = machine.open().await;
@@ -38,7 +38,7 @@ async fn sealed() -> Machine {
     machine
 }
 
-/// A process that starts on that disk and has read nothing yet.
+/// A new process on the same disk, with empty caches.
 fn restarted(machine: &Machine) -> Machine {
     machine.fs.process_crash();
     let mut machine = machine.clone();
@@ -103,7 +103,7 @@ fn opening_and_reading_look_no_further_than_the_index_says() {
 
 #[test]
 fn an_index_that_is_missing_or_wrong_is_made_anew() {
-    // A broker died at its start where the index of a log's last segment was missing or corrupt.
+    // A missing or corrupt index must not fail the start.
     block_on(async {
         let machine = sealed().await;
         let good = machine.fs.read_file(index(0)).unwrap();
@@ -240,7 +240,7 @@ fn the_index_of_a_segment_that_is_gone_goes_too() {
 
 #[test]
 fn a_segment_without_a_record_needs_no_index() {
-    // A segment that held only its header, and had no index, was reported as corrupt at a clean restart.
+    // A header-only segment without an index is not corrupt.
     block_on(async {
         let header = sealed().await.fs.read_file(segment(0)).unwrap()[..32].to_vec();
         for zeros in [0, 1 << 16] {
@@ -263,7 +263,7 @@ fn a_segment_without_a_record_needs_no_index() {
 
 #[test]
 fn offsets_go_far_beyond_32_bits() {
-    // An index that kept offsets relative to its segment's base in 32 bits wrapped, and what read it died.
+    // 32-bit relative offsets in the index would wrap.
     block_on(async {
         let machine = Machine::new(94);
         let mut log = machine.open().await;

@@ -31,7 +31,7 @@ fn machine(seed: u64) -> Machine {
     machine
 }
 
-/// What everyone who embeds the writer has to do: sync when the time is up.
+/// Syncs once the interval has passed, as every user of the writer must.
 async fn sync_if_due(machine: &Machine, log: &mut Writer) {
     if let Some(since) = log.unsynced_since()
         && machine.clock.now() >= since + INTERVAL
@@ -46,7 +46,7 @@ fn numbered(end: u64) -> Vec<Vec<u8>> {
 
 #[test]
 fn what_was_acknowledged_an_interval_ago_survives_any_crash() {
-    // Elsewhere the default was to sync every two minutes, and nothing said so.
+    // Checks that the sync interval bounds data loss.
     let mut lost = 0;
     for seed in 0..sq_sim::test_scale(100, 400) {
         block_on(async {
@@ -121,7 +121,7 @@ fn a_failed_sync_puts_what_it_was_to_make_durable_into_a_fresh_file() {
                 let fault = Fault::new(Effect::FailSync(failure)).on(&[OpKind::SyncData]);
                 machine.fs.inject(fault.path_ends_with(".wal"));
                 let end = if by_append {
-                    // The one whose write was to be synced fails; what came before does not.
+                    // The append that triggers the sync fails; earlier ones do not.
                     machine.clock.advance(INTERVAL);
                     let error = log.append(None, &value(8), &[], 0).await.unwrap_err();
                     assert!(matches!(error, Error::Sync { .. }));
@@ -144,20 +144,20 @@ fn a_failed_sync_puts_what_it_was_to_make_durable_into_a_fresh_file() {
     }
 }
 
-/// How an append is refused.
+/// How an append fails.
 #[derive(Clone, Copy, Debug)]
 enum Refusal {
-    /// The disk says so when all of it was written but its padding.
+    /// A disk error after all but its padding is written.
     By(Errno),
-    /// Nobody waits for it any more, after so many polls.
+    /// Cancellation after this many polls.
     Dropped(usize),
 }
 
-/// A power loss leaves nothing of an append that was refused in the place of one that was not.
+/// Checks that a power loss never replaces an acknowledged append with a failed one.
 fn what_was_refused_stays_away(seed: u64, refusal: Refusal, stop: Stop) {
     block_on(async {
         let mut machine = machine(seed);
-        // The cut of a file that was given up comes later than that.
+        // Delays the truncation of the abandoned file.
         machine.config.maintenance = MaintenanceMode::Handed;
         let mut log = machine.open().await;
         let record = |n: u8| vec![n; 400];
@@ -193,7 +193,7 @@ fn what_was_refused_stays_away(seed: u64, refusal: Refusal, stop: Stop) {
     });
 }
 
-/// Whether that is so of a refusal by `seed`.
+/// Runs that check with a failure chosen by `seed`.
 pub(crate) fn refusals_stay_away(seed: u64) -> bool {
     let at = usize::try_from(seed).unwrap();
     let refusals = [
@@ -210,10 +210,9 @@ pub(crate) fn refusals_stay_away(seed: u64) -> bool {
     tried.is_ok()
 }
 
-/// A full disk refused a record of which all bytes had come to be written, and the file was cut there. The next
-/// record, of the same length, was acknowledged before that cut or its own bytes were synced, and so was one
-/// behind it. Of these two, a power loss left the second, and in front of it the record that had been refused.
-/// Where the file was given up instead, the refused record came back the same way, from the file before.
+/// A fully written record is rejected and truncated away. Two more, the first of the same length, are acknowledged
+/// before the truncation or their bytes are synced. A power loss must not restore the rejected record in place of the
+/// first, whether from the same file or from an abandoned one.
 #[test]
 fn what_was_refused_never_comes_back_in_the_place_of_what_was_acknowledged() {
     let dropped = (0..10).map(Refusal::Dropped);
@@ -231,8 +230,8 @@ fn what_was_refused_never_comes_back_in_the_place_of_what_was_acknowledged() {
     }
 }
 
-/// After a failed sync a segment's index went on telling the time of records that were written to the next one. With
-/// those truncated, the greatest timestamp of the log was one that no record has, and no record was found.
+/// After a failed sync, the index must drop the timestamps of records that moved to the next segment. Otherwise, once
+/// they are truncated, the log's maximum timestamp matches no record.
 #[test]
 fn a_segment_tells_no_time_of_what_a_failed_sync_took_from_it() {
     block_on(async {
@@ -254,14 +253,14 @@ fn a_segment_tells_no_time_of_what_a_failed_sync_took_from_it() {
     });
 }
 
-/// Of megabytes that were acknowledged and not synced, a power loss left the last frame. So far behind the end nobody
-/// looked for it: the log went on in front of it, came to where it stood, and it was a record again.
+/// A power loss keeps only the last frame of megabytes of unsynced records. Recovery must find it, or it becomes a
+/// record again when the log grows up to it.
 #[test]
 fn what_is_left_far_behind_the_end_is_found() {
     block_on(async {
         let machine = machine(11).with_segment_bytes(64 << 20);
         let (mut log, mut oracle) = (machine.open().await, Oracle::default());
-        // Each frame but the first is whole pages, so that no padding reaches what is behind it.
+        // Each frame but the first fills whole pages, so no padding overwrites later bytes.
         let batch = |of: u8, pages: usize, less: usize| Batch {
             payload: vec![vec![of; pages * 4096 - FRAME_HEADER_LEN - less].into()],
             record_count: 1,
@@ -303,7 +302,7 @@ fn what_is_left_far_behind_the_end_is_found() {
 
 #[test]
 fn what_a_purge_leaves_is_durable_like_the_purge() {
-    // Or else a power loss has the log begin behind its end, or offsets below its start are written again.
+    // Otherwise a power loss could leave the log start past its end, or reuse offsets below the start.
     for to in [4, 6] {
         block_on(async {
             let machine = machine(to);
@@ -353,8 +352,7 @@ fn what_no_disk_takes_waits_in_memory_until_one_does() {
     });
 }
 
-/// A log was to be emptied because the disk was full. It had records that were acknowledged and not synced, and no room for
-/// them: so nothing went, and there was never room.
+/// Emptying a log on a full disk must not wait for unsynced records that themselves need space.
 #[test]
 fn what_waits_for_room_keeps_nothing_from_going_that_makes_it() {
     block_on(async {
@@ -383,8 +381,7 @@ fn what_waits_for_room_keeps_nothing_from_going_that_makes_it() {
     });
 }
 
-/// Syncs failed, and no file took what was acknowledged. Whoever read it was told that there was nothing, as at the
-/// log's end.
+/// If syncs fail and no file holds an acknowledged record, reading it must not look like the log end.
 #[test]
 fn what_no_disk_takes_is_not_silently_missing() {
     block_on(async {
@@ -460,7 +457,7 @@ fn a_log_that_nobody_appends_to_is_synced_in_time() {
                 log.append(None, &value(round), &[], 0).await.unwrap(),
                 round
             );
-            // The keeper sees it, sleeps, and syncs.
+            // The sync task notices, sleeps and syncs.
             for step in 0..200 {
                 tokio::task::yield_now().await;
                 if step == 100 {
@@ -485,7 +482,7 @@ fn a_log_that_nobody_appends_to_is_synced_in_time() {
     });
 }
 
-/// A clock on which an hour goes by at one look.
+/// A clock that jumps an hour at a chosen reading.
 #[derive(Debug)]
 struct Jumps {
     clock: VirtualClock,
@@ -512,8 +509,7 @@ impl Clock for Jumps {
 
 #[test]
 fn a_segment_may_reach_its_age_at_any_moment_of_an_append() {
-    // The clock was asked twice whether the segment was old enough. Where it became so in between, the next one
-    // was begun without what had been acknowledged and not synced, and that was lost.
+    // If the segment reaches its age limit between two clock readings, the roll must not lose unsynced records.
     for looks in 1..80 {
         block_on(async {
             let machine = machine(u64::from(looks));
@@ -540,8 +536,8 @@ fn a_segment_may_reach_its_age_at_any_moment_of_an_append() {
 
 #[test]
 fn a_read_that_meets_a_failed_sync_finds_what_was_acknowledged() {
-    // A reader knew the segment's end, and then the segment was cut back to what was durable. It took what was missing
-    // for damaged, although the next segment had it.
+    // The segment is truncated to its durable end after a reader saw the old end. The missing records are in the next
+    // segment, not damaged.
     for polls in 1..30 {
         block_on(async {
             let machine = machine(polls);
@@ -567,9 +563,8 @@ fn a_read_that_meets_a_failed_sync_finds_what_was_acknowledged() {
     }
 }
 
-/// Records that were acknowledged and not synced were written again, as their file was lost, and somebody else did the
-/// log's maintenance meanwhile: it had the manifest say that their segment ends in front of them. A process that died
-/// then had lost them, though its page cache had them all.
+/// Maintenance runs while unsynced records are being rewritten from a failed file. If the manifest ended the segment
+/// before them, a process crash would lose records that the page cache still has.
 #[test]
 fn a_process_that_dies_loses_nothing_whatever_was_maintained_meanwhile() {
     let mut interrupted = 0;
@@ -606,7 +601,7 @@ fn a_process_that_dies_loses_nothing_whatever_was_maintained_meanwhile() {
     assert!(interrupted > 4);
 }
 
-/// They were looked for in files only, and there was none that had them.
+/// A timestamp lookup must find records that no file holds.
 #[test]
 fn a_time_finds_records_that_are_in_memory_only() {
     block_on(async {
@@ -630,7 +625,7 @@ fn a_time_finds_records_that_are_in_memory_only() {
 
 #[test]
 fn what_is_acknowledged_and_not_synced_is_bounded_whatever_the_interval() {
-    // What power takes of it is looked for no further than that behind the last good frame.
+    // Recovery scans only this far past the last valid frame for remnants of lost writes.
     block_on(async {
         let mut machine = Machine::new(41).with_segment_bytes(64 << 20);
         machine.config.sync = SyncPolicy::Every(Duration::from_hours(1));

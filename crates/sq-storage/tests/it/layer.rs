@@ -8,18 +8,18 @@ use sq_storage::{RecoveryVisitor, Sidecar, StoredFrame};
 use crate::oracle::Oracle;
 use crate::support::{Reader, Writer};
 
-/// A frame: where it begins and ends, and the checksum of what it holds.
+/// A frame's base offset, end offset and payload checksum.
 pub(crate) type Known = (u64, u64, u32);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Layer {
-    /// The frames that it knows of, oldest first.
+    /// The known frames, oldest first.
     pub(crate) frames: Vec<Known>,
-    /// The offset behind the last record that it takes in.
+    /// The end offset of the last record applied.
     pub(crate) end: u64,
-    /// The sidecar that it began with, and how many of the frames are from there.
+    /// The snapshot it was restored from, and the number of frames in that.
     pub(crate) began: Option<(Sidecar, usize)>,
-    /// How many sidecars it makes nothing of.
+    /// How many snapshots to reject.
     pub(crate) refuses: usize,
 }
 
@@ -40,7 +40,7 @@ impl RecoveryVisitor for Layer {
     fn begin(&mut self, sidecar: Option<&Sidecar>) -> Option<u64> {
         if sidecar.is_some() && self.refuses > 0 {
             self.refuses -= 1;
-            // It may have come half-way.
+            // A rejected restore may leave partial state.
             self.frames = vec![(0, u64::MAX, 0)];
             return None;
         }
@@ -77,13 +77,13 @@ impl RecoveryVisitor for Layer {
 }
 
 impl Layer {
-    /// The frames that it saw itself.
+    /// The frames that were replayed rather than restored.
     pub(crate) fn shown(&self) -> &[Known] {
         let from_sidecar = self.began.as_ref().map_or(0, |(_, frames)| *frames);
         &self.frames[from_sidecar..]
     }
 
-    /// It was brought back by opening: it must know just what the log holds.
+    /// Checks that the recovered state matches the log exactly.
     pub(crate) async fn check(&self, reader: &Reader) {
         let start = reader.start_offset();
         let mut next = start;
@@ -109,7 +109,7 @@ impl Layer {
         }
     }
 
-    /// Takes in what was acknowledged, or taken out, since the last call.
+    /// Applies the appends and removals since the last call.
     pub(crate) fn follow(&mut self, oracle: &Oracle) {
         while self
             .frames
@@ -124,10 +124,10 @@ impl Layer {
     }
 }
 
-/// A layer that lives beside a writer.
+/// Application state shared with a writer.
 pub(crate) type SharedLayer = Arc<Mutex<Layer>>;
 
-/// Has the sidecars of a log written by a layer that lives on beside it.
+/// Makes `layer` the source of the log's snapshots.
 pub(crate) fn attach(layer: Layer, log: &mut Writer) -> SharedLayer {
     let shared = Arc::new(Mutex::new(layer));
     let source = Arc::clone(&shared);

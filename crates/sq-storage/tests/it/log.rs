@@ -53,7 +53,7 @@ async fn without_clock<F: FileSystem>(fs: F, dir: &Path) -> WalWriter<F> {
         .unwrap()
 }
 
-/// Every record of a log: which caller, and which of its appends.
+/// Every record of a log, as its caller and sequence number.
 async fn stored<F: FileSystem>(reader: &LogReader<F>) -> Vec<(u32, u32)> {
     let mut stored = Vec::new();
     while (stored.len() as u64) < reader.end_offset() {
@@ -94,7 +94,7 @@ fn callers<'scope, F: FileSystem>(
     (0..callers).map(caller).collect()
 }
 
-/// What every caller was told stands where it was told.
+/// Checks that each record is at the offset returned to its caller.
 async fn check<F: FileSystem>(reader: &LogReader<F>, told: &[Vec<u64>]) {
     let stored = stored(reader).await;
     assert_eq!(stored.len(), told.iter().map(Vec::len).sum::<usize>());
@@ -149,7 +149,7 @@ fn threads_on_a_real_disk_find_everything_again() {
     block_on(check(&writer.reader(), &told));
 }
 
-/// What waits while a write is under way goes out with the next one.
+/// Appends queued during a write go out together in the next one.
 #[test]
 fn appends_share_syncs() {
     for inline in [true, false] {
@@ -183,7 +183,7 @@ fn appends_share_syncs() {
     }
 }
 
-/// The answers of a window, in order, with the failures as none.
+/// A window's results in order, with `None` for failures.
 async fn answers(pending: Vec<Pending<Disk>>) -> Vec<Option<u64>> {
     let mut answers = Vec::new();
     for pending in pending {
@@ -194,7 +194,7 @@ async fn answers(pending: Vec<Pending<Disk>>) -> Vec<Option<u64>> {
 
 #[test]
 fn a_failure_is_told_to_those_whose_bytes_were_in_it_and_to_nobody_else() {
-    // Elsewhere one failed sync was told to nobody, to everybody for ever, or hung them all.
+    // A failed sync must not go unreported, fail all later appends, or hang them.
     for inline in [true, false] {
         for effect in [
             Effect::FailSync(SyncFailure::Lost),
@@ -268,7 +268,7 @@ fn a_call_dropped_at_any_await_holds_nobody_up_and_loses_nothing() {
                     let fault = Fault::new(Effect::FailSync(SyncFailure::Lost));
                     machine.fs.inject(fault.on(kind).path_ends_with(".wal"));
                 }
-                // It takes the turn for both, and is dropped in the middle of it.
+                // It leads the group commit for both and is cancelled midway.
                 let value_1 = value(1);
                 let dropped = poll_n_then_drop(log.append(None, &value_1, &[], 1), polls).await;
                 let after = log.append(None, &value(2), &[], 2).await;
@@ -280,7 +280,7 @@ fn a_call_dropped_at_any_await_holds_nobody_up_and_loses_nothing() {
                         None => assert!(fails && !stored.contains(&value(n)), "{n}"),
                     }
                 }
-                // What was dropped before it was queued is not there; behind that it is.
+                // A cancelled append is stored only if it was already queued.
                 assert!(fails || dropped.is_none() || stored.contains(&value(1)));
                 dropped.is_some()
             });
@@ -301,7 +301,7 @@ fn answers_that_nobody_fetches_hold_nobody_up() {
             ..LogConfig::default()
         };
         let log = open(&machine, config).await;
-        // Kept, and never polled, while the queue fills over and over.
+        // Kept but never polled while the queue fills repeatedly.
         let mut kept = Vec::new();
         for n in 0..100 {
             let pending = log.submit(record(n)).await.unwrap();
@@ -315,7 +315,7 @@ fn answers_that_nobody_fetches_hold_nobody_up() {
     });
 }
 
-/// The thread that polls is woken.
+/// Unparks the polling thread.
 struct Unpark(Thread);
 
 impl Wake for Unpark {
@@ -462,7 +462,7 @@ fn work_on_the_writer_keeps_its_place_in_the_queue() {
     });
 }
 
-/// An intake that numbers what it stores, knows copies, and panics when told.
+/// An append hook that numbers records, detects duplicates and panics on request.
 #[derive(Default)]
 struct Numbering {
     known: Vec<(u64, u64)>,
@@ -553,7 +553,7 @@ fn an_intake_decides_with_the_offset_at_hand() {
 
 #[test]
 fn a_panic_in_a_turn_is_told_to_everybody() {
-    // Elsewhere a writer's panic left everybody waiting for ever.
+    // A writer's panic must not leave callers waiting forever.
     let machine = Machine::new(12);
     for threads in [false, true] {
         let executor = if threads {
@@ -583,7 +583,7 @@ fn a_panic_in_a_turn_is_told_to_everybody() {
         });
         assert!(failed.into_inner() >= 1);
         assert!(matches!(log.enter_blocking(9), Answer::Failed));
-        // The threads of the panic serve others.
+        // The thread that panicked still serves other logs.
         let other = machine.clone();
         let config = LogConfig {
             executor,
@@ -607,7 +607,7 @@ fn dropped_handles_take_nothing_back() {
     });
 }
 
-/// A head whose first append waits until somebody lets it go on.
+/// A writer whose first append blocks until it is released.
 struct Gated {
     writer: WalWriter<OsFileSystem>,
     gate: Option<tokio::sync::oneshot::Receiver<()>>,
@@ -643,7 +643,7 @@ fn writer_in(dir: &Path) -> WalWriter<OsFileSystem> {
     block_on(without_clock(OsFileSystem::inline(), dir))
 }
 
-/// A log whose first append waits, and what lets it go on.
+/// A log whose first append blocks, and the sender that releases it.
 fn gated(
     dir: &Path,
     config: LogConfig,
@@ -718,8 +718,7 @@ fn a_head_that_waits_holds_up_no_other_log() {
     });
 }
 
-/// One record at a time took twice as long as its write and sync: another thread was woken for them, and then the one
-/// that had waited.
+/// Handing a single record to another thread and back would double its latency.
 #[test]
 fn what_is_entered_here_is_written_by_this_thread() {
     let threads = Executor::Threads(AppendThreads::start(1).unwrap());
@@ -741,7 +740,7 @@ fn what_is_entered_here_is_written_by_this_thread() {
         }
         go_on.send(()).unwrap();
         only_thread.await.unwrap();
-        // What comes while the log is at something else waits for its turn.
+        // Entries that arrive while the log is busy are queued.
         let mut first = pin!(gated.enter_here(entry(0)).await);
         let mut second = pin!(gated.enter_here(entry(1)).await);
         assert!(polled_once(first.as_mut()).is_none());
@@ -749,7 +748,7 @@ fn what_is_entered_here_is_written_by_this_thread() {
         open.send(()).unwrap();
         assert_eq!(second.await.unwrap(), 1);
         assert_eq!(first.await.unwrap(), 0);
-        // A panic there is the log's end, and not the caller's.
+        // A panic there stops the log, not the caller.
         let machine = Machine::new(14);
         let log = Log::with_intake(machine.open().await, Numbering::default(), config);
         assert!(matches!(log.enter_here(1).await.await, Answer::Stored(0)));
@@ -758,7 +757,7 @@ fn what_is_entered_here_is_written_by_this_thread() {
     });
 }
 
-/// What a future gives at its first poll, if anything.
+/// Polls a future once.
 fn polled_once<T>(future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
     match future.poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => Some(output),
@@ -778,8 +777,8 @@ fn handles_go_everywhere() {
 
 #[test]
 fn a_full_disk_ends_no_log_whose_reserve_is_on_a_runtimes_pool() {
-    // Such a call panics outside of a runtime, and the threads that append were in none. The first append that found
-    // the disk full ended its log until the next restart.
+    // Such a call panics outside a runtime, so append threads need one. Otherwise the first append on a full disk would
+    // stop its log.
     let dir = tempfile::tempdir().unwrap();
     block_on(async {
         let clock = Arc::new(VirtualClock::new());
@@ -807,7 +806,7 @@ fn a_full_disk_ends_no_log_whose_reserve_is_on_a_runtimes_pool() {
 
 #[test]
 fn what_has_no_offset_any_more_is_refused() {
-    // It was acknowledged, at the last number there is, and nothing was stored.
+    // An append at the maximum offset must not be acknowledged without being stored.
     block_on(async {
         let mut writer = Machine::new(1).open().await;
         writer.purge_to(u64::MAX).await.unwrap();

@@ -37,7 +37,7 @@ impl Wake for Ready {
     }
 }
 
-/// Polls tasks that were woken, and no others, in any order, until all are done.
+/// Polls only woken tasks, in random order, until all are done.
 fn run(rng: &mut StdRng, tasks: Vec<Task<'_>>, others_wake: bool) {
     let ready = || Ready {
         is_woken: AtomicBool::new(true),
@@ -66,12 +66,12 @@ fn run(rng: &mut StdRng, tasks: Vec<Task<'_>>, others_wake: bool) {
     }
 }
 
-/// One who appends records with numbers that rise.
+/// A caller that appends records with increasing numbers.
 struct Caller<'a> {
     log: Log<Disk>,
     rng: StdRng,
     next: u64,
-    /// Offsets, and the records that were said to be there.
+    /// The acknowledged offsets and their records.
     told: &'a Mutex<Vec<(u64, u64)>>,
 }
 
@@ -111,7 +111,7 @@ impl Caller<'_> {
                         self.tell(id, &pending.await);
                     }
                 }
-                // It waits, and then its task has something else to do.
+                // Wait briefly, then move on to something else.
                 6 => {
                     if let Some((id, mut pending)) = window.pop_back() {
                         match poll_n_then_drop(&mut pending, polls).await {
@@ -153,12 +153,12 @@ fn fault(rng: &mut StdRng) -> Fault {
     fault.skip(rng.random_range(0..40))
 }
 
-/// Lives through one seed, with so many threads beside the tasks. How much was acknowledged.
+/// Runs one seed with `threads` threads beside the tasks. Returns the number of acknowledged records.
 fn live(seed: u64, threads: u64, executor: Executor) -> usize {
     let mut rng = StdRng::seed_from_u64(seed);
     let bytes = *[900, 5_000, 40_000].choose(&mut rng).unwrap();
     let mut machine = Machine::new(seed).with_segment_bytes(bytes);
-    // Where the sync fails that comes later, what was acknowledged may be lost.
+    // If a deferred sync fails, acknowledged records may be lost.
     let faults = match rng.random_range(0..3) {
         0 => 0,
         _ => rng.random_range(0..6),
@@ -198,7 +198,7 @@ fn live(seed: u64, threads: u64, executor: Executor) -> usize {
         }
         run(&mut rng, tasks, threads > 0);
     });
-    // It may have been closed by half.
+    // It may be half closed.
     machine.fs.clear_faults();
     let _ = block_on(log.close());
     drop(log);
@@ -250,8 +250,7 @@ fn every_call_ends_beside_threads() {
 
 #[test]
 fn a_thread_that_blocks_within_a_runtime_gets_every_answer() {
-    // A task that has had its turn is to wait for the others. The thread that was to wake it was blocked by it: the
-    // 128th append never came back.
+    // A task yields after 128 operations, and the thread that would wake it is the one that it blocks.
     let dir = tempfile::tempdir().unwrap();
     let config = WalConfig::new(dir.path());
     let topic = TopicName::new("orders").unwrap();

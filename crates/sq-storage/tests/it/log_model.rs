@@ -15,7 +15,7 @@ use crate::disk::Disk;
 use crate::support::{Machine, Stop, block_on, is_crash, values};
 
 const INTERVAL: Duration = Duration::from_millis(40);
-/// How much time passes at once, at most. What is due by then is done at its end, and may be cut short.
+/// The largest clock step. Work that falls due runs at its end and may be interrupted.
 const TICK: Duration = Duration::from_millis(25);
 fn seed_count() -> u64 {
     sq_sim::test_scale(12, 160)
@@ -23,10 +23,10 @@ fn seed_count() -> u64 {
 
 const STEPS: usize = 120;
 
-/// What was submitted since the log was opened.
+/// An append submitted since the log was opened.
 struct Submitted {
     id: u64,
-    /// Where it was stored and when that was said, if it was.
+    /// Its offset and acknowledgement time, if any.
     acknowledged: Option<(u64, Instant)>,
 }
 
@@ -34,12 +34,12 @@ struct Life {
     rng: StdRng,
     machine: Machine,
     log: Option<Log<Disk>>,
-    /// What the log held when it was opened, which nothing takes away.
+    /// The records present at open, which must never be lost.
     held: Vec<u64>,
     submitted: Vec<Submitted>,
     pending: VecDeque<(usize, Pending<Disk>)>,
     next_id: u64,
-    /// A fault may have held up a sync.
+    /// A fault may have delayed a sync.
     is_disturbed: bool,
     lost: usize,
 }
@@ -119,7 +119,7 @@ impl Life {
                 self.answer(answers).await;
             }
             62..66 => {
-                // Nobody wants to know any more.
+                // Abandon a pending append.
                 if !self.pending.is_empty() {
                     let which = self.rng.random_range(0..self.pending.len());
                     drop(self.pending.remove(which));
@@ -136,7 +136,7 @@ impl Life {
         }
     }
 
-    /// Waits for the oldest answers.
+    /// Waits for the oldest results.
     async fn answer(&mut self, count: usize) {
         for _ in 0..count {
             let Some((which, pending)) = self.pending.pop_front() else {
@@ -151,7 +151,7 @@ impl Life {
     async fn pass_time(&mut self) {
         let pause = Duration::from_millis(self.rng.random_range(1..=25));
         self.machine.clock.advance(pause);
-        // Whoever was waiting for that does what there is to do.
+        // Let the woken tasks run.
         for _ in 0..200 {
             tokio::task::yield_now().await;
         }
@@ -172,7 +172,7 @@ impl Life {
             .inject(fault.skip(self.rng.random_range(0..4)));
     }
 
-    /// What is done to a writer between the appends.
+    /// Runs a random writer operation between appends.
     async fn on_the_writer(&mut self, log: &Log<Disk>) {
         let what = self.rng.random_range(0..4);
         let done = log.with_writer(move |writer, _| {
@@ -232,7 +232,7 @@ impl Life {
         self.log = Some(log);
     }
 
-    /// Compares what a log that was just opened holds, and goes on from there.
+    /// Checks a reopened log and adopts its contents.
     fn check(&mut self, found: &[u64], stop: Option<Stop>) {
         assert!(found.len() >= self.held.len(), "what was there is lost");
         let (held, new) = found.split_at(self.held.len());
@@ -241,7 +241,7 @@ impl Life {
         let ids: Vec<_> = self.submitted.iter().map(|s| s.id).collect();
         assert!(new.iter().all(|id| ids.contains(id)), "from nowhere");
         let now = self.machine.clock.now();
-        // What a failed sync left in memory only goes with the process.
+        // A process crash loses the records that a failed sync left only in memory.
         let may_be = self.is_disturbed || stop != Some(Stop::Process);
         for Submitted { id, acknowledged } in &self.submitted {
             let Some((offset, at)) = acknowledged else {
@@ -265,7 +265,7 @@ impl Life {
     }
 }
 
-/// Lives through one seed. How many acknowledged records were lost, as they may be.
+/// Runs one seed. Returns the number of acknowledged records lost within the sync policy.
 fn live(seed: u64) -> usize {
     let mut life = Life::new(seed);
     let lived = catch_unwind(AssertUnwindSafe(|| block_on(life.live())));

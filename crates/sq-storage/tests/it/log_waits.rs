@@ -21,7 +21,7 @@ fn record(n: u64) -> Append {
     Append::record(None, Some(&value(n)), &[], n).unwrap()
 }
 
-/// A log whose queue takes so many entries, and whose callers write.
+/// A log with a queue of `queue_entries`, written by its callers.
 async fn inline(machine: &Machine, queue_entries: u32) -> Log<Disk> {
     let config = LogConfig {
         queue_entries,
@@ -30,7 +30,7 @@ async fn inline(machine: &Machine, queue_entries: u32) -> Log<Disk> {
     Log::new(machine.open().await, config)
 }
 
-/// Counts how often somebody was woken.
+/// Counts wake-ups.
 #[derive(Default)]
 struct Told(AtomicU32);
 
@@ -50,7 +50,7 @@ fn poll<T>(future: Pin<&mut impl Future<Output = T>>, told: &Arc<Told>) -> Poll<
     future.poll(&mut Context::from_waker(&Waker::from(Arc::clone(told))))
 }
 
-/// What a task gives that has nothing to wait for but others on this thread.
+/// Awaits a task that depends only on other tasks on this thread.
 async fn soon<T>(task: JoinHandle<T>) -> T {
     for _ in 0..10_000 {
         if task.is_finished() {
@@ -61,8 +61,7 @@ async fn soon<T>(task: JoinHandle<T>) -> T {
     panic!("it waits for ever");
 }
 
-/// A refused append kept its room in the queue: once that had gone to those who came after the close, the
-/// next of them waited for ever.
+/// A rejected append must release its queue slot, or appends after a close eventually wait forever.
 #[test]
 fn however_many_come_after_a_close_are_all_told() {
     block_on(async {
@@ -96,7 +95,7 @@ fn however_many_come_after_a_close_are_all_told() {
     });
 }
 
-/// An intake whose entries are run in their turn.
+/// An append hook whose entries are closures run during group commit.
 struct Calls;
 
 type Call = Box<dyn FnOnce() + Send>;
@@ -120,8 +119,8 @@ impl Intake<Disk> for Calls {
     fn closed() {}
 }
 
-/// The next turn was offered to the first that waited, and to nobody else. That may have been one of several
-/// futures of a task that then waited for something else: everybody hung.
+/// The first waiter may belong to a task that now awaits something else, so offering the lead only to it would hang
+/// all.
 #[test]
 fn a_turn_that_one_does_not_take_is_taken_by_another() {
     let machine = Machine::new(2);
@@ -142,7 +141,7 @@ fn a_turn_that_one_does_not_take_is_taken_by_another() {
     };
     log.enter_blocking(Box::new(during_a_turn));
     assert!(told.iter().all(|told| told.times() > 0));
-    // The last takes it, for all.
+    // The last waiter leads for all.
     let mut waiting = std::mem::take(&mut *waiting.lock().unwrap());
     block_on(waiting.pop().unwrap());
     for (mut pending, told) in waiting.into_iter().zip(&told) {
@@ -150,8 +149,7 @@ fn a_turn_that_one_does_not_take_is_taken_by_another() {
     }
 }
 
-/// Room that was given to one who had not queued anything yet: another looked, found nothing to write that
-/// would make more, and was not told when there was.
+/// A queue slot is granted but not used yet, so the next waiter finds nothing to write. It must be woken once there is.
 #[test]
 fn who_waits_for_room_is_told_of_something_to_write() {
     block_on(async {
@@ -162,7 +160,7 @@ fn who_waits_for_room_is_told_of_something_to_write() {
         let mut second = pin!(log.submit(record(1)));
         assert!(poll(second.as_mut(), &told).is_pending());
         assert_eq!(first.await.unwrap(), 0);
-        // The room is the second's, which does not know it yet.
+        // The second holds the slot but has not been polled yet.
         let third = tokio::spawn({
             let log = log.clone();
             async move { log.submit(record(2)).await.unwrap().await }
@@ -178,7 +176,7 @@ fn who_waits_for_room_is_told_of_something_to_write() {
     });
 }
 
-/// The wakers of tasks that had waited for room stayed in the log, and with them the tasks.
+/// Wakers of finished waiters must not stay in the log and keep their tasks alive.
 #[test]
 fn who_got_room_or_gave_up_leaves_nothing_behind() {
     block_on(async {
@@ -227,8 +225,7 @@ fn who_gives_up_waiting_for_room_gives_up_for_itself_only() {
     });
 }
 
-/// A close that was dropped half-way stayed there: who came later was told that the log is closed, and nobody
-/// went on with what was to make the last records durable.
+/// The next caller must finish a cancelled close, or the last records never become durable.
 #[test]
 fn a_close_that_is_dropped_is_ended_by_who_comes_next() {
     for synced_beside in [false, true] {
@@ -243,7 +240,7 @@ fn a_close_that_is_dropped_is_ended_by_who_comes_next() {
                 for n in 0..3 {
                     log.append(None, &value(n), &[], n).await.unwrap();
                 }
-                // Nobody waits for it, and it comes before the close.
+                // An abandoned append, queued before the close.
                 drop(log.submit(record(3)).await.unwrap());
                 let closed = poll_n_then_drop(log.close(), polls).await;
                 if synced_beside {
@@ -265,17 +262,17 @@ fn a_close_that_is_dropped_is_ended_by_who_comes_next() {
     }
 }
 
-/// Appends as it is dropped.
+/// Appends on drop.
 struct LastWord(Log<Disk>);
 
 impl Drop for LastWord {
     fn drop(&mut self) {
-        // A panic in here would end the process.
+        // A panic here would abort the process.
         let _ = self.0.append_blocking(None, b"so it ends", &[], 0);
     }
 }
 
-/// A turn that was taken while its thread unwound from something else closed the log.
+/// A group commit run while its thread unwinds from an unrelated panic must not close the log.
 #[test]
 fn a_panic_elsewhere_is_not_the_logs() {
     let machine = Machine::new(7);
@@ -289,11 +286,11 @@ fn a_panic_elsewhere_is_not_the_logs() {
     assert_eq!(log.append_blocking(None, b"no", &[], 0).unwrap(), 1);
 }
 
-/// Where time passes only when somebody lets it, a writer waited for ever for others to come.
+/// With a virtual clock, a writer must not wait forever for more appends.
 #[test]
 fn waiting_for_others_ends_though_time_stands_still() {
     let dir = tempfile::tempdir().unwrap();
-    // This one never waits for its disk, and that only is when it waits for others.
+    // A writer waits for other callers only if its I/O never yields, as here.
     let fs = Arc::new(OsFileSystem::inline());
     let clock = Arc::new(VirtualClock::new());
     let topic = TopicName::new("orders").unwrap();
@@ -301,7 +298,7 @@ fn waiting_for_others_ends_though_time_stands_still() {
     let writer = block_on(WalWriter::with_clock(fs, config, topic, 7, clock)).unwrap();
     let log = Log::new(writer, LogConfig::default());
     for n in 0..30 {
-        // Now there are two, and now there is one.
+        // Alternate between two callers and one.
         let other = block_on(log.submit(record(n))).unwrap();
         log.append_blocking(None, b"both", &[], 0).unwrap();
         block_on(other).unwrap();
@@ -309,8 +306,7 @@ fn waiting_for_others_ends_though_time_stands_still() {
     }
 }
 
-/// What is gathered for a write has its offsets from there on; where one in front is missing, it can't be
-/// stored at them.
+/// Offsets are assigned when a group forms, so later appends cannot be stored if an earlier one fails.
 #[test]
 fn what_was_gathered_behind_a_failed_write_fails_with_it() {
     block_on(async {
@@ -327,7 +323,7 @@ fn what_was_gathered_behind_a_failed_write_fails_with_it() {
         machine.fs.inject(fault.path_ends_with(".wal"));
         let mut gathered: Vec<Pending<Disk>> = Vec::new();
         for _ in 0..3 {
-            // One to a segment: only the first is ever written.
+            // One per segment: only the first is ever written.
             gathered.push(log.submit(batch()).await.unwrap());
         }
         for pending in gathered {
@@ -338,7 +334,7 @@ fn what_was_gathered_behind_a_failed_write_fails_with_it() {
     });
 }
 
-/// Notes whose turn it was.
+/// Records the order of wake-ups.
 struct Noted(usize, Arc<Mutex<Vec<usize>>>);
 
 impl Wake for Noted {
@@ -347,7 +343,7 @@ impl Wake for Noted {
     }
 }
 
-/// Who appends first is told first: a layer above that hands answers on as they come keeps their order.
+/// Callers are woken in offset order, so a layer that forwards results as they arrive keeps their order.
 #[test]
 fn who_waits_is_told_in_the_order_of_the_offsets() {
     block_on(async {

@@ -111,7 +111,7 @@ fn what_fails_is_tried_again_in_its_place() {
         let maintenance = log.maintenance();
         assert!(maintenance.run().await.is_err());
         assert!(maintenance.is_pending());
-        // Behind what failed.
+        // After the failure.
         append(&mut log, &mut oracle, 20).await;
         maintenance.run().await.unwrap();
         assert_eq!(listed(&machine).len(), log.reader().segments().len());
@@ -121,8 +121,7 @@ fn what_fails_is_tried_again_in_its_place() {
 
 #[test]
 fn a_check_of_retention_that_finds_nothing_waits_for_no_chore() {
-    // It looked whether the manifest says all that it should, which a roll's chores hold while they are done, and what
-    // was appended meanwhile waited behind it.
+    // Roll maintenance holds the manifest, so a retention check that waited for it would stall appends.
     block_on(async {
         let machine = handed(11);
         let mut log = machine.open().await;
@@ -168,8 +167,7 @@ fn a_file_that_cannot_be_cut_holds_nothing_up_for_long() {
 
 #[test]
 fn what_could_not_be_given_back_is_with_the_next_roll() {
-    // The files of successors that were not wanted stayed until a restart, a gigabyte each, where removing them had
-    // failed three times.
+    // Unused successor files, a gigabyte each, must not stay until a restart after three failed deletions.
     block_on(async {
         let machine = handed(10).with_segment_bytes(1 << 20);
         let mut log = machine.open().await;
@@ -208,8 +206,7 @@ fn what_could_not_be_given_back_is_with_the_next_roll() {
 
 #[test]
 fn a_file_that_could_not_be_cut_is_cut_behind_the_next_start() {
-    // That was tried three times within some bad seconds. What had been allocated for the segment and not used was
-    // never given back: no opening looked at it.
+    // If all three attempts fail, the next open must release the segment's unused preallocation.
     for is_marked in [false, true] {
         block_on(async {
             let machine = handed(9).with_segment_bytes(1 << 20);
@@ -246,7 +243,7 @@ fn a_file_that_could_not_be_cut_is_cut_behind_the_next_start() {
 
 #[test]
 fn what_a_failed_write_left_in_a_file_is_not_cut_off() {
-    // Nobody can tell whether somebody will want to look at it.
+    // It may be needed for diagnosis.
     block_on(async {
         let machine = handed(10).with_segment_bytes(1 << 20);
         let mut log = machine.open().await;
@@ -268,7 +265,7 @@ fn what_a_failed_write_left_in_a_file_is_not_cut_off() {
 
 #[test]
 fn what_a_truncation_left_is_not_read_at_each_start() {
-    // It goes on where the segment ends, and all of it was read behind each start, to find that it stays.
+    // The file extends past the segment's end, but each start need not read that part to decide to keep it.
     block_on(async {
         let machine = handed(11).with_segment_bytes(8 << 20);
         let mut log = machine.open().await;
@@ -313,7 +310,7 @@ fn a_closed_log_has_nothing_left_to_do_and_says_so() {
         assert_eq!(listed(&machine).len(), rolls);
         assert!(!maintenance.wait().await);
 
-        // And one whose writer is gone does nothing to the files of the next.
+        // The maintenance of a dropped writer does not touch the next writer's files.
         let mut log = machine.open().await;
         append(&mut log, &mut oracle, 20).await;
         let maintenance = log.maintenance();
@@ -327,7 +324,7 @@ fn a_closed_log_has_nothing_left_to_do_and_says_so() {
     });
 }
 
-/// Rolls, does what was left, and stops after so many operations of that. Whether it had not ended.
+/// Rolls and crashes after `at` maintenance operations. Returns whether maintenance was unfinished.
 fn stopped_at(stop: Stop, at: u64) -> bool {
     block_on(async {
         let machine = handed(7);
@@ -392,7 +389,7 @@ fn a_run_that_is_dropped_anywhere_leaves_the_rest_to_the_next() {
     }
 }
 
-/// Polls a future so often, whether it has news or not.
+/// Polls a future `polls` times, woken or not.
 async fn is_over_after(polls: usize, mut future: Pin<&mut impl Future>) -> bool {
     for _ in 0..polls {
         let polled = poll_fn(|context| Poll::Ready(future.as_mut().poll(context).is_ready()));
@@ -403,9 +400,8 @@ async fn is_over_after(polls: usize, mut future: Pin<&mut impl Future>) -> bool 
     false
 }
 
-/// A task was in the middle of a log's maintenance when its writer was dropped, or gave up closing it. It went on once
-/// the log was open again: it said of a segment that it ends where it did before, cut its file, or wrote zeros to it, and
-/// what had been appended since was gone.
+/// Maintenance is in progress when its writer is dropped or fails to close. After a reopen it must not record a stale
+/// segment end, or truncate or zero the file, which would lose new appends.
 #[test]
 fn what_is_under_way_when_the_writer_goes_is_not_done_to_the_next_ones_files() {
     let mut under_way = 0;

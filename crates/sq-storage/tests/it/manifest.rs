@@ -26,7 +26,7 @@ fn as_version_1(manifest: &[u8]) -> Vec<u8> {
     old
 }
 
-/// A log of several segments, and what it holds.
+/// A log of several segments, and its oracle.
 async fn rolled() -> (Machine, Writer, Oracle) {
     let machine = Machine::new(51).with_segment_bytes(900);
     let mut oracle = Oracle::default();
@@ -91,7 +91,7 @@ fn a_seal_says_when_its_records_are_from() {
             seal.times.map(|t| (t.max_timestamp_ms, t.last_append_ms))
         };
         assert_eq!(sealed_as(), Some((700, wall + 5_000)));
-        // Where the manifest is lost, the frames say it.
+        // Without the manifest, it is recovered from the frames.
         machine.fs.delete_file(format!("{DIR}/manifest")).unwrap();
         let mut log = machine.open().await;
         log.close_active_segment().await.unwrap();
@@ -104,9 +104,8 @@ fn a_seal_says_when_its_records_are_from() {
 
 #[test]
 fn a_bit_that_is_lost_when_a_torn_manifest_is_read_again_does_not_bring_purged_records_back() {
-    // Power failed while a line was being appended, so each opening read the manifest twice and believed
-    // the second reading. A bit that got lost on the way then, in the line that said where the log
-    // starts, brought back what had been purged.
+    // A torn manifest is read twice at open. A bit flipped in the log start entry on the second read must not restore
+    // purged records.
     block_on(async {
         let (machine, mut log, mut oracle) = rolled().await;
         oracle.purge_to(&mut log, 1).await.unwrap();
@@ -127,8 +126,8 @@ fn a_bit_that_is_lost_when_a_torn_manifest_is_read_again_does_not_bring_purged_r
     });
 }
 
-/// One bit of the header was lost, and none of the lines behind it counted any more: records that had been truncated
-/// and purged were back, without a word, and the next line wrote the manifest anew without what had said so.
+/// A flipped header bit must not discard the entries after it. That would silently restore truncated and purged
+/// records, and the next rewrite would make it permanent.
 #[test]
 fn a_damaged_header_brings_back_nothing_that_was_taken_out() {
     for bit in 0..64 {
@@ -147,14 +146,14 @@ fn a_damaged_header_brings_back_nothing_that_was_taken_out() {
                 oracle.check(&log).await;
                 let report = log.recovery_report();
                 assert_eq!(report.damaged_manifest_lines, damaged, "bit {bit}");
-                // It goes on in another segment, and with that one's line the manifest is whole again.
+                // The log continues in a new segment, whose entry repairs the manifest.
                 oracle.append(&mut log, value(12)).await.unwrap();
             }
         });
     }
 }
 
-/// A manifest of a later version passed for none: what it alone knew was forgotten.
+/// Treating a newer manifest as missing would lose what only it records.
 #[test]
 fn a_manifest_of_a_later_version_is_refused_and_left_as_it_is() {
     block_on(async {
@@ -177,9 +176,8 @@ fn a_manifest_of_a_later_version_is_refused_and_left_as_it_is() {
 
 #[test]
 fn a_line_does_not_go_into_another_manifest_that_took_the_place_of_the_one_known() {
-    // A manifest is opened anew for each line. A rewrite whose writer was dropped while it was under way may
-    // put its file in place at any time, and what is written there at the place where the other one ended
-    // overwrites its lines, or leaves a hole.
+    // The manifest is reopened for each entry, and a cancelled rewrite may replace it at any time. Appending at the old
+    // length would overwrite entries or leave a hole.
     block_on(async {
         for lines in [1, 40] {
             let (machine, mut log, mut oracle) = rolled().await;

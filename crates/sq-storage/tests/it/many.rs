@@ -17,7 +17,7 @@ fn batch(n: u64) -> Batch {
     }
 }
 
-/// A machine on which each of so many partitions has so many sealed segments, and one record behind them.
+/// A machine whose partitions each have `segments` sealed segments and one more record.
 async fn filled(partitions: u32, segments: u64) -> Machine {
     let machine = Machine::new(95);
     let mut log = machine.open_as("orders", 0).await.unwrap();
@@ -27,7 +27,7 @@ async fn filled(partitions: u32, segments: u64) -> Machine {
     }
     log.append_batches(&[batch(segments)]).await.unwrap();
     log.close().await.unwrap();
-    // The others are copies, but for the partition's number in the segments' headers.
+    // The others are copies, except for the partition number in the segment headers.
     for path in machine.fs.files() {
         let name = path.file_name().unwrap();
         let mut bytes = machine.fs.read_file(&path).unwrap();
@@ -113,7 +113,7 @@ fn what_is_read_again_is_neither_opened_nor_loaded_again() {
             trace.iter().all(|op| op.kind == OpKind::ReadAt),
             "{trace:?}"
         );
-        // The one that was used longest ago goes: 3.
+        // The least recently used one, 3, is evicted.
         reader.read(9, 0).await.unwrap();
         machine.fs.take_trace();
         for n in [0, 1, 2, 9] {
@@ -135,8 +135,7 @@ fn what_is_read_again_is_neither_opened_nor_loaded_again() {
     });
 }
 
-/// A manifest that stayed open between its lines doubled what idle partitions held: the second ten thousand
-/// are more than many systems give a process.
+/// An open manifest would double the descriptors of idle partitions; 20,000 exceeds many systems' limit.
 #[test]
 fn an_idle_partition_keeps_its_active_file_open_and_nothing_else() {
     block_on(async {
@@ -147,7 +146,7 @@ fn an_idle_partition_keeps_its_active_file_open_and_nothing_else() {
             logs.push(machine.open_as("orders", partition).await.unwrap());
         }
         assert_eq!(machine.fs.open_files(), 0, "nothing was appended");
-        // The manifest is written anew with its first lines, and appended to with those that follow.
+        // The first entries rewrite the manifest, and later ones are appended.
         for n in 0..4 {
             for log in &mut logs {
                 log.append_batches(&[batch(n)]).await.unwrap();

@@ -30,12 +30,12 @@ use crate::layer::{Layer, SharedLayer, attach};
 use crate::oracle::Oracle;
 use crate::support::{Machine, Reader, Stop, Writer, block_on, is_crash};
 
-/// How long a life is. Every so often one is long.
+/// The number of steps in a run. Every fiftieth run is long.
 fn steps_of(seed: u64) -> usize {
     if seed % 50 == 49 { 2_000 } else { 160 }
 }
 
-/// What can happen to any operation.
+/// The operations that faults can hit.
 const KINDS: [OpKind; 18] = [
     OpKind::CreateNew,
     OpKind::Open,
@@ -57,24 +57,24 @@ const KINDS: [OpKind; 18] = [
     OpKind::ZeroRange,
 ];
 
-/// How long what was acknowledged may be unsynced, in the lives where it may.
+/// The sync interval, in runs that use one.
 const INTERVAL: Duration = Duration::from_mins(1);
 
-/// One partition, its writer while there is one, and what it must hold.
+/// One partition: its writer, if open, and its expected contents.
 struct Log {
     partition: u32,
     writer: Option<Writer>,
     /// A successor that is ready and not armed.
     spare: Option<Prepared<Disk>>,
     oracle: Oracle,
-    /// What writes the sidecars.
+    /// The source of state snapshots.
     layer: SharedLayer,
 }
 
-/// How a life begins: from a seed, of so many steps, with such habits.
+/// Creates a run from a seed, a step count and I/O habits.
 type Begin = fn(u64, usize, Habits) -> Life;
 
-/// One machine's life.
+/// One simulated run.
 struct Life {
     rng: StdRng,
     machine: Machine,
@@ -82,19 +82,19 @@ struct Life {
     appended: u64,
     length: usize,
     steps: usize,
-    /// Before which poll of the next opening clean pages are dropped.
+    /// The poll of the next open before which clean pages are evicted.
     evict_at: usize,
-    /// Whether segments follow each other by successors only, and often.
+    /// Whether the log rolls often, and only to prepared successors.
     rolls: bool,
-    /// Whether files of purged segments are written again, and there are often such.
+    /// Whether segments are purged often and their files recycled.
     recycles: bool,
-    /// How often opening began at a recovery point.
+    /// How often recovery began at a checkpoint.
     resumed: usize,
-    /// How many records were lost that were acknowledged a moment before, where that may be.
+    /// Acknowledged records lost within the sync interval.
     lost: u64,
-    /// Whether somebody removes segments now and then, and has the log opened around them.
+    /// Whether segment files are sometimes deleted and the log opened without them.
     is_robbed: bool,
-    /// Those that were.
+    /// The deleted files.
     robbed: Vec<PathBuf>,
     /// The size of the shared journal, if this run has one.
     journal_bytes: Option<u64>,
@@ -109,7 +109,7 @@ impl Life {
         let bytes = *[600, 900, 5_000, 50_000].choose(&mut rng).unwrap();
         let mut machine = Machine::new(seed).with_segment_bytes(bytes);
         machine.habits = habits;
-        // None, one that a few records fill, and one that holds all.
+        // No cache, one that a few records fill, and one that holds all.
         machine.config.tail_cache = TailCache::new([0, 3_000, 1 << 26][seed as usize % 3]);
         machine.habits.detached |= rng.random_range(0..2) == 0;
         if rng.random_range(0..5) == 0 {
@@ -156,7 +156,7 @@ impl Life {
         }
     }
 
-    /// A life in which every segment but the first was prepared for the one before it.
+    /// A run in which every segment but the first is a prepared successor.
     fn of_successors(seed: u64, length: usize, habits: Habits) -> Self {
         let mut life = Self::new(seed, length, habits);
         life.machine.config.rotation = Rotation::External;
@@ -234,7 +234,7 @@ impl Life {
         self.lose_power_at_once().await;
     }
 
-    /// Now and then the power fails right after an opening: what that showed must be there again.
+    /// Sometimes loses power right after an open; the recovered records must survive.
     async fn lose_power_at_once(&mut self) {
         while self.rng.random_range(0..2) == 0 {
             for log in &mut self.logs {
@@ -246,7 +246,7 @@ impl Life {
         }
     }
 
-    /// Notes how much is durable.
+    /// Records the durable offset in the oracle.
     fn settle(&mut self, which: usize, log: &Writer) {
         let interval = match self.machine.config.sync {
             SyncPolicy::Always => Duration::ZERO,
@@ -300,8 +300,7 @@ impl Life {
         }
     }
 
-    /// Bytes that no other append has, of a length that others often have too, or that fills a page.
-    /// Now and then there is a frame of some segment in them.
+    /// A unique payload, often of a common length or one that fills a page. Some embed a forged frame.
     fn payload(&mut self) -> Vec<u8> {
         self.appended += 1;
         let mut payload = format!("record {} ", self.appended).into_bytes();
@@ -360,7 +359,7 @@ impl Life {
         assert_eq!(log.next_offset(), self.logs[which].oracle.end());
     }
 
-    /// Makes everything durable, if nobody loses patience.
+    /// Syncs the log, sometimes cancelling the call.
     async fn sync(&mut self, which: usize, log: &mut Writer) {
         let polls = self.rng.random_range(0..8);
         let done = if self.rng.random_range(0..4) == 0 {
@@ -373,7 +372,7 @@ impl Life {
         }
     }
 
-    /// Prepares a successor or half of one, arms it or takes it back, throws it away, or switches to it.
+    /// Prepares a successor, fully or partly, or arms, disarms, discards or switches to it.
     async fn roll(&mut self, which: usize, log: &mut Writer) {
         let spare = self.logs[which].spare.take();
         self.logs[which].spare = match (self.rng.random_range(0..6), spare) {
@@ -407,7 +406,7 @@ impl Life {
         };
     }
 
-    /// Does what the appends left to be done: all of it, or half.
+    /// Runs pending maintenance, fully or partly.
     async fn maintain(&mut self, log: &Writer) {
         let maintenance = log.maintenance();
         if self.rng.random_range(0..2) == 0 {
@@ -418,7 +417,7 @@ impl Life {
         }
     }
 
-    /// Truncates or purges, or removes what that left; now and then the call is dropped.
+    /// Truncates, purges or deletes leftover files, sometimes cancelling the call.
     async fn take_out(&mut self, which: usize, log: &mut Writer) {
         let polls = match self.rng.random_range(0..4) {
             0 => self.rng.random_range(0..25),
@@ -430,7 +429,7 @@ impl Life {
                 let offset = if self.rng.random_range(0..8) == 0 {
                     self.rng.random_range(0..=oracle.end() + 2)
                 } else {
-                    // Mostly of late.
+                    // Usually near the end.
                     let boundaries = oracle.boundaries();
                     let most = self.rng.random_range(1..=boundaries.len().min(12));
                     boundaries[boundaries.len() - most]
@@ -448,7 +447,7 @@ impl Life {
                 let beyond = self.rng.random_range(0..12) == 0;
                 let most = oracle.end() + if beyond { 5 } else { 0 };
                 let least = oracle.start().saturating_sub(1);
-                // Mostly little.
+                // Usually a short range.
                 let most = most.min(least + *[4, 4, 20, 1 << 30].choose(&mut self.rng).unwrap());
                 let offset = self.rng.random_range(least..=most.max(least));
                 if self.rng.random_range(0..2) == 0 {
@@ -469,7 +468,7 @@ impl Life {
         }
     }
 
-    /// Goes on in a successor, and lets go of most of what is in front of it.
+    /// Switches to a successor and purges most of the log before it.
     async fn recycle(&mut self, which: usize, log: &mut Writer) {
         if log.armed().is_none()
             && let Ok(prepared) = log.preparation(None).run().await
@@ -516,7 +515,7 @@ impl Life {
         }
     }
 
-    /// Leaves little space or few handles, or takes that back.
+    /// Limits free space or handles, or lifts the limit.
     fn squeeze(&mut self) {
         let fs = &self.machine.fs;
         match self.rng.random_range(0..4) {
@@ -532,7 +531,7 @@ impl Life {
         self.machine.fs.clear_faults();
     }
 
-    /// Reads beside the writer, in every way.
+    /// Exercises every read path while the writer is open.
     async fn read(&mut self, which: usize, log: &mut Writer) {
         if is_crash(&self.machine.fs) {
             return;
@@ -577,7 +576,7 @@ impl Life {
         self.open(which).await;
     }
 
-    /// Removes the newest segment of a log that is closed, if nothing but its frames says what it held.
+    /// Deletes a closed log's newest segment, if only its frames record its contents.
     async fn rob(&mut self, which: usize, reader: &Reader) {
         let (fs, oracle) = (&self.machine.fs, &mut self.logs[which].oracle);
         let newest = reader.segments().pop();
@@ -595,7 +594,7 @@ impl Life {
         if is_crash(fs) || self.robbed.contains(&newest.path) {
             return;
         }
-        // It was closed by code that did not say where yet.
+        // As written by a version that did not record the end on close.
         entry.closed_at = None;
         fs.crash_after(u64::MAX);
         fs.clear_faults();
@@ -608,7 +607,7 @@ impl Life {
         self.robbed.push(newest.path);
     }
 
-    /// Everything that ran is gone.
+    /// Drops everything that the process ran.
     fn crash(&mut self) {
         self.machine.journal = None;
         for log in &mut self.logs {
@@ -629,8 +628,8 @@ impl Life {
         }
     }
 
-    /// Opens a log that was closed or crashed. Faults and further crashes may come in between; only
-    /// when there are none it has to open, and whenever it does it has to be right.
+    /// Reopens a log under further faults and crashes. It must open if there are none, and be correct whenever it
+    /// opens.
     async fn open(&mut self, which: usize) {
         loop {
             let disturbed = self.rng.random_range(0..3) == 0;
@@ -644,7 +643,7 @@ impl Life {
             if self.rng.random_range(0..10) == 0 {
                 layer.refuses = self.rng.random_range(1..3);
             }
-            // A recovery point is of use to both, to the layer above with what it knew there.
+            // A checkpoint must work both alone and with a state snapshot.
             let alone =
                 self.machine.config.recovery_point_bytes > 0 && self.steps.is_multiple_of(3);
             let opened = self.try_open(which, (!alone).then_some(&mut layer)).await;
@@ -743,7 +742,7 @@ impl Life {
     }
 }
 
-/// Does something else before a future is polled for the `n`th time.
+/// Calls `act` before the `n`th poll of a future.
 async fn at_poll<T>(n: usize, future: impl Future<Output = T>, mut act: impl FnMut()) -> T {
     let mut future = pin!(future);
     let mut polls = 0;
@@ -757,7 +756,7 @@ async fn at_poll<T>(n: usize, future: impl Future<Output = T>, mut act: impl FnM
     .await
 }
 
-/// A frame of a segment that does not exist, which says that everything was committed.
+/// A frame of a nonexistent segment that claims everything is committed.
 fn forged(id: u64) -> Vec<u8> {
     let header = FrameHeader {
         segment_id: id,
@@ -775,7 +774,7 @@ fn forged(id: u64) -> Vec<u8> {
     out.to_vec()
 }
 
-/// Lives through one seed with such habits. Whether all was as it must be.
+/// Runs one seed with these habits and returns whether it passed.
 pub(crate) fn survives(seed: u64, habits: Habits) -> bool {
     let mut life = Life::new(seed, steps_of(seed), habits);
     catch_unwind(AssertUnwindSafe(|| block_on(life.live()))).is_ok()
@@ -787,18 +786,18 @@ pub(crate) fn survives_with_successors(seed: u64, habits: Habits) -> bool {
     catch_unwind(AssertUnwindSafe(|| block_on(life.live()))).is_ok()
 }
 
-/// What there was in a life.
+/// Statistics of a run.
 struct Lived {
     steps: usize,
-    /// How many files were written again.
+    /// The number of recycled files.
     recycled: usize,
-    /// How often opening began at a recovery point.
+    /// How often recovery began at a checkpoint.
     resumed: usize,
-    /// How many records were lost that were acknowledged a moment before, where that may be.
+    /// Acknowledged records lost within the sync interval.
     lost: u64,
 }
 
-/// Lives through one seed; on a failure, says which seed it was, and what the disk was asked to do.
+/// Runs one seed. On a failure, prints the seed and the I/O trace.
 fn live(seed: u64, begin: Begin) -> Lived {
     let mut life = begin(seed, steps_of(seed), Habits::default());
     let fs = life.machine.fs.clone();
@@ -860,8 +859,7 @@ fn live_all(begin: Begin) {
     assert_eq!(steps, expected);
 }
 
-/// `SQ_SEED` lives through that one seed, `SQ_SEEDS` through so many; of one that fails the last operations
-/// are shown, or the last `SQ_TRACE`.
+/// `SQ_SEED` selects one seed and `SQ_SEEDS` sets the count. `SQ_TRACE` sets how many operations a failure prints.
 #[test]
 fn nothing_acknowledged_is_lost_and_nothing_is_invented() {
     live_all(Life::new);

@@ -19,13 +19,13 @@ use crate::model;
 use crate::oracle::Oracle;
 use crate::support::{DIR, Machine, Writer, block_on, segment, value, values};
 
-/// The seeds that it takes to notice, as far as they may be needed.
+/// The seeds to search.
 const SEEDS: Range<u64> = 0..200;
 
-/// Within so many of them each has to be noticed, so that a change of the model's luck is no matter.
+/// Each mutant must be detected within the first third of the seeds, leaving room for changes in the random draws.
 const MARGIN: u64 = 3;
 
-/// The first of the seeds that does not pass, said aloud.
+/// Prints and returns the first failing seed.
 fn caught(what: &str, seeds: Range<u64>, passes: impl Fn(u64) -> bool) -> Option<u64> {
     let caught = seeds.clone().find(|&seed| !passes(seed));
     println!("{what}: seed {caught:?} of {seeds:?}");
@@ -133,8 +133,8 @@ fn a_write_that_is_not_synced_after_a_refused_one_is_noticed() {
     });
 }
 
-/// Two segments of which the newer one's bytes and the older one's last ones were written and not
-/// synced, and then the power failed. The log's own writer syncs the older one first.
+/// Loses power while the old segment's tail and the new segment are both unsynced. The real writer syncs the old one
+/// first.
 fn joins_rightly(seed: u64, keep: Keep) -> bool {
     let machine = Machine::new(seed);
     let opened = catch_unwind(AssertUnwindSafe(|| {
@@ -173,17 +173,17 @@ fn segments_that_do_not_join_are_noticed() {
     let lacking = |keep| move |seed| without(Guard::Continuity, || joins_rightly(seed, keep));
     let seed = caught("no Continuity", seeds.clone(), lacking(Keep::Sectors));
     assert!(seed.is_some());
-    // Where nothing un-synced ever survives, there is nothing to notice.
+    // If no unsynced data survives, there is nothing to detect.
     assert_eq!(caught("no Continuity", seeds, lacking(Keep::None)), None);
 }
 
-/// What a disk writes whole, in bytes.
+/// The disk's atomic write unit.
 const SECTOR_LEN: u64 = 512;
 
-/// Where a write ends, in bytes.
+/// Writes are padded to this size.
 const PAGE_LEN: u64 = 4096;
 
-/// So many frames from a position on, each of which ends with a sector.
+/// `count` frames from `position` on, each ending on a sector boundary.
 fn sectors(rng: &mut StdRng, mut position: u64, count: u64) -> Vec<Batch> {
     let header = FRAME_HEADER_LEN as u64;
     let sector = |_| {
@@ -200,15 +200,14 @@ fn sectors(rng: &mut StdRng, mut position: u64, count: u64) -> Vec<Batch> {
     (0..count).map(sector).collect()
 }
 
-/// Where the next frame goes. A segment that is yet to be opened begins behind its header.
+/// The next frame's position, which is after the header in a new segment.
 fn position(log: &Writer) -> u64 {
     let active = log.active_segment();
     active.map_or(SEGMENT_HEADER_LEN as u64, |active| active.bytes)
 }
 
-/// Frames of a sector each are written together over some pages, and the power fails before they are durable:
-/// each of them may be there or not. What is appended then goes on to a page's end, where nothing is padded,
-/// and what the tear left on the next page would follow. Several times over; each time the log is compared.
+/// Loses power during a multi-page write of one-sector frames, so any of them may survive. Then appends up to a page
+/// boundary, where no padding separates the new frames from the remnants. Repeats, checking the log each time.
 pub(crate) async fn is_torn_and_goes_on(
     machine: &Machine,
     mut log: Writer,
@@ -267,9 +266,8 @@ fn an_append_in_front_of_what_a_tear_left_is_noticed() {
     });
 }
 
-/// The newest record rots before a mark covers it, so that it passes for a tear. Nothing was told of
-/// it, but its bytes may be all that there is of a record that was acknowledged: whatever comes after,
-/// they have to be where they were.
+/// The newest record is corrupted before a sync marker covers it, so it looks like a torn write. Its bytes may be the
+/// only copy of an acknowledged record, so they must stay in place.
 fn keeps_what_passes_for_a_tear(seed: u64, bad: Option<BadHabit>) -> bool {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut machine = Machine::new(seed).with_segment_bytes(900);
@@ -311,9 +309,8 @@ fn a_file_that_takes_the_name_of_another_is_noticed() {
     assert!(seed.is_some());
 }
 
-/// A log whose appends are synced later, of which the process dies before they are: what opening shows then
-/// has to be there after a power loss. Beside it lies what a machine with such records wrote as its recovery
-/// point, if that is wanted.
+/// Crashes the process with unsynced appends; the records that recovery shows must then survive a power loss.
+/// Optionally plants the checkpoint of another machine with similar records.
 fn keeps_what_it_showed(seed: u64, has_foreign_point: bool) -> bool {
     let machine = |id_seed: u64| {
         let mut machine = Machine::new(id_seed);
@@ -354,7 +351,7 @@ fn keeps_what_it_showed(seed: u64, has_foreign_point: bool) -> bool {
     kept.is_ok()
 }
 
-/// The recovery point of a segment with another id that began with records of the same lengths.
+/// The checkpoint of a segment with another id and records of the same lengths.
 async fn point_of_another(seed: u64, records: u64) -> Vec<u8> {
     let mut machine = Machine::new(seed + 1_000);
     machine.config.recovery_point_bytes = 300;

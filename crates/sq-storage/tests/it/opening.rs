@@ -29,7 +29,7 @@ fn batch(payload: impl Into<Bytes>) -> Batch {
     }
 }
 
-/// A frame such as a client can put into a record: its segment is none of the log's.
+/// A frame with a foreign segment id, such as a client could embed in a record.
 fn forged() -> Vec<u8> {
     let header = FrameHeader {
         segment_id: 0x1234_5678_9abc_def0,
@@ -47,7 +47,7 @@ fn forged() -> Vec<u8> {
     out.to_vec()
 }
 
-/// Polls a future to its end, and does something before the `n`th poll.
+/// Runs a future to completion, calling `act` before the `n`th poll.
 async fn at_poll<T>(n: usize, future: impl Future<Output = T>, act: impl Fn()) -> (T, usize) {
     let (mut future, mut polls) = (pin!(future), 0);
     let output = poll_fn(|cx| {
@@ -71,7 +71,7 @@ async fn purged(machine: &Machine, oracle: &mut Oracle) -> Writer {
     log
 }
 
-/// Two segments, the second open, the last records covered by no mark.
+/// Two segments, the second active, with no sync marker after the last records.
 async fn two_segments(machine: &Machine, oracle: &mut Oracle) {
     let mut log = machine.open().await;
     for n in 0..8 {
@@ -82,8 +82,8 @@ async fn two_segments(machine: &Machine, oracle: &mut Oracle) {
 
 #[test]
 fn a_bit_lost_on_the_way_from_the_disk_loses_nothing() {
-    // One read of the newest record was wrong, it passed for a tear, and its offset was given again.
-    // Another was of bytes about to be rewritten, and put the wrong bit on the disk.
+    // A transient read error must not make the newest record look torn, or be written back when recovery rewrites
+    // bytes.
     for seed in 0..60 {
         for skip in 0.. {
             let hit = block_on(async {
@@ -117,8 +117,8 @@ fn a_bit_lost_on_the_way_from_the_disk_loses_nothing() {
 
 #[test]
 fn a_page_dropped_while_the_log_is_opened_is_not_counted() {
-    // The cache showed a record whose sync had failed. It was found, the kernel dropped its page, and
-    // what stood below was written down in its place: the log ended behind a record it did not have.
+    // Recovery finds a record whose sync failed, and the kernel then evicts its page. The log must not end after a
+    // record that it no longer has.
     for n in 0.. {
         let polls = block_on(async {
             let machine = Machine::new(1);
@@ -153,8 +153,7 @@ fn a_page_dropped_while_the_log_is_opened_is_not_counted() {
 
 #[test]
 fn a_purged_file_that_goes_while_the_log_is_opened_is_gone() {
-    // An earlier writer's removal was still under way. The file was in the directory, but not there any more when it
-    // was looked at, and the log could not be opened.
+    // An earlier writer's deletion is still running, so a listed file can vanish before it is opened.
     for n in 0.. {
         let polls = block_on(async {
             let machine = Machine::new(11).with_segment_bytes(1700);
@@ -196,15 +195,14 @@ fn no_removal_is_under_way_once_a_log_is_closed() {
 
 #[test]
 fn a_mark_at_the_end_of_an_older_segment_is_made_durable_before_it_counts() {
-    // The manifest was lost and the older segment was read. The unsynced mark at its end counted for
-    // its length, but as later segments prove its records nothing was written again; the next power
-    // loss took the mark, and the segment was reported too short.
+    // Without a manifest, an older segment's length includes its unsynced final marker. Later segments prove its
+    // records, but it must still be synced, or a power loss leaves the segment too short.
     for keep in Keep::ALL {
         block_on(async {
             let machine = Machine::new(2).with_segment_bytes(5000);
             let mut oracle = Oracle::default();
             let mut log = machine.open().await;
-            // The mark lies beyond the page that the record's write padded.
+            // The sync marker lies beyond the page that the record's write padded.
             oracle
                 .append(&mut log, vec![7; 4096 - 32 - 76])
                 .await
@@ -213,7 +211,7 @@ fn a_mark_at_the_end_of_an_older_segment_is_made_durable_before_it_counts() {
             let lines = Fault::new(Effect::Fail(Errno::Io));
             let lines = lines.path(PathPattern::Contains("manifest".into()));
             machine.fs.inject(lines.always());
-            // The old segment is not cut, either.
+            // Truncating the old segment fails too.
             machine.fs.fail_next(OpKind::SetLen, Errno::Io);
             oracle.append(&mut log, vec![8; 900]).await.unwrap();
             oracle.append(&mut log, value(2)).await.unwrap();
@@ -235,8 +233,8 @@ fn a_mark_at_the_end_of_an_older_segment_is_made_durable_before_it_counts() {
 
 #[test]
 fn the_greatest_timestamp_is_that_of_a_record_the_log_holds() {
-    // A record whose sync failed had the greatest timestamp, and the log went on in another file.
-    // After a restart it still counted when the greatest was looked for, and nothing was found.
+    // A record whose sync failed had the highest timestamp, and the log moved to a new file. It must not count after a
+    // restart.
     block_on(async {
         let machine = Machine::new(3);
         let mut oracle = Oracle::default();
@@ -258,14 +256,13 @@ fn the_greatest_timestamp_is_that_of_a_record_the_log_holds() {
 
 #[test]
 fn what_is_left_of_a_large_torn_write_is_found() {
-    // One call wrote many frames, more bytes than a frame can have. The power failed and only the
-    // last of them were there, behind more zeros than opening looked through: it went on in front of
-    // them, with frames of the same lengths, and after a crash the old ones were records of the log.
+    // A power loss keeps only the last frames of a write larger than the frame limit, after a long run of zeros.
+    // Recovery must find them, or they become records once frames of the same lengths fill the gap.
     block_on(async {
         let machine = Machine::new(4).with_segment_bytes(64 << 20);
         let mut oracle = Oracle::default();
         let mut log = machine.open().await;
-        // Whole pages, so that no padding comes over what is left.
+        // Whole pages, so that no padding overwrites the remnant.
         let end = 4096;
         let first = [batch(vec![0; 4096 - 32 - 64])];
         oracle.append_batches(&mut log, &first).await.unwrap();
@@ -297,11 +294,8 @@ fn what_is_left_of_a_large_torn_write_is_found() {
 
 #[test]
 fn a_forged_frame_in_a_torn_first_record_is_no_evidence() {
-    // A client's record held a frame that says all below 2^40 was committed. It was the first of its
-    // segment, of which the manifest did not know yet, and a crash tore it: opening took the forged
-    // frame for one of the segment's, and the log was damaged from there to 2^40. Where the manifest
-    // did know, but that the segment is empty, the forged one passed for the youngest of its base,
-    // and the partition did not open.
+    // A segment's torn first record embeds a frame that claims all offsets below 2^40 are committed. Recovery must not
+    // trust it, whether the manifest omits the segment (false damage up to 2^40) or lists it as empty (a failed open).
     for lines_fail in [false, true] {
         for fate in [SectorFate::Zero, SectorFate::Garbage, SectorFate::Old] {
             block_on(async {
@@ -327,7 +321,7 @@ fn a_forged_frame_in_a_torn_first_record_is_no_evidence() {
                 drop(log);
                 machine.fs.clear_faults();
                 machine.fs.power_loss(Keep::All);
-                // What the first sector holds beside the segment's header is as the power left it.
+                // The power loss decides the first sector's bytes after the segment header.
                 let bytes = match fate {
                     SectorFate::Garbage => vec![0xa7; 480],
                     _ => vec![0; 480],
@@ -347,8 +341,7 @@ fn a_forged_frame_in_a_torn_first_record_is_no_evidence() {
 
 #[test]
 fn a_segment_with_an_unreadable_first_record_keeps_the_others() {
-    // Without a line of the manifest, what the first frame says of itself tells the others' id, and
-    // where that is damaged, the frame that stands where the first one ends.
+    // Without a manifest entry, the segment id comes from the first frame or, if that is damaged, from the next.
     for bit in 32 * 8..(32 + 64) * 8 {
         block_on(async {
             let machine = Machine::new(6);
@@ -375,8 +368,8 @@ fn a_segment_with_an_unreadable_first_record_keeps_the_others() {
 
 #[test]
 fn a_segment_whose_bytes_are_all_gone_is_damage_and_is_kept() {
-    // The manifest was lost, and a segment between others held nothing but zeros. That is how a roll
-    // that came to nothing leaves a file, so it was removed, and its neighbour was blamed.
+    // The manifest is lost and a middle segment is all zeros, like the file of an aborted roll. It must not be deleted,
+    // nor its neighbor blamed.
     for left in [0, 32] {
         block_on(async {
             let machine = Machine::new(7).with_segment_bytes(1100);
@@ -395,7 +388,7 @@ fn a_segment_whose_bytes_are_all_gone_is_damage_and_is_kept() {
             for closes in [false, true, true] {
                 let log = machine.open().await;
                 let damage = &log.recovery_report().damage;
-                // Once the manifest lists it, it is not looked at before it is read.
+                // Once the manifest lists it, it is not checked until it is read.
                 if machine.fs.read_file(manifest()).is_err() {
                     assert_eq!((damage.len(), damage[0].offsets.clone()), (1, 5..8));
                     assert_eq!(damage[0].path, segment(5));
@@ -414,9 +407,8 @@ fn a_segment_whose_bytes_are_all_gone_is_damage_and_is_kept() {
 
 #[test]
 fn a_removal_is_durable_before_the_manifest_forgets_the_segment() {
-    // Both files of a partition held only a record whose sync had failed. The first was removed, not
-    // durably, the second could not be; the next opening wrote a manifest that knew of the second
-    // only. The power brought the first back, and its record with it.
+    // Both files hold only a record whose sync failed. The first is deleted, not durably, and deleting the second
+    // fails. If the manifest then forgot the first, a power loss would restore its record.
     for (kept, failing, crash_at) in
         sq_sim::test_sample(11, (0..1024).map(|n| (n % 16, n / 16 % 4, n / 64)))
     {
@@ -451,9 +443,8 @@ fn a_removal_is_durable_before_the_manifest_forgets_the_segment() {
 
 #[test]
 fn an_end_that_only_the_manifest_tells_is_durable_before_it_is_told() {
-    // An append was dropped, or its sync failed, and the log was closed without it: the manifest's last
-    // line said where its segment ends. The process crashed before that line was synced, opening went
-    // by it all the same, and after a power loss there was a record behind the end that had been told.
+    // After a cancelled or failed append, only an unsynced manifest entry records the segment's end. Recovery must sync
+    // it, or a power loss restores a record past the reported end.
     for first_of_segment in [false, true] {
         for at in 0.. {
             let whole = block_on(async {
@@ -471,7 +462,7 @@ fn an_end_that_only_the_manifest_tells_is_durable_before_it_is_told() {
                 machine.fs.crash_after(at);
                 let whole = log.close().await.is_ok() && !machine.fs.is_crashed();
                 machine.fs.process_crash();
-                // The lines may be written anew in vain, too.
+                // Rewriting the manifest may fail too.
                 let anew = Fault::new(Effect::Fail(Errno::NoSpace)).on(&[OpKind::CreateNew]);
                 machine.fs.inject(anew);
                 oracle.check(&machine.open().await).await;
@@ -489,10 +480,8 @@ fn an_end_that_only_the_manifest_tells_is_durable_before_it_is_told() {
 
 #[test]
 fn an_end_that_only_a_torn_file_tells_is_durable_before_it_is_told() {
-    // The sync of an append failed, and the append of the next file was torn: after a process crash the log
-    // ended where that file begins, though there was nothing in it but a piece of a frame that was never
-    // synced. After a power loss the file was empty, nothing ended the one in front of it, and the record
-    // whose append had failed was back behind the end that had been told.
+    // After a failed sync, only an unsynced torn frame in the next file marks the log end. Recovery must make that end
+    // durable, or a power loss empties the file and restores the failed record.
     for torn in [4, 20, 70] {
         block_on(async {
             let mut machine = Machine::new(10);
@@ -527,8 +516,8 @@ fn an_end_that_only_a_torn_file_tells_is_durable_before_it_is_told() {
 
 #[test]
 fn an_end_in_front_of_an_empty_segment_is_durable_before_it_is_told() {
-    // A record was refused, and its segment ended in front of it. Only the manifest said so, in the page cache, and
-    // the log that was opened then had one record more after the next power loss.
+    // Only an unsynced manifest entry ends the segment before a rejected record. A power loss after recovery must not
+    // restore that record.
     let mut opened = 0;
     for closes in [false, true] {
         for polls in 0..8 {

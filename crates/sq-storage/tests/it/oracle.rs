@@ -12,7 +12,7 @@ use sq_storage::{Batch, ReadError, Result, StoredFrame};
 
 use crate::support::{Reader, Writer};
 
-/// What one frame carries.
+/// A frame's contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     kind: FrameKind,
@@ -60,20 +60,19 @@ impl From<StoredFrame> for Entry {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Oracle {
-    /// Each frame and the offset at which it begins, of those that hold a record from the start on.
+    /// Each frame with its base offset, for frames with records at or after the log start.
     acknowledged: Vec<(u64, Entry)>,
     start: u64,
     end: u64,
-    /// Where what is acknowledged and not durable begins: it may be missing after a crash, from the end. `None` if
-    /// all is durable.
+    /// The first unsynced acknowledged offset; a crash may lose any suffix from there. `None` if all are durable.
     unsynced: Option<u64>,
-    /// When each of the appends above it ended that were acknowledged, and where.
+    /// The time and end offset of each unsynced acknowledged append.
     acknowledged_at: Vec<(Instant, u64)>,
-    /// For each offset from the end on, what was given to an append that failed there.
+    /// The entries of failed appends, by offset from the end on.
     open: BTreeMap<u64, Vec<Entry>>,
-    /// Where the log may start again after a crash, as a purge was not confirmed.
+    /// The log start that a crash may restore, after an unconfirmed purge.
     earlier_start: Option<u64>,
-    /// What the log may be again after a crash, as what moved its end was not confirmed.
+    /// The state that a crash may restore, after an unconfirmed change of the log end.
     before: Option<Box<Oracle>>,
 }
 
@@ -91,8 +90,7 @@ impl Oracle {
             .collect()
     }
 
-    /// Notes what the log says of how much is durable, which must be what its policy allows, at least: everything
-    /// as it was an `interval` before the last append.
+    /// Records the log's durable offset, which must cover everything acknowledged `interval` before the last append.
     pub(crate) fn settle(&mut self, log: &Writer, now: Instant, interval: Duration) {
         let durable = log.durable_offset();
         assert!(durable <= self.end);
@@ -113,13 +111,13 @@ impl Oracle {
         self.unsynced = (durable < self.end).then_some(durable);
     }
 
-    /// Everything is durable.
+    /// Marks everything durable.
     pub(crate) fn settle_all(&mut self) {
         self.unsynced = None;
         self.acknowledged_at.clear();
     }
 
-    /// Everything from an offset on was taken from a log that is closed.
+    /// Records that a closed log lost everything from `offset` on.
     pub(crate) fn lose_from(&mut self, offset: u64) {
         self.settle_all();
         self.confirm();
@@ -128,20 +126,20 @@ impl Oracle {
         self.open.clear();
     }
 
-    /// The log may start further back than a purge said.
+    /// Allows the log to start earlier than a purge set.
     pub(crate) fn starts_at(&mut self, start: u64) {
         assert!(start <= self.start);
         self.earlier_start = Some(start);
     }
 
-    /// Truncates the log and notes what came of it.
+    /// Truncates the log and records the outcome.
     pub(crate) async fn truncate_from(&mut self, log: &mut Writer, offset: u64) -> Result<()> {
         let done = log.truncate_from(offset).await;
         self.truncated(log, offset, done.is_ok());
         done
     }
 
-    /// Notes what came of a truncation, which may have been dropped.
+    /// Records the outcome of a possibly cancelled truncation.
     pub(crate) fn truncated(&mut self, log: &Writer, offset: u64, confirmed: bool) {
         let is_cut = log.next_offset() != self.end;
         assert!(is_cut || !confirmed || offset >= self.end);
@@ -159,21 +157,21 @@ impl Oracle {
         }
     }
 
-    /// Purges the log and notes what came of it.
+    /// Purges the log and records the outcome.
     pub(crate) async fn purge_to(&mut self, log: &mut Writer, offset: u64) -> Result<()> {
         let done = log.purge_to(offset).await;
         self.purged(log, offset, done.is_ok());
         done
     }
 
-    /// Advances the log's start and notes what came of it.
+    /// Advances the log start and records the outcome.
     pub(crate) async fn advance_start(&mut self, log: &mut Writer, offset: u64) -> Result<()> {
         let done = log.advance_start(offset).await;
         self.purged(log, offset.min(self.end), done.is_ok());
         done
     }
 
-    /// Notes what came of a purge, which may have been dropped.
+    /// Records the outcome of a possibly cancelled purge.
     pub(crate) fn purged(&mut self, log: &Writer, offset: u64, confirmed: bool) {
         let start = log.reader().start_offset();
         assert!(start == self.start || start == offset);
@@ -196,12 +194,12 @@ impl Oracle {
         }
     }
 
-    /// What was done to the log's ends is durable.
+    /// Marks purges and truncations durable.
     fn confirm(&mut self) {
         (self.earlier_start, self.before) = (None, None);
     }
 
-    /// Forgets what lies before the start.
+    /// Drops the frames before the log start.
     fn let_go(&mut self) {
         let start = self.start;
         let ends_behind =
@@ -213,7 +211,7 @@ impl Oracle {
         self.end
     }
 
-    /// The frames from an offset on: where each begins and ends, and its payload's checksum.
+    /// The base, end and payload checksum of each frame from `offset` on.
     pub(crate) fn frames_from(&self, offset: u64) -> impl Iterator<Item = (u64, u64, u32)> {
         let behind = self
             .acknowledged
@@ -224,17 +222,17 @@ impl Oracle {
         })
     }
 
-    /// Whether a record may turn up that was not acknowledged.
+    /// Whether an unacknowledged record may appear.
     pub(crate) fn is_open(&self) -> bool {
         !self.open.is_empty()
     }
 
-    /// Appends a record and notes what came of it.
+    /// Appends a record and tracks the outcome.
     pub(crate) async fn append(&mut self, log: &mut Writer, value: Vec<u8>) -> Result<u64> {
         self.append_at(log, value, 1).await
     }
 
-    /// Appends a record with a timestamp and notes what came of it.
+    /// Appends a record with a timestamp and tracks the outcome.
     pub(crate) async fn append_at(
         &mut self,
         log: &mut Writer,
@@ -257,7 +255,7 @@ impl Oracle {
         }
     }
 
-    /// Appends batches with one call and notes what came of it.
+    /// Appends batches in one call and tracks the outcome.
     pub(crate) async fn append_batches(
         &mut self,
         log: &mut Writer,
@@ -277,12 +275,12 @@ impl Oracle {
         }
     }
 
-    /// A call was dropped or failed: its record may turn up, or not.
+    /// Marks the record of a cancelled or failed call as in doubt.
     pub(crate) fn may_hold(&mut self, value: &[u8], timestamp_ms: i64) {
         self.may_hold_entries([Entry::record(value, timestamp_ms)]);
     }
 
-    /// A call was dropped or failed: the first so many of its batches may turn up.
+    /// Marks a cancelled or failed call's batches as in doubt; any prefix may appear.
     pub(crate) fn may_hold_batches(&mut self, batches: &[Batch]) {
         self.may_hold_entries(batches.iter().map(Entry::from));
     }
@@ -315,8 +313,7 @@ impl Oracle {
         self.open = self.open.split_off(&self.end);
     }
 
-    /// Compares what a log that was just opened holds, and takes what it adopted as acknowledged from
-    /// here on.
+    /// Checks a reopened log, and treats the records that it adopted as acknowledged.
     pub(crate) async fn check(&mut self, log: &Writer) {
         let reader = log.reader();
         assert_eq!(reader.end_offset(), log.next_offset());
@@ -333,7 +330,7 @@ impl Oracle {
             self.earlier_start
         );
         if start != self.start {
-            // What the purge had let go of is not known any more, only where it is.
+            // The purged frames are forgotten; only their offsets are known.
             let until = self
                 .acknowledged
                 .first()
@@ -368,7 +365,7 @@ impl Oracle {
         self.verify(&reader).await;
     }
 
-    /// Whether a log that was just opened is this one.
+    /// Whether a reopened log matches this state.
     async fn fits(&self, reader: &Reader) -> bool {
         let (start, end) = (reader.start_offset(), reader.end_offset());
         if end < self.end || (start != self.start && Some(start) != self.earlier_start) {
@@ -383,7 +380,7 @@ impl Oracle {
         found.is_some_and(|f| f.base_offset == *base && Entry::from(f) == *entry)
     }
 
-    /// Compares what a reader sees with what was acknowledged, which is all that it may see.
+    /// Checks that a reader sees exactly the acknowledged records.
     pub(crate) async fn verify(&self, reader: &Reader) {
         assert_eq!(reader.start_offset(), self.start);
         let found = entries(reader, self.start..self.end).await;
@@ -443,8 +440,7 @@ fn assert_same(
     assert_eq!(found.as_ref(), expected, "{what} {wanted}");
 }
 
-/// The frames that hold the offsets from one to another at which a frame begins, each right behind the
-/// one before it.
+/// The frames that cover `offsets`, checked to be contiguous. The range ends on a frame boundary.
 async fn entries(reader: &Reader, offsets: Range<u64>) -> Vec<(u64, Entry)> {
     let mut found = Vec::new();
     let mut next = offsets.start;

@@ -16,7 +16,7 @@ use crate::oracle::Oracle;
 use crate::scrub;
 use crate::support::{DIR, Machine, Reader, Stop, Writer, block_on, segment, value, values};
 
-/// How far apart points are, in bytes.
+/// The bytes between checkpoints.
 pub(crate) const INTERVAL: u64 = 4_000;
 
 pub(crate) fn machine(seed: u64) -> Machine {
@@ -39,7 +39,7 @@ async fn append(log: &mut Writer, oracle: &mut Oracle, numbers: Range<u64>) {
     }
 }
 
-/// A log of so many records of which nobody was told that it would end, and the process is gone.
+/// Writes `records` records and crashes without closing the log.
 async fn crashed(machine: &Machine, records: u64) -> Oracle {
     let mut oracle = Oracle::default();
     let mut log = machine.open().await;
@@ -49,7 +49,7 @@ async fn crashed(machine: &Machine, records: u64) -> Oracle {
     oracle
 }
 
-/// How many bytes were read of a file of so many, and in how many reads.
+/// The bytes read from a file of length `bytes`, and the number of reads.
 fn read_of(trace: &[Op], path: &PathBuf, bytes: u64) -> (u64, usize) {
     let of_it = |op: &&Op| op.kind == OpKind::ReadAt && &*op.path == path;
     let reads = trace.iter().filter(of_it);
@@ -57,13 +57,13 @@ fn read_of(trace: &[Op], path: &PathBuf, bytes: u64) -> (u64, usize) {
     (reads.clone().map(len).sum(), reads.count())
 }
 
-/// Where opening began to read, if there was a point.
+/// The checkpoint that recovery began at, if any.
 fn resumed(report: &RecoveryReport) -> Option<&RecoveryPoint> {
     assert!(report.recovery_points.len() <= 1);
     report.recovery_points.first()
 }
 
-/// What a log that was opened holds is what was appended, by offset and by time, and it goes on.
+/// Checks a reopened log by offset and by timestamp, and that it accepts appends.
 async fn is_whole(log: &mut Writer, oracle: &mut Oracle) {
     assert_eq!(log.recovery_report().damage, []);
     oracle.check(log).await;
@@ -78,7 +78,7 @@ async fn is_whole(log: &mut Writer, oracle: &mut Oracle) {
 
 #[test]
 fn opening_reads_what_is_behind_the_point_however_much_is_in_front() {
-    // After a crash all of the active segment was read: a whole GiB, if it had that much.
+    // Without a checkpoint, recovery reads the whole active segment, up to a GiB.
     block_on(async {
         let mut most = Vec::new();
         for records in [30, 300, sq_sim::test_scale(900, 3_000)] {
@@ -130,7 +130,7 @@ fn each_opening_leaves_the_next_no_more_to_read() {
             drop(log);
             machine.fs.process_crash();
         }
-        // Whoever found none makes one with the next append.
+        // If there is none, the next append writes one.
         machine.fs.delete_file(point(0)).unwrap();
         let mut log = machine.open().await;
         assert_eq!(resumed(log.recovery_report()), None);
@@ -169,7 +169,7 @@ fn no_append_reads_or_writes_anything_else() {
         let expected = [OpKind::WriteAt, OpKind::SyncData].repeat(299);
         let kinds: Vec<_> = trace.iter().map(|op| op.kind).collect();
         assert_eq!(kinds, expected);
-        // One is written for all that were due, and without a sync.
+        // One unsynced write covers all checkpoints that were due.
         log.maintenance().run().await.unwrap();
         let trace = machine.fs.take_trace();
         let of_point = |op: &&Op| op.path.to_string_lossy().contains(".point");
@@ -201,7 +201,7 @@ fn without_an_interval_there_is_no_point_and_a_small_segment_has_none() {
     });
 }
 
-/// Files to put in a point's place, of a log whose point is `good`.
+/// Invalid replacements for the checkpoint `good`.
 fn wrong_points(good: &[u8], foreign: &[u8]) -> Vec<(String, Option<Vec<u8>>)> {
     let resealed = |change: &dyn Fn(&mut [u8])| {
         let mut file = good.to_vec();
@@ -229,7 +229,7 @@ fn wrong_points(good: &[u8], foreign: &[u8]) -> Vec<(String, Option<Vec<u8>>)> {
         flipped[bit / 8] ^= 1 << (bit % 8);
         wrong.push((format!("bit {bit} flipped"), Some(flipped)));
     }
-    // Fields that lie: version, last frame's position, base and checksum, segment, base, offset, position.
+    // Wrong fields: version, last frame's position, base and checksum, segment, base, offset, position.
     for at in [5, 15, 23, 43, 59, 67, 75, 83] {
         let lying = resealed(&|file| file[at] ^= 1);
         wrong.push((
@@ -272,7 +272,7 @@ fn a_point_that_does_not_fit_costs_a_scan_and_nothing_else() {
 
 #[test]
 fn a_point_whose_index_lies_hides_no_record() {
-    // Its checksum is right, and so is the frame that it names.
+    // Its checksum is valid, and so is the frame that it names.
     block_on(async {
         for (n, by) in
             sq_sim::test_sample(24, (0..8).flat_map(|n| [1_u64, 64, 300].map(|by| (n, by))))
@@ -282,7 +282,7 @@ fn a_point_whose_index_lies_hides_no_record() {
             let mut oracle = crashed(&machine, 1_200).await;
             let mut file = machine.fs.read_file(point(0)).unwrap();
             let index = file.len() - 8;
-            // Several entries of 24 bytes; the first one's place is the header's end.
+            // Entries are 24 bytes; the first points at the end of the header.
             let entry = 44 + 60 + 24 * (1 + n % ((index - 44 - 60) / 24 - 1));
             let field = entry + 8..entry + 16;
             let right = u64::from_be_bytes(file[field.clone()].try_into().unwrap());
@@ -349,8 +349,7 @@ fn a_file_that_ends_in_front_of_its_point_is_read() {
     });
 }
 
-/// A log of 1200 records whose point has a right checksum and says of a frame in the middle that it stands a
-/// byte further on.
+/// A log of 1200 records whose checkpoint has a valid checksum but misplaces a middle frame by one byte.
 async fn with_a_lying_point(machine: &Machine) -> Oracle {
     let oracle = crashed(machine, 1_200).await;
     let mut file = machine.fs.read_file(point(0)).unwrap();
@@ -367,7 +366,7 @@ async fn with_a_lying_point(machine: &Machine) -> Oracle {
     oracle
 }
 
-/// Reads each record by itself, from a place that an index told.
+/// Reads each record separately through the index.
 async fn each_is_there(oracle: &Oracle, log: &Writer) {
     let reader = log.reader();
     for offset in (0..oracle.end()).rev() {
@@ -378,8 +377,8 @@ async fn each_is_there(oracle: &Oracle, log: &Writer) {
 
 #[test]
 fn an_index_that_is_mended_while_it_is_written_is_not_vouched_for() {
-    // A reader found that the point had lied, and made anew what it had told, while that was on its way into
-    // the index file: the manifest then vouched for the file, and an intact record could not be read.
+    // A reader rebuilds a wrong checkpoint's index while that is being written to the index file. If the manifest
+    // vouched for the file, an intact record would be unreadable.
     for polls in sq_sim::test_sample(13, 0..24) {
         block_on(async {
             let mut machine = machine(22);
@@ -429,7 +428,7 @@ async fn is_lost(reader: &Reader, offset: u64) {
 #[test]
 fn damage_in_front_of_a_point_is_found_when_it_is_read_and_hides_no_neighbour() {
     block_on(async {
-        // The first record that an index knows the place of, and others.
+        // The first indexed record, and others.
         for offset in [1, 5, 33, 150, 151, 152, 153, 154, 155, 156, 157, 158, 290] {
             let mut machine = machine(11);
             crashed(&machine, 400).await;
@@ -444,7 +443,7 @@ fn damage_in_front_of_a_point_is_found_when_it_is_read_and_hides_no_neighbour() 
             let (_, found) = scrub::check(&machine, &reader).await;
             assert_eq!(found, [(segment(0), at(offset), offset..offset + 1)]);
 
-            // The log goes on, with this segment and the next.
+            // The log continues, in this segment and the next.
             assert_eq!(log.append(None, &value(400), &[], 400).await.unwrap(), 400);
             is_lost(&reader, offset).await;
             log.close_active_segment().await.unwrap();
@@ -468,7 +467,7 @@ fn the_first_frame_or_the_one_in_front_of_the_point_may_be_gone() {
     block_on(async {
         let machine = machine(12);
         crashed(&machine, 100).await;
-        // The one that the point names: then it does not fit, and opening finds the damage.
+        // Damage to the frame that the checkpoint names invalidates it, so recovery finds the damage.
         let log = machine.open().await;
         let last = resumed(log.recovery_report()).unwrap().offset - 1;
         drop(log);
@@ -492,8 +491,8 @@ fn the_first_frame_or_the_one_in_front_of_the_point_may_be_gone() {
 
 #[test]
 fn the_mark_of_a_close_is_written_though_a_point_says_as_much() {
-    // Nothing stood behind the point, so that all was committed by its word, and the close wrote no mark.
-    // The point was lost, the last record rotted, and passed for a tear.
+    // Close must write a sync marker even if a checkpoint covers everything. If the checkpoint is lost, a corrupt last
+    // record would otherwise look like a torn write.
     block_on(async {
         let machine = machine(13);
         let mut oracle = Oracle::default();
@@ -562,7 +561,7 @@ fn a_point_goes_with_its_segment() {
         assert!(!has_point(&machine, 0), "sealed, and listed as that");
         append(&mut log, &mut oracle, 100..200).await;
         assert!(has_point(&machine, 100));
-        // One that came back, or whose removal failed.
+        // A checkpoint that a crash restored, or whose deletion failed.
         machine.fs.write_file(point(0), left.clone()).unwrap();
         drop(log);
         machine.fs.process_crash();
@@ -570,7 +569,7 @@ fn a_point_goes_with_its_segment() {
         assert!(!has_point(&machine, 0));
         assert_eq!(log.recovery_report().segments_scanned, 1);
         is_whole(&mut log, &mut oracle).await;
-        // With the whole segment.
+        // It is deleted with its segment.
         machine.fs.write_file(point(0), left).unwrap();
         oracle.purge_to(&mut log, 150).await.unwrap();
         log.removal().run().await.unwrap();
@@ -609,7 +608,7 @@ fn a_segment_that_was_switched_from_and_not_sealed_is_read_from_its_point() {
         drop(log);
         machine.fs.power_loss(Keep::None);
         is_whole(&mut machine.open().await, &mut oracle).await;
-        // Once the manifest says that it is sealed, it has none.
+        // A segment has none once the manifest lists it as sealed.
         for _ in 0..2 {
             let mut log = machine.open().await;
             log.close_active_segment().await.unwrap();
@@ -653,8 +652,7 @@ fn a_point_that_can_not_be_written_disturbs_nothing() {
     });
 }
 
-/// Runs something that a crash may cut short, after each of its operations, on a log of 60 records, and opens
-/// it again and again.
+/// Crashes `run` after each of its operations on a log of 60 records, and reopens the log repeatedly.
 fn crash_at_each_operation(seed: u64, run: &impl AsyncFn(&mut Writer, &mut Oracle) -> Result<()>) {
     for stop in Stop::ALL {
         for crash_at in sq_sim::test_sample(29, 0..) {
@@ -673,7 +671,7 @@ fn crash_at_each_operation(seed: u64, run: &impl AsyncFn(&mut Writer, &mut Oracl
                     assert_eq!(log.recovery_report().damage, [], "{crash_at}");
                     oracle.check(&log).await;
                     drop(log);
-                    // What opening showed is there again.
+                    // The recovered records must survive.
                     machine.fs.power_loss(Keep::None);
                 }
                 is_whole(&mut machine.open().await, &mut oracle).await;
@@ -723,8 +721,7 @@ fn a_seal_and_a_purge_leave_nothing_to_a_point() {
 
 #[test]
 fn a_truncation_that_only_the_manifest_tells_voids_the_point() {
-    // The segment's end was lost with the manifest's last line but the truncation was not: the point spoke of
-    // offsets that were void.
+    // The manifest lost the segment's end but kept the truncation, so the checkpoint refers to truncated offsets.
     block_on(async {
         let machine = machine(21);
         let mut oracle = crashed(&machine, 100).await;

@@ -65,9 +65,8 @@ fn a_read_gives_whole_frames_within_its_limit_and_the_first_always() {
 
 #[test]
 fn little_more_is_read_of_a_file_than_is_given() {
-    // A read of records of 1 KiB took the file's bytes twice: its one piece was as long as the answer
-    // without its frames' headers, and the few frames that were missing then took another as long. One of
-    // large batches read, and verified, one more than went into the answer.
+    // Read sizes must allow for frame headers, or small records need a second read of the same size. Large batches must
+    // not be read and verified beyond the response.
     block_on(async {
         for (len, max) in [
             (1024, 100 << 10),
@@ -109,7 +108,7 @@ fn little_more_is_read_of_a_file_than_is_given() {
                 calls <= 2 * reads,
                 "{calls} calls for {reads} reads of {len} bytes"
             );
-            // What did not fit into an answer any more may have been a part of the piece.
+            // A chunk may include a frame that did not fit in the response.
             let bound = (given + given / 8 + reads * len) as u64;
             assert!(read <= bound, "{read} read, {given} given, frames of {len}");
         }
@@ -118,8 +117,7 @@ fn little_more_is_read_of_a_file_than_is_given() {
 
 #[test]
 fn of_large_frames_none_is_read_twice() {
-    // Pieces had room for one batch of a megabyte and a part of the next, which was read again with all of it: a
-    // consumer that caught up had the file's bytes read 1.18 times.
+    // A chunk that ends inside the next 1 MB batch must not cause that part to be read again.
     block_on(async {
         let mut machine = Machine::new(63).with_segment_bytes(64 << 20);
         machine.config.max_frame_bytes = 2 << 20;
@@ -142,8 +140,7 @@ fn of_large_frames_none_is_read_twice() {
 
 #[test]
 fn a_reader_that_waits_is_woken_by_the_first_record_of_the_next_segment() {
-    // Elsewhere a roll after a restart left the old file without an end mark, and a tail reader
-    // waited there for ever.
+    // A roll after a restart must not leave a tailing reader waiting on the old file.
     block_on(async {
         let machine = Machine::new(61).with_segment_bytes(900);
         let mut log = machine.open().await;
@@ -267,7 +264,7 @@ fn readers_on_other_threads_never_see_a_gap_or_a_change() {
 
 #[test]
 fn a_read_of_empty_batches_is_bounded_too() {
-    // They took nothing of what a read may have: it gave all there were, of all segments.
+    // Empty batches must count toward the read limit.
     block_on(async {
         for cache in [TailCache::off(), TailCache::new(1 << 20)] {
             let mut machine = Machine::new(61);
@@ -289,7 +286,7 @@ fn a_read_of_empty_batches_is_bounded_too() {
 
 #[test]
 fn the_least_timestamp_there_is_can_be_looked_for() {
-    // It also stood for none, and the lookup began at the index's last place.
+    // `i64::MIN` must not be confused with "no timestamp", which would start the lookup at the last index entry.
     block_on(async {
         let mut log = Machine::new(62).open().await;
         for n in 0..3 {
@@ -309,8 +306,7 @@ fn the_least_timestamp_there_is_can_be_looked_for() {
 
 #[test]
 fn a_read_ends_however_often_the_logs_start_moves() {
-    // Each time something was purged, whoever was reading began anew, wherever that was. A long read never ended where
-    // the start moved many times a second.
+    // If every purge restarted all reads, a long read would never finish under frequent purges.
     block_on(async {
         let machine = Machine::new(65).with_segment_bytes(400_000);
         let mut log = machine.open().await;
@@ -343,7 +339,7 @@ fn a_read_ends_however_often_the_logs_start_moves() {
 
 #[test]
 fn there_is_a_greatest_timestamp_while_records_are_appended() {
-    // An index told of a record a moment before readers had it. Nothing was found then, or all of the log was read.
+    // The index lists a record just before it is readable. The lookup must neither fail nor scan the whole log.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_time()
@@ -385,8 +381,7 @@ fn there_is_a_greatest_timestamp_while_records_are_appended() {
 
 #[test]
 fn what_is_looked_for_while_segments_go_is_found_in_those_that_come() {
-    // The one segment that there was when the search began was purged under it. It was missing, which hides nothing
-    // else, and there was nothing else: so no record was as new as every record was.
+    // The only segment is purged during the search, which must continue in newer segments.
     let mut overtaken = 0;
     for looks_for_greatest in [false, true] {
         for polls in 0..20 {

@@ -24,7 +24,7 @@ use crate::support::{DIR, Machine, Writer, block_on, is_crash, segment};
 
 const RECORD_BYTES: usize = 1_500;
 
-/// A machine whose segments hold some pages, and which keeps the files of those that are purged.
+/// A machine with segments of a few pages that recycles purged files.
 fn machine(seed: u64) -> Machine {
     let mut machine = Machine::new(seed).with_segment_bytes(20_000);
     machine.config.maintenance = MaintenanceMode::Handed;
@@ -33,14 +33,14 @@ fn machine(seed: u64) -> Machine {
     machine
 }
 
-/// The files that were put aside.
+/// The files kept for recycling.
 fn spares(machine: &Machine) -> Vec<PathBuf> {
     let mut files = machine.fs.files();
     files.retain(|path| path.extension().is_some_and(|e| e == "spare"));
     files
 }
 
-/// Whether a file says that it was another segment's before.
+/// Whether a file's header marks it as recycled.
 fn is_recycled(machine: &Machine, path: &Path) -> bool {
     machine.fs.read_file(path).unwrap()[4..6] == [0, 2]
 }
@@ -53,7 +53,7 @@ async fn append(log: &mut Writer, oracle: &mut Oracle, count: usize) -> Option<(
     Some(())
 }
 
-/// Fills a segment, goes on in the next one, and lets go of the one before.
+/// Fills a segment, switches to the next and purges the old one.
 async fn turn(log: &mut Writer, oracle: &mut Oracle) -> Option<()> {
     append(log, oracle, 9).await?;
     if log.armed().is_none() {
@@ -67,7 +67,7 @@ async fn turn(log: &mut Writer, oracle: &mut Oracle) -> Option<()> {
     log.removal().run().await.ok()
 }
 
-/// A log whose armed successor is in a file that was a segment's.
+/// A log whose armed successor is a recycled file.
 async fn recycled(machine: &Machine) -> (Writer, Oracle) {
     let mut log = machine.open().await;
     let mut oracle = Oracle::default();
@@ -78,7 +78,7 @@ async fn recycled(machine: &Machine) -> (Writer, Oracle) {
     (log, oracle)
 }
 
-/// A log that appends to such a file.
+/// A log whose active segment is a recycled file.
 async fn in_recycled(machine: &Machine) -> (Writer, Oracle) {
     let (mut log, mut oracle) = recycled(machine).await;
     append(&mut log, &mut oracle, 6).await.unwrap();
@@ -159,8 +159,7 @@ fn the_file_of_a_purged_segment_becomes_the_next_successor() {
 
 #[test]
 fn what_a_file_held_before_is_not_replayed() {
-    // A file that held the records 0 to 99 was used again for a segment that begins at 500. After three
-    // records the process was killed, and replay took up old ones behind the new end.
+    // A file that held records 0 to 99 is reused from offset 500, and the process is killed after three records.
     for stop in Stop::ALL {
         block_on(async {
             let machine = machine(2);
@@ -193,7 +192,7 @@ fn what_a_file_held_before_is_not_replayed() {
                 (&[][..], &None)
             );
             assert_eq!(report.set_aside, Vec::<PathBuf>::new());
-            // A clean end is one: the segment goes on.
+            // The end is clean, so the segment stays active.
             assert_eq!(log.active_segment().map(|s| s.id), Some(active.id));
             assert_eq!(log.append(None, b"new", &[], 0).await.unwrap(), 503);
             assert_eq!(log.reader().segments().len(), 1);
@@ -206,8 +205,7 @@ fn what_a_file_held_before_is_not_replayed() {
     }
 }
 
-/// A file that was another segment's before: frames of its own, the zeros that each write ends with, and
-/// from there on what was left of the other.
+/// A recycled file: its own frames, the zeros that end each write, then stale data.
 fn used_again(own: Vec<Vec<u8>>, left: &[u8]) -> Vec<u8> {
     let mut bytes = file(own);
     bytes[5] = 2;
@@ -217,7 +215,7 @@ fn used_again(own: Vec<Vec<u8>>, left: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// What was left: whole frames of another id that continue the log, right at the front.
+/// Stale data that starts with valid frames of another segment id, whose offsets continue the log.
 fn left(next: u64) -> Vec<u8> {
     let frames = (next..next + 50).map(|n| frame(1, 0, n, n, &[9; 40]));
     frames.collect::<Vec<_>>().concat()
@@ -247,7 +245,7 @@ fn a_log_ends_where_its_own_frames_do_wherever_that_is_in_a_page() {
         1_000, 4_088, 4_091, 4_092, 4_093, 4_095, 4_096, 4_097, 8_190,
     ] {
         block_on(async {
-            // The manifest is gone, so that only the frames tell.
+            // Without a manifest, only the frames are evidence.
             let (_, mut log) = open_used_again(used_again(own(end), &left(503))).await;
             let report = log.recovery_report().clone();
             assert_eq!(
@@ -264,7 +262,7 @@ fn a_log_ends_where_its_own_frames_do_wherever_that_is_in_a_page() {
 
 #[test]
 fn the_id_alone_tells_what_was_left_from_what_is_new() {
-    // Whatever offsets it has.
+    // Whatever the stale frames' offsets.
     for next in [0, 400, 502, 503, 504, 1 << 40] {
         block_on(async {
             let (_, log) = open_used_again(used_again(own(1_000), &left(next))).await;
@@ -286,8 +284,8 @@ fn the_id_alone_tells_what_was_left_from_what_is_new() {
 
 #[test]
 fn zeros_that_are_missing_end_the_log_and_the_file() {
-    // Of an append that was torn the frames were written and not the zeros: what follows is nobody's, and
-    // nothing is written in front of it.
+    // A torn append wrote its frames but not its zeros. The bytes that follow are stale, and the file takes no more
+    // writes.
     for left in [left(503), left(0), vec![1], vec![0, 0, 0, 0, 0, 1]] {
         block_on(async {
             let mut bytes = file(own(1_000));
@@ -308,8 +306,7 @@ fn zeros_that_are_missing_end_the_log_and_the_file() {
 
 #[test]
 fn what_is_left_of_a_torn_write_is_found_among_what_was_there() {
-    // Its first pages were lost, and a later one was not: with an append in front of it that is as long as
-    // what was lost, it would continue the log.
+    // Only a later page of the write survived. An append as long as the lost part would make it continue the log.
     let whole = frame(7, 3, 505, 502, &[6; 40]);
     let cut = whole[..20].to_vec();
     for (piece, frames) in [(whole, 1), (cut, 0)] {
@@ -333,7 +330,7 @@ fn what_is_left_of_a_torn_write_is_found_among_what_was_there() {
 
 #[test]
 fn damage_within_it_hides_nothing_behind() {
-    // As far behind as it may be: what is not zero where zeros should be is looked through to the end.
+    // Non-zero bytes in place of the expected zeros make recovery scan to the end of the file.
     block_on(async {
         let mut frames: Vec<_> = (500..700).map(|n| frame(7, 3, n, n, &[1; 900])).collect();
         frames[1] = vec![3; frames[1].len()];
@@ -361,7 +358,7 @@ fn damage_within_it_hides_nothing_behind() {
 #[test]
 fn a_prepared_file_without_a_frame_of_its_own_is_removed_and_any_other_is_not() {
     block_on(async {
-        // No offset looks like one of these.
+        // These ids cannot be confused with offsets.
         const ID: u64 = 0xfeed_0000_0000_0000;
         let machine = Machine::new(4);
         let path = |id: u64| PathBuf::from(format!("{DIR}/{id:016x}.prepared"));
@@ -398,8 +395,8 @@ fn a_prepared_file_without_a_frame_of_its_own_is_removed_and_any_other_is_not() 
     });
 }
 
-/// Goes through some turns until so many operations were done, stops, opens, and goes on. Whether the end
-/// came first.
+/// Recycles segments, crashes after `at` operations, reopens and continues. Returns whether it finished before the
+/// crash.
 async fn survives_a_crash_at(at: u64, seed: u64, stop: &PowerOr) -> bool {
     let machine = machine(seed);
     let (mut log, mut oracle) = recycled(&machine).await;
@@ -475,7 +472,7 @@ fn a_crash_within_the_opening_that_finds_a_file_put_aside_changes_nothing() {
     }
 }
 
-/// A turn whose steps may fail; what did is done by the next.
+/// A recycling cycle whose steps may fail; the next cycle retries them.
 async fn try_turn(log: &mut Writer, oracle: &mut Oracle) {
     for _ in 0..9 {
         append(log, oracle, 1).await;
@@ -517,7 +514,7 @@ fn a_fault_in_any_operation_is_survived() {
                 let hit = machine.fs.faults_left() == 0;
                 machine.fs.clear_faults();
                 oracle.verify(&log.reader()).await;
-                // A power loss takes nothing of it, whatever failed before.
+                // A power loss loses nothing, whatever failed before.
                 machine.fs.evict_clean_pages();
                 oracle.verify(&log.reader()).await;
                 for _ in 0..2 {
@@ -548,7 +545,7 @@ fn a_fault_in_any_operation_is_survived() {
     }
 }
 
-/// Polls a future so many times, whether or not it gets on, and drops it. Whether it was over.
+/// Polls a future `polls` times, woken or not, and drops it. Returns whether it finished.
 async fn let_run<T>(future: impl Future<Output = T>, polls: usize) -> bool {
     let mut future = pin!(future);
     for _ in 0..polls {
@@ -562,8 +559,7 @@ async fn let_run<T>(future: impl Future<Output = T>, polls: usize) -> bool {
 
 #[test]
 fn a_step_that_is_dropped_anywhere_reaches_no_later_segment() {
-    // On a disk that goes on with what it was asked for: a late cut, rename or write would hit a log that
-    // came to have the file.
+    // Cancelled I/O still runs on this disk, so a late truncation, rename or write could hit the file's next segment.
     for step in 0..4 {
         for detached in [false, true] {
             for polls in sq_sim::test_sample(4, 0..) {
@@ -622,7 +618,7 @@ fn a_step_that_is_dropped_anywhere_reaches_no_later_segment() {
 
 #[test]
 fn a_file_that_something_may_still_happen_to_is_not_kept() {
-    // An append that was dropped, or whose sync failed; a cut that was dropped; a piece of zeros that was.
+    // A cancelled append, a failed sync, a cancelled zero-fill, a failed file truncation and a log truncation.
     for case in 0..6 {
         block_on(async {
             let mut machine = machine(7);
@@ -645,7 +641,7 @@ fn a_file_that_something_may_still_happen_to_is_not_kept() {
                     assert!(append(&mut log, &mut oracle, 1).await.is_none());
                 }
                 3 => assert!(!let_run(log.maintenance().run(), 60).await),
-                // Nothing happens to it, or not yet.
+                // No fault, or not yet.
                 _ => {}
             }
             arm(&mut log).await.unwrap();
@@ -658,7 +654,7 @@ fn a_file_that_something_may_still_happen_to_is_not_kept() {
                 assert!(log.maintenance().run().await.is_err());
             }
             if case == 5 {
-                // It is cut off within, and what is cut off stays in the file.
+                // Truncate in mid-segment; the truncated bytes stay in the file.
                 oracle.truncate_from(&mut log, 8).await.unwrap();
                 append(&mut log, &mut oracle, 1).await.unwrap();
             }
@@ -673,7 +669,7 @@ fn a_file_that_something_may_still_happen_to_is_not_kept() {
 
 #[test]
 fn what_a_truncation_takes_is_not_kept() {
-    // Its offsets are given again.
+    // Truncated offsets are reassigned.
     block_on(async {
         let machine = machine(8);
         let mut log = machine.open().await;
@@ -693,8 +689,7 @@ fn what_a_truncation_takes_is_not_kept() {
 
 #[test]
 fn who_reads_a_purged_segment_gets_its_bytes_or_is_told() {
-    // A reader held a segment whose file was written again below it: it would have got the new log's
-    // bytes, or zeros.
+    // Recycling a file under a reader would give it new data or zeros.
     let (mut kept, mut removed) = (0, 0);
     for polls in 0..40 {
         block_on(async {
@@ -744,8 +739,7 @@ fn who_reads_a_purged_segment_gets_its_bytes_or_is_told() {
 
 #[test]
 fn a_reader_that_its_writer_left_is_told_what_a_later_one_let_go_of() {
-    // The log was closed and opened again, purged, and the file written again. To who still had a reader of before
-    // that was damage.
+    // The log is reopened and purged, and the file recycled. An older reader must not report that as damage.
     block_on(async {
         let machine = machine(16);
         let mut oracle = Oracle::default();
@@ -795,7 +789,7 @@ fn an_idle_log_keeps_none_and_one_that_prepares_nothing_never_has_one() {
         assert!(spares(&machine).is_empty());
         assert_eq!(machine.config.spares.used_bytes(), 0);
 
-        // Nobody has prepared anything for long.
+        // No successor is prepared for a long time.
         append(&mut log, &mut oracle, 30).await.unwrap();
         log.maintenance().run().await.unwrap();
         let base = log.active_segment().unwrap().base_offset;
@@ -807,7 +801,7 @@ fn an_idle_log_keeps_none_and_one_that_prepares_nothing_never_has_one() {
     });
 }
 
-/// Who looks at retention every few minutes lets go of several segments at once.
+/// A retention check every few minutes purges several segments at once.
 #[test]
 fn as_many_are_kept_as_were_prepared() {
     block_on(async {
@@ -819,7 +813,7 @@ fn as_many_are_kept_as_were_prepared() {
             arm(&mut log).await.unwrap();
             assert!(log.switch());
         }
-        // Two more that nobody prepared.
+        // Two more segments, not prepared.
         append(&mut log, &mut oracle, 30).await.unwrap();
         log.maintenance().run().await.unwrap();
         let sealed = log.reader().segments().len() - 1;
@@ -946,7 +940,7 @@ fn a_file_that_can_not_be_used_again_costs_no_preparation() {
     }
 }
 
-/// A log that begins a segment in a file that was another segment's is torn, and goes on.
+/// Tears a write in a recycled file, then checks that the log continues correctly.
 fn goes_on_rightly(seed: u64) -> bool {
     let machine = machine(seed).with_segment_bytes(80_000);
     let mut rng = StdRng::seed_from_u64(seed);
@@ -973,8 +967,8 @@ fn goes_on_rightly(seed: u64) -> bool {
 
 #[test]
 fn an_append_never_joins_what_a_tear_left_behind_it() {
-    // The zeros that follow it are in between; but a second tear can leave them out, and what the first one left
-    // stands in their place. So nothing of the segment may be behind its end.
+    // Zeros normally separate them, but a second torn write can omit those and expose the first one's remnant. So no
+    // frame of the segment may remain past its end.
     for seed in 0..sq_sim::test_scale(15, 100) {
         assert!(goes_on_rightly(seed), "{seed}");
     }
@@ -984,8 +978,8 @@ fn an_append_never_joins_what_a_tear_left_behind_it() {
 
 #[test]
 fn what_a_purge_did_not_come_to_take_is_not_kept_when_a_truncation_takes_it() {
-    // The purge had named a segment's file, and was dropped while it waited for its turn. A truncation took
-    // the segment then: its file was kept, with frames at offsets that were given again.
+    // A purge marks a file for recycling and is cancelled, and a truncation then removes the segment. The file must not
+    // be recycled, because its offsets are reassigned.
     block_on(async {
         let machine = machine(14);
         let mut log = machine.open().await;
@@ -1034,8 +1028,8 @@ pub(crate) async fn poll_once<T>(future: &mut (impl Future<Output = T> + Unpin))
 
 #[test]
 fn a_full_disk_keeps_no_log_from_being_opened() {
-    // An append found no room behind a file's end, and was cut off where a page ends. The next opening wrote
-    // zeros there, for which there was no room either.
+    // An append found no space past the file's end and was truncated at a page boundary. Recovery has no space to write
+    // zeros there either.
     block_on(async {
         let mut machine = machine(15);
         machine.config.rotation = Rotation::External;

@@ -25,7 +25,7 @@ fn more_than(max_bytes: u64) -> Retention {
     }
 }
 
-/// Appends a record with the time that it is.
+/// Appends a record with the current time.
 async fn append(machine: &Machine, log: &mut Writer) -> u64 {
     let now = machine.clock.wall_ms();
     append_from(log, now).await
@@ -59,7 +59,7 @@ fn whole_closed_segments_go_oldest_first() {
         }
         let segments = log.reader().segments();
         assert!(segments.len() >= 4);
-        // All is wanted, or what is wanted is more than there is.
+        // No limit, or a limit that the log does not exceed.
         let total: u64 = segments.iter().map(|s| s.bytes).sum();
         for retention in [
             Retention::default(),
@@ -74,14 +74,14 @@ fn whole_closed_segments_go_oldest_first() {
                 .unwrap()
         );
         assert_eq!(offsets(&log), (segments[1].base_offset, 20));
-        // The last record of the second one is a minute too young, and then it is not.
+        // The second segment's last record is just too young, and then expires.
         let last = segments[1].end_offset - 1;
         let age = MINUTE * u32::try_from(20 - last).unwrap();
         assert!(!log.apply_retention(&older_than(age)).await.unwrap());
         machine.clock.advance(Duration::from_millis(1));
         assert!(log.apply_retention(&older_than(age)).await.unwrap());
         assert_eq!(offsets(&log), (segments[2].base_offset, 20));
-        // However little is wanted, the active one stays.
+        // The active segment stays, however low the limit.
         assert!(log.apply_retention(&more_than(0)).await.unwrap());
         assert_eq!(offsets(&log), (segments.last().unwrap().base_offset, 20));
         remove(&machine, &log).await;
@@ -95,8 +95,7 @@ fn whole_closed_segments_go_oldest_first() {
 
 #[test]
 fn a_log_nobody_writes_to_any_more_empties_itself() {
-    // The active segment was never deleted, so the last records of an idle topic stayed for ever; and
-    // when everything was gone, some saw the log begin at 0 again.
+    // An idle topic's last records must expire too, and its offsets must not restart at 0.
     block_on(async {
         let machine = Machine::new(72);
         let mut log = machine.open().await;
@@ -144,8 +143,7 @@ fn a_log_nobody_writes_to_any_more_empties_itself() {
 
 #[test]
 fn a_checkpoint_beside_retention_sees_one_log() {
-    // Retention rolled and removed everything while a checkpoint ran: it saw no segment at all, and
-    // offsets that did not fit each other.
+    // While retention rolls and deletes everything, a reader must see consistent segments and offsets.
     for polls in 0.. {
         let done = block_on(async {
             let machine = Machine::new(73).with_segment_bytes(1100);
@@ -167,7 +165,7 @@ fn a_checkpoint_beside_retention_sees_one_log() {
                 Ok(frames) => assert_eq!((frames.len(), start), (1, 0)),
                 Err(e) => assert!(matches!(e, ReadError::OutOfRange { start: 12, .. }), "{e}"),
             }
-            // Whatever was begun, the next append goes on.
+            // The next append succeeds wherever the call was cancelled.
             assert_eq!(append(&machine, &mut log).await, 12);
             done.is_some()
         });
@@ -180,7 +178,7 @@ fn a_checkpoint_beside_retention_sees_one_log() {
 
 #[test]
 fn who_reads_a_segment_that_goes_gets_its_bytes_or_is_told() {
-    // A reader decoded a segment while its file was freed below it: it got zeros, or half a record.
+    // Freeing a file under a reader would give it zeros or half a record.
     for polls in sq_sim::test_sample(13, 0..80) {
         block_on(async {
             let machine = Machine::new(74).with_segment_bytes(16 << 20);
@@ -194,7 +192,7 @@ fn who_reads_a_segment_that_goes_gets_its_bytes_or_is_told() {
             drop(log);
             let mut log = machine.open().await;
             let held = log.reader();
-            // A slice that was handed out is not touched by anything.
+            // Data already returned is unaffected.
             let slice = held.read(7, 1).await.unwrap();
             let reader = held.clone();
             let mut reading = Box::pin(async move { reader.read(3, 8 << 20).await });
@@ -238,8 +236,8 @@ fn who_reads_a_segment_that_goes_gets_its_bytes_or_is_told() {
 
 #[test]
 fn old_and_future_timestamps_roll_nothing_and_expire_by_themselves() {
-    // Rolling by age compared the clock with the records' timestamps, so that moving old data rolled
-    // a segment for nearly every batch; and one record from the future stopped rolling for good.
+    // Age-based rolls must ignore record timestamps. Otherwise old data rolls on every batch, and one future record
+    // stops rolls.
     block_on(async {
         let mut machine = Machine::new(75);
         machine.config.max_segment_age = Duration::from_secs(10);
@@ -252,7 +250,7 @@ fn old_and_future_timestamps_roll_nothing_and_expire_by_themselves() {
             machine.clock.advance(Duration::from_millis(5));
         }
         assert_eq!(machine.segments().len(), 1);
-        // They are an hour old as they come.
+        // They are an hour old on arrival.
         assert!(!log.apply_retention(&older_than(MINUTE * 61)).await.unwrap());
         assert!(log.apply_retention(&older_than(MINUTE * 59)).await.unwrap());
         assert_eq!(offsets(&log), (1000, 1000));
@@ -267,7 +265,7 @@ fn old_and_future_timestamps_roll_nothing_and_expire_by_themselves() {
             2,
             "it rolled after ten seconds"
         );
-        // What is from the future is kept until then, and what is behind it too.
+        // A future record is kept until it expires, and so is everything after it.
         machine.clock.advance(Duration::from_mins(59));
         assert!(!log.apply_retention(&older_than(MINUTE)).await.unwrap());
         machine.clock.advance(Duration::from_mins(3));
@@ -278,8 +276,7 @@ fn old_and_future_timestamps_roll_nothing_and_expire_by_themselves() {
 
 #[test]
 fn a_wall_clock_that_jumps_deletes_nothing_that_was_just_written() {
-    // The clock was set back and right again by NTP. Ages came out as negative, or as ten minutes for
-    // a record of a moment ago, and fresh data was deleted.
+    // NTP sets the clock back and then corrects it. Fresh records must not appear old and be deleted.
     block_on(async {
         let mut machine = Machine::new(76);
         machine.config.max_segment_age = Duration::from_secs(10);
@@ -295,7 +292,7 @@ fn a_wall_clock_that_jumps_deletes_nothing_that_was_just_written() {
             assert!(!log.apply_retention(&retention).await.unwrap(), "{wall_ms}");
         }
         assert_eq!(offsets(&log), (0, 6));
-        // No storm of rolls either: each was closed here once.
+        // No extra rolls either: each segment was closed once, above.
         assert_eq!(log.reader().segments().len(), 5);
         let (rolled, began) = (log.reader().segments().len(), machine.clock.now());
         append(&machine, &mut log).await;
@@ -312,14 +309,13 @@ fn a_wall_clock_that_jumps_deletes_nothing_that_was_just_written() {
             "after ten seconds it rolls"
         );
         assert_eq!(machine.clock.now() - began, Duration::from_secs(10));
-        // By the clock that never jumps they go, whatever the other one says, also a segment with records from
-        // both sides of a jump.
+        // Segments expire by the monotonic clock, even one with records from both sides of a jump.
         machine.clock.set_wall_ms(5);
         machine.clock.advance(Duration::from_secs(62));
         assert!(log.apply_retention(&retention).await.unwrap());
         assert_eq!(offsets(&log), (9, 9));
         drop(log);
-        // Across a restart it never runs backwards.
+        // The log's time never runs backwards across a restart.
         machine.clock.set_wall_ms(0);
         let mut log = machine.open().await;
         append_from(&mut log, 999_999).await;
@@ -327,8 +323,8 @@ fn a_wall_clock_that_jumps_deletes_nothing_that_was_just_written() {
     });
 }
 
-/// The process began before the network had told the time, and the clock stood at 1970. Records that came once it was
-/// set passed for some from the future, and none of them was too old before the next restart.
+/// The process starts with its clock at 1970. Records written after the clock is set must not look like future records
+/// that never expire.
 #[test]
 fn a_wall_clock_that_is_set_late_keeps_nothing_for_longer() {
     block_on(async {
@@ -347,8 +343,7 @@ fn a_wall_clock_that_is_set_late_keeps_nothing_for_longer() {
     });
 }
 
-/// A machine without a clock of its own began each day in 1970. What had been there for six days was taken for as old as
-/// the process each time, and nothing was ever too old.
+/// A machine without a real-time clock starts each day at 1970. Record ages must still accumulate across restarts.
 #[test]
 fn a_clock_that_is_late_at_every_start_keeps_records_no_longer_than_the_time_that_it_was_off() {
     block_on(async {
@@ -374,8 +369,7 @@ fn a_clock_that_is_late_at_every_start_keeps_records_no_longer_than_the_time_tha
     });
 }
 
-/// A sync failed, and what it was to make durable was written to the next segment, which noted no moment for it. So its
-/// age was told by the wall clock alone: that jumped ahead, and records of a moment ago were deleted.
+/// Records rewritten after a failed sync must keep their monotonic time. Otherwise a wall clock jump would delete them.
 #[test]
 fn what_a_failed_sync_had_written_anew_is_no_older_than_it_is() {
     block_on(async {
@@ -416,7 +410,7 @@ fn an_active_segment_that_nothing_is_left_of_goes_when_it_is_too_old() {
 
 #[test]
 fn a_segment_of_unknown_age_is_looked_into() {
-    // Manifests of version 1 did not say when records are from.
+    // Version 1 manifests have no record timestamps.
     block_on(async {
         let machine = Machine::new(77);
         let mut log = machine.open().await;
@@ -470,7 +464,7 @@ fn retention_that_fails_is_made_good_by_the_next() {
             }
             let removed = log.removal().run().await;
             assert_eq!(removed.is_err(), kind == OpKind::RemoveFile);
-            // Nothing that was acknowledged and is to be kept depends on it.
+            // No retained acknowledged record depends on it.
             let start = log.reader().start_offset();
             oracle.purged(&log, start, false);
             oracle.append(&mut log, value(99)).await.unwrap();
@@ -491,8 +485,8 @@ fn retention_that_fails_is_made_good_by_the_next() {
 
 #[test]
 fn what_could_not_be_let_go_of_goes_with_the_next_call_also_if_nothing_is_left() {
-    // The log listed no segment any more, so the next call had nothing to do. The files stayed until somebody appended,
-    // and with a restart the records were there again.
+    // Even with no segment left, the next call must retry. Otherwise the files stay and a restart restores their
+    // records.
     block_on(async {
         let machine = Machine::new(79);
         let mut log = machine.open().await;
@@ -511,7 +505,7 @@ fn what_could_not_be_let_go_of_goes_with_the_next_call_also_if_nothing_is_left()
 
 #[test]
 fn a_disk_without_a_byte_left_is_freed() {
-    // To let go of segments a small file has to be written, for which there was no room either.
+    // Purging writes a small file, which needs space too.
     block_on(async {
         let mut machine = Machine::new(79).with_segment_bytes(1100);
         let made = sq_sim::FileSystem::create_dir_all(&machine.fs, "/data".as_ref());
@@ -524,7 +518,7 @@ fn a_disk_without_a_byte_left_is_freed() {
             .await
             .unwrap();
         machine.config.reserve = Some(reserve);
-        // What a roll leaves to be done needs room as well.
+        // Maintenance after a roll needs space too.
         machine.config.maintenance = MaintenanceMode::Handed;
         let mut log = machine.open().await;
         for _ in 0..12 {
@@ -546,8 +540,8 @@ fn a_disk_without_a_byte_left_is_freed() {
 
 #[test]
 fn what_is_acknowledged_and_not_synced_is_before_anything_goes() {
-    // Under an interval, the last records are durable only a moment after they were acknowledged. Were a
-    // segment let go of or cut in front of them, a failed sync would write them behind a gap.
+    // With a sync interval, the last records are not durable yet. If a segment before them were purged or truncated, a
+    // failed sync would rewrite them after a gap.
     for purges in [false, true] {
         block_on(async {
             let mut machine = Machine::new(80);
@@ -576,8 +570,8 @@ fn what_is_acknowledged_and_not_synced_is_before_anything_goes() {
 
 #[test]
 fn a_clock_that_jumps_ahead_makes_nothing_old_that_was_there_before_the_start() {
-    // The wall clock was wrong for a moment. Whatever had not been appended to since the restart was deleted. Once that
-    // was mended, it still was where the clock had been behind the last append at the start.
+    // A brief wall clock jump must not expire segments from before the restart, even if the clock was behind the last
+    // append at start-up.
     for behind_ms in [0, 1] {
         block_on(async {
             let machine = Machine::new(86);

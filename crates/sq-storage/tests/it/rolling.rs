@@ -9,7 +9,7 @@ use sq_storage::{MaintenanceMode, Rotation};
 use crate::oracle::Oracle;
 use crate::support::{DIR, Machine, Stop, Writer, block_on, is_crash, segment, value};
 
-/// A machine whose maintenance somebody else does.
+/// A machine with background maintenance.
 pub(crate) fn handed(seed: u64) -> Machine {
     let mut machine = Machine::new(seed).with_segment_bytes(3000);
     machine.config.maintenance = MaintenanceMode::Handed;
@@ -17,7 +17,7 @@ pub(crate) fn handed(seed: u64) -> Machine {
     machine
 }
 
-/// The files of the partition that are neither segments, nor the index of one, nor its manifest.
+/// The partition's files other than segments, indexes and the manifest.
 pub(crate) fn others(machine: &Machine) -> Vec<PathBuf> {
     let files = machine.fs.files();
     let is_other = |path: &PathBuf| {
@@ -44,7 +44,7 @@ async fn append(log: &mut Writer, oracle: &mut Oracle) -> bool {
     oracle.append(log, value).await.is_ok()
 }
 
-/// What the disk is asked to do for one append.
+/// The I/O operations of one append.
 async fn operations_of_an_append(machine: &Machine, log: &mut Writer) -> Vec<(OpKind, Arc<Path>)> {
     machine.fs.take_trace();
     log.append(None, &[7; 700], &[], 0).await.unwrap();
@@ -54,7 +54,7 @@ async fn operations_of_an_append(machine: &Machine, log: &mut Writer) -> Vec<(Op
 
 #[test]
 fn the_first_append_after_a_switch_costs_what_any_append_costs() {
-    // Kafka's producers wait 3 ms at every roll, the segment's files are created on their way.
+    // Kafka creates segment files on the append path, which stalls producers for 3 ms per roll.
     block_on(async {
         for rotation in [Rotation::External, Rotation::Internal] {
             let mut machine = handed(1);
@@ -123,8 +123,7 @@ fn a_switched_file_gets_its_name_behind_the_appends_and_is_read_all_along() {
     });
 }
 
-/// Two rolls and some appends between. What is behind a switch is done at once, or for both
-/// together after the second, or by the next opening.
+/// Two rolls with appends between. Maintenance runs after each switch, after both, or at the next open.
 async fn roll(log: &mut Writer, oracle: &mut Oracle, maintain: Maintain) -> Option<()> {
     for n in 0..2 {
         for _ in 0..3 {
@@ -152,7 +151,7 @@ enum Maintain {
     Never,
 }
 
-/// Rolls until so many operations were done, stops, opens, and goes on. Whether the end came first.
+/// Rolls, crashes after `at` operations, reopens and continues. Returns whether it finished before the crash.
 async fn survives_a_crash_at(at: u64, maintain: Maintain, seed: u64, stop: &PowerOr) -> bool {
     let machine = handed(seed);
     let mut oracle = Oracle::default();
@@ -168,7 +167,7 @@ async fn survives_a_crash_at(at: u64, maintain: Maintain, seed: u64, stop: &Powe
     let report = log.recovery_report().clone();
     assert_eq!(report.damage, [], "{context}");
     oracle.check(&log).await;
-    // What is left beside the log is what was reported.
+    // Every leftover file was reported.
     assert_eq!(others(&machine), report.set_aside, "{context}");
     assert!(append(&mut log, &mut oracle).await);
     log.maintenance().run().await.unwrap();
@@ -179,7 +178,7 @@ async fn survives_a_crash_at(at: u64, maintain: Maintain, seed: u64, stop: &Powe
     whole
 }
 
-/// Any end of a process or a machine.
+/// A process crash or power loss.
 #[derive(Clone, Debug)]
 pub(crate) enum PowerOr {
     Stop(Stop),
@@ -194,7 +193,7 @@ impl PowerOr {
         }
     }
 
-    /// Every way a process stops, and every fate of bytes with every fate of names.
+    /// Every crash mode, and every combination of content and directory outcomes.
     pub(crate) fn all() -> Vec<Self> {
         let mut all: Vec<_> = Stop::ALL.map(Self::Stop).to_vec();
         let names = (0..8).map(EntryFate::These);
@@ -249,7 +248,7 @@ fn opening_takes_up_two_files_that_were_switched_to_and_never_named() {
             assert!(others(&machine).is_empty());
             oracle.check(&log).await;
             assert!(append(&mut log, &mut oracle).await);
-            // What they had been given in advance goes back.
+            // Their unused preallocation is released.
             log.maintenance().run().await.unwrap();
             for info in &log.reader().segments()[..2] {
                 let bytes = machine.fs.read_file(&info.path).unwrap();
@@ -261,7 +260,7 @@ fn opening_takes_up_two_files_that_were_switched_to_and_never_named() {
 
 #[test]
 fn opening_again_and_again_gives_the_same_log() {
-    // A crash after every operation of the opening that takes two files up.
+    // Crash after every operation of a recovery that adopts two files.
     for stop in Stop::ALL {
         for again in sq_sim::test_sample(8, 0..) {
             let hit = block_on(async {

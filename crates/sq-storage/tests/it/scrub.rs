@@ -18,7 +18,7 @@ fn scrub(machine: &Machine, bytes_per_second: u64) -> Scrub {
     Scrub::new(Arc::new(machine.clock.clone()), pace)
 }
 
-/// Where a finding is: file, position, offsets.
+/// A finding's file, position and offsets.
 pub(crate) type Place = (PathBuf, u64, Range<u64>);
 
 pub(crate) async fn check(machine: &Machine, reader: &Reader) -> (ScrubTotals, Vec<Place>) {
@@ -84,11 +84,11 @@ fn rot_that_nobody_reads_is_found_and_named() {
         for _ in 0..2 {
             assert_eq!(check(&machine, &reader).await.1, expected);
         }
-        // It hides nothing, and the log goes on.
+        // Other records stay readable, and appends continue.
         assert_eq!(reader.read(2, 1).await.unwrap()[0].base_offset, 2);
         assert_eq!(log.append(None, b"next", &[], 0).await.unwrap(), 12);
         drop(log);
-        // What opening takes by the manifest's word is looked at, too.
+        // The scrub also checks segments that recovery trusts from the manifest.
         let log = machine.open().await;
         assert_eq!(log.recovery_report().damage, []);
         assert_eq!(check(&machine, &log.reader()).await.1, expected);
@@ -191,11 +191,11 @@ fn it_keeps_to_its_pace() {
         let totals = as_time_passes(&machine.clock, checking).await;
         let took = machine.clock.now() - began;
         assert_eq!(totals.segments, 3);
-        // A piece at the end costs no wait, and one is read again where a frame crosses its edge.
+        // The last chunk needs no wait, and a frame that spans chunks is read twice.
         let least = Duration::from_micros(totals.bytes - (1 << 20));
         assert!(took >= least, "{took:?} for {} bytes", totals.bytes);
         assert!(took <= least * 2, "{took:?} for {} bytes", totals.bytes);
-        // Two at once share the pace.
+        // Concurrent scrubs share the rate limit.
         let began = machine.clock.now();
         let ignore = |_| {};
         let two =
@@ -246,7 +246,7 @@ fn an_index_that_is_not_what_was_written_is_found() {
             assert_eq!(found, [(index.clone(), 0, 4..4)], "byte {byte}");
             machine.fs.write_file(&index, whole.clone()).unwrap();
         }
-        // Where there is none, it is made when it is needed.
+        // A missing index is rebuilt on demand.
         machine.fs.delete_file(&index).unwrap();
         assert_eq!(check(&machine, &log.reader()).await.1, vec![]);
     });

@@ -13,7 +13,7 @@ fn machine() -> Machine {
     Machine::new(1).with_segment_bytes(1100)
 }
 
-/// A log, what it must hold, and the layer above.
+/// A log, its oracle and its application state.
 pub(crate) struct Case {
     pub(crate) log: Writer,
     pub(crate) oracle: Oracle,
@@ -21,7 +21,7 @@ pub(crate) struct Case {
 }
 
 impl Case {
-    /// Opens the log with the layer above, which must know what is in it.
+    /// Opens the log and checks the recovered application state.
     pub(crate) async fn open(machine: &Machine, mut oracle: Oracle) -> (Self, Layer) {
         let mut layer = Layer::default();
         let mut log = machine.open_with(&mut layer).await.unwrap();
@@ -44,7 +44,7 @@ impl Case {
         appended.is_ok()
     }
 
-    /// Rolls, closes, truncates and purges, as far as the disk lets it.
+    /// Rolls, closes, truncates and purges, as far as disk faults allow.
     async fn live(&mut self) {
         for _ in 0..9 {
             self.append().await;
@@ -78,12 +78,12 @@ pub(crate) fn sidecar(base: u64) -> PathBuf {
     segment(base).with_extension("sidecar")
 }
 
-/// The sidecar of the segment that was purged last.
+/// The snapshot of the last purged segment.
 fn kept() -> PathBuf {
     format!("{DIR}/start.sidecar").into()
 }
 
-/// The sidecars that there are.
+/// The existing snapshot files.
 fn sidecars(machine: &Machine) -> Vec<PathBuf> {
     let files = machine.fs.files().into_iter();
     files
@@ -99,7 +99,7 @@ fn bases(case: &Case) -> Vec<u64> {
 
 #[test]
 fn what_opening_reads_is_all_that_a_layer_above_needs() {
-    // A broker read its whole log a second time at each start, for what it knew of its producers.
+    // Recovering producer state must not need a second pass over the log.
     block_on(async {
         let machine = machine();
         let case = rolled(&machine).await;
@@ -159,14 +159,14 @@ fn a_sidecar_that_is_wrong_in_any_bit_is_as_if_it_were_not_there() {
             })
             .collect();
         wrong.extend([0, 1, 20, whole.len() - 1].map(|len| whole[..len].to_vec()));
-        // That of the segment before, and of the same at another end.
+        // The previous segment's snapshot, and this segment's at another end.
         wrong.push(machine.fs.read_file(sidecar(before)).unwrap());
         for content in sq_sim::test_sample(31, wrong) {
             machine.fs.write_file(&path, content).unwrap();
             let (_, layer) = Case::open(&machine, oracle.clone()).await;
             let (began, _) = layer.began.unwrap();
             assert_eq!(began.end_offset, last, "the one before");
-            // What was lost is there again.
+            // The lost snapshot is rebuilt.
             assert_eq!(machine.fs.read_file(&path).unwrap(), whole);
             machine.fs.take_trace();
         }
@@ -196,8 +196,7 @@ fn a_layer_that_refuses_every_sidecar_sees_the_whole_log() {
 
 #[test]
 fn what_no_one_was_told_of_is_never_shown() {
-    // A batch was appended, its sync failed, and the same batch went to a fresh file: whoever gathers
-    // what the log says from its files must not take it in twice, nor what was cut off later.
+    // A batch whose sync failed is rewritten to a new file. Replay must not show it twice, nor show truncated records.
     for failure in SyncFailure::ALL {
         for stop in Stop::ALL {
             block_on(async {
@@ -274,7 +273,7 @@ fn a_sidecar_goes_with_its_segment() {
         case.oracle.purge_to(&mut case.log, bases[2]).await.unwrap();
         case.log.removal().run().await.unwrap();
         assert_eq!(sidecars(&machine), [sidecar(bases[2]), kept()]);
-        // One whose removal did not survive.
+        // A snapshot whose deletion was lost.
         let stray = sidecar(bases[0]);
         let content = machine.fs.read_file(sidecar(bases[2])).unwrap();
         machine.fs.write_file(&stray, content).unwrap();
@@ -286,7 +285,7 @@ fn a_sidecar_goes_with_its_segment() {
     });
 }
 
-/// Ends a log and opens it again, three times: the layer above knows all of it each time.
+/// Stops and reopens a log three times, checking the application state each time.
 async fn comes_back(machine: &Machine, case: Case, stop: Stop, known: &[Known], what: &str) {
     let Case {
         log, mut oracle, ..
@@ -297,7 +296,7 @@ async fn comes_back(machine: &Machine, case: Case, stop: Stop, known: &[Known], 
         let (case, layer) = Case::open(machine, oracle).await;
         assert_eq!(layer.frames, known, "{stop:?}, {what}");
         case.log.removal().run().await.unwrap();
-        // The manifest, written anew, forgets what is gone.
+        // Rewriting the manifest drops deleted segments.
         case.log.close().await.unwrap();
         oracle = case.oracle;
     }
@@ -305,8 +304,7 @@ async fn comes_back(machine: &Machine, case: Case, stop: Stop, known: &[Known], 
 
 #[test]
 fn what_only_purged_segments_knew_comes_back() {
-    // Retention removed all but the segment that was being written, and with the next restart a broker
-    // forgot every producer that had written to none but those.
+    // Producers that wrote only to purged segments must survive a restart.
     for all in [false, true] {
         for stop in Stop::ALL {
             for operations in sq_sim::test_sample(8, 0..) {
@@ -335,7 +333,7 @@ fn what_only_purged_segments_knew_comes_back() {
 
 #[test]
 fn what_a_segment_knew_comes_back_that_was_let_go_of_while_it_took_appends() {
-    // It is listed as one of the log until the next purge, and its sidecar was passed over.
+    // It stays listed until the next purge, and its snapshot must still be used.
     for (removed, stop) in [false, true].into_iter().zip(Stop::ALL) {
         let machine = machine();
         block_on(async {
@@ -379,8 +377,7 @@ fn what_was_kept_of_a_purged_segment_makes_way_for_a_newer_one() {
 
 #[test]
 fn what_was_cut_off_is_not_kept_of_a_purged_segment() {
-    // A segment was cut and purged, and what came behind it ended where it had ended: the one's sidecar
-    // says nothing of the other's records.
+    // A segment is truncated and purged, and later records end at the same offset. Its snapshot does not describe them.
     block_on(async {
         let machine = machine();
         let mut case = rolled(&machine).await;
@@ -406,7 +403,7 @@ fn what_was_cut_off_is_not_kept_of_a_purged_segment() {
 
 #[test]
 fn a_segment_that_was_cut_off_and_can_not_be_removed_is_not_the_last_that_was_purged() {
-    // Another came in its place, ended where it had ended, was purged and is gone.
+    // Its replacement ends at the same offset, and is purged and deleted.
     block_on(async {
         let machine = machine();
         let mut case = rolled(&machine).await;
@@ -431,7 +428,7 @@ fn a_segment_that_was_cut_off_and_can_not_be_removed_is_not_the_last_that_was_pu
         let known = case.layer.lock().unwrap().frames.clone();
         case.oracle.purge_to(&mut case.log, end).await.unwrap();
         assert!(case.log.removal().run().await.is_err());
-        // Written anew, the manifest forgets what is gone.
+        // Rewriting the manifest drops deleted segments.
         assert!(case.append().await);
         let cut = case.oracle.truncate_from(&mut case.log, end).await;
         cut.unwrap();
@@ -450,7 +447,7 @@ fn a_segment_that_was_cut_off_and_can_not_be_removed_is_not_the_last_that_was_pu
 
 #[test]
 fn what_has_a_gap_behind_it_is_not_kept() {
-    // A broker that knows of no batch of a producer takes the next; one that missed some refuses it.
+    // A broker with no state for a producer accepts its next batch; one that missed batches rejects it.
     block_on(async {
         let machine = machine();
         let mut case = rolled(&machine).await;
@@ -470,7 +467,7 @@ fn what_has_a_gap_behind_it_is_not_kept() {
 
 #[test]
 fn what_ends_in_front_of_the_logs_start_is_not_what_was_known_there() {
-    // The log was to begin behind offsets that it never held, and the files in front of them were still there.
+    // The log start skips offsets that the log never held, while earlier files still exist.
     block_on(async {
         let machine = machine();
         let mut case = rolled(&machine).await;
@@ -486,7 +483,7 @@ fn what_ends_in_front_of_the_logs_start_is_not_what_was_known_there() {
 
 #[test]
 fn a_segment_without_a_record_is_not_the_last_that_was_purged() {
-    // It was given up at its first write, and ends where the last one with a record does.
+    // It was abandoned at its first write, so it ends at the same offset as the last non-empty segment.
     for stop in Stop::ALL {
         let machine = machine();
         block_on(async {
@@ -560,8 +557,7 @@ proptest! {
 
 #[test]
 fn the_sidecar_of_the_last_purged_segment_stays_whatever_is_removed_later() {
-    // The file of an earlier segment could be removed only at the second attempt. Its sidecar took the place of the
-    // last one's, and the layer above began from nothing.
+    // An earlier segment is deleted only on the second attempt. Its snapshot must not replace the newer one.
     block_on(async {
         let machine = machine();
         let mut case = rolled(&machine).await;

@@ -20,7 +20,7 @@ async fn append(case: &mut Case, count: u64) {
     }
 }
 
-/// A log of so many records whose process is gone.
+/// Writes `records` records and crashes.
 async fn crashed(machine: &Machine, records: u64) -> Oracle {
     let (mut case, _) = Case::open(machine, Oracle::default()).await;
     append(&mut case, records).await;
@@ -34,14 +34,14 @@ fn stopped(machine: &Machine, case: Case) -> Oracle {
     oracle
 }
 
-/// What lies beside the segments.
+/// The checkpoint and snapshot files.
 fn beside(machine: &Machine) -> Vec<PathBuf> {
     let endings = ["point", "sidecar", "point-tmp", "sidecar-tmp"];
     let is_beside = |p: &PathBuf| endings.iter().any(|e| p.extension() == Some(e.as_ref()));
     machine.fs.files().into_iter().filter(is_beside).collect()
 }
 
-/// Opens the log with nothing but its segments: what the layer above makes of all that they hold.
+/// The application state from a full scan, without checkpoints or snapshots.
 async fn full_scan(machine: &Machine) -> Vec<Known> {
     for path in beside(machine) {
         machine.fs.delete_file(path).unwrap();
@@ -52,7 +52,7 @@ async fn full_scan(machine: &Machine) -> Vec<Known> {
     layer.frames
 }
 
-/// How many of a segment's bytes were read, of so many.
+/// The bytes read from a segment of length `bytes`.
 fn read_of(trace: &[Op], path: &Path, bytes: u64) -> u64 {
     let of_it = |op: &&Op| op.kind == OpKind::ReadAt && &*op.path == path;
     let reads = trace.iter().filter(of_it);
@@ -62,7 +62,7 @@ fn read_of(trace: &[Op], path: &Path, bytes: u64) -> u64 {
 
 #[test]
 fn opening_reads_what_is_behind_the_point_for_a_layer_above_too() {
-    // A broker read all of every active segment at each start, a GiB each, for what it knew of its producers.
+    // Recovering producer state must not read each active segment in full, up to a GiB.
     block_on(async {
         for records in [30, 300, 1_000] {
             let machine = machine(1);
@@ -124,8 +124,7 @@ fn no_append_does_anything_for_it_and_the_sidecar_is_durable_first() {
 
 #[test]
 fn a_log_that_is_marked_between_its_appends_has_points() {
-    // A mark is not synced, and a point was made only where everything was: a log that was idle for a moment
-    // behind each append never had one.
+    // Sync markers are not synced themselves. They must not block checkpoints in a log that idles after each append.
     block_on(async {
         let machine = machine(3);
         let (mut case, _) = Case::open(&machine, Oracle::default()).await;
@@ -156,7 +155,7 @@ fn a_close_leaves_next_to_nothing_to_read() {
             let (case, _) = Case::open(&machine, case.oracle).await;
             let scanned = case.log.recovery_report().bytes_scanned;
             assert!(scanned < if has_point { 100 } else { 1 << 20 }, "{scanned}");
-            // Nothing came behind it: it will do for the next opening.
+            // With no later appends, it is still current.
             machine.fs.take_trace();
             case.log.close().await.unwrap();
             assert!(!machine.fs.take_trace().iter().any(is_point));
@@ -195,8 +194,7 @@ fn what_is_too_large_to_be_read_again_is_not_kept() {
     });
 }
 
-/// Opens a log whose files are as given, but for one; the layer above must know what it held, and reads the
-/// whole segment.
+/// Opens a log with one bad file, and checks that a full scan recovers the application state.
 async fn costs_a_scan(machine: &Machine, oracle: &Oracle, refuses: usize, what: &str) {
     let mut layer = Layer {
         refuses,
@@ -247,8 +245,8 @@ fn a_sidecar_that_is_of_no_use_costs_a_scan_and_nothing_else() {
     });
 }
 
-/// A log of a hundred records whose newest point was lost, and its sidecar was not: the offsets at which the one
-/// before it and the sidecar are.
+/// A log of 100 records that lost its newest checkpoint but not the snapshot. Returns the range from the older
+/// checkpoint to the snapshot.
 async fn with_a_sidecar_ahead(machine: &Machine) -> (Oracle, Range<u64>) {
     let (mut case, _) = Case::open(machine, Oracle::default()).await;
     append(&mut case, 50).await;
@@ -278,7 +276,7 @@ fn a_sidecar_ahead_of_its_point_is_gone_on_from() {
 
 #[test]
 fn a_truncation_below_it_voids_a_sidecar_though_only_the_manifest_tells() {
-    // The segment's end was lost with the manifest's last line, and what lay beside the segment came back.
+    // The manifest lost the segment's end, and its checkpoint and snapshot were restored.
     for behind_the_point in [false, true] {
         block_on(async {
             let machine = machine(10);
@@ -318,7 +316,7 @@ fn records_that_are_let_go_of_behind_a_sidecar_leave_no_gap_in_what_is_known() {
     });
 }
 
-/// Appends over several points, seals, truncates and purges, as far as the disk lets it.
+/// Appends across several checkpoints, seals, truncates and purges, as far as disk faults allow.
 async fn live(case: &mut Case) {
     for _ in 0..25 {
         case.append().await;

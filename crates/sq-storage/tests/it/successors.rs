@@ -44,7 +44,7 @@ async fn append(log: &mut Writer, oracle: &mut Oracle, count: u64) {
 
 #[test]
 fn a_successor_that_cannot_be_made_leaves_the_segment_as_it_is() {
-    // Its directory's sync failed, or its creation; the half-made file stayed, or writes went on in it.
+    // After a failed create or directory sync, the partial file must be deleted and never written to.
     for kind in [
         OpKind::CreateNew,
         OpKind::Allocate,
@@ -59,7 +59,7 @@ fn a_successor_that_cannot_be_made_leaves_the_segment_as_it_is() {
             let mut log = machine.open().await;
             let mut oracle = Oracle::default();
             append(&mut log, &mut oracle, 2).await;
-            // The first sync of a directory is of what is above it.
+            // The first directory sync is of the parent.
             let skipped = u64::from(kind == OpKind::SyncDir);
             let fault = Fault::new(Effect::Fail(Errno::Io)).on(&[kind]);
             machine.fs.inject(fault.skip(skipped));
@@ -110,7 +110,7 @@ fn a_name_whose_directory_cannot_be_synced_holds_nothing_up_and_comes_later() {
 
 #[test]
 fn the_manifest_lists_no_segment_whose_name_may_be_lost() {
-    // It did, the rename was lost with the power, and the partition missed a segment.
+    // Otherwise a power loss could undo the rename and leave a segment missing.
     block_on(async {
         let machine = handed(3);
         let mut log = machine.open().await;
@@ -135,8 +135,7 @@ fn the_manifest_lists_no_segment_whose_name_may_be_lost() {
 
 #[test]
 fn a_file_is_closed_behind_the_append_that_goes_on_in_the_next() {
-    // The first append to a successor waited for the system to close the file before it: a tenth of what
-    // an append takes.
+    // Closing the old file would add a tenth to the latency of the first append to a successor.
     block_on(async {
         let machine = handed(6);
         let mut log = machine.open().await;
@@ -153,7 +152,7 @@ fn a_file_is_closed_behind_the_append_that_goes_on_in_the_next() {
     });
 }
 
-/// Whether a durable write there does what it was told of the page in front of it.
+/// Whether synced writes in `dir` use the hint about their first page.
 async fn takes_hints(dir: &Path) -> bool {
     let fs = OsFileSystem::inline().with_direct_writes();
     let file = fs.create_new(&dir.join("probe")).await.unwrap();
@@ -164,8 +163,8 @@ async fn takes_hints(dir: &Path) -> bool {
     file.read_at(0, 1).await.unwrap()[0] == 2
 }
 
-/// The first frame shares its page with the header, which a direct write writes again as it was told: to
-/// read it back would take a turn to the disk.
+/// The first frame shares its page with the header. A direct write takes the header from the hint, to avoid a disk
+/// read.
 #[test]
 fn a_successor_that_is_written_past_the_cache_is_told_its_header() {
     block_on(async {
@@ -184,7 +183,7 @@ fn a_successor_that_is_written_past_the_cache_is_told_its_header() {
             log.append(None, &[n; 5000], &[], 0).await.unwrap();
             let prepared = log.preparation(Some(n.into())).run().await.unwrap();
             if is_told {
-                // Read back, this would be written again.
+                // If the page were read back, this would be rewritten.
                 let path = format!("orders/7/{n:016x}.prepared");
                 let file = OsFileSystem::inline().open(&dir.path().join(path)).await;
                 file.unwrap()
@@ -210,7 +209,7 @@ fn a_successor_that_is_written_past_the_cache_is_told_its_header() {
 
 #[test]
 fn a_full_disk_fails_one_preparation_and_no_append() {
-    // The failed attempt was kept, and every append tried it again.
+    // Appends must not retry the failed preparation.
     block_on(async {
         let mut machine = handed(4);
         machine.config.rotation = Rotation::External;
@@ -238,8 +237,7 @@ fn a_full_disk_fails_one_preparation_and_no_append() {
 
 #[test]
 fn what_a_failed_preparation_leaves_goes_with_the_next_maintenance() {
-    // A preparation failed, and so did the removal of its file: as long as a segment, it stayed until the log was
-    // opened again.
+    // If deleting a failed preparation's segment-sized file also fails, it must not stay until the next open.
     block_on(async {
         let machine = handed(6);
         let mut log = machine.open().await;
@@ -273,7 +271,7 @@ fn what_a_failed_preparation_leaves_goes_with_the_next_maintenance() {
 
 #[test]
 fn without_a_handle_to_spare_appends_go_on_to_the_end_of_the_segment() {
-    // The limit of open files was hit at a roll, and the broker died of it.
+    // Hitting the open file limit at a roll must not be fatal.
     block_on(async {
         let machine = handed(5);
         let mut log = machine.open().await;
@@ -359,8 +357,7 @@ fn an_id_is_for_one_segment_only() {
         let again = log.preparation(Some(5)).run().await.unwrap_err();
         assert!(taken(&again), "{again}");
 
-        // The id of a segment that was taken out of the log was given to another, and the manifest, in which
-        // that had been removed, never listed the new one.
+        // A removed segment's id must not be reused: the manifest would never list the new segment.
         log.purge_to(log.next_offset()).await.unwrap();
         let again = log.preparation(Some(5)).run().await.unwrap_err();
         assert!(taken(&again), "{again}");
@@ -372,8 +369,7 @@ fn an_id_is_for_one_segment_only() {
     });
 }
 
-/// Ids were drawn from the same seed at each opening, and segments got those of earlier ones. Retention took the first of
-/// them for the segment that takes appends, and let go of nothing.
+/// The same seed at each open repeats ids. With a duplicate, retention would mistake an old segment for the active one.
 #[test]
 fn an_id_that_is_drawn_again_is_given_to_no_second_segment() {
     block_on(async {
@@ -381,7 +377,7 @@ fn an_id_that_is_drawn_again_is_given_to_no_second_segment() {
         for end in [0, 3, 6] {
             machine.config.segment_ids = SegmentIds::seeded(8);
             if end == 3 {
-                // Nothing says what id it has.
+                // Its id is unknown.
                 machine.fs.write_file(segment(end), Vec::new()).unwrap();
             }
             let mut log = machine.open().await;
@@ -441,8 +437,8 @@ fn a_preparation_that_is_dropped_anywhere_is_cleared_away() {
 
 #[test]
 fn the_name_of_a_switched_file_is_never_taken_by_another() {
-    // The first write of a segment failed before it had its name, and the file that took its place,
-    // with the same base, took the name as well: one of the two was overwritten.
+    // A segment's first write fails before its rename. Its replacement has the same base, and neither may overwrite the
+    // other.
     for named_in_between in [false, true] {
         block_on(async {
             let machine = handed(9);
@@ -496,8 +492,8 @@ fn a_switched_file_takes_no_name_that_a_failed_creation_may_have_left() {
     });
 }
 
-/// The files of a log whose old segment holds 0 to 99, the last ten of them not durable, and whose
-/// new one, a prepared file, holds 100 to 104. The log's own writer syncs the old one first.
+/// Builds a log whose old segment holds 0 to 99, the last ten unsynced, and whose prepared file holds 100 to 104. The
+/// real writer syncs the old segment first.
 async fn lay_out(machine: &Machine, is_new_synced: bool) {
     let frames = |r: std::ops::Range<u64>| r.map(|n| frame(1, 0, n, n.min(90), &value(n)));
     let durable = file(frames(0..90));
@@ -519,7 +515,7 @@ async fn lay_out(machine: &Machine, is_new_synced: bool) {
 
 #[test]
 fn a_successor_of_a_tail_that_was_lost_unacknowledged_is_set_aside() {
-    // There was a hole between the segments, or the log began to miss what nobody had been promised.
+    // There must be no gap between segments, and no loss reported for unacknowledged records.
     let mut lost = 0;
     for seed in 0..sq_sim::test_scale(50, 200) {
         for (is_new_synced, keep) in [(true, Keep::None), (false, Keep::Sectors)] {
@@ -595,7 +591,7 @@ fn a_first_frame_that_cannot_be_read_is_damage_where_it_continues_the_log() {
 
 #[test]
 fn a_base_that_nothing_proves_never_ends_another_segment() {
-    // A flipped bit of the base would have made the file begin within the segment before it.
+    // A flipped bit in the base would start the file inside the previous segment.
     block_on(async {
         let machine = Machine::new(13);
         let frames = (0..10).map(|n| frame(1, 0, n, n, &value(n)));
@@ -614,9 +610,8 @@ fn a_base_that_nothing_proves_never_ends_another_segment() {
 
 #[test]
 fn what_is_left_of_a_torn_first_write_ends_no_segment_that_came_after_it() {
-    // The first write to a successor was dropped, and the log went on in another file at the same offset. A
-    // power loss left of the dropped write its second frame. The file was taken for a segment that begins
-    // there, and ended the one that held what was acknowledged: all of that was reported as lost.
+    // A successor's first write is cancelled, and the log continues at that offset in another file. A power loss keeps
+    // the cancelled write's second frame, which must not start a segment that cuts off acknowledged records.
     for stated in [false, true] {
         block_on(async {
             let machine = Machine::new(15);
@@ -640,8 +635,8 @@ fn what_is_left_of_a_torn_first_write_ends_no_segment_that_came_after_it() {
     }
 }
 
-/// Of a write of several frames, the first to a successor in front of which all was purged, a power loss left the
-/// last ones. The log was taken to begin with these: at an offset that nothing had been acknowledged below.
+/// Everything before a successor is purged, and a power loss keeps only the last frames of its first write. The log
+/// must not start at those.
 #[test]
 fn what_is_left_of_a_torn_first_write_moves_no_start() {
     let mut torn = 0;
@@ -727,8 +722,8 @@ fn a_successor_that_was_never_used_is_gone_after_any_stop() {
     }
 }
 
-/// A log was closed and opened again, and what had been prepared before was thrown away, or only made then. By that time
-/// the names were those of segments that took appends: the files were removed, with what was acknowledged.
+/// A successor prepared for an earlier writer is discarded or created after a reopen. It must not delete an active
+/// segment that now has its name.
 #[test]
 fn what_was_prepared_before_a_log_was_closed_leaves_the_next_ones_successors_alone() {
     block_on(async {
@@ -756,7 +751,7 @@ fn what_was_prepared_before_a_log_was_closed_leaves_the_next_ones_successors_alo
     });
 }
 
-/// The same, where the log was closed while both were under way.
+/// The same, with the log closed while both are in progress.
 #[test]
 fn no_prepared_file_gets_or_loses_its_name_once_the_log_is_closed() {
     for lag in 0..60 {
@@ -786,8 +781,7 @@ fn no_prepared_file_gets_or_loses_its_name_once_the_log_is_closed() {
 
 #[test]
 fn a_bit_that_is_lost_when_a_prepared_file_is_read_loses_no_record() {
-    // It held one frame, acknowledged, in which a bit was wrong once: the file was set aside, and the log
-    // ended in front of it.
+    // A transient read error in the file's only acknowledged frame must not get it set aside.
     for skip in 0..40 {
         block_on(async {
             let machine = Machine::new(16);
@@ -807,8 +801,7 @@ fn a_bit_that_is_lost_when_a_prepared_file_is_read_loses_no_record() {
 
 #[test]
 fn a_bit_that_is_lost_when_a_prepared_file_is_read_moves_no_start() {
-    // It held a log's first frames, and a bit of the first was wrong once: the file was given the name of a
-    // segment that begins with the second, and so did the log.
+    // A transient read error in the log's first frame must not make the log start at the second.
     for skip in 0..40 {
         block_on(async {
             let machine = Machine::new(17);
@@ -827,8 +820,8 @@ fn a_bit_that_is_lost_when_a_prepared_file_is_read_moves_no_start() {
 
 #[test]
 fn no_segment_takes_the_name_that_an_earlier_one_of_its_base_is_yet_to_get() {
-    // The first two syncs behind a switch failed, and the third segment of that base was created under the
-    // name that the switched file was to get. It got it, and the acknowledged record was gone.
+    // Two syncs fail after a switch. The third segment with that base must not take the name that the switched file is
+    // about to get, or the rename would overwrite an acknowledged record.
     for failures in 1..=4 {
         block_on(async {
             let mut machine = handed(18);
@@ -858,8 +851,8 @@ fn no_segment_takes_the_name_that_an_earlier_one_of_its_base_is_yet_to_get() {
 
 #[test]
 fn a_first_write_that_was_cut_short_is_no_start_of_a_log() {
-    // Of two batches in one write power left the second, in a file that had not got its name. A log that had never been
-    // purged began behind the first.
+    // A power loss keeps the second of two batches in a file that is not renamed yet. The log start must not skip the
+    // first.
     let mut cut = 0;
     for seed in 0..sq_sim::test_scale(50, 200) {
         block_on(async {

@@ -34,7 +34,7 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
         .block_on(future)
 }
 
-/// Runs a future to its end; whenever it waits for time, time passes.
+/// Runs a future, advancing the clock whenever it sleeps.
 pub(crate) async fn as_time_passes<T>(clock: &VirtualClock, future: impl Future<Output = T>) -> T {
     let passing = async {
         loop {
@@ -68,7 +68,7 @@ impl Machine {
             max_frame_bytes: 1 << 18,
             segment_ids: SegmentIds::seeded(seed),
             zero_ahead_bytes: 0,
-            // Most tests are about what the files hold.
+            // Most tests check file contents.
             tail_cache: TailCache::off(),
             spares: Spares::none(),
             ..WalConfig::new("/data")
@@ -106,7 +106,7 @@ impl Machine {
         WalWriter::with_clock(fs, self.config.clone(), topic, partition, clock).await
     }
 
-    /// Opens the log and brings a layer above back with it.
+    /// Opens the log and recovers the application state.
     pub(crate) async fn open_with(&self, layer: &mut dyn RecoveryVisitor) -> Result<Writer> {
         self.open_as_with("orders", 7, layer).await
     }
@@ -155,7 +155,7 @@ pub(crate) async fn values(reader: &Reader) -> Vec<Vec<u8>> {
     values
 }
 
-/// A value that says which append it belongs to, of a length that varies.
+/// A value of varying length that identifies its append.
 pub(crate) fn value(n: u64) -> Vec<u8> {
     let mut value = format!("record {n} ").into_bytes();
     value.resize(
@@ -165,7 +165,7 @@ pub(crate) fn value(n: u64) -> Vec<u8> {
     value
 }
 
-/// Whether an error is the simulated machine's own end.
+/// Whether the simulated process has crashed.
 pub(crate) fn is_crash(fs: &InMemoryFileSystem) -> bool {
     fs.is_crashed()
 }

@@ -99,7 +99,7 @@ fn a_waiting_reader_is_woken_by_the_append_and_reads_from_memory() {
     });
 }
 
-/// What a reader gives at an offset, in a form that can be compared.
+/// A read's result in comparable form.
 async fn given(reader: &Reader, offset: u64, max: usize) -> Vec<(u64, u32, i64, Vec<u8>)> {
     let frames = reader.read(offset, max).await.unwrap();
     let entry = |f: sq_storage::StoredFrame| {
@@ -149,8 +149,7 @@ fn a_read_from_the_file_into_memory_gives_what_the_files_alone_give() {
 #[test]
 fn what_leaves_memory_while_it_is_read_is_read_from_the_file() {
     block_on(async {
-        // Room for three frames. While the first ones are read from the file, the log moves on, and the
-        // frames that were to come from memory leave it.
+        // Room for three frames. While the first are read from the file, appends evict those expected from the cache.
         let machine = machine(TailCache::with_share(1 << 20, 3_000));
         let mut log = machine.open().await;
         let reader = log.reader();
@@ -222,7 +221,7 @@ fn all_partitions_together_stay_within_the_bound_and_the_oldest_goes_first() {
             }
         }
         assert!(cache.held_bytes() > 18_000, "and it is made use of");
-        // What is in memory is what was appended last, and nothing else.
+        // Only the newest appends are cached.
         let mut in_memory = Vec::new();
         for (at, offset) in &order {
             machine.fs.take_trace();
@@ -255,7 +254,7 @@ fn one_partition_leaves_room_for_others() {
             busy.append_batches(&[batch(n, 500)]).await.unwrap();
         }
         assert!(cache.held_bytes() < 9_000);
-        // Larger than a partition's part: it can't be held, and nothing before it without a gap.
+        // A frame larger than a partition's share is not cached, and evicts earlier ones to avoid a gap.
         busy.append_batches(&[batch(1, 9_000)]).await.unwrap();
         assert!(cache.held_bytes() < 1_000);
         machine.fs.take_trace();

@@ -25,14 +25,14 @@ fn batch(first: u64, record_count: u32) -> Batch {
     }
 }
 
-/// What is done to a log.
+/// An operation on a log.
 #[derive(Clone, Copy, Debug)]
 enum Change {
     Truncate(u64),
     Purge(u64),
-    /// The same, and appends go on where they are.
+    /// Like `Purge`, but keeps the active segment.
     Advance(u64),
-    /// Appends as many records.
+    /// Appends this many records.
     Append(u64),
     /// Removes the files that are left over.
     Remove,
@@ -60,7 +60,7 @@ impl Change {
     }
 }
 
-/// Courses of events, over segments that hold four records or so each, twelve to begin with.
+/// Scenarios on a log of twelve records, about four per segment.
 const COURSES: &[&[Change]] = &[
     // Within the active segment, within a sealed one, at a segment's start, all of it.
     &[Truncate(11), Append(2)],
@@ -74,7 +74,7 @@ const COURSES: &[&[Change]] = &[
         Remove,
     ],
     &[Truncate(0), Append(2), Remove],
-    // Nothing comes behind it.
+    // With no later append.
     &[Truncate(10)],
     // Within a segment, of whole ones, all, and beyond.
     &[Purge(2), Append(1), Purge(9), Remove],
@@ -90,7 +90,7 @@ const COURSES: &[&[Change]] = &[
         Remove,
     ],
     &[Purge(6), Truncate(10), Remove, Append(2), Purge(11)],
-    // Within the segment that takes appends, all of it, and what is left of that once it is closed.
+    // Within the active segment, all of it, and its remainder once it is closed.
     &[Advance(2), Append(1), Advance(9), Advance(11), Remove],
     &[Advance(20), Append(2), Advance(13), Append(7), Remove],
     &[Advance(12), Append(6), Purge(13), Remove],
@@ -108,13 +108,12 @@ async fn begin(machine: &Machine, oracle: &mut Oracle) -> Writer {
 
 fn machine(seed: u64) -> Machine {
     let mut machine = Machine::new(seed).with_segment_bytes(1100);
-    // One log in two has a recovery point in each segment.
+    // Half of the logs have a checkpoint in each segment.
     machine.config.recovery_point_bytes = [300, 0][seed as usize % 2];
     machine
 }
 
-/// Opens a log that crashed, with another crash after `again` operations of that, as long as that is
-/// within it. Whether it was.
+/// Reopens a crashed log, crashing again after `again` operations. Returns whether that crash hit.
 async fn reopen(machine: &Machine, oracle: &mut Oracle, stop: Stop, again: Option<u64>) -> bool {
     stop.strike(&machine.fs);
     let mut hit = false;
@@ -133,7 +132,7 @@ async fn reopen(machine: &Machine, oracle: &mut Oracle, stop: Stop, again: Optio
     assert_eq!(report.damage, [], "what is cut off is no damage");
     assert_eq!(report.set_aside, [] as [std::path::PathBuf; 0]);
     oracle.check(&log).await;
-    // It goes on, and what was left over goes.
+    // Appends continue and leftover files are deleted.
     Append(2).apply(&mut log, oracle).await;
     log.apply_retention(&Retention::default()).await.unwrap();
     log.removal().run().await.unwrap();
@@ -246,7 +245,7 @@ fn a_fault_in_any_operation_is_survived() {
                     machine.fs.inject(Fault::new(effect.clone()).skip(skip));
                     for change in *course {
                         if !change.apply(&mut log, &mut oracle).await {
-                            // Once more, and the log is as if nothing had been in the way.
+                            // A retry has the same result as an undisturbed call.
                             assert!(change.apply(&mut log, &mut oracle).await, "{change:?}");
                         }
                     }
@@ -305,7 +304,7 @@ fn a_call_that_is_dropped_at_any_await_leaves_the_old_log_or_the_new_one() {
                     };
                     oracle.verify(&log.reader()).await;
                     if polls % 2 == 0 {
-                        // The next call that changes the log settles it.
+                        // The next change to the log completes it.
                         Append(3).apply(&mut log, &mut oracle).await;
                     }
                     drop(log);
@@ -324,8 +323,8 @@ fn a_call_that_is_dropped_at_any_await_leaves_the_old_log_or_the_new_one() {
 
 #[test]
 fn no_one_damaged_line_brings_back_what_was_cut_off() {
-    // Of a truncation there is the line of its own, and those of the segments it concerns; of a purge,
-    // too. Where no segment is left to tell where the log was, the manifest is not guessed at.
+    // A truncation or purge is recorded in its own entry and in those of the affected segments. If no segment is left
+    // to show the log's position, recovery does not guess.
     for (n, course) in COURSES.iter().enumerate() {
         for removed in [false, true] {
             let lines = |line: Option<usize>| {
@@ -357,8 +356,8 @@ fn no_one_damaged_line_brings_back_what_was_cut_off() {
                             // The start may be as far back as the oldest segment's.
                             oracle.starts_at(log.reader().start_offset());
                             oracle.check(&log).await;
-                            // The line had said where the segment ended that was cut. It went on as the active
-                            // one, and what it took was void at the next opening.
+                            // The truncated segment stays active. Its earlier recorded end must not invalidate new
+                            // appends at the next open.
                             assert!(Append(2).apply(&mut log, &mut oracle).await);
                             drop(log);
                             machine.fs.process_crash();
@@ -382,8 +381,8 @@ fn no_one_damaged_line_brings_back_what_was_cut_off() {
 
 #[test]
 fn what_the_cut_off_end_said_is_no_evidence() {
-    // Marks said that all below 12 was committed, a seal and a successor that 8 was reached. The log
-    // was truncated to 6, and every opening since then reported that acknowledged records were lost.
+    // Sync markers prove offset 12, and a seal and a successor prove 8. After truncating to 6, recovery must not report
+    // lost records.
     block_on(async {
         let machine = machine(500);
         let mut oracle = Oracle::default();
@@ -391,7 +390,7 @@ fn what_the_cut_off_end_said_is_no_evidence() {
         oracle.truncate_from(&mut log, 6).await.unwrap();
         drop(log);
         for _ in 0..2 {
-            // The line of the segment that was cut, and with it where it ends.
+            // Damage the truncated segment's entry, which records its end.
             let manifest = machine.fs.read_file(MANIFEST).unwrap();
             let content = ManifestContent::decode(&manifest);
             let cut = content
@@ -408,7 +407,7 @@ fn what_the_cut_off_end_said_is_no_evidence() {
             assert_eq!(log.recovery_report().damage, []);
             assert_eq!(log.next_offset(), 6);
             oracle.check(&log).await;
-            // Timestamps and offsets of what was cut off are not found either.
+            // Lookups do not find truncated timestamps or offsets either.
             oracle.look_up(&log.reader(), 5, 0).await;
             log.close().await.unwrap();
             machine.fs.write_file(MANIFEST, manifest).unwrap();
@@ -434,7 +433,7 @@ fn a_log_ends_and_starts_where_batches_do_or_says_why_not() {
             );
             assert_eq!(error.action(), Action::GiveUp);
         }
-        // A log may begin within a batch: what holds its first record is served whole.
+        // A log may start inside a batch, which is served whole.
         oracle.purge_to(&mut log, 2).await.unwrap();
         oracle.verify(&log.reader()).await;
         assert_eq!(log.reader().read(2, 1).await.unwrap()[0].base_offset, 0);
@@ -521,7 +520,7 @@ fn who_waits_for_what_is_cut_off_learns_of_it() {
             ),
             "{error}"
         );
-        // Who waits at the new end gets the next record.
+        // A reader waiting at the new end gets the next record.
         assert!(reader.read(6, 1).await.unwrap().is_empty());
         oracle.append(&mut log, value(99)).await.unwrap();
         soon(waits_on).await;
@@ -531,8 +530,8 @@ fn who_waits_for_what_is_cut_off_learns_of_it() {
 
 #[test]
 fn who_begins_to_wait_for_what_was_cut_off_learns_of_it_too() {
-    // A consumer read at the end, the log was truncated, and only then it waited for more: it woke when there was
-    // another record at its offset, and had missed all in front of that.
+    // The log is truncated between a consumer's read and its wait. Waiting for its old offset would skip all records
+    // before that.
     block_on(async {
         let machine = machine(510);
         let mut oracle = Oracle::default();
@@ -552,8 +551,7 @@ fn who_begins_to_wait_for_what_was_cut_off_learns_of_it_too() {
 
 #[test]
 fn a_read_beside_a_change_is_of_the_log_before_it_or_after_it() {
-    // A reader had one segment of the old log in hand when it was truncated and appended to. It went on
-    // in the new one, and its answer was of both.
+    // A read that overlaps a truncation and later appends must not mix old and new records.
     for cache in [TailCache::off(), TailCache::new(1 << 20)] {
         for change in [Truncate(3), Truncate(8), Purge(7), Purge(12), Advance(12)] {
             for polls in sq_sim::test_sample(10, 0..60) {
@@ -567,7 +565,7 @@ fn a_read_beside_a_change_is_of_the_log_before_it_or_after_it() {
                     oracle.check(&log).await;
                     let before = log.reader().read(2, 1 << 20).await.unwrap();
                     drop(log);
-                    // Of this one's files nothing is known yet.
+                    // A new writer has nothing cached.
                     let mut log = machine.open().await;
                     let reader = log.reader();
                     let mut read = Box::pin(async move { reader.read(2, 1 << 20).await });
@@ -596,7 +594,7 @@ fn a_read_beside_a_change_is_of_the_log_before_it_or_after_it() {
 
 #[test]
 fn a_name_that_was_given_away_is_not_used_again() {
-    // The file of a truncated segment was still to be removed when the log came to its base again.
+    // The log reaches a truncated segment's base again before that file is deleted.
     block_on(async {
         let machine = machine(505);
         let mut oracle = Oracle::default();
@@ -609,7 +607,7 @@ fn a_name_that_was_given_away_is_not_used_again() {
         assert!(!machine.segments().contains(&old));
         Append(3).apply(&mut log, &mut oracle).await;
         assert!(!machine.segments().contains(&old));
-        // An operation on the old file that was still under way hits nothing.
+        // A late operation on the old file is harmless.
         let _ = machine.fs.remove_file(&old).await;
         oracle.verify(&log.reader()).await;
         drop(log);
@@ -618,7 +616,7 @@ fn a_name_that_was_given_away_is_not_used_again() {
     });
 }
 
-/// The most that was freed of a file at a time, by what was asked of the disk.
+/// The most bytes freed from a file in one operation.
 fn largest_step(machine: &Machine, length: u64) -> u64 {
     let (mut lengths, mut largest) = (HashMap::new(), 0);
     for op in machine.fs.take_trace() {
@@ -633,8 +631,7 @@ fn largest_step(machine: &Machine, length: u64) -> u64 {
     largest
 }
 
-/// A prepared file that nobody wanted any more was unlinked in one go: every sync of the disk waited while a whole
-/// segment's blocks were freed.
+/// Unlinking a prepared file at once would stall every sync on the disk while its blocks are freed.
 #[test]
 fn a_prepared_file_goes_in_steps_whoever_removes_it() {
     const LENGTH: u64 = 10 << 20;
@@ -699,7 +696,7 @@ fn a_large_file_is_removed_in_steps() {
 
 #[test]
 fn the_more_there_is_to_remove_the_less_it_is_put_off() {
-    // Where it is little, few syncs are to meet a step; where it is much, or the disk is full, room is wanted.
+    // A small backlog is deleted slowly to spare syncs; a large one, or one on a full disk, quickly.
     for (is_full, microseconds) in [
         (false, 2 * (10_000 + 13_333 + 20_000 + 40_000)),
         (true, 8_000),
@@ -745,7 +742,7 @@ fn a_file_that_cannot_be_removed_holds_up_no_other() {
         assert_eq!(error.action(), Action::Retry);
         assert_eq!(machine.segments(), [segment(0)]);
         machine.fs.clear_faults();
-        // A directory sync that fails leaves it to be done again, too.
+        // A failed directory sync also leaves it pending.
         machine.fs.fail_next(OpKind::SyncDir, Errno::Io);
         removal.run().await.unwrap_err();
         assert!(removal.is_pending());
@@ -811,8 +808,7 @@ impl RaftLog {
 
 #[test]
 fn a_raft_log_keeps_a_vote_and_what_was_truncated_before_it_was_acknowledged() {
-    // Votes and entries were synced, truncations were not: after a power loss a new vote stood beside
-    // the end that its leader had cut off.
+    // Truncations must be synced too, or a power loss leaves a new vote beside a truncated tail.
     for stop in Stop::ALL {
         for operations in 0.. {
             let crashed = block_on(async {
@@ -886,7 +882,7 @@ fn the_log_start_survives_the_loss_of_every_segment() {
             assert_eq!((log.reader().start_offset(), log.next_offset()), (12, 12));
             oracle.check(&log).await;
         }
-        // Without the manifest nothing says it, and nothing is guessed.
+        // Without the manifest it is unknown, and recovery does not guess.
         drop(log);
         let manifest = machine.fs.read_file(MANIFEST).unwrap();
         let mut start_lost = manifest.clone();
@@ -907,8 +903,7 @@ fn the_log_start_survives_the_loss_of_every_segment() {
 
 #[test]
 fn a_start_that_is_advanced_leaves_appends_where_they_are() {
-    // Whoever deletes up to the end again and again, as stream processors do, had every next append go to
-    // a fresh file.
+    // Stream processors delete up to the log end repeatedly, which must not start a new file each time.
     block_on(async {
         let machine = Machine::new(510);
         let mut oracle = Oracle::default();
@@ -924,7 +919,7 @@ fn a_start_that_is_advanced_leaves_appends_where_they_are() {
             assert_eq!((id, base_offset), (active.id, 0));
             let reader = log.reader();
             assert_eq!((reader.start_offset(), reader.end_offset()), (end, end));
-            // Nothing is left, and nothing of it is found in what there is of the file.
+            // The log is empty, and lookups ignore the bytes left in the file.
             assert!(reader.read(end, 1).await.unwrap().is_empty());
             assert!(reader.read(end - 1, 1).await.is_err());
             assert_eq!(reader.find_by_timestamp(0).await.unwrap(), None);
@@ -958,7 +953,7 @@ fn what_was_let_go_of_while_it_took_appends_goes_once_it_is_closed() {
                 assert!(log.apply_retention(&keeps_all).await.unwrap());
                 assert!(!log.apply_retention(&keeps_all).await.unwrap());
             } else {
-                // It is no matter where the start is moved to.
+                // Any target offset triggers it.
                 oracle.advance_start(&mut log, 0).await.unwrap();
             }
             log.removal().run().await.unwrap();
@@ -974,11 +969,8 @@ fn what_was_let_go_of_while_it_took_appends_goes_once_it_is_closed() {
 
 #[test]
 fn what_opening_found_to_be_gone_stays_so_until_its_file_is() {
-    // A log that began within a segment was truncated to just there: nothing was left of the segment, which
-    // the manifest listed all the same. The next opening left its file to be removed, and the next line of
-    // the manifest did not list it any more, nor that anything had been cut off. After a crash before the
-    // removal, the file's own frames said that what had been cut off was committed, and damage was reported
-    // where the log went on.
+    // A log is truncated to its start in mid-segment, which empties that segment. The manifest must keep the truncation
+    // until the file is deleted, or after a crash its frames prove the truncated offsets and recovery reports damage.
     for stop in Stop::ALL {
         block_on(async {
             let machine = Machine::new(513);
@@ -1000,7 +992,7 @@ fn what_opening_found_to_be_gone_stays_so_until_its_file_is() {
             }
             log.removal().run().await.unwrap();
             assert_eq!(machine.segments(), [segment(2)]);
-            // What is gone need not be listed for ever.
+            // Deleted segments are eventually dropped from the manifest.
             oracle.advance_start(&mut log, 3).await.unwrap();
             let manifest = machine.fs.read_file(MANIFEST).unwrap();
             let content = ManifestContent::decode(&manifest);
@@ -1011,8 +1003,7 @@ fn what_opening_found_to_be_gone_stays_so_until_its_file_is() {
 
 #[test]
 fn a_log_that_nothing_was_appended_to_can_begin_anywhere() {
-    // A replica that begins where another's snapshot ends purged its empty log up to there, and got an
-    // error: the directory for the manifest that says so did not exist.
+    // A replica that starts from a snapshot purges its empty log, whose directory does not exist yet.
     for stop in Stop::ALL {
         block_on(async {
             let machine = machine(1);
@@ -1030,8 +1021,8 @@ fn a_log_that_nothing_was_appended_to_can_begin_anywhere() {
 
 #[test]
 fn an_id_is_not_begun_again_before_the_manifest_says_that_it_was_taken_out() {
-    // It was, where the manifest could not be written. Once it could, the second segment's removal was not noted, as
-    // the first one's was done, and what had been truncated was there again.
+    // If the id were reused while the manifest is unwritable, the second segment's removal would go unrecorded and
+    // truncated records would return.
     block_on(async {
         let machine = machine(512);
         let mut log = machine.open().await;
@@ -1047,8 +1038,7 @@ fn an_id_is_not_begun_again_before_the_manifest_says_that_it_was_taken_out() {
 
 #[test]
 fn an_id_that_was_taken_out_of_the_log_is_not_begun_again() {
-    // The manifest could not tell the second segment from the first, which it had as removed. What was truncated later
-    // came back with the next opening.
+    // The manifest could not tell the new segment from the removed one, so later truncations would be lost.
     block_on(async {
         let machine = machine(511);
         let (mut log, mut oracle) = (machine.open().await, Oracle::default());

@@ -1,10 +1,8 @@
-//! Twins: the same files opened with recovery points and without.
+//! Opens the same files with and without checkpoints, and compares the results.
 //!
-//! A recovery point only says where opening may begin to read. So what a crash left is copied to two machines,
-//! the points taken away from one of them, and both logs are asked for everything that can be asked of a log,
-//! given the same things to do, stopped, and asked once more. Whatever a point got wrong, of what was cut off,
-//! purged, not synced, or written by an earlier life of the segment, shows as a difference. Half of the lives
-//! sync later than they acknowledge.
+//! A checkpoint only tells recovery where to start. The files from a crash are copied to two machines, one without
+//! checkpoints. Both logs are queried, given the same operations, crashed and queried again, so any checkpoint error
+//! about truncated, purged, unsynced or stale data shows as a difference. Half of the runs use a sync interval.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -32,7 +30,7 @@ fn is_point(path: &Path) -> bool {
     extension.to_string_lossy().starts_with("point")
 }
 
-/// A machine of its own with the files of another.
+/// A new machine with a copy of another's files.
 pub(crate) fn twin(of: &Machine, keeps_points: bool) -> Machine {
     let mut twin = of.clone();
     twin.fs = InMemoryFileSystem::with_clock(1, Arc::new(of.clock.clone()));
@@ -48,7 +46,7 @@ pub(crate) fn twin(of: &Machine, keeps_points: bool) -> Machine {
     twin
 }
 
-/// All that can be asked of a log.
+/// The results of every query on a log.
 async fn ask(log: &Writer) -> Vec<String> {
     let reader = log.reader();
     let mut answers = vec![
@@ -106,7 +104,7 @@ async fn turn(log: &mut Writer) -> bool {
     log.switch()
 }
 
-/// Does something, and says what came of it.
+/// Runs a random operation and describes its result.
 async fn act(rng: &mut StdRng, log: &mut Writer) -> String {
     let back = rng.random_range(0..50);
     let to = log.next_offset().saturating_sub(back);
@@ -159,7 +157,7 @@ fn disturb(rng: &mut StdRng, machine: &Machine) {
     machine.fs.inject(fault.skip(rng.random_range(0..6)));
 }
 
-/// Fills a disk, until everything stops.
+/// Runs a random workload until the crash.
 async fn live(rng: &mut StdRng, machine: &Machine) {
     let mut log = machine.open().await;
     for _ in 0..rng.random_range(5..90) {
@@ -183,7 +181,7 @@ async fn live(rng: &mut StdRng, machine: &Machine) {
     machine.fs.crash_after(u64::MAX);
 }
 
-/// Opens both twins of a disk, and again after they have gone on. How many of these openings began at a point.
+/// Compares both copies after opening, and again after more operations. Returns how many opens used a checkpoint.
 async fn compare(what: &str, rng: &mut StdRng, machine: &Machine) -> usize {
     let twins = [twin(machine, true), twin(machine, false)];
     let [mut with, mut without] = [twins[0].open().await, twins[1].open().await];
@@ -218,7 +216,7 @@ async fn compare(what: &str, rng: &mut StdRng, machine: &Machine) -> usize {
     resumed
 }
 
-/// Compares the twins of a seed's lives. How many of the openings began at a point.
+/// Runs the comparison for one seed. Returns how many opens used a checkpoint.
 pub(crate) async fn compare_lives(seed: u64) -> usize {
     let mut rng = StdRng::seed_from_u64(seed);
     let machine = machine(seed, &mut rng);
@@ -230,7 +228,7 @@ pub(crate) async fn compare_lives(seed: u64) -> usize {
     resumed
 }
 
-/// `SQ_SEED` compares the twins of that one seed.
+/// `SQ_SEED` selects one seed.
 #[test]
 fn with_recovery_points_and_without_a_log_is_the_same() {
     let one = std::env::var("SQ_SEED").ok().and_then(|n| n.parse().ok());

@@ -28,12 +28,12 @@ fn machine(seed: u64, maintenance: MaintenanceMode) -> Machine {
     machine
 }
 
-/// What a file was asked for.
+/// The I/O done on one file.
 #[derive(Default)]
 struct Asked {
     zeroed: Vec<Range<u64>>,
     written: u64,
-    /// How many bytes were written where no zeros were.
+    /// Bytes written to space that was not zeroed.
     onto_none: u64,
 }
 
@@ -67,7 +67,7 @@ impl Asked {
     }
 }
 
-/// What every file was asked for so far.
+/// Adds the latest trace to each file's totals.
 fn asked(machine: &Machine, files: &mut BTreeMap<Arc<Path>, Asked>) {
     for op in machine.fs.take_trace() {
         let path = Arc::clone(op.to.as_ref().unwrap_or(&op.path));
@@ -111,7 +111,7 @@ fn appends_find_zeros_and_nothing_written_is_zeroed_whoever_does_it() {
                 let Asked {
                     written, onto_none, ..
                 } = files[info.path.as_path()];
-                // The first frames are written before the first piece is in front of them.
+                // The first frames are written before the first chunk is zeroed.
                 assert!(
                     onto_none <= 512 * KIB,
                     "{onto_none} of {written}, {maintenance:?}"
@@ -127,7 +127,7 @@ fn appends_find_zeros_and_nothing_written_is_zeroed_whoever_does_it() {
     }
 }
 
-/// What is zeroed ahead in the newest segment; the others take no further write.
+/// The bytes zeroed ahead in the newest segment; the others take no more writes.
 fn total_ahead_of(files: &BTreeMap<Arc<Path>, Asked>, segments: &[sq_storage::SegmentInfo]) -> u64 {
     files[segments.last().unwrap().path.as_path()].ahead()
 }
@@ -194,8 +194,7 @@ fn it_goes_no_faster_than_the_head_needs() {
     });
 }
 
-/// A piece was written as soon as half of one was due. Each held up a record, so one record of 1 KiB in a hundred
-/// met one, and the p99 of one record at a time was that of those.
+/// Each chunk delays one record. With half-size chunks that is one 1 KiB record in a hundred, enough to set the p99.
 #[test]
 fn a_piece_is_whole_as_soon_as_the_lead_has_room_for_it() {
     block_on(async {
@@ -211,7 +210,7 @@ fn a_piece_is_whole_as_soon_as_the_lead_has_room_for_it() {
             append(&mut log, 1_000).await;
             asked(&machine, &mut files);
             let asked = &files[segment(0).as_path()];
-            // From here on the lead is two pieces and more.
+            // From here on the lead is at least two chunks.
             if asked.written > 5 * MIB / 2 {
                 records += 1;
                 pieces = asked.zeroed.iter().filter(|r| r.start > 3 * MIB).count();
@@ -222,8 +221,8 @@ fn a_piece_is_whole_as_soon_as_the_lead_has_room_for_it() {
     });
 }
 
-/// Behind a burst of large writes the lead stayed a quarter of what they took, and small ones met piece after piece for
-/// it: the p99 of one record at a time was four times that of the disk.
+/// If the lead kept its size after a burst of large writes, small ones would meet chunk after chunk, at four times the
+/// disk's p99.
 #[test]
 fn behind_a_burst_small_writes_need_no_lead_of_its_size() {
     block_on(async {
@@ -238,7 +237,7 @@ fn behind_a_burst_small_writes_need_no_lead_of_its_size() {
         let path = segment(0);
         let ahead = files[path.as_path()].ahead();
         assert!(ahead > 8 * MIB, "large ones have theirs: {ahead}");
-        // By these it is seen that writes are small now.
+        // These show that writes are small now.
         for _ in 0..200 {
             append(&mut log, 1_000).await;
         }
@@ -253,14 +252,12 @@ fn behind_a_burst_small_writes_need_no_lead_of_its_size() {
     });
 }
 
-/// Large writes were once zeroed for wherever the disk was fast: it wrote every byte twice, and a log of batches of
-/// 1 MiB went at less than half the speed that it has without. Then they never were, and one of 100 KiB took twice as
-/// long as it does where it finds zeros. Then they were where a piece was quickly written, and the syncs that met it
-/// took longer than all the others together.
+/// Zeroing ahead of large writes can halve throughput (1 MiB batches) or halve latency (100 KiB). The choice must
+/// compare total time, including the syncs that a chunk delays.
 #[test]
 fn large_writes_are_zeroed_for_where_all_of_them_take_less_time_so() {
     block_on(async {
-        // A write takes 10 ms where it finds zeros, and twice that elsewhere; a piece is as long as five of them.
+        // A write takes 10 ms on zeroed space and 20 ms otherwise; a chunk covers five writes.
         for (piece_takes, pays) in
             sq_sim::test_sample(2, [(5, true), (35, true), (65, false), (500, false)])
         {
@@ -296,7 +293,7 @@ fn large_writes_are_zeroed_for_where_all_of_them_take_less_time_so() {
             };
             let large = 200_000;
             assert!(zeroed_for(90, large).await > 12 * MIB, "{piece_takes}");
-            // Without zeros for as long: what that takes has to be seen.
+            // An equal period without zeroing, to measure its cost.
             let _ = zeroed_for(95, large).await;
             let after = zeroed_for(100, large).await;
             assert_eq!(after > 15 * MIB, pays, "{piece_takes}: {after}");
@@ -308,8 +305,8 @@ fn large_writes_are_zeroed_for_where_all_of_them_take_less_time_so() {
 
 #[test]
 fn what_is_synced_later_is_not_taken_for_a_slow_write() {
-    // The one write whose sync brought all those before it to the disk passed for what each takes, and everything was
-    // written twice for the sake of one sync in forty. Now that is tried for 16 MiB, and left.
+    // One write in forty pays for the sync of all. Taking it as typical would write everything twice, so zeroing is
+    // tried for 16 MiB and then stopped.
     block_on(async {
         let mut machine = machine(5, MaintenanceMode::Inline).with_segment_bytes(64 * MIB);
         machine.config.sync = SyncPolicy::Every(Duration::from_millis(40));
@@ -346,7 +343,7 @@ impl Wake for Wakes {
 
 #[test]
 fn whoever_waits_is_woken_by_what_is_new_and_not_by_every_append() {
-    // Every append once woke the thread that did the chores, which took a processor from the next.
+    // Waking the maintenance thread on every append would take a core from the next append.
     block_on(async {
         let machine = machine(30, MaintenanceMode::Handed);
         let mut log = machine.open().await;
@@ -363,7 +360,7 @@ fn whoever_waits_is_woken_by_what_is_new_and_not_by_every_append() {
             while polled.is_pending() {
                 let before = counted.0.load(Ordering::Relaxed);
                 let mut left = 10_000;
-                // Nothing comes of waiting alone, and one that is wanted is never missed.
+                // There are no spurious wake-ups and no missed ones.
                 while counted.0.load(Ordering::Relaxed) == before {
                     append(&mut log, 100).await;
                     machine.clock.advance(Duration::from_millis(1));
@@ -418,7 +415,7 @@ fn a_write_that_reaches_a_piece_waits_until_it_is_zeroed() {
     });
 }
 
-/// Runs maintenance for so many polls, whether or not it gets on, and drops it. Whether it was over.
+/// Polls maintenance `polls` times, woken or not, and drops it. Returns whether it finished.
 async fn let_run(maintenance: Maintenance<Disk>, polls: usize) -> bool {
     let mut run = pin!(maintenance.run());
     for _ in 0..polls {
@@ -432,7 +429,7 @@ async fn let_run(maintenance: Maintenance<Disk>, polls: usize) -> bool {
 
 #[test]
 fn a_piece_that_was_dropped_and_comes_late_zeroes_nothing_that_was_written() {
-    // Wherever the run is dropped, on a disk that goes on with what it was asked for.
+    // Cancels at every await, on a disk where cancelled I/O still runs.
     let mut ended_early = 0;
     for polls in sq_sim::test_sample(3, 0..80) {
         let segments = block_on(async {
@@ -542,7 +539,7 @@ fn ten_thousand_partitions_keep_to_the_budget_and_leave_some_for_one_in_a_hurry(
             }
             logs.push(log);
         }
-        // The prepared ones have taken what the small ones had to leave.
+        // The prepared successors use the budget that the small logs left.
         assert!(total_ahead(&files) > limit - 64 * KIB);
         spare.clear();
         assert!(machine.config.zeroing.used_bytes() <= limit / 2);
@@ -567,7 +564,7 @@ fn ten_thousand_partitions_keep_to_the_budget_and_leave_some_for_one_in_a_hurry(
     });
 }
 
-/// Pauses of 1 ms for each piece that there is.
+/// Pauses 1 ms per chunk.
 #[derive(Debug)]
 struct Pause(VirtualClock);
 
@@ -578,7 +575,7 @@ impl Pace for Pause {
     }
 }
 
-/// 4 MiB written in one go held up appends: their p99 beside a preparation was twice that of others.
+/// Zeroing 4 MiB at once doubles the p99 of concurrent appends.
 #[test]
 fn a_preparation_pauses_between_two_pieces_if_it_is_paced() {
     block_on(async {
@@ -610,10 +607,8 @@ fn a_preparation_pauses_between_two_pieces_if_it_is_paced() {
 
 #[test]
 fn what_is_left_of_a_last_page_keeps_nobody_busy() {
-    // A segment of 290,000 bytes was zeroed up to there by its preparation. The 816 bytes to the end of
-    // its last page were due from then on and never taken, since budget is given out in pages: whoever
-    // did the maintenance did nothing, over and over, until the segment was full, and took half of the
-    // processor from the appends.
+    // A 290,000-byte segment ends 816 bytes before a page boundary. Budget is granted in whole pages, so treating those
+    // bytes as due would make maintenance spin until the segment is full.
     for bytes in [290_000, 4 * MIB + 1, 4 * MIB, 100, 70 * KIB + 4_095] {
         block_on(async {
             let mut machine = machine(1, MaintenanceMode::Handed).with_segment_bytes(bytes);
@@ -643,8 +638,7 @@ fn what_is_left_of_a_last_page_keeps_nobody_busy() {
 
 #[test]
 fn nothing_is_zeroed_any_more_once_a_log_is_closed() {
-    // A piece was under way when the log was closed. It was zeroed after the log had been opened again, over records
-    // that were acknowledged. So it was where the close failed.
+    // A chunk in flight at close, even a failed close, must not zero acknowledged records after a reopen.
     for fails in [false, true] {
         block_on(async {
             let mut machine = machine(5, MaintenanceMode::Handed);
