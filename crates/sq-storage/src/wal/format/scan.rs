@@ -439,7 +439,7 @@ pub(crate) struct Seen<'a> {
 }
 
 enum Body<'a> {
-    BudgetPermit(&'a Window<'a>, Range<u64>),
+    Buffered(&'a Window<'a>, Range<u64>),
     Own(&'a Bytes),
 }
 
@@ -448,7 +448,7 @@ impl Seen<'_> {
     pub(crate) fn body(&self) -> Bytes {
         match &self.body {
             // The walk verified it in the buffer.
-            Body::BudgetPermit(window, range) => window.slice(range.clone()).unwrap_or_default(),
+            Body::Buffered(window, range) => window.slice(range.clone()).unwrap_or_default(),
             Body::Own(body) => Bytes::clone(body),
         }
     }
@@ -476,7 +476,7 @@ pub(crate) async fn walk_runs(
                     position,
                     header: &header,
                     begins: frames == 0 && !goes_on,
-                    body: Body::BudgetPermit(&walk.window, body),
+                    body: Body::Buffered(&walk.window, body),
                 });
                 frames += 1;
             }
