@@ -160,6 +160,7 @@ async fn replay_once(fs: &Arc<dyn FileSystem>, config: &JournalConfig) -> io::Re
     if state != Found::Nothing {
         let contents = Contents::read(Arc::clone(fs), config, state, accepts_loss).await?;
         let (bytes, files) = (contents.bytes, contents.files.len());
+        tracing::info!(target: "sq_storage::journal", files, "replaying the journal");
         apply(&**fs, config, contents, accepts_loss).await?;
         store::remove(&**fs, config).await?;
         let elapsed_ms =
