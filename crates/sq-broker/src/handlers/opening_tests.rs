@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use super::{Begun, Caller, FetchCursor, Sender, begin, finish, text};
 use crate::protocol::{Api, Request, RequestBody, ResponseBody, ResponseError};
 use crate::testing::{self, DIR, TestBroker, batch, block_on, in_time, new_topic, pass};
+use crate::topics::NewTopic;
 use crate::util::budget::MemoryPermit;
 
 /// The longest that a request may wait for an opening partition.
@@ -40,21 +41,27 @@ impl Machine {
 
     /// Injects `fault` into the opening of the slow topic.
     async fn that_meets(fault: Fault) -> Self {
-        let clock = VirtualClock::new();
-        let fs = InMemoryFileSystem::with_clock(1, Arc::new(clock.clone()));
-        fs.create_dir_all(Path::new(DIR)).await.unwrap();
-        let broker = testing::broker(&fs, &clock, |_| {}).await;
+        let (machine, fs) = Self::empty().await;
         let fault = fault.on(&[OpKind::ListDir]);
         fs.inject(fault.path(PathPattern::Under("/data/slow/0".into())));
         for name in ["quick", "slow"] {
-            let created = broker.topics.create(new_topic(name));
-            in_time(&clock, created).await.unwrap();
+            let created = machine.broker.topics.create(new_topic(name));
+            in_time(&machine.clock, created).await.unwrap();
         }
-        Self {
+        machine
+    }
+
+    /// A broker without topics, and its disk.
+    async fn empty() -> (Self, InMemoryFileSystem) {
+        let clock = VirtualClock::new();
+        let fs = InMemoryFileSystem::with_clock(1, Arc::new(clock.clone()));
+        fs.create_dir_all(Path::new(DIR)).await.unwrap();
+        let machine = Self {
+            broker: testing::broker(&fs, &clock, |_| {}).await,
             clock,
-            broker,
             stop: watch::Sender::new(false),
-        }
+        };
+        (machine, fs)
     }
 
     /// Returns the response and the elapsed time.
@@ -260,6 +267,30 @@ fn offsets_are_listed_beside_a_partition_that_is_being_opened() {
         assert!(took <= SHORT, "{took:?}");
         pass(&machine.clock, Duration::from_secs(50)).await;
         assert_eq!(machine.ends().await, (vec![(0, 0), (0, 0)], Duration::ZERO));
+    });
+}
+
+#[test]
+fn offset_lookups_wait_for_the_opening_queue() {
+    block_on(async {
+        for (seconds, expected) in [(8, (0, 0)), (60, (ask_again(), -1))] {
+            let delay = Duration::from_secs(seconds);
+            let fault = Fault::new(Effect::Delay(delay..=delay)).on(&[OpKind::ListDir]);
+            let (machine, fs) = Machine::empty().await;
+            fs.inject(fault.path(PathPattern::Under("/data/wide".into())).always());
+            let wide = NewTopic {
+                partitions: 16,
+                ..new_topic("wide")
+            };
+            // The wide topic takes every opening slot.
+            for topic in [wide, new_topic("slow"), new_topic("quick")] {
+                machine.broker.topics.create(topic).await.unwrap();
+            }
+            let (ends, took) = machine.ends().await;
+            assert_eq!(ends, [expected; 2]);
+            assert!(took > SHORT && took <= Duration::from_secs(21), "{took:?}");
+            assert_eq!(machine.ends().await, (ends, Duration::ZERO));
+        }
     });
 }
 

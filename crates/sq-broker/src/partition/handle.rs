@@ -249,7 +249,8 @@ impl<F: FileSystem> Partition<F> {
         }
     }
 
-    /// Returns a reader, waiting at most two seconds for recovery or an election.
+    /// Returns a reader, waiting at most two seconds for recovery or an election, or 20 seconds
+    /// while partitions are queued for recovery.
     ///
     /// # Errors
     /// The log is not open.
@@ -390,7 +391,7 @@ impl<F: FileSystem> Partition<F> {
     /// # Errors
     /// The log is not open.
     pub async fn reader_soon(&self) -> Result<LogReader<F>, Unavailable> {
-        Ok(self.local()?.log_soon().await?.reader.clone())
+        Ok(self.local()?.log_after_queue().await?.reader.clone())
     }
 
     /// The storage reader, without waiting.

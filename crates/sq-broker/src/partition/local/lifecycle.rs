@@ -22,6 +22,10 @@ use crate::util::log_throttle::LogThrottle;
 /// pipelined requests would otherwise add up their waits and outlast the client's timeout.
 const OPEN_WAIT: Duration = Duration::from_secs(2);
 
+/// How long after the start offset lookups wait for a log that is queued to open. It is below the
+/// Java client's request timeout.
+const QUEUE_WAIT: Duration = Duration::from_secs(20);
+
 /// The leader of a partition that has no metadata log.
 const STANDALONE_BROKER_ID: i32 = 1;
 
@@ -78,7 +82,7 @@ impl<F: FileSystem> LocalPartition<F> {
             config: watch::Sender::new(config),
             state: watch::Sender::new(state),
             leader_epoch: AtomicI32::new(leader_epoch),
-            open_deadline: env.clock.now() + OPEN_WAIT,
+            started_at: env.clock.now(),
             refused: Mutex::default(),
             appended_bytes: AtomicU64::new(0),
             deleting: Arc::default(),
@@ -115,12 +119,32 @@ impl<F: FileSystem> LocalPartition<F> {
 
     /// Like [`log`](Self::log), but waits only until the open deadline.
     pub(crate) async fn log_soon(&self) -> Result<Arc<OpenLog<F>>, Unavailable> {
-        let clock = &self.env.clock;
-        match self.log_now() {
-            Err(Unavailable::Opening) if clock.now() < self.open_deadline => {}
+        self.log_within(OPEN_WAIT).await
+    }
+
+    /// Like [`log_soon`](Self::log_soon), but waits longer while other logs are queued to open.
+    /// librdkafka requests the whole topic's metadata for each offset lookup that fails.
+    pub(crate) async fn log_after_queue(&self) -> Result<Arc<OpenLog<F>>, Unavailable> {
+        match self.log_soon().await {
+            Err(Unavailable::Opening) => {}
             log => return log,
         }
-        let left = self.open_deadline.saturating_duration_since(clock.now());
+        tokio::select! {
+            biased;
+            log = self.log_within(QUEUE_WAIT) => log,
+            // The semaphore is fair, so a permit means that every earlier opener has had one.
+            _ = self.env.opening.acquire() => self.log_now(),
+        }
+    }
+
+    /// Waits for the log until `wait` after the start.
+    async fn log_within(&self, wait: Duration) -> Result<Arc<OpenLog<F>>, Unavailable> {
+        let (clock, deadline) = (&self.env.clock, self.started_at + wait);
+        match self.log_now() {
+            Err(Unavailable::Opening) if clock.now() < deadline => {}
+            log => return log,
+        }
+        let left = deadline.saturating_duration_since(clock.now());
         tokio::select! {
             biased;
             log = self.log() => log,

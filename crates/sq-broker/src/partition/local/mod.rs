@@ -50,8 +50,8 @@ pub(super) struct LocalPartition<F: FileSystem> {
     state: watch::Sender<LifecycleState<F>>,
     /// Changes only under the lock of `state`.
     leader_epoch: AtomicI32,
-    /// Requests wait for the log to open until this time.
-    open_deadline: Instant,
+    /// Waits for the log to open count from this time.
+    started_at: Instant,
     /// Producers whose batches were rejected before the log was open.
     refused: Mutex<Option<Box<ProducerTable>>>,
     appended_bytes: AtomicU64,
