@@ -104,7 +104,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn times_are_found_behind_any_name() {
+    fn cpu_time_is_parsed_despite_parentheses_in_the_process_name() {
         let stat = "42 (a) b (c) S 1 42 42 0 -1 4194304 1 2 3 4 150 50 0 0 20 0 9 0 77 1 2";
         assert_eq!(cpu_time(stat), Some(Duration::from_secs(2)));
         assert_eq!(cpu_time("42 (short) S 1"), None);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_knows_itself() {
+    fn own_memory_and_cpu_time_are_readable() {
         let memory = Pid::this().memory().unwrap();
         assert!(memory.now_mib > 0.0 && memory.peak_mib >= memory.now_mib);
         Pid::this().cpu_time().unwrap();

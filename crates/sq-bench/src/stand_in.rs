@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_the_brokers_but_for_its_number_and_offsets() {
+    fn a_replayed_response_changes_only_correlation_id_and_offsets() {
         let original = answer(&[3, 2]);
         let mut ready = Ready::of(&original, 16).unwrap().unwrap();
         assert_eq!(ready.records, 5);
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_from_a_file_is_the_same() {
+    fn a_response_sent_from_a_file_matches_the_one_in_memory() {
         let mut ready = Ready::of(&answer(&[3, 2]), 16).unwrap().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let copies = Copies::write(&ready.frame, dir.path(), 2 * ready.frame.len() as u64);
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_batch_nothing_is_ready() {
+    fn a_response_without_batches_cannot_be_replayed() {
         assert!(Ready::of(&answer(&[]), 16).unwrap().is_none());
     }
 }

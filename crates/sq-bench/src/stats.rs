@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_values_that_were_there() {
+    fn summary_quantiles_are_actual_samples() {
         let of = Summary::of((1..=1000).rev().map(f64::from).chain([f64::NAN]));
         let seen = [of.p50, of.p99, of.p999, of.max];
         for (seen, wanted) in seen.into_iter().zip([500.0, 990.0, 999.0, 1000.0]) {
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_those_of_what_was_recorded() {
+    fn latency_quantiles_match_the_recorded_values() {
         let mut latencies = Latencies::new().unwrap();
         for us in 1..=1000 {
             latencies.record(Duration::from_micros(us));

@@ -243,7 +243,7 @@ mod tests {
     use super::{Row, Table, Target, Unit, grouped};
 
     #[test]
-    fn a_row_says_whether_it_reaches_its_target_and_by_how_much_not() {
+    fn a_row_shows_whether_and_by_how_much_it_misses_its_target() {
         let mut table = Table::new("title");
         table.push(
             Row::new("near")

@@ -286,7 +286,7 @@ mod tests {
     use kafka_protocol::protocol::Encodable as _;
 
     #[test]
-    fn the_next_offset_is_behind_the_last_batch() {
+    fn the_next_offset_follows_the_last_batch() {
         let batches = [
             crate::batch::batch(&[b"a", b"b", b"c"]).unwrap(),
             crate::batch::batch(&[b"d", b"e"]).unwrap(),

@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_syncs_what_its_first_answers_rest_on_and_nothing_else() {
+    fn startup_syncs_only_the_files_needed_to_serve() {
         // Reserving disk space and starting the metadata log are deferred.
         block_on(async {
             let clock = VirtualClock::new();
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_written_as_kafka_writes_it() {
+    fn ids_use_kafkas_base64_format() {
         // Computed with java.util.Base64's URL encoder.
         assert_eq!(kafka_text(Uuid::from_u128(0)), "AAAAAAAAAAAAAAAAAAAAAA");
         assert_eq!(

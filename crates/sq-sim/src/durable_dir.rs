@@ -58,7 +58,7 @@ mod tests {
     use crate::{InMemoryFileSystem, Keep};
 
     #[test]
-    fn what_was_made_survives_a_power_loss_also_after_attempts_that_were_cut_short() {
+    fn created_directories_survive_power_loss_after_interrupted_attempts() {
         tokio::runtime::Builder::new_current_thread()
             .build()
             .unwrap()

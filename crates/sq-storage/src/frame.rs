@@ -425,7 +425,7 @@ mod tests {
         }
 
         #[test]
-        fn a_body_summed_before_makes_the_same_frame((header, parts) in frame()) {
+        fn precomputed_body_checksum_gives_the_same_frame((header, parts) in frame()) {
             let mut summed = BytesMut::new();
             let body = parts.concat();
             header.encode_summed(body.len(), crc32fast::hash(&body), &mut summed).unwrap();
@@ -434,7 +434,7 @@ mod tests {
         }
 
         #[test]
-        fn a_frame_encoded_as_a_whole_is_the_same_wherever_it_stands(
+        fn encode_whole_gives_the_same_frame_at_any_buffer_position(
             (header, parts) in frame(), before in vec(any::<u8>(), 0..20),
         ) {
             let mut whole = BytesMut::from(before.as_slice());
@@ -443,14 +443,14 @@ mod tests {
         }
 
         #[test]
-        fn what_follows_a_frame_does_not_matter((header, parts) in frame(), tail in vec(any::<u8>(), 0..20)) {
+        fn decode_ignores_trailing_bytes((header, parts) in frame(), tail in vec(any::<u8>(), 0..20)) {
             let mut encoded = encode(&header, &parts).to_vec();
             encoded.extend(tail);
             prop_assert_eq!(Frame::decode(&encoded.into()).unwrap().header, header);
         }
 
         #[test]
-        fn every_cut_is_refused((header, parts) in frame()) {
+        fn every_truncated_frame_is_rejected((header, parts) in frame()) {
             let encoded = encode(&header, &parts);
             for len in 0..encoded.len() {
                 prop_assert!(Frame::decode(&encoded.slice(..len)).is_err());

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_roll_is_read_from_what_is_logged_about_it() {
+    fn a_roll_is_parsed_from_its_log_line() {
         let log = "2026-01-01T00:00:00.000000Z  WARN sq_broker: slow\n\
             2026-01-01T00:00:00.000001Z  INFO sq_roll::rolling::record: rolled topic=\"rolls\" \
             partition=0 from=0a to=0b end=907 trigger=Size prepare_us=5100 overrun_bytes=12 \

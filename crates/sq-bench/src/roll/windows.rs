@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn windows_keep_away_from_both_ends_of_a_segment() {
+    fn windows_away_from_rolls_avoid_both_ends_of_a_segment() {
         let windows = Windows::new(&[400, 500, 530, 1000], 1_060);
         // The third segment is too short for a window, and the last one just long enough.
         assert_eq!(windows.after, [400..450, 530..580, 1000..1050]);
@@ -102,7 +102,7 @@ mod tests {
 
     /// A slowdown after rolls is detected, and uniform noise is not blamed on them.
     #[test]
-    fn a_cost_of_rolls_shows_and_noise_does_not() {
+    fn compare_detects_a_slowdown_after_rolls_and_ignores_noise() {
         let ends: Vec<usize> = (1..200).map(|n| n * 400).collect();
         let windows = Windows::new(&ends, 80_000);
         let noise = |n: u32| {

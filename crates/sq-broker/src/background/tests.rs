@@ -40,7 +40,7 @@ async fn expiring(
 }
 
 #[test]
-fn what_was_found_is_told_once() {
+fn scrub_reports_each_damage_once() {
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let broker = testing::broker(&fs, &clock, |_| {}).await;
@@ -80,7 +80,7 @@ fn what_was_found_is_told_once() {
 }
 
 #[test]
-fn retention_is_at_two_logs_at_a_time_and_comes_to_all() {
+fn retention_runs_on_two_logs_at_a_time_and_passes_a_stuck_one() {
     // Regression: retention queued all logs on the append threads at once, so produce requests waited for their syncs.
     block_on(async {
         let clock = VirtualClock::new();
@@ -105,7 +105,7 @@ fn retention_is_at_two_logs_at_a_time_and_comes_to_all() {
 }
 
 #[test]
-fn what_a_check_lets_go_of_is_free_with_it() {
+fn one_retention_check_deletes_an_expired_active_segment() {
     // Regression: an emptied active segment was not deleted until the next check, five minutes later.
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
@@ -120,7 +120,7 @@ fn what_a_check_lets_go_of_is_free_with_it() {
 }
 
 #[test]
-fn logs_that_expire_together_leave_the_metadata_to_others() {
+fn logs_that_expire_together_do_not_starve_topic_creation() {
     // Regression: every emptied log requested a successor at once and retried on timeout. That
     // overloaded the metadata disk and stalled all topic creations and rolls.
     block_on(async {

@@ -146,7 +146,7 @@ mod tests {
     use super::HostPort;
 
     #[test]
-    fn reads_what_it_writes() {
+    fn addresses_round_trip() {
         for text in [
             "localhost:9092",
             "10.0.0.1:0",
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_address() {
+    fn malformed_addresses_are_refused() {
         for text in [
             "",
             ":",
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn knows_the_addresses_nobody_can_connect_to() {
+    fn wildcard_addresses_are_recognized() {
         // Regression: a broker on host `0` listened on all interfaces and advertised `0`.
         for text in [
             "0.0.0.0:1",

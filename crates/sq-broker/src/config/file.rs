@@ -107,7 +107,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn the_example_says_what_is_so_without_it() {
+    fn the_example_lists_every_key_with_its_default() {
         assert_eq!(Settings::from_toml(EXAMPLE), Ok(Settings::default()));
         assert_eq!(Config::from_toml(""), Ok(Config::default()));
         assert_eq!(Config::default().validate(), Ok(()));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn topic_settings_go_by_their_own_names() {
+    fn topic_settings_use_their_kafka_names() {
         for (path, key) in core_keys::TOPIC_KEYS.iter().zip(TopicKey::ALL) {
             assert_eq!(path.name.strip_prefix("topic."), Some(key.name()));
         }
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_soft_mark_is_a_word_or_a_fraction() {
+    fn soft_mark_accepts_auto_or_a_fraction() {
         for (text, mark) in [
             ("\"auto\"", SoftMark::Auto),
             ("0.75", SoftMark::Fraction(0.75)),
@@ -166,7 +166,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_a_file_says_is_a_setting_or_an_error(
+        fn any_toml_yields_a_config_in_range_or_an_error(
             path in "(topic|limits|segment|x)?[.]?(listen|segment.bytes|max_frame_bytes|[a-z._]{0,9})",
             value in "-?[0-9]{1,20}|[0-9.e]{1,6}|true|\"[^\"\\\\]{0,12}\"|\\{ bytes = 5000 \\}|\\[1\\]",
         ) {
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_is_named_by_its_key() {
+    fn errors_name_the_offending_key() {
         for (text, message) in [
             ("listn = \"x:1\"", "unknown key listn; did you mean listen?"),
             (

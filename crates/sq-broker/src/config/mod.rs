@@ -315,7 +315,7 @@ mod tests {
     use super::{Config, ConfigError};
 
     #[test]
-    fn what_nobody_can_connect_to_is_not_advertised() {
+    fn unreachable_addresses_are_not_advertised() {
         // Regression: a broker advertised 0.0.0.0, so clients connected to themselves and timed out
         // without explanation.
         for listen in ["0.0.0.0:9092", "[::]:9092"] {
@@ -338,14 +338,14 @@ mod tests {
     }
 
     #[test]
-    fn without_advertise_clients_are_told_the_port_that_is_bound() {
+    fn the_bound_port_is_advertised_by_default() {
         let config = Config::from_toml("listen = \"localhost:0\"").unwrap();
         assert_eq!(config.validate(), Ok(()));
         assert_eq!(config.advertised(43_210).to_string(), "localhost:43210");
     }
 
     #[test]
-    fn a_limit_beyond_the_one_that_contains_it_is_refused() {
+    fn a_limit_above_its_enclosing_limit_is_refused() {
         for (text, message) in [
             (
                 "[limits]\nconnection_in_flight_bytes = 1048576",

@@ -143,7 +143,7 @@ impl Choice for Mechanism {
 }
 
 #[test]
-fn super_users_are_read_as_people_write_them() {
+fn super_users_accept_commas_semicolons_and_lists() {
     for (text, expected) in [
         ("checkout, user:billing", ["User:checkout", "User:billing"]),
         ("User:CN=a,O=b; User:c;", ["User:CN=a,O=b", "User:c"]),

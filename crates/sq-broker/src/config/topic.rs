@@ -394,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overrides_go_over_the_defaults_and_stay_apart_from_them() {
+    fn overrides_apply_over_defaults_and_are_stored_separately() {
         let overrides = TopicOverrides::from_pairs([
             ("segment.bytes", Some("1048576")),
             ("retention.ms", Some("-1")),
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn every_setting_gives_back_what_it_was_given() {
+    fn every_setting_round_trips() {
         for key in TopicKey::ALL {
             let (least, most) = key.range();
             for value in [least, 4096, most] {
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_setting_and_the_problem() {
         for (name, value, message) in [
             (
                 "segment.byte",
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_and_long_is_neither_compared_nor_repeated() {
+    fn long_invalid_input_gets_a_short_error_and_no_suggestion() {
         // Regression: a 100 MB name was compared with every setting, blocking its thread for
         // seconds, and copied repeatedly to build a short message.
         let long = "s".repeat(10_000);

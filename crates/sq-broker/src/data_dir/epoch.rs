@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_says_no_epoch_is_none() {
+    fn malformed_epoch_file_names_are_rejected() {
         for name in [
             "@epoch",
             "@epoch-",
@@ -123,7 +123,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_epoch_comes_back(epoch in 1..=i32::MAX) {
+        fn an_epoch_round_trips(epoch in 1..=i32::MAX) {
             prop_assert_eq!(decode(&encode(epoch)), Some(epoch));
             prop_assert!(is_one(&encode(epoch)));
         }

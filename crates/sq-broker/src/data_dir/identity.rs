@@ -99,14 +99,14 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_comes_back() {
+    fn an_identity_round_trips() {
         let bytes = stamp().encode();
         assert_eq!(bytes.len(), STAMP_LEN);
         assert_eq!(DirectoryIdentity::decode(&bytes), Ok(stamp()));
     }
 
     #[test]
-    fn every_flipped_bit_and_every_other_length_is_refused() {
+    fn an_identity_with_a_flipped_bit_or_wrong_length_is_refused() {
         let bytes = stamp().encode();
         for bit in 0..bytes.len() * 8 {
             let mut bad = bytes.to_vec();

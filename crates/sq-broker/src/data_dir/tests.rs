@@ -42,7 +42,7 @@ async fn put_topic(fs: &InMemoryFileSystem, name: &str) {
 }
 
 #[test]
-fn a_new_directory_is_stamped_and_known_again() {
+fn a_directory_keeps_its_cluster_id_and_refuses_another_broker() {
     block_on(async {
         let fs = disk(1).await;
         let first = open_as(&fs, 1, 7).await.unwrap();
@@ -75,7 +75,7 @@ fn two_brokers_can_not_use_it_at_once() {
 }
 
 #[test]
-fn a_damaged_stamp_is_refused_with_the_reason() {
+fn a_damaged_identity_file_is_refused_with_the_reason() {
     block_on(async {
         let fs = disk(1).await;
         drop(open(&fs).await.unwrap());
@@ -89,7 +89,7 @@ fn a_damaged_stamp_is_refused_with_the_reason() {
 }
 
 #[test]
-fn a_directory_with_something_else_in_it_is_not_taken_over() {
+fn a_new_directory_with_foreign_files_is_refused() {
     block_on(async {
         for (entry, is_taken) in [
             ("home", false),
@@ -110,7 +110,7 @@ fn a_directory_with_something_else_in_it_is_not_taken_over() {
 }
 
 #[test]
-fn metadata_may_begin_anew_only_where_nothing_is() {
+fn a_directory_counts_as_new_until_it_holds_a_topic() {
     block_on(async {
         cut_short_anywhere(async |stop, at| {
             let fs = disk(at).await;
@@ -134,7 +134,7 @@ fn metadata_may_begin_anew_only_where_nothing_is() {
 }
 
 #[test]
-fn a_leader_epoch_is_greater_than_any_that_somebody_may_have_heard_of() {
+fn leader_epochs_increase_across_crashes() {
     block_on(async {
         cut_short_anywhere(async |stop, at| {
             let fs = disk(at).await;
@@ -162,7 +162,7 @@ fn a_leader_epoch_is_greater_than_any_that_somebody_may_have_heard_of() {
 }
 
 #[test]
-fn a_leader_epoch_that_is_none_of_ours_stops_the_start() {
+fn a_malformed_epoch_file_fails_startup() {
     block_on(async {
         let fs = disk(1).await;
         drop(open(&fs).await.unwrap());
@@ -177,7 +177,7 @@ fn a_leader_epoch_that_is_none_of_ours_stops_the_start() {
 }
 
 #[test]
-fn a_directory_that_is_no_topics_is_kept_out_of_the_way() {
+fn orphan_topic_directories_are_quarantined() {
     block_on(async {
         let fs = disk(1).await;
         let data_dir = open(&fs).await.unwrap();
@@ -205,7 +205,7 @@ fn a_directory_that_is_no_topics_is_kept_out_of_the_way() {
 }
 
 #[test]
-fn a_deleted_topics_directory_is_out_of_the_way_at_once_and_gone_later() {
+fn a_deleted_topics_directory_is_renamed_then_removed_despite_crashes() {
     block_on(async {
         let id = TopicId::from_random(5);
         cut_short_anywhere(async |stop, at| {
@@ -249,7 +249,7 @@ fn a_deleted_topics_directory_is_out_of_the_way_at_once_and_gone_later() {
 }
 
 #[test]
-fn a_directory_of_a_living_topic_is_no_leftover_of_its_deletion() {
+fn leftovers_exclude_the_directories_of_live_topics() {
     block_on(async {
         let fs = disk(1).await;
         let data_dir = open(&fs).await.unwrap();
@@ -268,7 +268,7 @@ fn a_directory_of_a_living_topic_is_no_leftover_of_its_deletion() {
 }
 
 #[test]
-fn a_directory_that_is_no_partitions_is_kept_out_of_the_way() {
+fn orphan_partition_directories_are_quarantined() {
     block_on(async {
         let fs = disk(1).await;
         let data_dir = open(&fs).await.unwrap();

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn who_creates_a_topic_whose_deletion_is_in_doubt_finds_out() {
+    fn create_topics_resolves_an_in_doubt_deletion() {
         // Just reporting that it exists would leave it closed until another topic is created or deleted.
         block_on(async {
             let broker = with_a_deletion_in_doubt().await;
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn others_have_a_turn_while_many_topics_are_refused() {
+    fn rejecting_many_topics_yields_to_other_tasks() {
         // Regression: other tasks on the thread waited until all topics were rejected.
         block_on(async {
             let fs = disk(1).await;
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_about_a_topic_whose_deletion_is_in_doubt_finds_out() {
+    fn a_metadata_request_resolves_an_in_doubt_deletion() {
         // Regression: the topic was reported without a leader until another topic was created or deleted.
         block_on(async {
             let broker = with_a_deletion_in_doubt().await;

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_answered_holds_whatever_crashes() {
+    fn an_acknowledged_deletion_survives_a_crash_at_any_point() {
         block_on(cut_short_anywhere(async |stop, at| {
             let (fs, clock) = machine(at).await;
             let broker = start(&fs, &clock, 1).await;
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_that_takes_too_long_is_answered_in_time_and_takes_place() {
+    fn a_slow_deletion_times_out_and_still_completes() {
         block_on(async {
             let (fs, clock) = machine(1).await;
             let broker = start(&fs, &clock, 1).await;

@@ -162,7 +162,7 @@ async fn what_a_power_failure_left() -> (InMemoryFileSystem, VirtualClock, i32) 
 }
 
 #[test]
-fn a_consumer_of_what_a_power_failure_took_learns_where_to_go_back_to() {
+fn a_consumer_detects_truncation_after_a_power_loss() {
     // Regression: the consumer had read up to 150, and the log restarted at 100. Once it reached
     // 160, the consumer resumed at 150 without an error and missed the new records before that.
     block_on(async {
@@ -186,7 +186,7 @@ fn a_consumer_of_what_a_power_failure_took_learns_where_to_go_back_to() {
 }
 
 #[test]
-fn a_consumer_learns_it_too_where_the_log_could_not_be_opened_at_first() {
+fn a_consumer_detects_truncation_after_a_failed_first_open() {
     // Regression: the partition had no leader and then a leader in the same epoch. librdkafka
     // checks for truncation only when the epoch grows, so it resumed at 150.
     block_on(async {
@@ -212,7 +212,7 @@ fn a_consumer_learns_it_too_where_the_log_could_not_be_opened_at_first() {
 }
 
 #[test]
-fn a_consumer_that_knows_the_new_epoch_and_did_not_ask_is_told_by_its_fetch() {
+fn fetch_reports_the_diverging_epoch_after_truncation() {
     // A client may refresh its metadata between validating its positions and fetching, as
     // kafka-python does on another thread. It would resume at 150.
     block_on(async {

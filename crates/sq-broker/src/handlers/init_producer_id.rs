@@ -71,7 +71,7 @@ mod tests {
     use crate::testing::{block_on, disk, failing_metadata, new_topic, try_start_with};
 
     #[test]
-    fn who_can_have_no_producer_id_yet_is_to_ask_again() {
+    fn a_metadata_outage_returns_coordinator_load_in_progress() {
         // Regression: on COORDINATOR_NOT_AVAILABLE the Java producer looked up a transaction
         // coordinator, and its sender thread threw a NullPointerException.
         block_on(async {

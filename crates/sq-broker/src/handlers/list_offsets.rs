@@ -326,7 +326,7 @@ mod tests {
     use crate::testing::{self, batch, block_on, disk, in_time, new_topic};
 
     #[test]
-    fn a_topic_that_is_deleted_under_a_lookup_is_neither_empty_nor_damaged() {
+    fn a_topic_deleted_during_a_lookup_returns_not_leader() {
         // Regression: the missing files were reported as no matching record, or as damage.
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());

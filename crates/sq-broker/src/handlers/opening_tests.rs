@@ -211,7 +211,7 @@ fn ask_again() -> i16 {
 }
 
 #[test]
-fn a_batch_for_a_partition_that_does_not_open_soon_is_refused_and_never_stored() {
+fn produce_to_a_slowly_opening_partition_fails_and_stores_nothing() {
     // Regression: the batch blocked its connection until the log opened, and was stored after the
     // client had timed out and resent it.
     block_on(async {
@@ -229,7 +229,7 @@ fn a_batch_for_a_partition_that_does_not_open_soon_is_refused_and_never_stored()
 }
 
 #[test]
-fn a_broker_that_stops_waits_for_no_partition_to_open() {
+fn produce_does_not_wait_for_an_opening_partition_during_shutdown() {
     // Regression: the waiting connection missed the stop signal and delayed shutdown until it was closed by force.
     block_on(async {
         let machine = Machine::that_opens_in(Duration::from_secs(20)).await;
@@ -240,7 +240,7 @@ fn a_broker_that_stops_waits_for_no_partition_to_open() {
 }
 
 #[test]
-fn a_fetch_waits_a_moment_for_what_is_being_opened_and_not_while_there_is_something_else() {
+fn fetch_waits_briefly_for_an_opening_partition_unless_it_has_data() {
     // Regression: the fetch waited for each opening partition in turn, then returned an error that consumers throw on.
     block_on(async {
         let machine = Machine::that_opens_in(Duration::from_secs(20)).await;
@@ -258,7 +258,7 @@ fn a_fetch_waits_a_moment_for_what_is_being_opened_and_not_while_there_is_someth
 }
 
 #[test]
-fn offsets_are_listed_beside_a_partition_that_is_being_opened() {
+fn an_opening_partition_does_not_fail_list_offsets_for_others() {
     // Regression: one opening partition made all others in the request fail with REQUEST_TIMED_OUT.
     block_on(async {
         let machine = Machine::that_opens_in(Duration::from_secs(40)).await;
@@ -311,7 +311,7 @@ fn a_partition_that_can_not_be_opened_has_no_leader() {
 }
 
 #[test]
-fn a_partition_that_opens_late_has_its_leader_in_another_epoch_than_none() {
+fn a_partition_that_opens_after_a_failure_bumps_its_leader_epoch() {
     // librdkafka 2.4 to 2.6 accepts a new leader only with a greater epoch. With the same one, its
     // consumers stalled and its producers timed out until the next restart.
     block_on(async {

@@ -110,7 +110,7 @@ async fn run(seed: u64) -> u64 {
 }
 
 #[test]
-fn a_reader_goes_back_to_the_first_record_that_is_another() {
+fn a_reader_rewinds_to_the_first_diverging_record() {
     block_on(async {
         let mut back = 0;
         for seed in 0..sq_sim::test_scale(20, 200) {
@@ -123,7 +123,7 @@ fn a_reader_goes_back_to_the_first_record_that_is_another() {
 /// Regression: a copy that skipped empty files lost the epoch file. Epochs restarted at 1, and a
 /// consumer that had seen a later one waited forever.
 #[test]
-fn a_log_is_written_in_no_earlier_epoch_than_it_has_records_of() {
+fn a_log_opens_in_a_higher_epoch_than_its_records() {
     block_on(async {
         let machine = Machine::new(1);
         for (given, expected) in [(15, 15), (1, 1_015), (3, 2_015), (2_016, 2_016)] {

@@ -11,7 +11,7 @@ use super::tests::{Machine, TestPartition, new_batch};
 use crate::testing::{Logged, block_on, in_time, pass};
 
 #[test]
-fn a_pipeline_does_not_skip_the_batch_that_came_before_the_log_was_open() {
+fn a_pipeline_does_not_skip_a_batch_refused_before_the_log_opened() {
     // Regression: an unknown producer may start at any sequence, so the second batch was stored and
     // the first one's retry was out of order.
     block_on(async {
@@ -43,7 +43,7 @@ fn a_pipeline_does_not_skip_the_batch_that_came_before_the_log_was_open() {
 }
 
 #[test]
-fn who_lacks_a_segment_is_told_what_to_do_and_that_helps() {
+fn a_missing_segment_logs_a_hint_and_accept_data_loss_recovers() {
     // Regression: the log kept reporting the missing file without saying how to recover the rest.
     block_on(async {
         let log = Logged::begin();

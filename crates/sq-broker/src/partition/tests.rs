@@ -171,7 +171,7 @@ async fn close(partition: &TestPartition) {
 }
 
 #[test]
-fn what_waits_is_written_with_one_sync_and_read_back_as_it_came() {
+fn queued_batches_share_one_sync_and_read_back_unchanged() {
     block_on(async {
         let machine = Machine::new(1);
         let partition = machine.start();
@@ -206,7 +206,7 @@ fn what_waits_is_written_with_one_sync_and_read_back_as_it_came() {
 }
 
 #[test]
-fn a_copy_that_comes_while_its_original_is_under_way_waits_for_it() {
+fn a_duplicate_of_an_in_flight_batch_gets_the_same_offset() {
     block_on(async {
         let machine = Machine::new(1);
         let partition = machine.start();
@@ -234,7 +234,7 @@ fn a_copy_that_comes_while_its_original_is_under_way_waits_for_it() {
 }
 
 #[test]
-fn if_an_append_fails_so_does_its_copy_and_the_retry_gets_the_offset() {
+fn a_failed_append_fails_its_duplicate_and_a_retry_succeeds() {
     block_on(async {
         for model in SyncFailure::ALL {
             let machine = Machine::new(1);
@@ -291,7 +291,7 @@ fn a_pipeline_does_not_skip_the_batch_that_failed() {
 }
 
 #[test]
-fn a_file_that_fails_is_no_error_where_there_is_another_to_go_to() {
+fn an_append_survives_a_failed_sync_by_rolling() {
     block_on(async {
         for model in SyncFailure::ALL {
             let machine = Machine::new(1);
@@ -309,7 +309,7 @@ fn a_file_that_fails_is_no_error_where_there_is_another_to_go_to() {
 }
 
 #[test]
-fn a_retry_is_known_across_a_roll_and_a_restart_of_any_kind() {
+fn a_retry_is_deduplicated_across_rolls_and_restarts() {
     // Regression: producer state did not carry across a roll, so a retry of a segment's last batch was stored twice.
     block_on(async {
         for stop in [None].into_iter().chain(Stop::ALL.map(Some)) {
@@ -341,7 +341,7 @@ fn a_retry_is_known_across_a_roll_and_a_restart_of_any_kind() {
 }
 
 #[test]
-fn producers_come_back_with_the_log_whatever_became_of_their_sidecars() {
+fn producer_state_is_rebuilt_if_snapshots_are_damaged_or_missing() {
     block_on(async {
         let machine = Machine {
             segment_bytes: 600,
@@ -376,7 +376,7 @@ fn producers_come_back_with_the_log_whatever_became_of_their_sidecars() {
 }
 
 #[test]
-fn opening_a_partition_reads_no_more_of_its_log_for_its_producers() {
+fn opening_a_partition_reads_only_its_last_segment() {
     // Regression: every start read the log a second time, from the last producer snapshot on.
     block_on(async {
         let machine = Machine {
@@ -428,7 +428,7 @@ fn earlier_snapshot(machine: &Machine, batches: u64) -> (PathBuf, Bytes) {
 }
 
 #[test]
-fn what_an_earlier_version_knew_of_its_producers_is_taken_over() {
+fn legacy_producer_snapshots_are_migrated() {
     // The newest legacy snapshot may hold state that the remaining batches cannot rebuild.
     block_on(async {
         let machine = Machine {
@@ -474,7 +474,7 @@ fn what_an_earlier_version_knew_of_its_producers_is_taken_over() {
 }
 
 #[test]
-fn a_snapshot_beyond_the_log_does_not_come_true_later() {
+fn a_legacy_snapshot_past_the_log_end_is_ignored() {
     block_on(async {
         let machine = Machine::new(1);
         let partition = machine.start();
@@ -514,7 +514,7 @@ fn no_append_waits_for_a_snapshot() {
 }
 
 #[test]
-fn no_append_waits_for_what_a_roll_leaves_to_be_done() {
+fn appends_do_not_wait_for_post_roll_maintenance() {
     // Truncating the old file and syncing the manifest must not delay the crossing record. Here
     // both hang, and ten rolls must still complete.
     block_on(async {
@@ -536,7 +536,7 @@ fn no_append_waits_for_what_a_roll_leaves_to_be_done() {
 }
 
 #[test]
-fn what_a_roll_leaves_is_done_soon_and_again_if_it_fails() {
+fn a_failed_manifest_write_after_a_roll_is_retried() {
     block_on(async {
         let machine = Machine {
             segment_bytes: 600,
@@ -571,7 +571,7 @@ fn what_a_roll_leaves_is_done_soon_and_again_if_it_fails() {
 }
 
 #[test]
-fn an_idle_log_says_how_far_it_is_durable() {
+fn an_idle_log_writes_one_sync_marker() {
     block_on(async {
         let machine = Machine::new(1);
         let partition = machine.start();
@@ -603,7 +603,7 @@ fn an_idle_log_says_how_far_it_is_durable() {
 }
 
 #[test]
-fn a_full_disk_refuses_appends_and_takes_them_again_once_there_is_room() {
+fn a_full_disk_refuses_appends_until_space_is_freed() {
     block_on(async {
         let machine = Machine {
             segment_bytes: 2_000,
@@ -654,7 +654,7 @@ fn a_full_disk_refuses_appends_and_takes_them_again_once_there_is_room() {
 }
 
 #[test]
-fn a_partition_that_does_not_open_says_so_to_everybody() {
+fn a_partition_that_fails_to_open_refuses_reads_and_appends() {
     block_on(async {
         let machine = Machine {
             segment_bytes: 600,
@@ -685,7 +685,7 @@ fn a_partition_that_does_not_open_says_so_to_everybody() {
 }
 
 #[test]
-fn a_partition_that_did_not_open_for_want_of_files_opens_once_there_are_some() {
+fn opening_is_retried_after_running_out_of_file_descriptors() {
     // Regression: a partition that ran out of file descriptors at start-up stayed offline until the next restart.
     block_on(async {
         let machine = Machine::new(1);
@@ -711,7 +711,7 @@ fn a_partition_that_did_not_open_for_want_of_files_opens_once_there_are_some() {
 }
 
 #[test]
-fn what_was_queued_before_a_close_is_stored_and_nothing_after() {
+fn close_stores_queued_appends_and_refuses_later_ones() {
     block_on(async {
         let machine = Machine::new(1);
         let partition = machine.start();
@@ -758,7 +758,7 @@ fn a_close_that_fails_leaves_a_log_that_recovers() {
 }
 
 #[test]
-fn the_queue_holds_no_more_bytes_than_it_may() {
+fn the_append_queue_enforces_its_byte_limit() {
     block_on(async {
         let size = new_batch(None, 1).bytes.len();
         let two = u32::try_from(size * 2).unwrap();
@@ -801,7 +801,7 @@ fn the_queue_holds_no_more_bytes_than_it_may() {
 }
 
 #[test]
-fn what_comes_before_the_log_is_open_waits_for_it() {
+fn appends_wait_for_the_log_to_open() {
     block_on(async {
         let machine = Machine::new(1);
         let partition = machine.start();
@@ -821,7 +821,7 @@ fn what_comes_before_the_log_is_open_waits_for_it() {
 }
 
 #[test]
-fn where_syncs_come_at_intervals_they_come_in_time_and_until_one_succeeds() {
+fn interval_syncs_run_on_time_and_are_retried_after_a_failure() {
     block_on(async {
         let interval = Duration::from_millis(50);
         let machine = Machine {
@@ -898,7 +898,7 @@ fn a_log_that_became_read_only_is_synced_again_without_an_append() {
 }
 
 #[test]
-fn a_close_says_whether_what_was_acknowledged_is_durable() {
+fn close_reports_whether_acknowledged_records_are_durable() {
     // Regression: after a disk failure, shutdown reported success although the last acknowledged records were lost.
     block_on(async {
         for (sync, kept) in [
@@ -947,7 +947,7 @@ fn a_close_says_whether_what_was_acknowledged_is_durable() {
 }
 
 #[test]
-fn a_log_that_has_no_leader_here_is_not_synced_for_ever() {
+fn a_deleted_log_stops_retrying_a_failed_sync() {
     // Regression: a failed sync was retried at every interval, although no successor could come.
     block_on(async {
         let machine = Machine {
@@ -972,7 +972,7 @@ fn a_log_that_has_no_leader_here_is_not_synced_for_ever() {
 }
 
 #[test]
-fn who_appends_to_what_is_deleted_is_refused_and_that_is_no_error() {
+fn an_append_to_a_deleted_log_is_refused_without_logging_an_error() {
     // Regression: deleting a topic under load logged a misleading `append failed`.
     block_on(async {
         let log = Logged::begin();
@@ -987,7 +987,7 @@ fn who_appends_to_what_is_deleted_is_refused_and_that_is_no_error() {
 }
 
 #[test]
-fn a_retry_is_known_after_retention_took_its_original_and_a_restart_of_any_kind() {
+fn a_retry_is_deduplicated_after_retention_and_a_restart() {
     // Deduplication then depends on state saved from deleted segments. If it is lost, the retry is
     // stored twice; if it is wrong, the producer gets a fatal sequence error.
     block_on(async {

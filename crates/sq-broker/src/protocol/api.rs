@@ -142,7 +142,7 @@ mod tests {
     use kafka_protocol::messages::ApiKey;
 
     #[test]
-    fn keys_header_versions_and_ranges_are_those_of_the_protocol() {
+    fn keys_and_versions_match_the_kafka_protocol() {
         for api in Api::ALL.into_iter().filter(|api| api.is_kafkas()) {
             let key = ApiKey::try_from(api.key()).unwrap();
             assert_eq!(format!("{key:?}"), api.to_string());
@@ -175,14 +175,14 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_our_own_is_none_of_kafkas() {
+    fn the_describe_rolls_key_is_outside_kafkas_range() {
         assert!(ApiKey::try_from(Api::DescribeRolls.key()).is_err());
         let highest = ApiKey::iter().map(|key| key as i16).max();
         assert!(highest.unwrap() < Api::DescribeRolls.key() / 2);
     }
 
     #[test]
-    fn what_clients_in_use_need_is_served() {
+    fn versions_used_by_common_clients_are_served() {
         for (api, versions) in [
             (Api::Produce, [3, 11]),
             (Api::Fetch, [4, 17]),

@@ -202,7 +202,7 @@ mod tests {
 
     /// Regression: with a dual-stack `localhost`, the broker listened only on IPv6, which Java clients never tried.
     #[test]
-    fn a_name_is_listened_on_where_clients_look_for_it() {
+    fn ipv4_addresses_are_tried_before_ipv6() {
         let addresses = ["[::1]:1", "127.0.0.1:1", "[::2]:1", "127.0.0.2:1"];
         let ordered = in_order(addresses.iter().map(|address| address.parse().unwrap()));
         let ordered: Vec<_> = ordered.iter().map(ToString::to_string).collect();
@@ -212,7 +212,7 @@ mod tests {
 
     /// Regression: `sq serve` exited with 0 although the last acknowledged records were lost.
     #[test]
-    fn a_stop_tells_of_how_many_partitions_records_are_not_durable() {
+    fn shutdown_counts_partitions_with_unsynced_records() {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
             let interval = SyncPolicy::Every(Duration::from_hours(1));
@@ -241,7 +241,7 @@ mod tests {
 
     /// Regression: a port scan logged a line per connection and buried other messages.
     #[test]
-    fn nonsense_is_logged_once_in_a_while() {
+    fn logging_of_malformed_requests_is_throttled() {
         block_on(async {
             let log = Logged::begin();
             let (fs, clock) = (disk(1).await, VirtualClock::new());
@@ -270,7 +270,7 @@ mod tests {
     /// Regression: input that arrived just before shutdown was sometimes left unread, and the
     /// client lost its responses.
     #[test]
-    fn what_the_runtime_has_not_heard_of_is_discarded_too() {
+    fn discard_unread_drains_input_the_runtime_has_not_polled() {
         block_on(async {
             let server = Server::bind("127.0.0.1:0").await.unwrap();
             let mut client = std::net::TcpStream::connect(server.address()).unwrap();

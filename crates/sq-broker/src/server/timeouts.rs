@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_makes_no_progress_is_cut_off() {
+    fn only_a_stalled_transfer_times_out() {
         // Regression: a consumer reading 1 MB/s was disconnected whenever memory was short.
         assert_eq!(seconds(1 << 20, false), None);
         assert_eq!(seconds(4 << 10, false), None);
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_in_the_way_is_cut_off_earlier_and_at_last() {
+    fn transfers_time_out_sooner_under_memory_pressure() {
         assert_eq!(seconds(0, true), Some(30));
         assert_eq!(seconds(1 << 10, true), Some(30));
         // By then 120 MiB have been transferred.

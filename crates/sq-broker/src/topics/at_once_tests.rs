@@ -87,7 +87,7 @@ fn files(fs: &Fs, part: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn records_that_are_deleted_at_any_point_of_a_roll_disturb_none() {
+fn delete_records_is_safe_at_any_point_of_a_roll() {
     block_on(async {
         let delays = [Duration::ZERO, Duration::from_millis(30)];
         for (records, delay) in (1..14).flat_map(|records| delays.map(|delay| (records, delay))) {
@@ -131,7 +131,7 @@ fn records_that_are_deleted_at_any_point_of_a_roll_disturb_none() {
 }
 
 #[test]
-fn a_log_that_was_emptied_goes_on_after_any_stop() {
+fn an_emptied_log_keeps_its_offsets_across_any_restart() {
     block_on(async {
         let nothing = Retention {
             max_age: Some(Duration::ZERO),
@@ -169,7 +169,7 @@ fn a_log_that_was_emptied_goes_on_after_any_stop() {
 }
 
 #[test]
-fn a_topic_that_is_deleted_in_the_middle_of_a_roll_leaves_nothing_to_the_next_of_its_name() {
+fn a_topic_deleted_during_a_roll_is_recreated_empty() {
     block_on(async {
         let delay = Duration::from_millis(200);
         for records in sq_sim::test_sample(4, 1..12) {
@@ -211,7 +211,7 @@ async fn is_in_line_soon(clock: &VirtualClock, topic: &Topic<Fs>, broker: &TestB
 }
 
 #[test]
-fn a_broker_that_stops_in_the_middle_of_a_roll_leaves_no_prepared_file() {
+fn shutdown_during_a_roll_leaves_no_prepared_file() {
     block_on(async {
         for delay in [Duration::ZERO, Duration::from_millis(200)] {
             for records in sq_sim::test_sample(3, 1..12) {
@@ -236,7 +236,7 @@ fn a_broker_that_stops_in_the_middle_of_a_roll_leaves_no_prepared_file() {
 }
 
 #[test]
-fn what_a_stop_left_half_done_keeps_no_append_from_being_taken() {
+fn cleanup_after_a_crash_does_not_delay_appends() {
     // Regression: after a power loss, a log opened only once its unused successor was abandoned, and the
     // broker served nothing until all tombstones were removed. Slow commits delayed everything.
     block_on(async {
@@ -274,7 +274,7 @@ fn what_a_stop_left_half_done_keeps_no_append_from_being_taken() {
 }
 
 #[test]
-fn neither_a_stop_nor_a_deletion_waits_for_partitions_whose_turn_to_be_opened_has_not_come() {
+fn shutdown_and_deletion_skip_partitions_queued_for_opening() {
     // Regression: queued partitions were fully recovered just to be closed, so a shutdown or
     // deletion waited for the rest of start-up.
     block_on(async {

@@ -77,7 +77,7 @@ async fn paced_appends(restarts: bool, set: impl Fn(&mut Config)) -> (usize, usi
 }
 
 #[test]
-fn no_append_waits_for_a_commit_while_the_next_segment_is_ready_in_time() {
+fn appends_do_not_wait_for_metadata_if_the_successor_is_ready() {
     // Requesting the successor only at the cap makes producers, and so consumers, wait for the commit.
     block_on(async {
         let (waited, rolls) = paced_appends(false, |_| {}).await;
@@ -92,7 +92,7 @@ fn no_append_waits_for_a_commit_while_the_next_segment_is_ready_in_time() {
 }
 
 #[test]
-fn the_first_roll_of_a_broker_knows_how_long_a_commit_takes() {
+fn the_first_roll_allows_for_slow_metadata_commits() {
     // Regression: the first successor was requested at the default soft mark, too late for slow
     // commits. After a restart there may be no topic creation to measure them by.
     block_on(async {
@@ -133,7 +133,7 @@ fn partitions_that_fill_together_do_not_roll_together() {
 }
 
 #[test]
-fn a_log_all_of_whose_records_expired_takes_the_next_one_at_once() {
+fn an_append_does_not_wait_after_all_records_expired() {
     // Regression: after retention sealed the active segment, only the next append requested a
     // successor. On a quiet topic, every record waited for a commit and a new file.
     block_on(async {
@@ -174,7 +174,7 @@ fn a_log_all_of_whose_records_expired_takes_the_next_one_at_once() {
 }
 
 #[test]
-fn a_log_that_filled_the_disk_goes_on_once_its_records_have_expired() {
+fn appends_resume_on_a_full_disk_once_records_expire() {
     // Regression: the successor needed the emptied segment's space, but that segment was kept until
     // there was a successor. If the successor came late, only the next check deleted the segment.
     block_on(async {
@@ -256,7 +256,7 @@ async fn filled(records: u64) -> (Fs, VirtualClock, TestBroker, Arc<Topic<Fs>>) 
 }
 
 #[test]
-fn a_log_rolls_on_where_a_seal_survived_a_power_failure_and_the_record_beside_it_did_not() {
+fn a_log_keeps_rolling_if_power_loss_drops_only_the_crossing_record() {
     // Regression: the log kept appending to the sealed segment and could never roll, so all appends
     // failed once it was full, even after a restart.
     block_on(async {

@@ -109,7 +109,7 @@ async fn delete_and_create_again(broker: &TestBroker) -> Told {
 }
 
 #[test]
-fn a_topic_created_again_never_shows_what_the_deleted_one_held() {
+fn a_recreated_topic_never_exposes_the_deleted_topics_records() {
     block_on(async {
         cut_short_anywhere(async |stop, at| {
             let fs = disk(at).await;
@@ -153,7 +153,7 @@ fn a_topic_created_again_never_shows_what_the_deleted_one_held() {
 }
 
 #[test]
-fn a_directory_that_can_not_be_moved_away_keeps_the_name_taken_until_it_can() {
+fn an_unmovable_directory_blocks_its_topic_name_until_it_is_moved() {
     block_on(async {
         let fs = disk(1).await;
         let broker = start(&fs, 1).await;
@@ -180,7 +180,7 @@ fn a_directory_that_can_not_be_moved_away_keeps_the_name_taken_until_it_can() {
 }
 
 #[test]
-fn a_directory_that_can_not_be_moved_away_keeps_no_other_topic_from_being_served() {
+fn an_unmovable_directory_does_not_affect_other_topics() {
     // Regression: one directory that could not be renamed (no permission, or a mount point) stopped
     // the broker from starting.
     block_on(async {
@@ -229,7 +229,7 @@ fn a_directory_that_can_not_be_moved_away_keeps_no_other_topic_from_being_served
 }
 
 #[test]
-fn what_an_error_left_of_a_deleted_topic_is_removed_without_a_restart() {
+fn a_failed_removal_of_a_deleted_topics_files_is_retried() {
     // Regression: one file that could not be removed left all remaining files on disk until the
     // next start, or forever if the error persisted.
     block_on(async {
@@ -272,7 +272,7 @@ fn what_an_error_left_of_a_deleted_topic_is_removed_without_a_restart() {
 }
 
 #[test]
-fn a_deleted_topic_whose_directory_was_in_the_way_goes_without_a_restart() {
+fn a_failed_rename_of_a_deleted_topics_directory_is_retried() {
     // Regression: a directory that could not be renamed on a full disk stayed until the next start
     // or until its name was reused.
     block_on(async {
@@ -319,7 +319,7 @@ fn a_deleted_topic_whose_directory_was_in_the_way_goes_without_a_restart() {
 }
 
 #[test]
-fn a_deletion_has_the_reserves_room_for_its_directorys_name() {
+fn deletion_releases_the_reserve_to_rename_on_a_full_disk() {
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let set = |config: &mut Config| config.reserve_bytes = 256 << 10;
@@ -337,7 +337,7 @@ fn a_deletion_has_the_reserves_room_for_its_directorys_name() {
 }
 
 #[test]
-fn a_topic_whose_deletion_is_in_doubt_takes_nothing_more() {
+fn a_topic_whose_deletion_is_in_doubt_refuses_appends() {
     // The deletion may still commit, which would lose any records acknowledged in the meantime.
     block_on(async {
         let fs = disk(1).await;
@@ -372,7 +372,7 @@ fn a_topic_whose_deletion_is_in_doubt_takes_nothing_more() {
 }
 
 #[test]
-fn a_topic_whose_creation_is_in_doubt_is_served_once_it_shows() {
+fn a_topic_whose_creation_is_in_doubt_is_served_after_a_retry() {
     block_on(async {
         for skip in 0..12 {
             let fs = disk(1).await;
@@ -405,7 +405,7 @@ fn a_topic_whose_creation_is_in_doubt_is_served_once_it_shows() {
 }
 
 #[test]
-fn a_partition_that_does_not_open_hurts_no_other() {
+fn a_partition_that_fails_to_open_does_not_affect_others() {
     block_on(async {
         let fs = disk(1).await;
         let broker = start(&fs, 1).await;
@@ -440,7 +440,7 @@ fn a_partition_that_does_not_open_hurts_no_other() {
 }
 
 #[test]
-fn a_start_on_a_full_disk_has_the_reserves_room_for_its_epochs_name() {
+fn startup_releases_the_reserve_to_bump_the_epoch_on_a_full_disk() {
     // An ext4 rename adds the new name before removing the old one, which can need a new directory block. On
     // a full disk that stopped the broker from starting, so no topic could be deleted to free space.
     block_on(async {
@@ -478,7 +478,7 @@ fn a_start_on_a_full_disk_has_the_reserves_room_for_its_epochs_name() {
 }
 
 #[test]
-fn a_start_needs_no_room_on_the_disk() {
+fn a_broker_starts_and_serves_reads_on_a_full_disk() {
     // Regression: the broker could not start on a full disk, so clients could neither read nor free space.
     block_on(async {
         let fs = disk(1).await;
@@ -529,7 +529,7 @@ fn a_start_needs_no_room_on_the_disk() {
 }
 
 #[test]
-fn missing_metadata_beside_data_is_not_taken_for_a_beginning() {
+fn missing_metadata_fails_startup_and_keeps_topic_data() {
     block_on(async {
         let fs = disk(1).await;
         let broker = start(&fs, 1).await;
@@ -562,7 +562,7 @@ fn missing_metadata_beside_data_is_not_taken_for_a_beginning() {
 }
 
 #[test]
-fn a_directory_of_a_partition_that_the_topic_has_not_is_set_aside() {
+fn an_unknown_partition_directory_is_quarantined() {
     block_on(async {
         let fs = disk(1).await;
         let broker = start(&fs, 1).await;
@@ -592,7 +592,7 @@ fn a_directory_of_a_partition_that_the_topic_has_not_is_set_aside() {
 }
 
 #[test]
-fn a_client_that_goes_away_half_way_leaves_no_half_a_topic() {
+fn a_cancelled_creation_leaves_no_partial_topic() {
     block_on(async {
         for polls in 0.. {
             let fs = disk(1).await;
@@ -621,7 +621,7 @@ fn a_client_that_goes_away_half_way_leaves_no_half_a_topic() {
 }
 
 #[test]
-fn a_broker_that_has_stopped_changes_nothing() {
+fn a_stopped_broker_refuses_topic_changes() {
     block_on(async {
         let fs = disk(1).await;
         let broker = start(&fs, 1).await;

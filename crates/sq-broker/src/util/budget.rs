@@ -139,7 +139,7 @@ mod tests {
     use super::{Budget, MemoryPermit};
 
     #[test]
-    fn what_is_taken_comes_back() {
+    fn permits_shrink_merge_and_are_released_on_drop() {
         let budget = Budget::new(100);
         let mut first = budget.try_take(60).unwrap();
         assert!(budget.try_take(41).is_none());

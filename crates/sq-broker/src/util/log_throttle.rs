@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_goes_on_is_said_once_in_a_while() {
+    fn repeated_events_are_throttled_and_counted() {
         // Regression: a full disk or the connection limit logged a thousand lines a second.
         let (clock, seldom) = (VirtualClock::new(), LogThrottle::default());
         let mut lines = Vec::new();

@@ -17,7 +17,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_long_text_the_beginning_is_repeated() {
+    fn long_text_is_truncated() {
         let name = "x".repeat(MAX_BYTES);
         assert_eq!(quote(&name), name);
         assert_eq!(quote(&format!("{name}y")), format!("{name}..."));

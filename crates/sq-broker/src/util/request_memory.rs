@@ -110,7 +110,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     #[test]
-    fn requests_that_hold_a_part_each_get_the_rest_one_after_the_other() {
+    fn partly_read_requests_do_not_deadlock_on_memory() {
         // They would deadlock if each waited for the memory that the others hold.
         block_on(async {
             let memory = Arc::new(RequestMemory::new(16 * MIB, 4 * MIB));

@@ -95,7 +95,7 @@ unsafe impl GlobalAlloc for Measured {
 }
 
 #[test]
-fn the_measure_sees_what_is_asked_for() {
+fn measure_reports_the_largest_and_peak_allocation() {
     let (_, asked) = measure(|| {
         let first = vec![0_u8; 100_000];
         let second = vec![0_u8; 50_000];

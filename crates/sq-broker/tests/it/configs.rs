@@ -34,7 +34,7 @@ async fn describe(
 }
 
 #[test]
-fn a_topics_settings_say_where_they_come_from() {
+fn topic_configs_report_their_source() {
     block_on(async {
         let broker = TestBroker::with(|config| config.topic.segment_ms = 5_000).await;
         let mut client = broker.client().await;
@@ -108,7 +108,7 @@ fn a_topics_settings_say_where_they_come_from() {
 }
 
 #[test]
-fn who_asks_for_what_is_done_anyway_gets_it() {
+fn settings_that_match_the_brokers_behaviour_are_accepted() {
     // Regression: applications that create their topics with these settings failed at start-up, and
     // those that looked up `cleanup.policy` got null.
     block_on(async {
@@ -139,7 +139,7 @@ fn who_asks_for_what_is_done_anyway_gets_it() {
 }
 
 #[test]
-fn only_what_is_asked_for_is_described() {
+fn only_requested_configs_are_described() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;

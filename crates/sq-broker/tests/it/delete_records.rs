@@ -84,7 +84,7 @@ async fn begins_at(client: &mut Client, topic: &str, start: i64) {
 }
 
 #[test]
-fn in_every_version_the_log_begins_where_the_client_says() {
+fn every_version_advances_the_log_start_offset() {
     block_on(async {
         for version in Api::DeleteRecords.served() {
             let broker = TestBroker::start().await;
@@ -104,7 +104,7 @@ fn in_every_version_the_log_begins_where_the_client_says() {
 }
 
 #[test]
-fn what_can_not_be_deleted_is_refused_with_kafkas_codes() {
+fn invalid_deletions_get_kafkas_error_codes() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -153,7 +153,7 @@ fn what_can_not_be_deleted_is_refused_with_kafkas_codes() {
 }
 
 #[test]
-fn of_a_partition_that_is_named_twice_the_last_offset_counts() {
+fn the_last_offset_wins_for_a_duplicate_partition() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -168,7 +168,7 @@ fn of_a_partition_that_is_named_twice_the_last_offset_counts() {
 }
 
 #[test]
-fn what_was_deleted_stays_so_across_restarts_and_offsets_go_on() {
+fn deletions_survive_restarts_and_offsets_continue() {
     block_on(async {
         let mut broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -211,7 +211,7 @@ fn what_was_deleted_stays_so_across_restarts_and_offsets_go_on() {
 }
 
 #[test]
-fn an_idempotent_producer_goes_on_after_what_it_wrote_was_deleted() {
+fn an_idempotent_producer_continues_after_its_records_are_deleted() {
     block_on(async {
         let mut broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -242,7 +242,7 @@ fn an_idempotent_producer_goes_on_after_what_it_wrote_was_deleted() {
 }
 
 #[test]
-fn a_time_of_what_was_deleted_is_not_found() {
+fn timestamp_lookups_skip_deleted_records() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -277,7 +277,7 @@ fn a_time_of_what_was_deleted_is_not_found() {
 }
 
 #[test]
-fn the_greatest_time_is_that_of_a_record_that_is_left() {
+fn max_timestamp_ignores_deleted_records_of_a_batch() {
     // Regression: when the log started inside a batch, a deleted record's timestamp was returned
     // with the batch's last offset.
     block_on(async {
@@ -298,7 +298,7 @@ fn the_greatest_time_is_that_of_a_record_that_is_left() {
 }
 
 #[test]
-fn a_topic_that_is_deleted_or_a_broker_that_stops_answers() {
+fn delete_records_races_safely_with_topic_deletion_and_shutdown() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;

@@ -65,7 +65,7 @@ fn every_version_gives_the_same_records() {
 }
 
 #[test]
-fn what_can_not_be_fetched_says_why() {
+fn invalid_fetches_get_kafkas_error_codes() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -102,7 +102,7 @@ fn what_can_not_be_fetched_says_why() {
 }
 
 #[test]
-fn sessions_are_refused_so_that_clients_do_without() {
+fn fetch_sessions_are_declined() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -140,7 +140,7 @@ fn a_fetch_without_partitions_does_not_wait() {
 }
 
 #[test]
-fn the_first_batch_is_whole_whatever_the_limits() {
+fn the_first_batch_is_returned_even_if_it_exceeds_the_limits() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -182,7 +182,7 @@ fn the_first_batch_is_whole_whatever_the_limits() {
 }
 
 #[test]
-fn no_partition_of_a_long_list_is_left_out_for_ever() {
+fn no_partition_of_a_large_fetch_starves() {
     // With only per-partition limits, a fetch of thousands exhausts memory. With a total limit and
     // a fixed starting partition, the last partitions starve.
     block_on(async {
@@ -264,7 +264,7 @@ fn a_consumer_that_catches_up_gets_every_record_once_and_in_order() {
 }
 
 #[test]
-fn what_was_read_ahead_of_a_deleted_topic_is_not_served_as_its_namesakes() {
+fn read_ahead_of_a_deleted_topic_is_not_served_after_recreation() {
     // Batches read ahead from a deleted topic must not be served for a new topic of the same name.
     block_on(async {
         let broker = TestBroker::start().await;
@@ -290,7 +290,7 @@ fn what_was_read_ahead_of_a_deleted_topic_is_not_served_as_its_namesakes() {
 }
 
 #[test]
-fn what_came_behind_what_was_read_ahead_is_not_waited_for() {
+fn records_appended_after_a_read_ahead_count_toward_min_bytes() {
     // Regression: a consumer that had almost caught up waited although enough data was available.
     // Its last batch had been read ahead, and later appends were counted as seen.
     block_on(async {
@@ -326,7 +326,7 @@ fn large_fetch(partition_max: i32, max_bytes: i32) -> FetchRequest {
 }
 
 #[test]
-fn a_fetch_whose_room_is_full_does_not_wait() {
+fn a_fetch_that_reaches_its_size_limit_does_not_wait() {
     // Regression: whole batches never added up to a `min_bytes` equal to the partition limit, so a
     // lagging consumer waited out every fetch.
     block_on(async {
@@ -348,7 +348,7 @@ fn a_fetch_whose_room_is_full_does_not_wait() {
 }
 
 #[test]
-fn a_fetch_that_has_room_for_more_than_there_is_waits_for_it() {
+fn a_fetch_below_its_size_limit_waits_for_min_bytes() {
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
         let mut producer = broker.client_with("t").await;
@@ -369,7 +369,7 @@ fn a_fetch_that_has_room_for_more_than_there_is_waits_for_it() {
 }
 
 #[test]
-fn a_fetch_waits_until_all_its_partitions_have_enough_together() {
+fn min_bytes_counts_all_partitions_of_a_fetch() {
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
         let mut producer = broker.client().await;
@@ -407,7 +407,7 @@ fn a_fetch_waits_until_all_its_partitions_have_enough_together() {
 }
 
 #[test]
-fn who_waits_for_a_topic_that_is_deleted_is_told() {
+fn deleting_a_topic_fails_its_waiting_fetches() {
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
         let mut waiting = broker.client_with("t").await;
@@ -463,7 +463,7 @@ fn a_tail_is_followed_across_rolls() {
 }
 
 #[test]
-fn batches_are_sent_as_they_came_whatever_a_version_knows() {
+fn zstd_batches_are_served_to_old_fetch_versions() {
     // Some clients support zstd but use an old `Fetch` version. Rejecting them made them retry forever.
     block_on(async {
         let broker = TestBroker::start().await;
@@ -482,7 +482,7 @@ fn batches_are_sent_as_they_came_whatever_a_version_knows() {
 }
 
 #[test]
-fn damage_is_reported_where_it_is_and_nowhere_else() {
+fn damage_fails_only_fetches_of_the_damaged_offsets() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;

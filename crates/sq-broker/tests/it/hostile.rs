@@ -21,7 +21,7 @@ fn framed(body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn nonsense_closes_its_own_connection_and_no_other() {
+fn malformed_input_closes_only_its_own_connection() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut witness = broker.client_with("t").await;
@@ -65,7 +65,7 @@ fn nonsense_closes_its_own_connection_and_no_other() {
 }
 
 #[test]
-fn a_frame_of_five_bytes_can_not_ask_for_a_world_of_memory() {
+fn a_huge_array_length_closes_the_connection() {
     block_on(async {
         let broker = TestBroker::start().await;
         // Produce 9, whose topic list claims two billion entries.
@@ -92,7 +92,7 @@ fn a_frame_larger_than_allowed_is_refused_by_its_length() {
 }
 
 #[test]
-fn connections_beyond_the_limit_are_closed_and_those_within_it_work_on() {
+fn only_connections_beyond_the_limit_are_closed() {
     block_on(async {
         let broker = TestBroker::with(|config| config.limits.max_connections = 3).await;
         let mut first = broker.client_with("t").await;
@@ -117,7 +117,7 @@ fn connections_beyond_the_limit_are_closed_and_those_within_it_work_on() {
 }
 
 #[test]
-fn half_a_request_is_not_waited_for_for_ever() {
+fn stalled_and_idle_connections_time_out() {
     block_on(async {
         let clock = VirtualClock::new();
         let broker = TestBroker::on(Arc::new(clock.clone()), |_| {}).await;
@@ -151,7 +151,7 @@ fn half_a_request_is_not_waited_for_for_ever() {
 }
 
 #[test]
-fn requests_in_flight_take_no_more_memory_than_they_may() {
+fn producers_that_together_exceed_the_memory_limit_all_succeed() {
     // Three clients together exceed the node's limit; all eventually succeed.
     block_on(async {
         let broker = TestBroker::with(|config| {

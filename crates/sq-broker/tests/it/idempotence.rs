@@ -62,7 +62,7 @@ fn a_retry_gets_the_offset_of_its_first_attempt_also_after_a_restart() {
 }
 
 #[test]
-fn a_retry_is_known_on_the_other_side_of_a_roll() {
+fn a_retry_is_deduplicated_across_a_roll() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -93,7 +93,7 @@ fn a_retry_is_known_on_the_other_side_of_a_roll() {
 }
 
 #[test]
-fn a_producer_that_was_silent_for_too_long_goes_on() {
+fn an_expired_producer_continues_at_its_next_sequence() {
     block_on(async {
         let clock = VirtualClock::new();
         let expiry = Duration::from_mins(10);
@@ -180,7 +180,7 @@ fn no_id_is_given_out_twice() {
 }
 
 #[test]
-fn transactions_are_refused_by_name() {
+fn transactional_ids_are_refused() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;

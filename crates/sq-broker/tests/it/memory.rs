@@ -54,7 +54,7 @@ async fn discard_response(client: &mut Client) -> usize {
 }
 
 #[test]
-fn a_fetch_of_many_partitions_takes_what_its_answer_does() {
+fn a_fetch_of_many_partitions_uses_memory_bounded_by_max_bytes() {
     // Regression: with only per-partition limits, a fetch of thousands exhausted memory.
     const PARTITIONS: i32 = 100;
     const MOST: usize = 4 * MIB;
@@ -135,7 +135,7 @@ fn hostile_requests() -> Vec<Bytes> {
 }
 
 #[test]
-fn hostile_clients_take_no_more_than_there_is_and_others_go_on() {
+fn hostile_clients_stay_within_memory_limits_and_others_progress() {
     in_own_process(async {
         let clock = VirtualClock::new();
         let broker = TestBroker::on(Arc::new(clock.clone()), |config| {

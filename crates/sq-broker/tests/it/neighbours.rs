@@ -69,7 +69,7 @@ fn a_topic_that_is_named_many_times_is_described_once() {
 }
 
 #[test]
-fn fetches_behind_one_that_waits_hold_no_memory() {
+fn fetches_queued_after_a_waiting_fetch_hold_no_memory() {
     // Regression: ten fetches queued after a waiting one held all fetch memory, starving other
     // clients until the wait ended.
     block_on(async {
@@ -104,7 +104,7 @@ fn fetches_behind_one_that_waits_hold_no_memory() {
 }
 
 #[test]
-fn batches_stored_behind_a_fetch_that_waits_hold_no_memory() {
+fn batches_stored_after_a_waiting_fetch_hold_no_memory() {
     // Regression: four connections, each with 128 MiB of stored batches queued after a waiting
     // fetch, held all request memory, so the broker stopped reading requests.
     block_on(async {
@@ -136,7 +136,7 @@ async fn half_a_request(broker: &TestBroker, announced: i32, sent: usize) -> Cli
 }
 
 #[test]
-fn a_request_that_is_announced_and_does_not_come_takes_no_memory() {
+fn a_length_prefix_alone_reserves_no_request_memory() {
     // Regression: six clients that each sent one byte of a 100 MiB request blocked all other
     // requests until they timed out.
     block_on(async {
@@ -161,7 +161,7 @@ fn a_request_that_is_announced_and_does_not_come_takes_no_memory() {
 }
 
 #[test]
-fn requests_that_stop_half_way_hold_large_ones_up_for_a_while_and_small_ones_never() {
+fn stalled_requests_delay_large_requests_but_not_small_ones() {
     // Regression: every request queued for memory behind earlier large ones.
     block_on(async {
         let clock = VirtualClock::new();
@@ -194,7 +194,7 @@ fn requests_that_stop_half_way_hold_large_ones_up_for_a_while_and_small_ones_nev
 }
 
 #[test]
-fn a_fetch_that_waits_holds_no_memory_for_what_it_was_asked_with() {
+fn a_waiting_fetch_releases_its_request_memory() {
     // Regression: waiting fetches held their request memory, so a few large ones blocked all producers.
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |config| {
@@ -223,7 +223,7 @@ fn a_fetch_that_waits_holds_no_memory_for_what_it_was_asked_with() {
 }
 
 #[test]
-fn requests_behind_a_fetch_that_waits_hold_memory_for_a_moment() {
+fn requests_queued_after_a_waiting_fetch_hold_memory_only_briefly() {
     // Regression: a request waiting for its turn held its memory for as long as an earlier fetch waited.
     block_on(async {
         let clock = VirtualClock::new();
@@ -254,7 +254,7 @@ fn requests_behind_a_fetch_that_waits_hold_memory_for_a_moment() {
 }
 
 #[test]
-fn what_a_short_request_has_a_long_answer_to_is_answered_in_its_turn() {
+fn a_metadata_request_runs_only_after_earlier_responses_are_ready() {
     // Regression: each 50-byte Metadata request built a response of megabytes, even if the client read none.
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
@@ -316,7 +316,7 @@ async fn deaf_client(broker: &TestBroker) -> Client {
 }
 
 #[test]
-fn responses_that_are_not_taken_leave_memory_for_others() {
+fn unread_responses_leave_fetch_memory_for_others() {
     // Regression: ten clients that never read their responses held all fetch memory until they
     // timed out, and others got empty responses.
     block_on(async {
@@ -342,7 +342,7 @@ fn responses_that_are_not_taken_leave_memory_for_others() {
 }
 
 #[test]
-fn who_takes_nothing_of_a_response_is_cut_off_where_others_need_its_memory() {
+fn a_client_that_never_reads_is_disconnected_under_memory_pressure() {
     // Regression: a client that read nothing held fetch memory indefinitely.
     block_on(async {
         let clock = VirtualClock::new();
@@ -358,7 +358,7 @@ fn who_takes_nothing_of_a_response_is_cut_off_where_others_need_its_memory() {
 }
 
 #[test]
-fn a_consumer_on_a_slow_line_gets_its_answer_while_others_want_the_memory() {
+fn a_slow_consumer_stays_connected_under_memory_pressure() {
     // Regression: a consumer reading 1 MB/s was disconnected whenever memory was short, and never made progress.
     block_on(async {
         let clock = VirtualClock::new();
@@ -380,7 +380,7 @@ fn a_consumer_on_a_slow_line_gets_its_answer_while_others_want_the_memory() {
 }
 
 #[test]
-fn a_stop_answers_also_what_more_requests_than_are_taken_at_once_wait_behind() {
+fn shutdown_answers_a_connection_at_its_in_flight_limit() {
     // Regression: a connection with a waiting fetch and a full queue missed the stop signal. It was
     // closed ten seconds later without acknowledging stored batches.
     block_on(async {
@@ -433,7 +433,7 @@ fn a_partition_that_a_fetch_names_many_times_is_read_once() {
 }
 
 #[test]
-fn a_request_weighs_what_its_elements_come_to() {
+fn request_weight_grows_with_the_element_count() {
     // Regression: forty 0.5 MB requests of one-letter names expanded to a gigabyte.
     let keys = vec![StrBytes::from_static_str("a"); MANY as usize];
     let request = FindCoordinatorRequest::default().with_coordinator_keys(keys);

@@ -10,7 +10,7 @@ use sq_broker::protocol::{Api, ResponseError};
 use crate::support::{Batch, LIST_OFFSETS, TestBroker, block_on, code, fetch, forged, name};
 
 #[test]
-fn a_time_finds_the_record_and_its_own_time() {
+fn a_timestamp_lookup_returns_the_records_offset_and_timestamp() {
     // An answer with time -1 makes the Java client throw, and users rely on -1 for "none".
     block_on(async {
         let broker = TestBroker::start().await;
@@ -57,7 +57,7 @@ fn a_time_finds_the_record_and_its_own_time() {
 }
 
 #[test]
-fn a_time_is_found_in_whichever_batch_and_segment_it_is() {
+fn timestamp_lookups_span_batches_and_segments() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -92,7 +92,7 @@ fn a_time_is_found_in_whichever_batch_and_segment_it_is() {
 }
 
 #[test]
-fn special_times_mean_something_from_their_version_on() {
+fn special_timestamps_require_their_minimum_version() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -131,7 +131,7 @@ fn special_times_mean_something_from_their_version_on() {
 }
 
 #[test]
-fn a_batch_whose_header_leaves_out_its_greatest_time_is_found_by_its_records() {
+fn timestamp_lookups_find_batches_without_a_max_timestamp() {
     // Sarama up to 1.45.0 sends −1 there. Trusting it hid the records from timestamp lookups and
     // from the segment's age.
     block_on(async {
@@ -157,7 +157,7 @@ fn a_batch_whose_header_leaves_out_its_greatest_time_is_found_by_its_records() {
 }
 
 #[test]
-fn a_partition_that_is_named_twice_is_refused_and_no_other() {
+fn only_a_duplicate_partition_is_refused() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -188,7 +188,7 @@ fn a_partition_that_is_named_twice_is_refused_and_no_other() {
 }
 
 #[test]
-fn where_an_epoch_ends_is_told_across_starts_in_every_version() {
+fn epoch_end_offsets_survive_restarts_in_every_version() {
     block_on(async {
         let mut broker = TestBroker::start().await;
         let mut epochs = Vec::new();

@@ -21,7 +21,7 @@ fn patient_fetch(topic: &str) -> FetchRequest {
 }
 
 #[test]
-fn a_fetch_that_waits_keeps_no_later_request_from_being_executed() {
+fn a_waiting_fetch_does_not_block_later_requests() {
     block_on(async {
         // The clock never advances, so no wait times out.
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
@@ -61,7 +61,7 @@ fn a_fetch_that_waits_keeps_no_later_request_from_being_executed() {
 }
 
 #[test]
-fn requests_sent_at_once_are_stored_and_answered_in_their_order() {
+fn pipelined_requests_are_stored_and_answered_in_order() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -86,7 +86,7 @@ fn requests_sent_at_once_are_stored_and_answered_in_their_order() {
 }
 
 #[test]
-fn what_wants_no_answer_gets_none_and_keeps_its_place() {
+fn acks_0_gets_no_response_and_keeps_its_order() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -101,7 +101,7 @@ fn what_wants_no_answer_gets_none_and_keeps_its_place() {
 }
 
 #[test]
-fn the_end_is_told_behind_what_was_produced_before_it_was_asked_for() {
+fn list_offsets_sees_earlier_produces_on_its_connection() {
     // Regression: the batch was only queued, so the lookup usually returned the previous end offset.
     block_on(async {
         let broker = TestBroker::start().await;
@@ -117,7 +117,7 @@ fn the_end_is_told_behind_what_was_produced_before_it_was_asked_for() {
 }
 
 #[test]
-fn what_comes_behind_a_change_of_topics_finds_it_made() {
+fn pipelined_requests_see_earlier_topic_changes() {
     // Regression: a topic's deletion and re-creation could be reordered, and a later batch was
     // acknowledged by the old topic and lost.
     block_on(async {
@@ -143,7 +143,7 @@ fn what_comes_behind_a_change_of_topics_finds_it_made() {
 }
 
 #[test]
-fn a_client_that_hangs_up_its_side_is_answered_first() {
+fn a_half_closed_connection_gets_its_pending_responses() {
     // Half-closed connections are rare but legal. Pending requests are answered, and a waiting fetch returns at once.
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
@@ -164,7 +164,7 @@ fn a_client_that_hangs_up_its_side_is_answered_first() {
 }
 
 #[test]
-fn a_stop_answers_who_waits_and_what_was_acknowledged_is_there_afterwards() {
+fn shutdown_answers_waiting_fetches_and_keeps_acknowledged_records() {
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
         let mut waiting = broker.client_with("quiet").await;
@@ -196,7 +196,7 @@ fn a_stop_answers_who_waits_and_what_was_acknowledged_is_there_afterwards() {
 
 /// Closing a socket with unread input discards the responses in transit.
 #[test]
-fn a_stop_leaves_answers_to_who_has_sent_more_than_was_read() {
+fn shutdown_delivers_responses_despite_unread_input() {
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;
         let mut client = broker.client_with("quiet").await;
@@ -220,7 +220,7 @@ fn a_stop_leaves_answers_to_who_has_sent_more_than_was_read() {
 }
 
 #[test]
-fn a_slow_reader_of_answers_holds_nobody_else_up() {
+fn a_slow_reader_does_not_block_other_clients() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut slow = broker.client_with("t").await;
@@ -268,7 +268,7 @@ fn many_connections_and_partitions_work_side_by_side() {
 }
 
 #[test]
-fn a_version_that_is_not_spoken_is_answered_so_that_the_client_can_ask_again() {
+fn an_unsupported_api_versions_request_can_be_retried() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -298,7 +298,7 @@ fn a_version_that_is_not_spoken_is_answered_so_that_the_client_can_ask_again() {
 }
 
 #[test]
-fn a_fetch_is_answered_when_its_time_is_over() {
+fn a_fetch_returns_available_records_after_max_wait() {
     block_on(async {
         let clock = VirtualClock::new();
         let broker = TestBroker::on(Arc::new(clock.clone()), |_| {}).await;

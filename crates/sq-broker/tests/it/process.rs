@@ -115,7 +115,7 @@ fn works_and_ends_in_order(process: &mut Process) {
 }
 
 #[test]
-fn a_log_that_can_not_be_written_hurts_nobody() {
+fn a_closed_stderr_does_not_break_the_broker() {
     // Regression: with `sq serve 2>&1 | head` or a closed terminal, every log line panicked, which
     // broke topic creation and rolls.
     let dir = TempDir::new().unwrap();
@@ -125,7 +125,7 @@ fn a_log_that_can_not_be_written_hurts_nobody() {
 }
 
 #[test]
-fn a_log_that_nobody_reads_holds_nobody_up() {
+fn a_full_stderr_pipe_does_not_block_the_broker() {
     // Regression: each roll logs a line under a lock that appends need. After about 200 rolls an
     // unread pipe filled up and stalled every partition.
     let dir = TempDir::new().unwrap();
@@ -140,7 +140,7 @@ fn a_log_that_nobody_reads_holds_nobody_up() {
 }
 
 #[test]
-fn it_says_where_it_listens_and_how_to_try_it() {
+fn startup_prints_the_address_data_dir_and_an_example_command() {
     let dir = TempDir::new().unwrap();
     let mut process = Process::run(&mut serve(dir.path()));
     let address = process.address.to_string();
@@ -160,7 +160,7 @@ fn it_says_where_it_listens_and_how_to_try_it() {
 }
 
 #[test]
-fn a_signal_drains_syncs_and_ends_with_0() {
+fn a_signal_drains_syncs_and_exits_with_0() {
     // Regression: SIGHUP killed the broker at once, so the next start had to recover every log.
     for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
         let dir = TempDir::new().unwrap();
@@ -195,7 +195,7 @@ fn a_signal_drains_syncs_and_ends_with_0() {
 }
 
 #[test]
-fn who_is_to_outlive_its_terminal_does() {
+fn sighup_stays_ignored_under_nohup() {
     // Ignore SIGHUP, as `nohup` does. If the broker handled it, it would stop, or exit at once on the next signal.
     let dir = TempDir::new().unwrap();
     let script = format!(
@@ -219,7 +219,7 @@ fn who_is_to_outlive_its_terminal_does() {
 }
 
 #[test]
-fn what_was_acknowledged_before_a_kill_is_there_after_it() {
+fn acknowledged_records_survive_a_kill() {
     let dir = TempDir::new().unwrap();
     let mut end = 0;
     for _ in 0..3 {
@@ -247,7 +247,7 @@ fn what_was_acknowledged_before_a_kill_is_there_after_it() {
 }
 
 #[test]
-fn what_was_deleted_before_a_kill_is_gone_after_it() {
+fn deleted_records_stay_deleted_after_a_kill() {
     // The reported low watermark survives a kill right after the response.
     let dir = TempDir::new().unwrap();
     let mut deleted = -1;
@@ -273,7 +273,7 @@ fn what_was_deleted_before_a_kill_is_gone_after_it() {
 }
 
 #[test]
-fn it_may_open_as_many_files_as_the_system_allows() {
+fn the_open_file_limit_is_raised_to_the_hard_limit() {
     // Regression: a broker with a few hundred partitions exhausted the common default limit of 1,024.
     let dir = TempDir::new().unwrap();
     let script = format!(
@@ -331,7 +331,7 @@ fn a_second_process_on_the_same_directory_is_refused() {
 }
 
 #[test]
-fn settings_that_are_not_right_are_refused_with_the_reason() {
+fn invalid_settings_are_refused_with_the_reason() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("sq.toml");
     let data_dir = dir.path().join("data");
@@ -370,7 +370,7 @@ fn settings_that_are_not_right_are_refused_with_the_reason() {
 }
 
 #[test]
-fn a_slow_metadata_log_is_for_tests_and_has_to_be_asked_for_twice() {
+fn commit_delay_requires_the_unsafe_test_settings_flag() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("sq.toml");
     let flags = rustix::fs::OFlags::WRONLY | rustix::fs::OFlags::CREATE;
@@ -469,7 +469,7 @@ fn the_last_rolls_of_a_topic_are_shown() {
 }
 
 #[test]
-fn output_that_is_lost_is_a_failure_and_a_reader_that_has_enough_is_none() {
+fn a_failed_output_write_is_an_error_but_a_closed_pipe_is_not() {
     // Regression: `sq topic list > file` on a full disk left an empty file and reported success.
     let dir = TempDir::new().unwrap();
     let process = Process::start(dir.path());
@@ -496,7 +496,7 @@ fn output_that_is_lost_is_a_failure_and_a_reader_that_has_enough_is_none() {
 }
 
 #[test]
-fn a_log_that_is_written_to_is_not_told_to_be_damaged() {
+fn verify_reports_no_damage_during_concurrent_writes() {
     // Regression: a file renamed or removed after the listing aborted the command, and concurrent
     // writes were reported as lost.
     let dir = TempDir::new().unwrap();

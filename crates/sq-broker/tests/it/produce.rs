@@ -33,7 +33,7 @@ async fn refused(client: &mut Client, records: Bytes, allowed: &[ResponseError])
 }
 
 #[test]
-fn a_timestamp_is_no_later_than_its_topic_allows() {
+fn timestamps_too_far_in_the_future_are_refused() {
     // Regression: topics copied from Kafka 4 set this to an hour, and were rejected.
     block_on(async {
         let broker = TestBroker::start().await;
@@ -59,7 +59,7 @@ fn a_timestamp_is_no_later_than_its_topic_allows() {
 }
 
 #[test]
-fn a_batch_that_lies_about_itself_is_refused_and_the_connection_lives_on() {
+fn a_malformed_batch_is_refused_and_the_connection_stays_open() {
     // Regression: a batch whose last offset did not match its count was stored, which corrupted all later offsets.
     block_on(async {
         let broker = TestBroker::start().await;
@@ -113,7 +113,7 @@ fn a_batch_that_lies_about_itself_is_refused_and_the_connection_lives_on() {
 }
 
 #[test]
-fn each_partition_has_its_own_answer() {
+fn each_partition_gets_its_own_error_code() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -145,7 +145,7 @@ fn each_partition_has_its_own_answer() {
 }
 
 #[test]
-fn other_acknowledgements_than_none_one_and_all_are_refused() {
+fn invalid_acks_are_refused() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -165,7 +165,7 @@ fn other_acknowledgements_than_none_one_and_all_are_refused() {
 }
 
 #[test]
-fn a_failure_that_can_not_be_answered_closes_the_connection() {
+fn a_failed_acks_0_produce_closes_the_connection() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -182,7 +182,7 @@ fn a_failure_that_can_not_be_answered_closes_the_connection() {
 }
 
 #[test]
-fn transactions_are_refused_for_good() {
+fn transactional_produce_gets_a_fatal_error() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -199,7 +199,7 @@ fn transactions_are_refused_for_good() {
 }
 
 #[test]
-fn the_oldest_versions_are_refused_in_words_their_clients_read() {
+fn versions_0_to_2_get_unsupported_version_in_their_own_layout() {
     // librdkafka compresses only if Produce 0 to 2 are advertised, but sends version 3 or later. An
     // older request gets an error and stores nothing.
     block_on(async {
@@ -238,7 +238,7 @@ fn the_oldest_versions_are_refused_in_words_their_clients_read() {
 }
 
 #[test]
-fn a_batch_comes_back_byte_for_byte_in_every_version() {
+fn a_batch_round_trips_byte_for_byte_in_every_version() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
@@ -292,7 +292,7 @@ async fn occupy(threads: &AppendThreads, dir: &Path) -> mpsc::Sender<()> {
 
 /// Regression: a lone record took twice as long as its sync, because of one thread wake-up before it and one after.
 #[test]
-fn one_batch_at_a_time_is_written_where_it_was_read() {
+fn a_lone_batch_is_flushed_inline_without_the_append_threads() {
     block_on(async {
         // Disable sync markers, so that only batches are written.
         let quiet = |config: &mut Config| config.idle_mark = Duration::from_hours(1);

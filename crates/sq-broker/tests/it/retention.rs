@@ -62,7 +62,7 @@ async fn earliest(client: &mut Client, topic: &str) -> i64 {
 }
 
 #[test]
-fn a_topic_lets_go_of_what_is_too_old_or_too_much() {
+fn retention_enforces_age_and_size_limits() {
     block_on(async {
         let clock = VirtualClock::new();
         let broker = TestBroker::on(Arc::new(clock.clone()), |_| {}).await;
@@ -150,7 +150,7 @@ async fn written_again(topic: &Path) -> usize {
 }
 
 #[test]
-fn a_deleted_segment_is_written_again_as_a_later_one_unless_a_setting_forbids_it() {
+fn deleted_segment_files_are_recycled_unless_disabled() {
     for (bytes, is_kept) in [(1 << 20, true), (0, false)] {
         block_on(async {
             let clock = VirtualClock::new();
@@ -200,7 +200,7 @@ fn a_deleted_segment_is_written_again_as_a_later_one_unless_a_setting_forbids_it
 }
 
 #[test]
-fn a_deleted_topic_goes_in_small_steps_also_across_a_restart() {
+fn a_deleted_topic_is_removed_incrementally_across_a_restart() {
     // Regression: unlinking a large segment at once stalled the appends of all other partitions.
     block_on(async {
         let clock = VirtualClock::new();

@@ -27,7 +27,7 @@ const HOSTILE: [&str; 9] = [
 ];
 
 #[test]
-fn a_topic_comes_into_being_when_it_is_asked_for() {
+fn metadata_auto_creates_a_topic_only_if_allowed() {
     block_on(async {
         let broker = TestBroker::with(|config| config.default_partitions = 3).await;
         let mut client = broker.client().await;
@@ -55,7 +55,7 @@ fn a_topic_comes_into_being_when_it_is_asked_for() {
 }
 
 #[test]
-fn a_name_that_leaves_the_data_directory_creates_nothing_anywhere() {
+fn path_traversal_in_a_topic_name_creates_nothing() {
     // Regression: auto-creating the topic ../../../x made directories outside the data directory.
     block_on(async {
         let broker = TestBroker::start().await;
@@ -106,7 +106,7 @@ fn rustix_names(path: &std::path::Path) -> Vec<String> {
 }
 
 #[test]
-fn metadata_means_in_each_version_what_it_meant_then() {
+fn metadata_follows_the_semantics_of_each_version() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -159,7 +159,7 @@ fn metadata_means_in_each_version_what_it_meant_then() {
 }
 
 #[test]
-fn every_answer_names_the_advertised_address() {
+fn metadata_and_describe_cluster_return_the_advertised_address() {
     // Regression: some responses held the listen address instead of the advertised one, and topic creation timed out.
     block_on(async {
         let advertised = HostPort::new("broker.test", 19_092);
@@ -199,7 +199,7 @@ fn every_answer_names_the_advertised_address() {
 }
 
 #[test]
-fn who_asks_what_it_may_do_is_told() {
+fn authorized_operations_are_returned_on_request() {
     // Regression: authorized operations were always omitted, which admin tools read as "none".
     block_on(async {
         let broker = TestBroker::start().await;
@@ -240,7 +240,7 @@ fn assign(partitions: &[(i32, &[i32])]) -> Vec<CreatableReplicaAssignment> {
 }
 
 #[test]
-fn what_can_not_be_created_is_refused_with_the_reason() {
+fn invalid_creations_are_refused_with_the_reason() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("taken").await;
@@ -316,7 +316,7 @@ fn what_can_not_be_created_is_refused_with_the_reason() {
 }
 
 #[test]
-fn a_topic_that_is_there_is_said_to_be_whatever_is_asked_for_it() {
+fn topic_already_exists_takes_precedence_over_other_errors() {
     // Regression: an application that creates its topics at every start, and treats "already
     // exists" as success, got a replication factor error and exited.
     block_on(async {
@@ -343,7 +343,7 @@ fn a_topic_that_is_there_is_said_to_be_whatever_is_asked_for_it() {
 }
 
 #[test]
-fn a_refusal_helps_and_creates_nothing() {
+fn misspelled_settings_get_a_hint_and_duplicates_create_nothing() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -371,7 +371,7 @@ fn a_refusal_helps_and_creates_nothing() {
 }
 
 #[test]
-fn who_is_quoted_at_length_is_answered() {
+fn long_input_is_truncated_in_error_messages() {
     // A protocol string holds at most 32,767 bytes. An error message that quoted a long one could
     // not be encoded, which closed the connection.
     block_on(async {
@@ -403,7 +403,7 @@ fn who_is_quoted_at_length_is_answered() {
 }
 
 #[test]
-fn a_topic_can_be_assigned_by_hand_and_checked_before() {
+fn manual_assignment_and_validate_only_are_supported() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
@@ -444,7 +444,7 @@ fn a_topic_can_be_assigned_by_hand_and_checked_before() {
 }
 
 #[test]
-fn a_deleted_topic_is_gone_and_its_name_begins_anew() {
+fn a_deleted_topic_is_gone_and_can_be_recreated_empty() {
     block_on(async {
         let mut broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;

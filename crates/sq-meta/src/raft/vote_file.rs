@@ -250,7 +250,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_slot_comes_back(term in any::<u64>(), node in any::<u64>(), committed: bool) {
+        fn any_slot_round_trips(term in any::<u64>(), node in any::<u64>(), committed: bool) {
             let given = slot(term, node, committed);
             let bytes = given.encode();
             prop_assert_eq!(bytes.len(), SLOT_LEN);
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_other_length_is_refused() {
+    fn a_slot_with_a_flipped_bit_or_truncation_is_refused() {
         let none = Slot(None);
         assert_eq!(Slot::decode(&none.encode()), Some(none));
         let bytes = slot(7, 2, true).encode();

@@ -65,7 +65,7 @@ fn commands() -> Vec<Command> {
 }
 
 #[test]
-fn every_flipped_bit_and_every_other_length_of_a_snapshot_is_refused() {
+fn a_snapshot_with_a_flipped_bit_or_wrong_length_is_refused() {
     let state = state();
     let bytes = snapshot::encode(&state);
     assert_eq!(snapshot::decode(&bytes), Ok(state));
@@ -91,7 +91,7 @@ fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
 }
 
 #[test]
-fn a_snapshot_of_another_version_is_named_and_one_of_an_impossible_state_refused() {
+fn a_snapshot_with_an_unknown_version_or_invalid_state_is_refused() {
     let bytes = snapshot::encode(&state()).to_vec();
     let mut later = bytes.clone();
     later[5] = 4;
@@ -115,7 +115,7 @@ fn a_snapshot_of_another_version_is_named_and_one_of_an_impossible_state_refused
 }
 
 #[test]
-fn every_command_comes_back_and_no_cut_one_does() {
+fn commands_round_trip_and_truncated_ones_are_refused() {
     for given in commands() {
         let bytes = command::encode(&given);
         assert_eq!(command::decode(&bytes), Ok(given.clone()));
@@ -140,7 +140,7 @@ fn every_command_comes_back_and_no_cut_one_does() {
 }
 
 #[test]
-fn a_count_that_the_bytes_can_not_fill_allocates_nothing() {
+fn a_count_larger_than_the_input_is_refused() {
     // Unchecked, twelve bytes could allocate 150 GB.
     let mut create = command::encode(&commands()[1]).to_vec();
     let at = create.len() - (4 + 8 + 4 + (8 + 1 + 4) + 16 + (8 + 1 + 8) + 8) - 4;
@@ -151,7 +151,7 @@ fn a_count_that_the_bytes_can_not_fill_allocates_nothing() {
 
 proptest! {
     #[test]
-    fn no_bytes_make_the_decoders_panic(
+    fn decoders_never_panic(
         mut bytes in prop::collection::vec(any::<u8>(), 0..300),
         kind in 0_u8..14,
     ) {

@@ -5,7 +5,7 @@ use sq_meta::{Applied, BrokerId, Command, Refusal, SegmentId};
 use crate::support::{Cluster, ends, ends_with};
 
 #[test]
-fn a_failover_returns_what_is_open_and_begins_the_next_epoch() {
+fn begin_failover_returns_open_segments_and_bumps_the_epoch() {
     let mut cluster = Cluster::new();
     cluster.must(&cluster.prepare(2, &[0, 2]));
     let Applied::FailoverBegun {
@@ -60,7 +60,7 @@ fn an_epoch_has_one_leader() {
 }
 
 #[test]
-fn the_chain_ends_where_the_failover_says() {
+fn an_election_seals_open_segments_at_the_given_ends() {
     for (ends, chain) in [
         (ends(6), vec![(1, 0, Some(6)), (9, 6, None)]),
         (ends(0), vec![(9, 0, None)]),
@@ -115,7 +115,7 @@ fn ends_that_do_not_continue_the_chain_are_refused() {
 }
 
 #[test]
-fn nothing_of_the_partition_changes_between_begin_and_elect() {
+fn a_partition_refuses_changes_between_begin_and_elect() {
     let mut cluster = Cluster::new();
     cluster.must(&cluster.prepare(2, &[0, 2]));
     cluster.must(&cluster.begin());

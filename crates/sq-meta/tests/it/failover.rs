@@ -54,7 +54,7 @@ fn and_unbegun(answer: FenceAnswer) -> FenceAnswer {
 }
 
 #[test]
-fn each_row_of_the_table() {
+fn failover_decisions_match_the_decision_table() {
     let a = active(10, &[0, 1]);
     let s = open(S, &[0, 1]);
     let alone = |answer| answers([(1, answer)]);
@@ -123,7 +123,7 @@ fn one_replica_of_each_open_segment_has_to_answer() {
 }
 
 #[test]
-fn a_copy_that_lacks_what_another_knows_to_be_committed_does_not_count() {
+fn a_replica_missing_committed_records_is_excluded_as_damaged() {
     // A replica that lost acknowledged records must not set the failover's end.
     let a = active(10, &[0, 1, 2]);
     let damaged = answers([(0, holds(13, 13)), (1, holds(16, 15)), (2, holds(17, 11))]);
@@ -144,7 +144,7 @@ fn a_copy_that_lacks_what_another_knows_to_be_committed_does_not_count() {
 }
 
 #[test]
-fn copies_that_contradict_each_other_decide_nothing() {
+fn contradictory_replicas_leave_the_failover_undecided() {
     let a = active(10, &[0, 1]);
     let s = open(S, &[0, 1]);
     for other in [(16, 18), (15, 14), (9, 12)] {
@@ -308,7 +308,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(500, 10_000)))]
 
     #[test]
-    fn nothing_acknowledged_is_lost_and_every_sealed_segment_is_whole(past in pasts()) {
+    fn failover_keeps_acknowledged_records_and_seals_complete_segments(past in pasts()) {
         let answered = |copies: &[Option<u64>]| {
             (0..4).any(|b| copies[b].is_some() && past.answers[b])
         };

@@ -261,7 +261,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(20, 200)))]
 
     #[test]
-    fn every_state_is_valid_and_every_step_is_by_the_rules(
+    fn invariants_hold_after_any_command_sequence(
         draws in prop::collection::vec(any::<Draw>(), 1..250),
     ) {
         let mut history = History::new();
@@ -273,7 +273,7 @@ proptest! {
     }
 
     #[test]
-    fn a_state_that_was_restored_goes_on_as_the_one_it_was_taken_of(
+    fn a_restored_snapshot_applies_commands_like_the_original(
         draws in prop::collection::vec(any::<Draw>(), 1..120),
         at in 0_usize..120,
     ) {

@@ -82,7 +82,7 @@ async fn roll(log: &Log, from: u64, end: u64) {
 }
 
 #[test]
-fn what_was_answered_is_there_after_a_restart_of_any_kind() {
+fn acknowledged_commands_survive_a_restart_or_power_loss() {
     block_on(async {
         for clean in [true, false] {
             let fs = InMemoryFileSystem::new(1);
@@ -106,7 +106,7 @@ fn what_was_answered_is_there_after_a_restart_of_any_kind() {
 }
 
 #[test]
-fn a_crash_after_any_operation_of_a_start_or_a_submission_loses_nothing_answered() {
+fn a_crash_during_startup_or_submit_loses_no_acknowledged_command() {
     let ids = |log: &Log| log.state().next_producer_id();
     for at in sq_sim::test_sample(5, (0..400).step_by(3)) {
         let fs = InMemoryFileSystem::new(at);
@@ -138,7 +138,7 @@ fn a_crash_after_any_operation_of_a_start_or_a_submission_loses_nothing_answered
 }
 
 #[test]
-fn a_refusal_is_the_guards_own() {
+fn submit_returns_the_state_machines_refusal() {
     block_on(async {
         let log = begin(&InMemoryFileSystem::new(1)).await;
         let abandon = Command::AbandonSegment {
@@ -154,7 +154,7 @@ fn a_refusal_is_the_guards_own() {
 }
 
 #[test]
-fn a_change_is_seen_before_its_submission_is_answered() {
+fn watchers_see_a_change_before_submit_returns() {
     block_on(async {
         let log = begin(&InMemoryFileSystem::new(1)).await;
         let mut seen = log.watch();
@@ -202,7 +202,7 @@ fn many_submissions_at_once_are_all_answered() {
 }
 
 #[test]
-fn a_log_whose_disk_failed_runs_again_once_it_is_well() {
+fn a_log_resumes_after_its_disk_recovers() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let log = begin(&fs).await;
@@ -235,7 +235,7 @@ fn a_log_whose_disk_failed_runs_again_once_it_is_well() {
 }
 
 #[test]
-fn an_only_voters_log_is_read_without_room_on_the_disk_and_runs_once_there_is_some() {
+fn a_single_voter_is_readable_on_a_full_disk_and_resumes_later() {
     // A start rewrites the vote. If that were required on a full disk, nothing could be read or deleted.
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
@@ -267,7 +267,7 @@ fn an_only_voters_log_is_read_without_room_on_the_disk_and_runs_once_there_is_so
 }
 
 #[test]
-fn a_full_disk_stops_no_log_that_has_a_reserve() {
+fn the_reserve_keeps_the_log_writable_on_a_full_disk() {
     // If other data fills the disk, the reserve must be released for metadata too, so that a topic can be deleted.
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
@@ -300,7 +300,7 @@ fn a_full_disk_stops_no_log_that_has_a_reserve() {
 }
 
 #[test]
-fn a_log_that_was_only_read_holds_its_files_no_longer_once_shut_down() {
+fn shutdown_before_the_background_start_releases_the_files() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let log = begin(&fs).await;
@@ -319,7 +319,7 @@ fn a_log_that_was_only_read_holds_its_files_no_longer_once_shut_down() {
 }
 
 #[test]
-fn a_log_that_was_shut_down_takes_nothing() {
+fn submit_fails_after_shutdown() {
     block_on(async {
         let log = begin(&InMemoryFileSystem::new(1)).await;
         log.shut_down().await;
@@ -330,7 +330,7 @@ fn a_log_that_was_shut_down_takes_nothing() {
 }
 
 #[test]
-fn a_commit_delay_is_what_a_submission_takes_longer() {
+fn commit_delay_adds_to_each_submissions_latency() {
     block_on(async {
         let fs = Arc::new(InMemoryFileSystem::new(1));
         let mut config = config(1);
@@ -349,7 +349,7 @@ fn a_commit_delay_is_what_a_submission_takes_longer() {
 }
 
 #[test]
-fn a_damaged_log_does_not_start_and_says_why() {
+fn a_damaged_log_fails_startup_with_its_path() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let log = begin(&fs).await;
@@ -375,7 +375,7 @@ fn a_damaged_log_does_not_start_and_says_why() {
 }
 
 #[test]
-fn a_log_of_which_only_the_vote_is_left_does_not_begin_anew() {
+fn a_vote_without_its_log_fails_startup() {
     // If it were taken for a new node, the start would wait forever for a leader.
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
@@ -394,7 +394,7 @@ fn a_log_of_which_only_the_vote_is_left_does_not_begin_anew() {
 }
 
 #[test]
-fn the_same_start_twice_does_the_same_operations() {
+fn file_operations_are_deterministic() {
     let trace = || {
         let fs = InMemoryFileSystem::new(1);
         block_on(async {

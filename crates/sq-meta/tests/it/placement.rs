@@ -27,7 +27,7 @@ fn failing(ids: &[u32]) -> BTreeSet<BrokerId> {
 }
 
 #[test]
-fn the_same_state_gives_the_same_places() {
+fn placement_is_deterministic() {
     let meta = cluster(7, 0);
     let place = || {
         let mut placer = Placer::new(&meta, &failing(&[]));
@@ -59,7 +59,7 @@ fn segments_and_leaders_are_spread_evenly() {
 }
 
 #[test]
-fn an_idle_broker_comes_first() {
+fn an_idle_broker_is_preferred() {
     let mut meta = cluster(3, 0);
     let busy = vec![NewPartition::empty(BrokerId(0), segment(1, &[0, 1]))];
     meta.apply(&Command::CreateTopic(new_topic(1, "orders", busy)))
@@ -76,7 +76,7 @@ fn an_idle_broker_comes_first() {
 }
 
 #[test]
-fn failing_brokers_get_nothing_and_a_smaller_set_is_taken() {
+fn unhealthy_brokers_are_skipped_even_if_the_replica_set_shrinks() {
     let meta = cluster(4, 0);
     let id = SegmentId(1);
     let leader = BrokerId(0);
@@ -104,7 +104,7 @@ fn failing_brokers_get_nothing_and_a_smaller_set_is_taken() {
 }
 
 #[test]
-fn replicas_are_in_as_many_racks_as_there_are() {
+fn replicas_are_spread_across_racks() {
     let meta = cluster(6, 3);
     let mut placer = Placer::new(&meta, &failing(&[]));
     for n in 0..40 {

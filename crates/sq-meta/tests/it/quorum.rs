@@ -195,7 +195,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_commit_reaches_the_others_at_once() {
+fn a_commit_reaches_followers_before_the_next_heartbeat() {
     // Waiting for the next heartbeat would add half a second to a roll whose commits take two milliseconds.
     block_on(async {
         let cluster = Cluster::new(1).await;
@@ -211,7 +211,7 @@ fn a_commit_reaches_the_others_at_once() {
 }
 
 #[test]
-fn only_the_leader_takes_commands_and_the_others_name_it() {
+fn followers_refuse_commands_and_name_the_leader() {
     block_on(async {
         let cluster = Cluster::new(2).await;
         let leader = cluster.leader().await;
@@ -229,7 +229,7 @@ fn only_the_leader_takes_commands_and_the_others_name_it() {
 }
 
 #[test]
-fn who_is_cut_off_commits_nothing_and_learns_what_the_others_did() {
+fn an_isolated_leader_commits_nothing_and_catches_up_later() {
     block_on(async {
         let cluster = Cluster::new(3).await;
         let given = cluster.allocate().await;
@@ -250,7 +250,7 @@ fn who_is_cut_off_commits_nothing_and_learns_what_the_others_did() {
 }
 
 #[test]
-fn one_that_was_away_for_long_comes_back_by_a_snapshot() {
+fn a_lagging_follower_catches_up_from_a_snapshot() {
     block_on(async {
         let mut cluster = Cluster::new(4).await;
         cluster.allocate().await;

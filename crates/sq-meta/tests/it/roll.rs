@@ -5,7 +5,7 @@ use sq_meta::{Applied, BrokerId, Command, Refusal, SegmentId};
 use crate::support::{Cluster, ends, segment};
 
 #[test]
-fn a_roll_goes_on_where_the_segment_ended() {
+fn a_seal_starts_the_successor_at_its_end_and_is_idempotent() {
     let mut cluster = Cluster::new();
     cluster.must(&cluster.prepare(2, &[0, 2]));
     let seal = cluster.seal(10, 2);
@@ -36,7 +36,7 @@ fn a_roll_goes_on_where_the_segment_ended() {
 }
 
 #[test]
-fn a_second_successor_is_answered_with_the_first() {
+fn a_second_prepare_returns_the_first_successor() {
     let mut cluster = Cluster::new();
     let Applied::Prepared { successor, .. } = cluster.must(&cluster.prepare(2, &[0, 2])) else {
         panic!("not prepared")
@@ -52,7 +52,7 @@ fn a_second_successor_is_answered_with_the_first() {
 }
 
 #[test]
-fn a_prepare_that_comes_late_brings_no_abandoned_segment_back() {
+fn a_late_prepare_does_not_revive_an_abandoned_segment() {
     // A duplicate prepare arrives after its segment was written to and abandoned. Reviving it would let a failover
     // count its stale frames.
     let mut cluster = Cluster::new();
@@ -74,7 +74,7 @@ fn a_prepare_that_comes_late_brings_no_abandoned_segment_back() {
 }
 
 #[test]
-fn a_seal_names_its_successor() {
+fn a_seal_requires_its_successor_to_be_prepared() {
     let mut cluster = Cluster::new();
     let early = cluster.seal(5, 2);
     assert_eq!(
@@ -89,7 +89,7 @@ fn a_seal_names_its_successor() {
 }
 
 #[test]
-fn a_seal_whose_answer_was_lost_can_be_repeated_although_retention_took_the_segment() {
+fn a_seal_can_be_retried_after_retention_dropped_the_segment() {
     let mut cluster = Cluster::new();
     cluster.must(&cluster.prepare(2, &[0, 2]));
     let seal = cluster.seal(10, 2);
@@ -138,7 +138,7 @@ fn a_deposed_leader_can_neither_prepare_seal_abandon_nor_drop() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_roll_commands_are_refused() {
     let mut cluster = Cluster::new();
     let refusals = [
         (
@@ -188,7 +188,7 @@ fn what_makes_no_sense_is_refused() {
 }
 
 #[test]
-fn a_segment_that_holds_nothing_may_end() {
+fn an_empty_segment_can_be_sealed() {
     // A replica failed before the first record was committed.
     let mut cluster = Cluster::new();
     cluster.must(&cluster.prepare(2, &[0, 2]));
@@ -224,7 +224,7 @@ fn retention_drops_whole_sealed_segments() {
 }
 
 #[test]
-fn one_broker_alone_resumes_its_segments_and_no_other_does() {
+fn only_a_sole_replica_can_resume_its_open_segments() {
     let mut cluster = Cluster::new();
     assert!(
         !cluster.state().resumable_by(BrokerId(0)),

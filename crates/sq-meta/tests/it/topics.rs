@@ -15,7 +15,7 @@ fn one_partition(id: u64) -> Vec<NewPartition> {
 }
 
 #[test]
-fn a_topic_is_there_by_name_and_by_id_until_it_is_deleted() {
+fn create_and_delete_are_idempotent_and_reserve_the_name() {
     let mut cluster = Cluster::new();
     let name = TopicName::new("orders").unwrap();
     let topic = cluster.meta.topic_named(&name).unwrap();
@@ -71,7 +71,7 @@ fn a_name_is_free_once_every_broker_has_forgotten_the_topic() {
 }
 
 #[test]
-fn a_topic_that_makes_no_sense_is_refused() {
+fn an_invalid_topic_is_refused() {
     let mut cluster = Cluster::new();
     let create = |n, name: &str, partitions| Command::CreateTopic(new_topic(n, name, partitions));
     assert_eq!(
@@ -95,7 +95,7 @@ fn a_topic_that_makes_no_sense_is_refused() {
 }
 
 #[test]
-fn a_log_that_is_older_than_its_metadata_is_taken_over() {
+fn a_topic_can_adopt_existing_contiguous_segments() {
     let before = |id, base, end| SealedBefore {
         segment: segment(id, &[0]),
         base,
@@ -158,7 +158,7 @@ fn a_log_that_is_older_than_its_metadata_is_taken_over() {
 }
 
 #[test]
-fn a_broker_says_where_it_is() {
+fn registration_updates_and_validates_the_broker_address() {
     let mut cluster = Cluster::without_topic();
     let revision = cluster.meta.revision();
     cluster.must(&Command::RegisterBroker(broker(2)));
@@ -203,7 +203,7 @@ fn no_producer_id_is_given_twice() {
 }
 
 #[test]
-fn a_partition_that_is_not_there_is_named() {
+fn an_unknown_partition_is_refused() {
     let mut cluster = Cluster::new();
     cluster.partition.partition = 1;
     let unknown = Err(Refusal::UnknownPartition(cluster.partition));

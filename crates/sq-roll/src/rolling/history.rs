@@ -228,7 +228,7 @@ mod tests {
     use crate::Trigger;
 
     #[test]
-    fn the_median_is_of_the_last_gaps() {
+    fn the_median_covers_only_recent_gaps() {
         let mut gaps = Gaps::default();
         assert_eq!(gaps.median(), None);
         for ms in 0..1_000 {
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_records_are_kept_as_are_wanted() {
+    fn the_history_keeps_the_configured_number_of_records() {
         // Regression: a limit of zero kept one record.
         for most in [0, 1, 3] {
             let node = Node::new(Arc::new(VirtualClock::new()), 1);

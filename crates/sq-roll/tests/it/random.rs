@@ -119,7 +119,7 @@ proptest! {
 
     /// With a tick at each deadline and every request answered, an append always gets through.
     #[test]
-    fn answers_always_lead_on(
+    fn an_append_succeeds_once_every_request_is_answered(
         steps in prop::collection::vec((event(), 0..3_000u64), 1..60)
     ) {
         let mut leader = Leader::new(limits());
@@ -138,7 +138,7 @@ proptest! {
 
     /// A tick at the deadline acts or moves the deadline, so the caller never spins.
     #[test]
-    fn a_deadline_is_never_in_vain(
+    fn a_tick_at_the_deadline_acts_or_moves_the_deadline(
         steps in prop::collection::vec((event(), 0..3_000u64), 1..60)
     ) {
         let mut leader = Leader::new(Limits { idle_after: ms(2_500), ..limits().with_age(ms(10_000)) });
@@ -156,7 +156,7 @@ proptest! {
 }
 
 #[test]
-fn the_answers_above_can_be_wrong() {
+fn a_successor_that_is_never_ready_causes_backpressure() {
     // A successor that is never ready: the hard limit is met.
     let mut leader = Leader::new(limits());
     let refused = (0..12).filter(|_| leader.append(100).is_err()).count();

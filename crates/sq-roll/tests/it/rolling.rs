@@ -10,7 +10,7 @@ use sq_roll::{
 use crate::support::{EPOCH, FIRST, Leader, limits, ms, switched, ticket};
 
 #[test]
-fn a_roll_that_is_ready_in_time_costs_an_append_nothing() {
+fn a_ready_successor_lets_an_append_switch_without_waiting() {
     let mut leader = Leader::new(limits());
     for offset in 0..8 {
         assert_eq!(leader.append(100), Ok((1, offset)));
@@ -63,7 +63,7 @@ fn the_seal_follows_once_the_old_segment_is_committed_to_its_end() {
 
 /// An age-based roll during a size-based preparation must not create a second successor.
 #[test]
-fn whatever_asks_for_a_roll_meanwhile_there_is_one_successor() {
+fn concurrent_roll_triggers_share_one_successor() {
     let orders = permutations(&["size", "time", "manual", "complete", "complete"]);
     assert_eq!(orders.len(), 120);
     for order in orders {
@@ -166,7 +166,7 @@ fn a_second_failure_of_the_old_segment_leaves_the_new_one_alone() {
 
 /// The old segment's response must not also complete an append that was rewritten on the successor.
 #[test]
-fn what_was_issued_again_is_acknowledged_once_and_by_the_successor() {
+fn reissued_appends_are_acknowledged_only_by_the_successor() {
     let mut leader = Leader::new(limits());
     for _ in 0..9 {
         leader.append(100).unwrap();
@@ -186,7 +186,7 @@ fn what_was_issued_again_is_acknowledged_once_and_by_the_successor() {
 
 /// After a preparation fails on a full disk, appends must not each trigger a retry.
 #[test]
-fn a_full_disk_costs_one_try_a_pause_and_no_append() {
+fn a_failed_preparation_is_retried_after_a_backoff_not_per_append() {
     let mut leader = Leader::new(limits());
     leader.append(900).unwrap();
     assert_eq!(leader.requests().len(), 1);
@@ -221,7 +221,7 @@ fn a_full_disk_costs_one_try_a_pause_and_no_append() {
 }
 
 #[test]
-fn pauses_double_up_to_the_longest() {
+fn backoff_doubles_up_to_the_maximum() {
     let mut leader = Leader::new(limits());
     leader.append(950).unwrap();
     let mut pauses = Vec::new();
@@ -237,7 +237,7 @@ fn pauses_double_up_to_the_longest() {
 }
 
 #[test]
-fn a_success_makes_the_next_pause_short_again() {
+fn a_success_resets_the_backoff() {
     let mut leader = Leader::new(limits());
     leader.append(950).unwrap();
     for _ in 0..3 {
@@ -254,7 +254,7 @@ fn a_success_makes_the_next_pause_short_again() {
 }
 
 #[test]
-fn after_an_abandonment_there_is_a_pause_too() {
+fn an_abandonment_is_followed_by_a_backoff() {
     let mut leader = Leader::new(limits());
     leader.append(950).unwrap();
     leader.fail(PrepareFailure::Final);
@@ -273,7 +273,7 @@ fn after_an_abandonment_there_is_a_pause_too() {
 }
 
 #[test]
-fn a_request_without_an_answer_is_repeated_word_for_word() {
+fn an_unanswered_request_is_retried_unchanged() {
     let mut leader = Leader::new(limits());
     let first = leader.on(Event::Append {
         bytes: 900,
@@ -291,7 +291,7 @@ fn a_request_without_an_answer_is_repeated_word_for_word() {
 }
 
 #[test]
-fn answers_to_others_are_ignored() {
+fn responses_for_other_segments_or_epochs_are_ignored() {
     let mut leader = Leader::new(limits());
     leader.append(900).unwrap();
     let before = leader.roll.clone();
@@ -315,7 +315,7 @@ fn answers_to_others_are_ignored() {
 }
 
 #[test]
-fn a_late_successor_is_met_by_a_bounded_overrun_and_then_by_backpressure() {
+fn a_late_successor_causes_bounded_overrun_then_backpressure() {
     let mut leader = Leader::new(limits());
     for offset in 0..10 {
         leader.append(100).unwrap();
@@ -339,7 +339,7 @@ fn a_late_successor_is_met_by_a_bounded_overrun_and_then_by_backpressure() {
 
 /// A switch without an append must also resume rejected appends.
 #[test]
-fn whatever_switches_lets_refused_appends_try_again() {
+fn a_switch_without_an_append_resumes_refused_appends() {
     for failed in [false, true] {
         let mut leader = Leader::new(limits());
         for _ in 0..11 {
@@ -453,7 +453,7 @@ fn a_successor_that_cannot_be_ready_is_abandoned_before_another_is_asked_for() {
 }
 
 #[test]
-fn a_replica_lost_before_the_old_segment_is_whole_takes_the_switch_back() {
+fn losing_a_replica_before_the_old_segment_commits_undoes_the_switch() {
     let mut leader = switched(9);
     leader.durable(2, 11);
     let reopen = Action::Reopen {
@@ -513,7 +513,7 @@ fn a_replica_lost_after_the_seal_was_asked_for_changes_nothing() {
 }
 
 #[test]
-fn both_segments_losing_a_replica_leave_by_the_old_one() {
+fn a_replica_lost_on_the_new_segment_rolls_after_the_pending_seal() {
     let mut leader = switched(10);
     leader.replica_failed(2);
     assert_eq!(
@@ -562,7 +562,7 @@ fn a_deposed_leader_writes_nothing_and_removes_what_it_prepared() {
 }
 
 #[test]
-fn a_deleted_partition_lets_go_of_everybody() {
+fn deletion_discards_the_successor_and_fails_waiting_appends() {
     let mut leader = Leader::new(limits());
     leader.append(900).unwrap();
     leader.append(1000).unwrap_err();
@@ -575,7 +575,7 @@ fn a_deleted_partition_lets_go_of_everybody() {
 
 /// Age must ignore record timestamps. Otherwise replayed data rolls on every batch, and future data never rolls.
 #[test]
-fn only_elapsed_time_makes_a_segment_old() {
+fn segment_age_follows_elapsed_time_and_never_decreases() {
     let mut leader = Leader::new(Limits::bytes(1 << 30).with_age(ms(10_000)));
     for _ in 0..999 {
         leader.append(100).unwrap();
@@ -603,7 +603,7 @@ fn only_elapsed_time_makes_a_segment_old() {
 }
 
 #[test]
-fn an_idle_segment_prepares_nothing_for_its_age() {
+fn an_idle_segment_requests_no_successor_by_age() {
     let mut leader = Leader::new(limits().with_age(ms(10_000)));
     leader.append(1).unwrap();
     assert_eq!(leader.roll.deadline(), None);
@@ -621,7 +621,7 @@ fn an_idle_segment_prepares_nothing_for_its_age() {
 }
 
 #[test]
-fn a_segment_in_use_is_prepared_for_before_its_age() {
+fn a_busy_segment_requests_a_successor_before_its_age_limit() {
     let mut leader = Leader::new(limits().with_age(ms(10_000)));
     leader.append(1).unwrap();
     leader.after(
@@ -645,7 +645,7 @@ fn a_segment_in_use_is_prepared_for_before_its_age() {
 
 /// If a header aged an empty segment, the deadline would stay at its soft mark and the caller would spin.
 #[test]
-fn an_empty_segment_does_not_grow_old() {
+fn an_empty_segment_does_not_age() {
     let limits = Limits {
         soft_age: ms(9_000),
         cap_age: ms(10_000),
@@ -661,7 +661,7 @@ fn an_empty_segment_does_not_grow_old() {
 }
 
 #[test]
-fn a_seal_needs_no_write_and_an_empty_segment_no_seal() {
+fn a_seal_request_rolls_without_an_append_unless_the_segment_is_empty() {
     let mut leader = Leader::new(limits());
     assert_eq!(leader.on(Event::SealRequested), []);
     leader.append(1).unwrap();
@@ -693,7 +693,7 @@ fn a_restart_between_switch_and_seal_asks_for_the_seal_again() {
 }
 
 #[test]
-fn what_was_there_at_a_restart_counts_as_acknowledged() {
+fn recovered_records_count_as_committed() {
     let start = Start {
         bytes: 300,
         next: 3,
@@ -712,7 +712,7 @@ fn what_was_there_at_a_restart_counts_as_acknowledged() {
 }
 
 #[test]
-fn a_restart_takes_up_the_successor_that_was_prepared() {
+fn a_restart_reuses_the_prepared_successor() {
     let start = Start {
         bytes: 950,
         next: 10,

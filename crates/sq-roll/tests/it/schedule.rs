@@ -9,7 +9,7 @@ use sq_roll::Preparations;
 use crate::support::ms;
 
 #[test]
-fn the_most_urgent_of_those_that_wait_begins_next() {
+fn the_most_urgent_waiting_preparation_starts_next() {
     let mut preparations = Preparations::new(2);
     assert!(preparations.ask("a", ms(1)));
     assert!(preparations.ask("b", ms(1)));
@@ -29,7 +29,7 @@ fn the_most_urgent_of_those_that_wait_begins_next() {
 proptest! {
     /// The limit always holds, the earliest deadline starts next, and every request eventually runs.
     #[test]
-    fn no_more_run_than_may_and_everybody_gets_a_turn(
+    fn preparations_respect_the_limit_and_start_in_deadline_order(
         limit in 0..5usize,
         steps in prop::collection::vec((0..12u8, prop::option::of(0..100u64)), 1..200)
     ) {

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded_and_the_oldest_goes_first() {
+    fn pool_is_bounded_and_evicts_the_oldest_buffer() {
         let mut kept = kept(&[]);
         let mut keep = |len| -> Vec<usize> {
             let freed = kept.keep(vec![0; len], 10);
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_buffer_that_was_used_shows_nothing_of_that() {
+    fn reused_buffer_exposes_no_stale_bytes() {
         let mut first = Buffer::with_room(LEAST_LEN).unwrap();
         first.room().fill(7);
         let all = first.into_bytes(LEAST_LEN);

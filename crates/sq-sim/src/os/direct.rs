@@ -291,7 +291,7 @@ mod tests {
 
     /// A silent fallback to buffered writes would only show in timings.
     #[test]
-    fn what_ends_with_a_page_is_written_directly_whatever_the_file_is_called() {
+    fn page_aligned_end_uses_direct_io_even_after_a_rename() {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (dir.path().join("a"), dir.path().join("b"));
         let file = calls::open(&old, OFlags::RDWR | OFlags::CREATE).unwrap();
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_longer_than_there_is_room_for_is_written_piece_by_piece() {
+    fn write_larger_than_the_buffer_is_split_into_chunks() {
         let dir = tempfile::tempdir().unwrap();
         let file = calls::open(&dir.path().join("a"), OFlags::RDWR | OFlags::CREATE).unwrap();
         calls::write(&file, 0, &of(9, 100)).unwrap();
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_failed_write_has_left_of_a_page_is_not_remembered() {
+    fn failed_write_clears_the_cached_last_page() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         let file = calls::open(&path, OFlags::RDWR | OFlags::CREATE).unwrap();
@@ -360,7 +360,7 @@ mod tests {
     /// Regression: the first write to a prepared file reopened it and read back its first page, which delayed the
     /// crossing record.
     #[test]
-    fn a_write_that_is_expected_finds_its_page_known() {
+    fn write_hint_avoids_reading_back_the_first_page() {
         let dir = tempfile::tempdir().unwrap();
         let file = calls::open(&dir.path().join("a"), OFlags::RDWR | OFlags::CREATE).unwrap();
         let expecting = |offset: u64, before: usize| {
@@ -404,7 +404,7 @@ mod tests {
 
     /// Regression: 10,000 partitions, each written once, held 20,000 descriptors, above many systems' default limit.
     #[test]
-    fn no_more_stay_open_than_that_and_what_is_used_stays() {
+    fn open_descriptors_are_bounded_and_busy_ones_stay_open() {
         let mut ring = Ring::new(3);
         let busy = open();
         ring.admit(&busy.0);
@@ -433,7 +433,7 @@ mod tests {
 
     /// If recently used slots were always skipped, the ring would grow without bound while all files stay busy.
     #[test]
-    fn where_all_were_used_lately_the_first_of_them_goes() {
+    fn oldest_descriptor_is_evicted_when_all_were_recently_used() {
         let mut ring = Ring::new(3);
         let mut busy: Vec<Direct> = Vec::new();
         for _ in 0..10 {
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_whose_descriptor_was_closed_is_written_to_as_before() {
+    fn write_reopens_an_evicted_descriptor() {
         let dir = tempfile::tempdir().unwrap();
         let file = calls::open(&dir.path().join("a"), OFlags::RDWR | OFlags::CREATE).unwrap();
         let direct = Direct::default();

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_as_there_are_huge_pages_have_one_and_the_others_have_room_too() {
+    fn huge_page_buffers_are_capped_and_the_rest_fall_back() {
         let lengths = [1, PAGE, HUGE, HUGE + 1, 8 * HUGE];
         let mut rooms: Vec<_> = lengths
             .iter()

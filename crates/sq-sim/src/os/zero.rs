@@ -110,7 +110,7 @@ mod tests {
 
     /// Zeros are written from buffers that other writes have used.
     #[test]
-    fn zeros_show_nothing_of_what_was_written_before() {
+    fn zero_fill_writes_no_stale_buffer_bytes() {
         let dir = tempfile::tempdir().unwrap();
         let fd = calls::open(&dir.path().join("a"), OFlags::RDWR | OFlags::CREATE).unwrap();
         let direct = Direct::default();

@@ -40,7 +40,7 @@ fn a_create_is_dropped_before_and_after_its_effect() {
 }
 
 #[test]
-fn a_lock_that_its_caller_never_got_is_free() {
+fn cancelled_lock_call_releases_the_lock() {
     let seen = dropped_everywhere(&async |fs| {
         fs.lock(p("/l")).await.unwrap();
     });
@@ -73,7 +73,7 @@ fn a_durable_write_is_dropped_between_its_write_and_its_sync() {
 }
 
 #[test]
-fn every_operation_gives_way_before_and_after_its_effect() {
+fn every_operation_yields_before_and_after_its_effect() {
     let seen = dropped_everywhere(&async |fs| {
         fs.create_dir_all(p("/d")).await.unwrap();
         let file = fs.open(p("/a")).await.unwrap();

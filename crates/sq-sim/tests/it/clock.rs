@@ -67,7 +67,7 @@ fn steps_from_deadline_to_deadline() {
 }
 
 #[test]
-fn the_wall_clock_jumps_back_alone() {
+fn wall_clock_jump_does_not_move_the_monotonic_clock() {
     let clock = VirtualClock::new();
     let start = clock.now();
     clock.set_wall_ms(1_000_000);
@@ -80,7 +80,7 @@ fn the_wall_clock_jumps_back_alone() {
 }
 
 #[test]
-fn a_sleep_of_nothing_ends_at_once() {
+fn zero_duration_sleep_completes_immediately() {
     block_on(async {
         let sleep = poll_n_then_drop(VirtualClock::new().sleep(Duration::ZERO), 1).await;
         assert!(sleep.is_some());

@@ -33,7 +33,7 @@ fn a_short_write_leaves_a_prefix() {
 }
 
 #[test]
-fn space_is_taken_by_new_bytes_only_and_given_back() {
+fn only_new_bytes_use_space_and_deletion_frees_it() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let file = durable_file(&fs, "/a", b"12345").await;
@@ -63,7 +63,7 @@ fn space_is_taken_by_new_bytes_only_and_given_back() {
 }
 
 #[test]
-fn an_allocation_that_fails_may_keep_what_it_got() {
+fn failed_allocation_may_keep_partial_space() {
     // ext4 keeps a partial allocation, which leaves the disk full until that file is deleted.
     let mut left = Vec::new();
     for seed in 0..40 {
@@ -86,7 +86,7 @@ fn an_allocation_that_fails_may_keep_what_it_got() {
 }
 
 #[test]
-fn a_removal_that_is_undone_takes_its_space_back() {
+fn deletion_undone_by_power_loss_uses_space_again() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         durable_file(&fs, "/a", b"12345").await;
@@ -118,7 +118,7 @@ fn bytes_that_are_lost_take_no_space() {
 }
 
 #[test]
-fn allocation_takes_space_that_writes_need_no_more() {
+fn writes_to_a_preallocated_range_need_no_more_space() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let file = fs.create_new(p("/a")).await.unwrap();
@@ -224,7 +224,7 @@ fn a_read_can_be_wrong_by_one_bit() {
 
 /// Models a valid frame written in the place of another.
 #[test]
-fn a_write_can_land_elsewhere() {
+fn a_write_can_be_misdirected() {
     let fs = InMemoryFileSystem::new(1);
     block_on(async {
         let file = durable_file(&fs, "/a", b"aaaaaa").await;
@@ -255,7 +255,7 @@ fn a_write_can_land_elsewhere() {
 }
 
 #[test]
-fn a_write_can_be_dropped_without_a_word() {
+fn a_write_can_be_dropped_silently() {
     let fs = InMemoryFileSystem::new(1);
     block_on(async {
         let file = durable_file(&fs, "/a", b"old").await;
@@ -287,7 +287,7 @@ fn a_failure_may_come_after_the_effect() {
 }
 
 #[test]
-fn faults_find_their_operations() {
+fn faults_fire_only_on_matching_operations() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let wal = durable_file(&fs, "/d/a.wal", b"").await;

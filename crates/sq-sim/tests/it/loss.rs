@@ -84,7 +84,7 @@ fn a_sector_may_hold_an_earlier_of_several_writes() {
 /// Frames share sectors, so durable bytes beside a later write must survive, as must bytes rewritten with the same
 /// value.
 #[test]
-fn durable_bytes_beside_new_ones_and_rewritten_ones_stay() {
+fn power_loss_keeps_adjacent_and_identically_rewritten_bytes() {
     let old: Vec<u8> = (0..100).collect();
     let mut new = old[40..60].to_vec();
     new[10..].fill(200);
@@ -99,7 +99,7 @@ fn durable_bytes_beside_new_ones_and_rewritten_ones_stay() {
 }
 
 #[test]
-fn a_run_of_sectors_meets_one_fate() {
+fn consecutive_sectors_can_share_a_power_loss_outcome() {
     let old = vec![b'o'; 64 * SECTOR];
     let new = vec![b'n'; 64 * SECTOR];
     let fates = ContentFate::Sectors(vec![SectorFate::Old, SectorFate::New]);
@@ -120,7 +120,7 @@ fn a_run_of_sectors_meets_one_fate() {
 
 /// Length and content reach the disk independently.
 #[test]
-fn length_and_content_are_resolved_apart() {
+fn length_and_content_survive_power_loss_independently() {
     let grown = |content, length| after(1, b"12", 2, b"345", loss(content, length));
     assert_eq!(grown(ContentFate::Old, LengthFate::New), b"12\0\0\0");
     assert_eq!(grown(ContentFate::New, LengthFate::Old), b"12");
@@ -133,7 +133,7 @@ fn length_and_content_are_resolved_apart() {
 }
 
 #[test]
-fn a_cut_that_was_not_synced_may_not_have_happened() {
+fn unsynced_truncation_may_be_undone_by_power_loss() {
     let cut_and_grown = |length| {
         let fs = InMemoryFileSystem::new(1);
         block_on(async {
@@ -149,7 +149,7 @@ fn a_cut_that_was_not_synced_may_not_have_happened() {
 }
 
 #[test]
-fn bytes_that_were_cut_off_are_at_risk_no_more() {
+fn power_loss_does_not_corrupt_a_truncated_range() {
     let fs = InMemoryFileSystem::new(1);
     block_on(async {
         let file = durable_file(&fs, "/a", b"").await;
@@ -162,7 +162,7 @@ fn bytes_that_were_cut_off_are_at_risk_no_more() {
 }
 
 #[test]
-fn a_prefix_is_what_was_written_up_to_a_moment() {
+fn keep_prefix_retains_a_prefix_of_the_write_history() {
     let seen: BTreeSet<Vec<u8>> = (0..300)
         .map(|seed| {
             let fs = InMemoryFileSystem::new(seed);
@@ -182,7 +182,7 @@ fn a_prefix_is_what_was_written_up_to_a_moment() {
 
 /// Models two appended pages that reach the disk out of order.
 #[test]
-fn a_test_can_say_which_bytes_survive() {
+fn surviving_byte_ranges_can_be_specified() {
     let second_page = std::iter::once(4096..9000).collect();
     let left = after(
         1,
@@ -196,7 +196,7 @@ fn a_test_can_say_which_bytes_survive() {
 
 /// Recovery tests need the case in which the old segment's tail is lost and the new segment's bytes survive.
 #[test]
-fn files_meet_their_fates_independently() {
+fn files_survive_power_loss_independently() {
     let run = |seed, keep: Keep| {
         let fs = InMemoryFileSystem::new(seed);
         block_on(async {
@@ -220,7 +220,7 @@ fn files_meet_their_fates_independently() {
 }
 
 #[test]
-fn a_file_can_have_a_fate_of_its_own() {
+fn power_loss_outcome_can_be_set_per_file() {
     let fs = InMemoryFileSystem::new(1);
     block_on(async {
         for path in ["/d/old", "/d/new"] {
@@ -242,7 +242,7 @@ fn a_file_can_have_a_fate_of_its_own() {
 }
 
 #[test]
-fn names_can_be_gone_through_exhaustively() {
+fn unsynced_directory_entry_outcomes_can_be_enumerated() {
     let left = |bits| {
         let fs = InMemoryFileSystem::new(1);
         block_on(async {
@@ -277,7 +277,7 @@ fn closing_a_file_makes_nothing_durable() {
 }
 
 #[test]
-fn a_process_crash_keeps_the_page_cache_until_the_power_goes_too() {
+fn process_crash_keeps_the_page_cache_until_power_loss() {
     let fs = InMemoryFileSystem::new(1);
     block_on(async {
         let file = durable_file(&fs, "/a", b"old").await;

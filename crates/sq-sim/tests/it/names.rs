@@ -73,7 +73,7 @@ fn unsynced_names_are_kept_and_lost_independently() {
 }
 
 #[test]
-fn a_change_needs_those_it_builds_on() {
+fn rename_survives_only_with_the_changes_it_depends_on() {
     let seen = outcomes(&async |fs| {
         fs.create_new(p("/a")).await.unwrap();
         fs.rename(p("/a"), p("/b")).await.unwrap();
@@ -87,7 +87,7 @@ fn a_change_needs_those_it_builds_on() {
 }
 
 #[test]
-fn a_file_goes_with_its_unsynced_directory() {
+fn file_can_be_lost_with_its_unsynced_directory() {
     let seen = outcomes(&async |fs| {
         fs.create_dir_all(p("/d")).await.unwrap();
         fs.create_new(p("/d/a")).await.unwrap();
@@ -131,7 +131,7 @@ fn a_rename_across_directories_never_loses_a_durable_file() {
 }
 
 #[test]
-fn a_file_put_there_by_hand_is_durable_whatever_was_there() {
+fn write_file_and_delete_file_helpers_survive_power_loss() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         fs.create_new(p("/a")).await.unwrap();

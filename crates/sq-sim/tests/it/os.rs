@@ -59,7 +59,7 @@ fn a_read_allocates_no_more_than_the_file_holds() {
 }
 
 #[test]
-fn zeroes_whole_pages_and_ragged_edges() {
+fn zero_range_handles_whole_pages_and_unaligned_edges() {
     for fs in EXECUTORS.map(|new| new()) {
         let dir = tempfile::tempdir().unwrap();
         block_on(async {
@@ -161,7 +161,7 @@ fn a_dropped_write_on_the_pool_still_takes_place() {
 /// Otherwise a catch-up read would make a thread round trip for each cached megabyte.
 #[test]
 #[cfg(all(target_os = "linux", not(feature = "portable")))]
-fn what_is_in_the_page_cache_is_read_without_the_pool() {
+fn cached_reads_bypass_the_blocking_pool() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a");
     let data: Vec<u8> = (0..3_000_000_u32).map(|i| i.to_le_bytes()[1]).collect();
@@ -204,7 +204,7 @@ fn what_is_in_the_page_cache_is_read_without_the_pool() {
 }
 
 #[test]
-fn a_sync_can_be_asked_for_on_every_kind_of_handle() {
+fn files_and_directories_can_be_synced() {
     let dir = tempfile::tempdir().unwrap();
     block_on(async {
         let fs = OsFileSystem::inline();
@@ -353,7 +353,7 @@ proptest! {
 
     /// Without faults, the simulated file system matches the real one, including its errors.
     #[test]
-    fn the_simulated_one_answers_as_the_real_one(steps in prop::collection::vec(step(), 1..60)) {
+    fn simulated_file_system_matches_the_real_one(steps in prop::collection::vec(step(), 1..60)) {
         let dir = tempfile::tempdir().unwrap();
         let simulated = InMemoryFileSystem::new(0);
         block_on(async {
@@ -465,7 +465,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_opened_for_reading_is_not_written_to() {
+fn read_only_handle_rejects_writes() {
     // The separate descriptor for direct I/O must not grant write access.
     for fs in EXECUTORS.map(|new| new()) {
         let dir = tempfile::tempdir().unwrap();

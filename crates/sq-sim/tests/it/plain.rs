@@ -137,7 +137,7 @@ fn a_lock_is_held_until_its_guard_is_dropped_or_its_process_dies() {
 }
 
 #[test]
-fn unsynced_bytes_and_names_go_and_synced_ones_stay() {
+fn power_loss_drops_unsynced_data_and_keeps_synced_data() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let file = fs.create_new(p("/a")).await.unwrap();
@@ -158,7 +158,7 @@ fn unsynced_bytes_and_names_go_and_synced_ones_stay() {
 }
 
 #[test]
-fn everything_stays_if_asked() {
+fn keep_all_preserves_unsynced_data() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let file = fs.create_new(p("/a")).await.unwrap();
@@ -169,7 +169,7 @@ fn everything_stays_if_asked() {
 }
 
 #[test]
-fn a_handle_of_a_dead_process_is_dead() {
+fn process_crash_invalidates_open_handles() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let file = durable_file(&fs, "/a", b"").await;
@@ -201,7 +201,7 @@ fn an_error_names_its_path_and_number() {
 }
 
 #[test]
-fn the_trace_tells_what_was_done() {
+fn trace_records_every_operation() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let file = fs.create_new(p("/a")).await.unwrap();
@@ -230,7 +230,7 @@ fn the_trace_tells_what_was_done() {
 
 /// A task that outlives its process must not touch the next process's files.
 #[test]
-fn a_process_that_died_touches_nothing_any_more() {
+fn crashed_process_cannot_modify_files() {
     block_on(async {
         let disk = InMemoryFileSystem::new(1);
         let old = disk.for_this_process();

@@ -151,7 +151,7 @@ fn lost_bytes_that_are_cut_off_do_not_come_back() {
 
 /// The length is metadata: it may reach the disk without the bytes that the failed sync lost.
 #[test]
-fn a_length_may_outlive_its_lost_bytes() {
+fn file_length_may_persist_without_the_lost_bytes() {
     let lens: BTreeSet<Vec<u8>> = (0..50)
         .map(|seed| {
             let fs = InMemoryFileSystem::new(seed);
@@ -167,7 +167,7 @@ fn a_length_may_outlive_its_lost_bytes() {
 }
 
 #[test]
-fn what_was_durable_survives_a_failed_sync() {
+fn durable_bytes_survive_a_failed_sync() {
     for seed in 0..200 {
         for failure in SyncFailure::ALL {
             let fs = InMemoryFileSystem::new(seed);

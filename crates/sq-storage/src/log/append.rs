@@ -167,7 +167,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_that_share_memory_are_each_its_own(
+        fn records_sharing_a_buffer_decode_independently(
             lens in vec((0..3_000_usize, 0..3_000_usize), 1..60),
         ) {
             let records: Vec<_> = lens.iter().zip(0_u8..).map(|((key, value), n)| {
@@ -184,7 +184,7 @@ mod tests {
         }
 
         #[test]
-        fn a_batch_summed_in_advance_has_the_sum_of_its_bytes(
+        fn precomputed_batch_checksum_covers_the_whole_payload(
             front in vec(any::<u8>(), 0..50), rest in vec(any::<u8>(), 3_900..4_300),
         ) {
             let (front, rest) = (Bytes::from(front), Bytes::from(rest));

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn each_that_is_ready_has_one_turn_before_any_has_two() {
+    fn ready_logs_are_served_round_robin() {
         let ready = Ready::default();
         let (told, turns) = mpsc::channel();
         for name in 0..5 {
@@ -232,7 +232,7 @@ mod tests {
 
     /// Waking another thread for each commit of a busy log would leave the disk idle meanwhile.
     #[test]
-    fn a_log_that_has_more_to_do_wakes_nobody_for_it() {
+    fn requeued_log_wakes_no_idle_thread() {
         let ready = Ready::default();
         let (told, turns) = mpsc::channel();
         let idle = std::thread::Builder::new().spawn(|| {}).unwrap();

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_used_again() {
+    fn slots_are_reused() {
         let mut slots = Slots::new();
         let (a, b) = (slots.allocate(), slots.allocate());
         assert!(slots.answer(a, Answered::Append(1)).is_none());

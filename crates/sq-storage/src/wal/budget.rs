@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_is_taken_than_there_is_and_all_of_it_comes_back() {
+    fn budget_is_never_exceeded_and_is_fully_released() {
         let zeroing = Zeroing::new(10_000);
         let small = zeroing.take(8_192, 4_096, true);
         assert_eq!(small.bytes(), 4_096, "half of it is for the others");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_that_take_at_once_do_not_take_more_than_there_is() {
+    fn concurrent_takes_do_not_exceed_the_budget() {
         let zeroing = Zeroing::new(100);
         let take = || {
             (0..1000)

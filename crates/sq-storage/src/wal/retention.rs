@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn by_size_as_many_bytes_are_kept_as_were_asked_for() {
+    fn size_retention_keeps_at_least_max_bytes() {
         // Kafka's rule: delete a segment if at least that many bytes remain.
         let log = [
             closed(10, 100, None),
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn by_age_a_segment_goes_once_its_newest_record_is_older() {
+    fn time_retention_expires_a_segment_by_its_newest_record() {
         let log = [
             closed(10, 1, Some(30)),
             closed(20, 1, Some(20)),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_goes_with_an_older_one_behind_it_only() {
+    fn segment_of_unknown_age_expires_only_with_a_later_expired_one() {
         let log = [
             closed(10, 1, None),
             closed(20, 1, Some(90)),
@@ -266,7 +266,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn neither_too_much_nor_the_active_one_nor_what_is_young_goes(
+        fn retention_deletes_only_segments_over_the_size_or_age_limit(
             sizes in vec((1..1000u64, proptest::option::of(0..100u32)), 1..10),
             max_bytes in proptest::option::of(0..5000u64),
             minutes in proptest::option::of(0..100u32),

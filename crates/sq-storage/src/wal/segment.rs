@@ -293,7 +293,7 @@ mod tests {
         }
 
         #[test]
-        fn every_bit_flip_is_refused_or_names_another_place(
+        fn every_header_bit_flip_fails_decoding_or_the_location_check(
             topic in topic(), partition in any::<u32>(), is_recycled in any::<bool>(),
             bit in 0..256usize,
         ) {

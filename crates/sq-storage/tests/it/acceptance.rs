@@ -140,7 +140,7 @@ fn rotates_by_age() {
 }
 
 #[test]
-fn a_wall_clock_set_back_neither_stops_rotation_nor_storms() {
+fn wall_clock_set_back_neither_delays_nor_multiplies_rolls() {
     // An NTP step backwards must neither stop age-based rolls nor cause one per batch.
     block_on(async {
         let mut machine = Machine::new(4);
@@ -220,7 +220,7 @@ fn failed_sync_does_not_advance_the_offset() {
 }
 
 #[test]
-fn a_failed_sync_then_a_restart_without_a_retry() {
+fn recovery_makes_a_record_durable_after_its_sync_failed() {
     // The page cache shows a record whose sync failed. Recovery adopts it, so must rewrite and sync it first.
     for failure in SyncFailure::ALL {
         for keep in Keep::ALL {
@@ -447,7 +447,7 @@ fn dropped_append_is_safe() {
 }
 
 #[test]
-fn a_dropped_append_ends_its_file_only_if_it_was_writing() {
+fn cancelled_append_rolls_the_segment_only_if_it_was_writing() {
     block_on(async {
         let machine = Machine::new(12);
         let mut log = machine.open().await;
@@ -472,7 +472,7 @@ fn a_dropped_append_ends_its_file_only_if_it_was_writing() {
 }
 
 #[test]
-fn a_segment_that_a_dropped_call_closed_is_told_of_later() {
+fn segment_closed_by_a_cancelled_call_is_reported_later() {
     // A segment closed by a cancelled call must still be reported.
     for polls in 0.. {
         let done = block_on(async {
@@ -510,7 +510,7 @@ async fn content(log: &Writer) -> (u64, u64, Vec<String>) {
 }
 
 #[test]
-fn a_recovery_that_is_cut_short_leaves_the_log_of_an_undisturbed_one() {
+fn interrupted_recovery_gives_the_same_log_as_an_uninterrupted_one() {
     // An interrupted recovery must reach the same result, even for unacknowledged records.
     let mut cut_short = 0;
     for (at, stop) in (3..70)

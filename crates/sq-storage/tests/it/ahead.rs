@@ -98,7 +98,7 @@ async fn compare(bytes: &[u8], pool: bool) {
 }
 
 #[test]
-fn a_file_that_is_read_ahead_opens_as_any_other() {
+fn recovery_with_read_ahead_matches_recovery_without() {
     block_on(async {
         let mut rng = StdRng::seed_from_u64(1);
         for (largest, total) in sq_sim::test_sample(
@@ -168,7 +168,7 @@ fn a_range_is_read_ahead_in_order_and_to_its_end() {
 }
 
 #[test]
-fn reading_ahead_needs_no_more_threads_than_there_are() {
+fn read_ahead_does_not_deadlock_a_single_thread_pool() {
     // Recovery needs a pool thread for a frame that spans two chunks. If read-ahead parked one thread per log, the pool
     // would deadlock.
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -92,7 +92,7 @@ fn lift(machine: &Machine) {
 }
 
 #[test]
-fn when_a_condition_ends_the_log_goes_on_without_a_restart() {
+fn appends_resume_without_a_restart_when_a_fault_clears() {
     for (number, (name, begin)) in CONDITIONS.iter().enumerate() {
         for before in [0, 1, 5, 9] {
             block_on(async {
@@ -160,7 +160,7 @@ fn when_a_condition_ends_the_log_goes_on_without_a_restart() {
 }
 
 #[test]
-fn out_of_handles_at_a_roll_one_roll_happens_when_there_are_some() {
+fn roll_blocked_by_the_open_file_limit_happens_once_it_lifts() {
     // The roll must neither panic nor hang without an error.
     block_on(async {
         let machine = Machine::new(20).with_segment_bytes(2000);
@@ -193,7 +193,7 @@ fn out_of_handles_at_a_roll_one_roll_happens_when_there_are_some() {
 
 /// A segment past its age limit must keep accepting appends if there is no handle for the next one.
 #[test]
-fn out_of_handles_a_segment_outlives_its_age() {
+fn expired_segment_accepts_appends_at_the_open_file_limit() {
     block_on(async {
         let machine = Machine::new(24);
         let mut log = machine.open().await;
@@ -217,7 +217,7 @@ fn out_of_handles_a_segment_outlives_its_age() {
 }
 
 #[test]
-fn too_many_open_files_are_told_lose_nothing_and_end() {
+fn too_many_open_files_is_retriable_and_loses_nothing() {
     // `EMFILE` and `ENFILE` are the same to a log: no file was touched, so none is set aside.
     for errno in [Errno::TooManyOpenFiles, Errno::TooManyOpenFilesInSystem] {
         block_on(async {
@@ -285,7 +285,7 @@ pub(crate) async fn with_reserve(machine: &mut Machine, bytes: u64) -> Reserve {
 }
 
 #[test]
-fn a_reserve_that_was_being_taken_again_gives_back_what_it_got() {
+fn cancelled_reserve_restore_leaks_no_space() {
     // A failed allocation may keep all free space. If a cancelled caller leaked it while the reserve was released,
     // nothing could be deleted to make room.
     block_on(async {
@@ -362,7 +362,7 @@ fn on_a_full_disk_the_reserve_is_for_everything_but_appends() {
 /// Acknowledged records must be rewritten after a failed sync, on a full disk. A sync must release the reserve too, or
 /// an idle log would keep them only in memory.
 #[test]
-fn what_is_acknowledged_becomes_durable_on_a_full_disk_without_an_append() {
+fn sync_and_close_release_the_reserve_to_persist_acked_records() {
     for closes in [false, true] {
         block_on(async {
             let mut machine = Machine::new(24);
@@ -391,7 +391,7 @@ fn what_is_acknowledged_becomes_durable_on_a_full_disk_without_an_append() {
 }
 
 #[test]
-fn a_full_disk_lets_go_of_old_segments_while_records_wait_to_be_synced() {
+fn old_segments_can_be_purged_while_unsynced_records_await_space() {
     // Unsynced records need space for a new segment, so freeing space must not wait for their sync.
     block_on(async {
         let mut machine = Machine::new(25);
@@ -419,7 +419,7 @@ fn a_full_disk_lets_go_of_old_segments_while_records_wait_to_be_synced() {
 }
 
 #[test]
-fn one_log_without_room_for_its_next_segment_takes_no_reserve_from_the_others() {
+fn one_failed_preallocation_does_not_release_the_shared_reserve() {
     // Releasing and reacquiring the reserve for that log would reject all appends in between, even to allocated
     // segments.
     block_on(async {
@@ -452,7 +452,7 @@ fn a_restart_on_a_disk_that_is_nearly_full_keeps_its_reserve() {
 }
 
 #[test]
-fn a_program_starts_on_a_full_disk() {
+fn log_opens_on_a_full_disk_and_restores_the_reserve_later() {
     block_on(async {
         let mut machine = Machine::new(22);
         let mut log = machine.open().await;

@@ -62,7 +62,7 @@ pub(crate) fn file(frames: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
 }
 
 #[test]
-fn a_stale_frame_behind_a_torn_one_is_never_taken_up() {
+fn stale_frame_after_a_torn_one_is_not_recovered() {
     // Scanning past a torn record and adopting an older one would reassign offsets that were already read.
     block_on(async {
         let machine = Machine::new(20);
@@ -124,7 +124,7 @@ fn frames_of_another_segment_in_a_reused_file_are_not_records() {
 }
 
 #[test]
-fn a_frame_forged_inside_a_value_is_no_evidence() {
+fn frame_forged_inside_a_value_is_ignored_by_recovery() {
     block_on(async {
         let machine = Machine::new(22);
         let mut log = machine.open().await;
@@ -187,7 +187,7 @@ fn pages_that_reached_the_disk_out_of_order_are_an_unacknowledged_tail() {
 }
 
 #[test]
-fn a_record_of_which_only_the_first_sectors_are_there_is_a_tear() {
+fn partially_written_record_is_a_torn_write() {
     // A half-written record across a page boundary of a preallocated file must not fail recovery.
     block_on(async {
         for sectors in 0..8 {
@@ -271,7 +271,7 @@ fn a_segment_that_was_set_aside_does_not_come_back() {
 }
 
 #[test]
-fn a_successor_that_says_the_lost_tail_was_committed_is_damage() {
+fn lost_tail_is_damage_if_the_successor_proves_it_was_committed() {
     block_on(async {
         let machine = Machine::new(26);
         machine
@@ -354,7 +354,7 @@ async fn three_segments(machine: &Machine) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_segment_that_is_gone_is_named() {
+fn missing_segment_is_reported() {
     // Recovery must not silently skip a segment and replay later ones.
     block_on(async {
         for gone in 0..3 {
@@ -416,7 +416,7 @@ async fn append_up_to(log: &mut Writer, end: u64) {
 /// If the next file reused the missing segment's name, a crash before the manifest update would misattribute its
 /// frames, and purging the lost segment would delete it.
 #[test]
-fn what_follows_a_segment_that_is_gone_has_a_name_of_its_own() {
+fn segment_after_a_missing_one_gets_a_distinct_name() {
     for purges in [false, true] {
         block_on(async {
             let (machine, mut log) = around_the_newest(39).await;
@@ -435,7 +435,7 @@ fn what_follows_a_segment_that_is_gone_has_a_name_of_its_own() {
 
 /// The same for a successor that was not renamed before a crash.
 #[test]
-fn a_successor_never_gets_the_name_of_a_segment_that_is_gone() {
+fn successor_never_reuses_the_name_of_a_missing_segment() {
     block_on(async {
         let (machine, mut log) = around_the_newest(40).await;
         let successor = log.preparation(None).run().await.unwrap();
@@ -453,7 +453,7 @@ fn a_successor_never_gets_the_name_of_a_segment_that_is_gone() {
 
 /// A manifest entry claiming 2^64 - 1 bytes must not overflow the total size or make retention delete everything.
 #[test]
-fn a_length_that_no_file_has_spoils_no_sum() {
+fn huge_manifest_length_does_not_overflow_the_total_size() {
     block_on(async {
         let machine = Machine::new(41).with_segment_bytes(1100);
         three_segments(&machine).await;
@@ -504,13 +504,13 @@ async fn open_with_rot_all_over(place: u64, bit: u8) {
 }
 
 #[test]
-fn what_opening_reads_of_a_segment_does_not_grow_with_each_damaged_place() {
+fn recovery_reads_do_not_grow_with_the_number_of_damaged_frames() {
     // Reading 2 MB after each damaged frame would make a widely corrupted segment take minutes to open.
     block_on(open_with_rot_all_over(80, 0));
 }
 
 #[test]
-fn a_length_that_can_not_be_costs_no_read() {
+fn corrupt_frame_length_causes_no_large_read() {
     // One flipped bit makes a 1 KB frame claim 1 GB. That must not load the rest of the segment into memory.
     block_on(async {
         for bit in [4, 6] {
@@ -520,7 +520,7 @@ fn a_length_that_can_not_be_costs_no_read() {
 }
 
 #[test]
-fn the_greatest_timestamp_is_that_of_a_record_that_can_be_read() {
+fn max_timestamp_lookup_skips_damaged_records() {
     // The log must not appear empty when the record with the highest timestamp is corrupt.
     block_on(async {
         let machine = Machine::new(36);
@@ -546,7 +546,7 @@ fn the_greatest_timestamp_is_that_of_a_record_that_can_be_read() {
 }
 
 #[test]
-fn a_sealed_segment_that_is_too_short_is_named() {
+fn short_sealed_segment_is_reported_as_damage() {
     block_on(async {
         let machine = Machine::new(28).with_segment_bytes(1100);
         let segments = three_segments(&machine).await;
@@ -563,7 +563,7 @@ fn a_sealed_segment_that_is_too_short_is_named() {
 }
 
 #[test]
-fn a_manifest_of_no_bytes_costs_a_scan_and_nothing_else() {
+fn empty_or_garbage_manifest_falls_back_to_a_full_scan() {
     // An empty manifest beside a valid log must not make recovery wipe the log.
     block_on(async {
         for bytes in [Vec::new(), b"SQMF".to_vec(), vec![0; 500], vec![0xff; 500]] {
@@ -626,7 +626,7 @@ fn every_flipped_bit_is_noticed_or_harmless() {
 }
 
 #[test]
-fn rot_behind_which_a_later_frame_tells_is_damage_not_a_tear() {
+fn corruption_before_a_later_frame_is_damage_not_a_torn_write() {
     block_on(async {
         let machine = Machine::new(31);
         let mut log = machine.open().await;
@@ -680,7 +680,7 @@ fn rot_behind_which_a_later_frame_tells_is_damage_not_a_tear() {
 /// A record holds 10 MiB of zeros, its header is corrupted, and the frame size limit is then lowered. The zeros must
 /// not pass for the log end, or later offsets would be reassigned.
 #[test]
-fn damage_to_a_frame_that_is_larger_than_any_may_be_today_is_not_a_tear() {
+fn corrupt_frame_above_the_current_size_limit_is_not_a_torn_write() {
     block_on(async {
         // Corrupt its offset, then its length, which shrinks to a fifth.
         for (byte, bit) in [(20, 0), (1, 7)] {
@@ -703,7 +703,7 @@ fn damage_to_a_frame_that_is_larger_than_any_may_be_today_is_not_a_tear() {
 }
 
 #[test]
-fn rot_while_a_segment_is_open_hides_no_neighbour() {
+fn corruption_after_open_leaves_adjacent_records_readable() {
     // The index, one entry per 32 KiB, predates the damage. A reader that scans from an entry into the damage must
     // still reach the frames after it.
     for sealed in [false, true] {
@@ -736,7 +736,7 @@ fn rot_while_a_segment_is_open_hides_no_neighbour() {
 }
 
 #[test]
-fn that_a_segment_was_begun_tells_what_the_one_before_it_held() {
+fn manifest_entry_of_a_segment_proves_the_previous_segments_end() {
     // The older segment's last record and the manifest entry with its end are both corrupt. The newer one is empty, so
     // only its entry proves that everything before it was acknowledged.
     block_on(async {
@@ -791,7 +791,7 @@ fn timestamps_are_found_past_damage() {
 }
 
 #[test]
-fn a_segment_of_another_format_is_refused_unless_the_manifest_knows_it() {
+fn bad_segment_header_fails_open_unless_the_manifest_lists_it() {
     block_on(async {
         let machine = Machine::new(34);
         let mut log = machine.open().await;
@@ -836,7 +836,7 @@ fn a_header_only_segment_is_no_damage() {
 }
 
 #[test]
-fn a_second_write_that_reached_the_disk_before_the_first_is_no_record_and_hinders_no_start() {
+fn write_persisted_out_of_order_is_discarded_and_the_log_opens() {
     // Two appends reached the disk out of order before a power loss, leaving zeros in place of the first.
     block_on(async {
         let machine = Machine::new(61);
@@ -888,7 +888,7 @@ impl Lost {
 }
 
 #[test]
-fn a_log_that_was_closed_says_what_it_lost_since_and_gives_no_offset_again() {
+fn loss_after_a_clean_close_is_reported_and_offsets_are_not_reused() {
     // The last segment loses its tail after a clean shutdown, as in a restore from an older copy. Treating that as a
     // torn write would reassign offsets that consumers have read.
     for lost in [Lost::Half, Lost::Zeroed, Lost::All] {
@@ -931,7 +931,7 @@ fn a_log_that_was_closed_says_what_it_lost_since_and_gives_no_offset_again() {
 }
 
 #[test]
-fn what_a_truncation_took_from_a_log_that_was_closed_is_no_loss() {
+fn truncation_after_a_clean_close_is_not_reported_as_damage() {
     block_on(async {
         let machine = Machine::new(91);
         let mut log = machine.open().await;
@@ -964,7 +964,7 @@ async fn after_a_loss(machine: &Machine) -> u64 {
 }
 
 #[test]
-fn a_log_that_could_not_note_where_it_ended_does_not_say_that_it_was_closed() {
+fn close_fails_if_the_end_offset_cannot_be_recorded() {
     // Close must report a failed manifest write, because a later loss would then look like a crash.
     for errno in [Errno::Io, Errno::NoSpace] {
         block_on(async {
@@ -1006,7 +1006,7 @@ fn a_log_that_could_not_note_where_it_ended_does_not_say_that_it_was_closed() {
 }
 
 #[test]
-fn a_close_makes_good_what_an_earlier_one_left_in_the_page_cache() {
+fn close_persists_the_end_offset_after_an_interrupted_close() {
     let mut crashes = 0;
     for operations in 0..20 {
         block_on(async {

@@ -9,7 +9,7 @@ use crate::oracle::Oracle;
 use crate::support::{DIR, Machine, Stop, block_on, segment, value, values};
 
 #[test]
-fn a_close_whose_sync_fails_removes_nothing_and_claims_nothing() {
+fn failed_sync_fails_the_close_and_deletes_nothing() {
     // A close must not delete anything after a failed sync.
     block_on(async {
         let machine = Machine::new(40);
@@ -52,7 +52,7 @@ fn a_new_segments_name_is_durable_before_its_first_record_is_acknowledged() {
 }
 
 #[test]
-fn nothing_lands_behind_a_write_that_was_cut_short() {
+fn no_record_is_appended_after_a_partial_write() {
     // A full disk cuts a write short. A record appended after the fragment would leave an unrepairable tear in
     // mid-file.
     let len = 76 + value(1).len() as u64;
@@ -92,7 +92,7 @@ fn nothing_lands_behind_a_write_that_was_cut_short() {
 }
 
 #[test]
-fn a_write_that_fails_for_want_of_anything_but_space_ends_its_file() {
+fn write_error_other_than_out_of_space_rolls_the_segment() {
     block_on(async {
         let machine = Machine::new(55);
         let mut log = machine.open().await;
@@ -110,7 +110,7 @@ fn a_write_that_fails_for_want_of_anything_but_space_ends_its_file() {
 }
 
 #[test]
-fn a_full_disk_refuses_appends_and_nothing_else() {
+fn full_disk_rejects_appends_but_allows_open_and_reads() {
     // A node must be able to start on a full disk.
     block_on(async {
         let machine = Machine::new(43);
@@ -141,7 +141,7 @@ fn a_full_disk_refuses_appends_and_nothing_else() {
 /// The process died just after a roll created the next file. The log must open even without space for that file's
 /// header.
 #[test]
-fn a_full_disk_opens_a_log_whose_newest_segment_is_empty() {
+fn log_with_an_empty_newest_segment_opens_on_a_full_disk() {
     block_on(async {
         let machine = Machine::new(57);
         let mut log = machine.open().await;
@@ -169,7 +169,7 @@ fn a_full_disk_opens_a_log_whose_newest_segment_is_empty() {
 }
 
 #[test]
-fn a_full_disk_that_gets_room_again_needs_no_restart() {
+fn appends_resume_without_a_restart_when_space_is_freed() {
     block_on(async {
         let machine = Machine::new(44).with_segment_bytes(900);
         let mut log = machine.open().await;
@@ -225,7 +225,7 @@ fn a_roll_that_fails_is_undone() {
 }
 
 #[test]
-fn a_manifest_that_cannot_be_written_holds_no_append_up() {
+fn unwritable_manifest_does_not_block_appends() {
     block_on(async {
         let machine = Machine::new(46).with_segment_bytes(900);
         let mut log = machine.open().await;
@@ -253,7 +253,7 @@ fn a_manifest_that_cannot_be_written_holds_no_append_up() {
 }
 
 #[test]
-fn several_poisoned_files_in_a_row_make_it_read_only_until_told_otherwise() {
+fn consecutive_sync_failures_make_the_log_read_only_until_reset() {
     block_on(async {
         let machine = Machine::new(47);
         let mut log = machine.open().await;
@@ -302,7 +302,7 @@ fn several_poisoned_files_in_a_row_make_it_read_only_until_told_otherwise() {
 }
 
 #[test]
-fn failures_with_a_good_append_in_between_make_no_log_read_only() {
+fn successful_append_resets_the_consecutive_failure_count() {
     block_on(async {
         let machine = Machine::new(48);
         let mut log = machine.open().await;
@@ -322,7 +322,7 @@ fn failures_with_a_good_append_in_between_make_no_log_read_only() {
 }
 
 #[test]
-fn a_failed_directory_sync_is_not_taken_for_a_durable_name() {
+fn failed_directory_sync_fails_the_append() {
     block_on(async {
         for skip in 0..3 {
             let machine = Machine::new(48);
@@ -344,7 +344,7 @@ fn a_failed_directory_sync_is_not_taken_for_a_durable_name() {
 }
 
 #[test]
-fn what_can_never_be_appended_is_refused_for_good() {
+fn invalid_appends_fail_with_non_retriable_errors() {
     block_on(async {
         let machine = Machine::new(49);
         let mut log = machine.open().await;
@@ -372,7 +372,7 @@ fn what_can_never_be_appended_is_refused_for_good() {
 }
 
 #[test]
-fn batches_of_the_greatest_counts_pass_every_32_bit_limit() {
+fn maximum_record_counts_do_not_wrap_32_bit_offsets() {
     // An offset relative to its segment's base may exceed 31 bits; index entries must not wrap.
     block_on(async {
         let machine = Machine::new(50);
@@ -422,7 +422,7 @@ async fn poisoned_at_its_first_record(
 }
 
 #[test]
-fn a_removed_segment_that_comes_back_is_not_taken_for_more_than_it_was() {
+fn removed_segment_restored_by_power_loss_adds_no_records() {
     // Recovery removes a segment with no acknowledged records and drops it from the manifest. If the removal is not
     // durable, a power loss restores the file and its failed record.
     for keep in Keep::ALL {
@@ -446,7 +446,7 @@ fn a_removed_segment_that_comes_back_is_not_taken_for_more_than_it_was() {
 }
 
 #[test]
-fn a_new_segment_under_a_removed_ones_name_is_not_taken_for_it() {
+fn new_segment_reusing_a_removed_name_survives_recovery() {
     // The manifest still lists that name as empty, and the new entry cannot be written. Recovery must not delete the
     // new file's acknowledged records.
     block_on(async {
@@ -476,7 +476,7 @@ fn a_new_segment_under_a_removed_ones_name_is_not_taken_for_it() {
 }
 
 #[test]
-fn no_file_is_removed_on_the_word_of_a_manifest_that_may_not_be_durable() {
+fn no_file_is_deleted_based_on_an_unsynced_manifest_entry() {
     // The entry that marks the segment empty is only in the page cache, since its sync failed. Deleting the file would
     // leave the manifest missing a segment after a power loss.
     for failure in SyncFailure::ALL {
@@ -501,7 +501,7 @@ fn no_file_is_removed_on_the_word_of_a_manifest_that_may_not_be_durable() {
 }
 
 #[test]
-fn a_seal_counts_no_mark_that_was_not_synced() {
+fn sealed_length_excludes_an_unsynced_sync_marker() {
     // If the sealed length included an unsynced idle marker, a power loss would leave the segment too short.
     for keep in Keep::ALL {
         block_on(async {
@@ -526,7 +526,7 @@ fn a_seal_counts_no_mark_that_was_not_synced() {
 }
 
 #[test]
-fn no_manifest_line_is_written_behind_one_that_failed() {
+fn no_manifest_line_is_appended_after_a_torn_one() {
     // A valid entry after a torn one would make every open scan that segment and report a damaged manifest.
     block_on(async {
         let machine = Machine::new(55).with_segment_bytes(900);
@@ -554,7 +554,7 @@ fn no_manifest_line_is_written_behind_one_that_failed() {
 }
 
 #[test]
-fn a_manifest_that_lacks_a_segment_is_written_anew_with_the_next_line() {
+fn manifest_missing_a_segment_is_rewritten_on_the_next_update() {
     // The process died after its manifest writes failed. Only appending to that manifest would omit the segment
     // forever.
     block_on(async {
@@ -581,7 +581,7 @@ fn a_manifest_that_lacks_a_segment_is_written_anew_with_the_next_line() {
 }
 
 #[test]
-fn a_segment_that_is_begun_again_is_not_the_empty_one_it_was() {
+fn stale_empty_entry_does_not_delete_a_segment_with_a_reused_id() {
     // A caller with its own ids may begin a segment again that a restart left empty. The stale manifest entry must not
     // make recovery delete the new file.
     for stop in Stop::ALL {
@@ -612,7 +612,7 @@ fn a_segment_that_is_begun_again_is_not_the_empty_one_it_was() {
 }
 
 #[test]
-fn no_write_is_larger_than_what_recovery_looks_through() {
+fn no_write_exceeds_the_recovery_scan_window() {
     // Recovery looks for remnants of a torn write only up to the maximum write size past the last valid frame.
     block_on(async {
         let machine = Machine::new(54);

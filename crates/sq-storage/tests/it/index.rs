@@ -80,7 +80,7 @@ fn bytes_read(trace: &[Op], path: &PathBuf) -> u64 {
 }
 
 #[test]
-fn opening_and_reading_look_no_further_than_the_index_says() {
+fn open_skips_sealed_segments_and_reads_seek_by_index() {
     block_on(async {
         let machine = restarted(&sealed().await);
         machine.fs.take_trace();
@@ -102,7 +102,7 @@ fn opening_and_reading_look_no_further_than_the_index_says() {
 }
 
 #[test]
-fn an_index_that_is_missing_or_wrong_is_made_anew() {
+fn missing_or_corrupt_index_is_rebuilt() {
     // A missing or corrupt index must not fail the start.
     block_on(async {
         let machine = sealed().await;
@@ -147,7 +147,7 @@ fn an_index_that_is_missing_or_wrong_is_made_anew() {
 }
 
 #[test]
-fn no_flipped_bit_of_an_index_shows_in_what_is_read() {
+fn index_bit_flips_do_not_affect_reads() {
     block_on(async {
         let machine = sealed().await;
         let good = machine.fs.read_file(index(0)).unwrap();
@@ -170,7 +170,7 @@ fn no_flipped_bit_of_an_index_shows_in_what_is_read() {
 }
 
 #[test]
-fn an_index_that_can_not_be_written_is_missed_by_nobody() {
+fn failed_index_write_does_not_affect_appends_or_reads() {
     block_on(async {
         let machine = Machine::new(91);
         let mut log = machine.open().await;
@@ -190,7 +190,7 @@ fn an_index_that_can_not_be_written_is_missed_by_nobody() {
 }
 
 #[test]
-fn an_index_may_get_lost_in_a_crash_and_no_other_is_taken_for_it() {
+fn reads_are_correct_after_a_crash_during_an_index_write() {
     block_on(async {
         for stop in Stop::ALL {
             for after in sq_sim::test_sample(16, 0..40) {
@@ -215,7 +215,7 @@ fn an_index_may_get_lost_in_a_crash_and_no_other_is_taken_for_it() {
 }
 
 #[test]
-fn the_index_of_a_segment_that_is_gone_goes_too() {
+fn orphaned_index_files_are_deleted_on_open() {
     block_on(async {
         let machine = sealed().await;
         let good = machine.fs.read_file(index(0)).unwrap();

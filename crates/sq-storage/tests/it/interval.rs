@@ -45,7 +45,7 @@ fn numbered(end: u64) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn what_was_acknowledged_an_interval_ago_survives_any_crash() {
+fn records_acked_one_sync_interval_ago_survive_any_crash() {
     // Checks that the sync interval bounds data loss.
     let mut lost = 0;
     for seed in 0..sq_sim::test_scale(100, 400) {
@@ -81,7 +81,7 @@ fn what_was_acknowledged_an_interval_ago_survives_any_crash() {
 }
 
 #[test]
-fn always_is_before_the_acknowledgement() {
+fn sync_policy_always_syncs_before_the_acknowledgement() {
     block_on(async {
         let machine = Machine::new(1);
         assert_eq!(machine.config.sync, SyncPolicy::Always);
@@ -96,7 +96,7 @@ fn always_is_before_the_acknowledgement() {
 }
 
 #[test]
-fn a_failed_sync_puts_what_it_was_to_make_durable_into_a_fresh_file() {
+fn failed_sync_rewrites_unsynced_records_to_a_new_file() {
     for (n, failure) in [
         SyncFailure::Lost,
         SyncFailure::Reverted,
@@ -214,7 +214,7 @@ pub(crate) fn refusals_stay_away(seed: u64) -> bool {
 /// before the truncation or their bytes are synced. A power loss must not restore the rejected record in place of the
 /// first, whether from the same file or from an abandoned one.
 #[test]
-fn what_was_refused_never_comes_back_in_the_place_of_what_was_acknowledged() {
+fn rejected_record_never_replaces_an_acknowledged_one() {
     let dropped = (0..10).map(Refusal::Dropped);
     for refusal in [Errno::NoSpace, Errno::Io]
         .map(Refusal::By)
@@ -233,7 +233,7 @@ fn what_was_refused_never_comes_back_in_the_place_of_what_was_acknowledged() {
 /// After a failed sync, the index must drop the timestamps of records that moved to the next segment. Otherwise, once
 /// they are truncated, the log's maximum timestamp matches no record.
 #[test]
-fn a_segment_tells_no_time_of_what_a_failed_sync_took_from_it() {
+fn segment_drops_timestamps_of_records_moved_by_a_failed_sync() {
     block_on(async {
         let machine = machine(10);
         let mut log = machine.open().await;
@@ -256,7 +256,7 @@ fn a_segment_tells_no_time_of_what_a_failed_sync_took_from_it() {
 /// A power loss keeps only the last frame of megabytes of unsynced records. Recovery must find it, or it becomes a
 /// record again when the log grows up to it.
 #[test]
-fn what_is_left_far_behind_the_end_is_found() {
+fn recovery_finds_stale_frames_far_past_the_log_end() {
     block_on(async {
         let machine = machine(11).with_segment_bytes(64 << 20);
         let (mut log, mut oracle) = (machine.open().await, Oracle::default());
@@ -301,7 +301,7 @@ fn what_is_left_far_behind_the_end_is_found() {
 }
 
 #[test]
-fn what_a_purge_leaves_is_durable_like_the_purge() {
+fn purge_syncs_the_remaining_records() {
     // Otherwise a power loss could leave the log start past its end, or reuse offsets below the start.
     for to in [4, 6] {
         block_on(async {
@@ -326,7 +326,7 @@ fn what_a_purge_leaves_is_durable_like_the_purge() {
 }
 
 #[test]
-fn what_no_disk_takes_waits_in_memory_until_one_does() {
+fn unsynced_records_stay_in_memory_until_the_disk_recovers() {
     block_on(async {
         let machine = machine(7);
         let mut log = machine.open().await;
@@ -354,7 +354,7 @@ fn what_no_disk_takes_waits_in_memory_until_one_does() {
 
 /// Emptying a log on a full disk must not wait for unsynced records that themselves need space.
 #[test]
-fn what_waits_for_room_keeps_nothing_from_going_that_makes_it() {
+fn purge_frees_space_while_unsynced_records_await_it() {
     block_on(async {
         let mut machine = machine(13);
         // Room for the manifest, but for no segment.
@@ -383,7 +383,7 @@ fn what_waits_for_room_keeps_nothing_from_going_that_makes_it() {
 
 /// If syncs fail and no file holds an acknowledged record, reading it must not look like the log end.
 #[test]
-fn what_no_disk_takes_is_not_silently_missing() {
+fn reading_unwritten_acknowledged_records_returns_an_error() {
     block_on(async {
         let machine = machine(12);
         let mut log = machine.open().await;
@@ -442,7 +442,7 @@ fn a_full_disk_and_a_dropped_call_lose_nothing_that_was_acknowledged() {
 }
 
 #[test]
-fn a_log_that_nobody_appends_to_is_synced_in_time() {
+fn idle_log_is_synced_within_the_interval() {
     block_on(async {
         let machine = machine(9);
         let config = LogConfig {
@@ -508,7 +508,7 @@ impl Clock for Jumps {
 }
 
 #[test]
-fn a_segment_may_reach_its_age_at_any_moment_of_an_append() {
+fn age_roll_during_an_append_loses_no_unsynced_records() {
     // If the segment reaches its age limit between two clock readings, the roll must not lose unsynced records.
     for looks in 1..80 {
         block_on(async {
@@ -535,7 +535,7 @@ fn a_segment_may_reach_its_age_at_any_moment_of_an_append() {
 }
 
 #[test]
-fn a_read_that_meets_a_failed_sync_finds_what_was_acknowledged() {
+fn read_concurrent_with_a_failed_sync_finds_acknowledged_records() {
     // The segment is truncated to its durable end after a reader saw the old end. The missing records are in the next
     // segment, not damaged.
     for polls in 1..30 {
@@ -566,7 +566,7 @@ fn a_read_that_meets_a_failed_sync_finds_what_was_acknowledged() {
 /// Maintenance runs while unsynced records are being rewritten from a failed file. If the manifest ended the segment
 /// before them, a process crash would lose records that the page cache still has.
 #[test]
-fn a_process_that_dies_loses_nothing_whatever_was_maintained_meanwhile() {
+fn process_crash_after_maintenance_during_a_rewrite_loses_nothing() {
     let mut interrupted = 0;
     for fails in [false, true] {
         for polls in 1..40 {
@@ -603,7 +603,7 @@ fn a_process_that_dies_loses_nothing_whatever_was_maintained_meanwhile() {
 
 /// A timestamp lookup must find records that no file holds.
 #[test]
-fn a_time_finds_records_that_are_in_memory_only() {
+fn timestamp_lookup_finds_records_held_only_in_memory() {
     block_on(async {
         let mut machine = machine(1);
         machine.config.tail_cache = TailCache::new(1 << 20);
@@ -624,7 +624,7 @@ fn a_time_finds_records_that_are_in_memory_only() {
 }
 
 #[test]
-fn what_is_acknowledged_and_not_synced_is_bounded_whatever_the_interval() {
+fn unsynced_bytes_are_bounded_for_any_sync_interval() {
     // Recovery scans only this far past the last valid frame for remnants of lost writes.
     block_on(async {
         let mut machine = Machine::new(41).with_segment_bytes(64 << 20);
@@ -640,7 +640,7 @@ fn what_is_acknowledged_and_not_synced_is_bounded_whatever_the_interval() {
 }
 
 #[test]
-fn a_successor_does_not_outlive_the_first_segment() {
+fn successor_is_set_aside_if_the_first_segment_is_lost() {
     block_on(async {
         let mut machine = machine(42);
         machine.config.maintenance = MaintenanceMode::Handed;

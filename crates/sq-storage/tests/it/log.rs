@@ -108,7 +108,7 @@ async fn check<F: FileSystem>(reader: &LogReader<F>, told: &[Vec<u64>]) {
 }
 
 #[test]
-fn hundreds_of_thousands_of_appends_from_many_threads_each_get_their_own_offset() {
+fn concurrent_appends_get_unique_offsets() {
     let dir = std::path::Path::new("/data");
     for (config, threads, each) in [
         (LogConfig::default(), 32, sq_sim::test_scale(100, 5_000)),
@@ -135,7 +135,7 @@ fn hundreds_of_thousands_of_appends_from_many_threads_each_get_their_own_offset(
 }
 
 #[test]
-fn threads_on_a_real_disk_find_everything_again() {
+fn concurrent_appends_on_a_real_disk_survive_a_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let writer = block_on(without_clock(OsFileSystem::inline(), dir.path()));
     let log = Log::new(writer, LogConfig::default());
@@ -193,7 +193,7 @@ async fn answers(pending: Vec<Pending<Disk>>) -> Vec<Option<u64>> {
 }
 
 #[test]
-fn a_failure_is_told_to_those_whose_bytes_were_in_it_and_to_nobody_else() {
+fn io_error_fails_only_the_appends_in_its_group_commit() {
     // A failed sync must not go unreported, fail all later appends, or hang them.
     for inline in [true, false] {
         for effect in [
@@ -256,7 +256,7 @@ fn a_failure_is_told_to_those_whose_bytes_were_in_it_and_to_nobody_else() {
 }
 
 #[test]
-fn a_call_dropped_at_any_await_holds_nobody_up_and_loses_nothing() {
+fn cancelled_append_neither_blocks_nor_loses_other_appends() {
     for fails in [false, true] {
         for polls in 0.. {
             let done = block_on(async {
@@ -293,7 +293,7 @@ fn a_call_dropped_at_any_await_holds_nobody_up_and_loses_nothing() {
 }
 
 #[test]
-fn answers_that_nobody_fetches_hold_nobody_up() {
+fn unpolled_results_do_not_block_other_appends() {
     block_on(async {
         let machine = Machine::new(5);
         let config = LogConfig {
@@ -325,7 +325,7 @@ impl Wake for Unpark {
 }
 
 #[test]
-fn the_queue_is_bounded_and_those_who_wait_for_room_are_served() {
+fn full_queue_blocks_submitters_until_there_is_room() {
     block_on(async {
         let machine = Machine::new(6);
         let config = LogConfig {
@@ -354,7 +354,7 @@ fn the_queue_is_bounded_and_those_who_wait_for_room_are_served() {
 }
 
 #[test]
-fn what_can_never_be_appended_fails_alone() {
+fn invalid_batch_does_not_fail_other_appends() {
     block_on(async {
         let machine = Machine::new(7);
         let log = open(&machine, LogConfig::default()).await;
@@ -374,7 +374,7 @@ fn what_can_never_be_appended_fails_alone() {
 }
 
 #[test]
-fn batches_of_one_call_stand_behind_each_other_also_across_segments() {
+fn batches_of_one_call_are_contiguous_across_segments() {
     block_on(async {
         let machine = Machine::new(8).with_segment_bytes(4000);
         let log = open(&machine, LogConfig::default()).await;
@@ -414,7 +414,7 @@ fn batches_of_one_call_stand_behind_each_other_also_across_segments() {
 }
 
 #[test]
-fn a_close_comes_behind_what_is_queued_and_ends_what_comes_later() {
+fn close_drains_the_queue_and_rejects_later_appends() {
     block_on(async {
         let machine = Machine::new(9);
         let log = open(&machine, LogConfig::default()).await;
@@ -432,7 +432,7 @@ fn a_close_comes_behind_what_is_queued_and_ends_what_comes_later() {
 }
 
 #[test]
-fn work_on_the_writer_keeps_its_place_in_the_queue() {
+fn with_writer_runs_in_queue_order() {
     block_on(async {
         let machine = Machine::new(10);
         for config in [LogConfig::default(), on_this_runtime()] {
@@ -524,7 +524,7 @@ impl Intake<Disk> for Numbering {
 }
 
 #[test]
-fn an_intake_decides_with_the_offset_at_hand() {
+fn append_hook_sees_the_assigned_offset() {
     block_on(async {
         let machine = Machine::new(11);
         let writer = machine.open().await;
@@ -552,7 +552,7 @@ fn an_intake_decides_with_the_offset_at_hand() {
 }
 
 #[test]
-fn a_panic_in_a_turn_is_told_to_everybody() {
+fn panic_in_a_group_commit_fails_the_log_without_hanging_callers() {
     // A writer's panic must not leave callers waiting forever.
     let machine = Machine::new(12);
     for threads in [false, true] {
@@ -595,7 +595,7 @@ fn a_panic_in_a_turn_is_told_to_everybody() {
 }
 
 #[test]
-fn dropped_handles_take_nothing_back() {
+fn dropping_handles_does_not_cancel_a_submitted_append() {
     block_on(async {
         let machine = Machine::new(13);
         let log = open(&machine, on_this_runtime()).await;
@@ -697,7 +697,7 @@ fn append_thread_has_time_only_for_a_lone_completion() {
 
 /// One thread serves a second log while an append to the first waits.
 #[test]
-fn a_head_that_waits_holds_up_no_other_log() {
+fn blocked_writer_does_not_stall_other_logs() {
     let config = LogConfig {
         executor: Executor::Threads(AppendThreads::start(1).unwrap()),
         ..LogConfig::default()
@@ -720,7 +720,7 @@ fn a_head_that_waits_holds_up_no_other_log() {
 
 /// Handing a single record to another thread and back would double its latency.
 #[test]
-fn what_is_entered_here_is_written_by_this_thread() {
+fn inline_append_is_written_by_the_calling_thread() {
     let threads = Executor::Threads(AppendThreads::start(1).unwrap());
     let config = LogConfig {
         executor: threads,
@@ -767,7 +767,7 @@ fn polled_once<T>(future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
 
 /// Types that others embed.
 #[test]
-fn handles_go_everywhere() {
+fn handles_are_send_sync_and_static() {
     fn everywhere<T: Send + Sync + 'static>() {}
     everywhere::<Log<Disk>>();
     everywhere::<Pending<Disk, Direct>>();
@@ -776,7 +776,7 @@ fn handles_go_everywhere() {
 }
 
 #[test]
-fn a_full_disk_ends_no_log_whose_reserve_is_on_a_runtimes_pool() {
+fn append_thread_can_restore_a_reserve_that_uses_the_blocking_pool() {
     // Such a call panics outside a runtime, so append threads need one. Otherwise the first append on a full disk would
     // stop its log.
     let dir = tempfile::tempdir().unwrap();
@@ -805,7 +805,7 @@ fn a_full_disk_ends_no_log_whose_reserve_is_on_a_runtimes_pool() {
 }
 
 #[test]
-fn what_has_no_offset_any_more_is_refused() {
+fn append_fails_when_offsets_are_exhausted() {
     // An append at the maximum offset must not be acknowledged without being stored.
     block_on(async {
         let mut writer = Machine::new(1).open().await;

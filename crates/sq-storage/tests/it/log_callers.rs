@@ -235,12 +235,12 @@ fn live_all(seeds: std::ops::Range<u64>, threads: u64, executor: impl Fn(u64) ->
 }
 
 #[test]
-fn every_call_ends_in_any_order_of_tasks() {
+fn every_call_completes_under_any_task_order() {
     live_all(0..sq_sim::test_scale(40, 400), 0, |_| Executor::Inline);
 }
 
 #[test]
-fn every_call_ends_beside_threads() {
+fn every_call_completes_with_concurrent_threads() {
     let threads = Executor::Threads(AppendThreads::start(2).unwrap());
     live_all(0..sq_sim::test_scale(16, 100), 3, |seed| match seed % 2 {
         0 => Executor::Inline,
@@ -249,7 +249,7 @@ fn every_call_ends_beside_threads() {
 }
 
 #[test]
-fn a_thread_that_blocks_within_a_runtime_gets_every_answer() {
+fn blocking_appends_complete_inside_a_runtime() {
     // A task yields after 128 operations, and the thread that would wake it is the one that it blocks.
     let dir = tempfile::tempdir().unwrap();
     let config = WalConfig::new(dir.path());

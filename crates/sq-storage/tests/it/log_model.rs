@@ -277,14 +277,14 @@ fn live(seed: u64) -> usize {
 }
 
 #[test]
-fn many_callers_lose_nothing_that_was_acknowledged_and_keep_their_order() {
+fn concurrent_callers_keep_their_order_and_lose_no_acked_records() {
     let lost: usize = (0..seed_count()).step_by(2).map(live).sum();
     assert_eq!(lost, 0);
     println!("{} steps", seed_count() as usize / 2 * STEPS);
 }
 
 #[test]
-fn many_callers_lose_no_more_than_an_interval_where_that_is_the_policy() {
+fn concurrent_callers_lose_at_most_one_sync_interval() {
     let lost: usize = (1..seed_count()).step_by(2).map(live).sum();
     assert!(lost > 0, "nothing was ever at risk");
     println!("{lost} of what was acknowledged and not synced was lost");

@@ -63,7 +63,7 @@ async fn soon<T>(task: JoinHandle<T>) -> T {
 
 /// A rejected append must release its queue slot, or appends after a close eventually wait forever.
 #[test]
-fn however_many_come_after_a_close_are_all_told() {
+fn every_append_after_close_fails_with_closed() {
     block_on(async {
         let here = Executor::Runtime(tokio::runtime::Handle::current());
         for executor in [Executor::Inline, here] {
@@ -122,7 +122,7 @@ impl Intake<Disk> for Calls {
 /// The first waiter may belong to a task that now awaits something else, so offering the lead only to it would hang
 /// all.
 #[test]
-fn a_turn_that_one_does_not_take_is_taken_by_another() {
+fn any_waiter_can_lead_the_next_group_commit() {
     let machine = Machine::new(2);
     let log = Log::with_intake(block_on(machine.open()), Calls, LogConfig::default());
     let told = [(); 3].map(|()| Arc::new(Told::default()));
@@ -151,7 +151,7 @@ fn a_turn_that_one_does_not_take_is_taken_by_another() {
 
 /// A queue slot is granted but not used yet, so the next waiter finds nothing to write. It must be woken once there is.
 #[test]
-fn who_waits_for_room_is_told_of_something_to_write() {
+fn submitter_waiting_for_room_is_woken_when_there_is_work() {
     block_on(async {
         let machine = Machine::new(3);
         let log = inline(&machine, 1).await;
@@ -178,7 +178,7 @@ fn who_waits_for_room_is_told_of_something_to_write() {
 
 /// Wakers of finished waiters must not stay in the log and keep their tasks alive.
 #[test]
-fn who_got_room_or_gave_up_leaves_nothing_behind() {
+fn finished_or_cancelled_submitter_leaks_no_waker() {
     block_on(async {
         let machine = Machine::new(4);
         for polls in 1.. {
@@ -203,7 +203,7 @@ fn who_got_room_or_gave_up_leaves_nothing_behind() {
 
 /// Two futures of one task wait for room: when one of them gives up, the other's waker stays.
 #[test]
-fn who_gives_up_waiting_for_room_gives_up_for_itself_only() {
+fn cancelling_one_submitter_keeps_the_others_waker() {
     block_on(async {
         let machine = Machine::new(5);
         let log = inline(&machine, 1).await;
@@ -227,7 +227,7 @@ fn who_gives_up_waiting_for_room_gives_up_for_itself_only() {
 
 /// The next caller must finish a cancelled close, or the last records never become durable.
 #[test]
-fn a_close_that_is_dropped_is_ended_by_who_comes_next() {
+fn cancelled_close_is_finished_by_the_next_caller() {
     for synced_beside in [false, true] {
         for polls in 1.. {
             let done = block_on(async {
@@ -274,7 +274,7 @@ impl Drop for LastWord {
 
 /// A group commit run while its thread unwinds from an unrelated panic must not close the log.
 #[test]
-fn a_panic_elsewhere_is_not_the_logs() {
+fn unrelated_panic_does_not_poison_the_log() {
     let machine = Machine::new(7);
     let log = block_on(inline(&machine, 100));
     let last_word = LastWord(log.clone());
@@ -288,7 +288,7 @@ fn a_panic_elsewhere_is_not_the_logs() {
 
 /// With a virtual clock, a writer must not wait forever for more appends.
 #[test]
-fn waiting_for_others_ends_though_time_stands_still() {
+fn group_commit_wait_ends_with_a_frozen_clock() {
     let dir = tempfile::tempdir().unwrap();
     // A writer waits for other callers only if its I/O never yields, as here.
     let fs = Arc::new(OsFileSystem::inline());
@@ -308,7 +308,7 @@ fn waiting_for_others_ends_though_time_stands_still() {
 
 /// Offsets are assigned when a group forms, so later appends cannot be stored if an earlier one fails.
 #[test]
-fn what_was_gathered_behind_a_failed_write_fails_with_it() {
+fn appends_grouped_after_a_failed_write_fail_too() {
     block_on(async {
         let machine = Machine::new(9).with_segment_bytes(4000);
         let log = inline(&machine, 100).await;
@@ -345,7 +345,7 @@ impl Wake for Noted {
 
 /// Callers are woken in offset order, so a layer that forwards results as they arrive keeps their order.
 #[test]
-fn who_waits_is_told_in_the_order_of_the_offsets() {
+fn waiters_are_woken_in_offset_order() {
     block_on(async {
         let machine = Machine::new(9);
         let executor = Executor::Runtime(tokio::runtime::Handle::current());

@@ -37,7 +37,7 @@ fn is_chore(op: &Op) -> bool {
 }
 
 #[test]
-fn a_writer_that_is_told_nothing_leaves_nothing_undone() {
+fn inline_maintenance_leaves_no_pending_jobs() {
     block_on(async {
         let machine = Machine::new(1).with_segment_bytes(900);
         let mut log = machine.open().await;
@@ -64,7 +64,7 @@ fn a_writer_that_is_told_nothing_leaves_nothing_undone() {
 }
 
 #[test]
-fn no_append_does_what_somebody_else_was_given_to_do() {
+fn appends_do_not_run_background_maintenance_jobs() {
     block_on(async {
         let machine = handed(2);
         let mut log = machine.open().await;
@@ -99,7 +99,7 @@ fn no_append_does_what_somebody_else_was_given_to_do() {
 }
 
 #[test]
-fn what_fails_is_tried_again_in_its_place() {
+fn failed_job_is_retried_in_order() {
     block_on(async {
         let machine = handed(3);
         let mut log = machine.open().await;
@@ -120,7 +120,7 @@ fn what_fails_is_tried_again_in_its_place() {
 }
 
 #[test]
-fn a_check_of_retention_that_finds_nothing_waits_for_no_chore() {
+fn no_op_retention_check_does_not_wait_for_maintenance() {
     // Roll maintenance holds the manifest, so a retention check that waited for it would stall appends.
     block_on(async {
         let machine = handed(11);
@@ -145,7 +145,7 @@ fn a_check_of_retention_that_finds_nothing_waits_for_no_chore() {
 }
 
 #[test]
-fn a_file_that_cannot_be_cut_holds_nothing_up_for_long() {
+fn failing_file_trim_is_abandoned_after_bounded_retries() {
     block_on(async {
         let machine = handed(4);
         let mut log = machine.open().await;
@@ -166,7 +166,7 @@ fn a_file_that_cannot_be_cut_holds_nothing_up_for_long() {
 }
 
 #[test]
-fn what_could_not_be_given_back_is_with_the_next_roll() {
+fn failed_space_reclamation_is_retried_at_the_next_roll() {
     // Unused successor files, a gigabyte each, must not stay until a restart after three failed deletions.
     block_on(async {
         let machine = handed(10).with_segment_bytes(1 << 20);
@@ -205,7 +205,7 @@ fn what_could_not_be_given_back_is_with_the_next_roll() {
 }
 
 #[test]
-fn a_file_that_could_not_be_cut_is_cut_behind_the_next_start() {
+fn failed_file_trim_is_retried_after_a_restart() {
     // If all three attempts fail, the next open must release the segment's unused preallocation.
     for is_marked in [false, true] {
         block_on(async {
@@ -242,7 +242,7 @@ fn a_file_that_could_not_be_cut_is_cut_behind_the_next_start() {
 }
 
 #[test]
-fn what_a_failed_write_left_in_a_file_is_not_cut_off() {
+fn file_is_not_trimmed_after_a_failed_write() {
     // It may be needed for diagnosis.
     block_on(async {
         let machine = handed(10).with_segment_bytes(1 << 20);
@@ -264,7 +264,7 @@ fn what_a_failed_write_left_in_a_file_is_not_cut_off() {
 }
 
 #[test]
-fn what_a_truncation_left_is_not_read_at_each_start() {
+fn truncated_tail_is_not_fully_read_on_restart() {
     // The file extends past the segment's end, but each start need not read that part to decide to keep it.
     block_on(async {
         let machine = handed(11).with_segment_bytes(8 << 20);
@@ -286,7 +286,7 @@ fn what_a_truncation_left_is_not_read_at_each_start() {
 }
 
 #[test]
-fn a_writer_whose_chores_nobody_does_does_them_in_the_end() {
+fn writer_runs_jobs_itself_when_the_backlog_grows() {
     block_on(async {
         let machine = handed(5);
         let mut log = machine.open().await;
@@ -299,7 +299,7 @@ fn a_writer_whose_chores_nobody_does_does_them_in_the_end() {
 }
 
 #[test]
-fn a_closed_log_has_nothing_left_to_do_and_says_so() {
+fn close_finishes_pending_jobs_and_ends_maintenance() {
     block_on(async {
         let machine = handed(6);
         let mut log = machine.open().await;
@@ -348,7 +348,7 @@ fn stopped_at(stop: Stop, at: u64) -> bool {
 }
 
 #[test]
-fn a_crash_between_any_two_operations_of_it_loses_nothing() {
+fn crash_at_any_maintenance_step_loses_nothing() {
     for stop in Stop::ALL {
         let at = sq_sim::test_sample(8, 0..)
             .find(|&at| !stopped_at(stop, at))
@@ -358,7 +358,7 @@ fn a_crash_between_any_two_operations_of_it_loses_nothing() {
 }
 
 #[test]
-fn a_run_that_is_dropped_anywhere_leaves_the_rest_to_the_next() {
+fn cancelled_run_leaves_remaining_jobs_for_the_next() {
     for detached in [false, true] {
         let mut polls = 0;
         loop {
@@ -403,7 +403,7 @@ async fn is_over_after(polls: usize, mut future: Pin<&mut impl Future>) -> bool 
 /// Maintenance is in progress when its writer is dropped or fails to close. After a reopen it must not record a stale
 /// segment end, or truncate or zero the file, which would lose new appends.
 #[test]
-fn what_is_under_way_when_the_writer_goes_is_not_done_to_the_next_ones_files() {
+fn in_flight_maintenance_does_not_affect_a_reopened_log() {
     let mut under_way = 0;
     for (zeros, closes) in [(false, false), (false, true), (true, false), (true, true)] {
         for polls in 1..60 {

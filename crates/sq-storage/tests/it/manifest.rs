@@ -38,7 +38,7 @@ async fn rolled() -> (Machine, Writer, Oracle) {
 }
 
 #[test]
-fn a_manifest_of_version_1_is_believed_and_written_anew() {
+fn version_1_manifest_is_trusted_and_upgraded() {
     block_on(async {
         let (machine, log, mut oracle) = rolled().await;
         drop(log);
@@ -74,7 +74,7 @@ fn a_manifest_of_version_1_is_believed_and_written_anew() {
 }
 
 #[test]
-fn a_seal_says_when_its_records_are_from() {
+fn seal_records_max_timestamp_and_last_append_time() {
     block_on(async {
         let machine = Machine::new(52);
         let mut log = machine.open().await;
@@ -103,7 +103,7 @@ fn a_seal_says_when_its_records_are_from() {
 }
 
 #[test]
-fn a_bit_that_is_lost_when_a_torn_manifest_is_read_again_does_not_bring_purged_records_back() {
+fn bit_flip_rereading_a_torn_manifest_restores_no_purged_records() {
     // A torn manifest is read twice at open. A bit flipped in the log start entry on the second read must not restore
     // purged records.
     block_on(async {
@@ -129,7 +129,7 @@ fn a_bit_that_is_lost_when_a_torn_manifest_is_read_again_does_not_bring_purged_r
 /// A flipped header bit must not discard the entries after it. That would silently restore truncated and purged
 /// records, and the next rewrite would make it permanent.
 #[test]
-fn a_damaged_header_brings_back_nothing_that_was_taken_out() {
+fn damaged_header_restores_no_truncated_or_purged_records() {
     for bit in 0..64 {
         block_on(async {
             let (machine, mut log, mut oracle) = rolled().await;
@@ -175,7 +175,7 @@ fn a_manifest_of_a_later_version_is_refused_and_left_as_it_is() {
 }
 
 #[test]
-fn a_line_does_not_go_into_another_manifest_that_took_the_place_of_the_one_known() {
+fn replaced_manifest_is_not_appended_to_at_a_stale_length() {
     // The manifest is reopened for each entry, and a cancelled rewrite may replace it at any time. Appending at the old
     // length would overwrite entries or leave a hole.
     block_on(async {
@@ -200,7 +200,7 @@ fn a_line_does_not_go_into_another_manifest_that_took_the_place_of_the_one_known
 }
 
 #[test]
-fn a_log_that_is_opened_and_closed_again_and_again_keeps_its_manifest_short() {
+fn manifest_stays_bounded_across_repeated_reopens() {
     block_on(async {
         let machine = Machine::new(6);
         let mut log = machine.open().await;

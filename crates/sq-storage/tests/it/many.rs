@@ -95,7 +95,7 @@ fn a_partition_with_a_thousand_segments_opens_none_of_the_sealed() {
 }
 
 #[test]
-fn what_is_read_again_is_neither_opened_nor_loaded_again() {
+fn repeated_reads_reuse_cached_handles_and_indexes() {
     block_on(async {
         let mut machine = filled(1, 20).await;
         machine.config.segment_cache = SegmentCache::new(4, 1 << 20);

@@ -102,7 +102,7 @@ fn a_sync_that_is_retried_on_the_same_file_is_noticed() {
 }
 
 #[test]
-fn an_opening_that_syncs_without_writing_again_is_noticed() {
+fn recovery_sync_without_a_rewrite_is_noticed() {
     habit_is_noticed(BadHabit::SkipsKnownBytes, [28, 5]);
 }
 
@@ -117,12 +117,12 @@ fn a_search_for_frames_of_any_segment_is_noticed() {
 }
 
 #[test]
-fn a_switch_that_leaves_unsynced_records_behind_is_noticed() {
+fn switch_without_syncing_the_old_segment_is_noticed() {
     lack_is_noticed(Guard::SwitchSync, [22, 19]);
 }
 
 #[test]
-fn a_write_that_is_not_synced_after_a_refused_one_is_noticed() {
+fn missing_sync_after_a_rejected_write_is_noticed() {
     let stays_away = interval::refusals_stay_away;
     assert_eq!(
         caught("nothing", 0..sq_sim::test_scale(20, SEEDS.end), stays_away),
@@ -166,7 +166,7 @@ fn joins_rightly(seed: u64, keep: Keep) -> bool {
 }
 
 #[test]
-fn segments_that_do_not_join_are_noticed() {
+fn missing_segment_continuity_check_is_noticed() {
     let seeds = 0..200;
     let alike = |seed| joins_rightly(seed, Keep::Sectors);
     assert_eq!(caught("nothing", seeds.clone(), alike), None);
@@ -252,7 +252,7 @@ fn goes_on_rightly(seed: u64) -> bool {
 }
 
 #[test]
-fn an_append_in_front_of_what_a_tear_left_is_noticed() {
+fn append_before_torn_write_remnants_is_noticed() {
     assert_eq!(
         caught(
             "nothing",
@@ -298,7 +298,7 @@ fn keeps_what_passes_for_a_tear(seed: u64, bad: Option<BadHabit>) -> bool {
 }
 
 #[test]
-fn a_file_that_takes_the_name_of_another_is_noticed() {
+fn overwriting_an_existing_file_name_is_noticed() {
     let seeds = 0..40;
     let alike = |seed| keeps_what_passes_for_a_tear(seed, None);
     assert_eq!(caught("nothing", seeds.clone(), alike), None);
@@ -369,7 +369,7 @@ async fn point_of_another(seed: u64, records: u64) -> Vec<u8> {
 }
 
 #[test]
-fn a_recovery_point_that_claims_what_is_not_durable_is_noticed() {
+fn checkpoint_covering_unsynced_data_is_noticed() {
     let alike = |seed| keeps_what_it_showed(seed, false);
     assert_eq!(
         caught("nothing", 0..sq_sim::test_scale(20, SEEDS.end), alike),
@@ -381,7 +381,7 @@ fn a_recovery_point_that_claims_what_is_not_durable_is_noticed() {
 }
 
 #[test]
-fn a_recovery_point_of_another_segment_that_is_trusted_is_noticed() {
+fn trusting_another_segments_checkpoint_is_noticed() {
     let alike = |seed| keeps_what_it_showed(seed, true);
     assert_eq!(
         caught("nothing", 0..sq_sim::test_scale(20, SEEDS.end), alike),

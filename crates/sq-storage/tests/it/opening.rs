@@ -81,7 +81,7 @@ async fn two_segments(machine: &Machine, oracle: &mut Oracle) {
 }
 
 #[test]
-fn a_bit_lost_on_the_way_from_the_disk_loses_nothing() {
+fn transient_read_bit_flip_during_recovery_loses_nothing() {
     // A transient read error must not make the newest record look torn, or be written back when recovery rewrites
     // bytes.
     for seed in 0..60 {
@@ -116,7 +116,7 @@ fn a_bit_lost_on_the_way_from_the_disk_loses_nothing() {
 }
 
 #[test]
-fn a_page_dropped_while_the_log_is_opened_is_not_counted() {
+fn record_evicted_from_the_page_cache_during_open_is_not_counted() {
     // Recovery finds a record whose sync failed, and the kernel then evicts its page. The log must not end after a
     // record that it no longer has.
     for n in 0.. {
@@ -152,7 +152,7 @@ fn a_page_dropped_while_the_log_is_opened_is_not_counted() {
 }
 
 #[test]
-fn a_purged_file_that_goes_while_the_log_is_opened_is_gone() {
+fn open_tolerates_concurrent_deletion_of_a_purged_file() {
     // An earlier writer's deletion is still running, so a listed file can vanish before it is opened.
     for n in 0.. {
         let polls = block_on(async {
@@ -171,7 +171,7 @@ fn a_purged_file_that_goes_while_the_log_is_opened_is_gone() {
 }
 
 #[test]
-fn no_removal_is_under_way_once_a_log_is_closed() {
+fn no_deletion_runs_after_close() {
     for lag in 0..60 {
         block_on(async {
             let machine = Machine::new(12).with_segment_bytes(1700);
@@ -194,7 +194,7 @@ fn no_removal_is_under_way_once_a_log_is_closed() {
 }
 
 #[test]
-fn a_mark_at_the_end_of_an_older_segment_is_made_durable_before_it_counts() {
+fn recovery_syncs_the_trailing_sync_marker_of_an_older_segment() {
     // Without a manifest, an older segment's length includes its unsynced final marker. Later segments prove its
     // records, but it must still be synced, or a power loss leaves the segment too short.
     for keep in Keep::ALL {
@@ -232,7 +232,7 @@ fn a_mark_at_the_end_of_an_older_segment_is_made_durable_before_it_counts() {
 }
 
 #[test]
-fn the_greatest_timestamp_is_that_of_a_record_the_log_holds() {
+fn max_timestamp_ignores_a_record_whose_sync_failed() {
     // A record whose sync failed had the highest timestamp, and the log moved to a new file. It must not count after a
     // restart.
     block_on(async {
@@ -255,7 +255,7 @@ fn the_greatest_timestamp_is_that_of_a_record_the_log_holds() {
 }
 
 #[test]
-fn what_is_left_of_a_large_torn_write_is_found() {
+fn recovery_finds_remnants_of_a_large_torn_write() {
     // A power loss keeps only the last frames of a write larger than the frame limit, after a long run of zeros.
     // Recovery must find them, or they become records once frames of the same lengths fill the gap.
     block_on(async {
@@ -293,7 +293,7 @@ fn what_is_left_of_a_large_torn_write_is_found() {
 }
 
 #[test]
-fn a_forged_frame_in_a_torn_first_record_is_no_evidence() {
+fn forged_frame_in_a_torn_first_record_is_ignored() {
     // A segment's torn first record embeds a frame that claims all offsets below 2^40 are committed. Recovery must not
     // trust it, whether the manifest omits the segment (false damage up to 2^40) or lists it as empty (a failed open).
     for lines_fail in [false, true] {
@@ -367,7 +367,7 @@ fn a_segment_with_an_unreadable_first_record_keeps_the_others() {
 }
 
 #[test]
-fn a_segment_whose_bytes_are_all_gone_is_damage_and_is_kept() {
+fn zeroed_segment_is_reported_as_damage_and_kept() {
     // The manifest is lost and a middle segment is all zeros, like the file of an aborted roll. It must not be deleted,
     // nor its neighbor blamed.
     for left in [0, 32] {
@@ -442,7 +442,7 @@ fn a_removal_is_durable_before_the_manifest_forgets_the_segment() {
 }
 
 #[test]
-fn an_end_that_only_the_manifest_tells_is_durable_before_it_is_told() {
+fn recovery_persists_an_end_offset_known_only_from_the_manifest() {
     // After a cancelled or failed append, only an unsynced manifest entry records the segment's end. Recovery must sync
     // it, or a power loss restores a record past the reported end.
     for first_of_segment in [false, true] {
@@ -479,7 +479,7 @@ fn an_end_that_only_the_manifest_tells_is_durable_before_it_is_told() {
 }
 
 #[test]
-fn an_end_that_only_a_torn_file_tells_is_durable_before_it_is_told() {
+fn recovery_persists_an_end_offset_known_only_from_a_torn_file() {
     // After a failed sync, only an unsynced torn frame in the next file marks the log end. Recovery must make that end
     // durable, or a power loss empties the file and restores the failed record.
     for torn in [4, 20, 70] {
@@ -515,7 +515,7 @@ fn an_end_that_only_a_torn_file_tells_is_durable_before_it_is_told() {
 }
 
 #[test]
-fn an_end_in_front_of_an_empty_segment_is_durable_before_it_is_told() {
+fn recovery_persists_the_end_offset_before_an_empty_segment() {
     // Only an unsynced manifest entry ends the segment before a rejected record. A power loss after recovery must not
     // restore that record.
     let mut opened = 0;

@@ -77,7 +77,7 @@ async fn is_whole(log: &mut Writer, oracle: &mut Oracle) {
 }
 
 #[test]
-fn opening_reads_what_is_behind_the_point_however_much_is_in_front() {
+fn recovery_scans_only_data_after_the_checkpoint() {
     // Without a checkpoint, recovery reads the whole active segment, up to a GiB.
     block_on(async {
         let mut most = Vec::new();
@@ -115,7 +115,7 @@ fn opening_reads_what_is_behind_the_point_however_much_is_in_front() {
 }
 
 #[test]
-fn each_opening_leaves_the_next_no_more_to_read() {
+fn recovery_scan_stays_bounded_across_restarts() {
     block_on(async {
         let machine = machine(2);
         let mut oracle = crashed(&machine, 40).await;
@@ -141,7 +141,7 @@ fn each_opening_leaves_the_next_no_more_to_read() {
 }
 
 #[test]
-fn who_wants_to_see_the_frames_is_shown_all_of_them() {
+fn frame_observer_without_a_snapshot_gets_a_full_scan() {
     block_on(async {
         let machine = machine(3);
         let mut oracle = crashed(&machine, 200).await;
@@ -156,7 +156,7 @@ fn who_wants_to_see_the_frames_is_shown_all_of_them() {
 }
 
 #[test]
-fn no_append_reads_or_writes_anything_else() {
+fn checkpoints_add_no_io_to_the_append_path() {
     block_on(async {
         let mut machine = machine(4);
         machine.config.maintenance = MaintenanceMode::Handed;
@@ -185,7 +185,7 @@ fn no_append_reads_or_writes_anything_else() {
 }
 
 #[test]
-fn without_an_interval_there_is_no_point_and_a_small_segment_has_none() {
+fn no_checkpoint_is_written_if_disabled_or_the_segment_is_small() {
     block_on(async {
         for (bytes, segment_bytes) in [(0, 1 << 20), (u64::MAX, 1 << 20), (INTERVAL, INTERVAL)] {
             let mut machine = machine(5).with_segment_bytes(segment_bytes);
@@ -241,7 +241,7 @@ fn wrong_points(good: &[u8], foreign: &[u8]) -> Vec<(String, Option<Vec<u8>>)> {
 }
 
 #[test]
-fn a_point_that_does_not_fit_costs_a_scan_and_nothing_else() {
+fn invalid_checkpoint_falls_back_to_a_full_scan() {
     block_on(async {
         let of_another = machine(7);
         crashed(&of_another, 100).await;
@@ -271,7 +271,7 @@ fn a_point_that_does_not_fit_costs_a_scan_and_nothing_else() {
 }
 
 #[test]
-fn a_point_whose_index_lies_hides_no_record() {
+fn wrong_index_in_a_checkpoint_hides_no_record() {
     // Its checksum is valid, and so is the frame that it names.
     block_on(async {
         for (n, by) in
@@ -310,7 +310,7 @@ fn a_point_whose_index_lies_hides_no_record() {
 }
 
 #[test]
-fn an_older_point_costs_reading_more() {
+fn recovery_resumes_from_an_older_checkpoint() {
     block_on(async {
         let machine = machine(9);
         let mut oracle = Oracle::default();
@@ -329,7 +329,7 @@ fn an_older_point_costs_reading_more() {
 }
 
 #[test]
-fn a_file_that_ends_in_front_of_its_point_is_read() {
+fn segment_shorter_than_its_checkpoint_is_fully_scanned() {
     block_on(async {
         let machine = machine(10);
         crashed(&machine, 100).await;
@@ -376,7 +376,7 @@ async fn each_is_there(oracle: &Oracle, log: &Writer) {
 }
 
 #[test]
-fn an_index_that_is_mended_while_it_is_written_is_not_vouched_for() {
+fn index_rebuilt_during_a_seal_is_not_trusted_after_a_restart() {
     // A reader rebuilds a wrong checkpoint's index while that is being written to the index file. If the manifest
     // vouched for the file, an intact record would be unreadable.
     for polls in sq_sim::test_sample(13, 0..24) {
@@ -426,7 +426,7 @@ async fn is_lost(reader: &Reader, offset: u64) {
 }
 
 #[test]
-fn damage_in_front_of_a_point_is_found_when_it_is_read_and_hides_no_neighbour() {
+fn damage_before_a_checkpoint_is_found_on_read_and_isolated() {
     block_on(async {
         // The first indexed record, and others.
         for offset in [1, 5, 33, 150, 151, 152, 153, 154, 155, 156, 157, 158, 290] {
@@ -463,7 +463,7 @@ fn damage_in_front_of_a_point_is_found_when_it_is_read_and_hides_no_neighbour() 
 }
 
 #[test]
-fn the_first_frame_or_the_one_in_front_of_the_point_may_be_gone() {
+fn recovery_handles_damage_to_the_first_or_last_checkpointed_frame() {
     block_on(async {
         let machine = machine(12);
         crashed(&machine, 100).await;
@@ -490,7 +490,7 @@ fn the_first_frame_or_the_one_in_front_of_the_point_may_be_gone() {
 }
 
 #[test]
-fn the_mark_of_a_close_is_written_though_a_point_says_as_much() {
+fn close_writes_a_sync_marker_even_if_the_checkpoint_is_current() {
     // Close must write a sync marker even if a checkpoint covers everything. If the checkpoint is lost, a corrupt last
     // record would otherwise look like a torn write.
     block_on(async {
@@ -524,7 +524,7 @@ fn the_mark_of_a_close_is_written_though_a_point_says_as_much() {
 }
 
 #[test]
-fn a_point_says_nothing_of_what_is_acknowledged_and_not_synced() {
+fn checkpoint_excludes_acknowledged_unsynced_records() {
     block_on(async {
         let mut machine = machine(14);
         machine.config.sync = SyncPolicy::Every(Duration::from_secs(1));
@@ -550,7 +550,7 @@ fn a_point_says_nothing_of_what_is_acknowledged_and_not_synced() {
 }
 
 #[test]
-fn a_point_goes_with_its_segment() {
+fn checkpoint_is_deleted_when_its_segment_is_sealed_or_purged() {
     block_on(async {
         let mut machine = machine(15);
         let mut oracle = Oracle::default();
@@ -584,7 +584,7 @@ fn a_point_goes_with_its_segment() {
 }
 
 #[test]
-fn a_segment_that_was_switched_from_and_not_sealed_is_read_from_its_point() {
+fn unsealed_previous_segment_is_recovered_from_its_checkpoint() {
     block_on(async {
         let mut machine = machine(16);
         machine.config.maintenance = MaintenanceMode::Handed;
@@ -621,7 +621,7 @@ fn a_segment_that_was_switched_from_and_not_sealed_is_read_from_its_point() {
 }
 
 #[test]
-fn a_point_that_can_not_be_written_disturbs_nothing() {
+fn failed_checkpoint_write_does_not_affect_appends() {
     block_on(async {
         for kind in [
             OpKind::CreateNew,
@@ -686,7 +686,7 @@ fn crash_at_each_operation(seed: u64, run: &impl AsyncFn(&mut Writer, &mut Oracl
 }
 
 #[test]
-fn a_crash_after_every_operation_of_a_points_writing_loses_nothing() {
+fn crash_at_any_step_of_a_checkpoint_write_loses_nothing() {
     crash_at_each_operation(18, &async |log, oracle| {
         for n in 60..120 {
             oracle.append_at(log, value(n), n).await?;
@@ -696,7 +696,7 @@ fn a_crash_after_every_operation_of_a_points_writing_loses_nothing() {
 }
 
 #[test]
-fn a_truncation_in_front_of_the_point_is_one_whatever_is_left_of_the_point() {
+fn truncation_below_the_checkpoint_is_crash_safe() {
     for offset in [0, 7, 40, 58] {
         crash_at_each_operation(19, &async |log, oracle| {
             oracle.truncate_from(log, offset).await?;
@@ -708,7 +708,7 @@ fn a_truncation_in_front_of_the_point_is_one_whatever_is_left_of_the_point() {
 }
 
 #[test]
-fn a_seal_and_a_purge_leave_nothing_to_a_point() {
+fn seal_and_purge_of_a_checkpointed_segment_are_crash_safe() {
     crash_at_each_operation(20, &async |log, oracle| {
         log.close_active_segment().await?;
         oracle.append_at(log, value(100), 100).await?;
@@ -720,7 +720,7 @@ fn a_seal_and_a_purge_leave_nothing_to_a_point() {
 }
 
 #[test]
-fn a_truncation_that_only_the_manifest_tells_voids_the_point() {
+fn truncation_recorded_only_in_the_manifest_invalidates_the_checkpoint() {
     // The manifest lost the segment's end but kept the truncation, so the checkpoint refers to truncated offsets.
     block_on(async {
         let machine = machine(21);
@@ -745,7 +745,7 @@ fn a_truncation_that_only_the_manifest_tells_voids_the_point() {
 }
 
 #[test]
-fn what_a_power_loss_leaves_of_a_point_is_a_point_or_none() {
+fn power_loss_with_an_unsynced_checkpoint_loses_nothing() {
     for seed in 0..sq_sim::test_scale(4, 60) {
         block_on(async {
             let machine = machine(seed);

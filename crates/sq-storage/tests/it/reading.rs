@@ -20,7 +20,7 @@ fn batch(n: u8, len: usize, timestamp: i64) -> Batch {
 }
 
 #[test]
-fn a_read_gives_whole_frames_within_its_limit_and_the_first_always() {
+fn read_returns_whole_frames_within_the_limit_and_at_least_one() {
     block_on(async {
         let machine = Machine::new(60).with_segment_bytes(3000);
         let mut log = machine.open().await;
@@ -64,7 +64,7 @@ fn a_read_gives_whole_frames_within_its_limit_and_the_first_always() {
 }
 
 #[test]
-fn little_more_is_read_of_a_file_than_is_given() {
+fn read_amplification_is_bounded() {
     // Read sizes must allow for frame headers, or small records need a second read of the same size. Large batches must
     // not be read and verified beyond the response.
     block_on(async {
@@ -116,7 +116,7 @@ fn little_more_is_read_of_a_file_than_is_given() {
 }
 
 #[test]
-fn of_large_frames_none_is_read_twice() {
+fn large_frames_are_not_read_twice() {
     // A chunk that ends inside the next 1 MB batch must not cause that part to be read again.
     block_on(async {
         let mut machine = Machine::new(63).with_segment_bytes(64 << 20);
@@ -285,7 +285,7 @@ fn a_read_of_empty_batches_is_bounded_too() {
 }
 
 #[test]
-fn the_least_timestamp_there_is_can_be_looked_for() {
+fn lookup_finds_the_minimum_timestamp_value() {
     // `i64::MIN` must not be confused with "no timestamp", which would start the lookup at the last index entry.
     block_on(async {
         let mut log = Machine::new(62).open().await;
@@ -305,7 +305,7 @@ fn the_least_timestamp_there_is_can_be_looked_for() {
 }
 
 #[test]
-fn a_read_ends_however_often_the_logs_start_moves() {
+fn read_completes_while_the_log_start_keeps_advancing() {
     // If every purge restarted all reads, a long read would never finish under frequent purges.
     block_on(async {
         let machine = Machine::new(65).with_segment_bytes(400_000);
@@ -338,7 +338,7 @@ fn a_read_ends_however_often_the_logs_start_moves() {
 }
 
 #[test]
-fn there_is_a_greatest_timestamp_while_records_are_appended() {
+fn max_timestamp_lookup_succeeds_during_concurrent_appends() {
     // The index lists a record just before it is readable. The lookup must neither fail nor scan the whole log.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -380,7 +380,7 @@ fn there_is_a_greatest_timestamp_while_records_are_appended() {
 }
 
 #[test]
-fn what_is_looked_for_while_segments_go_is_found_in_those_that_come() {
+fn timestamp_lookup_continues_in_newer_segments_after_a_purge() {
     // The only segment is purged during the search, which must continue in newer segments.
     let mut overtaken = 0;
     for looks_for_greatest in [false, true] {

@@ -158,7 +158,7 @@ fn the_file_of_a_purged_segment_becomes_the_next_successor() {
 }
 
 #[test]
-fn what_a_file_held_before_is_not_replayed() {
+fn stale_records_in_a_recycled_file_are_not_replayed() {
     // A file that held records 0 to 99 is reused from offset 500, and the process is killed after three records.
     for stop in Stop::ALL {
         block_on(async {
@@ -240,7 +240,7 @@ async fn open_used_again(bytes: Vec<u8>) -> (Machine, Writer) {
 }
 
 #[test]
-fn a_log_ends_where_its_own_frames_do_wherever_that_is_in_a_page() {
+fn log_end_in_a_recycled_file_is_found_at_any_page_position() {
     for end in [
         1_000, 4_088, 4_091, 4_092, 4_093, 4_095, 4_096, 4_097, 8_190,
     ] {
@@ -261,7 +261,7 @@ fn a_log_ends_where_its_own_frames_do_wherever_that_is_in_a_page() {
 }
 
 #[test]
-fn the_id_alone_tells_what_was_left_from_what_is_new() {
+fn segment_id_distinguishes_stale_frames_from_new_ones() {
     // Whatever the stale frames' offsets.
     for next in [0, 400, 502, 503, 504, 1 << 40] {
         block_on(async {
@@ -283,7 +283,7 @@ fn the_id_alone_tells_what_was_left_from_what_is_new() {
 }
 
 #[test]
-fn zeros_that_are_missing_end_the_log_and_the_file() {
+fn missing_zero_padding_is_a_torn_tail_and_forces_a_roll() {
     // A torn append wrote its frames but not its zeros. The bytes that follow are stale, and the file takes no more
     // writes.
     for left in [left(503), left(0), vec![1], vec![0, 0, 0, 0, 0, 1]] {
@@ -305,7 +305,7 @@ fn zeros_that_are_missing_end_the_log_and_the_file() {
 }
 
 #[test]
-fn what_is_left_of_a_torn_write_is_found_among_what_was_there() {
+fn torn_write_remnants_are_found_among_stale_frames() {
     // Only a later page of the write survived. An append as long as the lost part would make it continue the log.
     let whole = frame(7, 3, 505, 502, &[6; 40]);
     let cut = whole[..20].to_vec();
@@ -329,7 +329,7 @@ fn what_is_left_of_a_torn_write_is_found_among_what_was_there() {
 }
 
 #[test]
-fn damage_within_it_hides_nothing_behind() {
+fn damage_in_a_recycled_file_hides_no_later_records() {
     // Non-zero bytes in place of the expected zeros make recovery scan to the end of the file.
     block_on(async {
         let mut frames: Vec<_> = (500..700).map(|n| frame(7, 3, n, n, &[1; 900])).collect();
@@ -356,7 +356,7 @@ fn damage_within_it_hides_nothing_behind() {
 }
 
 #[test]
-fn a_prepared_file_without_a_frame_of_its_own_is_removed_and_any_other_is_not() {
+fn recovery_deletes_only_unused_prepared_files() {
     block_on(async {
         // These ids cannot be confused with offsets.
         const ID: u64 = 0xfeed_0000_0000_0000;
@@ -428,7 +428,7 @@ async fn survives_a_crash_at(at: u64, seed: u64, stop: &PowerOr) -> bool {
 }
 
 #[test]
-fn a_crash_after_any_operation_of_a_recycling_loses_nothing_and_shows_nothing_old() {
+fn crash_during_recycling_loses_nothing_and_exposes_no_stale_data() {
     for stop in PowerOr::all() {
         let at = sq_sim::test_sample(97, 0..)
             .find(|&at| block_on(survives_a_crash_at(at, at, &stop)))
@@ -438,7 +438,7 @@ fn a_crash_after_any_operation_of_a_recycling_loses_nothing_and_shows_nothing_ol
 }
 
 #[test]
-fn a_crash_within_the_opening_that_finds_a_file_put_aside_changes_nothing() {
+fn crash_during_recovery_with_a_spare_file_loses_nothing() {
     for stop in Stop::ALL {
         for again in sq_sim::test_sample(8, 0..) {
             let hit = block_on(async {
@@ -558,7 +558,7 @@ async fn let_run<T>(future: impl Future<Output = T>, polls: usize) -> bool {
 }
 
 #[test]
-fn a_step_that_is_dropped_anywhere_reaches_no_later_segment() {
+fn cancelled_io_does_not_reach_the_files_next_segment() {
     // Cancelled I/O still runs on this disk, so a late truncation, rename or write could hit the file's next segment.
     for step in 0..4 {
         for detached in [false, true] {
@@ -617,7 +617,7 @@ fn a_step_that_is_dropped_anywhere_reaches_no_later_segment() {
 }
 
 #[test]
-fn a_file_that_something_may_still_happen_to_is_not_kept() {
+fn tainted_file_is_not_recycled() {
     // A cancelled append, a failed sync, a cancelled zero-fill, a failed file truncation and a log truncation.
     for case in 0..6 {
         block_on(async {
@@ -668,7 +668,7 @@ fn a_file_that_something_may_still_happen_to_is_not_kept() {
 }
 
 #[test]
-fn what_a_truncation_takes_is_not_kept() {
+fn truncated_segments_are_not_recycled() {
     // Truncated offsets are reassigned.
     block_on(async {
         let machine = machine(8);
@@ -688,7 +688,7 @@ fn what_a_truncation_takes_is_not_kept() {
 }
 
 #[test]
-fn who_reads_a_purged_segment_gets_its_bytes_or_is_told() {
+fn read_racing_with_recycling_returns_its_data_or_out_of_range() {
     // Recycling a file under a reader would give it new data or zeros.
     let (mut kept, mut removed) = (0, 0);
     for polls in 0..40 {
@@ -738,7 +738,7 @@ fn who_reads_a_purged_segment_gets_its_bytes_or_is_told() {
 }
 
 #[test]
-fn a_reader_that_its_writer_left_is_told_what_a_later_one_let_go_of() {
+fn stale_reader_gets_its_data_or_out_of_range_after_recycling() {
     // The log is reopened and purged, and the file recycled. An older reader must not report that as damage.
     block_on(async {
         let machine = machine(16);
@@ -769,7 +769,7 @@ fn a_reader_that_its_writer_left_is_told_what_a_later_one_let_go_of() {
 }
 
 #[test]
-fn an_idle_log_keeps_none_and_one_that_prepares_nothing_never_has_one() {
+fn spares_expire_when_idle_and_are_not_kept_without_preparations() {
     block_on(async {
         let machine = machine(10);
         let (mut log, mut oracle) = in_recycled(&machine).await;
@@ -803,7 +803,7 @@ fn an_idle_log_keeps_none_and_one_that_prepares_nothing_never_has_one() {
 
 /// A retention check every few minutes purges several segments at once.
 #[test]
-fn as_many_are_kept_as_were_prepared() {
+fn spare_count_matches_the_number_of_prepared_segments() {
     block_on(async {
         let machine = machine(14);
         let mut log = machine.open().await;
@@ -841,7 +841,7 @@ fn as_many_are_kept_as_were_prepared() {
 }
 
 #[test]
-fn all_partitions_together_keep_to_the_bound() {
+fn spare_bytes_are_bounded_across_partitions() {
     block_on(async {
         let mut machine = machine(11);
         machine.config.spares = Spares::new(40_000);
@@ -869,7 +869,7 @@ fn all_partitions_together_keep_to_the_bound() {
 }
 
 #[test]
-fn a_full_disk_takes_the_file_back() {
+fn full_disk_deletes_spare_files() {
     for with_reserve in [false, true] {
         block_on(async {
             let mut machine = machine(12);
@@ -904,7 +904,7 @@ fn a_full_disk_takes_the_file_back() {
 }
 
 #[test]
-fn a_file_that_can_not_be_used_again_costs_no_preparation() {
+fn unusable_spare_falls_back_to_a_new_file() {
     for kind in [
         OpKind::Open,
         OpKind::Len,
@@ -966,7 +966,7 @@ fn goes_on_rightly(seed: u64) -> bool {
 }
 
 #[test]
-fn an_append_never_joins_what_a_tear_left_behind_it() {
+fn append_never_revives_torn_write_remnants() {
     // Zeros normally separate them, but a second torn write can omit those and expose the first one's remnant. So no
     // frame of the segment may remain past its end.
     for seed in 0..sq_sim::test_scale(15, 100) {
@@ -977,7 +977,7 @@ fn an_append_never_joins_what_a_tear_left_behind_it() {
 }
 
 #[test]
-fn what_a_purge_did_not_come_to_take_is_not_kept_when_a_truncation_takes_it() {
+fn segment_truncated_after_a_cancelled_purge_is_not_recycled() {
     // A purge marks a file for recycling and is cancelled, and a truncation then removes the segment. The file must not
     // be recycled, because its offsets are reassigned.
     block_on(async {
@@ -1027,7 +1027,7 @@ pub(crate) async fn poll_once<T>(future: &mut (impl Future<Output = T> + Unpin))
 }
 
 #[test]
-fn a_full_disk_keeps_no_log_from_being_opened() {
+fn log_with_a_recycled_active_segment_opens_on_a_full_disk() {
     // An append found no space past the file's end and was truncated at a page boundary. Recovery has no space to write
     // zeros there either.
     block_on(async {

@@ -49,7 +49,7 @@ async fn remove(machine: &Machine, log: &Writer) {
 }
 
 #[test]
-fn whole_closed_segments_go_oldest_first() {
+fn retention_deletes_whole_closed_segments_oldest_first() {
     block_on(async {
         let machine = Machine::new(71).with_segment_bytes(1100);
         let mut log = machine.open().await;
@@ -94,7 +94,7 @@ fn whole_closed_segments_go_oldest_first() {
 }
 
 #[test]
-fn a_log_nobody_writes_to_any_more_empties_itself() {
+fn idle_log_expires_completely_and_keeps_its_offsets() {
     // An idle topic's last records must expire too, and its offsets must not restart at 0.
     block_on(async {
         let machine = Machine::new(72);
@@ -142,7 +142,7 @@ fn a_log_nobody_writes_to_any_more_empties_itself() {
 }
 
 #[test]
-fn a_checkpoint_beside_retention_sees_one_log() {
+fn reader_sees_a_consistent_log_during_retention() {
     // While retention rolls and deletes everything, a reader must see consistent segments and offsets.
     for polls in 0.. {
         let done = block_on(async {
@@ -177,7 +177,7 @@ fn a_checkpoint_beside_retention_sees_one_log() {
 }
 
 #[test]
-fn who_reads_a_segment_that_goes_gets_its_bytes_or_is_told() {
+fn read_racing_with_deletion_returns_its_data_or_out_of_range() {
     // Freeing a file under a reader would give it zeros or half a record.
     for polls in sq_sim::test_sample(13, 0..80) {
         block_on(async {
@@ -235,7 +235,7 @@ fn who_reads_a_segment_that_goes_gets_its_bytes_or_is_told() {
 }
 
 #[test]
-fn old_and_future_timestamps_roll_nothing_and_expire_by_themselves() {
+fn record_timestamps_drive_expiry_but_not_rolls() {
     // Age-based rolls must ignore record timestamps. Otherwise old data rolls on every batch, and one future record
     // stops rolls.
     block_on(async {
@@ -326,7 +326,7 @@ fn a_wall_clock_that_jumps_deletes_nothing_that_was_just_written() {
 /// The process starts with its clock at 1970. Records written after the clock is set must not look like future records
 /// that never expire.
 #[test]
-fn a_wall_clock_that_is_set_late_keeps_nothing_for_longer() {
+fn wall_clock_corrected_after_open_does_not_extend_retention() {
     block_on(async {
         let machine = Machine::new(85);
         machine.clock.set_wall_ms(1_000);
@@ -345,7 +345,7 @@ fn a_wall_clock_that_is_set_late_keeps_nothing_for_longer() {
 
 /// A machine without a real-time clock starts each day at 1970. Record ages must still accumulate across restarts.
 #[test]
-fn a_clock_that_is_late_at_every_start_keeps_records_no_longer_than_the_time_that_it_was_off() {
+fn record_age_accumulates_across_restarts_with_an_unset_clock() {
     block_on(async {
         const DAY: Duration = Duration::from_hours(24);
         let machine = Machine::new(87);
@@ -371,7 +371,7 @@ fn a_clock_that_is_late_at_every_start_keeps_records_no_longer_than_the_time_tha
 
 /// Records rewritten after a failed sync must keep their monotonic time. Otherwise a wall clock jump would delete them.
 #[test]
-fn what_a_failed_sync_had_written_anew_is_no_older_than_it_is() {
+fn records_rewritten_after_a_failed_sync_keep_their_age() {
     block_on(async {
         let mut machine = Machine::new(84);
         machine.config.sync = SyncPolicy::Every(MINUTE);
@@ -388,7 +388,7 @@ fn what_a_failed_sync_had_written_anew_is_no_older_than_it_is() {
 }
 
 #[test]
-fn an_active_segment_that_nothing_is_left_of_goes_when_it_is_too_old() {
+fn fully_purged_active_segment_is_deleted_when_it_expires() {
     block_on(async {
         let machine = Machine::new(82);
         let mut log = machine.open().await;
@@ -409,7 +409,7 @@ fn an_active_segment_that_nothing_is_left_of_goes_when_it_is_too_old() {
 }
 
 #[test]
-fn a_segment_of_unknown_age_is_looked_into() {
+fn segment_without_manifest_timestamps_still_expires() {
     // Version 1 manifests have no record timestamps.
     block_on(async {
         let machine = Machine::new(77);
@@ -441,7 +441,7 @@ fn a_segment_of_unknown_age_is_looked_into() {
 }
 
 #[test]
-fn retention_that_fails_is_made_good_by_the_next() {
+fn failed_retention_is_completed_by_the_next_run() {
     for kind in [
         OpKind::SyncDir,
         OpKind::Rename,
@@ -484,7 +484,7 @@ fn retention_that_fails_is_made_good_by_the_next() {
 }
 
 #[test]
-fn what_could_not_be_let_go_of_goes_with_the_next_call_also_if_nothing_is_left() {
+fn failed_purge_is_retried_even_with_no_segments_left() {
     // Even with no segment left, the next call must retry. Otherwise the files stay and a restart restores their
     // records.
     block_on(async {
@@ -504,7 +504,7 @@ fn what_could_not_be_let_go_of_goes_with_the_next_call_also_if_nothing_is_left()
 }
 
 #[test]
-fn a_disk_without_a_byte_left_is_freed() {
+fn retention_frees_space_on_a_completely_full_disk() {
     // Purging writes a small file, which needs space too.
     block_on(async {
         let mut machine = Machine::new(79).with_segment_bytes(1100);
@@ -539,7 +539,7 @@ fn a_disk_without_a_byte_left_is_freed() {
 }
 
 #[test]
-fn what_is_acknowledged_and_not_synced_is_before_anything_goes() {
+fn unsynced_records_are_synced_before_a_purge_or_truncation() {
     // With a sync interval, the last records are not durable yet. If a segment before them were purged or truncated, a
     // failed sync would rewrite them after a gap.
     for purges in [false, true] {
@@ -569,7 +569,7 @@ fn what_is_acknowledged_and_not_synced_is_before_anything_goes() {
 }
 
 #[test]
-fn a_clock_that_jumps_ahead_makes_nothing_old_that_was_there_before_the_start() {
+fn forward_clock_jump_does_not_expire_segments_from_before_a_restart() {
     // A brief wall clock jump must not expire segments from before the restart, even if the clock was behind the last
     // append at start-up.
     for behind_ms in [0, 1] {

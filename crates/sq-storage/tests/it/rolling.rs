@@ -91,7 +91,7 @@ fn the_first_append_after_a_switch_costs_what_any_append_costs() {
 }
 
 #[test]
-fn a_switched_file_gets_its_name_behind_the_appends_and_is_read_all_along() {
+fn switched_file_is_renamed_in_the_background_and_stays_readable() {
     block_on(async {
         let machine = handed(2);
         let mut log = machine.open().await;
@@ -223,13 +223,13 @@ fn a_crash_after_any_operation_of_a_roll_loses_nothing_and_leaves_nothing() {
 }
 
 #[test]
-fn a_crash_while_two_rolls_are_not_finished_behind_the_appends_loses_nothing() {
+fn crash_with_two_unfinished_rolls_loses_nothing() {
     survives_every_crash(Maintain::Both, 70);
     survives_every_crash(Maintain::Never, 45);
 }
 
 #[test]
-fn opening_takes_up_two_files_that_were_switched_to_and_never_named() {
+fn recovery_adopts_two_switched_files_that_were_never_renamed() {
     for keep in [None, Some(Keep::None)] {
         block_on(async {
             let machine = handed(3);
@@ -259,7 +259,7 @@ fn opening_takes_up_two_files_that_were_switched_to_and_never_named() {
 }
 
 #[test]
-fn opening_again_and_again_gives_the_same_log() {
+fn repeatedly_interrupted_recovery_gives_the_same_log() {
     // Crash after every operation of a recovery that adopts two files.
     for stop in Stop::ALL {
         for again in sq_sim::test_sample(8, 0..) {

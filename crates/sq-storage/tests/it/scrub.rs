@@ -56,7 +56,7 @@ async fn three_segments(machine: &Machine) -> crate::support::Writer {
 }
 
 #[test]
-fn rot_that_nobody_reads_is_found_and_named() {
+fn scrub_reports_corruption_in_unread_records() {
     block_on(async {
         let machine = Machine::new(61);
         let mut log = three_segments(&machine).await;
@@ -123,7 +123,7 @@ fn every_flipped_bit_of_a_sealed_segment_is_found() {
 }
 
 #[test]
-fn a_file_that_is_short_gone_or_unreadable_hides_no_other() {
+fn scrub_continues_past_short_missing_or_unreadable_files() {
     block_on(async {
         let machine = Machine::new(63);
         let log = three_segments(&machine).await;
@@ -156,7 +156,7 @@ fn a_file_that_is_short_gone_or_unreadable_hides_no_other() {
 }
 
 #[test]
-fn a_bit_lost_on_the_way_from_the_disk_is_no_finding() {
+fn transient_read_bit_flip_is_not_reported() {
     block_on(async {
         let machine = Machine::new(64);
         let log = three_segments(&machine).await;
@@ -174,7 +174,7 @@ fn a_bit_lost_on_the_way_from_the_disk_is_no_finding() {
 }
 
 #[test]
-fn it_keeps_to_its_pace() {
+fn scrub_respects_its_rate_limit() {
     block_on(async {
         let machine = Machine::new(65).with_segment_bytes(4 << 20);
         let mut log = machine.open().await;
@@ -206,7 +206,7 @@ fn it_keeps_to_its_pace() {
 }
 
 #[test]
-fn what_is_reported_says_why() {
+fn findings_include_the_damage_reason() {
     block_on(async {
         let machine = Machine::new(66);
         let log = three_segments(&machine).await;
@@ -230,7 +230,7 @@ fn what_is_reported_says_why() {
 }
 
 #[test]
-fn an_index_that_is_not_what_was_written_is_found() {
+fn scrub_reports_a_corrupt_index() {
     block_on(async {
         let machine = Machine::new(67);
         let mut log = three_segments(&machine).await;

@@ -98,7 +98,7 @@ fn bases(case: &Case) -> Vec<u64> {
 }
 
 #[test]
-fn what_opening_reads_is_all_that_a_layer_above_needs() {
+fn state_recovery_needs_no_extra_segment_reads() {
     // Recovering producer state must not need a second pass over the log.
     block_on(async {
         let machine = machine();
@@ -139,7 +139,7 @@ fn what_opening_reads_is_all_that_a_layer_above_needs() {
 }
 
 #[test]
-fn a_sidecar_that_is_wrong_in_any_bit_is_as_if_it_were_not_there() {
+fn corrupt_snapshot_is_ignored_and_rebuilt() {
     block_on(async {
         let machine = machine();
         let case = rolled(&machine).await;
@@ -176,7 +176,7 @@ fn a_sidecar_that_is_wrong_in_any_bit_is_as_if_it_were_not_there() {
 }
 
 #[test]
-fn a_layer_that_refuses_every_sidecar_sees_the_whole_log() {
+fn rejecting_snapshots_still_recovers_the_full_state() {
     block_on(async {
         let machine = machine();
         let Case { log, oracle, .. } = rolled(&machine).await;
@@ -195,7 +195,7 @@ fn a_layer_that_refuses_every_sidecar_sees_the_whole_log() {
 }
 
 #[test]
-fn what_no_one_was_told_of_is_never_shown() {
+fn failed_and_truncated_records_are_not_replayed() {
     // A batch whose sync failed is rewritten to a new file. Replay must not show it twice, nor show truncated records.
     for failure in SyncFailure::ALL {
         for stop in Stop::ALL {
@@ -227,7 +227,7 @@ fn what_no_one_was_told_of_is_never_shown() {
 }
 
 #[test]
-fn a_crash_at_any_operation_brings_the_layer_above_back_with_the_log() {
+fn state_matches_the_log_after_a_crash_at_any_operation() {
     for stop in Stop::ALL {
         let mut began_with_one = 0;
         for operations in sq_sim::test_sample(16, 0..) {
@@ -264,7 +264,7 @@ fn a_crash_at_any_operation_brings_the_layer_above_back_with_the_log() {
 }
 
 #[test]
-fn a_sidecar_goes_with_its_segment() {
+fn snapshot_is_deleted_with_its_segment() {
     block_on(async {
         let machine = machine();
         let mut case = rolled(&machine).await;
@@ -303,7 +303,7 @@ async fn comes_back(machine: &Machine, case: Case, stop: Stop, known: &[Known], 
 }
 
 #[test]
-fn what_only_purged_segments_knew_comes_back() {
+fn state_from_purged_segments_survives_a_restart() {
     // Producers that wrote only to purged segments must survive a restart.
     for all in [false, true] {
         for stop in Stop::ALL {
@@ -332,7 +332,7 @@ fn what_only_purged_segments_knew_comes_back() {
 }
 
 #[test]
-fn what_a_segment_knew_comes_back_that_was_let_go_of_while_it_took_appends() {
+fn state_from_a_segment_purged_while_active_survives_a_restart() {
     // It stays listed until the next purge, and its snapshot must still be used.
     for (removed, stop) in [false, true].into_iter().zip(Stop::ALL) {
         let machine = machine();
@@ -352,7 +352,7 @@ fn what_a_segment_knew_comes_back_that_was_let_go_of_while_it_took_appends() {
 }
 
 #[test]
-fn what_was_kept_of_a_purged_segment_makes_way_for_a_newer_one() {
+fn log_start_snapshot_is_replaced_by_a_newer_one() {
     block_on(async {
         let machine = machine();
         let mut case = rolled(&machine).await;
@@ -376,7 +376,7 @@ fn what_was_kept_of_a_purged_segment_makes_way_for_a_newer_one() {
 }
 
 #[test]
-fn what_was_cut_off_is_not_kept_of_a_purged_segment() {
+fn snapshot_of_truncated_records_is_not_used_after_a_purge() {
     // A segment is truncated and purged, and later records end at the same offset. Its snapshot does not describe them.
     block_on(async {
         let machine = machine();
@@ -402,7 +402,7 @@ fn what_was_cut_off_is_not_kept_of_a_purged_segment() {
 }
 
 #[test]
-fn a_segment_that_was_cut_off_and_can_not_be_removed_is_not_the_last_that_was_purged() {
+fn undeletable_truncated_segment_does_not_supply_the_start_snapshot() {
     // Its replacement ends at the same offset, and is purged and deleted.
     block_on(async {
         let machine = machine();
@@ -446,7 +446,7 @@ fn a_segment_that_was_cut_off_and_can_not_be_removed_is_not_the_last_that_was_pu
 }
 
 #[test]
-fn what_has_a_gap_behind_it_is_not_kept() {
+fn snapshot_followed_by_a_gap_is_not_used() {
     // A broker with no state for a producer accepts its next batch; one that missed batches rejects it.
     block_on(async {
         let machine = machine();
@@ -466,7 +466,7 @@ fn what_has_a_gap_behind_it_is_not_kept() {
 }
 
 #[test]
-fn what_ends_in_front_of_the_logs_start_is_not_what_was_known_there() {
+fn snapshot_ending_before_the_log_start_is_not_used() {
     // The log start skips offsets that the log never held, while earlier files still exist.
     block_on(async {
         let machine = machine();
@@ -482,7 +482,7 @@ fn what_ends_in_front_of_the_logs_start_is_not_what_was_known_there() {
 }
 
 #[test]
-fn a_segment_without_a_record_is_not_the_last_that_was_purged() {
+fn empty_segment_does_not_supply_the_start_snapshot() {
     // It was abandoned at its first write, so it ends at the same offset as the last non-empty segment.
     for stop in Stop::ALL {
         let machine = machine();
@@ -507,7 +507,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(24, 96)))]
 
     #[test]
-    fn any_course_of_events_brings_the_layer_above_back(
+    fn state_is_recovered_after_any_sequence_of_operations(
         seed: u64,
         steps in prop::collection::vec((0..8_u8, any::<u8>()), 1..40),
     ) {
@@ -556,7 +556,7 @@ proptest! {
 }
 
 #[test]
-fn the_sidecar_of_the_last_purged_segment_stays_whatever_is_removed_later() {
+fn late_deletion_does_not_replace_a_newer_start_snapshot() {
     // An earlier segment is deleted only on the second attempt. Its snapshot must not replace the newer one.
     block_on(async {
         let machine = machine();

@@ -61,7 +61,7 @@ fn read_of(trace: &[Op], path: &Path, bytes: u64) -> u64 {
 }
 
 #[test]
-fn opening_reads_what_is_behind_the_point_for_a_layer_above_too() {
+fn state_recovery_scans_only_data_after_the_checkpoint() {
     // Recovering producer state must not read each active segment in full, up to a GiB.
     block_on(async {
         for records in [30, 300, 1_000] {
@@ -91,7 +91,7 @@ fn opening_reads_what_is_behind_the_point_for_a_layer_above_too() {
 }
 
 #[test]
-fn no_append_does_anything_for_it_and_the_sidecar_is_durable_first() {
+fn snapshot_is_synced_in_the_background_before_the_checkpoint() {
     block_on(async {
         let mut machine = machine(2);
         machine.config.maintenance = MaintenanceMode::Handed;
@@ -123,7 +123,7 @@ fn no_append_does_anything_for_it_and_the_sidecar_is_durable_first() {
 }
 
 #[test]
-fn a_log_that_is_marked_between_its_appends_has_points() {
+fn sync_markers_between_appends_do_not_block_checkpoints() {
     // Sync markers are not synced themselves. They must not block checkpoints in a log that idles after each append.
     block_on(async {
         let machine = machine(3);
@@ -139,7 +139,7 @@ fn a_log_that_is_marked_between_its_appends_has_points() {
 }
 
 #[test]
-fn a_close_leaves_next_to_nothing_to_read() {
+fn clean_close_minimizes_the_recovery_scan() {
     block_on(async {
         let is_point = |op: &Op| op.path.to_string_lossy().contains(".point-tmp");
         for (records, has_point) in [(4, false), (12, true)] {
@@ -164,7 +164,7 @@ fn a_close_leaves_next_to_nothing_to_read() {
 }
 
 #[test]
-fn a_sidecar_says_nothing_of_what_is_acknowledged_and_not_synced() {
+fn snapshot_excludes_acknowledged_unsynced_records() {
     block_on(async {
         let mut machine = machine(5);
         machine.config.sync = SyncPolicy::Every(Duration::from_secs(1));
@@ -180,7 +180,7 @@ fn a_sidecar_says_nothing_of_what_is_acknowledged_and_not_synced() {
 }
 
 #[test]
-fn what_is_too_large_to_be_read_again_is_not_kept() {
+fn oversized_snapshot_is_not_written() {
     block_on(async {
         let machine = machine(6);
         let mut log = machine.open().await;
@@ -212,7 +212,7 @@ async fn costs_a_scan(machine: &Machine, oracle: &Oracle, refuses: usize, what: 
 }
 
 #[test]
-fn a_sidecar_that_is_of_no_use_costs_a_scan_and_nothing_else() {
+fn unusable_snapshot_falls_back_to_a_full_scan() {
     block_on(async {
         let of_another = machine(8);
         crashed(&of_another, 100).await;
@@ -261,7 +261,7 @@ async fn with_a_sidecar_ahead(machine: &Machine) -> (Oracle, Range<u64>) {
 }
 
 #[test]
-fn a_sidecar_ahead_of_its_point_is_gone_on_from() {
+fn replay_resumes_from_a_snapshot_ahead_of_its_checkpoint() {
     block_on(async {
         let machine = machine(9);
         let (oracle, between) = with_a_sidecar_ahead(&machine).await;
@@ -275,7 +275,7 @@ fn a_sidecar_ahead_of_its_point_is_gone_on_from() {
 }
 
 #[test]
-fn a_truncation_below_it_voids_a_sidecar_though_only_the_manifest_tells() {
+fn truncation_recorded_only_in_the_manifest_invalidates_the_snapshot() {
     // The manifest lost the segment's end, and its checkpoint and snapshot were restored.
     for behind_the_point in [false, true] {
         block_on(async {
@@ -303,7 +303,7 @@ fn a_truncation_below_it_voids_a_sidecar_though_only_the_manifest_tells() {
 }
 
 #[test]
-fn records_that_are_let_go_of_behind_a_sidecar_leave_no_gap_in_what_is_known() {
+fn snapshot_is_ignored_once_the_log_start_passes_it() {
     block_on(async {
         let machine = machine(11);
         let (mut case, _) = Case::open(&machine, Oracle::default()).await;
@@ -340,7 +340,7 @@ async fn live(case: &mut Case) {
 }
 
 #[test]
-fn a_crash_at_any_operation_brings_back_what_a_full_scan_gives() {
+fn state_after_a_crash_at_any_operation_matches_a_full_scan() {
     for stop in Stop::ALL {
         let mut resumed = 0;
         for operations in sq_sim::test_sample(48, 0..) {

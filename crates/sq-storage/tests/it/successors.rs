@@ -43,7 +43,7 @@ async fn append(log: &mut Writer, oracle: &mut Oracle, count: u64) {
 }
 
 #[test]
-fn a_successor_that_cannot_be_made_leaves_the_segment_as_it_is() {
+fn failed_preparation_leaves_the_active_segment_unchanged() {
     // After a failed create or directory sync, the partial file must be deleted and never written to.
     for kind in [
         OpKind::CreateNew,
@@ -81,7 +81,7 @@ fn a_successor_that_cannot_be_made_leaves_the_segment_as_it_is() {
 }
 
 #[test]
-fn a_name_whose_directory_cannot_be_synced_holds_nothing_up_and_comes_later() {
+fn failed_directory_sync_after_a_rename_is_retried_without_blocking() {
     block_on(async {
         let machine = handed(2);
         let mut log = machine.open().await;
@@ -109,7 +109,7 @@ fn a_name_whose_directory_cannot_be_synced_holds_nothing_up_and_comes_later() {
 }
 
 #[test]
-fn the_manifest_lists_no_segment_whose_name_may_be_lost() {
+fn manifest_lists_a_segment_only_after_its_rename_is_durable() {
     // Otherwise a power loss could undo the rename and leave a segment missing.
     block_on(async {
         let machine = handed(3);
@@ -134,7 +134,7 @@ fn the_manifest_lists_no_segment_whose_name_may_be_lost() {
 }
 
 #[test]
-fn a_file_is_closed_behind_the_append_that_goes_on_in_the_next() {
+fn old_segment_file_is_closed_in_the_background_after_a_switch() {
     // Closing the old file would add a tenth to the latency of the first append to a successor.
     block_on(async {
         let machine = handed(6);
@@ -166,7 +166,7 @@ async fn takes_hints(dir: &Path) -> bool {
 /// The first frame shares its page with the header. A direct write takes the header from the hint, to avoid a disk
 /// read.
 #[test]
-fn a_successor_that_is_written_past_the_cache_is_told_its_header() {
+fn direct_io_successor_gets_its_header_from_the_write_hint() {
     block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let is_told = takes_hints(dir.path()).await;
@@ -236,7 +236,7 @@ fn a_full_disk_fails_one_preparation_and_no_append() {
 }
 
 #[test]
-fn what_a_failed_preparation_leaves_goes_with_the_next_maintenance() {
+fn maintenance_deletes_the_file_of_a_failed_preparation() {
     // If deleting a failed preparation's segment-sized file also fails, it must not stay until the next open.
     block_on(async {
         let machine = handed(6);
@@ -270,7 +270,7 @@ fn what_a_failed_preparation_leaves_goes_with_the_next_maintenance() {
 }
 
 #[test]
-fn without_a_handle_to_spare_appends_go_on_to_the_end_of_the_segment() {
+fn appends_fill_the_active_segment_at_the_open_file_limit() {
     // Hitting the open file limit at a roll must not be fatal.
     block_on(async {
         let machine = handed(5);
@@ -333,7 +333,7 @@ fn a_writer_has_one_successor_at_most_and_only_its_own() {
 }
 
 #[test]
-fn an_id_is_for_one_segment_only() {
+fn segment_id_cannot_be_reused() {
     block_on(async {
         let machine = handed(7);
         let mut log = machine.open().await;
@@ -371,7 +371,7 @@ fn an_id_is_for_one_segment_only() {
 
 /// The same seed at each open repeats ids. With a duplicate, retention would mistake an old segment for the active one.
 #[test]
-fn an_id_that_is_drawn_again_is_given_to_no_second_segment() {
+fn repeated_random_id_is_not_assigned_twice() {
     block_on(async {
         let mut machine = Machine::new(8);
         for end in [0, 3, 6] {
@@ -403,7 +403,7 @@ fn an_id_that_is_drawn_again_is_given_to_no_second_segment() {
 }
 
 #[test]
-fn a_preparation_that_is_dropped_anywhere_is_cleared_away() {
+fn cancelled_preparation_is_cleaned_up() {
     for detached in [false, true] {
         for polls in 0.. {
             let finished = block_on(async {
@@ -466,7 +466,7 @@ fn the_name_of_a_switched_file_is_never_taken_by_another() {
 }
 
 #[test]
-fn a_switched_file_takes_no_name_that_a_failed_creation_may_have_left() {
+fn switched_file_avoids_the_name_left_by_a_failed_create() {
     block_on(async {
         let machine = handed(10);
         let mut log = machine.open().await;
@@ -514,7 +514,7 @@ async fn lay_out(machine: &Machine, is_new_synced: bool) {
 }
 
 #[test]
-fn a_successor_of_a_tail_that_was_lost_unacknowledged_is_set_aside() {
+fn successor_after_a_lost_unacknowledged_tail_is_set_aside() {
     // There must be no gap between segments, and no loss reported for unacknowledged records.
     let mut lost = 0;
     for seed in 0..sq_sim::test_scale(50, 200) {
@@ -549,7 +549,7 @@ fn a_successor_of_a_tail_that_was_lost_unacknowledged_is_set_aside() {
 }
 
 #[test]
-fn a_successor_that_says_the_lost_tail_was_acknowledged_makes_it_damage() {
+fn lost_tail_is_damage_if_the_successor_proves_it_was_acknowledged() {
     block_on(async {
         let machine = Machine::new(11);
         let frames = (0..90).map(|n| frame(1, 0, n, n, &value(n)));
@@ -570,7 +570,7 @@ fn a_successor_that_says_the_lost_tail_was_acknowledged_makes_it_damage() {
 }
 
 #[test]
-fn a_first_frame_that_cannot_be_read_is_damage_where_it_continues_the_log() {
+fn corrupt_first_frame_of_a_contiguous_successor_is_damage() {
     block_on(async {
         let machine = Machine::new(12);
         let frames = (0..10).map(|n| frame(1, 0, n, n, &value(n)));
@@ -590,7 +590,7 @@ fn a_first_frame_that_cannot_be_read_is_damage_where_it_continues_the_log() {
 }
 
 #[test]
-fn a_base_that_nothing_proves_never_ends_another_segment() {
+fn corrupt_base_offset_does_not_truncate_the_previous_segment() {
     // A flipped bit in the base would start the file inside the previous segment.
     block_on(async {
         let machine = Machine::new(13);
@@ -609,7 +609,7 @@ fn a_base_that_nothing_proves_never_ends_another_segment() {
 }
 
 #[test]
-fn what_is_left_of_a_torn_first_write_ends_no_segment_that_came_after_it() {
+fn torn_first_write_does_not_truncate_a_later_segment() {
     // A successor's first write is cancelled, and the log continues at that offset in another file. A power loss keeps
     // the cancelled write's second frame, which must not start a segment that cuts off acknowledged records.
     for stated in [false, true] {
@@ -638,7 +638,7 @@ fn what_is_left_of_a_torn_first_write_ends_no_segment_that_came_after_it() {
 /// Everything before a successor is purged, and a power loss keeps only the last frames of its first write. The log
 /// must not start at those.
 #[test]
-fn what_is_left_of_a_torn_first_write_moves_no_start() {
+fn torn_first_write_does_not_move_the_log_start() {
     let mut torn = 0;
     for seed in 0..100 {
         block_on(async {
@@ -669,7 +669,7 @@ fn what_is_left_of_a_torn_first_write_moves_no_start() {
 }
 
 #[test]
-fn what_cannot_be_explained_is_set_aside_and_what_is_empty_removed() {
+fn unexplained_prepared_files_are_set_aside_and_empty_ones_deleted() {
     block_on(async {
         let mut machine = Machine::new(14);
         machine.config.max_frame_bytes = 4096;
@@ -704,7 +704,7 @@ fn what_cannot_be_explained_is_set_aside_and_what_is_empty_removed() {
 }
 
 #[test]
-fn a_successor_that_was_never_used_is_gone_after_any_stop() {
+fn unused_successor_is_deleted_after_any_crash() {
     for stop in Stop::ALL {
         block_on(async {
             let machine = handed(15);
@@ -725,7 +725,7 @@ fn a_successor_that_was_never_used_is_gone_after_any_stop() {
 /// A successor prepared for an earlier writer is discarded or created after a reopen. It must not delete an active
 /// segment that now has its name.
 #[test]
-fn what_was_prepared_before_a_log_was_closed_leaves_the_next_ones_successors_alone() {
+fn stale_preparation_does_not_affect_a_reopened_logs_successors() {
     block_on(async {
         let machine = handed(19);
         let mut log = machine.open().await;
@@ -753,7 +753,7 @@ fn what_was_prepared_before_a_log_was_closed_leaves_the_next_ones_successors_alo
 
 /// The same, with the log closed while both are in progress.
 #[test]
-fn no_prepared_file_gets_or_loses_its_name_once_the_log_is_closed() {
+fn no_prepared_file_is_created_renamed_or_deleted_after_close() {
     for lag in 0..60 {
         block_on(async {
             let machine = handed(20);
@@ -780,7 +780,7 @@ fn no_prepared_file_gets_or_loses_its_name_once_the_log_is_closed() {
 }
 
 #[test]
-fn a_bit_that_is_lost_when_a_prepared_file_is_read_loses_no_record() {
+fn transient_bit_flip_in_a_prepared_file_loses_no_record() {
     // A transient read error in the file's only acknowledged frame must not get it set aside.
     for skip in 0..40 {
         block_on(async {
@@ -800,7 +800,7 @@ fn a_bit_that_is_lost_when_a_prepared_file_is_read_loses_no_record() {
 }
 
 #[test]
-fn a_bit_that_is_lost_when_a_prepared_file_is_read_moves_no_start() {
+fn transient_bit_flip_in_a_prepared_file_keeps_the_log_start() {
     // A transient read error in the log's first frame must not make the log start at the second.
     for skip in 0..40 {
         block_on(async {
@@ -819,7 +819,7 @@ fn a_bit_that_is_lost_when_a_prepared_file_is_read_moves_no_start() {
 }
 
 #[test]
-fn no_segment_takes_the_name_that_an_earlier_one_of_its_base_is_yet_to_get() {
+fn new_segment_avoids_the_name_reserved_for_a_pending_rename() {
     // Two syncs fail after a switch. The third segment with that base must not take the name that the switched file is
     // about to get, or the rename would overwrite an acknowledged record.
     for failures in 1..=4 {
@@ -850,7 +850,7 @@ fn no_segment_takes_the_name_that_an_earlier_one_of_its_base_is_yet_to_get() {
 }
 
 #[test]
-fn a_first_write_that_was_cut_short_is_no_start_of_a_log() {
+fn torn_first_write_of_a_new_log_keeps_start_offset_zero() {
     // A power loss keeps the second of two batches in a file that is not renamed yet. The log start must not skip the
     // first.
     let mut cut = 0;

@@ -53,7 +53,7 @@ fn a_caught_up_reader_touches_no_file() {
 }
 
 #[test]
-fn what_is_read_from_memory_is_no_copy() {
+fn cached_reads_are_zero_copy() {
     block_on(async {
         let machine = machine(TailCache::new(1 << 20));
         let mut log = machine.open().await;
@@ -110,7 +110,7 @@ async fn given(reader: &Reader, offset: u64, max: usize) -> Vec<(u64, u32, i64, 
 }
 
 #[test]
-fn a_read_from_the_file_into_memory_gives_what_the_files_alone_give() {
+fn reads_with_the_tail_cache_match_reads_without_it() {
     block_on(async {
         for share in [0, 1, 300, 1_000, 2_000, 5_000, 9_000, 1 << 20] {
             let (cached, plain) = (
@@ -147,7 +147,7 @@ fn a_read_from_the_file_into_memory_gives_what_the_files_alone_give() {
 }
 
 #[test]
-fn what_leaves_memory_while_it_is_read_is_read_from_the_file() {
+fn frames_evicted_during_a_read_are_read_from_the_file() {
     block_on(async {
         // Room for three frames. While the first are read from the file, appends evict those expected from the cache.
         let machine = machine(TailCache::with_share(1 << 20, 3_000));
@@ -202,7 +202,7 @@ fn a_failed_append_is_not_read_from_memory() {
 }
 
 #[test]
-fn all_partitions_together_stay_within_the_bound_and_the_oldest_goes_first() {
+fn cache_is_bounded_across_partitions_and_evicts_the_oldest() {
     block_on(async {
         let cache = TailCache::with_share(20_000, 8_000);
         let machine = machine(cache.clone());

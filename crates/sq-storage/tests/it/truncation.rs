@@ -188,7 +188,7 @@ fn a_crash_after_any_operation_leaves_the_old_log_or_the_new_one() {
 }
 
 #[test]
-fn a_crash_within_the_opening_that_follows_changes_nothing() {
+fn second_crash_during_recovery_loses_nothing() {
     for (n, course) in COURSES.iter().enumerate() {
         for operations in sq_sim::test_sample(13, (0..).step_by(3)) {
             let stop = Stop::ALL[(n + operations as usize) % Stop::ALL.len()];
@@ -322,7 +322,7 @@ fn a_call_that_is_dropped_at_any_await_leaves_the_old_log_or_the_new_one() {
 }
 
 #[test]
-fn no_one_damaged_line_brings_back_what_was_cut_off() {
+fn single_damaged_manifest_line_restores_no_truncated_records() {
     // A truncation or purge is recorded in its own entry and in those of the affected segments. If no segment is left
     // to show the log's position, recovery does not guess.
     for (n, course) in COURSES.iter().enumerate() {
@@ -380,7 +380,7 @@ fn no_one_damaged_line_brings_back_what_was_cut_off() {
 }
 
 #[test]
-fn what_the_cut_off_end_said_is_no_evidence() {
+fn truncated_records_are_not_reported_as_lost() {
     // Sync markers prove offset 12, and a seal and a successor prove 8. After truncating to 6, recovery must not report
     // lost records.
     block_on(async {
@@ -416,7 +416,7 @@ fn what_the_cut_off_end_said_is_no_evidence() {
 }
 
 #[test]
-fn a_log_ends_and_starts_where_batches_do_or_says_why_not() {
+fn truncation_inside_a_batch_or_below_the_log_start_is_rejected() {
     block_on(async {
         let machine = Machine::new(501);
         let mut oracle = Oracle::default();
@@ -458,7 +458,7 @@ fn a_log_ends_and_starts_where_batches_do_or_says_why_not() {
 }
 
 #[test]
-fn timestamps_of_what_is_gone_are_not_found() {
+fn timestamp_lookup_skips_truncated_and_purged_records() {
     block_on(async {
         let machine = Machine::new(502);
         let mut oracle = Oracle::default();
@@ -492,7 +492,7 @@ async fn soon(task: tokio::task::JoinHandle<()>) {
 }
 
 #[test]
-fn who_waits_for_what_is_cut_off_learns_of_it() {
+fn truncation_wakes_readers_waiting_past_the_new_end() {
     block_on(async {
         let machine = machine(503);
         let mut oracle = Oracle::default();
@@ -529,7 +529,7 @@ fn who_waits_for_what_is_cut_off_learns_of_it() {
 }
 
 #[test]
-fn who_begins_to_wait_for_what_was_cut_off_learns_of_it_too() {
+fn wait_for_an_already_truncated_offset_returns_immediately() {
     // The log is truncated between a consumer's read and its wait. Waiting for its old offset would skip all records
     // before that.
     block_on(async {
@@ -550,7 +550,7 @@ fn who_begins_to_wait_for_what_was_cut_off_learns_of_it_too() {
 }
 
 #[test]
-fn a_read_beside_a_change_is_of_the_log_before_it_or_after_it() {
+fn read_racing_with_truncation_or_purge_sees_a_consistent_log() {
     // A read that overlaps a truncation and later appends must not mix old and new records.
     for cache in [TailCache::off(), TailCache::new(1 << 20)] {
         for change in [Truncate(3), Truncate(8), Purge(7), Purge(12), Advance(12)] {
@@ -593,7 +593,7 @@ fn a_read_beside_a_change_is_of_the_log_before_it_or_after_it() {
 }
 
 #[test]
-fn a_name_that_was_given_away_is_not_used_again() {
+fn file_name_of_a_truncated_segment_is_not_reused() {
     // The log reaches a truncated segment's base again before that file is deleted.
     block_on(async {
         let machine = machine(505);
@@ -633,7 +633,7 @@ fn largest_step(machine: &Machine, length: u64) -> u64 {
 
 /// Unlinking a prepared file at once would stall every sync on the disk while its blocks are freed.
 #[test]
-fn a_prepared_file_goes_in_steps_whoever_removes_it() {
+fn prepared_file_is_deleted_in_steps_on_every_path() {
     const LENGTH: u64 = 10 << 20;
     block_on(async {
         for way in 0..4 {
@@ -695,7 +695,7 @@ fn a_large_file_is_removed_in_steps() {
 }
 
 #[test]
-fn the_more_there_is_to_remove_the_less_it_is_put_off() {
+fn deletion_speeds_up_with_a_larger_backlog_or_a_full_disk() {
     // A small backlog is deleted slowly to spare syncs; a large one, or one on a full disk, quickly.
     for (is_full, microseconds) in [
         (false, 2 * (10_000 + 13_333 + 20_000 + 40_000)),
@@ -727,7 +727,7 @@ fn the_more_there_is_to_remove_the_less_it_is_put_off() {
 }
 
 #[test]
-fn a_file_that_cannot_be_removed_holds_up_no_other() {
+fn undeletable_file_does_not_block_other_deletions() {
     block_on(async {
         let machine = machine(507);
         let mut oracle = Oracle::default();
@@ -807,7 +807,7 @@ impl RaftLog {
 }
 
 #[test]
-fn a_raft_log_keeps_a_vote_and_what_was_truncated_before_it_was_acknowledged() {
+fn raft_log_votes_and_truncations_are_durable_once_acknowledged() {
     // Truncations must be synced too, or a power loss leaves a new vote beside a truncated tail.
     for stop in Stop::ALL {
         for operations in 0.. {
@@ -902,7 +902,7 @@ fn the_log_start_survives_the_loss_of_every_segment() {
 }
 
 #[test]
-fn a_start_that_is_advanced_leaves_appends_where_they_are() {
+fn advancing_the_log_start_does_not_roll_the_active_segment() {
     // Stream processors delete up to the log end repeatedly, which must not start a new file each time.
     block_on(async {
         let machine = Machine::new(510);
@@ -937,7 +937,7 @@ fn a_start_that_is_advanced_leaves_appends_where_they_are() {
 }
 
 #[test]
-fn what_was_let_go_of_while_it_took_appends_goes_once_it_is_closed() {
+fn segment_purged_while_active_is_deleted_after_it_closes() {
     for by_retention in [false, true] {
         block_on(async {
             let machine = machine(511);
@@ -968,7 +968,7 @@ fn what_was_let_go_of_while_it_took_appends_goes_once_it_is_closed() {
 }
 
 #[test]
-fn what_opening_found_to_be_gone_stays_so_until_its_file_is() {
+fn manifest_keeps_a_truncation_until_its_file_is_deleted() {
     // A log is truncated to its start in mid-segment, which empties that segment. The manifest must keep the truncation
     // until the file is deleted, or after a crash its frames prove the truncated offsets and recovery reports damage.
     for stop in Stop::ALL {
@@ -1002,7 +1002,7 @@ fn what_opening_found_to_be_gone_stays_so_until_its_file_is() {
 }
 
 #[test]
-fn a_log_that_nothing_was_appended_to_can_begin_anywhere() {
+fn empty_log_can_start_at_any_offset() {
     // A replica that starts from a snapshot purges its empty log, whose directory does not exist yet.
     for stop in Stop::ALL {
         block_on(async {
@@ -1020,7 +1020,7 @@ fn a_log_that_nothing_was_appended_to_can_begin_anywhere() {
 }
 
 #[test]
-fn an_id_is_not_begun_again_before_the_manifest_says_that_it_was_taken_out() {
+fn segment_id_is_not_reused_before_its_removal_is_recorded() {
     // If the id were reused while the manifest is unwritable, the second segment's removal would go unrecorded and
     // truncated records would return.
     block_on(async {
@@ -1037,7 +1037,7 @@ fn an_id_is_not_begun_again_before_the_manifest_says_that_it_was_taken_out() {
 }
 
 #[test]
-fn an_id_that_was_taken_out_of_the_log_is_not_begun_again() {
+fn id_of_a_removed_segment_is_not_reused() {
     // The manifest could not tell the new segment from the removed one, so later truncations would be lost.
     block_on(async {
         let machine = machine(511);

@@ -230,7 +230,7 @@ pub(crate) async fn compare_lives(seed: u64) -> usize {
 
 /// `SQ_SEED` selects one seed.
 #[test]
-fn with_recovery_points_and_without_a_log_is_the_same() {
+fn recovery_gives_the_same_log_with_and_without_checkpoints() {
     let one = std::env::var("SQ_SEED").ok().and_then(|n| n.parse().ok());
     let seeds = one.map_or(0..seed_count(), |seed: u64| seed..seed + 1);
     let resumed: usize = seeds.map(|seed| block_on(compare_lives(seed))).sum();

@@ -91,7 +91,7 @@ async fn append(log: &mut Writer, bytes: usize) {
 }
 
 #[test]
-fn appends_find_zeros_and_nothing_written_is_zeroed_whoever_does_it() {
+fn zero_fill_stays_ahead_of_appends_and_never_overwrites_data() {
     for maintenance in [MaintenanceMode::Inline, MaintenanceMode::Handed] {
         block_on(async {
             let machine = machine(1, maintenance);
@@ -133,7 +133,7 @@ fn total_ahead_of(files: &BTreeMap<Arc<Path>, Asked>, segments: &[sq_storage::Se
 }
 
 #[test]
-fn the_lead_grows_with_what_a_segment_takes_up_to_a_bound() {
+fn zero_fill_lead_grows_with_the_segment_up_to_a_limit() {
     block_on(async {
         let machine = machine(2, MaintenanceMode::Inline);
         let mut log = machine.open().await;
@@ -157,7 +157,7 @@ fn the_lead_grows_with_what_a_segment_takes_up_to_a_bound() {
 }
 
 #[test]
-fn it_goes_no_faster_than_the_head_needs() {
+fn zero_fill_is_paced_by_the_write_rate() {
     block_on(async {
         let machine = machine(3, MaintenanceMode::Handed);
         let mut log = machine.open().await;
@@ -196,7 +196,7 @@ fn it_goes_no_faster_than_the_head_needs() {
 
 /// Each chunk delays one record. With half-size chunks that is one 1 KiB record in a hundred, enough to set the p99.
 #[test]
-fn a_piece_is_whole_as_soon_as_the_lead_has_room_for_it() {
+fn zero_fill_uses_full_chunks_once_the_lead_allows() {
     block_on(async {
         let machine = machine(31, MaintenanceMode::Inline);
         let mut log = machine.open().await;
@@ -224,7 +224,7 @@ fn a_piece_is_whole_as_soon_as_the_lead_has_room_for_it() {
 /// If the lead kept its size after a burst of large writes, small ones would meet chunk after chunk, at four times the
 /// disk's p99.
 #[test]
-fn behind_a_burst_small_writes_need_no_lead_of_its_size() {
+fn small_writes_after_a_burst_trigger_no_more_zero_fill() {
     block_on(async {
         let mut machine = machine(33, MaintenanceMode::Inline).with_segment_bytes(64 * MIB);
         machine.config.zero_ahead_bytes = 16 * MIB;
@@ -255,7 +255,7 @@ fn behind_a_burst_small_writes_need_no_lead_of_its_size() {
 /// Zeroing ahead of large writes can halve throughput (1 MiB batches) or halve latency (100 KiB). The choice must
 /// compare total time, including the syncs that a chunk delays.
 #[test]
-fn large_writes_are_zeroed_for_where_all_of_them_take_less_time_so() {
+fn large_writes_use_zero_fill_only_if_it_lowers_total_time() {
     block_on(async {
         // A write takes 10 ms on zeroed space and 20 ms otherwise; a chunk covers five writes.
         for (piece_takes, pays) in
@@ -304,7 +304,7 @@ fn large_writes_are_zeroed_for_where_all_of_them_take_less_time_so() {
 }
 
 #[test]
-fn what_is_synced_later_is_not_taken_for_a_slow_write() {
+fn interval_sync_is_not_mistaken_for_a_slow_write() {
     // One write in forty pays for the sync of all. Taking it as typical would write everything twice, so zeroing is
     // tried for 16 MiB and then stopped.
     block_on(async {
@@ -342,7 +342,7 @@ impl Wake for Wakes {
 }
 
 #[test]
-fn whoever_waits_is_woken_by_what_is_new_and_not_by_every_append() {
+fn maintenance_is_woken_by_new_work_not_by_every_append() {
     // Waking the maintenance thread on every append would take a core from the next append.
     block_on(async {
         let machine = machine(30, MaintenanceMode::Handed);
@@ -381,7 +381,7 @@ fn whoever_waits_is_woken_by_what_is_new_and_not_by_every_append() {
 }
 
 #[test]
-fn a_write_that_reaches_a_piece_waits_until_it_is_zeroed() {
+fn write_waits_for_an_overlapping_zero_fill_chunk() {
     block_on(async {
         let machine = machine(4, MaintenanceMode::Handed);
         let mut log = machine.open().await;
@@ -428,7 +428,7 @@ async fn let_run(maintenance: Maintenance<Disk>, polls: usize) -> bool {
 }
 
 #[test]
-fn a_piece_that_was_dropped_and_comes_late_zeroes_nothing_that_was_written() {
+fn cancelled_zero_fill_chunk_never_overwrites_data() {
     // Cancels at every await, on a disk where cancelled I/O still runs.
     let mut ended_early = 0;
     for polls in sq_sim::test_sample(3, 0..80) {
@@ -467,7 +467,7 @@ fn a_piece_that_was_dropped_and_comes_late_zeroes_nothing_that_was_written() {
 }
 
 #[test]
-fn a_disk_that_cannot_zero_is_left_in_peace_soon() {
+fn zero_fill_stops_after_three_failures() {
     block_on(async {
         let machine = machine(6, MaintenanceMode::Handed);
         let mut log = machine.open().await;
@@ -491,7 +491,7 @@ fn a_disk_that_cannot_zero_is_left_in_peace_soon() {
 }
 
 #[test]
-fn a_write_without_space_takes_the_zeros_back_and_the_next_finds_its_way() {
+fn out_of_space_write_releases_the_zero_fill_budget_and_recovers() {
     block_on(async {
         let machine = machine(7, MaintenanceMode::Inline);
         let mut log = machine.open().await;
@@ -518,7 +518,7 @@ fn a_write_without_space_takes_the_zeros_back_and_the_next_finds_its_way() {
 }
 
 #[test]
-fn ten_thousand_partitions_keep_to_the_budget_and_leave_some_for_one_in_a_hurry() {
+fn many_partitions_share_the_budget_without_starving_a_busy_one() {
     block_on(async {
         let mut machine = machine(8, MaintenanceMode::Handed).with_segment_bytes(4 * MIB);
         let limit = 4 * MIB;
@@ -577,7 +577,7 @@ impl Pace for Pause {
 
 /// Zeroing 4 MiB at once doubles the p99 of concurrent appends.
 #[test]
-fn a_preparation_pauses_between_two_pieces_if_it_is_paced() {
+fn paced_preparation_pauses_between_chunks() {
     block_on(async {
         let machine = machine(9, MaintenanceMode::Handed).with_segment_bytes(4 * MIB);
         let mut log = machine.open().await;
@@ -606,7 +606,7 @@ fn a_preparation_pauses_between_two_pieces_if_it_is_paced() {
 }
 
 #[test]
-fn what_is_left_of_a_last_page_keeps_nobody_busy() {
+fn partial_last_page_does_not_make_maintenance_spin() {
     // A 290,000-byte segment ends 816 bytes before a page boundary. Budget is granted in whole pages, so treating those
     // bytes as due would make maintenance spin until the segment is full.
     for bytes in [290_000, 4 * MIB + 1, 4 * MIB, 100, 70 * KIB + 4_095] {
@@ -637,7 +637,7 @@ fn what_is_left_of_a_last_page_keeps_nobody_busy() {
 }
 
 #[test]
-fn nothing_is_zeroed_any_more_once_a_log_is_closed() {
+fn no_zero_fill_runs_after_close() {
     // A chunk in flight at close, even a failed close, must not zero acknowledged records after a reopen.
     for fails in [false, true] {
         block_on(async {

@@ -254,7 +254,7 @@ mod tests {
 
     /// Regression: when a seal truncated the file during a walk, the missing tail was requested byte by byte.
     #[test]
-    fn a_file_that_is_cut_meanwhile_ends_there() {
+    fn a_walk_ends_promptly_when_the_file_is_truncated() {
         block_on(async {
             let fs = disk(1).await;
             let path = Path::new("/data/segment");

@@ -306,7 +306,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_log_that_continues_the_metadata_is_followed(
+        fn reconciliation_converges_on_any_log_that_extends_the_metadata(
             base in 0_u64..100,
             lengths in proptest::collection::vec(0_u64..5, 0..6),
             knows_active: bool,

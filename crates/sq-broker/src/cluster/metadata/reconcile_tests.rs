@@ -218,7 +218,7 @@ fn segments(fs: &Fs) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_roll_that_is_cut_short_anywhere_is_finished_or_undone_by_the_next_opening() {
+fn reopening_completes_or_undoes_a_roll_interrupted_at_any_point() {
     block_on(async {
         cut_short_anywhere(async |stop, at| {
             let fs = disk(at).await;
@@ -251,7 +251,7 @@ fn a_roll_that_is_cut_short_anywhere_is_finished_or_undone_by_the_next_opening()
 }
 
 #[test]
-fn an_opening_in_good_order_tells_the_metadata_nothing() {
+fn reopening_a_consistent_log_leaves_the_metadata_unchanged() {
     block_on(async {
         let (fs, node) = lived(1..4).await;
         let revision = node.metadata.state().revision();
@@ -264,7 +264,7 @@ fn an_opening_in_good_order_tells_the_metadata_nothing() {
 }
 
 #[test]
-fn a_log_goes_on_while_the_metadata_takes_no_commands_and_is_followed_later() {
+fn appends_continue_during_a_metadata_outage_and_reconcile_later() {
     block_on(async {
         let (fs, node) = lived(1..3).await;
         let metadata = node.metadata.clone();
@@ -309,7 +309,7 @@ fn a_log_goes_on_while_the_metadata_takes_no_commands_and_is_followed_later() {
 }
 
 #[test]
-fn calls_that_come_again_or_too_late_change_nothing() {
+fn repeated_and_stale_calls_change_nothing() {
     block_on(async {
         let (_fs, mut node) = lived(1..1).await;
         node.append().await.unwrap();
@@ -354,7 +354,7 @@ fn calls_that_come_again_or_too_late_change_nothing() {
 }
 
 #[test]
-fn a_successor_that_was_proposed_late_gives_way_to_the_one_that_is_wanted() {
+fn a_stale_prepared_successor_is_replaced_by_the_requested_one() {
     block_on(async {
         let (_fs, mut node) = lived(1..1).await;
         node.append().await.unwrap();
@@ -369,7 +369,7 @@ fn a_successor_that_was_proposed_late_gives_way_to_the_one_that_is_wanted() {
 }
 
 #[test]
-fn a_segment_that_the_metadata_has_ended_takes_no_further_append() {
+fn a_segment_sealed_in_the_metadata_is_not_resumed() {
     // Regression: power failed between the seal's commit and the crossing record. The log kept appending to
     // the sealed segment, could never roll, even after a restart, and refused appends once full.
     block_on(async {
@@ -394,7 +394,7 @@ fn a_segment_that_the_metadata_has_ended_takes_no_further_append() {
 }
 
 #[test]
-fn a_log_that_ends_before_what_was_sealed_takes_no_append() {
+fn resume_fails_if_the_log_ends_before_its_sealed_offset() {
     // The files were lost, and starting an empty log would reuse acknowledged offsets.
     block_on(async {
         let (fs, node) = lived(1..3).await;

@@ -64,7 +64,7 @@ fn image() -> MetaImage {
 }
 
 #[test]
-fn every_flipped_bit_and_every_other_length_of_the_earlier_file_is_refused() {
+fn a_legacy_file_with_a_flipped_bit_or_wrong_length_is_refused() {
     let bytes = metadata_v1::encode(&image());
     assert_eq!(metadata_v1::decode(&bytes), Ok(image()));
     for bit in 0..bytes.len() * 8 {
@@ -84,7 +84,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(32, 256)))]
 
     #[test]
-    fn any_image_comes_back(
+    fn any_legacy_image_round_trips(
         topics in proptest::collection::btree_map("[a-zA-Z0-9_-]{1,249}", (any::<u128>(), any::<u32>()), 0..8),
         deleted in proptest::collection::btree_map(any::<u128>(), "[a-zA-Z0-9_-]{1,249}", 0..4),
         next in 0..i64::MAX,
@@ -100,7 +100,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_the_decoder_panic_or_take_much_memory(
+    fn the_legacy_decoder_never_panics(
         mut bytes in proptest::collection::vec(any::<u8>(), 0..200),
         seal in any::<bool>(),
     ) {
@@ -243,7 +243,7 @@ async fn check_taken_over(fs: &InMemoryFileSystem, meta: &Meta, context: &str) {
 }
 
 #[test]
-fn what_an_earlier_version_left_is_taken_over_whenever_the_process_or_the_power_goes() {
+fn legacy_metadata_is_migrated_despite_a_crash_at_any_point() {
     block_on(async {
         cut_short_anywhere(async |stop, at| {
             let fs = earlier_version(at).await;
@@ -283,7 +283,7 @@ fn what_an_earlier_version_left_is_taken_over_whenever_the_process_or_the_power_
 }
 
 #[test]
-fn a_deleted_topics_directory_that_stays_keeps_nobody_from_the_earlier_metadata() {
+fn an_unmovable_deleted_topic_directory_does_not_block_migration() {
     // Regression: a directory that could not be renamed (no permission, or a mount point) failed every start.
     block_on(async {
         let fs = earlier_version(1).await;
@@ -297,7 +297,7 @@ fn a_deleted_topics_directory_that_stays_keeps_nobody_from_the_earlier_metadata(
 }
 
 #[test]
-fn a_damaged_earlier_file_stops_the_start_and_stays_as_it_is() {
+fn a_damaged_legacy_file_fails_startup_and_is_left_untouched() {
     // Regression: with a damaged file, or an empty one left unsynced by a crash, topic directories
     // were deleted as orphans.
     block_on(async {
@@ -329,7 +329,7 @@ fn a_damaged_earlier_file_stops_the_start_and_stays_as_it_is() {
 }
 
 #[test]
-fn a_crash_at_any_operation_leaves_the_old_or_the_new() {
+fn topic_creation_is_atomic_across_a_crash_at_any_point() {
     block_on(async {
         cut_short_anywhere(async |stop, at| {
             let fs = disk(at).await;
@@ -383,7 +383,7 @@ fn no_producer_id_is_given_out_twice() {
 }
 
 #[test]
-fn a_name_is_free_again_once_nothing_is_left_under_it() {
+fn a_deleted_topics_name_is_reusable_only_after_cleanup() {
     block_on(async {
         let fs = disk(1).await;
         let (meta, _lock) = open(&fs, 1).await;

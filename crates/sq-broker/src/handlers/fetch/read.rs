@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_batch_that_is_larger_than_its_room_is_charged() {
+    fn an_oversized_first_batch_is_charged_to_fetch_memory() {
         // Regression: a one-byte fetch returned a megabyte but reserved only one byte.
         block_on(async {
             let (records, clock) = (batch(None, 1, 10_000), VirtualClock::new());
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_read_ahead_before_the_answer_is_sent() {
+    fn read_ahead_starts_only_after_the_response_is_sent() {
         // Regression: the read-ahead competed for the CPU that the client needed to receive the response.
         block_on(async {
             let (records, clock) = (batch(None, 1, 10_000), VirtualClock::new());
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_that_is_deleted_under_a_fetch_is_not_called_damaged() {
+    fn a_topic_deleted_during_a_fetch_returns_not_leader() {
         // Regression: a topic deleted while a fetch waited for memory returned CORRUPT_MESSAGE, and
         // the Java consumer threw.
         block_on(async {

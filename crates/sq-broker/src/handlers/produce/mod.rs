@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn where_there_is_no_next_segment_in_time_a_producer_is_told_that_nothing_was_stored() {
+    fn a_late_successor_fails_produce_with_a_retriable_error() {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
             let small = |config: &mut crate::config::Config| config.topic.segment_bytes = 2_048;
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn on_a_full_disk_a_producer_is_told_so_until_there_is_room() {
+    fn a_full_disk_fails_produce_with_a_storage_error_until_space_is_freed() {
         // The error must be retriable, or clients would drop their records.
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());

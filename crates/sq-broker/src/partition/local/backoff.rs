@@ -46,7 +46,7 @@ mod tests {
     use sq_sim::{Clock, VirtualClock};
 
     #[test]
-    fn each_pause_is_longer_until_an_append_succeeds() {
+    fn backoff_doubles_up_to_a_limit_until_reset() {
         let mut now = VirtualClock::new().now();
         let mut pause = WriteBackoff::default();
         assert!(!pause.may_try(now));

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn leave_is_for_one_that_waits_and_comes_alone() {
+    fn a_permit_needs_a_lone_waiting_client_and_a_spare_worker() {
         let runtime = workers(2);
         let in_place = InlineFlushPolicy::start(runtime.handle()).unwrap();
         let clock = VirtualClock::new();
@@ -193,7 +193,7 @@ mod tests {
     /// Regression: when the worker polling the sockets flushed inline, no other took over, so a
     /// hung disk stalled every client.
     #[test]
-    fn while_a_sync_takes_long_another_worker_waits_for_the_sockets() {
+    fn a_slow_inline_flush_does_not_block_other_connections() {
         let runtime = workers(2);
         let in_place = Arc::new(InlineFlushPolicy::start(runtime.handle()).unwrap());
         let clock = VirtualClock::new();

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_does_not_end_it_for_good() {
+    fn the_task_runs_again_after_a_panic() {
         // Regression: after a brief failure to spawn a thread, the partition's old segments were never removed.
         block_on(async {
             let id = PartitionId {

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_that_takes_no_appends_can_be_emptied() {
+    fn records_can_be_deleted_while_appends_fail() {
         // Deleting records is how a full disk is freed.
         block_on(async {
             let machine = Machine::new(1);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_durably_deleted_is_an_error_and_made_good_by_the_next() {
+    fn a_deletion_that_fails_to_sync_is_completed_by_the_next() {
         block_on(async {
             for kind in [OpKind::SyncAll, OpKind::Rename, OpKind::SyncDir] {
                 let machine = Machine::new(1);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_acknowledged_and_not_synced_is_before_it_is_deleted() {
+    fn unsynced_records_are_synced_before_a_deletion() {
         // After a failed sync, the records are rewritten at the same offsets in the next segment.
         block_on(async {
             for model in SyncFailure::ALL {
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_durable_can_be_deleted_while_later_records_find_no_disk() {
+    fn synced_records_can_be_deleted_while_later_ones_cannot_sync() {
         // Regression: deletion waited for later records to sync, which on a full disk needed the
         // space that it would free.
         block_on(async {
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn appends_go_on_in_the_segment_that_is_emptied() {
+    fn deleting_all_records_does_not_roll_the_active_segment() {
         block_on(async {
             let machine = Machine::new(1);
             let partition = machine.start();
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_given_the_file_that_was_kept_to_be_written_again() {
+    fn a_full_disk_frees_recycled_segment_files() {
         // Regression: only the next retention check freed the file, after five minutes of rejected appends.
         block_on(async {
             let machine = Machine {
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_was_emptied_lets_go_of_the_files_that_it_kept() {
+    fn retention_frees_the_recycled_files_of_an_empty_log() {
         // Regression: retention skipped a log without segments.
         block_on(async {
             let machine = Machine {
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_whose_records_were_all_deleted_gives_its_room_back() {
+    fn retention_removes_a_segment_whose_records_were_all_deleted() {
         // Regression: the segment was kept until its records would have expired, even on a full disk.
         block_on(async {
             let machine = Machine::new(3);
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_that_is_closed_says_so() {
+    fn delete_records_fails_once_the_partition_is_closed() {
         block_on(async {
             let machine = Machine::new(1);
             let partition = machine.start();

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_ends_where_kafka_says() {
+    fn epoch_end_offsets_follow_kafkas_rules() {
         let epochs = epochs(&[(2, 0), (3, 50), (7, 100)]);
         for (log, asked, end) in [
             // The current epoch ends at the log end.
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_that_left_nothing_is_none_of_the_logs() {
+    fn epochs_without_records_are_dropped() {
         let mut begun = epochs(&[(2, 0), (3, 50)]);
         begun.begin(4, 50);
         assert_eq!(begun, epochs(&[(2, 0), (4, 50)]));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_version_without_epochs_wrote_in_between_belongs_to_the_epoch_before() {
+    fn records_without_an_epoch_belong_to_the_preceding_epoch() {
         let mut seen = LeaderEpochs::before_any();
         for (epoch, offset) in [(0, 0), (4, 10), (4, 11), (0, 20), (5, 30)] {
             seen.see(epoch, offset);
@@ -185,7 +185,7 @@ mod tests {
         /// Each life appends to the log and then loses its unsynced tail. A client that read the
         /// whole log in any life rewinds exactly to the first record that differs.
         #[test]
-        fn a_client_goes_back_to_the_first_record_that_is_another(
+        fn a_client_rewinds_to_the_first_diverging_record(
             lives in proptest::collection::vec((0_usize..6, 0_usize..8), 1..12),
         ) {
             // Each record is the number of the life that wrote it.

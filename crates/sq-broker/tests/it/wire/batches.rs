@@ -97,7 +97,7 @@ pub(crate) fn with(batch: &Bytes, at: usize, bytes: &[u8]) -> Bytes {
 }
 
 #[test]
-fn what_producers_send_is_taken_and_its_header_read() {
+fn valid_batches_are_accepted_and_their_headers_parsed() {
     for (codec, compression) in CODECS {
         let batch = batch_of(&[50, 70, 60], codec);
         let header = validate_produced(&batch, MAX, NOW).unwrap();
@@ -192,7 +192,7 @@ fn a_header_that_contradicts_itself_is_refused() {
 }
 
 #[test]
-fn a_batch_of_another_length_or_format_is_refused() {
+fn a_batch_with_a_wrong_length_or_magic_is_refused() {
     let length = batch_of(&[1, 2, 3], Codec::None).len() as i32 - 12;
     assert_refused(
         &[
@@ -217,7 +217,7 @@ fn a_batch_of_another_length_or_format_is_refused() {
 }
 
 #[test]
-fn what_only_a_broker_may_write_is_refused() {
+fn disallowed_batch_attributes_are_refused() {
     let attributes = 21;
     assert_refused(
         &[("control", attributes, [0, 0x20])],
@@ -241,7 +241,7 @@ fn what_only_a_broker_may_write_is_refused() {
 
 /// Without a producer id, clients put arbitrary values in the epoch and sequence.
 #[test]
-fn without_a_producer_id_epoch_and_sequence_mean_nothing() {
+fn epoch_and_sequence_are_ignored_without_a_producer_id() {
     for id in [-1_i64, i64::MIN] {
         for epoch in [-1_i16, 0, 7] {
             for sequence in [-1_i32, 0, 7] {
@@ -255,7 +255,7 @@ fn without_a_producer_id_epoch_and_sequence_mean_nothing() {
 }
 
 #[test]
-fn a_partition_is_sent_exactly_one_batch() {
+fn partition_data_must_hold_exactly_one_batch() {
     let batch = batch_of(&[1, 2], Codec::None);
     let error =
         |bytes: &[u8]| validate_produced(&Bytes::copy_from_slice(bytes), MAX, NOW).unwrap_err();
@@ -280,7 +280,7 @@ fn a_partition_is_sent_exactly_one_batch() {
 }
 
 #[test]
-fn a_batch_as_large_as_the_topic_allows_is_taken_and_a_larger_one_is_not() {
+fn the_batch_size_limit_is_inclusive() {
     let batch = batch_of(&[1, 2], Codec::None);
     assert!(validate_produced(&batch, batch.len(), NOW).is_ok());
     let error = validate_produced(&batch, batch.len() - 1, NOW).unwrap_err();
@@ -295,7 +295,7 @@ fn a_batch_as_large_as_the_topic_allows_is_taken_and_a_larger_one_is_not() {
 }
 
 #[test]
-fn zstd_needs_a_request_that_knows_it() {
+fn zstd_requires_produce_version_7() {
     let batch = batch_of(&[1, 2], Codec::Zstd);
     assert!(validate_produced(&batch, MAX, 7).is_ok());
     let error = validate_produced(&batch, MAX, 6).unwrap_err();
@@ -307,7 +307,7 @@ fn zstd_needs_a_request_that_knows_it() {
 /// The leader epoch is the only field that is neither checksummed nor validated: clients send
 /// arbitrary values, and the broker overwrites it.
 #[test]
-fn every_flipped_bit_is_found_but_in_the_field_the_broker_overwrites() {
+fn every_flipped_bit_is_detected_except_in_the_leader_epoch() {
     for (codec, _) in CODECS {
         let batch = batch_of(&[1, 2, 3], codec);
         for bit in 0..8 * batch.len() {
@@ -324,7 +324,7 @@ fn every_flipped_bit_is_found_but_in_the_field_the_broker_overwrites() {
 }
 
 #[test]
-fn an_assigned_batch_has_its_offsets_and_is_otherwise_the_producers_own() {
+fn assign_changes_only_the_base_offset_and_leader_epoch() {
     for (codec, _) in CODECS {
         let batch = batch_of(&[1, 2, 3], codec);
         let [front, rest] = assign(&batch, 1 << 40, 9);

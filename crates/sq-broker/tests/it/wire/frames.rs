@@ -110,7 +110,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(32, 256)))]
 
     #[test]
-    fn frames_come_out_as_they_went_in_whatever_the_pieces(
+    fn frames_round_trip_at_any_read_size(
         frames in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..300), 0..6),
         step in 1_usize..500,
         cut in any::<u16>(),
@@ -132,7 +132,7 @@ proptest! {
     }
 
     #[test]
-    fn a_response_is_written_whole_however_little_is_taken(
+    fn a_response_is_written_in_full_despite_short_writes(
         records in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..50), 0..100),
         step in 1_usize..200,
     ) {
@@ -155,7 +155,7 @@ proptest! {
 }
 
 #[test]
-fn a_stream_that_takes_nothing_is_an_error() {
+fn a_zero_length_write_is_an_error() {
     let encoded = encode(11, 77, ResponseBody::Fetch(FetchResponse::default())).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
@@ -165,7 +165,7 @@ fn a_stream_that_takes_nothing_is_an_error() {
 }
 
 #[test]
-fn lengths_that_cannot_be_are_named() {
+fn invalid_frame_lengths_get_descriptive_errors() {
     for (length, message) in [
         (-1, "negative frame length -1"),
         (i32::MIN, "negative frame length -2147483648"),
@@ -209,7 +209,7 @@ fn an_announced_frame_gets_memory_only_as_it_arrives() {
 }
 
 #[test]
-fn a_frame_is_not_copied_out_of_the_buffer_and_the_next_one_is_found_behind_it() {
+fn consecutive_frames_are_read_without_copying() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();
@@ -229,7 +229,7 @@ fn a_frame_is_not_copied_out_of_the_buffer_and_the_next_one_is_found_behind_it()
 }
 
 #[test]
-fn a_large_frame_takes_its_buffer_with_it() {
+fn the_read_buffer_shrinks_after_a_large_frame() {
     // Regression: a connection kept its largest read buffer, and each later small frame pinned it too.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()

@@ -39,7 +39,7 @@ fn decode_modestly(frame: &Bytes) -> bool {
 
 /// A few bytes can declare `i32::MAX` elements. Passing them straight to `kafka-protocol` would abort the process.
 #[test]
-fn a_frame_of_a_few_bytes_gets_no_memory() {
+fn a_tiny_frame_with_a_huge_count_allocates_little() {
     let lie = raw(3, 0, false, &i32::MAX.to_be_bytes());
     assert!(!decode_modestly(&lie));
     // A survivable example: four bytes declare 2,000,000 elements, which take 160 MB.
@@ -69,7 +69,7 @@ fn every_prefix_of_every_request_is_refused() {
 
 /// Writes each invalid length at every position.
 #[test]
-fn a_lie_at_any_place_of_any_request_gets_no_memory() {
+fn an_invalid_length_at_any_position_allocates_little() {
     let lies: [&[u8]; 8] = [
         &[0x7f, 0xff, 0xff, 0xff],
         &[0x80, 0x00, 0x00, 0x00],
@@ -104,7 +104,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn noise_of_any_kind_is_decoded_within_bounds(seed in any::<u64>(), flips in any::<[u16; 3]>()) {
+    fn flipped_bits_are_decoded_with_bounded_memory(seed in any::<u64>(), flips in any::<[u16; 3]>()) {
         for (api, version) in every_version() {
             let (_, frame) = request(seed, api, version);
             let mut noisy = frame.to_vec();
@@ -117,7 +117,7 @@ proptest! {
     }
 
     #[test]
-    fn a_header_with_anything_behind_it_is_decoded_within_bounds(
+    fn an_arbitrary_body_is_decoded_with_bounded_memory(
         bytes in proptest::collection::vec(any::<u8>(), 0..200),
     ) {
         for (api, version) in every_version() {
@@ -129,7 +129,7 @@ proptest! {
 /// Three bytes can decode to a 100-byte structure, so even a valid frame could grow thirtyfold. The
 /// element count is therefore limited.
 #[test]
-fn honest_counts_are_bounded_all_the_same() {
+fn the_element_count_of_a_valid_request_is_limited() {
     let topics = |count: usize| {
         let mut body = vec![0_u8; 1 + 2 + 4]; // no transactional id, acks, timeout
         let mut announced = u32::try_from(count + 1).unwrap();

@@ -32,7 +32,7 @@ fn a_lookup_finds_the_first_record_at_or_after_a_time() {
 }
 
 #[test]
-fn a_header_that_leaves_out_the_greatest_time_hides_no_record() {
+fn lookups_find_records_in_a_batch_without_a_max_timestamp() {
     for (codec, _) in CODECS {
         let batch = with(&batch_of(&[5, 9, 7], codec), 35, &(-1_i64).to_be_bytes());
         assert_eq!(greatest_timestamp(&batch, MAX).unwrap(), 9, "{codec:?}");
@@ -45,7 +45,7 @@ fn a_header_that_leaves_out_the_greatest_time_hides_no_record() {
 
 /// With log append time, every record has the header's max timestamp, regardless of the base timestamp.
 #[test]
-fn a_time_of_appending_is_every_records() {
+fn log_append_time_overrides_a_later_base_timestamp() {
     let batch = batch_of(&[5, 9, 7], Codec::None);
     let batch = with(&with(&batch, 21, &[0, 8]), 35, &3_i64.to_be_bytes());
     assert_eq!(lookup_timestamp(&batch, 3, 0, MAX).unwrap(), Some((0, 3)));
@@ -61,7 +61,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_lookup_is_a_search_through_the_records(
+    fn a_lookup_matches_a_linear_scan(
         timestamps in timestamps(),
         asked in -10_i64..1_000_010,
         base in 0_i64..1 << 50,
@@ -79,7 +79,7 @@ proptest! {
     }
 
     #[test]
-    fn noise_in_the_records_is_an_error_or_an_answer_and_takes_little_memory(
+    fn a_lookup_in_corrupt_records_uses_bounded_memory(
         timestamps in timestamps(),
         flips in proptest::collection::vec(any::<u16>(), 1..6),
         cut in any::<u16>(),
@@ -102,7 +102,7 @@ proptest! {
 
 /// Regression: when the log started inside a batch, lookups returned deleted offsets, which were out of range.
 #[test]
-fn a_lookup_finds_nothing_below_where_it_is_to_begin() {
+fn a_lookup_skips_records_below_the_start_offset() {
     for (codec, _) in CODECS {
         let stored = Bytes::from(assign(&batch_of(&[2, 8, 6, 4], codec), 10, 0).concat());
         for (from, timestamp, found) in [
@@ -141,7 +141,7 @@ fn with_log_append_time_every_record_has_the_time_of_the_batch() {
 /// Ten million zeros compress to ten thousand bytes. A lookup past them must neither buffer them
 /// nor exceed the decompression limit.
 #[test]
-fn what_decompresses_into_too_much_is_given_up() {
+fn a_lookup_stops_at_the_decompression_limit() {
     let zeros = Bytes::from(vec![0; 10_000_000]);
     let records = [record(0, 1, zeros.clone()), record(1, 2, zeros)];
     for (codec, compression) in CODECS {
@@ -212,7 +212,7 @@ fn framed_snappy_is_read() {
 }
 
 #[test]
-fn what_is_no_batch_is_no_answer() {
+fn a_lookup_in_a_malformed_batch_fails() {
     let batch = batch_of(&[1, 2], Codec::None);
     for end in 0..61 {
         let result = lookup_timestamp(&batch.slice(..end), 1, 0, MAX);

@@ -12,7 +12,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(16, 256)))]
 
     #[test]
-    fn every_version_of_every_request_comes_out_as_it_went_in(seed in any::<u64>()) {
+    fn every_version_of_every_request_round_trips(seed in any::<u64>()) {
         for (api, version) in every_version() {
             let (body, frame) = request(seed, api, version);
             let decoded = decode(frame).unwrap_or_else(|e| panic!("{api} {version}: {e}"));
@@ -24,7 +24,7 @@ proptest! {
     /// librdkafka 2.1.1 and later append three bytes to a request for all topics. Kafka ignores
     /// them; rejecting them breaks topic listing.
     #[test]
-    fn what_stands_behind_a_request_is_ignored(seed in any::<u64>(), extra in any::<[u8; 3]>()) {
+    fn trailing_bytes_after_a_request_are_ignored(seed in any::<u64>(), extra in any::<[u8; 3]>()) {
         for (api, version) in every_version() {
             let (body, frame) = request(seed, api, version);
             let frame = [&frame[..], &extra].concat();
@@ -34,7 +34,7 @@ proptest! {
 }
 
 #[test]
-fn strings_and_records_share_the_frame() {
+fn produce_records_are_decoded_without_copying() {
     let mut found = 0;
     for seed in 0..20 {
         let (_, frame) = request(seed, Api::Produce, 11);
@@ -67,7 +67,7 @@ fn only_acks_0_wants_no_response() {
 }
 
 #[test]
-fn an_api_or_version_that_is_not_spoken_closes_the_connection() {
+fn an_unsupported_api_or_version_fails_without_a_response() {
     for (key, version) in [
         (-1, 0),
         (8, 2),

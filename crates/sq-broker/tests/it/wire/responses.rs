@@ -319,7 +319,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(16, 256)))]
 
     #[test]
-    fn a_response_of_any_version_is_read_to_its_end(seed in any::<u64>()) {
+    fn every_version_of_every_response_round_trips(seed in any::<u64>()) {
         for (api, version) in every_version() {
             let body = Make::new(seed, api, version).response(api);
             let encoded = encode(version, 77, body).unwrap_or_else(|e| panic!("{e}"));
@@ -347,7 +347,7 @@ proptest! {
     }
 
     #[test]
-    fn a_fetch_response_is_byte_for_byte_what_kafka_protocol_makes(seed in any::<u64>()) {
+    fn a_fetch_response_matches_the_kafka_protocol_crates_encoding(seed in any::<u64>()) {
         for version in Api::Fetch.served() {
             let own = Make::new(seed, Api::Fetch, version).fetched();
             let mut theirs = Vec::new();
@@ -399,7 +399,7 @@ fn as_known(error_code: i16, knows_storage_errors: bool) -> i16 {
 }
 
 #[test]
-fn early_versions_are_told_of_a_disk_what_their_clients_know() {
+fn storage_errors_are_downgraded_for_old_produce_versions() {
     // Regression: old clients treated the unknown storage error as fatal and dropped the record after one failed write.
     for version in Api::Produce.served() {
         let partition = PartitionProduceResponse::default().with_error_code(56);
@@ -479,7 +479,7 @@ fn an_api_versions_response_has_the_oldest_header_in_every_version() {
 }
 
 #[test]
-fn one_coordinator_is_told_in_old_versions_and_new_ones() {
+fn a_single_coordinator_is_encoded_in_every_version() {
     let coordinator = Coordinator::default()
         .with_key("group".into())
         .with_node_id((-1).into())

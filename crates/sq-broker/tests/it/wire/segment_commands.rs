@@ -92,7 +92,7 @@ async fn verify(fs: &Fs, dir: &str) -> (String, Result<(), SegmentError>) {
 }
 
 #[test]
-fn what_the_writer_writes_is_whole() {
+fn verify_accepts_an_intact_log() {
     block_on(async {
         let fs = partition(7, true).await;
         for dir in ["/data", "/data/orders", PARTITION] {
@@ -119,7 +119,7 @@ fn what_the_writer_writes_is_whole() {
 /// A crash right after a switch leaves records in a successor that is not renamed yet. They must be
 /// read, since they also prove what its predecessor committed.
 #[test]
-fn a_successor_without_its_name_counts_from_its_first_record_on() {
+fn verify_counts_records_in_a_successor_not_yet_renamed() {
     block_on(async {
         let (fs, mut writer) = begun(7, MaintenanceMode::Handed).await;
         writer.take_no_step_alone();
@@ -243,7 +243,7 @@ fn every_flipped_bit_of_a_sealed_segment_is_found_and_named() {
 }
 
 #[test]
-fn a_sealed_segment_that_is_gone_is_missed() {
+fn verify_reports_a_missing_sealed_segment() {
     block_on(async {
         let fs = partition(7, true).await;
         fs.remove_file(&file(4)).await.unwrap();
@@ -258,7 +258,7 @@ fn a_sealed_segment_that_is_gone_is_missed() {
 }
 
 #[test]
-fn what_retention_let_go_of_is_not_missed() {
+fn verify_ignores_segments_deleted_by_retention() {
     // Regression: files are truncated in steps, and a partly deleted one was reported as lost records.
     block_on(async {
         let fs = partition(7, true).await;
@@ -279,7 +279,7 @@ fn what_retention_let_go_of_is_not_missed() {
 }
 
 #[test]
-fn a_segment_in_another_partitions_place_is_found() {
+fn verify_reports_a_segment_in_the_wrong_partition() {
     block_on(async {
         let fs = partition(7, true).await;
         fs.create_dir_all(Path::new("/data/orders/4"))
@@ -298,7 +298,7 @@ fn a_segment_in_another_partitions_place_is_found() {
 
 /// A torn last write was never acknowledged.
 #[test]
-fn a_torn_tail_that_nobody_was_promised_is_no_damage() {
+fn an_unacknowledged_torn_tail_is_not_damage() {
     block_on(async {
         let fs = partition(2, false).await;
         let frame = 64 + batch_of(&[5, 6], Codec::Gzip).len() as u64;
@@ -317,7 +317,7 @@ fn a_torn_tail_that_nobody_was_promised_is_no_damage() {
 
 /// A recycled file still holds old frames after the new segment's end.
 #[test]
-fn what_an_earlier_segment_left_in_a_file_is_no_part_of_it() {
+fn stale_frames_in_a_recycled_file_are_ignored() {
     block_on(async {
         let fs = partition(2, false).await;
         let earlier = read(&partition(6, true).await, &file(4)).await;
@@ -378,7 +378,7 @@ fn a_bad_batch_in_a_good_frame_is_found() {
 }
 
 #[test]
-fn what_is_not_there_or_no_segment_is_said_to_be_so() {
+fn missing_paths_and_non_segment_files_are_errors() {
     block_on(async {
         let fs = partition(1, true).await;
         fs.create_dir_all(Path::new("/empty")).await.unwrap();
@@ -399,7 +399,7 @@ fn what_is_not_there_or_no_segment_is_said_to_be_so() {
 
 /// Regression: truncation after a clean shutdown was reported as an unacknowledged write.
 #[test]
-fn what_a_log_lost_since_it_was_closed_is_damage() {
+fn truncation_after_a_clean_close_is_damage() {
     block_on(async {
         let fs = partition(3, true).await;
         let handle = fs.open(&file(4)).await.unwrap();
@@ -440,7 +440,7 @@ fn a_partition_whose_files_are_all_gone_is_damage() {
 
 /// Segments deleted by retention are not missing.
 #[test]
-fn a_log_that_was_emptied_lacks_nothing() {
+fn verify_accepts_an_emptied_log() {
     block_on(async {
         let (fs, mut writer) = begun(5, MaintenanceMode::Inline).await;
         writer.advance_start(10).await.unwrap();
@@ -457,7 +457,7 @@ fn a_log_that_was_emptied_lacks_nothing() {
 /// Regression: every frame of the metadata log was reported for holding no record batch, and
 /// verifying the whole data directory skipped that log.
 #[test]
-fn the_log_of_the_metadata_is_checked_as_what_it_is() {
+fn the_metadata_log_is_verified_without_batch_checks() {
     block_on(async {
         let fs = partition(1, true).await;
         let config = WalConfig::new("/data/@raft");

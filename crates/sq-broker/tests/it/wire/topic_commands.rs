@@ -95,7 +95,7 @@ fn created(error_code: i16, message: Option<&'static str>) -> ResponseBody {
 }
 
 #[test]
-fn create_sends_what_was_given() {
+fn create_sends_the_given_partitions_and_configs() {
     let arguments = [
         "create",
         "orders",
@@ -128,7 +128,7 @@ fn create_sends_what_was_given() {
 }
 
 #[test]
-fn what_the_broker_refuses_is_said_in_its_words() {
+fn broker_errors_are_shown_with_their_message() {
     let (result, _) = run(&["create", "orders"], |_| {
         Some(created(36, Some("there is one")))
     });
@@ -224,7 +224,7 @@ fn describe_shows_partitions_and_settings_and_creates_nothing() {
 }
 
 #[test]
-fn a_broker_that_hangs_up_or_is_not_there_is_named() {
+fn closed_and_refused_connections_are_reported() {
     let (result, _) = run(&["list"], |_| None);
     let message = result.unwrap_err().to_string();
     assert!(
@@ -250,7 +250,7 @@ fn a_broker_that_hangs_up_or_is_not_there_is_named() {
 }
 
 #[test]
-fn a_broker_that_is_silent_is_given_up_in_time() {
+fn an_unresponsive_broker_times_out() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)
@@ -277,7 +277,7 @@ fn a_broker_that_is_silent_is_given_up_in_time() {
 }
 
 #[test]
-fn mistakes_on_the_command_line_are_found_before_a_broker_is_asked() {
+fn invalid_arguments_fail_to_parse() {
     for arguments in [
         &["create", "orders", "--partitions", "0"][..],
         &["create", "orders", "--config", "segment.bytes"],

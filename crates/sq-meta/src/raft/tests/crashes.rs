@@ -97,7 +97,7 @@ fn operations_of_a_life() -> u64 {
 }
 
 #[test]
-fn after_a_crash_at_any_operation_everything_answered_is_there_and_nothing_is_half_there() {
+fn a_crash_at_any_operation_is_atomic_and_keeps_acknowledged_writes() {
     // Truncations and purges must be synced too, or a power loss leaves a new vote beside a truncated tail.
     let operations = operations_of_a_life();
     let mut cut_short = 0;
@@ -123,7 +123,7 @@ fn after_a_crash_at_any_operation_everything_answered_is_there_and_nothing_is_ha
 }
 
 #[test]
-fn after_a_crash_while_it_is_opened_everything_is_still_there() {
+fn a_crash_during_recovery_loses_nothing() {
     let operations = operations_of_a_life();
     for at in (0..operations).step_by(3) {
         let stops = [Stop::Process, Stop::Power(Keep::Mixed)];
@@ -154,7 +154,7 @@ fn after_a_crash_while_it_is_opened_everything_is_still_there() {
 }
 
 #[test]
-fn a_restart_goes_on_where_the_node_was() {
+fn a_restart_resumes_from_the_durable_state() {
     let fs = InMemoryFileSystem::new(7);
     let (end, again) = block_on(async {
         let end = live(&fs, 7).await.remove(0);

@@ -7,7 +7,7 @@ use super::crashes::{Step, after, perform};
 use super::support::{Durable, Opened, Stop, block_on, entries};
 
 #[test]
-fn one_failed_sync_costs_a_file_and_no_entry() {
+fn a_single_failed_sync_loses_no_entry() {
     for failure in SyncFailure::ALL {
         block_on(async {
             let fs = InMemoryFileSystem::new(1);
@@ -24,7 +24,7 @@ fn one_failed_sync_costs_a_file_and_no_entry() {
 }
 
 #[test]
-fn a_vote_whose_sync_failed_is_not_answered_and_no_other_is_taken() {
+fn a_failed_vote_sync_fails_that_vote_and_later_ones() {
     for failure in SyncFailure::ALL {
         block_on(async {
             let fs = InMemoryFileSystem::new(1);
@@ -134,7 +134,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(20, 150)))]
 
     #[test]
-    fn what_was_answered_is_there_whatever_the_disk_does(
+    fn acknowledged_writes_survive_any_disk_fault(
         seed in 0_u64..1 << 40,
         draws in prop::collection::vec(any::<(u8, u8, u8)>(), 1..60),
     ) {
@@ -143,14 +143,14 @@ proptest! {
 }
 
 #[test]
-fn the_disk_fails_often_enough_to_show_something() {
+fn the_fault_generator_injects_enough_failures() {
     let draws = (0..60_u8).map(|n| (n.wrapping_mul(37), n.wrapping_mul(101), n.wrapping_mul(59)));
     let failures = block_on(run(3, draws.collect()));
     assert!(failures > 10, "{failures}");
 }
 
 #[test]
-fn a_full_disk_keeps_what_there_is() {
+fn a_full_disk_keeps_existing_entries() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let mut node = Opened::on(&fs, 1).await;

@@ -329,7 +329,7 @@ fn check_error(error: &SubmitError) -> Result<(), Violation> {
 }
 
 #[test]
-fn whatever_ends_a_life_the_next_has_all_that_was_answered() {
+fn acknowledged_commands_survive_any_crash_or_restart() {
     let mut seen = Seen::default();
     let mut found = [0, 0];
     for seed in 0..seed_count() {
@@ -365,7 +365,7 @@ fn removed(trace: &[Op]) -> u64 {
 }
 
 #[test]
-fn a_seed_gives_the_same_operations_again_and_another_schedule_gives_others() {
+fn a_run_is_deterministic_and_varies_with_the_schedule() {
     let mut traces = BTreeSet::new();
     for schedule in 0..sq_sim::test_scale(2, 4) {
         let (once, again) = (lives(1, schedule, None), lives(1, schedule, None));
@@ -382,7 +382,7 @@ fn a_seed_gives_the_same_operations_again_and_another_schedule_gives_others() {
 }
 
 #[test]
-fn a_vote_or_a_journal_that_is_not_synced_is_found_out() {
+fn the_simulation_detects_an_unsynced_vote_or_journal() {
     for path in [VOTE, JOURNAL] {
         let unsynced = PathPattern::Contains(path.to_owned());
         let noticed = (0..SEEDS_TO_NOTICE).find_map(|seed| {
@@ -395,7 +395,7 @@ fn a_vote_or_a_journal_that_is_not_synced_is_found_out() {
 
 /// Regression: openraft's timer woke an idle broker 13 times a second.
 #[test]
-fn who_is_alone_sets_no_timer() {
+fn an_idle_single_voter_sets_no_timer() {
     runtime::run(1, async {
         let fs = Arc::new(InMemoryFileSystem::new(1));
         let config = MetaLogConfig {

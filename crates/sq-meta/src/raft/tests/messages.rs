@@ -67,7 +67,7 @@ fn check(bytes: &Bytes) -> (bool, bool) {
 }
 
 #[test]
-fn every_message_comes_back_and_no_cut_one_does() {
+fn messages_round_trip_and_truncated_ones_are_refused() {
     let requests = requests().into_iter().map(|bytes| (bytes, (true, false)));
     let answers = answers().into_iter().map(|bytes| (bytes, (false, true)));
     for (bytes, is) in requests.chain(answers) {
@@ -90,7 +90,7 @@ fn every_message_comes_back_and_no_cut_one_does() {
 
 proptest! {
     #[test]
-    fn no_bytes_make_the_decoders_panic(
+    fn decoders_never_panic(
         which in any::<prop::sample::Index>(),
         flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
         tail in prop::collection::vec(any::<u8>(), 0..8),

@@ -13,7 +13,7 @@ use crate::raft::{
 };
 
 #[test]
-fn what_was_purged_stays_purged() {
+fn a_purge_survives_a_power_loss() {
     // The purge position must be durable, or a restart after compaction fails.
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
@@ -34,7 +34,7 @@ fn what_was_purged_stays_purged() {
 }
 
 #[test]
-fn a_truncation_that_was_answered_outlives_a_power_loss() {
+fn an_acknowledged_truncation_survives_a_power_loss() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let mut node = Opened::on(&fs, 1).await;
@@ -62,7 +62,7 @@ async fn install(node: &mut Opened, snapshot: &Snapshot<Types>) -> Result<(), St
 }
 
 #[test]
-fn a_log_may_go_on_behind_a_snapshot_that_is_ahead_of_it() {
+fn a_log_continues_after_a_snapshot_past_its_end() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let snapshot = leaders_snapshot().await;
@@ -85,7 +85,7 @@ fn a_log_may_go_on_behind_a_snapshot_that_is_ahead_of_it() {
 }
 
 #[test]
-fn a_follower_that_stops_before_it_has_the_snapshot_it_is_sent_goes_on_with_its_old_log() {
+fn a_crash_during_snapshot_install_keeps_the_log_or_the_snapshot() {
     // Regression: openraft purges up to a snapshot that is still being written. If the purge became durable first and
     // the power failed, the follower could not restart.
     block_on(async {
@@ -131,7 +131,7 @@ fn a_follower_that_stops_before_it_has_the_snapshot_it_is_sent_goes_on_with_its_
 }
 
 #[test]
-fn nothing_is_appended_behind_a_snapshot_that_is_not_there_yet() {
+fn appends_fail_after_a_purge_whose_snapshot_is_missing() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let mut node = Opened::on(&fs, 1).await;
@@ -146,7 +146,7 @@ fn nothing_is_appended_behind_a_snapshot_that_is_not_there_yet() {
 }
 
 #[test]
-fn of_two_snapshots_that_are_written_at_a_time_none_is_lost() {
+fn concurrent_snapshot_saves_keep_the_newest() {
     // Regression: a snapshot received while another was being built displaced it, although that one was acknowledged.
     block_on(async {
         for [first, second] in [[10, 20], [20, 10]] {
@@ -176,7 +176,7 @@ fn of_two_snapshots_that_are_written_at_a_time_none_is_lost() {
 }
 
 #[test]
-fn the_committed_position_comes_with_the_next_record() {
+fn the_committed_position_is_persisted_with_the_next_record() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let mut node = Opened::on(&fs, 1).await;
@@ -197,7 +197,7 @@ fn the_committed_position_comes_with_the_next_record() {
 }
 
 #[test]
-fn a_retired_journal_takes_no_record() {
+fn a_retired_journal_refuses_writes() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let mut old = Opened::on(&fs, 1).await;
@@ -225,7 +225,7 @@ fn refused(fs: &InMemoryFileSystem) -> OpenError {
 }
 
 #[test]
-fn a_vote_of_which_nothing_is_left_stops_the_start() {
+fn a_lost_or_fully_damaged_vote_fails_startup() {
     let vote = format!("{DIR}/vote");
     let lived = |fs: &InMemoryFileSystem| {
         block_on(async {
@@ -283,7 +283,7 @@ fn lived(seed: u64) -> InMemoryFileSystem {
 }
 
 #[test]
-fn a_damaged_journal_stops_the_start() {
+fn a_damaged_journal_fails_startup() {
     // A node that ignored a damaged metadata snapshot would delete its data directories as orphans.
     let fs = lived(1);
     let is_journal = |p: &std::path::PathBuf| p.extension().is_some_and(|e| e == "wal");
@@ -306,7 +306,7 @@ fn a_damaged_journal_stops_the_start() {
 }
 
 #[test]
-fn a_log_without_the_snapshot_of_what_was_purged_stops_the_start() {
+fn a_purged_log_without_its_snapshot_fails_startup() {
     let fs = InMemoryFileSystem::new(1);
     block_on(async {
         let mut node = Opened::on(&fs, 1).await;
@@ -373,7 +373,7 @@ fn records() -> Vec<Record> {
 }
 
 #[test]
-fn every_record_comes_back_and_no_cut_one_does() {
+fn records_round_trip_and_truncated_ones_are_refused() {
     for record in records() {
         let bytes = record.encode();
         assert_eq!(Record::decode(&bytes), Ok(record.clone()));
@@ -395,7 +395,7 @@ fn every_record_comes_back_and_no_cut_one_does() {
 }
 
 #[test]
-fn a_snapshot_that_can_not_be_read_takes_no_others_place() {
+fn a_corrupt_snapshot_does_not_replace_the_current_one() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let mut node = Opened::on(&fs, 1).await;
@@ -418,7 +418,7 @@ fn a_snapshot_that_can_not_be_read_takes_no_others_place() {
 }
 
 #[test]
-fn what_nothing_needs_any_more_is_removed() {
+fn obsolete_journal_segments_are_removed() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let mut node = Opened::on(&fs, 1).await;
@@ -446,7 +446,7 @@ fn what_nothing_needs_any_more_is_removed() {
 }
 
 #[test]
-fn a_journal_may_begin_with_entries_that_were_truncated_and_whose_predecessors_are_gone() {
+fn replay_accepts_a_journal_that_starts_with_truncated_entries() {
     // Regression: the record that purged 0 to 5 lay between entries 30 and 31. Then 6 to 31 were truncated, a new 6 was
     // snapshotted, and the journal was trimmed up to the purge record. Replay saw the purge followed by entry 31 and
     // reported damage, although later records truncate 31.
@@ -500,7 +500,7 @@ fn the_membership_is_in_the_snapshot() {
 }
 
 #[test]
-fn a_leader_that_has_no_entry_of_its_term_yet_still_begins_with_all_that_was_committed() {
+fn a_leader_with_no_entry_in_its_term_starts_with_all_commits() {
     // Election does not commit the whole log, so reads must not see entries that may be rolled back. Conversely, a
     // leader that stops before its term's first entry knows of no commit, so a start that does not wait for one shows
     // an empty state.

@@ -353,7 +353,7 @@ fn storm(seed: u64, unsynced: Option<&PathPattern>) -> End {
 }
 
 #[test]
-fn nothing_answered_is_lost_in_any_storm_and_all_agree_in_the_end() {
+fn voters_converge_and_keep_acknowledged_writes_under_faults() {
     let (mut answered, mut found) = (0, [0, 0]);
     for seed in 0..seed_count() {
         let end = storm(seed, None);
@@ -370,7 +370,7 @@ fn nothing_answered_is_lost_in_any_storm_and_all_agree_in_the_end() {
 }
 
 #[test]
-fn a_seed_gives_the_same_storm_again() {
+fn a_run_is_deterministic_for_its_seed() {
     let mut storms = Vec::new();
     for seed in 0..sq_sim::test_scale(2, 3) {
         let (once, again) = (storm(seed, None), storm(seed, None));
@@ -386,7 +386,7 @@ fn a_seed_gives_the_same_storm_again() {
 }
 
 #[test]
-fn journals_that_are_not_synced_are_found_out() {
+fn the_simulation_detects_unsynced_journals() {
     let unsynced = PathPattern::Contains(format!("{DIR}/log"));
     let noticed = (0..SEEDS_TO_NOTICE).find_map(|seed| storm(seed, Some(&unsynced)).outcome.err());
     assert!(noticed.is_some());

@@ -138,7 +138,7 @@ fn an_old_segment_that_is_not_reopened_is_noticed() {
 }
 
 #[test]
-fn a_record_acknowledged_before_those_in_front_of_it_is_noticed() {
+fn an_out_of_order_acknowledgement_is_noticed() {
     is_caught(without(Guard::Order), KEPT);
 }
 
@@ -159,7 +159,7 @@ fn an_abandonment_after_the_seal_is_noticed() {
 }
 
 #[test]
-fn an_acknowledgement_before_the_switch_is_taken_back_is_noticed() {
+fn an_acknowledgement_before_a_switch_is_undone_is_noticed() {
     is_caught(
         Bounds {
             offsets: 2,
@@ -179,14 +179,14 @@ fn a_switch_to_an_abandoned_successor_is_noticed() {
 }
 
 #[test]
-fn an_end_below_what_is_acknowledged_is_noticed() {
+fn an_end_below_the_acknowledged_offset_is_noticed() {
     is_caught(without(Guard::CutAtCommitted), KEPT);
 }
 
 /// A prepare request arrives after its successor was used and abandoned. Applying it would revive old frames, which the
 /// next failover would prefer to those acknowledged on the reopened segment.
 #[test]
-fn a_late_request_may_not_bring_back_what_was_abandoned() {
+fn a_late_prepare_must_not_revive_an_abandoned_successor() {
     let story = [
         Step::Append(1),
         Step::ApplyPrepare {

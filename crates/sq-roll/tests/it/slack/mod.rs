@@ -98,7 +98,7 @@ fn auto_stalls_no_append_that_could_have_been_spared() {
 }
 
 #[test]
-fn the_same_seed_twice_is_the_same_run() {
+fn a_run_is_deterministic_for_its_seed() {
     let scenario = scenario(Load::Burst(8 * MIB), Delay::HeavyTailed, 10, SoftMark::Auto);
     assert_eq!(run(scenario), run(scenario));
     assert_ne!(

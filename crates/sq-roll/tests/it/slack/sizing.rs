@@ -41,7 +41,7 @@ fn latencies(each: Duration, count: usize) -> Latencies {
 }
 
 #[test]
-fn without_history_the_mark_is_at_nine_tenths() {
+fn without_history_the_soft_mark_is_at_90_percent() {
     let mut slack = slack(EXACT);
     write(&mut slack, Duration::ZERO, MIB);
     let limits = slack.limits(&Latencies::default());
@@ -51,7 +51,7 @@ fn without_history_the_mark_is_at_nine_tenths() {
 }
 
 #[test]
-fn a_fraction_is_a_fraction_whatever_was_measured() {
+fn a_fixed_soft_mark_ignores_measurements() {
     let mut slack = slack(SlackSettings {
         soft_mark: SoftMark::Fraction(0.75),
         ..EXACT
@@ -63,7 +63,7 @@ fn a_fraction_is_a_fraction_whatever_was_measured() {
 }
 
 #[test]
-fn the_slack_covers_a_preparation_at_the_rate_with_some_to_spare() {
+fn slack_covers_twice_the_bytes_written_during_a_preparation() {
     let mut slack = slack(EXACT);
     write(&mut slack, Duration::ZERO, 32 * MIB);
     let left = |slack: &Slack, latency| {
@@ -102,7 +102,7 @@ fn a_few_observations_raise_the_slack_and_do_not_lower_it() {
 }
 
 #[test]
-fn what_else_takes_long_raises_the_slack_until_enough_is_observed_and_never_lowers_it() {
+fn latency_hints_only_raise_the_slack_until_samples_suffice() {
     // Fast metadata commits must not count as preparation samples, or eight of them would shrink the slack.
     let mut slack = slack(EXACT);
     write(&mut slack, Duration::ZERO, 32 * MIB);
@@ -123,7 +123,7 @@ fn what_else_takes_long_raises_the_slack_until_enough_is_observed_and_never_lowe
 }
 
 #[test]
-fn a_long_tail_is_expected_to_be_longer() {
+fn a_long_latency_tail_increases_the_slack() {
     let mut slack = slack(EXACT);
     write(&mut slack, Duration::ZERO, 8 * MIB);
     let even = latencies(Duration::from_millis(200), 100);
@@ -134,7 +134,7 @@ fn a_long_tail_is_expected_to_be_longer() {
 }
 
 #[test]
-fn the_largest_frame_fits_behind_the_mark() {
+fn the_slack_fits_the_largest_frame() {
     let mut slack = slack(EXACT);
     slack.appended(Duration::ZERO, 8 * MIB);
     let limits = slack.limits(&latencies(Duration::from_millis(1), 20));
@@ -142,7 +142,7 @@ fn the_largest_frame_fits_behind_the_mark() {
 }
 
 #[test]
-fn age_gets_the_same_treatment() {
+fn the_soft_age_adapts_to_preparation_latency() {
     let slack = slack(EXACT);
     let limits = slack.limits(&latencies(Duration::from_secs(5), 20));
     assert_eq!(limits.soft_age, Duration::from_secs(90));
@@ -160,7 +160,7 @@ fn age_gets_the_same_treatment() {
 }
 
 #[test]
-fn a_limit_of_age_can_be_as_long_as_there_is() {
+fn the_largest_age_limit_does_not_overflow() {
     // 2^64 - 1 seconds rounds to 2^64 as a float, which overflows `Duration`.
     for age in [Duration::from_secs(u64::MAX), Duration::MAX] {
         for jitter in [0.0, 0.2] {
@@ -175,7 +175,7 @@ fn a_limit_of_age_can_be_as_long_as_there_is() {
 }
 
 #[test]
-fn jitter_lowers_a_cap_by_its_share_at_most_and_is_the_same_each_time() {
+fn jitter_is_bounded_and_deterministic() {
     let settings = SlackSettings {
         jitter: 0.2,
         ..EXACT
@@ -210,7 +210,7 @@ fn a_soft_mark_is_auto_or_a_fraction() {
 }
 
 #[test]
-fn percentiles_are_of_the_last_thousand_or_so() {
+fn percentiles_cover_the_last_1024_samples() {
     let mut latencies = Latencies::default();
     assert_eq!(latencies.percentile(0.5), None);
     for ms in (1..=100).rev() {

@@ -92,7 +92,7 @@ fn the_first_append_after_a_switch_is_like_any_other() {
 }
 
 #[test]
-fn nothing_is_asked_of_the_source_before_the_record_that_crosses_is_acknowledged() {
+fn the_seal_is_sent_only_after_the_crossing_record_is_acknowledged() {
     // The metadata shares the disk, so a concurrent seal commit would slow the crossing record by half.
     block_on(async {
         let world = World::new(12).with_slow_syncs();
@@ -117,7 +117,7 @@ fn nothing_is_asked_of_the_source_before_the_record_that_crosses_is_acknowledged
 }
 
 #[test]
-fn reacting_at_the_cap_makes_an_append_wait_for_the_successor() {
+fn reactive_mode_makes_an_append_wait_for_the_successor() {
     block_on(async {
         let mut world = World::new(2).with_slow_syncs();
         world.settings.mode = Mode::Reactive;
@@ -155,7 +155,7 @@ fn reacting_at_the_cap_makes_an_append_wait_for_the_successor() {
 
 /// Each source delay is shorter than the time to fill a tenth of a segment.
 #[test]
-fn no_append_waits_where_the_successor_can_be_ready() {
+fn no_append_waits_if_the_successor_is_ready_in_time() {
     for delay in [0, 5, 50, 500] {
         block_on(async {
             let world = World::new(delay).with_slow_syncs();
@@ -175,7 +175,7 @@ fn no_append_waits_where_the_successor_can_be_ready() {
 }
 
 #[test]
-fn a_successor_that_is_late_is_met_by_overrun_then_a_wait_then_an_error_and_nothing_is_lost() {
+fn a_late_successor_causes_overrun_then_a_wait_then_a_retriable_error() {
     block_on(async {
         let world = World::new(3).with_slow_syncs();
         world.source.with(|source| source.unanswered = usize::MAX);
@@ -213,7 +213,7 @@ fn a_successor_that_is_late_is_met_by_overrun_then_a_wait_then_an_error_and_noth
 }
 
 #[test]
-fn an_append_that_waits_goes_on_when_the_successor_comes() {
+fn a_waiting_append_resumes_when_the_successor_is_ready() {
     block_on(async {
         let world = World::new(4).with_slow_syncs();
         world.source.with(|source| source.delay = ms(700));
@@ -228,7 +228,7 @@ fn an_append_that_waits_goes_on_when_the_successor_comes() {
 }
 
 #[test]
-fn an_idle_log_costs_nothing() {
+fn an_idle_log_prepares_no_successor_and_sets_no_timer() {
     // An idle log must not preallocate its next file.
     block_on(async {
         let world = World::new(5);
@@ -258,7 +258,7 @@ fn an_idle_log_costs_nothing() {
 }
 
 #[test]
-fn a_node_prepares_a_few_at_a_time() {
+fn a_node_limits_concurrent_preparations() {
     // All partitions of a topic may roll at the same moment.
     block_on(async {
         let world = World::new(6);

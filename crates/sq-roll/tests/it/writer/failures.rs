@@ -28,7 +28,7 @@ async fn arm(world: &World, open: &mut Open) -> u64 {
 }
 
 #[test]
-fn an_append_that_comes_to_nothing_is_no_part_of_the_segment_that_it_was_to_end_in() {
+fn a_cancelled_append_does_not_count_toward_the_sealed_end() {
     // A switch decided during an append must not count it into the old segment's end: if the append is cancelled, the
     // successor would start after a nonexistent record.
     block_on(async {
@@ -76,7 +76,7 @@ fn an_append_that_comes_to_nothing_is_no_part_of_the_segment_that_it_was_to_end_
 }
 
 #[test]
-fn a_source_that_never_answers_is_asked_until_it_does() {
+fn unanswered_prepare_requests_are_retried_until_one_succeeds() {
     // Hung calls must not use up the in-flight limit forever.
     block_on(async {
         let world = World::new(8).with_slow_syncs();
@@ -92,7 +92,7 @@ fn a_source_that_never_answers_is_asked_until_it_does() {
 }
 
 #[test]
-fn a_successor_is_not_placed_behind_its_abandonment() {
+fn a_slow_prepare_does_not_commit_after_its_abandonment() {
     block_on(async {
         let world = World::new(9).with_slow_syncs();
         let mut open = world.open().await;
@@ -120,7 +120,7 @@ fn a_successor_is_not_placed_behind_its_abandonment() {
 }
 
 #[test]
-fn a_close_brings_to_a_disk_what_a_failed_sync_left_in_memory() {
+fn close_rewrites_unsynced_records_after_a_failed_sync() {
     // That needs a successor, so the driver must stop last.
     block_on(async {
         let mut world = World::new(10);
@@ -141,7 +141,7 @@ fn a_close_brings_to_a_disk_what_a_failed_sync_left_in_memory() {
 }
 
 #[test]
-fn a_deposed_leader_writes_nothing_more_and_leaves_no_file_behind() {
+fn a_deposed_leader_refuses_appends_and_removes_its_successor() {
     // A leader deposed in mid-roll must not write to the segment that it prepared.
     block_on(async {
         let world = World::new(11).with_slow_syncs();
@@ -159,7 +159,7 @@ fn a_deposed_leader_writes_nothing_more_and_leaves_no_file_behind() {
 }
 
 #[test]
-fn a_switch_whose_append_is_dropped_is_followed_all_the_same() {
+fn a_switch_is_sealed_even_if_its_append_is_cancelled() {
     // A switch's follow-up work waits for the append that caused it.
     block_on(async {
         let world = World::new(13).with_slow_syncs();
@@ -177,7 +177,7 @@ fn a_switch_whose_append_is_dropped_is_followed_all_the_same() {
 }
 
 #[test]
-fn a_first_record_whose_write_fails_goes_to_the_next_successor() {
+fn a_failed_crossing_record_is_rewritten_to_the_next_successor() {
     // The next successor is requested after the seal, which itself waits for the append.
     block_on(async {
         let world = World::new(14).with_slow_syncs();
@@ -198,7 +198,7 @@ fn a_first_record_whose_write_fails_goes_to_the_next_successor() {
 }
 
 #[test]
-fn an_append_that_waits_hears_of_a_newer_leader_at_once() {
+fn fencing_fails_a_waiting_append_at_once() {
     // An append whose segment failed must not wait out its timeout.
     block_on(async {
         let world = World::new(15).with_slow_syncs();
@@ -226,7 +226,7 @@ fn an_append_that_waits_hears_of_a_newer_leader_at_once() {
 }
 
 #[test]
-fn what_a_full_disk_has_no_room_for_goes_to_a_successor_that_is_ready() {
+fn an_append_on_a_full_disk_switches_to_a_ready_successor() {
     // The successor took the last free space, so the append fits there.
     block_on(async {
         let world = World::new(16).with_slow_syncs();
@@ -246,7 +246,7 @@ fn what_a_full_disk_has_no_room_for_goes_to_a_successor_that_is_ready() {
 }
 
 #[test]
-fn a_full_disk_ends_no_segment_while_all_appends_are_refused() {
+fn a_full_disk_causes_no_roll_while_the_reserve_is_released() {
     block_on(async {
         let mut world = World::new(17);
         let fs: Arc<dyn FileSystem> = Arc::new(world.fs.for_this_process());
@@ -274,7 +274,7 @@ fn a_full_disk_ends_no_segment_while_all_appends_are_refused() {
 }
 
 #[test]
-fn a_log_whose_end_was_moved_has_to_be_opened_again() {
+fn a_truncated_log_must_be_reopened() {
     // The state machine still has the old end, so the next append must fail instead of looping.
     block_on(async {
         let world = World::new(18);
@@ -309,7 +309,7 @@ async fn ends_a_segment(world: &World, rolls: &RollHandle<Disk>) -> bool {
 }
 
 #[test]
-fn a_log_that_is_idle_behind_a_dropped_append_hears_what_it_is_told() {
+fn seal_and_fence_take_effect_after_a_cancelled_append() {
     // Events must not be deferred until the next append, or a seal request hangs and a deposed leader keeps its file.
     block_on(async {
         let world = World::new(35).with_slow_syncs();
@@ -339,7 +339,7 @@ fn a_log_that_is_idle_behind_a_dropped_append_hears_what_it_is_told() {
 }
 
 #[test]
-fn nobody_waits_for_a_segment_to_end_that_has_no_driver() {
+fn a_seal_request_does_not_hang_without_a_driver() {
     // Appends fail without a driver, and a seal request must not hang either.
     block_on(async {
         let world = World::new(36);

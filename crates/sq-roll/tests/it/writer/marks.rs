@@ -38,7 +38,7 @@ fn each_segment_has_a_jitter_of_its_own() {
 }
 
 #[test]
-fn a_large_record_is_forgotten_after_some_segments() {
+fn a_large_record_widens_the_slack_only_for_a_few_segments() {
     // Otherwise every later soft mark would leave room for another such record.
     block_on(async {
         let world = World::new(22);
@@ -54,7 +54,7 @@ fn a_large_record_is_forgotten_after_some_segments() {
 }
 
 #[test]
-fn an_outage_is_no_time_that_a_preparation_takes() {
+fn an_outage_does_not_count_as_preparation_latency() {
     // A one-minute outage counted as latency would make every log on the node request successors at once, even on a
     // full disk, for the next thousand preparations.
     let outages: [fn(&World); 3] = [

@@ -83,7 +83,7 @@ async fn run(seed: u64) -> (Vec<Outcome>, Vec<Outcome>) {
 }
 
 #[test]
-fn no_append_waits_for_what_other_logs_on_the_node_do() {
+fn appends_do_not_wait_for_other_logs_on_the_node() {
     // A log must not hold a contended preparation permit while it pauses or waits for metadata.
     for seed in 0..sq_sim::test_scale(1, 2) {
         let (answered, others) = block_on(run(seed));

@@ -64,7 +64,7 @@ async fn seals_at_once(world: &World, open: &Open) -> bool {
 }
 
 #[test]
-fn a_preparation_leaves_the_disk_to_appends_for_a_moment_again_and_again() {
+fn a_preparation_pauses_between_zero_fill_chunks() {
     // Zeroing without pauses doubles append latency. With 1 ms pauses one append in 20 meets a chunk, and with 20 ms
     // one in 100.
     block_on(async {
@@ -86,7 +86,7 @@ fn a_preparation_leaves_the_disk_to_appends_for_a_moment_again_and_again() {
 }
 
 #[test]
-fn the_pauses_of_a_preparation_take_no_more_than_a_part_of_the_time_that_it_has() {
+fn preparation_pauses_take_at_most_a_quarter_of_the_available_time() {
     // Pauses must total a quarter of the time. Dividing by only the remaining chunks would make it half.
     for (placing, fails) in sq_sim::test_sample(3, [(ms(0), false), (ms(40), false), (ms(0), true)])
     {
@@ -132,7 +132,7 @@ fn the_pauses_of_a_preparation_take_no_more_than_a_part_of_the_time_that_it_has(
 }
 
 #[test]
-fn a_preparation_hurries_for_an_append_that_waits() {
+fn a_preparation_skips_its_pauses_for_a_waiting_append() {
     for mode in [Mode::Anticipatory, Mode::Reactive] {
         block_on(async {
             let mut world = world_with_large_segments(8);
@@ -177,7 +177,7 @@ fn a_pause_ends_when_the_segment_passes_its_cap() {
 }
 
 #[test]
-fn who_ends_a_segment_waits_for_no_pause() {
+fn a_seal_request_skips_preparation_pauses() {
     // Pacing by the segment's remaining time would delay the seal by 0.3 s.
     block_on(async {
         let world = world_with_large_segments(10);
@@ -191,7 +191,7 @@ fn who_ends_a_segment_waits_for_no_pause() {
 }
 
 #[test]
-fn an_append_that_waits_does_not_wait_for_the_pauses_of_another_log() {
+fn a_waiting_append_is_not_delayed_by_another_logs_pauses() {
     // A pausing log must not hold up one that waits for its permit.
     block_on(async {
         let mut world = world_with_large_segments(11);
@@ -210,7 +210,7 @@ fn an_append_that_waits_does_not_wait_for_the_pauses_of_another_log() {
 }
 
 #[test]
-fn a_successor_that_is_not_placed_yet_holds_up_no_other_log() {
+fn a_successor_awaiting_placement_does_not_block_other_logs() {
     // The permit must not be held until the metadata responds.
     block_on(async {
         let mut world = World::new(12);
@@ -235,7 +235,7 @@ fn slow_file(world: &World, partition: u32, time: Duration) {
 }
 
 #[test]
-fn a_segment_grows_old_while_nothing_happens_to_it() {
+fn a_segment_that_ages_out_while_queued_is_prepared_without_pauses() {
     // Age must be current, not that of the last event. A log that passes its age limit while queued must not pause.
     block_on(async {
         let mut world = world_with_large_segments(13);
@@ -257,7 +257,7 @@ fn a_segment_grows_old_while_nothing_happens_to_it() {
 }
 
 #[test]
-fn a_segment_past_its_cap_has_the_next_turn() {
+fn a_segment_past_its_cap_is_prepared_first() {
     // Queue order must follow current deadlines, not those at request time.
     block_on(async {
         let mut world = World::new(14);

@@ -314,7 +314,7 @@ fn run(seed: u64) -> usize {
 }
 
 #[test]
-fn whatever_fails_nothing_acknowledged_is_lost_and_it_goes_on() {
+fn random_faults_lose_no_acknowledged_record_and_rolls_continue() {
     let number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().unwrap());
     if let Some(seed) = number("SQ_SEED") {
         run(seed);

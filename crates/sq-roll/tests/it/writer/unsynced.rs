@@ -55,7 +55,7 @@ fn ends(test: impl FnOnce() + Send + 'static) {
 }
 
 #[test]
-fn a_deposed_leader_gives_up_what_a_failed_sync_left_in_memory() {
+fn a_deposed_leader_stops_retrying_a_failed_sync() {
     // No successor will arrive, so a sync or close that kept retrying would block every log on its thread.
     ends(|| {
         block_on(async {
@@ -72,7 +72,7 @@ fn a_deposed_leader_gives_up_what_a_failed_sync_left_in_memory() {
 }
 
 #[test]
-fn a_close_waits_for_a_successor_however_long_a_sync_did() {
+fn close_waits_for_a_successor_even_after_a_sync_timed_out() {
     // A close after a timed-out sync must wait again, or it loses acknowledged records just before a successor arrives.
     block_on(async {
         let mut world = World::new(38);
@@ -91,7 +91,7 @@ fn a_close_waits_for_a_successor_however_long_a_sync_did() {
 }
 
 #[test]
-fn an_append_waits_for_a_successor_although_a_sync_once_did_in_vain() {
+fn an_append_waits_for_a_successor_even_after_a_sync_timed_out() {
     // The time that an earlier sync waited must not count against a later append.
     block_on(async {
         let mut world = World::new(39);
@@ -113,7 +113,7 @@ fn an_append_waits_for_a_successor_although_a_sync_once_did_in_vain() {
 }
 
 #[test]
-fn a_deposed_leader_makes_no_switch_that_its_disk_does_not_allow() {
+fn a_deleted_log_does_not_retry_a_switch_after_a_failed_sync() {
     // A stopped state machine does not undo the switch, so the writer must not retry it forever.
     ends(|| {
         block_on(async {
@@ -131,7 +131,7 @@ fn a_deposed_leader_makes_no_switch_that_its_disk_does_not_allow() {
 }
 
 #[test]
-fn an_append_that_can_not_cross_for_want_of_room_says_so() {
+fn a_crossing_append_fails_if_the_disk_is_full() {
     // The segment stays active but has no space for the rewrite. A crossing append must fail instead of spinning.
     ends(|| {
         block_on(async {
@@ -157,7 +157,7 @@ fn an_append_that_can_not_cross_for_want_of_room_says_so() {
 }
 
 #[test]
-fn a_switch_that_is_decided_on_while_another_is_made_is_made_too() {
+fn a_seal_requested_during_a_switch_completes() {
     // A seal request arrives while records are rewritten to the successor after a failed sync. Later appends must still
     // find a segment.
     block_on(async {
@@ -179,7 +179,7 @@ fn a_switch_that_is_decided_on_while_another_is_made_is_made_too() {
 }
 
 #[test]
-fn a_log_that_is_read_only_keeps_one_successor_until_it_is_written_again() {
+fn a_read_only_log_keeps_one_successor_until_writes_resume() {
     // Unsynced records cannot be written, so syncs and appends must not use up one successor after another.
     block_on(async {
         let mut world = World::new(33).with_slow_syncs();
@@ -212,7 +212,7 @@ fn a_log_that_is_read_only_keeps_one_successor_until_it_is_written_again() {
 }
 
 #[test]
-fn ending_the_segment_of_a_read_only_log_uses_up_no_successor() {
+fn sealing_a_read_only_log_prepares_no_extra_successor() {
     // The log cannot switch to its successor, so seal requests must not prepare more.
     block_on(async {
         let mut world = World::new(41);
@@ -234,7 +234,7 @@ fn ending_the_segment_of_a_read_only_log_uses_up_no_successor() {
 }
 
 #[test]
-fn what_a_failed_mark_left_in_memory_goes_to_the_successor_that_is_ready() {
+fn a_failed_sync_marker_moves_unsynced_records_to_the_successor() {
     // Ending the segment after the lost records would undo the switch and make the next append wait for a new
     // successor.
     block_on(async {
@@ -256,7 +256,7 @@ fn what_a_failed_mark_left_in_memory_goes_to_the_successor_that_is_ready() {
 }
 
 #[test]
-fn a_segment_that_fails_behind_a_mark_ends_behind_what_that_made_durable() {
+fn a_segment_failing_after_a_sync_marker_is_sealed_at_the_synced_end() {
     // The state machine must learn of the marker's sync, or it seals the segment before the records that the sync
     // covered.
     block_on(async {

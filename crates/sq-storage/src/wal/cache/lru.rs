@@ -55,7 +55,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_keeps_what_was_used_last(
+        fn evicts_least_recently_used_entries(
             steps in proptest::collection::vec((0..3_u8, 0..8_u64, 0..5_usize), 0..100), max in 0..12_usize,
         ) {
             let mut lru = Lru::new(max);

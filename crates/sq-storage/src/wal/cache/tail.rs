@@ -376,7 +376,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_comes_and_goes_the_books_are_right(
+        fn accounting_stays_consistent_under_random_operations(
             steps in vec(step(), 0..60), max in 0..3_000_usize, share in 0..2_000_usize,
         ) {
             let cache = TailCache::with_share(max, share);

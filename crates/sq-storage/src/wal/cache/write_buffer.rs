@@ -214,7 +214,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn however_the_buffers_are_parted_each_frame_is_found(
+        fn every_frame_is_found_for_any_buffer_split(
             lens in vec(0..300_usize, 0..8), cuts in vec(any::<usize>(), 0..4), offset in 5..30_u64,
         ) {
             let (written, mut expected) = written(&lens, &cuts);
@@ -224,7 +224,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_let_go_of_leaves_the_rest_as_it_was(
+        fn trimming_leaves_the_remaining_frames_unchanged(
             lens in vec(0..300_usize, 0..8), cuts in vec(any::<usize>(), 0..4),
             before in 5..30_u64, from in 5..30_u64, most in 0..2_000_usize,
         ) {
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_of_a_buffer_does_not_keep_all_of_it() {
+    fn shrinking_releases_the_original_buffer() {
         let (mut written, _) = written(&[1000, 1000, 1000], &[]);
         let before = written.buffers[0].as_ptr_range();
         written.shrink_to(1500);

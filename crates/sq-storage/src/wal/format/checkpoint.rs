@@ -237,14 +237,14 @@ mod tests {
         }
 
         #[test]
-        fn one_of_another_segment_is_refused(point in points(), by in 1..u64::MAX) {
+        fn checkpoint_of_another_segment_is_rejected(point in points(), by in 1..u64::MAX) {
             let file = point.encode();
             prop_assert_eq!(Checkpoint::decode(&file, ID ^ by, BASE), None);
             prop_assert_eq!(Checkpoint::decode(&file, ID, BASE ^ by), None);
         }
 
         #[test]
-        fn what_makes_no_sense_is_refused_though_its_checksum_fits(point in points()) {
+        fn invalid_fields_are_rejected_despite_a_valid_checksum(point in points()) {
             let change = |change: &dyn Fn(&mut Checkpoint)| {
                 let mut point = point.clone();
                 change(&mut point);

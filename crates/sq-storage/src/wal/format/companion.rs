@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_companion_belongs_to_the_segment_of_its_name() {
+    fn companion_file_name_parses_to_its_segment() {
         for (id, companion) in [None, Some(0xfeed)]
             .into_iter()
             .flat_map(|id| Companion::ALL.map(|companion| (id, companion)))

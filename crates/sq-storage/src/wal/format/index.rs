@@ -362,7 +362,7 @@ mod tests {
         }
 
         #[test]
-        fn what_makes_no_sense_is_refused_though_its_checksum_fits(
+        fn invalid_entries_are_rejected_despite_a_valid_checksum(
             frames in vec((40_000..100_000_u64, 1..9_u32, 0..100_i64), 2..10), at in any::<usize>(),
         ) {
             let (index, subject, _) = index(&frames);
@@ -389,7 +389,7 @@ mod tests {
         }
 
         #[test]
-        fn a_place_is_never_behind_what_is_looked_for(
+        fn lookup_never_returns_a_position_after_the_target(
             frames in vec((64..100_000_u64, 1..9_u32, -5..50_i64), 1..60), timestamp in -5..55_i64,
         ) {
             let (index, subject, all) = index(&frames);
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stays_small_however_large_the_segment_is() {
+    fn index_size_is_bounded_for_large_segments() {
         let frames = vec![(40_000, 1, 0); 50_000];
         let (index, _, all) = index(&frames);
         assert!(index.memory_bytes() <= 2 * MAX_ENTRIES * INDEX_ENTRY_LEN);
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_far_behind_the_base_are_kept_whole() {
+    fn relative_offsets_beyond_32_bits_do_not_wrap() {
         // 32-bit relative offsets would wrap at 2^31 or 2^32 records past the base offset.
         let count = i32::MAX.unsigned_abs();
         let (index, subject, all) = index(&[

@@ -114,7 +114,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn however_it_is_parted_it_is_the_same(
+        fn payload_is_equal_for_any_split_into_parts(
             parts in vec(vec(any::<u8>(), 0..8).prop_map(Bytes::from), 0..5), len in 0..50usize,
         ) {
             let whole: Bytes = parts.concat().into();

@@ -250,7 +250,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_sidecar_comes_back_as_it_was_or_not_at_all(
+        fn snapshot_round_trips_and_rejects_corruption(
             id: u64, end_offset: u64, content: Vec<u8>, bit: prop::sample::Index, cut: prop::sample::Index,
         ) {
             let sidecar = StateSnapshot { end_offset, content: content.into() };

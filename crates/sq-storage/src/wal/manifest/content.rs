@@ -305,7 +305,7 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_header_hides_no_line(lines in vec(line(), 1..6), bit in 0..64usize) {
+        fn lines_are_decoded_despite_a_damaged_header(lines in vec(line(), 1..6), bit in 0..64usize) {
             let mut bytes = file(&lines);
             let content = ManifestContent::decode(&bytes);
             bytes[bit / 8] ^= 1 << (bit % 8);
@@ -320,7 +320,7 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_line_hides_no_other(
+        fn other_lines_are_decoded_despite_a_damaged_line(
             entries in vec(entry(), 1..6), at in any::<usize>(), bit in 0..512usize,
         ) {
             let lines: Vec<_> = entries.iter().copied().map(ManifestLine::Segment).collect();
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_line_of_a_segment_counts() {
+    fn last_line_for_a_segment_wins() {
         let lines = [created(), sealed()].map(ManifestLine::Segment);
         let content = ManifestContent::decode(&file(&lines));
         assert_eq!(content.entries, [sealed()]);
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_of_a_later_version_is_not_taken_for_this_one() {
+    fn newer_manifest_version_is_detected_as_unreadable() {
         let mut bytes = file(&[ManifestLine::Segment(created())]);
         bytes[5] = 3;
         assert_eq!(ManifestContent::decode(&bytes).later_version, None);

@@ -380,7 +380,7 @@ pub(super) mod tests {
         }
 
         #[test]
-        fn what_no_line_of_its_kind_has_is_refused(line in line(), at in 0..60usize, byte in any::<u8>()) {
+        fn non_canonical_lines_are_rejected(line in line(), at in 0..60usize, byte in any::<u8>()) {
             // Correct the checksum, so that the fields are validated.
             let mut line = line.encode();
             line[at] = byte;

@@ -178,7 +178,7 @@ mod tests {
     use crate::wal::segment::end_of_zeros;
 
     #[test]
-    fn a_length_of_zero_follows_every_write_and_ends_with_a_page() {
+    fn zero_padding_fits_a_length_field_and_ends_on_a_page_boundary() {
         for (end, zeros) in [
             (32, 4096),
             (4092, 4096),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_that_is_not_done_wears_a_file() {
+    fn unfinished_operation_taints_the_file() {
         let reuse = ReuseFlag::default();
         reuse.begin().done();
         assert!(!reuse.is_tainted());

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn each_way_is_tried_and_the_better_one_kept_until_the_other_one_is() {
+    fn tuner_keeps_the_faster_mode_and_retries_the_other() {
         for (with, without, zeroed) in [(500, 1_000, 16 + 256), (1_000, 500, 16), (990, 1_000, 16)]
         {
             let mut trial = ZeroFillTuner::default();
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_other_way_left_is_not_counted() {
+    fn tuner_ignores_writes_to_leftover_zeros() {
         let mut trial = ZeroFillTuner::default();
         write(&mut trial, 16, 1_000, 1);
         assert!(!trial.has_zeros());

@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sequence_after_the_greatest_is_zero() {
+    fn sequences_wrap_to_zero() {
         assert_eq!(next(0), 1);
         assert_eq!(next(i32::MAX), 0);
         assert_eq!(advance(i32::MAX - 1, 3), 1);

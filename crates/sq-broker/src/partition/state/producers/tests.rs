@@ -78,7 +78,7 @@ fn a_batch_that_only_overlaps_a_stored_one_is_out_of_order() {
 }
 
 #[test]
-fn a_new_epoch_begins_at_zero_and_shuts_out_the_old_one() {
+fn a_new_epoch_starts_at_sequence_zero_and_fences_the_old_one() {
     let mut table = table();
     table.record(&stamp(1, 3, 0, 5), 0, 1);
     assert_eq!(
@@ -99,7 +99,7 @@ fn a_new_epoch_begins_at_zero_and_shuts_out_the_old_one() {
 }
 
 #[test]
-fn sequences_go_on_at_zero_behind_the_greatest() {
+fn deduplication_works_across_a_sequence_wrap() {
     let mut table = table();
     table.record(&stamp(1, 0, i32::MAX - 1, 3), 0, 1);
     assert_eq!(admit(&table, stamp(1, 0, 1, 1), 3, 1), Verdict::Append);
@@ -110,7 +110,7 @@ fn sequences_go_on_at_zero_behind_the_greatest() {
 }
 
 #[test]
-fn a_producer_that_was_forgotten_goes_on_where_it_was() {
+fn an_expired_producer_continues_at_its_next_sequence() {
     // Regression: an expired producer's next batch, at sequence 7, was rejected and its application
     // hung. An unknown producer may start at any sequence.
     let limits = ProducerLimits {
@@ -132,7 +132,7 @@ fn a_producer_that_was_forgotten_goes_on_where_it_was() {
 }
 
 #[test]
-fn a_clock_that_is_set_back_forgets_nobody() {
+fn a_clock_set_back_expires_no_producer() {
     let mut table = table();
     table.record(&stamp(1, 0, 0, 1), 0, 1_000_000);
     table.expire(0);
@@ -144,7 +144,7 @@ fn a_clock_that_is_set_back_forgets_nobody() {
 }
 
 #[test]
-fn the_producer_that_wrote_longest_ago_makes_room() {
+fn the_least_recently_active_producer_is_evicted() {
     let limits = ProducerLimits {
         max_producers: 2,
         ..ProducerLimits::default()
@@ -167,7 +167,7 @@ fn the_producer_that_wrote_longest_ago_makes_room() {
 }
 
 #[test]
-fn a_group_sees_its_own_batches_before_they_are_durable() {
+fn duplicates_within_a_group_commit_are_detected() {
     // A retry in the same group commit as its original, as after a client timeout, is a duplicate
     // although the original is not in the log yet.
     let mut table = table();
@@ -223,7 +223,7 @@ fn a_pipeline_does_not_skip_the_batch_that_failed() {
 }
 
 #[test]
-fn a_batch_that_failed_and_never_comes_again_is_not_waited_for_for_long() {
+fn a_failed_first_batch_blocks_later_ones_for_two_minutes() {
     // aiokafka before 0.13 drops a record after a disk error and continues with the next sequence.
     // If that was its first record, all others were out of order for a day.
     let mut table = table();
@@ -265,7 +265,7 @@ fn filled_table() -> ProducerTable {
 }
 
 #[test]
-fn a_snapshot_comes_back_as_it_was() {
+fn a_snapshot_round_trips() {
     let mut table = filled_table();
     table.record_failure(&stamp(99, 0, 0, 1), 900);
     let bytes = table.encode_snapshot(&epochs(), 120);
@@ -288,7 +288,7 @@ fn a_snapshot_comes_back_as_it_was() {
 }
 
 #[test]
-fn a_snapshot_of_the_version_before_is_of_epoch_0() {
+fn a_version_1_snapshot_decodes_with_epoch_0() {
     let table = filled_table();
     let mut bytes = table
         .encode_snapshot(&LeaderEpochs::default(), 120)
@@ -304,7 +304,7 @@ fn a_snapshot_of_the_version_before_is_of_epoch_0() {
 }
 
 #[test]
-fn every_flipped_bit_and_every_cut_of_a_snapshot_is_noticed() {
+fn a_snapshot_with_a_flipped_bit_or_wrong_length_is_refused() {
     let bytes = filled_table().encode_snapshot(&epochs(), 120);
     let decode = |bytes: &[u8]| ProducerTable::decode_snapshot(bytes, ProducerLimits::default());
     for bit in 0..bytes.len() * 8 {
