@@ -277,14 +277,15 @@ fn offset_lookups_wait_for_the_opening_queue() {
             let delay = Duration::from_secs(seconds);
             let fault = Fault::new(Effect::Delay(delay..=delay)).on(&[OpKind::ListDir]);
             let (machine, fs) = Machine::empty().await;
-            fs.inject(fault.path(PathPattern::Under("/data/wide".into())).always());
+            fs.inject(fault.path(PathPattern::Contains("/wide/".into())).times(16));
             let wide = NewTopic {
                 partitions: 16,
                 ..new_topic("wide")
             };
             // The wide topic takes every opening slot.
             for topic in [wide, new_topic("slow"), new_topic("quick")] {
-                machine.broker.topics.create(topic).await.unwrap();
+                let created = machine.broker.topics.create(topic);
+                in_time(&machine.clock, created).await.unwrap();
             }
             let (ends, took) = machine.ends().await;
             assert_eq!(ends, [expected; 2]);

@@ -1,11 +1,11 @@
 //! Opening and closing a local partition.
 
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sq_sim::FileSystem;
+use sq_sim::{FileSystem, Instant};
 use sq_storage::WalConfig;
 use sq_storage::log::{Log, LogConfig};
 use tokio::sync::watch;
@@ -83,6 +83,7 @@ impl<F: FileSystem> LocalPartition<F> {
             state: watch::Sender::new(state),
             leader_epoch: AtomicI32::new(leader_epoch),
             started_at: env.clock.now(),
+            opening_since: OnceLock::new(),
             refused: Mutex::default(),
             appended_bytes: AtomicU64::new(0),
             deleting: Arc::default(),
@@ -119,27 +120,26 @@ impl<F: FileSystem> LocalPartition<F> {
 
     /// Like [`log`](Self::log), but waits only until the open deadline.
     pub(crate) async fn log_soon(&self) -> Result<Arc<OpenLog<F>>, Unavailable> {
-        self.log_within(OPEN_WAIT).await
+        self.log_by(self.started_at + OPEN_WAIT).await
     }
 
-    /// Like [`log_soon`](Self::log_soon), but waits longer while other logs are queued to open.
+    /// Like [`log_soon`](Self::log_soon), but does not count the time in the queue of opening logs.
     /// librdkafka requests the whole topic's metadata for each offset lookup that fails.
     pub(crate) async fn log_after_queue(&self) -> Result<Arc<OpenLog<F>>, Unavailable> {
-        match self.log_soon().await {
-            Err(Unavailable::Opening) => {}
-            log => return log,
-        }
+        let limit = self.started_at + QUEUE_WAIT;
         tokio::select! {
             biased;
-            log = self.log_within(QUEUE_WAIT) => log,
+            log = self.log_by(limit) => return log,
             // The semaphore is fair, so a permit means that every earlier opener has had one.
-            _ = self.env.opening.acquire() => self.log_now(),
+            _ = self.env.opening.acquire() => {}
         }
+        let since = self.opening_since.get().copied();
+        let since = since.unwrap_or_else(|| self.env.clock.now());
+        self.log_by(limit.min(since + OPEN_WAIT)).await
     }
 
-    /// Waits for the log until `wait` after the start.
-    async fn log_within(&self, wait: Duration) -> Result<Arc<OpenLog<F>>, Unavailable> {
-        let (clock, deadline) = (&self.env.clock, self.started_at + wait);
+    async fn log_by(&self, deadline: Instant) -> Result<Arc<OpenLog<F>>, Unavailable> {
+        let clock = &self.env.clock;
         match self.log_now() {
             Err(Unavailable::Opening) if clock.now() < deadline => {}
             log => return log,
@@ -292,6 +292,7 @@ impl<F: FileSystem> Opener<F> {
         epoch: i32,
     ) -> Option<Result<Opened<F>, NotOpened>> {
         let partition = self.partition.upgrade()?;
+        partition.opening_since.get_or_init(|| env.clock.now());
         let (id, config) = (partition.id.clone(), partition.config.borrow().clone());
         drop(partition);
         Some(open::open(env, &id, config, epoch).await)

@@ -16,8 +16,8 @@ mod open;
 mod retention;
 mod writer;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use sq_roll::RollHandle;
@@ -52,6 +52,8 @@ pub(super) struct LocalPartition<F: FileSystem> {
     leader_epoch: AtomicI32,
     /// Waits for the log to open count from this time.
     started_at: Instant,
+    /// When the log left the queue and its first open began.
+    opening_since: OnceLock<Instant>,
     /// Producers whose batches were rejected before the log was open.
     refused: Mutex<Option<Box<ProducerTable>>>,
     appended_bytes: AtomicU64,
