@@ -33,7 +33,8 @@ const EMPTY_IS_NONE: i16 = 1;
 /// The first version in which a request controls topic auto-creation (KIP-204).
 const AUTO_CREATE_FLAG_SINCE: i16 = 4;
 
-/// The first version that gets partition errors. kafkajs, which supports up to version 6, rejects a response with any.
+/// The first version that gets every partition error. kafkajs, which supports up to version 6, rejects a response
+/// with any.
 const PARTITION_ERRORS: i16 = 7;
 
 pub(super) async fn handle<F: FileSystem>(
@@ -93,7 +94,10 @@ pub(super) async fn handle<F: FileSystem>(
                 partition.leader_id = NO_LEADER;
                 partition.error_code = ResponseError::ListenerNotFound.code();
             }
-            if version < PARTITION_ERRORS {
+            // A failover ends soon. Without its error, kafkajs caches the missing leader for five minutes.
+            let is_failover = broker.topics.is_clustered()
+                && partition.error_code == ResponseError::LeaderNotAvailable.code();
+            if version < PARTITION_ERRORS && !is_failover {
                 partition.error_code = 0;
             }
         }

@@ -1,5 +1,6 @@
 //! Topic administration on a cluster of three processes.
 
+use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -14,6 +15,19 @@ use crate::support::{Client, METADATA, block_on, metadata};
 async fn wait_for_brokers(client: &mut Client, count: usize) {
     while client.call(METADATA, &metadata(None)).await.brokers.len() != count {
         SystemClock.sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// kafkajs, at version 6, caches a missing leader for five minutes unless it comes with the error.
+async fn assert_leaderless_partitions_have_an_error(client: &mut Client, topic: &str) {
+    for version in [0, 6, METADATA] {
+        let response = client.call(version, &metadata(Some(&[topic]))).await;
+        let partitions = response.topics[0].partitions.iter();
+        let codes: BTreeSet<_> = partitions
+            .map(|p| (p.leader_id == -1, p.error_code))
+            .collect();
+        let expected = [(false, 0), (true, ResponseError::LeaderNotAvailable.code())];
+        assert_eq!(codes, expected.into(), "version {version}");
     }
 }
 
@@ -77,8 +91,11 @@ fn topics_are_managed_through_any_broker() {
             .await;
         assert_eq!(elected.error_code, 0);
 
+        let create = "topic create lone --partitions 6 --replication-factor 1";
+        sq(&second, create, "").unwrap();
         drop(third);
         wait_for_brokers(&mut two, 2).await;
+        assert_leaderless_partitions_have_an_error(&mut two, "lone").await;
         assert_eq!(sq(&second, "consume t", "").unwrap(), "x\n".repeat(4));
         for partition in two.describe("t").await.partitions {
             assert_eq!(
