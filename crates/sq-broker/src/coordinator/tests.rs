@@ -242,10 +242,7 @@ fn an_append_with_an_unknown_outcome_reloads_the_shard() {
 fn a_slow_sync_does_not_postpone_timeouts() {
     block_on(async {
         let (coordinator, log, clock) = faulty().await;
-        let delete = async || {
-            let queued = coordinator.submit("g", |groups, cx| groups.delete(cx, "g"));
-            queued.await.response().await.flatten()
-        };
+        let state = async || coordinator.list().await.unwrap()[0].group_state.to_string();
         // A static member's join is stored, and starts its session of 10 s.
         *log.blocks_for.lock() = Duration::from_secs(4);
         let joined = coordinator.submit_job("g", |shard, reply| {
@@ -256,9 +253,9 @@ fn a_slow_sync_does_not_postpone_timeouts() {
         pass(&clock, Duration::from_secs(1)).await;
         assert_eq!(joined.response().await.unwrap().error_code, 0);
         pass(&clock, Duration::from_secs(5)).await;
-        assert_eq!(delete().await, Err(ResponseError::NonEmptyGroup));
+        assert_eq!(state().await, "CompletingRebalance");
         pass(&clock, Duration::from_secs(2)).await;
-        assert_eq!(delete().await, Ok(()));
+        assert_eq!(state().await, "Empty");
     });
 }
 
