@@ -256,7 +256,10 @@ impl<F: FileSystem> Partition<F> {
     /// The log is not open.
     pub async fn readable(&self) -> Result<PartitionReader<F>, Unavailable> {
         match &self.0 {
-            Backend::Local(_) => self.reader_soon().await.map(PartitionReader::local),
+            Backend::Local(p) => {
+                let open = p.log_after_queue().await?;
+                Ok(PartitionReader::local(open.reader.clone()))
+            }
             Backend::Replicated(p) => {
                 p.log.settled().await;
                 self.try_readable()
@@ -386,12 +389,12 @@ impl<F: FileSystem> Partition<F> {
         Ok(self.local()?.log().await?.reader.clone())
     }
 
-    /// The storage reader. Waits like [`readable`](Self::readable).
+    /// The storage reader. Waits at most two seconds for recovery.
     ///
     /// # Errors
     /// The log is not open.
     pub async fn reader_soon(&self) -> Result<LogReader<F>, Unavailable> {
-        Ok(self.local()?.log_after_queue().await?.reader.clone())
+        Ok(self.local()?.log_soon().await?.reader.clone())
     }
 
     /// The storage reader, without waiting.

@@ -50,7 +50,7 @@ pub(super) struct LocalPartition<F: FileSystem> {
     state: watch::Sender<LifecycleState<F>>,
     /// Changes only under the lock of `state`.
     leader_epoch: AtomicI32,
-    /// Waits for the log to open count from this time.
+    /// When the partition was queued to open. Request deadlines count from here.
     started_at: Instant,
     /// When the log left the queue and its first open began.
     opening_since: OnceLock<Instant>,
