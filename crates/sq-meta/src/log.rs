@@ -186,6 +186,7 @@ impl<F: FileSystem> MetaLog<F> {
     ///
     /// A standalone log is leader and fully applied on return. A replicated one catches up later.
     ///
+    /// The directory is made accessible to its owner alone, because the log holds credentials.
     /// The caller must lock the directory and [shut down](Self::shut_down) any previous instance.
     ///
     /// # Errors
@@ -217,6 +218,8 @@ impl<F: FileSystem> MetaLog<F> {
     }
 
     async fn read(fs: Arc<F>, config: MetaLogConfig) -> Result<Self, StartError> {
+        // The log holds credentials. This may fail for lack of space or a parent; `start` repeats it.
+        let _ = fs.restrict_dir(&config.store.dir).await;
         let machine = Machine::default();
         let store = raft::read(Arc::clone(&fs), &config.store, &machine).await?;
         if config.peers.is_none() {
@@ -436,6 +439,9 @@ impl<F: FileSystem> Inner<F> {
         };
         let node = Node::start(store, &self.node_config(), &self.machine).await;
         let node = Arc::new(node.map_err(StartError::from)?);
+        if let Err(error) = self.fs.restrict_dir(&self.config.store.dir).await {
+            tracing::warn!(%error, "cannot make the stored credentials private");
+        }
         *slot = Slot::Runs(Arc::clone(&node));
         if !is_first {
             tracing::info!("the metadata log was reopened");

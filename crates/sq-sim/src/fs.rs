@@ -128,6 +128,13 @@ pub trait FileSystem: Debug + Send + Sync + 'static {
     /// The lock is released when the guard is dropped, and when the process dies.
     async fn lock(&self, path: &Path) -> io::Result<Box<dyn FileLock>>;
 
+    /// Leaves a directory accessible to its owner alone. Its parent must exist; a missing directory is created
+    /// that way. The default does nothing, for file systems that have no permissions.
+    async fn restrict_dir(&self, path: &Path) -> io::Result<()> {
+        let _ = path;
+        Ok(())
+    }
+
     /// Describes a path without following a final symbolic link. The default reports no links and no id.
     async fn path_info(&self, path: &Path) -> io::Result<PathInfo> {
         let _ = path;

@@ -1,17 +1,14 @@
 //! Security checks of `sq serve` and `sq config check` that depend on the machine.
 
-use std::fs::Permissions;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
-use sq_sim::{Clock, FileSystem, OsFileSystem, SystemClock};
+use sq_sim::{Clock, OsFileSystem, SystemClock};
 use tokio::net::lookup_host;
 
 use super::cluster_flags::waits_for_peers;
 use crate::cluster::membership::read_secret;
-use crate::cluster::metadata::META_LOG_DIR;
 use crate::config::{ConfigError, Settings};
 use crate::security::read_password;
 use crate::security::tls::PemFiles;
@@ -75,18 +72,4 @@ async fn is_peer_listener_exposed(settings: &Settings) -> bool {
     };
     let resolved = lookup_host((address.socket_host(), address.port)).await;
     !resolved.is_ok_and(|mut all| all.all(|address| address.ip().is_loopback()))
-}
-
-/// Hides the SCRAM keys in the metadata log from other local users.
-pub(super) async fn restrict_metadata(data_dir: &Path) {
-    let (fs, path) = (OsFileSystem::inline(), data_dir.join(META_LOG_DIR));
-    let restricted = async {
-        // A new log creates its directory in the background.
-        fs.create_dir_all(&path).await?;
-        std::fs::set_permissions(&path, Permissions::from_mode(0o700))?;
-        fs.sync_dir(data_dir).await
-    };
-    if let Err(error) = restricted.await {
-        tracing::warn!(?path, %error, "cannot make the stored credentials private");
-    }
 }

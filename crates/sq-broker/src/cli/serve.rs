@@ -185,9 +185,6 @@ impl ServeArgs {
             started = Box::pin(Broker::start_with(settings, advertised.clone(), env)) => started?,
             _ = stop.wait_for(|stop| *stop), if may_wait => return Ok(()),
         };
-        if broker.settings.is_secured() {
-            security_checks::restrict_metadata(&broker.config.data_dir).await;
-        }
         greet(&server, &advertised, &broker.settings);
         if let Some(replicator) = broker.replicator() {
             cluster_flags::greet(replicator.cluster());

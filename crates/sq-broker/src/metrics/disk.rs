@@ -120,6 +120,10 @@ impl<F: FileSystem> FileSystem for MeteredFileSystem<F> {
         self.inner.create_dir_all(path).await
     }
 
+    async fn restrict_dir(&self, path: &Path) -> io::Result<()> {
+        self.inner.restrict_dir(path).await
+    }
+
     async fn lock(&self, path: &Path) -> io::Result<Box<dyn FileLock>> {
         self.inner.lock(path).await
     }

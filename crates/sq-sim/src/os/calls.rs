@@ -102,6 +102,18 @@ pub(super) fn list(path: &Path) -> io::Result<Vec<DirEntry>> {
     Ok(entries)
 }
 
+pub(super) fn restrict_dir(path: &Path) -> io::Result<()> {
+    let stat = match retry_on_intr(|| fs::stat(path)) {
+        Err(Errno::NOENT) => return Ok(retry_on_intr(|| fs::mkdir(path, Mode::RWXU))?),
+        stat => stat?,
+    };
+    let (mode, shared) = (Mode::from_raw_mode(stat.st_mode), Mode::RWXG | Mode::RWXO);
+    if mode.intersects(shared) {
+        retry_on_intr(|| fs::chmod(path, mode - shared))?;
+    }
+    Ok(())
+}
+
 pub(super) fn path_info(path: &Path) -> io::Result<PathInfo> {
     let stat = retry_on_intr(|| fs::lstat(path))?;
     let is_symlink = FileType::from_raw_mode(stat.st_mode) == FileType::Symlink;

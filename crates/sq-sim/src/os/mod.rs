@@ -191,6 +191,13 @@ impl FileSystem for OsFileSystem {
         .await
     }
 
+    async fn restrict_dir(&self, path: &Path) -> io::Result<()> {
+        self.at_path(path, |path| {
+            calls::restrict_dir(path).map_err(|e| name_path("restrict", path, e))
+        })
+        .await
+    }
+
     async fn sync_dir(&self, path: &Path) -> io::Result<()> {
         self.at_path(path, |path| {
             calls::sync_dir(path).map_err(|e| name_path("sync directory", path, e))

@@ -167,6 +167,10 @@ impl FileSystem for JournaledFileSystem {
         Ok(())
     }
 
+    async fn restrict_dir(&self, path: &Path) -> io::Result<()> {
+        self.inner.restrict_dir(path).await
+    }
+
     async fn lock(&self, path: &Path) -> io::Result<Box<dyn FileLock>> {
         self.inner.lock(path).await
     }

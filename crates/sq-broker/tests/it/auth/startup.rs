@@ -1,10 +1,12 @@
 //! Security checks at start-up.
 
-use std::fs;
+use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
-use std::process::Command;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use super::Secured;
+use crate::commands;
 use crate::process::{Process, serve};
 
 #[test]
@@ -81,11 +83,68 @@ fn unsafe_settings_are_refused_or_reported() {
     }
 }
 
+/// The files under `path` that hold `text` and that the owner's group or other users can read.
+fn exposed(path: &Path, text: &[u8]) -> Vec<PathBuf> {
+    let mode = fs::metadata(path).unwrap().permissions().mode();
+    if path.is_dir() {
+        let entries = fs::read_dir(path).unwrap().filter(|_| mode & 0o011 != 0);
+        return entries
+            .flat_map(|entry| exposed(&entry.unwrap().path(), text))
+            .collect();
+    }
+    let holds = memchr::memmem::find(&fs::read(path).unwrap(), text).is_some();
+    Vec::from_iter((holds && mode & 0o044 != 0).then(|| path.to_owned()))
+}
+
 #[test]
-fn credentials_are_private_and_ignored_acls_are_reported() {
+fn credentials_are_private_without_security_settings() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |name: &str, flags: &[&str]| {
+        Process::run(
+            Command::new("sh")
+                .args([
+                    "-c",
+                    "umask 0; exec \"$0\" \"$@\"",
+                    env!("CARGO_BIN_EXE_sq"),
+                ])
+                .args(["serve", "--listen=127.0.0.1:0", "--set=reserve_bytes=0"])
+                .args(["--data-dir", name])
+                .args(flags)
+                .current_dir(&dir)
+                .stdout(Stdio::piped())
+                .stderr(Stdio::null()),
+        )
+    };
+    let check = |name: &str, broker: Process| {
+        let users = commands::sq(broker.address, "user list", "").unwrap();
+        assert!(users.contains("checkout-service"));
+        drop(broker);
+        let files = exposed(&dir.path().join(name), b"checkout-service");
+        assert!(files.is_empty(), "{files:?}");
+    };
+    let new = run("first", &[]);
+    commands::sq(new.address, "user add checkout-service", "secret").unwrap();
+    check("first", new);
+    // As release d767419 left it.
+    let open = || {
+        fs::set_permissions(
+            dir.path().join("first/@raft"),
+            Permissions::from_mode(0o755),
+        )
+    };
+    open().unwrap();
+    check("first", run("first", &[]));
+    open().unwrap();
+    let founder = run("first", &["--bootstrap-cluster"]);
+    let join = format!("--join={}", founder.address);
+    check("second", run("second", &[&join]));
+    drop(founder);
+    assert!(exposed(&dir.path().join("first"), b"checkout-service").is_empty());
+}
+
+#[test]
+fn ignored_acls_are_reported() {
     let broker = Secured::run(tempfile::tempdir().unwrap(), &[]);
-    let metadata = fs::metadata(broker.dir.path().join("sq-data/@raft")).unwrap();
-    assert_eq!(metadata.permissions().mode() & 0o777, 0o700);
     broker.allow("--producer --topic t");
     let mut broker = broker.kill_and_restart(&["--set=security.authorization=false"]);
     broker.process.signal(rustix::process::Signal::TERM);
