@@ -12,6 +12,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 
 use super::reload::watch_files;
+use super::trust::Trust;
 use super::{PemFiles, READ_BUFFER_BYTES, explain};
 use crate::config::{ClientAuth, TlsFiles};
 
@@ -72,19 +73,17 @@ fn server_config(
     client_auth: ClientAuth,
     now_ms: u64,
 ) -> io::Result<Arc<ServerConfig>> {
-    let provider = super::provider();
     let identity = pem.identity(now_ms)?;
     let identity = identity.ok_or_else(|| io::Error::other("tls.cert_file is not set"))?;
-    let verifier = |roots| WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
     let verifier = match client_auth {
-        ClientAuth::None => Ok(WebPkiClientVerifier::no_client_auth()),
-        ClientAuth::Requested => verifier(pem.roots()?.0).allow_unauthenticated().build(),
-        ClientAuth::Required => verifier(pem.roots()?.0).build(),
+        ClientAuth::None => WebPkiClientVerifier::no_client_auth(),
+        ClientAuth::Requested => Arc::new(Trust::new(pem)?.or_anonymous()),
+        ClientAuth::Required => Arc::new(Trust::new(pem)?),
     };
-    let config = ServerConfig::builder_with_provider(provider)
+    let config = ServerConfig::builder_with_provider(super::provider())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
-        .with_client_cert_verifier(verifier.map_err(io::Error::other)?)
+        .with_client_cert_verifier(verifier)
         .with_cert_resolver(identity);
     Ok(Arc::new(config))
 }

@@ -57,8 +57,8 @@ fn certificate_hint(error: &CertificateError) -> Option<&'static str> {
         CertificateError::Other(other) => match other.to_string().as_str() {
             "UnsupportedCertVersion" => VERSION_1,
             "CaUsedAsEndEntity" => {
-                "the certificate is a CA's, probably self-signed: trust it explicitly if it is a \
-                 server's, or reissue it with basicConstraints=CA:FALSE"
+                "the certificate is a CA's, probably self-signed: add it to the CA file, \
+                 or reissue it with basicConstraints=CA:FALSE"
             }
             _ => return None,
         },

@@ -9,6 +9,7 @@ mod reload;
 mod subject;
 #[cfg(test)]
 mod tests;
+mod trust;
 
 use std::sync::Arc;
 

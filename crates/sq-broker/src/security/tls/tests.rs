@@ -7,6 +7,13 @@ use rcgen::{
 };
 use sq_sim::{Clock, InMemoryFileSystem, Network, TcpNetwork, VirtualClock};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::crypto::ring::sign::any_supported_type;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::version::TLS13;
+use tokio_rustls::rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion};
 
 use super::*;
 use crate::config::{ClientAuth, TlsFiles};
@@ -208,6 +215,132 @@ fn verifies_the_client_and_names_it_as_kafka_does() {
                 (auth == ClientAuth::Requested).then_some(None)
             );
         }
+    });
+}
+
+impl Fixture {
+    /// A listener that requires a client certificate, and trusts only `trusted`.
+    async fn server_trusting(&self, trusted: &Identity) -> Acceptor {
+        let files = self.write("server", self.ca.issue("server"), trusted).await;
+        let (fs, clock) = (self.fs.clone(), self.clock.clone());
+        Acceptor::start(&files, ClientAuth::Required, fs, clock)
+            .await
+            .unwrap()
+    }
+
+    /// Connects with any pair of certificate and key, which [`Connector`] would refuse.
+    async fn present(
+        &self,
+        server: &Acceptor,
+        cert: &str,
+        key: &str,
+        version: &'static SupportedProtocolVersion,
+    ) -> io::Result<Option<String>> {
+        let files = self.write("client", "", &self.ca).await;
+        let trust = trust::Trust::new(&PemFiles::read(&*self.fs, &files).await?)?;
+        let key = any_supported_type(&PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap());
+        let chain = vec![CertificateDer::from_pem_slice(cert.as_bytes()).unwrap()];
+        let identity = SingleCertAndKey::from(CertifiedKey::new(chain, key.unwrap()));
+        let config = ClientConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[version])
+            .unwrap()
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(trust))
+            .with_client_cert_resolver(Arc::new(identity));
+        let (near, far) = duplex(1 << 16);
+        let client = async {
+            let connector = TlsConnector::from(Arc::new(config));
+            connector
+                .connect("127.0.0.1".try_into().unwrap(), near)
+                .await?
+                .read_u8()
+                .await
+        };
+        let server = async { client_subject(&server.accept(far).await?) };
+        tokio::join!(Box::pin(client), Box::pin(server)).1
+    }
+}
+
+#[test]
+fn a_trusted_certificate_admits_the_client_that_has_its_key() {
+    block_on(async {
+        let f = Fixture::new().await;
+        for client in [
+            Identity::ca("app", None),
+            Identity::new("app", None, |p| p.is_ca = IsCa::ExplicitNoCa),
+            Identity::new("app", Some(&Identity::ca("unlisted", None)), |_| {}),
+        ] {
+            let (server, other) = (f.server_trusting(&client).await, Identity::ca("app", None));
+            for version in ALL_VERSIONS {
+                let subject = f.present(&server, &client.cert, &client.key, version).await;
+                assert_eq!(subject.unwrap().as_deref(), Some("CN=app"));
+                assert_fails(
+                    f.present(&server, &client.cert, &other.key, version).await,
+                    "BadSignature",
+                );
+                assert_fails(
+                    f.present(&server, &other.cert, &other.key, version).await,
+                    "invalid peer certificate",
+                );
+            }
+            assert!(f.connect(&server, "", &f.ca).await.is_err());
+        }
+    });
+}
+
+#[test]
+fn a_trusted_certificate_must_be_valid_now() {
+    block_on(async {
+        let f = Fixture::new().await;
+        for (years, expected) in [
+            ((1975, 1980), "expired at 1980"),
+            ((4000, 4001), "not valid before 4000"),
+        ] {
+            let client = Identity::new("app", None, |p| {
+                p.not_before = rcgen::date_time_ymd(years.0, 1, 1);
+                p.not_after = rcgen::date_time_ymd(years.1, 1, 1);
+            });
+            let server = f.server_trusting(&client).await;
+            assert_fails(
+                f.present(&server, &client.cert, &client.key, &TLS13).await,
+                expected,
+            );
+        }
+    });
+}
+
+#[test]
+fn a_trusted_certificate_that_is_no_ca_issues_no_others() {
+    block_on(async {
+        let f = Fixture::new().await;
+        let leaf = Identity::new("app", Some(&f.ca), |p| p.is_ca = IsCa::ExplicitNoCa);
+        let server = f.server_trusting(&leaf).await;
+        assert_fails(
+            f.connect(&server, &leaf.issue("admin"), &f.ca).await,
+            "trusted CA",
+        );
+        let server = f
+            .server(leaf.issue("server"), ClientAuth::None)
+            .await
+            .unwrap();
+        assert_fails(f.connect(&server, "", &leaf).await, "trusted CA");
+    });
+}
+
+#[test]
+fn a_trusted_certificate_connects_peers() {
+    block_on(async {
+        let f = Fixture::new().await;
+        let shared = Identity::ca("broker", None);
+        let files = f.write("peer", shared.pem(), &shared).await;
+        let network =
+            TlsNetwork::start(Arc::new(TcpNetwork), &files, f.fs.clone(), f.clock.clone());
+        let network = network.await.unwrap();
+        let mut listener = network.listen("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        tokio::spawn(async move { listener.accept().await?.0.write_u8(7).await });
+        let mut stream = network.connect(&address).await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), 7);
     });
 }
 
