@@ -9,7 +9,7 @@ use super::Broker;
 use crate::cluster::metadata::{Metadata, OpenError};
 use crate::config::{Secret, SecuritySettings, Settings};
 use crate::security::sasl::server::INVALID_CREDENTIALS;
-use crate::security::{Operation, Principal, Resource, Security, Session, read_password};
+use crate::security::{Grant, Operation, Resource, Security, Session, read_password};
 
 pub(super) async fn bootstrap_password<F: FileSystem>(
     fs: &F,
@@ -41,22 +41,20 @@ pub(super) fn start<F: FileSystem>(
 }
 
 impl<F: FileSystem> Broker<F> {
-    /// Returns the user's session if the password is right.
+    /// Returns a grant if the password is right.
     pub(crate) async fn verify_password(
         &self,
         user: &str,
         password: &str,
         peer: SocketAddr,
-    ) -> Option<Session> {
-        let mut session = Session::anonymous(peer);
-        if !self.security.is_password(user, password).await {
+    ) -> Option<Grant> {
+        let grant = self.security.verify(user, password).await;
+        if grant.is_none() {
             self.security
-                .login_failed(&session, user, INVALID_CREDENTIALS)
+                .login_failed(&Session::anonymous(peer), user, INVALID_CREDENTIALS)
                 .await;
-            return None;
         }
-        session.principal = Principal::user(user);
-        Some(session)
+        grant
     }
 
     /// Whether the ACLs allow an operation. Always true if authorization is off.

@@ -11,6 +11,7 @@ use kafka_protocol::messages::{
     SaslAuthenticateRequest, SaslHandshakeRequest,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Message, Request, StrBytes};
+use sq_sim::{Clock, Instant, SystemClock};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time;
@@ -25,6 +26,9 @@ use crate::security::tls::{self, ClientStream};
 
 /// The largest response that is read, in bytes.
 const MAX_RESPONSE: usize = 1 << 30;
+
+/// Longer session lifetimes count as this, so that adding one to the clock cannot overflow.
+const MAX_LIFETIME: Duration = Duration::from_hours(48);
 
 type Transport = Either<TcpStream, Box<ClientStream<TcpStream>>>;
 
@@ -90,6 +94,8 @@ pub struct Client {
     timeout: Duration,
     correlation_id: i32,
     versions: BTreeMap<i16, (i16, i16)>,
+    /// When to authenticate again, if the broker limits sessions (KIP-368).
+    renewal: Option<(Instant, Login)>,
 }
 
 impl Client {
@@ -123,6 +129,7 @@ impl Client {
             timeout,
             correlation_id: 0,
             versions: BTreeMap::new(),
+            renewal: None,
         };
         let supported: ApiVersionsResponse =
             client.call_in(&ApiVersionsRequest::default(), 0).await?;
@@ -152,7 +159,7 @@ impl Client {
             ),
         };
         let request = SaslHandshakeRequest::default().with_mechanism(name.into());
-        let offer = self.call(&request).await?;
+        let offer = self.call_common(&request, i16::MAX).await?;
         match ResponseError::try_from_code(offer.error_code) {
             None => {}
             Some(ResponseError::UnsupportedSaslMechanism) => {
@@ -165,13 +172,17 @@ impl Client {
                 .map_err(|error| denied(&error))?;
         let mut next = Some(first);
         while let Some(token) = next {
+            let sent_at = SystemClock.now();
             let request = SaslAuthenticateRequest::default().with_auth_bytes(token.into());
-            let reply = self.call(&request).await?;
+            let reply = self.call_common(&request, i16::MAX).await?;
             if reply.error_code != 0 {
                 return Err(denied(
                     &reply.error_message.as_deref().unwrap_or("rejected"),
                 ));
             }
+            let lifetime = Duration::from_millis(reply.session_lifetime_ms.try_into().unwrap_or(0));
+            self.renewal = (!lifetime.is_zero())
+                .then(|| (sent_at + lifetime.min(MAX_LIFETIME) / 2, login.clone()));
             next = sasl
                 .step(&reply.auth_bytes)
                 .map_err(|error| denied(&error))?;
@@ -192,6 +203,22 @@ impl Client {
         request: &R,
         max_version: i16,
     ) -> Result<R::Response, ClientError> {
+        self.renew_session().await?;
+        self.call_common(request, max_version).await
+    }
+
+    async fn renew_session(&mut self) -> Result<(), ClientError> {
+        match self.renewal.take_if(|(at, _)| *at <= SystemClock.now()) {
+            Some((_, login)) => Box::pin(self.log_in(&login)).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn call_common<R: Request>(
+        &mut self,
+        request: &R,
+        max_version: i16,
+    ) -> Result<R::Response, ClientError> {
         let unadvertised = (R::KEY >= FIRST_PRIVATE_KEY).then_some(R::VERSIONS.max);
         let Some(version) = self.highest::<R>().or(unadvertised) else {
             let broker = self.broker.clone();
@@ -208,6 +235,7 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub async fn call_own<R: Request>(&mut self, request: &R) -> Result<R::Response, ClientError> {
+        self.renew_session().await?;
         self.call_in(request, 0).await
     }
 

@@ -60,6 +60,7 @@ pub(super) struct Credentials {
     pub(super) sasl: Option<Login>,
 }
 
+#[derive(Clone)]
 pub(super) struct Login {
     pub(super) mechanism: Mechanism,
     pub(super) username: String,

@@ -53,7 +53,7 @@ enum UserCommand {
         #[command(flatten)]
         broker: Broker,
     },
-    /// Delete a user. Its ACLs and open connections remain.
+    /// Delete a user and close its connections. Its ACLs remain.
     #[command(alias = "remove")]
     Delete {
         /// The user name.

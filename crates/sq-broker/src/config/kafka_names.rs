@@ -19,6 +19,7 @@ const TEXT: ConfigType = ConfigType::String;
 pub(crate) const BROKER: &[Row] = &[
     ("auto.create.topics.enable", Boolean, "Whether topics are created on first use.", |s| s.config.auto_create_topics.to_string()),
     ("compression.type", TEXT, "Default codec of stored batches.", |_| "producer".into()),
+    ("connections.max.reauth.ms", Long, "Lifetime of a SASL session; 0 for no limit.", |s| s.security.session_lifetime.as_millis().to_string()),
     ("delete.topic.enable", Boolean, "Whether topics can be deleted.", |_| "true".into()),
     ("fetch.max.bytes", Int, "Largest fetch response.", |s| s.config.limits.max_fetch_bytes.to_string()),
     ("group.initial.rebalance.delay.ms", Int, "How long a new group waits for more members.", |s| s.group.initial_rebalance_delay_ms.to_string()),

@@ -11,6 +11,7 @@ const EQUIVALENTS: &[(&str, &str, &str)] = &[
     ("advertised.listeners", "advertised_listeners", ""),
     ("auto.create.topics.enable", "auto_create_topics", ""),
     ("broker.rack", "cluster.rack", ""),
+    ("connections.max.reauth.ms", "security.session_lifetime_ms", ""),
     ("fetch.max.bytes", "limits.max_fetch_bytes", ""),
     ("listener.security.protocol.map", "listener_protocols", ""),
     ("listeners", "listeners", ""),

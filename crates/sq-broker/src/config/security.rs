@@ -1,21 +1,26 @@
 //! The `[security]` settings.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use toml::Value;
 
 use super::key::{Key, key};
-use super::value::{Choice, boolean, choice, list, path, secret, string, structured};
+use super::value::{Choice, boolean, choice, delay, list, path, secret, string, structured};
 use super::{ConfigError, Secret};
 
 pub(super) const KEYS: &[Key] = &[
     key!("security.authorization" => security.authorization = boolean()),
     key!("security.super_users" => security.super_users = principals()),
     key!("security.sasl_mechanisms" => security.sasl_mechanisms = list(choice)),
+    key!("security.session_lifetime_ms" => security.session_lifetime = delay(MAX_SESSION_LIFETIME_MS)),
     key!("security.bootstrap_user" => security.bootstrap_user = string()),
     key!("security.bootstrap_password" => security.bootstrap_password = Some(secret())),
     key!("security.bootstrap_password_file" => security.bootstrap_password_file = Some(path())),
 ];
+
+/// Ten years. Clients convert the lifetime to nanoseconds in 64 bits.
+const MAX_SESSION_LIFETIME_MS: i64 = 10 * 365 * 24 * 60 * 60 * 1000;
 
 /// Authentication and authorization settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +32,8 @@ pub struct SecuritySettings {
     pub super_users: Vec<String>,
     /// The mechanisms that SASL listeners offer.
     pub sasl_mechanisms: Vec<Mechanism>,
+    /// How long a SASL session lasts before the client must authenticate again; zero for no limit.
+    pub session_lifetime: Duration,
     /// The name of the super user that exists while a bootstrap password is set.
     pub bootstrap_user: String,
     /// The bootstrap user's password.
@@ -41,6 +48,7 @@ impl Default for SecuritySettings {
             authorization: false,
             super_users: Vec::new(),
             sasl_mechanisms: Mechanism::ALL.to_vec(),
+            session_lifetime: Duration::ZERO,
             bootstrap_user: "admin".into(),
             bootstrap_password: None,
             bootstrap_password_file: None,

@@ -14,7 +14,7 @@ use subtle::ConstantTimeEq;
 
 use crate::broker::Broker;
 use crate::coordinator::group::GroupSummary;
-use crate::security::{Operation, Resource, Session};
+use crate::security::{Grant, Operation, Principal, Resource, Session};
 
 const MAX_LOGINS_PER_USER: usize = 32;
 const LOGIN_LIFETIME: Duration = Duration::from_hours(12);
@@ -57,10 +57,7 @@ pub(super) struct Logins(Mutex<VecDeque<Login>>);
 
 struct Login {
     token: String,
-    user: String,
-    /// Changing the password or deleting the user changes the salts, which ends the login.
-    salts: Vec<Vec<u8>>,
-    session: Session,
+    grant: Grant,
     expires_at: Instant,
 }
 
@@ -78,28 +75,32 @@ impl Logins {
         headers: &HeaderMap,
         peer: SocketAddr,
     ) -> Option<Viewer<'a, F>> {
-        let (mut session, user) = if !broker.settings.is_secured() {
-            (Session::anonymous(peer), None)
+        let user = if !broker.settings.is_secured() {
+            None
         } else if let Some(token) = credentials(headers, "Bearer") {
-            let logins = self.0.lock();
-            let login = logins.iter().find(|login| login.has_token(token))?;
-            let is_valid =
-                broker.clock.now() < login.expires_at && login.salts == salts(broker, &login.user);
-            is_valid.then(|| (login.session.clone(), Some(login.user.clone())))?
+            Some(self.user_of(broker, token)?)
         } else {
             let (user, password) = basic(headers)?;
-            (
-                broker.verify_password(&user, &password, peer).await?,
-                Some(user),
-            )
+            Some(broker.verify_password(&user, &password, peer).await?.user)
         };
         // Host ACLs apply to the current address, not that of the login.
-        session.peer = peer;
+        let mut session = Session::anonymous(peer);
+        if let Some(user) = &user {
+            session.principal = Principal::user(user);
+        }
         Some(Viewer {
             broker,
             session,
             user,
         })
+    }
+
+    fn user_of<F: FileSystem>(&self, broker: &Broker<F>, token: &str) -> Option<String> {
+        let logins = self.0.lock();
+        let login = logins.iter().find(|login| login.has_token(token))?;
+        let is_valid =
+            broker.clock.now() < login.expires_at && broker.security.is_current(&login.grant);
+        is_valid.then(|| login.grant.user.clone())
     }
 
     /// Exchanges a password for a bearer token, so that the page need not keep the password.
@@ -110,8 +111,7 @@ impl Logins {
         peer: SocketAddr,
     ) -> Option<String> {
         let (user, password) = basic(headers)?;
-        let salts = salts(broker, &user);
-        let session = broker.verify_password(&user, &password, peer).await?;
+        let grant = broker.verify_password(&user, &password, peer).await?;
         let token =
             BASE64_STANDARD.encode(generate::<[u8; 32]>(&SystemRandom::new()).ok()?.expose());
         let (now, mut logins) = (broker.clock.now(), self.0.lock());
@@ -119,15 +119,13 @@ impl Logins {
         let mut own = logins
             .iter()
             .enumerate()
-            .filter(|(_, login)| login.user == user);
+            .filter(|(_, login)| login.grant.user == user);
         if let Some((oldest, _)) = own.nth_back(MAX_LOGINS_PER_USER - 1) {
             logins.remove(oldest);
         }
         logins.push_back(Login {
             token: token.clone(),
-            user,
-            salts,
-            session,
+            grant,
             expires_at: now + LOGIN_LIFETIME,
         });
         Some(token)
@@ -138,17 +136,6 @@ impl Logins {
             self.0.lock().retain(|login| !login.has_token(token));
         }
     }
-}
-
-fn salts<F: FileSystem>(broker: &Broker<F>, user: &str) -> Vec<Vec<u8>> {
-    let state = broker.meta.state();
-    let mechanisms = (user.to_owned(), i8::MIN)..=(user.to_owned(), i8::MAX);
-    state
-        .access()
-        .credentials()
-        .range(mechanisms)
-        .map(|(_, credential)| credential.salt.clone())
-        .collect()
 }
 
 fn credentials<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
@@ -162,4 +149,46 @@ fn basic(headers: &HeaderMap) -> Option<(String, String)> {
         .ok()?;
     let (user, password) = str::from_utf8(&decoded).ok()?.split_once(':')?;
     Some((user.to_owned(), password.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use sq_meta::AccessChange::SetCredential;
+    use sq_sim::VirtualClock;
+
+    use super::*;
+    use crate::security::sasl::scram::ScramHash::Sha512;
+    use crate::testing::{block_on, broker, disk};
+
+    #[test]
+    fn a_login_ends_with_its_password() {
+        block_on(async {
+            let (fs, clock) = (disk(1).await, VirtualClock::new());
+            let (broker, logins) = (broker(&fs, &clock, |_| {}).await, Logins::default());
+            // Admin clients choose the salt, and may keep it.
+            let set = async |password: Option<&str>| {
+                let salted = password.map(|text| Sha512.salted_password(text, b"salt", 1));
+                let change = SetCredential {
+                    user: "app".into(),
+                    mechanism: Sha512 as i8,
+                    credential: salted.map(|salted| Sha512.credential(&salted, b"salt", 1)),
+                };
+                let operation = sq_meta::Operation::ChangeAccess(vec![change]);
+                broker.meta.propose(operation).await.unwrap();
+            };
+            set(Some("old")).await;
+            for (password, next) in [("old", Some("new")), ("new", None)] {
+                let basic = format!(
+                    "Basic {}",
+                    BASE64_STANDARD.encode(format!("app:{password}"))
+                );
+                let headers = HeaderMap::from_iter([(AUTHORIZATION, basic.parse().unwrap())]);
+                let peer = ([127, 0, 0, 1], 1).into();
+                let token = logins.log_in(&broker, &headers, peer).await.unwrap();
+                assert_eq!(logins.user_of(&broker, &token).as_deref(), Some("app"));
+                set(next).await;
+                assert_eq!(logins.user_of(&broker, &token), None);
+            }
+        });
+    }
 }

@@ -11,4 +11,4 @@ pub(crate) use acl::{Operation, Resource};
 pub use sasl::{Mechanism, SaslClient, SaslError};
 pub(crate) use service::{Security, read_password};
 pub use session::{Principal, Session};
-pub(crate) use users::stored as stored_credential;
+pub(crate) use users::{Grant, stored as stored_credential};

@@ -3,21 +3,20 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use sq_meta::{AccessControl, Credential, MetaState};
+use sq_meta::{AccessControl, MetaState};
 use sq_sim::{Clock, FileSystem};
 use tokio::sync::watch;
 
 use super::acl::{Operation, Policy, Resource};
-use super::sasl::scram::ScramHash;
 use super::sasl::{SaslError, password_from_file};
 use super::session::{Principal, Session};
-use super::users::{BootstrapUser, Users};
-use crate::config::{Secret, SecuritySettings};
+use super::users::{BootstrapUser, Grant, Users};
+use crate::config::{Mechanism, Secret, SecuritySettings};
 use crate::util::atomic_file;
 use crate::util::log_throttle::LogThrottle;
 use crate::util::quote::quote;
@@ -28,6 +27,8 @@ const FAILED_LOGIN_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct Security {
     state: watch::Receiver<Arc<MetaState>>,
+    /// Signals changes of users and ACLs, so that rolls do not wake every connection. Started on first use.
+    access_changes: OnceLock<watch::Receiver<()>>,
     /// `None` if authorization is off.
     super_users: Option<Arc<BTreeSet<String>>>,
     users: Users,
@@ -56,6 +57,21 @@ pub(crate) async fn read_password<F: FileSystem>(fs: &F, path: &Path) -> io::Res
     Ok(Secret::new(
         password_from_file(&content).map_err(io::Error::other)?,
     ))
+}
+
+fn watch_access(mut state: watch::Receiver<Arc<MetaState>>) -> watch::Receiver<()> {
+    let (sender, changes) = watch::channel(());
+    let mut seen = Arc::clone(state.borrow_and_update().access());
+    tokio::spawn(async move {
+        while state.changed().await.is_ok() {
+            let access = Arc::clone(state.borrow_and_update().access());
+            if !Arc::ptr_eq(&access, &seen) && sender.send(()).is_err() {
+                return;
+            }
+            seen = access;
+        }
+    });
+    changes
 }
 
 impl Security {
@@ -88,6 +104,7 @@ impl Security {
         }
         Arc::new(Self {
             state,
+            access_changes: OnceLock::new(),
             super_users: settings.authorization.then(|| Arc::new(super_users)),
             users: Users::new(bootstrap, cluster_id),
             clock,
@@ -109,13 +126,30 @@ impl Security {
         })
     }
 
-    /// The user's credential, or a decoy that no password matches.
-    pub(crate) async fn credential(&self, user: &str, hash: ScramHash) -> Credential {
-        self.users.credential(&self.access(), user, hash).await
+    /// The grant that a SCRAM login has yet to prove.
+    pub(crate) async fn claim(&self, user: &str, mechanism: Mechanism) -> Grant {
+        self.users.claim(&self.access(), user, mechanism).await
     }
 
-    pub(crate) async fn is_password(&self, user: &str, password: &str) -> bool {
+    /// Returns a grant if the password is right.
+    pub(crate) async fn verify(&self, user: &str, password: &str) -> Option<Grant> {
         self.users.verify(&self.access(), user, password).await
+    }
+
+    /// False once the user is deleted or has a new password.
+    pub(crate) fn is_current(&self, grant: &Grant) -> bool {
+        self.users.is_current(&self.access(), grant)
+    }
+
+    /// Waits until a grant is no longer [current](Self::is_current).
+    pub(crate) async fn revoked(&self, grant: &Grant) {
+        let start = || watch_access(self.state.clone());
+        let mut changes = self.access_changes.get_or_init(start).clone();
+        while self.is_current(grant) {
+            if changes.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
     }
 
     /// Counts, logs and delays a failed login.

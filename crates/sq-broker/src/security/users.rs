@@ -8,7 +8,7 @@ use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
 use super::sasl::scram::{DEFAULT_ITERATIONS, ScramHash};
-use crate::config::Secret;
+use crate::config::{Mechanism, Secret};
 
 /// Bounds the CPU time that unauthenticated clients can use.
 const CONCURRENT_HASHES: usize = 2;
@@ -18,6 +18,15 @@ const CONCURRENT_HASHES: usize = 2;
 pub(super) struct BootstrapUser {
     pub(super) name: String,
     pub(super) password: Secret,
+}
+
+/// A user's claim to access, and the credential that must prove it. It lapses when that credential is replaced.
+#[derive(Clone, Debug)]
+pub(crate) struct Grant {
+    pub(crate) user: String,
+    pub(crate) mechanism: Mechanism,
+    /// A decoy that no password matches, if the user is unknown.
+    pub(crate) credential: Credential,
 }
 
 #[derive(Debug)]
@@ -49,13 +58,35 @@ impl Users {
             .filter(|bootstrap| bootstrap.name == user)
     }
 
-    /// The user's credential, or a decoy that no password matches.
-    pub(super) async fn credential(
+    /// The grant that a login has yet to prove.
+    pub(super) async fn claim(
         &self,
         access: &AccessControl,
         user: &str,
-        hash: ScramHash,
-    ) -> Credential {
+        mechanism: Mechanism,
+    ) -> Grant {
+        Grant {
+            user: user.to_owned(),
+            mechanism,
+            credential: self
+                .credential(access, user, hash_of(access, user, mechanism))
+                .await,
+        }
+    }
+
+    /// Whether the same login would be checked against the same credential now.
+    pub(super) fn is_current(&self, access: &AccessControl, grant: &Grant) -> bool {
+        let Grant {
+            user,
+            mechanism,
+            credential,
+        } = grant;
+        self.bootstrap_named(user).is_some()
+            || stored(access, user, hash_of(access, user, *mechanism)) == Some(credential)
+    }
+
+    /// The user's credential, or a decoy that no password matches.
+    async fn credential(&self, access: &AccessControl, user: &str, hash: ScramHash) -> Credential {
         let decoy = self.decoy(access, user, hash);
         let Some(bootstrap) = self.bootstrap_named(user) else {
             return stored(access, user, hash).cloned().unwrap_or(decoy);
@@ -92,11 +123,16 @@ impl Users {
         }
     }
 
-    pub(super) async fn verify(&self, access: &AccessControl, user: &str, password: &str) -> bool {
-        let hash = strongest_hash(access, user).unwrap_or(ScramHash::Sha512);
-        let expected = self.credential(access, user, hash).await;
-        let derived = self.derive(hash, password, &expected).await;
-        derived.is_some_and(|derived| derived.stored_key.ct_eq(&expected.stored_key).into())
+    pub(super) async fn verify(
+        &self,
+        access: &AccessControl,
+        user: &str,
+        password: &str,
+    ) -> Option<Grant> {
+        let grant = self.claim(access, user, Mechanism::Plain).await;
+        let (hash, expected) = (hash_of(access, user, grant.mechanism), &grant.credential);
+        let derived = self.derive(hash, password, expected).await?;
+        bool::from(derived.stored_key.ct_eq(&expected.stored_key)).then_some(grant)
     }
 
     /// Hashes a password with the parameters of `like`. `None` if the runtime is stopping.
@@ -128,6 +164,14 @@ pub(crate) fn stored<'a>(
     hash: ScramHash,
 ) -> Option<&'a Credential> {
     access.credentials().get(&(user.to_owned(), hash as i8))
+}
+
+/// The hash of the credential that a mechanism checks.
+fn hash_of(access: &AccessControl, user: &str, mechanism: Mechanism) -> ScramHash {
+    let hash = mechanism
+        .scram_hash()
+        .or_else(|| strongest_hash(access, user));
+    hash.unwrap_or(ScramHash::Sha512)
 }
 
 fn strongest_hash(access: &AccessControl, user: &str) -> Option<ScramHash> {

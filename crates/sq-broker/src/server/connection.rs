@@ -15,7 +15,8 @@ use sq_sim::FileSystem;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
-use super::login::{self, LoginError};
+use super::lease::{Admission, Expiry, Lease};
+use super::login::{self, LoginError, Renewal};
 use super::reply::{PendingResponse, Reply, ReplyError};
 use super::response_queue::{InFlight, ResponseQueue};
 use super::timeouts::ProgressTimeout;
@@ -23,10 +24,10 @@ use crate::broker::Broker;
 use crate::handlers::authorize::{self, Authorizer, Verdict};
 use crate::handlers::{self, Begun, Caller, FetchCursor, ReadAhead, RequestContext, Sender};
 use crate::metrics::{Metrics, RequestStart};
-use crate::protocol::extended::{CheckedFrame, CodecError, Header};
+use crate::protocol::extended::{CheckedFrame, CodecError, ExtendedApi, Header};
 use crate::protocol::frame::{self, FrameError, Unsent};
 use crate::protocol::{Checked, DecodeError};
-use crate::security::Session;
+use crate::security::{Principal, Session};
 use crate::util::budget::{Budget, MemoryPermit};
 use crate::util::request_memory::SMALL_BYTES;
 
@@ -43,6 +44,9 @@ const MAX_IDLE: Duration = Duration::from_mins(10);
 /// How often client progress and memory pressure are checked.
 const CHECK: Duration = Duration::from_secs(1);
 
+/// How long a revoked connection may take to send its pending responses. One of them may confirm the new password.
+const REVOKED_DRAIN: Duration = Duration::from_secs(2);
+
 /// Why a connection ended, other than a clean close between requests.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectionError {
@@ -56,6 +60,12 @@ pub(super) enum ConnectionError {
     Codec(#[from] CodecError),
     #[error(transparent)]
     Login(#[from] LoginError),
+    #[error("{0} was deleted or has a new password")]
+    Revoked(Principal),
+    #[error(
+        "the session of {0} expired, and the client did not authenticate again; see security.session_lifetime_ms"
+    )]
+    Expired(Principal),
     /// A request came too slowly.
     #[error(
         "request stalled: received {arrived} of {length} bytes in {} s",
@@ -127,6 +137,12 @@ enum Frame {
     Extended(CheckedFrame),
 }
 
+impl Frame {
+    fn is_handshake(&self) -> bool {
+        matches!(self, Self::Extended(frame) if frame.header().api() == ExtendedApi::SaslHandshake)
+    }
+}
+
 /// A complete request and the memory that it holds.
 struct Arrived {
     frame: Frame,
@@ -139,6 +155,7 @@ struct Arrived {
 struct Connection<F: FileSystem> {
     broker: Arc<Broker<F>>,
     session: Arc<Session>,
+    expiry: Expiry,
     hurry: watch::Sender<bool>,
     cursor: Arc<Mutex<FetchCursor>>,
     ahead: Arc<ReadAhead>,
@@ -183,75 +200,145 @@ where
     W: AsyncWrite + Unpin,
 {
     let mut buffer = BytesMut::new();
-    if session.requires_sasl {
+    let track = || broker.metrics.as_deref().map(Metrics::track_connection);
+    if !session.requires_sasl {
+        let (connection, _open) = (Connection::new(broker, session, Expiry::default()), track());
+        return connection
+            .run(reader, writer, &mut buffer, stop)
+            .await
+            .map(drop);
+    }
+    let (mut renewal, mut open) = (None, None);
+    loop {
         let stream = tokio::io::join(&mut reader, &mut writer);
-        let principal = tokio::select! {
+        let login = login::authenticate(broker, &session, renewal, stream, &mut buffer);
+        let lease = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => None,
-            result = Box::pin(login::authenticate(broker, &session, stream, &mut buffer)) => result?,
+            result = Box::pin(login) => result?,
         };
-        let Some(principal) = principal else {
+        let Some(Lease { grant, expiry }) = lease else {
             return Ok(());
         };
-        tracing::debug!(peer = %session.peer, %principal, "authenticated");
-        session.principal = principal;
+        session.principal = Principal::user(&grant.user);
+        tracing::debug!(peer = %session.peer, principal = %session.principal, "authenticated");
+        open.get_or_insert_with(track);
+        let connection = Connection::new(broker, session.clone(), expiry);
+        let (close, closing) = watch::channel(false);
+        let running = Box::pin(connection.run(&mut reader, &mut writer, &mut buffer, closing));
+        let revoked = broker.security.revoked(&grant);
+        let Some(handshake) = connection
+            .supervise(running, revoked, &close, &mut stop)
+            .await?
+        else {
+            return Ok(());
+        };
+        renewal = Some(Renewal {
+            handshake,
+            previous: grant,
+        });
     }
-    let connection = Connection {
-        broker: Arc::clone(broker),
-        session: Arc::new(session),
-        hurry: watch::Sender::new(false),
-        cursor: Arc::new(Mutex::new(FetchCursor::default())),
-        ahead: Arc::default(),
-        memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
-        responses: ResponseQueue::new(MAX_IN_FLIGHT),
-    };
-    let _open = broker.metrics.as_deref().map(Metrics::track_connection);
-    let reading = async {
-        let outcome = connection.read_all(reader, buffer, stop).await;
-        // No more requests will arrive, so waiting fetches respond at once.
-        connection.hurry.send_replace(true);
-        connection.responses.end();
-        outcome
-    };
-    let mut reading = std::pin::pin!(reading);
-    let mut writing = std::pin::pin!(connection.write_all(writer));
-    let mut read = None;
-    std::future::poll_fn(|context| {
-        loop {
-            let seen = connection.responses.changes();
-            if let Poll::Ready(written) = writing.as_mut().poll(context) {
-                // The writer finishes before the reader only on an error.
-                return Poll::Ready(written.and_then(|()| read.take().unwrap_or(Ok(()))));
-            }
-            if read.is_none()
-                && let Poll::Ready(outcome) = reading.as_mut().poll(context)
-            {
-                read = Some(outcome);
-            }
-            if connection.responses.changes() == seen {
-                return Poll::Pending;
-            }
-        }
-    })
-    .await
 }
 
+/// The handshake with which the client asked to authenticate again, or `None` if the connection is over.
+type Ended = Result<Option<CheckedFrame>, ConnectionError>;
+
 impl<F: FileSystem> Connection<F> {
+    fn new(broker: &Arc<Broker<F>>, session: Session, expiry: Expiry) -> Self {
+        Self {
+            broker: Arc::clone(broker),
+            session: Arc::new(session),
+            expiry,
+            hurry: watch::Sender::new(false),
+            cursor: Arc::new(Mutex::new(FetchCursor::default())),
+            ahead: Arc::default(),
+            memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
+            responses: ResponseQueue::new(MAX_IN_FLIGHT),
+        }
+    }
+
+    /// Awaits `running`, and tells it to `close` when the broker stops or the login is revoked.
+    async fn supervise(
+        &self,
+        mut running: impl Future<Output = Ended> + Unpin,
+        revoked: impl Future<Output = ()>,
+        close: &watch::Sender<bool>,
+        stop: &mut watch::Receiver<bool>,
+    ) -> Ended {
+        let is_revoked = tokio::select! {
+            biased;
+            () = revoked => true,
+            _ = stop.wait_for(|stop| *stop) => false,
+            ended = &mut running => return ended,
+        };
+        close.send_replace(true);
+        self.hurry.send_replace(true);
+        if !is_revoked {
+            return running.await;
+        }
+        tokio::select! {
+            biased;
+            _ = running => {}
+            () = self.broker.clock.sleep(REVOKED_DRAIN) => {}
+        }
+        Err(ConnectionError::Revoked(self.session.principal.clone()))
+    }
+
+    /// Serves requests until the reader ends, and sends all their responses.
+    async fn run(
+        &self,
+        reader: impl AsyncRead + Unpin,
+        writer: impl AsyncWrite + Unpin,
+        buffer: &mut BytesMut,
+        stop: watch::Receiver<bool>,
+    ) -> Ended {
+        let reading = async {
+            let outcome = self.read_all(reader, buffer, stop).await;
+            if !matches!(outcome, Ok(Some(_))) {
+                // No more requests will arrive, so waiting fetches respond at once.
+                self.hurry.send_replace(true);
+            }
+            self.responses.end();
+            outcome
+        };
+        let mut reading = std::pin::pin!(reading);
+        let mut writing = std::pin::pin!(self.write_all(writer));
+        let mut read = None;
+        std::future::poll_fn(|context| {
+            loop {
+                let seen = self.responses.changes();
+                if let Poll::Ready(written) = writing.as_mut().poll(context) {
+                    // The writer finishes before the reader only on an error.
+                    return Poll::Ready(written.and_then(|()| read.take().unwrap_or(Ok(None))));
+                }
+                if read.is_none()
+                    && let Poll::Ready(outcome) = reading.as_mut().poll(context)
+                {
+                    read = Some(outcome);
+                }
+                if self.responses.changes() == seen {
+                    return Poll::Pending;
+                }
+            }
+        })
+        .await
+    }
+
     async fn read_all<R: AsyncRead + Unpin>(
         &self,
         mut reader: R,
-        mut buffer: BytesMut,
+        buffer: &mut BytesMut,
         mut stop: watch::Receiver<bool>,
-    ) -> Result<(), ConnectionError> {
+    ) -> Ended {
         let mut alone = 0_u32;
         loop {
             let next = tokio::select! {
                 biased;
                 // An error means that the stop sender was dropped.
-                _ = stop.wait_for(|stop| *stop) => return Ok(()),
-                next = self.next_length(&mut reader, &mut buffer) => next?,
+                _ = stop.wait_for(|stop| *stop) => return Ok(None),
+                next = self.next_length(&mut reader, buffer) => next?,
             };
-            let Some(length) = next else { return Ok(()) };
+            let Some(length) = next else { return Ok(None) };
             let Arrived {
                 frame,
                 start,
@@ -259,16 +346,23 @@ impl<F: FileSystem> Connection<F> {
                 memory,
             } = tokio::select! {
                 biased;
-                arrived = self.read_request(&mut reader, &mut buffer, length) => arrived?,
-                _ = stop.wait_for(|stop| *stop) => return Ok(()),
+                arrived = self.read_request(&mut reader, buffer, length) => arrived?,
+                _ = stop.wait_for(|stop| *stop) => return Ok(None),
             };
             let is_alone =
                 self.responses.is_settled() && buffer.is_empty() && length <= SMALL_BYTES;
             alone = if is_alone { alone.saturating_add(1) } else { 0 };
             let waits = alone > CLOSED_LOOP_THRESHOLD;
-            let pending = match frame {
-                Frame::Core(frame) => self.begin(frame, bytes, waits, &mut stop).await?,
-                Frame::Extended(frame) => self.begin_extended(frame, bytes).await?,
+            let admission = self
+                .expiry
+                .admit(frame.is_handshake(), || self.broker.clock.now());
+            let pending = match (admission, frame) {
+                (Admission::Close, _) => {
+                    return Err(ConnectionError::Expired(self.session.principal.clone()));
+                }
+                (Admission::Reauthenticate, Frame::Extended(frame)) => return Ok(Some(frame)),
+                (_, Frame::Core(frame)) => self.begin(frame, bytes, waits, &mut stop).await?,
+                (_, Frame::Extended(frame)) => self.begin_extended(frame, bytes).await?,
             };
             let mut room = std::pin::pin!(self.responses.room());
             let has_room = tokio::select! {

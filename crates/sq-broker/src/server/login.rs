@@ -1,4 +1,8 @@
-//! The SASL exchange that precedes all other requests on a SASL listener.
+//! The SASL exchange that precedes all other requests on a SASL listener, and renews a [`Lease`].
+//!
+//! 1. The client may send `ApiVersions`, and then names a mechanism in `SaslHandshake`.
+//! 2. It proves its password with one token (PLAIN) or two (SCRAM). The broker answers each.
+//! 3. The last answer carries the session's lifetime. After a failure the connection is closed.
 
 use std::io;
 use std::time::Duration;
@@ -9,20 +13,32 @@ use kafka_protocol::protocol::StrBytes;
 use sq_sim::FileSystem;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
+use super::lease::{Expiry, Lease};
 use crate::broker::Broker;
 use crate::handlers::api_versions;
-use crate::protocol::extended::{CodecError, ExtendedRequest, ExtendedResponse, Header};
+use crate::protocol::extended::{
+    CheckedFrame, CodecError, ExtendedRequest, ExtendedResponse, Header,
+};
 use crate::protocol::request::peek_header;
 use crate::protocol::{self, Api, FrameError, RequestBody, ResponseBody, ResponseError};
 use crate::security::sasl::scram::{ScramHash, new_nonce};
 use crate::security::sasl::server::{ClientFirst, INVALID_CREDENTIALS, parse_plain};
-use crate::security::{Mechanism, Principal, SaslError, Session};
+use crate::security::{Grant, Mechanism, SaslError, Session};
 
 const MAX_FRAME_BYTES: usize = 16 << 10;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A client sends `ApiVersions` twice at most, and then its handshake.
 const MAX_NEGOTIATION_REQUESTS: usize = 8;
+
+const CHANGED_IDENTITY: SaslError =
+    SaslError("re-authentication must use the same user and mechanism");
+
+/// A handshake that arrived during a session.
+pub(super) struct Renewal {
+    pub(super) handshake: CheckedFrame,
+    pub(super) previous: Grant,
+}
 
 /// No variant repeats what the client sent, which may be a password.
 #[derive(Debug, thiserror::Error)]
@@ -52,9 +68,10 @@ impl From<io::Error> for LoginError {
 pub(super) async fn authenticate<F: FileSystem>(
     broker: &Broker<F>,
     session: &Session,
+    renewal: Option<Renewal>,
     stream: impl AsyncRead + AsyncWrite + Unpin,
     buffer: &mut BytesMut,
-) -> Result<Option<Principal>, LoginError> {
+) -> Result<Option<Lease>, LoginError> {
     let login = Login {
         broker,
         stream,
@@ -66,7 +83,7 @@ pub(super) async fn authenticate<F: FileSystem>(
     tokio::select! {
         biased;
         () = broker.clock.sleep(TIMEOUT) => Err(LoginError::Timeout),
-        result = login.run(session) => result,
+        result = login.run(session, renewal) => result,
     }
 }
 
@@ -83,15 +100,13 @@ struct Login<'a, F: FileSystem, S> {
 }
 
 impl<F: FileSystem, S: AsyncRead + AsyncWrite + Unpin> Login<'_, F, S> {
-    async fn run(mut self, session: &Session) -> Result<Option<Principal>, LoginError> {
-        let exchange = async {
-            match self.negotiate().await?.scram_hash() {
-                Some(hash) => self.scram(hash).await,
-                None => self.plain().await,
-            }
-        };
-        match exchange.await {
-            Ok(()) => Ok(Some(Principal::user(&self.user))),
+    async fn run(
+        mut self,
+        session: &Session,
+        renewal: Option<Renewal>,
+    ) -> Result<Option<Lease>, LoginError> {
+        match self.exchange(renewal).await {
+            Ok(lease) => Ok(Some(lease)),
             Err(LoginError::Closed) => Ok(None),
             Err(LoginError::Rejected(error)) => {
                 self.broker
@@ -112,11 +127,36 @@ impl<F: FileSystem, S: AsyncRead + AsyncWrite + Unpin> Login<'_, F, S> {
         }
     }
 
-    async fn negotiate(&mut self) -> Result<Mechanism, LoginError> {
+    async fn exchange(&mut self, renewal: Option<Renewal>) -> Result<Lease, LoginError> {
+        let (handshake, previous) = match renewal {
+            Some(renewal) => (renewal.handshake, Some(renewal.previous)),
+            None => (self.negotiate().await?, None),
+        };
+        let mechanism = self.handshake(handshake).await?;
+        let (grant, last_token) = match mechanism.scram_hash() {
+            Some(hash) => self.scram(mechanism, hash).await?,
+            None => (self.plain().await?, String::new()),
+        };
+        if previous.is_some_and(|old| old.user != grant.user || old.mechanism != mechanism) {
+            return Err(CHANGED_IDENTITY.into());
+        }
+        // The password may have changed during the exchange.
+        if !self.broker.security.is_current(&grant) {
+            return Err(INVALID_CREDENTIALS.into());
+        }
+        let lifetime = self.broker.settings.security.session_lifetime;
+        self.write_token(&last_token, lifetime).await?;
+        let expiry = Expiry::after(lifetime, self.broker.clock.now());
+        Ok(Lease { grant, expiry })
+    }
+
+    /// Answers `ApiVersions` requests, and returns the first other one.
+    async fn negotiate(&mut self) -> Result<CheckedFrame, LoginError> {
         for _ in 0..MAX_NEGOTIATION_REQUESTS {
             let frame = self.read_frame().await?;
             if peek_header(&frame).is_none_or(|(key, ..)| key != Api::ApiVersions.key()) {
-                return self.handshake(frame).await;
+                let header = Header::peek(&frame).ok_or(LoginError::Unexpected)?;
+                return Ok(header.check(frame)?);
             }
             let response = answer_api_versions(frame).ok_or(LoginError::Unexpected)?;
             protocol::write_frame(&mut self.stream, &response).await?;
@@ -124,10 +164,9 @@ impl<F: FileSystem, S: AsyncRead + AsyncWrite + Unpin> Login<'_, F, S> {
         Err(LoginError::Unexpected)
     }
 
-    async fn handshake(&mut self, frame: Bytes) -> Result<Mechanism, LoginError> {
-        let header = Header::peek(&frame).ok_or(LoginError::Unexpected)?;
-        let (fields, ExtendedRequest::SaslHandshake(request)) = header.check(frame)?.decode()?
-        else {
+    async fn handshake(&mut self, frame: CheckedFrame) -> Result<Mechanism, LoginError> {
+        let header = frame.header();
+        let (fields, ExtendedRequest::SaslHandshake(request)) = frame.decode()? else {
             return Err(LoginError::Unexpected);
         };
         self.is_framed = fields.request_api_version >= 1;
@@ -145,25 +184,28 @@ impl<F: FileSystem, S: AsyncRead + AsyncWrite + Unpin> Login<'_, F, S> {
         ))?)
     }
 
-    async fn plain(&mut self) -> Result<(), LoginError> {
+    async fn plain(&mut self) -> Result<Grant, LoginError> {
         let token = self.read_token().await?;
         let (user, password) = parse_plain(&token)?;
         user.clone_into(&mut self.user);
-        if !self.broker.security.is_password(user, password).await {
-            return Err(INVALID_CREDENTIALS.into());
-        }
-        self.write_token("").await
+        let grant = self.broker.security.verify(user, password).await;
+        Ok(grant.ok_or(INVALID_CREDENTIALS)?)
     }
 
-    async fn scram(&mut self, hash: ScramHash) -> Result<(), LoginError> {
+    /// Also returns the server's last token.
+    async fn scram(
+        &mut self,
+        mechanism: Mechanism,
+        hash: ScramHash,
+    ) -> Result<(Grant, String), LoginError> {
         let token = self.read_token().await?;
         let first = ClientFirst::parse(&token)?;
         self.user.clone_from(&first.user);
-        let credential = self.broker.security.credential(&first.user, hash).await;
-        let challenge = first.challenge(hash, credential, &new_nonce()?);
-        self.write_token(&challenge.message).await?;
+        let grant = self.broker.security.claim(&first.user, mechanism).await;
+        let challenge = first.challenge(hash, grant.credential.clone(), &new_nonce()?);
+        self.write_token(&challenge.message, Duration::ZERO).await?;
         let signature = challenge.verify(&self.read_token().await?)?;
-        self.write_token(&signature).await
+        Ok((grant, signature))
     }
 
     async fn read_token(&mut self) -> Result<Bytes, LoginError> {
@@ -183,10 +225,11 @@ impl<F: FileSystem, S: AsyncRead + AsyncWrite + Unpin> Login<'_, F, S> {
         }
     }
 
-    async fn write_token(&mut self, token: &str) -> Result<(), LoginError> {
+    async fn write_token(&mut self, token: &str, lifetime: Duration) -> Result<(), LoginError> {
         if let Some(header) = self.pending.take() {
             let response = SaslAuthenticateResponse::default()
                 .with_error_message(None)
+                .with_session_lifetime_ms(lifetime.as_millis().try_into().unwrap_or(i64::MAX))
                 .with_auth_bytes(token.to_owned().into());
             return self.respond(header, response.into()).await;
         }
@@ -239,7 +282,7 @@ fn a_stalled_login_times_out() {
             BytesMut::new(),
         );
         let (result, ()) = tokio::join!(
-            authenticate(&broker, &session, stream, &mut buffer),
+            authenticate(&broker, &session, None, stream, &mut buffer),
             pass(&clock, TIMEOUT)
         );
         assert!(matches!(result, Err(LoginError::Timeout)));

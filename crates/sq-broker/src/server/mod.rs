@@ -2,6 +2,7 @@
 
 mod connection;
 mod endpoint;
+mod lease;
 mod listener;
 mod login;
 mod reply;

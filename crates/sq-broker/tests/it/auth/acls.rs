@@ -337,14 +337,13 @@ fn the_cli_adds_lists_and_removes_acls() {
 }
 
 #[test]
-fn a_deny_all_acl_cuts_off_a_deleted_user() {
+fn a_deny_all_acl_cuts_off_an_open_connection() {
     block_on(async {
         let broker = Secured::start().await;
         broker
             .sq("acl add --allow-principal * --producer --topic t", "")
             .unwrap();
         let mut checkout = broker.checkout().await;
-        broker.sq("user delete checkout", "").unwrap();
         assert_eq!(checkout.describe("t").await.error_code, 0);
         let deny =
             "acl add --deny-principal checkout --operation all --topic * --group * --cluster";

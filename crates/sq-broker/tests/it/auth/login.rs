@@ -155,16 +155,7 @@ fn users_acls_and_decoys_survive_a_crash_and_reach_a_new_broker() {
             0
         );
         let first = broker.kill_and_restart(&["--bootstrap-cluster", "--secret-file=password"]);
-        let status: serde_json::Value =
-            serde_json::from_str(&first.sq("cluster status --json", "").unwrap()).unwrap();
-        let second = Secured::run(
-            tempfile::tempdir().unwrap(),
-            &[
-                "--secret-file=password",
-                "--join",
-                status["brokers"][0]["peer_address"].as_str().unwrap(),
-            ],
-        );
+        let second = first.join();
         second.sq("user add billing", "first").unwrap();
         second.sq("user add billing", "\u{feff}second\r\n").unwrap();
         for broker in [&first, &second] {

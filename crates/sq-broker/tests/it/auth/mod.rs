@@ -17,6 +17,7 @@ macro_rules! message {
 mod acls;
 mod every_api;
 mod login;
+mod sessions;
 mod startup;
 
 use std::fs::{self, File};
@@ -76,6 +77,17 @@ impl Secured {
         Self::run(self.dir, arguments)
     }
 
+    /// Starts another member of this broker's cluster.
+    fn join(&self) -> Self {
+        let status: serde_json::Value =
+            serde_json::from_str(&self.sq("cluster status --json", "").unwrap()).unwrap();
+        let peer = status["brokers"][0]["peer_address"].as_str().unwrap();
+        Self::run(
+            TempDir::new().unwrap(),
+            &["--secret-file=password", "--join", peer],
+        )
+    }
+
     /// Runs a command as the bootstrap user.
     fn sq(&self, line: &str, input: &str) -> Result<String, String> {
         let login = "--timeout-ms 60000 --sasl-mechanism SCRAM-SHA-256 --sasl-username admin --sasl-password-file";
@@ -112,19 +124,7 @@ impl Secured {
         password: &str,
     ) -> Result<Client, String> {
         let mut client = self.handshake(1, mechanism).await;
-        let (mut sasl, first) = SaslClient::start(mechanism, user, password).unwrap();
-        let mut next = Some(first);
-        while let Some(token) = next {
-            let response = send_token(&mut client, token).await;
-            if response.error_code != 0 {
-                assert_eq!(
-                    (response.error_code, client.receive_frame().await),
-                    (58, None)
-                );
-                return Err(response.error_message.unwrap().to_string());
-            }
-            next = sasl.step(&response.auth_bytes).unwrap();
-        }
+        authenticate(&mut client, mechanism, user, password).await?;
         Ok(client)
     }
 
@@ -138,6 +138,30 @@ impl Secured {
         self.log_in(Mechanism::Plain, "checkout", PASSWORD)
             .await
             .unwrap()
+    }
+}
+
+/// Sends the tokens that follow a handshake. Returns the session's lifetime in milliseconds, or the error message.
+async fn authenticate(
+    client: &mut Client,
+    mechanism: Mechanism,
+    user: &str,
+    password: &str,
+) -> Result<i64, String> {
+    let (mut sasl, mut token) = SaslClient::start(mechanism, user, password).unwrap();
+    loop {
+        let response = send_token(client, token).await;
+        if response.error_code != 0 {
+            assert_eq!(
+                (response.error_code, client.receive_frame().await),
+                (58, None)
+            );
+            return Err(response.error_message.unwrap().to_string());
+        }
+        match sasl.step(&response.auth_bytes).unwrap() {
+            Some(next) => token = next,
+            None => return Ok(response.session_lifetime_ms),
+        }
     }
 }
 
