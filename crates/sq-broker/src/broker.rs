@@ -227,12 +227,18 @@ impl<F: FileSystem> Broker<F> {
         let background = BackgroundTasks::start(&topics, &clock, &settings);
         let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
         let security = security::start(&settings, password, &cluster_id, &meta, &clock);
+        let decoding = if settings.inline_decoding {
+            Decoding::inline()
+        } else {
+            Decoding::default()
+        };
         let coordinator = GroupCoordinator::start(
             &topics,
             &security,
             meta.broker().0.cast_signed(),
             settings.group.clone(),
             Arc::clone(&clock),
+            &decoding,
             rng.random(),
         );
         Ok(Arc::new(Self {
@@ -255,11 +261,7 @@ impl<F: FileSystem> Broker<F> {
                 config.limits.max_frame_bytes,
             ),
             fetch_memory: Budget::new(config.limits.fetch_memory_bytes),
-            decoding: if settings.inline_decoding {
-                Decoding::inline()
-            } else {
-                Decoding::default()
-            },
+            decoding,
             future_timestamps: LogThrottle::default(),
             in_place,
             groups: LogThrottle::default(),

@@ -33,7 +33,7 @@ pub mod util;
 
 pub use compat::modules::*;
 #[cfg(fuzzing)]
-pub use coordinator::fuzz::fuzz_group_parsers;
+pub use coordinator::fuzz::{fuzz_group_parsers, fuzz_subscription_pattern};
 #[cfg(fuzzing)]
 pub use data_dir::offset_checkpoint::fuzz_offset_checkpoint;
 #[cfg(fuzzing)]

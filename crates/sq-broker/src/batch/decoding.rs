@@ -34,6 +34,11 @@ impl Decoding {
         Self(None)
     }
 
+    /// An executor of the same kind that runs up to `jobs` jobs, independently of this one.
+    pub(crate) fn with_own_limit(&self, jobs: usize) -> Self {
+        Self(self.0.as_ref().map(|_| Arc::new(Semaphore::new(jobs))))
+    }
+
     /// Runs `work`. Returns `None` if it panicked on the pool. Work that has started cannot be
     /// cancelled.
     pub async fn run<T: Send + 'static>(

@@ -31,6 +31,10 @@ pub(super) trait Host: Send + Sync {
     fn policy(&self) -> Option<Policy> {
         None
     }
+    /// Fails, naming the brokers to upgrade, while an old one could become a coordinator.
+    fn require_feature(&self, _feature: &str) -> Result<(), String> {
+        Ok(())
+    }
     /// The partitions of the state log, if it exists.
     fn log(&self) -> Option<Vec<Arc<dyn LogPartition>>>;
     async fn create_log(&self, partitions: u32) -> Result<()>;

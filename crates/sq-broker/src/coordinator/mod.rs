@@ -8,6 +8,7 @@ pub(crate) mod fuzz;
 pub(crate) mod group;
 mod host;
 mod lifecycle;
+mod pattern;
 mod shard;
 mod state_log;
 #[cfg(test)]
@@ -26,12 +27,14 @@ use tokio::sync::oneshot;
 
 pub(crate) use state_log::InlineFlush;
 
+use crate::batch::decoding::Decoding;
 use crate::config::GroupConfig;
 use crate::security::Security;
 use crate::topics::Topics;
 use crate::util::log_throttle::LogThrottle;
-use group::{Context, Groups};
+use group::{CheckedPattern, Context, Groups, MAX_ID_BYTES};
 use lifecycle::ShardHandle;
+use pattern::Matcher;
 use shard::{Env, Job, Shard};
 
 pub(crate) struct GroupCoordinator {
@@ -60,25 +63,28 @@ impl GroupCoordinator {
         broker_id: i32,
         config: GroupConfig,
         clock: Arc<dyn Clock>,
+        executor: &Decoding,
         seed: u64,
     ) -> Self {
         Self::on(
-            Box::new(host::BrokerHost {
+            Arc::new(host::BrokerHost {
                 topics: Arc::downgrade(topics),
                 security: Arc::clone(security),
             }),
             broker_id,
             config,
             clock,
+            executor,
             seed,
         )
     }
 
     fn on(
-        host: Box<dyn host::Host>,
+        host: Arc<dyn host::Host>,
         broker_id: i32,
         config: GroupConfig,
         clock: Arc<dyn Clock>,
+        executor: &Decoding,
         seed: u64,
     ) -> Self {
         let coordinator = Self {
@@ -86,6 +92,7 @@ impl GroupCoordinator {
                 broker_id,
                 config,
                 clock,
+                matcher: Matcher::new(Arc::clone(&host), executor),
                 host,
                 used_bytes: AtomicUsize::new(0),
                 memory_warnings: LogThrottle::default(),
@@ -174,6 +181,14 @@ impl GroupCoordinator {
     ) -> Queued<T> {
         let (job, response) = durable(step);
         Queued(self.send(group_id, job).await.map(|()| response))
+    }
+
+    /// Validates the pattern of a heartbeat and starts to match it, away from the shards.
+    pub(crate) async fn check_pattern(&self, pattern: Option<&str>) -> CheckedPattern {
+        // The request's validation refuses a longer one.
+        let pattern = pattern.filter(|text| (1..=MAX_ID_BYTES).contains(&text.len()))?;
+        let matches = Arc::clone(&self.env.matcher).start(pattern.to_owned());
+        Some(matches.await.map_err(|error| error.to_string()))
     }
 
     /// The groups that this broker coordinates.

@@ -9,6 +9,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Result;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use kafka_protocol::messages::{
     JoinGroupRequest, JoinGroupResponse, OffsetCommitRequest, OffsetCommitResponse,
     SyncGroupRequest, SyncGroupResponse,
@@ -17,13 +20,15 @@ use rand::rngs::StdRng;
 use sq_sim::{Clock, Instant};
 use tokio::sync::{mpsc, oneshot};
 
-use super::group::{Catalog, Client, Context, Effects, Groups, Record, Ticket};
+use super::group::{Catalog, Client, Context, Effects, Groups, MatchJob, Matches, Record, Ticket};
 use super::host::Host;
 use super::host::RestrictedCatalog;
+use super::pattern::{Matcher, PatternError};
 use super::state_log::{BATCH_BYTES, InlineFlush, LogPartition, StateLog};
 use crate::config::GroupConfig;
 use crate::security::acl::Policy;
 use crate::util::log_throttle::LogThrottle;
+use crate::util::quote::quote;
 
 /// A snapshot starts when the log has grown by this much, or by the size of the state if larger.
 const SNAPSHOT_AFTER_BYTES: usize = 512 << 10;
@@ -38,7 +43,8 @@ pub(super) struct Env {
     pub(super) broker_id: i32,
     pub(super) config: GroupConfig,
     pub(super) clock: Arc<dyn Clock>,
-    pub(super) host: Box<dyn Host>,
+    pub(super) host: Arc<dyn Host>,
+    pub(super) matcher: Arc<Matcher>,
     pub(super) used_bytes: AtomicUsize,
     pub(super) memory_warnings: LogThrottle,
 }
@@ -72,6 +78,7 @@ pub(crate) struct Shard {
     last_ticket: Ticket,
     joins: BTreeMap<Ticket, oneshot::Sender<JoinGroupResponse>>,
     syncs: BTreeMap<Ticket, oneshot::Sender<SyncGroupResponse>>,
+    matching: FuturesUnordered<BoxFuture<'static, (MatchJob, Result<Matches, PatternError>)>>,
     /// Responses, each with the offset up to which the log must be committed first.
     responses: VecDeque<(u64, Box<dyn FnOnce() + Send>)>,
 }
@@ -104,6 +111,7 @@ impl Shard {
             last_ticket: 0,
             joins: BTreeMap::new(),
             syncs: BTreeMap::new(),
+            matching: FuturesUnordered::new(),
             responses: VecDeque::new(),
         };
         if shard.log.has_gaps() {
@@ -146,6 +154,7 @@ impl Shard {
                     job(&mut self);
                     self.run_queued(&mut jobs);
                 }
+                Some((job, result)) = self.matching.next() => self.finish_match_job(&job, result),
             }
         }
     }
@@ -234,6 +243,10 @@ impl Shard {
 
     fn apply(&mut self, effects: Effects) {
         self.write(&effects.records);
+        for job in effects.matches {
+            let result = Arc::clone(&self.env.matcher).resume(Arc::clone(&job.pattern), job.from);
+            self.matching.push(Box::pin(async { (job, result.await) }));
+        }
         for (ticket, response) in effects.joins {
             if let Some(reply) = self.joins.remove(&ticket) {
                 self.respond(reply, response);
@@ -244,6 +257,17 @@ impl Shard {
                 self.respond(reply, response);
             }
         }
+    }
+
+    fn finish_match_job(&mut self, job: &MatchJob, result: Result<Matches, PatternError>) {
+        let matches = result.unwrap_or_else(|error| {
+            if error != PatternError::Stopped {
+                let (group, pattern) = (quote(&job.group_id), quote(&job.pattern));
+                tracing::warn!(?group, ?pattern, %error, "a stored regular expression is invalid; it keeps its topics and selects no new ones");
+            }
+            Matches::none_from(u64::MAX)
+        });
+        self.transition(|groups, cx| groups.finish_match_job(cx, job, &matches));
     }
 
     fn write(&mut self, records: &[Record]) {

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use sq_sim::{Keep, VirtualClock};
 use tokio::sync::watch;
 
-use super::group::tests::{all_offsets, commit, join, topics};
+use super::group::tests::{all_offsets, assigned, commit, join, matching, topics};
 use super::group::{Catalog, Client};
 use super::state_log::LogPartition;
 use super::*;
@@ -146,10 +146,11 @@ async fn faulty() -> (GroupCoordinator, Arc<Faulty>, VirtualClock) {
         _broker: broker,
     });
     let coordinator = GroupCoordinator::on(
-        Box::new(log.clone()),
+        Arc::new(log.clone()),
         1,
         GroupConfig::default(),
         Arc::new(clock.clone()),
+        &Decoding::default(),
         1,
     );
     (coordinator, log, clock)
@@ -324,6 +325,7 @@ fn a_damaged_log_loads_only_on_request_and_is_then_repaired() {
             1,
             config,
             Arc::new(clock.clone()),
+            &node.decoding,
             1,
         );
         assert_eq!(stored(&skipping, "g").await.unwrap(), [3]);
@@ -336,5 +338,33 @@ fn a_damaged_log_loads_only_on_request_and_is_then_repaired() {
             &*node.coordinator.list().await.unwrap()[0].group_state,
             "Empty"
         );
+    });
+}
+
+#[test]
+fn groups_are_served_while_a_pattern_is_matched() {
+    block_on(async {
+        let (coordinator, log, clock) = faulty().await;
+        let heartbeat = async |epoch, pattern| {
+            let request = matching("a", "t").with_member_epoch(epoch);
+            let client = Client::default();
+            let queued = coordinator.submit("g", move |groups, cx| {
+                groups.consumer_heartbeat(cx, &client, &request, &pattern)
+            });
+            assigned(&queued.await.response().await.unwrap().unwrap())
+        };
+        let before = heartbeat(0, coordinator.check_pattern(Some("t")).await).await;
+        assert_eq!(before.as_ref().unwrap().len(), 4);
+
+        // The job of a request, and that of the reload, last until this is dropped.
+        let stall = coordinator.env.matcher.stall();
+        let mut checking = std::pin::pin!(coordinator.check_pattern(Some("u")));
+        assert!(futures_util::FutureExt::now_or_never(&mut checking).is_none());
+        log.leadership.send_modify(|l| l.epoch += 1);
+        pass(&clock, RELOAD).await;
+        store(&coordinator, "other", 0, 1).await.unwrap();
+        assert_eq!(heartbeat(1, None).await, before);
+        drop(stall);
+        assert_eq!(checking.await.unwrap().unwrap().topics.len(), 1);
     });
 }

@@ -258,6 +258,39 @@ fn the_state_log_is_hidden_and_spares_user_topics() {
     });
 }
 
+#[test]
+fn a_pattern_follows_new_topics_across_a_restart() {
+    block_on(async {
+        let mut broker = TestBroker::start().await;
+        broker.client_with("orders.eu-1").await;
+        let mut member = ConsumerGroupHeartbeatRequest::default()
+            .with_group_id(group())
+            .with_member_id("m".into())
+            .with_rebalance_timeout_ms(60_000)
+            .with_subscribed_topic_regex(Some(r"\Qorders.\E[\w-.]+".into()))
+            .with_topic_partitions(Some(vec![]));
+        let joined = loaded(&broker).await.call(1, &member).await;
+        assert_eq!(joined.assignment.unwrap().topic_partitions.len(), 1);
+        (member.member_epoch, member.subscribed_topic_regex) = (1, None);
+        for (count, topic) in [(2, "orders.us"), (3, "orders.asia")] {
+            broker.client_with(&format!("old-{topic}")).await;
+            broker.client_with(topic).await;
+            let mut client = loaded(&broker).await;
+            let assignment = loop {
+                let response = client.call(1, &member).await;
+                assert_eq!(response.error_code, 0);
+                member.member_epoch = response.member_epoch;
+                if let Some(assignment) = response.assignment {
+                    break assignment;
+                }
+            };
+            assert_eq!(assignment.topic_partitions.len(), count);
+            broker = broker.restart().await;
+        }
+        broker.stop().await;
+    });
+}
+
 /// Runs `sq group` and returns its output, or its error, with whitespace collapsed.
 async fn sq(broker: &TestBroker, args: &str) -> Result<String, String> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sq"));

@@ -1,5 +1,7 @@
 //! Inputs and outputs shared by the group state machines.
 
+use std::sync::Arc;
+
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{JoinGroupResponse, SyncGroupResponse};
 use kafka_protocol::protocol::StrBytes;
@@ -15,7 +17,7 @@ pub(super) const MAX_GROUP_BYTES: usize = 32 << 20;
 
 /// Limit on group, member, instance and protocol names. Old protocol versions, in which other
 /// clients may ask for them, have 16-bit string lengths.
-pub(super) const MAX_ID_BYTES: usize = 32_767;
+pub(crate) const MAX_ID_BYTES: usize = 32_767;
 
 /// Estimated fixed cost of a group or a member.
 pub(super) const ENTRY_BYTES: usize = 512;
@@ -61,12 +63,45 @@ pub(crate) struct Client {
 /// Identifies a `JoinGroup` or `SyncGroup` request until it is answered.
 pub(crate) type Ticket = u64;
 
+/// Asks for a pattern to be matched against the topics from number `from` on.
+#[derive(Debug)]
+pub(crate) struct MatchJob {
+    pub(crate) group_id: String,
+    pub(crate) pattern: Arc<str>,
+    pub(crate) from: u64,
+    pub(super) topics_version: u64,
+}
+
+/// The result of matching a pattern against a run of topics.
+#[derive(Debug, Default)]
+pub(crate) struct Matches {
+    pub(crate) topics: Vec<Uuid>,
+    /// The number after that of the run's last topic.
+    pub(crate) next_number: u64,
+    /// Whether the run ended with the newest topic.
+    pub(crate) is_complete: bool,
+}
+
+impl Matches {
+    pub(crate) fn none_from(next_number: u64) -> Self {
+        Self {
+            topics: Vec::new(),
+            next_number,
+            is_complete: true,
+        }
+    }
+}
+
+/// The first matches of the pattern in a request, or why it is invalid. `None` if there is none.
+pub(crate) type CheckedPattern = Option<Result<Matches, String>>;
+
 /// The effects of a transition. Responses may be sent only once the records are durable.
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
     pub(crate) records: Vec<Record>,
     pub(crate) joins: Vec<(Ticket, JoinGroupResponse)>,
     pub(crate) syncs: Vec<(Ticket, SyncGroupResponse)>,
+    pub(crate) matches: Vec<MatchJob>,
 }
 
 /// The environment of one transition.
@@ -92,11 +127,17 @@ impl Context<'_> {
         format!("{prefix}-{id}")
     }
 
-    /// Checks that a group whose members use `used` bytes may grow by `growth`.
-    pub(super) fn admit(&self, used: usize, growth: usize) -> Result<(), ResponseError> {
-        if growth > self.free_bytes.min(MAX_GROUP_BYTES.saturating_sub(used)) {
+    /// The bytes by which a group whose members use `used` bytes may grow.
+    pub(super) fn room(&self, used: usize) -> usize {
+        self.free_bytes.min(MAX_GROUP_BYTES.saturating_sub(used))
+    }
+
+    /// Takes `growth` from the free memory, if it fits the group's [`room`](Self::room).
+    pub(super) fn admit(&mut self, used: usize, growth: usize) -> Result<(), ResponseError> {
+        if growth > self.room(used) {
             return Err(ResponseError::GroupMaxSizeReached);
         }
+        self.free_bytes -= growth;
         Ok(())
     }
 }

@@ -112,7 +112,7 @@ impl Membership {
                         .collect(),
                 )
             }
-            Self::Consumer(group) => Some(group.subscribed_topics(catalog)),
+            Self::Consumer(group) => group.subscribed_topics(catalog),
         }
     }
 }

@@ -20,7 +20,10 @@ use std::ops::Bound;
 
 pub(crate) use classic::{join_error, sync_error};
 pub(crate) use consumer::HeartbeatError;
-pub(crate) use context::{Catalog, Client, Context, Effects, Ticket, TopicInfo, error_code};
+pub(crate) use context::{
+    Catalog, CheckedPattern, Client, Context, Effects, MAX_ID_BYTES, MatchJob, Matches, Ticket,
+    TopicInfo, error_code,
+};
 pub(crate) use offsets::commit_response;
 pub(crate) use record::{Record, Viewer};
 pub(crate) use summary::GroupSummary;

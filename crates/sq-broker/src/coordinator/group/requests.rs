@@ -9,7 +9,9 @@ use kafka_protocol::messages::{
 
 use super::classic::{ClassicGroup, join_error, sync_error};
 use super::consumer::{self, ConsumerGroup, HeartbeatError};
-use super::context::{Client, Context, MAX_ID_BYTES, Ticket, wire};
+use super::context::{
+    CheckedPattern, Client, Context, MAX_ID_BYTES, MatchJob, Matches, Ticket, wire,
+};
 use super::{Groups, Membership};
 
 pub(super) fn check_group_id(id: &str) -> Result<(), ResponseError> {
@@ -122,11 +124,12 @@ impl Groups {
         cx: &mut Context<'_>,
         client: &Client,
         request: &ConsumerGroupHeartbeatRequest,
+        pattern: &CheckedPattern,
     ) -> Result<ConsumerGroupHeartbeatResponse, HeartbeatError> {
         consumer::validate(request, client.version)?;
         let id = request.group_id.as_str();
         let response = match self.membership(id) {
-            Some(Membership::Consumer(group)) => group.heartbeat(cx, client, request)?,
+            Some(Membership::Consumer(group)) => group.heartbeat(cx, client, request, pattern)?,
             Some(other) if !other.is_empty() => {
                 let message =
                     "the group has classic members; stop them before changing group.protocol";
@@ -138,7 +141,7 @@ impl Groups {
             _ if request.member_epoch != 0 => return Err(ResponseError::GroupIdNotFound.into()),
             _ => {
                 let mut group = ConsumerGroup::new(id);
-                let response = group.heartbeat(cx, client, request)?;
+                let response = group.heartbeat(cx, client, request, pattern)?;
                 self.get_or_create(id).membership = Membership::Consumer(group);
                 response
             }
@@ -148,6 +151,18 @@ impl Groups {
             self.reindex(id);
         }
         Ok(response)
+    }
+
+    pub(crate) fn finish_match_job(
+        &mut self,
+        cx: &mut Context<'_>,
+        job: &MatchJob,
+        matches: &Matches,
+    ) {
+        if let Some(Membership::Consumer(group)) = self.membership(&job.group_id) {
+            group.finish_match_job(cx, job, matches);
+            self.reindex(&job.group_id);
+        }
     }
 
     pub(crate) fn list(&self) -> Vec<ListedGroup> {

@@ -147,8 +147,10 @@ pub(crate) async fn consumer_heartbeat(
     request: ConsumerGroupHeartbeatRequest,
 ) -> impl Future<Output = ConsumerGroupHeartbeatResponse> + use<> {
     let (id, client) = (request.group_id.clone(), client(context));
+    let pattern = request.subscribed_topic_regex.as_deref();
+    let pattern = coordinator.check_pattern(pattern).await;
     let queued = coordinator.submit(&id, move |groups, cx| {
-        groups.consumer_heartbeat(cx, &client, &request)
+        groups.consumer_heartbeat(cx, &client, &request, &pattern)
     });
     let queued = queued.await;
     async move {

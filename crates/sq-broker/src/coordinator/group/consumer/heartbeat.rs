@@ -6,15 +6,20 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest as Request, ConsumerGroupHeartbeatResponse as Response,
 };
 
+use super::ConsumerGroup;
 use super::assignor::Assignor;
 use super::member::{Member, Profile, STATIC_LEAVE_EPOCH, by_topic};
-use super::{ConsumerGroup, subscription};
-use crate::coordinator::group::context::{Client, Context, MAX_ID_BYTES, TopicPartition, wire};
+use crate::coordinator::group::context::{
+    CheckedPattern, Client, Context, MAX_ID_BYTES, Matches, TopicPartition, wire,
+};
 use crate::coordinator::group::record::Viewer;
 use crate::util::quote::quote;
 
-/// The heartbeat interval of a member that waits for others to revoke its partitions.
+/// The heartbeat interval of a member that waits for revocations or for a pattern to be matched.
 const WAITING_INTERVAL_MS: u64 = 500;
+
+const MEMORY_FULL: &str =
+    "the member and its partitions would exceed group.memory_bytes or the size limit of a group";
 
 /// An error code, with a message if the code alone does not name the cause.
 #[derive(Debug)]
@@ -51,15 +56,6 @@ pub(in crate::coordinator::group) fn validate(
         let message = format!("unknown assignor {:?}; use uniform or range", quote(name));
         return Err(HeartbeatError(
             ResponseError::UnsupportedAssignor,
-            Some(message),
-        ));
-    }
-    if let Some(pattern) = request.subscribed_topic_regex.as_deref()
-        && let Err(error) = subscription::compile(pattern)
-    {
-        let message = format!("invalid regular expression {:?}: {error}", quote(pattern));
-        return Err(HeartbeatError(
-            ResponseError::InvalidRegularExpression,
             Some(message),
         ));
     }
@@ -113,7 +109,16 @@ fn owned_partitions(request: &Request) -> Option<Vec<TopicPartition>> {
 }
 
 /// Applies the fields that a request sets. Null means unchanged.
-fn updated(mut profile: Profile, id: &str, client: &Client, request: &Request) -> Profile {
+fn updated(
+    old: Option<&Profile>,
+    id: &str,
+    cx: &Context<'_>,
+    client: &Client,
+    request: &Request,
+) -> Profile {
+    // A joining member states its whole subscription and inherits none.
+    let base = old.filter(|_| request.member_epoch > 0);
+    let mut profile = base.cloned().unwrap_or_default();
     let set = |field: &mut Option<String>, value: Option<&str>| {
         if let Some(value) = value {
             *field = Some(value.to_owned());
@@ -144,6 +149,11 @@ fn updated(mut profile: Profile, id: &str, client: &Client, request: &Request) -
     if let Some(regex) = &request.subscribed_topic_regex {
         profile.subscription.regex = regex.to_string();
     }
+    let is_restricted = cx.topics.is_restricted() && !profile.subscription.regex.is_empty();
+    profile.subscription.viewer = is_restricted.then(|| Viewer {
+        principal: client.principal.clone(),
+        host: client.host.clone(),
+    });
     profile
 }
 
@@ -154,7 +164,8 @@ impl ConsumerGroup {
         cx: &mut Context<'_>,
         client: &Client,
         request: &Request,
-    ) -> Result<Response, ResponseError> {
+        pattern: &CheckedPattern,
+    ) -> Result<Response, HeartbeatError> {
         let id = match request.member_id.as_str() {
             "" => cx.new_member_id(&client.id),
             id => id.to_owned(),
@@ -170,14 +181,44 @@ impl ConsumerGroup {
             }
             _ => {
                 let owned = owned_partitions(request);
-                let members_changed =
-                    self.update_member(cx, &id, client, request, owned.as_deref())?;
+                let matches = self.accept_pattern(request, pattern)?;
+                let old = self.previous(&id, request, owned.as_deref())?;
+                let old = old.map(|member| &member.profile);
+                let profile = updated(old, &id, cx, client, request);
+                let mut members_changed = false;
+                if old != Some(&profile) {
+                    let old_id = old.map_or(&id, |old| &old.identity.member_id).clone();
+                    members_changed = self.update_member(cx, &old_id, profile, matches)?;
+                }
                 self.retarget(cx, members_changed);
+                self.start_match_jobs(cx);
                 self.reconcile(cx, &id, owned.as_deref(), is_full(request))?
             }
         };
         self.persist(cx);
         Ok(response.with_member_id(Some(wire(&id))))
+    }
+
+    fn accept_pattern<'a>(
+        &self,
+        request: &Request,
+        pattern: &'a CheckedPattern,
+    ) -> Result<Option<&'a Matches>, HeartbeatError> {
+        let text = request.subscribed_topic_regex.as_deref();
+        let text = text.unwrap_or_default();
+        match pattern {
+            None => Ok(None),
+            Some(Ok(matches)) => Ok(Some(matches)),
+            // A running member keeps a pattern that only an earlier release accepted.
+            Some(Err(_)) if request.member_epoch > 0 && self.patterns.contains(text) => Ok(None),
+            Some(Err(error)) => Err(HeartbeatError(
+                ResponseError::InvalidRegularExpression,
+                Some(format!(
+                    "invalid regular expression {:?}: {error}",
+                    quote(text)
+                )),
+            )),
+        }
     }
 
     /// Keeps a departing static member's partitions for one session timeout.
@@ -223,44 +264,43 @@ impl ConsumerGroup {
         }
     }
 
-    /// Adds or updates a member. Returns whether the group needs a new assignment.
-    fn update_member(
+    /// Adds a member, or updates member `old_id`. Returns whether a new assignment is needed.
+    pub(super) fn update_member(
         &mut self,
-        cx: &Context<'_>,
-        id: &str,
-        client: &Client,
-        request: &Request,
-        owned: Option<&[TopicPartition]>,
-    ) -> Result<bool, ResponseError> {
-        let old = self
-            .previous(id, request, owned)?
-            .map(|member| &member.profile);
-        // A joining member states its whole subscription and inherits none.
-        let base = old.filter(|_| request.member_epoch > 0).cloned();
-        let mut profile = updated(base.unwrap_or_default(), id, client, request);
-        let is_restricted = cx.topics.is_restricted() && !profile.subscription.regex.is_empty();
-        profile.subscription.viewer = is_restricted.then(|| Viewer {
-            principal: client.principal.clone(),
-            host: client.host.clone(),
-        });
-        if old == Some(&profile) {
-            return Ok(false);
-        }
+        cx: &mut Context<'_>,
+        old_id: &str,
+        profile: Profile,
+        matches: Option<&Matches>,
+    ) -> Result<bool, HeartbeatError> {
+        let full = |message: &str| {
+            HeartbeatError(ResponseError::GroupMaxSizeReached, Some(message.to_owned()))
+        };
+        let old = self.members.get(old_id).map(|member| &member.profile);
         if old.is_none() && self.members.len() >= cx.config.max_size {
-            return Err(ResponseError::GroupMaxSizeReached);
+            return Err(full("the group has group.max_size members"));
         }
-        cx.admit(
-            self.bytes(),
-            profile
-                .bytes()
-                .saturating_sub(old.map_or(0, Profile::bytes)),
-        )?;
-        let changed = old.is_none_or(|old| old.subscription != profile.subscription);
-        let old_id = old.map_or(id, |old| &old.identity.member_id).to_owned();
-        let member = self.members.remove(&old_id).unwrap_or_default();
+        let wanted = &profile.subscription;
+        let changed = old.is_none_or(|old| old.subscription != *wanted);
+        let matches = matches.filter(|_| changed);
+        let growth = profile
+            .bytes()
+            .saturating_sub(old.map_or(0, Profile::bytes))
+            + matches.map_or(0, |matches| self.patterns.growth(&wanted.regex, matches));
+        let matched = matches.map_or(&[][..], |matches| &matches.topics);
+        // The partitions take their memory when they enter the targets.
+        let used = self.bytes();
+        if growth + self.subscription_growth(wanted, matched, cx.topics) > cx.room(used) {
+            return Err(full(MEMORY_FULL));
+        }
+        cx.admit(used, growth)?;
+        if let Some(matches) = matches {
+            self.patterns.add(&wanted.regex, matches);
+        }
+        let id = profile.identity.member_id.clone();
+        let member = self.members.remove(old_id).unwrap_or_default();
         self.members
-            .insert(id.to_owned(), Member { profile, ..member });
-        self.dirty.extend([old_id, id.to_owned()]);
+            .insert(id.clone(), Member { profile, ..member });
+        self.dirty.extend([old_id.to_owned(), id]);
         Ok(changed)
     }
 
@@ -285,7 +325,9 @@ impl ConsumerGroup {
             .config
             .consumer_heartbeat_interval_ms
             .min(cx.config.consumer_session_timeout_ms / 3);
-        if member.revoking.is_empty() && !member.is_reconciled(self.epoch) {
+        if (member.revoking.is_empty() && !member.is_reconciled(self.epoch))
+            || self.patterns.are_running()
+        {
             interval_ms = interval_ms.min(WAITING_INTERVAL_MS);
         }
         let assignment = (changed || is_full).then(|| {

@@ -5,20 +5,20 @@ mod describe;
 mod heartbeat;
 mod member;
 mod subscription;
+mod target;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::ResponseError;
-use uuid::Uuid;
 
 pub(crate) use heartbeat::HeartbeatError;
 pub(super) use heartbeat::validate;
 
-use super::context::{Catalog, Context, TopicPartition};
-use super::record::{ConsumerRecord, Record, Viewer};
+use super::context::{Context, ITEM_BYTES, TopicPartition};
+use super::record::{ConsumerRecord, Record};
 use crate::util::quote::quote;
-use assignor::{Assignor, Subscriber, TopicSizes};
 use member::Member;
+use subscription::Patterns;
 
 /// The first `OffsetCommit` version that carries a member epoch.
 const MEMBER_EPOCH_COMMIT_VERSION: i16 = 9;
@@ -31,15 +31,17 @@ pub(super) struct ConsumerGroup {
     members: BTreeMap<String, Member>,
     /// Partitions that some member is assigned or is still revoking.
     taken: BTreeSet<TopicPartition>,
+    /// Partitions that are `taken` but in no target.
+    untargeted: BTreeSet<TopicPartition>,
+    patterns: Patterns,
+    /// The smallest growth of the targets that the memory limits refused.
+    withheld_bytes: Option<usize>,
     /// The version of the topics against which the targets were last checked.
     topics_version: Option<u64>,
     /// Members that were changed or removed since the last record.
     dirty: BTreeSet<String>,
     pub(super) empty_since_ms: u64,
 }
-
-/// The topics of each distinct subscription.
-type Resolved<'a> = BTreeMap<(&'a [String], &'a str, Option<&'a Viewer>), TopicSizes>;
 
 impl ConsumerGroup {
     pub(super) fn new(id: &str) -> Self {
@@ -64,12 +66,15 @@ impl ConsumerGroup {
     }
 
     /// Rebuilds derived state after a replay and restarts every member's timeouts.
-    pub(super) fn resume(&mut self, cx: &Context<'_>) {
+    pub(super) fn resume(&mut self, cx: &mut Context<'_>) {
         for member in self.members.values_mut() {
             self.taken.extend(member.held());
             member.session_deadline_ms = cx.now_ms + cx.config.consumer_session_timeout_ms;
             member.revoke_deadline_ms = cx.now_ms + u64::from(member.profile.rebalance_timeout_ms);
         }
+        self.find_untargeted();
+        self.restore_patterns(cx.topics);
+        self.start_match_jobs(cx);
     }
 
     pub(super) fn to_record(&self) -> Record {
@@ -98,6 +103,7 @@ impl ConsumerGroup {
         if !self.dirty.is_empty() {
             cx.effects.records.push(self.record_of(self.dirty.iter()));
             self.dirty.clear();
+            self.untargeted.retain(|p| self.taken.contains(p));
         }
     }
 
@@ -116,94 +122,8 @@ impl ConsumerGroup {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.members.values().map(Member::bytes).sum()
-    }
-
-    fn resolve(&self, catalog: &dyn Catalog) -> Resolved<'_> {
-        let mut resolved = Resolved::new();
-        for wanted in self.members.values().map(|m| &m.profile.subscription) {
-            let entry = resolved.entry((&wanted.topics, &wanted.regex, wanted.viewer.as_ref()));
-            entry.or_insert_with(|| subscription::resolve(wanted, catalog));
-        }
-        resolved
-    }
-
-    pub(super) fn subscribed_topics(&self, catalog: &dyn Catalog) -> BTreeSet<Uuid> {
-        self.resolve(catalog)
-            .into_values()
-            .flat_map(TopicSizes::into_keys)
-            .collect()
-    }
-
-    /// The assignor that most members ask for.
-    fn assignor(&self) -> Assignor {
-        let votes = |assignor: Assignor| {
-            let names = self
-                .members
-                .values()
-                .map(|m| m.profile.subscription.assignor.as_deref());
-            names.filter(|name| *name == Some(assignor.name())).count()
-        };
-        if votes(Assignor::Range) > votes(Assignor::Uniform) {
-            Assignor::Range
-        } else {
-            Assignor::Uniform
-        }
-    }
-
-    /// Runs the assignor and returns the targets that differ from the current ones.
-    fn changed_targets(&self, catalog: &dyn Catalog) -> Vec<(String, BTreeSet<TopicPartition>)> {
-        let resolved = self.resolve(catalog);
-        let topics = resolved
-            .values()
-            .flatten()
-            .map(|(id, count)| (*id, *count))
-            .collect();
-        let mut members: Vec<_> = self.members.iter().collect();
-        // Static members keep their ranges when a restart changes their member ids.
-        members.sort_by_key(|(_, member)| member.instance_id());
-        let none = TopicSizes::new();
-        let subscribers = members.iter().map(|(_, member)| {
-            let wanted = &member.profile.subscription;
-            Subscriber {
-                topics: resolved
-                    .get(&(&*wanted.topics, &*wanted.regex, wanted.viewer.as_ref()))
-                    .unwrap_or(&none),
-                previous: &member.target,
-            }
-        });
-        let targets = self
-            .assignor()
-            .assign(&topics, &subscribers.collect::<Vec<_>>());
-        let changed = members
-            .into_iter()
-            .zip(targets)
-            .filter(|((_, m), target)| m.target != *target);
-        changed
-            .map(|((id, _), target)| (id.clone(), target))
-            .collect()
-    }
-
-    /// Recomputes the targets if members or topics changed, and raises the epoch if needed.
-    fn retarget(&mut self, cx: &Context<'_>, members_changed: bool) {
-        if self.topics_version.replace(cx.topics_version) == Some(cx.topics_version)
-            && !members_changed
-        {
-            return;
-        }
-        let changed = self.changed_targets(cx.topics);
-        if changed.is_empty() && !members_changed {
-            return;
-        }
-        for (id, target) in changed {
-            if let Some(member) = self.members.get_mut(&id) {
-                member.target = target;
-            }
-            self.dirty.insert(id);
-        }
-        self.epoch = self.epoch.checked_add(1).unwrap_or(1);
-        let (epoch, members) = (self.epoch, self.members.len());
-        tracing::info!(group = ?quote(&self.id), epoch, members, "computed group assignment");
+        let members: usize = self.members.values().map(Member::bytes).sum();
+        members + self.untargeted.len() * ITEM_BYTES + self.patterns.bytes()
     }
 
     fn static_member(&self, instance_id: &str) -> Option<&Member> {
@@ -244,8 +164,12 @@ impl ConsumerGroup {
 
     fn remove(&mut self, cx: &mut Context<'_>, ids: Vec<String>) {
         for id in ids {
-            for partition in self.members.remove(&id).iter().flat_map(Member::held) {
-                self.taken.remove(partition);
+            if let Some(member) = self.members.remove(&id) {
+                for partition in member.held() {
+                    self.taken.remove(partition);
+                }
+                // They stay counted, so that the other members can take them over.
+                self.untargeted.extend(member.target);
             }
             self.dirty.insert(id);
         }

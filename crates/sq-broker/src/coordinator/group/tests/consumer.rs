@@ -1,7 +1,5 @@
 use super::*;
 
-const ALL: [TopicPartition; 4] = [(T, 0), (T, 1), (T, 2), (T, 3)];
-
 /// `a` is in epoch 1 and has been told to revoke partitions 2 and 3 for `b`.
 fn revoking() -> World {
     let mut w = World::new();
@@ -74,24 +72,6 @@ fn a_static_member_returns_to_its_partitions() {
     let back = w.beat(&fixed(subscribe("b", &["t"]))).unwrap();
     assert_eq!((back.member_epoch, assigned(&back)), (1, Some(ALL.into())));
     assert_eq!(w.beat(&fixed(beat("a", 1))), Err(E::FencedInstanceId));
-}
-
-#[test]
-fn a_regex_matches_whole_names_and_follows_new_topics() {
-    let mut w = World::new();
-    w.beat(&subscribe("a", &[]).with_subscribed_topic_regex(Some(wire(r"t|v\d"))))
-        .unwrap();
-    let [v1, v12] = [(3, "v1"), (4, "v12")].map(|(id, name)| TopicInfo {
-        id: Uuid::from_u128(id),
-        name,
-        partitions: 1,
-    });
-    w.topics.extend([v1, v12]);
-    w.topics_version += 1;
-    assert_eq!(
-        assigned(&w.beat(&beat("a", 1)).unwrap()).unwrap(),
-        [&ALL[..], &[(v1.id, 0)]].concat()
-    );
 }
 
 #[test]

@@ -2,7 +2,9 @@
 
 mod classic;
 mod consumer;
+mod memory;
 mod offsets;
+mod patterns;
 mod properties;
 
 use std::collections::BTreeMap;
@@ -24,11 +26,15 @@ use rand::rngs::StdRng;
 use uuid::Uuid;
 
 use super::context::{TopicPartition, wire};
-use super::{Catalog, Client, Context, Effects, Groups, Record, Ticket, TopicInfo};
+use super::{
+    Catalog, Client, Context, Effects, Groups, MatchJob, Matches, Record, Ticket, TopicInfo,
+};
 use crate::config::GroupConfig;
+use crate::coordinator::pattern::Pattern;
 
 const T: Uuid = Uuid::from_u128(1);
 const U: Uuid = Uuid::from_u128(2);
+const ALL: [TopicPartition; 4] = [(T, 0), (T, 1), (T, 2), (T, 3)];
 
 impl Catalog for Vec<TopicInfo<'static>> {
     fn named(&self, name: &str) -> Option<TopicInfo<'_>> {
@@ -66,6 +72,7 @@ struct World {
     tickets: Ticket,
     joins: BTreeMap<Ticket, JoinGroupResponse>,
     syncs: BTreeMap<Ticket, SyncGroupResponse>,
+    match_jobs: Vec<MatchJob>,
 }
 
 impl World {
@@ -81,6 +88,7 @@ impl World {
             tickets: 0,
             joins: BTreeMap::new(),
             syncs: BTreeMap::new(),
+            match_jobs: Vec::new(),
         }
     }
 
@@ -104,7 +112,40 @@ impl World {
         for (ticket, response) in cx.effects.syncs {
             assert!(self.syncs.insert(ticket, response).is_none());
         }
+        self.match_jobs.extend(cx.effects.matches);
         output
+    }
+
+    /// Topic ids ascend, so they serve as the matcher's numbers.
+    fn matches(&self, pattern: &str, from: u64) -> Result<Matches, String> {
+        let mut pattern = Pattern::compile(pattern).map_err(|error| error.to_string())?;
+        let mut matches = Matches::none_from(from);
+        for topic in self.topics.iter().filter(|t| t.id.as_u64_pair().1 >= from) {
+            matches
+                .topics
+                .extend(pattern.is_match(topic.name).then_some(topic.id));
+            matches.next_number = topic.id.as_u64_pair().1 + 1;
+        }
+        Ok(matches)
+    }
+
+    fn finish_match_jobs(&mut self) {
+        while let Some(job) = self.match_jobs.pop() {
+            let matches = self.matches(&job.pattern, job.from);
+            let matches = matches.unwrap_or(Matches::none_from(u64::MAX));
+            self.run(|groups, cx| groups.finish_match_job(cx, &job, &matches));
+        }
+    }
+
+    fn create_topic(&mut self, name: &'static str, partitions: i32) -> Uuid {
+        let id = Uuid::from_u128(self.topics.last().unwrap().id.as_u128() + 1);
+        self.topics.push(TopicInfo {
+            id,
+            name,
+            partitions,
+        });
+        self.topics_version += 1;
+        id
     }
 
     fn pass(&mut self, ms: u64) {
@@ -119,6 +160,7 @@ impl World {
 
     fn reload(&mut self) {
         self.groups = Groups::default();
+        self.match_jobs.clear();
         for value in &self.log {
             self.groups.replay(Record::from_value(value).unwrap());
         }
@@ -212,7 +254,11 @@ impl World {
             version: 1,
             ..Client::default()
         };
-        self.run(|groups, cx| groups.consumer_heartbeat(cx, &client, request))
+        let pattern = request.subscribed_topic_regex.as_deref();
+        let pattern = pattern
+            .filter(|text| !text.is_empty())
+            .map(|text| self.matches(text, 0));
+        self.run(|groups, cx| groups.consumer_heartbeat(cx, &client, request, &pattern))
             .map_err(|error| error.0)
     }
 
@@ -300,7 +346,11 @@ fn subscribe(id: &str, topics: &[&str]) -> Beat {
         .with_subscribed_topic_names(Some(topics.iter().map(|name| wire(name).into()).collect()))
 }
 
-fn assigned(response: &ConsumerGroupHeartbeatResponse) -> Option<Vec<TopicPartition>> {
+pub(crate) fn matching(id: &str, pattern: &str) -> Beat {
+    subscribe(id, &[]).with_subscribed_topic_regex(Some(wire(pattern)))
+}
+
+pub(crate) fn assigned(response: &ConsumerGroupHeartbeatResponse) -> Option<Vec<TopicPartition>> {
     let topics = response.assignment.as_ref()?.topic_partitions.iter();
     Some(
         topics

@@ -1,0 +1,5 @@
+//! The regular expressions of KIP-848 subscriptions.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|text: &str| sq_broker::fuzz_subscription_pattern(text));

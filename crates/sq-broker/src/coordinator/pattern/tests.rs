@@ -1,0 +1,201 @@
+use async_trait::async_trait;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::coordinator::fuzz::fuzz_subscription_pattern;
+use crate::coordinator::group::TopicInfo;
+use crate::coordinator::state_log::LogPartition;
+use crate::testing::block_on;
+
+impl Matcher {
+    /// Blocks every job until the result is dropped.
+    pub(in crate::coordinator) fn stall(&self) -> impl Sized {
+        self.index.lock()
+    }
+}
+
+#[derive(Default)]
+struct Cluster {
+    topics: Mutex<Arc<Vec<TopicInfo<'static>>>>,
+    has_old_broker: bool,
+}
+
+impl Cluster {
+    fn create(&self, id: u128, name: String) {
+        let mut topics = self.topics.lock();
+        Arc::make_mut(&mut topics).push(TopicInfo {
+            id: Uuid::from_u128(id),
+            name: name.leak(),
+            partitions: 1,
+        });
+    }
+}
+
+#[async_trait]
+impl Host for Cluster {
+    fn catalog(&self) -> Option<Arc<dyn Catalog>> {
+        Some(self.topics.lock().clone())
+    }
+
+    fn require_feature(&self, _: &str) -> Result<(), String> {
+        if self.has_old_broker {
+            return Err("upgrade broker 2".to_owned());
+        }
+        Ok(())
+    }
+
+    fn log(&self) -> Option<Vec<Arc<dyn LogPartition>>> {
+        None
+    }
+
+    async fn create_log(&self, _: u32) -> anyhow::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn accepts_re2_syntax() {
+    for (pattern, selected, other) in [
+        (r"orders\.[\w-.]+", "orders.eu-1", "orders"),
+        (r"[\d-_]+", "1-_", "A"),
+        (r"\Qa.b\E+", "a.bb", "a-b"),
+        (r"a\Q.*\E|\Qb.", "b.", "ab"),
+        (r"\pL\p{Nd}\P{Lu}\p{^Ll}", "a1aA", "a1AA"),
+        (r"\p{Latin}+|\p{Greek}|\p{Yi}|\p{Cs}|\p{Zl}", "ab", "1"),
+        (r"[\p{Pd}\p{Pc}]\p{Any}\P{^Common}", "_a1", ".a1"),
+        (r"a{,2}|a{x}|{|a{01}|a{1, 2}|b}|]|b", "b", "a"),
+        (r"a{2}b{1,}c{0,1}?", "aabb", "abb"),
+        (r"[]a][^]a][a-][--.]", "ab-.", "aa-."),
+        (r"[a&&b][a~~b][[a]", "aba", "cba"),
+        (r"[a[b]]?", "b", "c"),
+        (r"[[:alpha:]][[:^digit:]][:alpha:]", "x-p", "x-x"),
+        (r"\141\x62\x{0063}\55\_\.\0?\<?\é?", "abc-_.", "abc"),
+        (r"(?i)a(?-i)b(?i:c|d)e", "AbDe", "AbDE"),
+        (r"(a(?i)b|c)d", "Cd", "CD"),
+        (r"(?i)[^k]\x{17f}[[:upper:]]\p{Lu}", "aSaa", "KSaa"),
+        (r"(?msU)(?)(?ii)^\Aa\b-\B-$\z", "a--", "a-"),
+        (r"(?P<1st>a)(?<second>b)", "ab", "a"),
+        (r"^*(|a)()b$+", "ab", "aab"),
+        (r"(^a.*)|(^b)", "a.x", "b.x"),
+        (r"a|ab", "ab", "abc"),
+        (r"[^\x00-\x{10FFFF}]|\x{d800}|\D\S\W", "aa-", "aaa"),
+    ] {
+        let mut compiled = Pattern::compile(pattern).unwrap_or_else(|e| panic!("{pattern}: {e}"));
+        assert!(compiled.is_match(selected), "{pattern}");
+        assert!(!compiled.is_match(other), "{pattern}");
+    }
+}
+
+#[test]
+fn rejects_what_re2_rejects() {
+    let patterns = r"( a)(b [a [] [b-a] [a-\d] [\b] [[:foo:]] * a|+ (?i)* a** a*+ a{2}{3} a{1001} a{2,1}
+        a{99999999999} \ \1 \8 \e \Z \C \E \u0061 \x6 \x{} \x{+1} \x{110000} \p \p{L \p{Foo} \p{greek}
+        \p{Alphabetic} \p{sc=Greek} (?x)a (?u)a (?-)a (?i-:a) (?=a) (?<=a) (?<!a) (?P<>a) (?P<a.b>a)
+        (?P<n>a)(?P<n>b) (?P=n)";
+    for pattern in patterns.split_whitespace() {
+        let error = Pattern::compile(pattern).err();
+        assert!(
+            matches!(error, Some(PatternError::Syntax { .. })),
+            "{pattern}"
+        );
+    }
+    let error = Pattern::compile("ab[c").err().unwrap();
+    assert_eq!(error.to_string(), "missing ] at byte 2");
+}
+
+#[test]
+fn size_and_depth_are_bounded() {
+    let mut captures = Pattern::compile(&"(a?)".repeat(5_000)).unwrap();
+    assert!(captures.is_match("aaa"));
+    assert!(captures.dfa.get_nfa().memory_usage() + captures.cache.memory_usage() < 2 << 20);
+    let nested = |depth| format!("{}a{}", "(b|".repeat(depth), ")+".repeat(depth));
+    let deepest = Pattern::compile(&nested(syntax::MAX_DEPTH / 2));
+    assert!(deepest.unwrap().is_match("ba"));
+    for (pattern, error) in [
+        ("((a{1000}){1000}){1000}".to_owned(), PatternError::TooLarge),
+        ("((){1000}){1000}".to_owned(), PatternError::TooLarge),
+        (
+            format!("({}){{1000}}", "ab|".repeat(100)),
+            PatternError::TooLarge,
+        ),
+        (".{1000}".repeat(100), PatternError::TooLarge),
+        (nested(syntax::MAX_DEPTH / 2 + 1), PatternError::TooDeep),
+        (format!("a{}", "*(?i)".repeat(1_000)), PatternError::TooDeep),
+    ] {
+        assert_eq!(Pattern::compile(&pattern).err(), Some(error));
+    }
+}
+
+#[test]
+fn random_patterns_agree_with_another_engine() {
+    let tokens: Vec<_> = "a b A - . * + ? | ( ) ( ) ^ $ (?i) (?:"
+        .split(' ')
+        .collect();
+    let mut rng = StdRng::seed_from_u64(1);
+    for _ in 0..sq_sim::test_scale(500, 100_000) {
+        let length = rng.random_range(1..8);
+        let tokens = (0..length).map(|_| tokens[rng.random_range(0..tokens.len())]);
+        fuzz_subscription_pattern(&tokens.collect::<String>());
+    }
+}
+
+#[test]
+fn a_slow_pattern_is_matched_in_several_jobs() {
+    block_on(async {
+        let (cluster, mut rng) = (Arc::new(Cluster::default()), StdRng::seed_from_u64(1));
+        let mut expected = Vec::new();
+        for id in 0..100 {
+            let name: String = (0..249)
+                .map(|_| ['a', 'b'][rng.random_range(0..2)])
+                .collect();
+            expected.extend((name.as_bytes()[228] == b'a').then_some(Uuid::from_u128(id)));
+            cluster.create(id, name);
+        }
+        // Nearly every character leads to a new DFA state, and the second branch makes those wide.
+        let pattern = ".*a.{20}|cdefghijklmnopqrstuvwxyzCDEFGHIJ";
+        let matcher = Matcher::new(cluster, &Decoding::inline());
+        let mut last = Arc::clone(&matcher).start(pattern.into()).await.unwrap();
+        assert!(!last.is_complete);
+        let mut found = last.topics;
+        while !last.is_complete {
+            let next = Arc::clone(&matcher).resume(pattern.into(), last.next_number);
+            last = next.await.unwrap();
+            found.append(&mut last.topics);
+        }
+        assert_eq!(found, expected);
+    });
+}
+
+#[test]
+fn a_pattern_meets_each_topic_once() {
+    block_on(async {
+        let cluster = Arc::new(Cluster::default());
+        let matcher = Matcher::new(cluster.clone(), &Decoding::default());
+        let mut from = 0;
+        for id in [5, 9, 1] {
+            cluster.create(id, format!("t{id}"));
+            let matches = Arc::clone(&matcher)
+                .resume("t.".into(), from)
+                .await
+                .unwrap();
+            assert_eq!(matches.topics, [Uuid::from_u128(id)]);
+            from = matches.next_number;
+            Arc::make_mut(&mut cluster.topics.lock()).retain(|topic| topic.name != "t9");
+        }
+    });
+}
+
+#[test]
+fn syntax_that_an_old_broker_lacks_waits_for_its_upgrade() {
+    block_on(async {
+        let cluster = Cluster {
+            has_old_broker: true,
+            ..Cluster::default()
+        };
+        let matcher = Matcher::new(Arc::new(cluster), &Decoding::inline());
+        Arc::clone(&matcher).start(r"[\w.-]+".into()).await.unwrap();
+        let refused = matcher.start(r"\Qt\E".into()).await.unwrap_err();
+        assert_eq!(refused.to_string(), "upgrade broker 2");
+    });
+}
