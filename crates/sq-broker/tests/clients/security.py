@@ -3,17 +3,21 @@
 
 import json
 import os
+import re
+import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from confluent_kafka import KafkaException, admin
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, admin
 
 from suite import lines
 from suite.clients import ENVIRONMENT, HERE, KINDS, PYTHON
 from suite.deployment import TIMEOUT, CheckFailed, wait_until
+from suite.group import SILENT
 from suite.jobs import argument_parser, run_jobs
 from suite.process import Client
 from suite.secured import ADMIN, ADMIN_LOGIN, LISTENERS, PEER_TLS, QUICK_START_COMMANDS, QUICK_START_CONFIG, Secured
@@ -95,6 +99,46 @@ def admin_apis(sq: Secured) -> None:
 
     expect(outcome(root.alter_user_scram_credentials([admin.UserScramCredentialDeletion("billing", sha256)])), None)
     sq.shell(f"sq topic list --command-config {sq.properties(sq.login('billing', 'secret'))}", error="login as")
+
+
+def sessions(mechanism: str, sq: Secured) -> None:
+    """librdkafka and `sq consume` renew their sessions without reconnecting, until the user is deleted."""
+    sq.start(sq.config() + "session_lifetime_ms = 3000", log="info,sq_broker::server=debug")
+    sq.shell(f"""
+        sq user add checkout --password-file admin.password {ADMIN}
+        sq topic create t {ADMIN}
+        sq acl add --allow-principal User:checkout --producer --consumer --topic t --group g {ADMIN}""")
+    errors: list[KafkaError] = []
+    settings: dict[str, Any] = sq.login(mechanism=mechanism) | {"sasl.username": "checkout"}
+    command = ["./sq", "consume", "t", "--follow", "--command-config", sq.properties(settings)]
+    output = sq.enter_context((sq.directory / "follower.out").open("wb"))
+    follower = sq.enter_context(subprocess.Popen(command, cwd=sq.directory, stdout=output, stderr=output))
+    sq.callback(follower.kill)
+    settings |= {"error_cb": errors.append, "logger": SILENT}
+    producer = Producer(settings | {"enable.idempotence": True})
+    consumer = Consumer(settings | {"group.id": "g", "auto.offset.reset": "earliest", "enable.auto.commit": False})
+    sq.callback(consumer.close)
+    consumer.subscribe(["t"])
+
+    def is_renewed_often() -> bool:
+        value = os.urandom(8).hex().encode()
+        producer.produce("t", value)
+        expect(producer.flush(TIMEOUT), 0)
+        record = consumer.poll(TIMEOUT)
+        expect(record and record.value(), value)
+        logins = Counter(re.findall(r"authenticated.*?(127\.0\.0\.1:\d+)", sq.log()))
+        # The connections that produce and fetch, and the follower's.
+        return sum(count > 3 for count in logins.values()) >= 3
+
+    wait_until(is_renewed_often, "each client has renewed its session three times")
+    expect((errors, follower.poll(), "expired" in sq.log()), ([], None, False))
+
+    def is_refused() -> bool:
+        consumer.poll(0.1)
+        return any(error.name() == "_AUTHENTICATION" for error in errors)
+
+    sq.shell(f"sq user delete checkout {ADMIN}")
+    wait_until(is_refused, "the consumer is disconnected and cannot log in")
 
 
 def cli(sq: Secured) -> None:
@@ -200,6 +244,7 @@ def main() -> int:
         "admin": admin_apis,
         "cli": cli,
         "certificates": certificates,
+        **{f"sessions {name}": partial(sessions, name) for name in MECHANISMS},
         **{f"client {name}": partial(round_trip, name) for name in COMMANDS},
     }
     return run_jobs({name: partial(run, test) for name, test in tests.items()}, options)

@@ -49,11 +49,13 @@ class Secured(contextlib.ExitStack):
     def config(self, node: int = 1, listeners: tuple[str, ...] = LISTENERS) -> str:
         return f"listeners = {[f'{name}://{self.address(name, node)}' for name in listeners]}{CONFIG}"
 
-    def start(self, config: str = "", node: int = 1, flags: str = "") -> subprocess.Popen[bytes]:
+    def start(self, config: str = "", node: int = 1, flags: str = "", log: str = "info") -> subprocess.Popen[bytes]:
         (self.directory / f"{node}.toml").write_text(config or self.config(node))
         command = f"./sq serve --config {node}.toml --data-dir data-{node} {flags}".split()
-        with (self.directory / f"{node}.log").open("wb") as log:
-            process = self.enter_context(subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log))
+        with (self.directory / f"{node}.log").open("wb") as out:
+            variables = os.environ | {"SQ_LOG": log}
+            process = subprocess.Popen(command, cwd=self.directory, env=variables, stdout=out, stderr=out)
+        self.enter_context(process)
         self.callback(process.kill)
         wait_until(lambda: "sq listens" in self.log(node) or process.poll() is not None, "sq is ready")
         if process.poll() is not None:
