@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Writes the data directory fixtures that `tests/it/upgrade.rs` opens.
 
-Each archive holds `data/` and `expected.json`. The latter lists what was sent and acknowledged; no record in it is
-read back from the broker.
+Each archive holds `expected.json`, and `data/` or a `broker-N/` for each member. The file lists what was sent and
+acknowledged; no record in it is read back from the broker.
 """
 
 import argparse
@@ -12,6 +12,7 @@ import subprocess
 import tarfile
 import tempfile
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +23,10 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 from suite import wire
 from suite.clients import CODECS, HERE
+from suite.cluster import Cluster
 from suite.deployment import CheckFailed, Deployment, wait_until
 from suite.lines import Record
+from suite.routing import follow_leader
 
 # No reserve file keeps the archive small; frequent recovery points put some in it.
 CONFIG = "reserve_bytes = 0\nrecovery_point_bytes = 4096\n"
@@ -39,12 +42,13 @@ class Connection(wire.Connection):
             raise CheckFailed(f"InitProducerId: error {error}")
         return int(producer_id)
 
+    @follow_leader(wire.WireError)
     def produce_batch(self, topic: str, partition: int, batch: bytes) -> int:
         body = struct.pack(">hhiih", -1, -1, 30_000, 1, len(topic)) + topic.encode()
         response = self._call(0, 7, body + struct.pack(">iii", 1, partition, len(batch)) + batch)
         error, offset = struct.unpack_from(">hq", response, 14 + len(topic))
         if error:
-            raise CheckFailed(f"Produce to {topic}-{partition}: error {error}")
+            raise wire.WireError(f"Produce to {topic}-{partition}: error {error}")
         return int(offset)
 
 
@@ -57,7 +61,7 @@ def encode(records: list[Record], codec: str, producer: tuple[int, int, int]) ->
 
 
 class Workload:
-    def __init__(self, sq: Deployment) -> None:
+    def __init__(self, sq: Deployment | Cluster) -> None:
         self.sq = sq
         self.now_ms = time.time_ns() // 1_000_000
         self.topics: dict[str, Any] = {}
@@ -128,9 +132,9 @@ class Workload:
             for n in range(batches):
                 self.append("idempotent", producer=(producer_id, 0, n * RECORDS_PER_BATCH))
 
-    def write_recycled(self) -> None:
+    def write_recycled(self, data_dir: Path) -> None:
         """Ends in a reused file that still holds deleted records after the log end."""
-        directory = self.sq.data_dir / "recycled" / "0"
+        directory = data_dir / "recycled" / "0"
         self.create("recycled", segment_bytes=24_576)
         self.fill("recycled", 60)
         self.trim("recycled", 170)
@@ -180,20 +184,19 @@ class Workload:
 
     def write_user_and_acl(self) -> None:
         for line in ("user add checkout", "acl add --allow-principal User:checkout --producer --topic rolled"):
-            command = [str(self.sq.sq), *line.split(), "--bootstrap", self.sq.bootstrap]
+            command = [str(self.sq.sq), *line.split(), f"--bootstrap=127.0.0.1:{self.sq.port}"]
             subprocess.run(command, input=b"fixture-password", check=True)
 
-    def write_journaled(self) -> None:
+    def write_journaled(self, *data_dirs: Path) -> None:
         """Spreads appends over enough partitions that the last ones are only in the journal."""
         self.create("journaled", partitions=8)
         for n in range(72):
             self.append("journaled", n % 8)
-        if not (self.sq.data_dir / "@journal-in-use").exists():
+        if not any((each / "@journal-in-use").exists() for each in data_dirs):
             raise CheckFailed("the journal was not used")
 
 
-def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> None:
-    # One member, because a copy of several would look for its peers at their old addresses.
+def write_one_broker(binary: Path, version: int, kind: str, directory: Path) -> dict[str, Any]:
     flags = ("--bootstrap-cluster",) if kind == "cluster" else ()
     config = CONFIG + (AUTHORIZATION if version >= 3 else "")
     with Deployment(binary, directory, config=config, flags=flags) as sq:
@@ -206,27 +209,57 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
             workload.write_altered_topic()
             workload.write_groups()
         if kind != "cluster":
-            workload.write_recycled()
+            workload.write_recycled(sq.data_dir)
         workload.fill("rolled", 7)
         workload.write_idempotent()
         if version >= 3:
             workload.write_user_and_acl()
-            workload.write_journaled()
+            workload.write_journaled(sq.data_dir)
         if kind == "clean":
             sq.stop()
-    expected = {"written_at_ms": time.time_ns() // 1_000_000, "topics": workload.topics, "groups": workload.groups}
+    return {"topics": workload.topics, "groups": workload.groups}
+
+
+def write_four_brokers(binary: Path, directory: Path) -> dict[str, Any]:
+    (directory / "secret").write_text("the secret of the fixture")
+    config = f'{CONFIG}{AUTHORIZATION}group.log_partitions = 2\ncluster.secret_file = "{directory}/secret"\n'
+    with closing(Cluster(binary, directory, config)) as cluster:
+        brokers = [cluster.add() for _ in range(4)]
+        cluster.wait_healthy()
+        workload = Workload(cluster)
+        workload.write_logs()
+        workload.write_altered_topic()
+        workload.write_groups()
+        workload.fill("rolled", 14)
+        workload.write_idempotent()
+        workload.write_user_and_acl()
+        segments = cluster.partitions("rolled")[0]["segments"]
+        if len({frozenset(each["replicas"]) for each in segments if each["state"] == "sealed"}) < 2:
+            raise CheckFailed(f"the sealed segments share one replica set: {segments}")
+        workload.write_journaled(*map(cluster.data_dir, brokers))
+        peers = list(map(cluster.peer_address, brokers))
+    return {"topics": workload.topics, "groups": workload.groups, "peers": peers}
+
+
+def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> None:
+    if kind == "four-brokers":
+        expected = write_four_brokers(binary, directory)
+    else:
+        expected = write_one_broker(binary, version, kind, directory)
+    expected["written_at_ms"] = time.time_ns() // 1_000_000
     (directory / "expected.json").write_text(json.dumps(expected, indent=1))
     # Mode "x": a committed fixture is never overwritten.
     with tarfile.open(HERE.parent / "fixtures" / f"v{version}-{kind}.tar.gz", "x:gz", format=tarfile.GNU_FORMAT) as tar:
-        for name in ("data", "expected.json"):
-            tar.add(directory / name, name)
+        for path in sorted(directory.iterdir()):
+            if path.is_dir() or path.name == "expected.json":
+                tar.add(path, path.name)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--sq", type=Path, required=True, help="binary that writes the fixtures")
     parser.add_argument("--version", type=int, required=True, help="directory version that the binary writes")
-    parser.add_argument("kinds", nargs="+", choices=("clean", "killed", "cluster"))
+    parser.add_argument("kinds", nargs="+", choices=("clean", "killed", "cluster", "four-brokers"))
     options = parser.parse_args()
     for kind in options.kinds:
         with tempfile.TemporaryDirectory() as directory:

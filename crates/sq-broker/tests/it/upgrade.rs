@@ -1,6 +1,9 @@
 //! Opens the data directories in `tests/fixtures`, which earlier versions wrote.
 
+mod cluster;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -8,14 +11,19 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::{Buf, Bytes};
+use futures_util::future::join_all;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::{
-    DescribeConfigsRequest, InitProducerIdRequest, ListGroupsRequest, OffsetFetchRequest,
+    DescribeConfigsRequest, InitProducerIdRequest, ListGroupsRequest, ListOffsetsRequest,
+    OffsetFetchRequest,
 };
+use kafka_protocol::protocol::Request;
 use serde::Deserialize;
 use sq_broker::protocol::ResponseError;
 use sq_sim::{Clock, Instant, SystemClock};
 
+use crate::commands;
 use crate::process::{Process, serve};
 use crate::support::{
     Batch, Client, FETCH, LIST_OFFSETS, METADATA, PRODUCE, TestBroker, batches, block_on, code,
@@ -28,6 +36,9 @@ struct Expected {
     written_at_ms: u64,
     topics: BTreeMap<String, Topic>,
     groups: BTreeMap<String, Group>,
+    /// The peer addresses of a cluster's brokers, in the order of their ids.
+    #[serde(default)]
+    peers: Vec<String>,
 }
 
 /// A group with one committed offset, for partition 0 of `rolled`.
@@ -101,17 +112,77 @@ fn verify(data_dir: &Path) {
     run(sq.args(["segment", "verify"]).arg(data_dir));
 }
 
+/// A connection to each broker.
+struct Clients {
+    all: Vec<Client>,
+    current: usize,
+}
+
+impl Clients {
+    /// Tries the brokers in turn while `error_code` says that another one leads, or that none does yet.
+    async fn call<R: Request>(
+        &mut self,
+        version: i16,
+        request: &R,
+        error_code: fn(&R::Response) -> i16,
+    ) -> R::Response {
+        use ResponseError::{
+            CoordinatorLoadInProgress, CoordinatorNotAvailable, NotCoordinator, NotLeaderOrFollower,
+        };
+        let elsewhere = [
+            NotLeaderOrFollower,
+            NotCoordinator,
+            CoordinatorNotAvailable,
+            CoordinatorLoadInProgress,
+        ];
+        loop {
+            let response = self.all[self.current].call(version, request).await;
+            if !elsewhere.map(code).contains(&error_code(&response)) {
+                return response;
+            }
+            self.current = (self.current + 1) % self.all.len();
+            SystemClock.sleep(Duration::from_millis(2)).await;
+        }
+    }
+
+    /// Returns the batch's offset.
+    async fn append(&mut self, topic: &str, index: i32, batch: Bytes) -> i64 {
+        let request = produce(topic, index, -1, batch);
+        let response = self
+            .call(PRODUCE, &request, |r| {
+                r.responses[0].partition_responses[0].error_code
+            })
+            .await;
+        let found = &response.responses[0].partition_responses[0];
+        assert_eq!(found.error_code, 0, "{topic}-{index}");
+        found.base_offset
+    }
+}
+
+fn unpack(fixture: &str, dir: &Path) -> Expected {
+    let archive = format!(
+        "{}/tests/fixtures/{fixture}.tar.gz",
+        env!("CARGO_MANIFEST_DIR")
+    );
+    run(Command::new("tar")
+        .args(["-xzf", &archive])
+        .current_dir(dir));
+    serde_json::from_slice(&run(Command::new("tar").args([
+        "-xzOf",
+        &archive,
+        "expected.json",
+    ])))
+    .unwrap()
+}
+
 async fn open(fixture: &str) -> (TestBroker, Expected) {
-    let root = env!("CARGO_MANIFEST_DIR");
-    let archive = format!("{root}/tests/fixtures/{fixture}.tar.gz");
-    let json = run(Command::new("tar").args(["-xzOf", &archive, "expected.json"]));
-    let expected: Expected = serde_json::from_slice(&json).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let expected = unpack(fixture, dir.path());
     let clock = Arc::new(FixtureClock(expected.written_at_ms));
     let broker = TestBroker::on(clock, |config| {
-        let parent = config.data_dir.parent().unwrap();
-        run(Command::new("tar")
-            .args(["-xzf", &archive])
-            .current_dir(parent));
+        run(Command::new("mv")
+            .arg(dir.path().join("data"))
+            .arg(&config.data_dir));
         verify(&config.data_dir);
     });
     (broker.await, expected)
@@ -139,9 +210,16 @@ async fn check_metadata(client: &mut Client, expected: &Expected) {
     }
 }
 
-async fn check_records(client: &mut Client, topic: &str, index: i32, expected: &Partition) {
+async fn check_records(clients: &mut Clients, topic: &str, index: i32, expected: &Partition) {
     let mut read = async |offset| {
-        let mut response = client.call(FETCH, &fetch(topic, index, offset)).await;
+        // A leader may have to fetch an old segment from another broker.
+        let wait_ms = if offset < expected.end { 60_000 } else { 0 };
+        let request = fetch(topic, index, offset)
+            .with_min_bytes(1)
+            .with_max_wait_ms(wait_ms);
+        let mut response = clients
+            .call(FETCH, &request, |r| r.responses[0].partitions[0].error_code)
+            .await;
         response.responses.remove(0).partitions.remove(0)
     };
     let found = read(expected.start).await;
@@ -167,100 +245,118 @@ async fn check_records(client: &mut Client, topic: &str, index: i32, expected: &
     }
 }
 
-async fn check_time_lookups(client: &mut Client, expected: &Expected) {
+async fn check_time_lookups(clients: &mut Clients, expected: &Expected) {
     for pair in expected.topics["rolled"].partitions[0].batches.windows(2) {
         let after = pair[0].bytes().slice(MAX_TIMESTAMP..).get_i64() + 1;
-        let found = client.list_offsets(LIST_OFFSETS, "rolled", after).await;
-        assert_eq!(found.offset, pair[1].offset);
+        let partition = ListOffsetsPartition::default().with_timestamp(after);
+        let topic = ListOffsetsTopic::default()
+            .with_name(name("rolled"))
+            .with_partitions(vec![partition]);
+        let request = ListOffsetsRequest::default()
+            .with_replica_id((-1).into())
+            .with_topics(vec![topic]);
+        let found = clients
+            .call(LIST_OFFSETS, &request, |r| {
+                r.topics[0].partitions[0].error_code
+            })
+            .await;
+        assert_eq!(found.topics[0].partitions[0].offset, pair[1].offset);
     }
 }
 
-/// A retry of each producer's last batch is deduplicated, and no producer id is issued again.
-async fn check_producers(client: &mut Client, expected: &Expected) {
+/// A retry of each producer's last batch is deduplicated, and no producer id is issued again. Returns a new one.
+async fn check_producers(clients: &mut Clients, expected: &Expected) -> i64 {
     let sent = expected.topics["idempotent"].partitions[0].batches.iter();
     let last: BTreeMap<_, _> = sent
         .map(|batch| (batch.bytes().slice(PRODUCER_ID..).get_i64(), batch))
         .collect();
     assert_eq!(last.len(), 2);
     for sent in last.values() {
-        assert_eq!(client.append("idempotent", sent.bytes()).await, sent.offset);
+        assert_eq!(
+            clients.append("idempotent", 0, sent.bytes()).await,
+            sent.offset
+        );
     }
     let request = InitProducerIdRequest::default().with_transactional_id(None);
-    let response = client.call(1, &request).await;
+    let response = clients.call(1, &request, |r| r.error_code).await;
     assert_eq!(response.error_code, 0);
     assert!(!last.contains_key(&response.producer_id.0));
+    response.producer_id.0
 }
 
-async fn check_groups(client: &mut Client, expected: &Expected) {
-    let listed = loop {
-        let response = client.call(5, &ListGroupsRequest::default()).await;
-        if response.error_code != code(ResponseError::CoordinatorLoadInProgress) {
-            break response.groups;
-        }
+async fn check_groups(clients: &mut Clients, expected: &Expected) {
+    // Each broker lists the groups that it has loaded.
+    let mut listed = BTreeMap::new();
+    while listed.len() < expected.groups.len() {
         SystemClock.sleep(Duration::from_millis(10)).await;
-    };
-    assert_eq!(listed.len(), expected.groups.len());
-    for found in listed {
+        for client in &mut clients.all {
+            let groups = client.call(5, &ListGroupsRequest::default()).await.groups;
+            listed.extend(
+                groups
+                    .into_iter()
+                    .map(|group| (group.group_id.clone(), group)),
+            );
+        }
+    }
+    for found in listed.into_values() {
         let group = &expected.groups[found.group_id.as_str()];
         assert_eq!(found.group_type.to_lowercase(), group.protocol);
         assert_eq!(found.group_state.as_str(), group.state);
         let request = OffsetFetchRequest::default()
             .with_group_id(found.group_id)
             .with_topics(None);
-        let response = client.call(7, &request).await;
+        let response = clients.call(7, &request, |r| r.error_code).await;
         let commit = &response.topics[0].partitions[0];
         assert_eq!(commit.committed_offset, group.offset);
         assert_eq!(commit.metadata.as_deref(), Some(group.metadata.as_str()));
     }
 }
 
-/// Appends enough to roll the segment.
-async fn extend(client: &mut Client, topic: &str, index: i32, expected: &mut Partition) {
-    for _ in 0..3 {
-        let request = produce(topic, index, -1, Batch::of(1).sized(3_000).bytes());
-        let response = client.call(PRODUCE, &request).await;
-        let found = &response.responses[0].partition_responses[0];
-        assert_eq!((found.error_code, found.base_offset), (0, expected.end));
+/// Appends enough to roll the segment. The batches are idempotent, because a leader may move.
+async fn extend(
+    clients: &mut Clients,
+    topic: &str,
+    index: i32,
+    producer: i64,
+    expected: &mut Partition,
+) {
+    for sequence in 0..3 {
+        let batch = Batch::of(1).sized(3_000).by(producer, 0, sequence).bytes();
+        assert_eq!(clients.append(topic, index, batch).await, expected.end);
         expected.end += 1;
     }
 }
 
-/// Partitions open in the background, which can outlast a request on a busy disk.
-async fn wait_until_open(client: &mut Client, expected: &Expected) {
-    for (name, topic) in &expected.topics {
-        for (index, partition) in (0..).zip(&topic.partitions) {
-            let request = fetch(name, index, partition.start);
-            while client.call(FETCH, &request).await.responses[0].partitions[0].error_code
-                == code(ResponseError::NotLeaderOrFollower)
-            {
-                SystemClock.sleep(Duration::from_millis(10)).await;
-            }
+async fn check_and_extend(brokers: &[SocketAddr], expected: &mut Expected) {
+    let all = join_all(brokers.iter().copied().map(Client::connect)).await;
+    let clients = &mut Clients { all, current: 0 };
+    check_groups(clients, expected).await;
+    check_time_lookups(clients, expected).await;
+    let producer = check_producers(clients, expected).await;
+    for (name, topic) in &mut expected.topics {
+        for (index, partition) in (0..).zip(&mut topic.partitions) {
+            check_records(clients, name, index, partition).await;
+            extend(clients, name, index, producer, partition).await;
         }
+    }
+    for client in &mut clients.all {
+        check_metadata(client, expected).await;
     }
 }
 
-async fn check_and_extend(broker: &TestBroker, expected: &mut Expected) {
-    let mut client = broker.client().await;
-    wait_until_open(&mut client, expected).await;
-    check_metadata(&mut client, expected).await;
-    check_groups(&mut client, expected).await;
-    check_time_lookups(&mut client, expected).await;
-    check_producers(&mut client, expected).await;
-    for (name, topic) in &mut expected.topics {
-        for (index, partition) in (0..).zip(&mut topic.partitions) {
-            check_records(&mut client, name, index, partition).await;
-            extend(&mut client, name, index, partition).await;
-        }
+fn check_user_and_acl(broker: SocketAddr) {
+    for line in ["user list", "acl list"] {
+        assert!(commands::sq(broker, line, "").unwrap().contains("checkout"));
     }
 }
 
 fn check_fixture(fixture: &str) -> Arc<tempfile::TempDir> {
     block_on(async {
         let (broker, mut expected) = open(fixture).await;
-        check_and_extend(&broker, &mut expected).await;
+        check_and_extend(&[broker.address], &mut expected).await;
         // The second start reads what the upgrade wrote.
         let broker = broker.restart().await;
-        check_and_extend(&broker, &mut expected).await;
+        check_and_extend(&[broker.address], &mut expected).await;
         let dir = broker.stop().await;
         verify(&dir.path().join("data"));
         dir
@@ -295,9 +391,5 @@ fn opens_version_3_after_a_kill() {
         .env("SQ_SECURITY_AUTHORIZATION", "true")
         .env("SQ_SECURITY_SUPER_USERS", "User:ANONYMOUS");
     let process = Process::run(&mut command);
-    for listing in ["user", "acl"] {
-        let mut sq = Command::new(env!("CARGO_BIN_EXE_sq"));
-        let output = run(sq.args([listing, "list", "--bootstrap", &process.address.to_string()]));
-        assert!(String::from_utf8(output).unwrap().contains("checkout"));
-    }
+    check_user_and_acl(process.address);
 }

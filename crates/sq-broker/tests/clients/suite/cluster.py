@@ -33,6 +33,13 @@ class Cluster:
     def bootstrap(self) -> str:
         return ",".join(map(self.address, self.live))
 
+    @property
+    def port(self) -> int:
+        return self.ports[self.live[0]]
+
+    def peer_address(self, broker: int) -> str:
+        return f"127.0.0.1:{self.ports[broker] + PORT_BLOCK // 2}"
+
     def address(self, broker: int) -> str:
         return f"127.0.0.1:{self.ports[broker]}"
 
@@ -51,7 +58,7 @@ class Cluster:
         outputs = {broker: self.data_dir(broker).with_suffix(".out") for broker in brokers}
         for broker, path in outputs.items():
             command = [str(self.sq), "serve", f"--listen={self.address(broker)}", *flags]
-            command += [f"--peer-listen=127.0.0.1:{self.ports[broker] + PORT_BLOCK // 2}"]
+            command += [f"--peer-listen={self.peer_address(broker)}"]
             command += [f"--data-dir={self.data_dir(broker)}", f"--config={self.directory / 'sq.toml'}"]
             with path.open("wb") as output, path.with_suffix(".log").open("ab") as log:
                 self.processes[broker] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=log)
@@ -91,9 +98,9 @@ class Cluster:
         self._paused.remove(broker)
         self.processes[broker].send_signal(signal.SIGCONT)
 
-    def run(self, *words: object) -> str:
-        """Runs an `sq` command against the live broker with the highest id."""
-        command = [str(self.sq), *map(str, words), f"--bootstrap={self.address(max(self.live))}"]
+    def run(self, *words: object, broker: int | None = None) -> str:
+        """Runs an `sq` command against a broker, by default the live one with the highest id."""
+        command = [str(self.sq), *map(str, words), f"--bootstrap={self.address(broker or max(self.live))}"]
         result = subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT, check=False)
         if result.returncode:
             raise CheckFailed(f"{' '.join(command)}: {result.stderr}")

@@ -1,0 +1,95 @@
+//! Opens the fixture of a four-broker cluster that release d767419 wrote.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use sq_broker::broker::{Broker, Surroundings};
+use sq_broker::config::Settings;
+use sq_broker::in_place::InPlace;
+use sq_broker::partition::Appends;
+use sq_broker::server::Server;
+use sq_sim::{Listener, Network, OsFileSystem, Stream, TcpNetwork};
+use sq_storage::log::{AppendThreads, Executor};
+use tokio::sync::watch;
+
+use super::{Expected, FixtureClock, check_and_extend, check_user_and_acl, unpack, verify};
+use crate::support::block_on;
+
+/// Maps the peer addresses that the fixture has stored to free ports.
+#[derive(Debug, Default)]
+struct Remapped(Mutex<BTreeMap<String, SocketAddr>>);
+
+#[async_trait]
+impl Network for Remapped {
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
+        let listener = TcpNetwork.listen("127.0.0.1:0").await?;
+        self.0.lock().insert(address.into(), listener.local_addr()?);
+        Ok(listener)
+    }
+
+    async fn connect(&self, address: &str) -> io::Result<Box<dyn Stream>> {
+        let bound = self.0.lock().get(address).copied();
+        let bound = bound.ok_or(io::ErrorKind::ConnectionRefused)?;
+        TcpNetwork.connect(&bound.to_string()).await
+    }
+}
+
+/// Starts every broker, checks and extends the data, and stops them.
+async fn run_cluster(dir: &Path, expected: &mut Expected, seed: u64) {
+    let network = Arc::new(Remapped::default());
+    let (stop, stopped) = watch::channel(false);
+    let start = async |(id, peer): (u64, &String)| {
+        let mut settings = Settings::default();
+        settings.config.data_dir = dir.join(format!("broker-{id}"));
+        settings.config.reserve_bytes = 0;
+        settings.cluster.peer_listen = Some(peer.parse().unwrap());
+        settings.cluster.peer_advertise = Some(peer.parse().unwrap());
+        settings.security.authorization = true;
+        settings.security.super_users = vec!["User:ANONYMOUS".into()];
+        let env = Surroundings {
+            fs: Arc::new(OsFileSystem::blocking_pool()),
+            appends: Appends {
+                fs: Arc::new(OsFileSystem::inline()),
+                executor: Executor::Threads(AppendThreads::start(2).unwrap()),
+            },
+            in_place: InPlace::never(),
+            clock: Arc::new(FixtureClock(expected.written_at_ms)),
+            rng: StdRng::seed_from_u64(10 * seed + id),
+        };
+        let server = Server::bind("127.0.0.1:0").await.unwrap();
+        let address = server.address();
+        let advertised = address.to_string().parse().unwrap();
+        let broker = Broker::start_on(settings, advertised, env.with_journal(), network.clone());
+        let broker = Box::pin(broker).await.unwrap();
+        (address, tokio::spawn(server.run(broker, stopped.clone())))
+    };
+    let started = join_all((1..).zip(&expected.peers).map(start)).await;
+    let (addresses, tasks): (Vec<_>, Vec<_>) = started.into_iter().unzip();
+    check_and_extend(&addresses, expected).await;
+    check_user_and_acl(addresses[3]);
+    stop.send_replace(true);
+    for not_durable in join_all(tasks).await {
+        assert_eq!(not_durable.unwrap(), 0);
+    }
+}
+
+#[test]
+fn opens_four_brokers_of_version_3_after_a_kill() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut expected = unpack("v3-four-brokers", dir.path());
+    // The second start reads what the upgrade wrote.
+    for seed in 0..2 {
+        block_on(Box::pin(run_cluster(dir.path(), &mut expected, seed)));
+        for id in 1..=4 {
+            verify(&dir.path().join(format!("broker-{id}")));
+        }
+    }
+}
