@@ -31,18 +31,21 @@ SETTINGS = {
 
 
 class Traffic:
-    """An idempotent producer and a tailing consumer on a background thread."""
+    """An idempotent producer and a tailing consumer on a background thread. With `subscribe`, it joins its group."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, subscribe: bool = False) -> None:
         cluster.run("topic", "create", TOPIC, f"--partitions={len(PARTITIONS)}", "--config=segment.bytes=32768")
         self._cluster = cluster
         settings = SETTINGS | {"bootstrap.servers": cluster.bootstrap}
         self._producer = Producer(settings | {"enable.idempotence": True})
         settings |= {"group.id": TOPIC, "enable.auto.commit": False, "auto.offset.reset": "error"}
         self._consumer = Consumer(settings)
-        self._consumer.assign([TopicPartition(TOPIC, partition, 0) for partition in PARTITIONS])
         self._sent, self._committed, self._longest_pause = 0, 0, 0.0
         self._acked, self._read = dict.fromkeys(PARTITIONS, 0), dict.fromkeys(PARTITIONS, 0)
+        if subscribe:
+            self._consumer.subscribe([TOPIC], on_assign=self._assign)
+        else:
+            self._assign()
         self._acked_at = time.monotonic()
         self._errors: list[str] = []
         self._producing = self._running = True
@@ -55,6 +58,9 @@ class Traffic:
         self._producer.purge()
         self._consumer.close()
         del self._producer
+
+    def _assign(self, *_: object) -> None:
+        self._consumer.assign([TopicPartition(TOPIC, partition, offset) for partition, offset in self._read.items()])
 
     def _run(self) -> None:
         while self._running:
