@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use sq_meta::{BrokerId, MemberState, ReplicaSet};
 use sq_roll::Node;
+use sq_roll::internal::expiry_clock;
 use sq_sim::Clock;
 use sq_storage::SegmentIds;
 use tokio::sync::{Semaphore, watch};
@@ -16,7 +17,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::membership::Cluster;
 use crate::model::entry::Entry;
 use crate::model::health::{Condition, Health};
-use crate::model::messages::{Call, Query, Read, ReplicaError, Response};
+use crate::model::messages::{Call, Query, Read, ReplicaError, Report, Response};
 use crate::model::segment::{Location, SegmentKey};
 use crate::peer::Lane;
 use crate::replica::{Replicas, Reply};
@@ -102,6 +103,9 @@ impl Context {
             health.in_session = true;
         }
         for broker in state.brokers() {
+            if state.is_removed(broker.id) {
+                expiry_clock(&self.node).set_peer(broker.id.0, None);
+            }
             let peer = peers.entry(broker.id).or_default();
             if peer.incarnation != broker.incarnation {
                 *peer = Peer {
@@ -130,6 +134,16 @@ impl Context {
         }
     }
 
+    pub(crate) fn own_report(&self) -> Report {
+        Report {
+            now_ms: expiry_clock(&self.node).own_ms(),
+        }
+    }
+
+    fn record_report(&self, broker: BrokerId, report: Report) {
+        expiry_clock(&self.node).set_peer(broker.0, Some(report.now_ms));
+    }
+
     /// Keeps new segments off a broker that failed a write.
     pub(crate) fn report_failure(&self, broker: BrokerId, error: &ReplicaError) {
         if matches!(error, ReplicaError::Fenced(_) | ReplicaError::Closed(())) {
@@ -156,7 +170,7 @@ impl Context {
 
     /// Sends one call to every replica, encoding it once.
     pub(crate) fn broadcast(
-        &self,
+        self: &Arc<Self>,
         replicas: &ReplicaSet,
         key: SegmentKey,
         call: &Call,
@@ -169,7 +183,7 @@ impl Context {
     }
 
     fn send(
-        &self,
+        self: &Arc<Self>,
         to: BrokerId,
         key: SegmentKey,
         call: &Call,
@@ -187,9 +201,13 @@ impl Context {
         } else {
             let request = encoded.get_or_insert_with(|| call.clone().encode_for(key));
             let reply = self.cluster.call(to, lane, vec![request.clone()]);
+            let context = Arc::clone(self);
             Box::pin(async move {
                 let bytes = reply.await.map_err(ReplicaError::unavailable)?;
                 let mut response = Response::decode(bytes).map_err(ReplicaError::unavailable)?;
+                if let Some(report) = response.report.filter(|_| to != context.cluster.id()) {
+                    context.record_report(to, report);
+                }
                 response.error.take().map_or(Ok(response), Err)
             })
         };
@@ -217,7 +235,7 @@ impl Context {
         })
     }
 
-    pub(crate) fn call(&self, to: BrokerId, key: SegmentKey, call: &Call) -> Reply {
+    pub(crate) fn call(self: &Arc<Self>, to: BrokerId, key: SegmentKey, call: &Call) -> Reply {
         self.send(to, key, call, &mut None)
     }
 
@@ -276,7 +294,7 @@ impl Context {
 
     /// Runs a query on the nearest intact replica. Reports damage only if all replicas do.
     pub(crate) async fn query(
-        &self,
+        self: &Arc<Self>,
         location: &Location,
         from: u64,
         query: Query,
@@ -303,7 +321,7 @@ impl Context {
 
     /// Reads at least one entry, starting with the one that holds `from`.
     pub(crate) async fn read(
-        &self,
+        self: &Arc<Self>,
         location: &Location,
         from: u64,
         max_bytes: u64,

@@ -86,6 +86,7 @@ mod action;
 mod compat;
 mod embedded;
 mod event;
+mod expiry_clock;
 mod fence;
 mod id;
 mod limits;
@@ -95,6 +96,13 @@ mod rolling;
 mod schedule;
 mod slack;
 mod source;
+
+/// Items that the other sq crates share. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::expiry_clock::ExpiryClock;
+    pub use crate::node::expiry_clock;
+}
 
 pub use action::{Action, Refusal, Switch, Trigger};
 pub use compat::Patience;

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use sq_sim::{Clock, Instant};
 use tokio::sync::{Notify, broadcast};
 
+use crate::expiry_clock::ExpiryClock;
 use crate::{Latencies, Limits, Preparations, RollRecord, Slack};
 
 /// Roll records buffered for a slow subscriber, which misses older ones.
@@ -25,6 +26,7 @@ pub struct Node {
 struct Shared {
     clock: Arc<dyn Clock>,
     zero: Instant,
+    expiry_clock: ExpiryClock,
     next_key: AtomicU64,
     state: Mutex<State>,
     /// Notified when a log starts waiting for a permit.
@@ -39,6 +41,11 @@ struct State {
     waiting: BTreeMap<u64, Arc<Notify>>,
 }
 
+/// The clock by which the data of all logs on the node expires.
+pub fn expiry_clock(node: &Node) -> &ExpiryClock {
+    &node.shared.expiry_clock
+}
+
 impl Node {
     /// Creates a node that prepares up to `preparations` files at once (at least one).
     pub fn new(clock: Arc<dyn Clock>, preparations: usize) -> Self {
@@ -50,6 +57,7 @@ impl Node {
         };
         Self {
             shared: Arc::new(Shared {
+                expiry_clock: ExpiryClock::new(Arc::clone(&clock)),
                 clock,
                 zero,
                 next_key: AtomicU64::new(0),

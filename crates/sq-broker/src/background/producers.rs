@@ -30,10 +30,12 @@ pub(super) async fn run<F: FileSystem>(
     let (throttle, mut evicted, mut last) = (LogThrottle::default(), 0, None);
     loop {
         clock.sleep(CHECK_INTERVAL).await;
-        let Some(current) = topics.upgrade().map(|topics| topics.current()) else {
+        let Some((current, now_ms)) = topics
+            .upgrade()
+            .map(|topics| (topics.current(), topics.expiry_clock().earliest_ms()))
+        else {
             return;
         };
-        let now_ms = clock.wall_ms();
         let expire = |partition: &Partition<F>| {
             partition.with_producers(|table| {
                 table.expire(now_ms);
@@ -97,6 +99,25 @@ mod tests {
             last = partition.enqueue(NewBatch::new(bytes, &header)).await.ok();
         }
         last.unwrap().outcome().await.unwrap().base_offset
+    }
+
+    #[test]
+    fn producers_outlive_clock_jumps() {
+        block_on(async {
+            let (fs, clock) = (disk(1).await, VirtualClock::new());
+            let broker = testing::broker(&fs, &clock, |_| {}).await;
+            let topic = broker.topics.create(new_topic("t")).await.unwrap();
+            let (partition, now_ms) = (topic.partition(0).unwrap(), clock.wall_ms());
+            clock.set_wall_ms(now_ms / 2);
+            assert_eq!(send(partition, 0..2).await, 1);
+            for wall_ms in [now_ms, now_ms * 2] {
+                clock.set_wall_ms(wall_ms);
+                pass(&clock, Duration::from_secs(3)).await;
+                assert_eq!(send(partition, 0..1).await, 0);
+            }
+            clock.advance(Duration::from_hours(48));
+            assert_eq!(send(partition, 0..1).await, 2);
+        });
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_roll::internal::{ExpiryClock, expiry_clock};
 use sq_roll::{Limits, Node, RollSettings, SlackSettings};
 use sq_sim::{Clock, FileSystem};
 use sq_storage::WalConfig;
@@ -40,6 +41,12 @@ pub struct PartitionEnv<F: FileSystem> {
     pub full: LogThrottle,
     /// The runtime for everything except appends.
     pub runtime: Handle,
+}
+
+impl<F: FileSystem> PartitionEnv<F> {
+    pub(crate) fn expiry_clock(&self) -> &ExpiryClock {
+        expiry_clock(&self.node)
+    }
 }
 
 /// The append I/O path.

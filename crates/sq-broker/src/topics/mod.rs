@@ -327,6 +327,10 @@ impl<F: FileSystem> Topics<F> {
         Ok(())
     }
 
+    pub(crate) fn expiry_clock(&self) -> &sq_roll::internal::ExpiryClock {
+        self.env.expiry_clock()
+    }
+
     /// Total and available bytes of the data directory's volume, if known.
     pub(crate) async fn disk_space(&self) -> Option<(u64, u64)> {
         self.env.fs.disk_space(self.data_dir.path()).await.ok()?

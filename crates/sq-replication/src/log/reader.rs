@@ -2,9 +2,9 @@
 
 use super::ReplicatedLog;
 use super::api::{LogError, Role, Status};
-use super::shared::View;
+use super::shared::{CachedSummary, View};
 use crate::model::entry::Entry;
-use crate::model::messages::{Query, Summary};
+use crate::model::messages::Query;
 use crate::model::segment::Location;
 
 impl ReplicatedLog {
@@ -54,7 +54,12 @@ impl ReplicatedLog {
         for location in locations {
             let base = location.offsets.start;
             if location.offsets.end < status.high_watermark
-                && self.summary(&location, base).await?.max_timestamp_ms < timestamp_ms
+                && self
+                    .summary(&location, base)
+                    .await?
+                    .summary
+                    .max_timestamp_ms
+                    < timestamp_ms
             {
                 continue;
             }
@@ -82,7 +87,12 @@ impl ReplicatedLog {
         let mut largest = i64::MIN;
         for location in locations {
             let from = from.max(status.log_start).max(location.offsets.start);
-            largest = largest.max(self.summary(&location, from).await?.max_timestamp_ms);
+            largest = largest.max(
+                self.summary(&location, from)
+                    .await?
+                    .summary
+                    .max_timestamp_ms,
+            );
         }
         self.find_by_timestamp(from, largest).await
     }
@@ -122,10 +132,10 @@ impl ReplicatedLog {
         &self,
         location: &Location,
         from: u64,
-    ) -> Result<Summary, LogError> {
+    ) -> Result<CachedSummary, LogError> {
         let cached = self.shared.summaries.lock().get(&from).copied();
-        if let Some((_, summary)) = cached.filter(|(end, _)| *end == location.offsets.end) {
-            return Ok(summary);
+        if let Some(cached) = cached.filter(|cached| cached.end == location.offsets.end) {
+            return Ok(cached);
         }
         let summary = self
             .shared
@@ -138,11 +148,16 @@ impl ReplicatedLog {
         let mut summaries = self.shared.summaries.lock();
         while let Some(deleted) = summaries
             .first_entry()
-            .filter(|first| first.get().0 <= start)
+            .filter(|first| first.get().end <= start)
         {
             deleted.remove();
         }
-        summaries.insert(from, (location.offsets.end, summary));
-        Ok(summary)
+        let cached = CachedSummary {
+            end: location.offsets.end,
+            summary,
+            taken_at: self.shared.context.node.now(),
+        };
+        summaries.insert(from, cached);
+        Ok(cached)
     }
 }

@@ -3,17 +3,19 @@
 use std::time::Duration;
 
 use sq_meta::Operation;
+use sq_roll::internal::expiry_clock;
 use sq_storage::Retention;
+use sq_storage::wal::manifest::SegmentTimes;
+use sq_storage::wal::retention::{Candidate, Moments};
 use tokio::sync::oneshot;
 
 use super::ReplicatedLog;
 use super::api::LogError;
-use super::shared::Command;
+use super::shared::{CachedSummary, Command};
 use crate::model::health::Condition;
-use crate::model::messages::{ReplicaError, Summary};
+use crate::model::messages::ReplicaError;
+use crate::model::segment::Location;
 
-/// A timestamp this far past its append is taken to be in the wrong unit.
-const CENTURY_MS: u64 = 100 * 365 * 24 * 60 * 60 * 1000;
 const CHECKPOINT_TRIES: u32 = 10;
 const CHECKPOINT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -64,32 +66,30 @@ impl ReplicatedLog {
         }
     }
 
-    /// Deletes whole segments that exceed the size or age limit.
+    /// Deletes whole segments that exceed the size or age limit, by the rules of a standalone log.
     ///
     /// # Errors
     /// [`LogError`]; nothing is deleted while a segment's size and age are unknown.
     pub async fn retain(&self, retention: Retention) -> Result<(), LogError> {
         let (status, locations) = self.locate(0, usize::MAX)?;
+        let sealed_end = self.shared.chain().map_or(0, |chain| chain.active.base);
         let mut segments = Vec::new();
         for location in locations
             .iter()
             .filter(|_| retention.max_age.is_some() || retention.max_bytes.is_some())
         {
-            let health = self.shared.context.health();
-            if location
-                .replicas
-                .iter()
-                .all(|broker| health.of(broker) == Condition::Lost)
-            {
-                continue;
-            }
-            match self.summary(location, location.offsets.start).await {
-                // A segment without an intact replica goes with the next one.
-                Err(LogError::Replica(ReplicaError::Damaged(_))) => {}
-                summary => segments.push((location.offsets.end, summary?)),
-            }
+            let cached = self.summary_if_readable(location).await?;
+            segments.push(Candidate {
+                end_offset: location.offsets.end,
+                bytes: cached.map_or(0, |cached| cached.summary.bytes),
+                age: cached.map(|cached| self.age(cached)),
+                is_active: location.offsets.end > sealed_end,
+                is_empty: false,
+            });
         }
-        let expired = expired_before(&segments, retention, self.shared.context.clock.wall_ms());
+        let expired = retention
+            .expiry(&segments)
+            .map_or(0, |expiry| expiry.purge_to);
         let start = self.delete_before(expired).await?;
         let Some(chain) = self.shared.chain() else {
             return Ok(());
@@ -117,63 +117,48 @@ impl ReplicatedLog {
         }
         Ok(())
     }
-}
 
-/// The end of the last segment to delete, or 0. `segments` are end offsets and summaries, in order.
-fn expired_before(segments: &[(u64, Summary)], retention: Retention, now_ms: u64) -> u64 {
-    let mut remaining: u64 = segments.iter().map(|(_, summary)| summary.bytes).sum();
-    let expired = segments.iter().take_while(|(_, summary)| {
-        remaining -= summary.bytes;
-        let plausible = u64::try_from(summary.max_timestamp_ms)
-            .ok()
-            .filter(|ms| ms.saturating_sub(summary.last_append_ms) <= CENTURY_MS);
-        let age = Duration::from_millis(
-            now_ms.saturating_sub(plausible.unwrap_or(summary.last_append_ms)),
-        );
-        retention.max_age.is_some_and(|limit| age > limit)
-            || retention
-                .max_bytes
-                .is_some_and(|limit| remaining >= limit.max(1))
-    });
-    expired.last().map_or(0, |(end, _)| *end)
-}
+    /// `None` for a segment without an intact replica, which then expires with a later one.
+    async fn summary_if_readable(
+        &self,
+        location: &Location,
+    ) -> Result<Option<CachedSummary>, LogError> {
+        let health = self.shared.context.health();
+        if location
+            .replicas
+            .iter()
+            .all(|broker| health.of(broker) == Condition::Lost)
+        {
+            return Ok(None);
+        }
+        match self.summary(location, location.offsets.start).await {
+            Err(LogError::Replica(ReplicaError::Damaged(_))) => Ok(None),
+            cached => cached.map(Some),
+        }
+    }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn expired(timestamps: [i64; 3], max_bytes: Option<u64>, age_ms: Option<u64>) -> u64 {
-        let summary = |max_timestamp_ms| Summary {
-            bytes: 100,
-            max_timestamp_ms,
-            last_append_ms: 500,
+    /// The age of a segment's newest record. The segment counts as opened at its last append, or
+    /// when its summary was taken if no replica has timed that append.
+    fn age(&self, cached: CachedSummary) -> Duration {
+        let (context, summary) = (&self.shared.context, cached.summary);
+        let since = context.node.now().saturating_sub(cached.taken_at)
+            + Duration::from_millis(summary.since_append_ms.unwrap_or(0));
+        let since_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
+        let opened_ms = expiry_clock(&context.node)
+            .steady_ms()
+            .saturating_sub(since_ms);
+        // An append time after the opening came from a clock that was ahead, and must not be trusted.
+        let is_timed = summary.since_append_ms.is_some() || summary.last_append_ms > opened_ms;
+        let moments = Moments {
+            opened_ms,
+            appended_before_ms: 0,
+            since_opened: since,
+            since_append: is_timed.then_some(since),
+            now_ms: context.clock.wall_ms(),
         };
-        let segments: Vec<_> = (1..).zip(timestamps.map(summary)).collect();
-        expired_before(
-            &segments,
-            Retention {
-                max_bytes,
-                max_age: age_ms.map(Duration::from_millis),
-            },
-            1000,
-        )
-    }
-
-    #[test]
-    fn size_retention_keeps_the_limit_and_the_last_segment() {
-        assert_eq!(expired([0; 3], Some(201), None), 0);
-        assert_eq!(expired([0; 3], Some(200), None), 1);
-        assert_eq!(expired([0; 3], Some(0), None), 2);
-    }
-
-    #[test]
-    fn age_retention_stops_at_the_first_young_segment() {
-        assert_eq!(expired([0, 950, 0], None, Some(100)), 1);
-    }
-
-    #[test]
-    fn missing_and_implausible_timestamps_count_as_the_append_time() {
-        assert_eq!(expired([-1, i64::MAX, 0], None, Some(100)), 3);
-        assert_eq!(expired([-1, i64::MAX, 0], None, Some(600)), 0);
+        moments.age_of(SegmentTimes {
+            max_timestamp_ms: summary.max_timestamp_ms,
+            last_append_ms: summary.last_append_ms,
+        })
     }
 }

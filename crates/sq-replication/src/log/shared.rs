@@ -26,8 +26,16 @@ pub(super) struct Shared {
     /// Wakes the task after a change of metadata, health or settings.
     pub(super) wake: Notify,
     pub(super) history: Mutex<RollHistory>,
-    /// Cached summaries by offset range; committed ranges never change.
-    pub(super) summaries: Mutex<BTreeMap<u64, (u64, Summary)>>,
+    /// By first offset. Committed ranges never change.
+    pub(super) summaries: Mutex<BTreeMap<u64, CachedSummary>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CachedSummary {
+    pub(super) end: u64,
+    pub(super) summary: Summary,
+    /// On `Node::now`.
+    pub(super) taken_at: Duration,
 }
 
 #[derive(Clone, Debug)]

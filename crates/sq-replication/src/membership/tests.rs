@@ -49,8 +49,8 @@ impl World {
         world
     }
 
-    async fn prepare(&mut self, host: usize) -> (Arc<InMemoryFileSystem>, ClusterConfig) {
-        self.starts += 1;
+    /// The host's disk, with its data directory.
+    pub(crate) async fn disk(&mut self, host: usize) -> InMemoryFileSystem {
         let fs = self
             .disks
             .entry(host)
@@ -59,6 +59,12 @@ impl World {
         sq_sim::create_dir_durably(&fs, Path::new("/data"))
             .await
             .unwrap();
+        fs
+    }
+
+    async fn prepare(&mut self, host: usize) -> (Arc<InMemoryFileSystem>, ClusterConfig) {
+        self.starts += 1;
+        let fs = self.disk(host).await;
         let mut log = MetaLogConfig::new(BrokerId(0), "/data/@raft");
         log.store.segment_ids = SegmentIds::seeded(self.starts);
         log.snapshot_every = 100;
@@ -78,7 +84,7 @@ impl World {
         (Arc::new(fs), config)
     }
 
-    async fn start_with(
+    pub(crate) async fn start_with(
         &mut self,
         host: usize,
         change: impl FnOnce(&mut ClusterConfig),
@@ -104,7 +110,7 @@ impl World {
         self.start_with(host, |_| {}).await
     }
 
-    async fn kill(&mut self, host: usize) {
+    pub(crate) async fn kill(&mut self, host: usize) {
         self.disks[&host].power_loss(Keep::None);
         self.nodes.remove(&host).unwrap().shut_down().await;
     }

@@ -32,6 +32,7 @@ pub(crate) enum Call {
     #[prost(uint32, tag = "6")]
     Transfer(u32),
     /// Asks the leader to end the segment, so that a damaged replica of it can be repaired.
+    /// For an unknown segment it does nothing.
     #[prost(message, tag = "7")]
     Roll(()),
 }
@@ -111,6 +112,17 @@ pub(crate) struct Response {
     pub(crate) checkpoint: Option<Checkpoint>,
     #[prost(message, optional, tag = "8")]
     pub(crate) summary: Option<Summary>,
+    /// Absent from brokers of version 0.1.0.
+    #[prost(message, optional, tag = "9")]
+    pub(crate) report: Option<Report>,
+}
+
+/// What a broker says about itself in every response.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Report {
+    /// Its vote on the time by which records expire.
+    #[prost(uint64, tag = "1")]
+    pub(crate) now_ms: u64,
 }
 
 /// The offsets that a replica holds.
@@ -137,6 +149,9 @@ pub(crate) struct Summary {
     pub(crate) max_timestamp_ms: i64,
     #[prost(uint64, tag = "3")]
     pub(crate) last_append_ms: u64,
+    /// The monotonic time since the last append, if the replica's process has run since then.
+    #[prost(uint64, optional, tag = "4")]
+    pub(crate) since_append_ms: Option<u64>,
 }
 
 /// A failed request to a replica.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sq_sim::FileSystem;
+use sq_sim::{FileSystem, Instant};
 use sq_storage::{Batch, LogReader, MaintenanceMode, ReadError, WalWriter};
 
 use super::catalog::{Catalog, Record};
@@ -22,6 +22,8 @@ pub(super) struct Replica<F: FileSystem> {
     queue: Mutex<Queue>,
     writer: tokio::sync::Mutex<Writer<F>>,
     reader: OnceLock<LogReader<F>>,
+    /// When this process last began a write.
+    pub(super) appended_at: Mutex<Option<Instant>>,
     /// Set by a failed read or scrub; repair then replaces the replica.
     pub(super) damaged: AtomicBool,
 }
@@ -55,6 +57,7 @@ impl<F: FileSystem> Replica<F> {
             }
             .into(),
             reader: OnceLock::new(),
+            appended_at: Mutex::default(),
             damaged: AtomicBool::new(false),
         }
     }
@@ -103,6 +106,7 @@ impl<F: FileSystem> Replica<F> {
                 none.insert(Box::pin(self.create(disk, catalog, segment_bytes)).await?)
             }
         };
+        *self.appended_at.lock() = Some(disk.clock.now());
         append_all(wal, &batches).await?;
         (writer.closed, writer.idle_checks) = (false, 0);
         Ok(())

@@ -206,7 +206,12 @@ impl<F: FileSystem> Store<F> {
         {
             tracing::error!(segment = %key, %error, "read failed; the replica will be repaired from a peer");
         }
-        response
+        let mut response = response?;
+        if let (Some(summary), Some(at)) = (&mut response.summary, *replica.appended_at.lock()) {
+            let since = self.disk.clock.now().saturating_duration_since(at);
+            summary.since_append_ms = since.as_millis().try_into().ok();
+        }
+        Ok(response)
     }
 }
 

@@ -128,5 +128,6 @@ async fn summarize<F: FileSystem>(
         bytes,
         max_timestamp_ms: low,
         last_append_ms: last.append_time_ms,
+        since_append_ms: None,
     })
 }

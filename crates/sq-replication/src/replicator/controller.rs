@@ -73,7 +73,7 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
 
 /// Asks the leader to drain and hand over. Returns whether `to` leads within `timeout`.
 pub(super) async fn transfer(
-    context: &Context,
+    context: &Arc<Context>,
     id: PartitionId,
     to: BrokerId,
     timeout: Duration,

@@ -3,6 +3,7 @@
 mod controller;
 mod registry;
 mod repair;
+mod reports;
 #[cfg(test)]
 mod tests;
 
@@ -180,11 +181,11 @@ impl<F: FileSystem> Replicator<F> {
     /// Starts serving peers, and the controller, repair and scrub tasks.
     pub fn start(&self) {
         let context = &self.context;
-        context.cluster.set_handler(
-            self.logs
-                .handler(Arc::clone(&context.store), self.queries.clone()),
-        );
+        context
+            .cluster
+            .set_handler(self.logs.handler(context, self.queries.clone()));
         self.spawn(Arc::clone(&self.logs).follow(Arc::clone(context)));
+        self.spawn(reports::poll_peers(Arc::clone(context)));
         self.spawn(controller::replace_dead_leaders(Arc::clone(context)));
         self.spawn(controller::balance_leaders(Arc::clone(context)));
         let repair = Arc::new(Repair::new(

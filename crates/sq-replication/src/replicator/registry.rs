@@ -37,13 +37,14 @@ impl Registry {
 
     pub(super) fn handler(
         self: &Arc<Self>,
-        store: Arc<dyn Replicas>,
+        context: &Arc<Context>,
         queries: QueryHandler,
     ) -> Arc<dyn Handler> {
         Arc::new(Service {
             logs: Arc::downgrade(self),
             queries,
-            store,
+            context: Arc::downgrade(context),
+            store: Arc::clone(&context.store),
         })
     }
 
@@ -98,6 +99,7 @@ impl std::fmt::Debug for QueryHandler {
 struct Service {
     queries: QueryHandler,
     logs: Weak<Registry>,
+    context: Weak<Context>,
     store: Arc<dyn Replicas>,
 }
 
@@ -137,12 +139,14 @@ impl Handler for Service {
             Ok(request) => self.dispatch(from, request),
             Err(error) => Err(ReplicaError::unavailable(error)),
         };
+        let context = Weak::clone(&self.context);
         Box::pin(async move {
             let response = async { reply?.await }.await;
-            let response = response.unwrap_or_else(|error| Response {
+            let mut response = response.unwrap_or_else(|error| Response {
                 error: Some(error),
                 ..Response::default()
             });
+            response.report = context.upgrade().map(|context| context.own_report());
             vec![response.encode_to_vec().into()]
         })
     }

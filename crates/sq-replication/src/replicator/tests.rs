@@ -1,5 +1,8 @@
 //! A wide topic on two brokers whose disks create files slowly, in virtual time.
 
+mod clocks;
+mod cluster;
+
 use std::error::Error;
 
 use futures_util::future::join_all;

@@ -59,7 +59,7 @@ impl<F: FileSystem> LocalPartition<F> {
         if let (Err(_), Some(producer)) = (&log, producer) {
             let empty = || Box::new(ProducerTable::new(ProducerLimits::default()));
             let refused = refused.get_or_insert_with(empty);
-            refused.record_failure(producer, self.env.clock.wall_ms());
+            refused.record_failure(producer, self.env.expiry_clock().earliest_ms());
         }
         log
     }
@@ -98,6 +98,8 @@ pub(crate) struct Appender<F: FileSystem> {
 struct GroupCommit {
     log_start_offset: u64,
     now_ms: u64,
+    /// The time from which its producers count as idle.
+    active_ms: u64,
     stored_bytes: u64,
     error: Option<AppendError>,
 }
@@ -164,7 +166,7 @@ impl<F: FileSystem> Appender<F> {
     }
 
     fn record_failure(&self, producer: &ProducerStamp) {
-        let now_ms = self.env.clock.wall_ms();
+        let now_ms = self.env.expiry_clock().earliest_ms();
         lock(&self.producers).table.record_failure(producer, now_ms);
     }
 
@@ -198,12 +200,15 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
             self.rolls.set_limits(roll_limits(&config));
         }
         self.group.now_ms = self.env.clock.wall_ms();
+        let steady_ms = self.env.expiry_clock().steady_ms();
+        let expiry_ms = steady_ms.min(self.group.now_ms);
+        self.group.active_ms = steady_ms.max(self.group.now_ms);
         self.group.log_start_offset = self.reader.start_offset();
-        self.in_flight.begin(self.group.now_ms);
+        self.in_flight.begin(expiry_ms);
         self.resume_writes(writer);
         let mut producers = lock(&self.producers);
         producers.end_offset = writer.next_offset();
-        producers.table.expire(self.group.now_ms);
+        producers.table.expire(expiry_ms);
     }
 
     fn stage(
@@ -257,7 +262,9 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
         let (base_offset, now_ms) = (staged.base_offset, self.group.now_ms);
         let mut producers = lock(&self.producers);
         if let Some(producer) = &staged.producer {
-            producers.table.record(producer, base_offset, now_ms);
+            producers
+                .table
+                .record(producer, base_offset, self.group.active_ms);
         }
         producers.end_offset = producers.end_offset.max(staged.end_offset);
         self.group.stored_bytes += staged.bytes as u64;

@@ -136,7 +136,7 @@ pub(super) async fn recover<F: FileSystem>(
     }
     report(id, writer.recovery_report());
     let mut producers = loader.finish(writer.next_offset());
-    producers.table.expire(env.clock.wall_ms());
+    producers.table.expire(env.expiry_clock().earliest_ms());
     let log_start = writer.reader().start_offset();
     producers.epochs.forget_below(log_start);
     if !knows_start {

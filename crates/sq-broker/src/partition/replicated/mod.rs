@@ -41,6 +41,7 @@ impl ReplicatedPartition {
     ) -> Self {
         let state = Arc::new(ReplicatedState::new(
             Arc::clone(&env.clock),
+            env.expiry_clock().clone(),
             env.limits.producers,
         ));
         let config = LogConfig::new(replicas, roll_settings(&env.roll, config));

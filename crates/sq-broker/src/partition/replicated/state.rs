@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use sq_replication::{Entry, Role, StateMachine, Status};
+use sq_roll::internal::ExpiryClock;
 use sq_sim::Clock;
 use tokio::sync::watch;
 
@@ -28,6 +29,7 @@ pub(in crate::partition) struct ReplicatedState {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) waiters: Waiters,
     pub(crate) leadership: watch::Sender<Leadership>,
+    expiry_clock: ExpiryClock,
     limits: ProducerLimits,
     derived: Mutex<Derived>,
     appended_bytes: AtomicU64,
@@ -46,9 +48,14 @@ pub(crate) struct Derived {
 }
 
 impl ReplicatedState {
-    pub(super) fn new(clock: Arc<dyn Clock>, limits: ProducerLimits) -> Self {
+    pub(super) fn new(
+        clock: Arc<dyn Clock>,
+        expiry_clock: ExpiryClock,
+        limits: ProducerLimits,
+    ) -> Self {
         Self {
             clock,
+            expiry_clock,
             waiters: Waiters::default(),
             leadership: watch::Sender::new(Leadership {
                 leader: None,
@@ -77,7 +84,7 @@ impl ReplicatedState {
     }
 
     pub(crate) fn record_failure(&self, producer: &ProducerStamp) {
-        let (mut state, now_ms) = (self.lock(), self.clock.wall_ms());
+        let (mut state, now_ms) = (self.lock(), self.expiry_clock.earliest_ms());
         state.table.record_failure(producer, now_ms);
         state.refused.truncate(MAX_REFUSALS - 1);
         state.refused.push_front((*producer, now_ms));
@@ -128,9 +135,9 @@ impl StateMachine for ReplicatedState {
             .see(entry.leader_epoch.cast_signed(), entry.offset);
         state.applied_bytes += entry.payload.len() as u64;
         if let Some(producer) = producer(entry) {
-            state
-                .table
-                .record(&producer, entry.offset, entry.append_time_ms);
+            // The clock that stamped the entry may have been behind.
+            let active_ms = entry.append_time_ms.max(self.expiry_clock.steady_ms());
+            state.table.record(&producer, entry.offset, active_ms);
         }
     }
 
@@ -149,12 +156,13 @@ impl StateMachine for ReplicatedState {
             refused,
             ..
         } = &mut *self.lock();
-        in_flight.set_time(entry.append_time_ms);
+        let now_ms = self.expiry_clock.earliest_ms();
+        in_flight.set_time(now_ms);
         let was_refused = |sequence| {
             refused.iter().any(|(batch, at_ms)| {
                 (batch.producer_id, batch.epoch, batch.first_sequence)
                     == (producer.producer_id, producer.epoch, sequence)
-                    && self.clock.wall_ms().saturating_sub(*at_ms) < REFUSAL_TTL_MS
+                    && now_ms.saturating_sub(*at_ms) < REFUSAL_TTL_MS
             })
         };
         match deduplicate(Some(&producer), table, in_flight, entry.offset) {
@@ -184,7 +192,7 @@ impl StateMachine for ReplicatedState {
             let mut state = self.lock();
             state
                 .in_flight
-                .advance(status.high_watermark, self.clock.wall_ms());
+                .advance(status.high_watermark, self.expiry_clock.earliest_ms());
             state.epochs.forget_below(status.log_start);
             // Not in `apply`: a fetch that sees these bytes must be able to read them.
             self.appended_bytes
@@ -206,7 +214,27 @@ mod tests {
     use crate::testing::batch;
 
     fn state() -> ReplicatedState {
-        ReplicatedState::new(Arc::new(VirtualClock::new()), ProducerLimits::default())
+        state_on(&VirtualClock::new())
+    }
+
+    fn state_on(clock: &VirtualClock) -> ReplicatedState {
+        let clock = Arc::new(clock.clone());
+        let expiry_clock = ExpiryClock::new(clock.clone());
+        ReplicatedState::new(clock, expiry_clock, ProducerLimits::default())
+    }
+
+    #[test]
+    fn producers_outlive_clock_jumps() {
+        let clock = VirtualClock::new();
+        let state = state_on(&clock);
+        // Stamped in 1970 by an earlier leader.
+        state.apply(&entry(0, 0));
+        clock.set_wall_ms(clock.wall_ms() * 2);
+        let mut retry = entry(0, 1);
+        retry.append_time_ms = clock.wall_ms();
+        assert_eq!(state.admit(&retry).unwrap(), Some(0));
+        clock.advance(std::time::Duration::from_hours(48));
+        assert_eq!(state.admit(&retry).unwrap(), None);
     }
 
     fn entry(sequence: i32, offset: u64) -> Entry {

@@ -1,0 +1,24 @@
+//! Keeps the reports of peers current when there is no other traffic to carry them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::context::Context;
+use crate::model::messages::Call;
+use crate::model::segment::SegmentKey;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) async fn poll_peers(context: Arc<Context>) {
+    loop {
+        let (me, health) = (context.cluster.id(), context.health());
+        let peers = health.brokers.keys().copied();
+        let calls = peers
+            .filter(|peer| *peer != me && health.is_alive(*peer))
+            .map(|peer| context.call(peer, SegmentKey::default(), &Call::Roll(())));
+        context.within(INTERVAL, join_all(calls)).await;
+        context.clock.sleep(INTERVAL).await;
+    }
+}
