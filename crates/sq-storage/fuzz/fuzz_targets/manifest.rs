@@ -51,6 +51,10 @@ fn check_lines(lines: &[u8], content: &ManifestContent) {
     let decode = |line: &&[u8]| ManifestLine::decode(line);
     let read: Vec<_> = lines.iter().filter_map(decode).collect();
     assert_eq!(content.damaged_lines, lines.len() - read.len());
+    if content.damaged_lines > 0 {
+        // Corrected lines count too.
+        return;
+    }
     let mut ids: Vec<_> = Vec::new();
     for line in read.iter().rev() {
         let (entry, list) = match line {

@@ -15,6 +15,7 @@ use super::fs::{Journal, JournaledFileSystem};
 use super::pending::Pending;
 use super::store::{self, Found, LOG, Store, found, list, to_io};
 use crate::error::{Action, ReadError};
+use crate::wal::manifest::{MANIFEST_NAME, knows_start};
 
 /// An operator creates this file in the journal's directory to start without the lost records.
 const ACCEPT_LOSS: &str = "accept-data-loss";
@@ -39,6 +40,16 @@ impl Contents {
         if state != Found::InUse {
             contents.damage = (state == Found::Foreign).then(|| store::FOREIGN.into());
             return Ok(contents);
+        }
+        // Entries before the start offset were checkpointed, and their files may have changed since.
+        // Checked first, because opening the log may replace its manifest.
+        let dir = config.dir().join(LOG).join("0");
+        if !knows_start(&*fs, &dir).await? {
+            let path = dir.join(MANIFEST_NAME);
+            contents.damage = Some(format!("{} is missing or damaged", path.display()));
+            if !accepts_loss {
+                return Ok(contents);
+            }
         }
         let store = match Box::pin(Store::open(
             &Arc::new(Journal::default().wrap(fs)),
@@ -208,7 +219,11 @@ async fn apply(
             Ok(None) => {
                 let has_copies = config.is_replicated(name.as_ref());
                 report(&missing(&path), accepts_loss || has_copies)?;
-                continue;
+                // The entries show recovery how far a truncated file reached.
+                match found(fs.open(&path).await)? {
+                    Some(file) => pending.write_to(&*file).await,
+                    None => continue,
+                }
             }
             Err(error) => Err(error),
         };

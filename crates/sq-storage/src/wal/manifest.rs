@@ -24,13 +24,16 @@
 //! fields are 0. `crc` is the CRC-32 of the preceding 60 bytes. Integers are big-endian. Version 1, with
 //! 48-byte lines, is read and upgraded.
 //!
-//! Recovery scans any segment whose line is missing or damaged, so a failed *created* or *sealed* line
+//! One damaged byte in a line is corrected from its checksum.
+//!
+//! Recovery scans any segment whose line is missing or unreadable, so a failed *created* or *sealed* line
 //! blocks nothing; the next update replaces the whole file atomically. Only the manifest records the log
 //! start and truncations. They are always written by atomic replacement, and a newer version is rejected
 //! because ignoring it would undo them.
 
 mod content;
 mod line;
+mod repair;
 
 use std::io;
 use std::path::Path;
@@ -76,6 +79,16 @@ pub async fn read_manifest<F: FileSystem>(fs: &F, dir: &Path) -> io::Result<Mani
     } else {
         content
     })
+}
+
+/// Whether the manifest still tells if the log was purged. The log start is its first line, which a crash cannot tear.
+pub(crate) async fn knows_start<F: FileSystem + ?Sized>(fs: &F, dir: &Path) -> io::Result<bool> {
+    let file = match fs.open_read_only(&dir.join(MANIFEST_NAME)).await {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
+        opened => opened?,
+    };
+    let first = file.read_at(0, content::FIRST_LINE_END).await?;
+    Ok(ManifestContent::decode(&first).says_something())
 }
 
 /// Rewrites the recovered manifest in place and syncs it. It may have been only in the page cache, or its sync may have

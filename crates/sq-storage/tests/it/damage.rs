@@ -756,7 +756,10 @@ fn manifest_entry_of_a_segment_proves_the_previous_segments_end() {
         machine.fs.flip_bit(segment(0), at as u64, 3).unwrap();
         // The older segment's first entry follows the header.
         let manifest = PathBuf::from(DIR).join("manifest");
-        machine.fs.flip_bit(&manifest, 8 + 64 + 30, 0).unwrap();
+        machine
+            .fs
+            .overwrite(&manifest, 8 + 64 + 29, &[8, 8])
+            .unwrap();
         for _ in 0..2 {
             let log = machine.open().await;
             let damage = &log.recovery_report().damage;

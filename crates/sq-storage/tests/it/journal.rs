@@ -526,3 +526,64 @@ fn damage_stops_replay_until_accepted() {
         });
     }
 }
+
+#[test]
+fn a_damaged_manifest_never_replays_checkpointed_entries() {
+    const MANIFEST: &str = "/data/@journal/log/0/manifest";
+    for case in ["bit", "torn", "line", "cut", "empty", "missing"] {
+        block_on(async {
+            let machine = Machine::new(1);
+            let fs = &machine.fs;
+            fs.write_file(FIRST, "head").unwrap();
+            let process = Process::start(&machine).await.unwrap();
+            let file = process.fs.open(Path::new(FIRST)).await.unwrap();
+            let padded = ["old".into(), Bytes::from_static(&[0; 9])];
+            file.write_and_sync_at(4, &padded).await.unwrap();
+            process.journal.checkpoint().await.unwrap();
+            fs.process_crash();
+            // A direct append, which the padding would overwrite.
+            fs.overwrite(FIRST, 7, b"newer").unwrap();
+            let (expected, good) = (
+                fs.read_file(FIRST).unwrap(),
+                fs.read_file(MANIFEST).unwrap(),
+            );
+            match case {
+                "bit" => fs.flip_bit(MANIFEST, 8 + 23, 0),
+                "torn" => fs.write_file(MANIFEST, [&good[..], &[1; 30]].concat()),
+                "line" => fs.overwrite(MANIFEST, 8 + 20, &[0xff; 4]),
+                "cut" => fs.write_file(MANIFEST, &good[..8]),
+                "empty" => fs.write_file(MANIFEST, ""),
+                _ => fs.delete_file(MANIFEST),
+            }
+            .unwrap();
+            if !["bit", "torn"].contains(&case) {
+                for _ in 0..2 {
+                    let error = Process::start(&machine).await.err().unwrap().to_string();
+                    assert!(
+                        error.contains(MANIFEST) && error.contains("accept-data-loss"),
+                        "{error}"
+                    );
+                }
+                fs.write_file("/data/@journal/accept-data-loss", "")
+                    .unwrap();
+            }
+            Process::start(&machine).await.unwrap();
+            assert_eq!(fs.read_file(FIRST).unwrap(), expected, "{case}");
+        });
+    }
+}
+
+#[test]
+fn a_truncated_replica_keeps_the_end_that_the_journal_proves() {
+    block_on(async {
+        let machine = crashed(1).await;
+        let file = machine.fs.read_file(FIRST).unwrap();
+        machine.fs.write_file(FIRST, &file[..40]).unwrap();
+        let mut config = config(&machine, 1 << 20);
+        config.replicated.push("t".into());
+        let process = Process::with(&machine, config).await.unwrap();
+        let log = process.open(&machine, 0).await.unwrap();
+        assert_eq!(log.next_offset(), 8);
+        assert_eq!(log.recovery_report().damage[0].offsets, 0..4);
+    });
+}

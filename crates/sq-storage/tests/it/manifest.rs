@@ -215,3 +215,24 @@ fn manifest_stays_bounded_across_repeated_reopens() {
         assert!((10_000..20_000).contains(&longest), "{longest}");
     });
 }
+
+#[test]
+fn one_damaged_byte_changes_nothing_that_the_manifest_says() {
+    block_on(async {
+        let (machine, mut log, mut oracle) = rolled().await;
+        oracle.truncate_from(&mut log, 10).await.unwrap();
+        oracle.purge_to(&mut log, 5).await.unwrap();
+        oracle.append(&mut log, value(12)).await.unwrap();
+        log.close().await.unwrap();
+        let good = machine.fs.read_file(format!("{DIR}/manifest")).unwrap();
+        let mut expected = ManifestContent::decode(&good);
+        expected.damaged_lines = 1;
+        for at in 0..good.len() {
+            for bits in [1, 3, 0xff] {
+                let mut damaged = good.clone();
+                damaged[at] ^= bits;
+                assert_eq!(ManifestContent::decode(&damaged), expected, "byte {at}");
+            }
+        }
+    });
+}

@@ -341,10 +341,9 @@ fn single_damaged_manifest_line_restores_no_truncated_records() {
                     let manifest = machine.fs.read_file(MANIFEST).unwrap();
                     let count = (manifest.len() - 8) / MANIFEST_LINE_LEN;
                     let Some(line) = line else { return count };
-                    machine
-                        .fs
-                        .flip_bit(MANIFEST, (8 + line * MANIFEST_LINE_LEN + 17) as u64, 3)
-                        .unwrap();
+                    // Two bytes, since one is corrected.
+                    let at = (8 + line * MANIFEST_LINE_LEN + 17) as u64;
+                    machine.fs.overwrite(MANIFEST, at, &[8, 8]).unwrap();
                     match machine.try_open().await {
                         Ok(mut log) => {
                             let report = log.recovery_report();
@@ -402,7 +401,10 @@ fn truncated_records_are_not_reported_as_lost() {
                 .enumerate()
                 .find(|(_, l)| l[8..16] == cut.unwrap().id.to_be_bytes());
             let at = 8 + at.unwrap().0 * MANIFEST_LINE_LEN;
-            machine.fs.flip_bit(MANIFEST, at as u64 + 30, 0).unwrap();
+            machine
+                .fs
+                .overwrite(MANIFEST, at as u64 + 29, &[8, 8])
+                .unwrap();
             let log = machine.open().await;
             assert_eq!(log.recovery_report().damage, []);
             assert_eq!(log.next_offset(), 6);
@@ -886,7 +888,7 @@ fn the_log_start_survives_the_loss_of_every_segment() {
         drop(log);
         let manifest = machine.fs.read_file(MANIFEST).unwrap();
         let mut start_lost = manifest.clone();
-        start_lost[8 + 20] ^= 1;
+        start_lost[8 + 20..8 + 24].fill(0xff);
         for bytes in [Vec::new(), start_lost] {
             machine.fs.write_file(MANIFEST, bytes).unwrap();
             let error = machine.try_open().await.unwrap_err();

@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::line::{
     LINE_LEN_V1, LogStart, MANIFEST_LINE_LEN, ManifestEntry, ManifestLine, Truncation, decode_v1,
 };
+use super::repair::repair;
 use crate::wal::segment::SegmentName;
 
 /// The version of the format that is written.
@@ -17,6 +18,8 @@ const MANIFEST_HEADER: [u8; 8] = *b"SQMF\x00\x02\x00\x00";
 
 /// The header of version 1, which is read and then upgraded.
 const MANIFEST_HEADER_V1: [u8; 8] = *b"SQMF\x00\x01\x00\x00";
+
+pub(super) const FIRST_LINE_END: usize = MANIFEST_HEADER.len() + MANIFEST_LINE_LEN;
 
 /// The decoded content of a manifest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,7 +32,7 @@ pub struct ManifestContent {
     pub log_start: Option<LogStart>,
     /// The truncations of the log.
     pub truncations: Vec<Truncation>,
-    /// The number of unreadable manifest lines, counting a damaged header as one.
+    /// The number of damaged manifest lines, corrected or not, counting a damaged header as one.
     pub damaged_lines: usize,
     /// Whether the file is missing, too short or too new.
     pub unreadable: bool,
@@ -40,21 +43,30 @@ pub struct ManifestContent {
 }
 
 impl ManifestContent {
-    /// Decodes a manifest. Unreadable lines are counted instead of failing.
+    /// Decodes a manifest. Damaged lines are counted instead of failing, and corrected if only one byte is wrong.
     pub fn decode(bytes: &[u8]) -> Self {
-        if let Some(lines) = bytes.strip_prefix(&MANIFEST_HEADER) {
+        let read = if let Some(lines) = bytes.strip_prefix(&MANIFEST_HEADER) {
             Self::of_lines(lines)
         } else if let Some(lines) = bytes.strip_prefix(&MANIFEST_HEADER_V1) {
             Self::of_lines_v1(lines)
         } else {
-            Self::behind_another_header(bytes)
+            return Self::behind_another_header(bytes);
+        };
+        if read.says_something() {
+            return read;
         }
+        // A damaged header may name the other version.
+        Some(Self::behind_another_header(bytes))
+            .filter(Self::says_something)
+            .unwrap_or(read)
     }
 
     fn of_lines(bytes: &[u8]) -> Self {
         let mut lines = Lines::default();
         for line in bytes.chunks(MANIFEST_LINE_LEN) {
-            lines.take(ManifestLine::decode(line));
+            let repaired = repair(line);
+            lines.content.damaged_lines += usize::from(repaired.is_some());
+            lines.take(repaired.or_else(|| ManifestLine::decode(line)));
         }
         lines.finish()
     }
@@ -92,7 +104,7 @@ impl ManifestContent {
     }
 
     /// Whether any line could be read.
-    fn says_something(&self) -> bool {
+    pub(super) fn says_something(&self) -> bool {
         let has_segments = !self.entries.is_empty() || !self.removed.is_empty();
         has_segments || self.log_start.is_some() || !self.truncations.is_empty()
     }
