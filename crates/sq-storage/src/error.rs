@@ -152,7 +152,9 @@ pub enum Error {
         start: u64,
     },
     /// The manifest is damaged and no segment remains, so the log start offset is unknown.
-    #[error("{path} is damaged and no segment remains, so the log's offsets are unknown")]
+    #[error(
+        "{path} is damaged or missing and no segment remains, so the log's offsets are unknown"
+    )]
     UnknownStart {
         /// The manifest.
         path: PathBuf,
@@ -226,7 +228,7 @@ pub enum Evidence {
     /// The manifest records that the log reached this offset.
     #[error("the manifest says the log reached {0}")]
     Manifest(u64),
-    /// This log end offset was published to readers.
+    /// This log end offset was published to readers, or is in a recovery point, state snapshot or index.
     #[error("the log was readable up to {0}")]
     Readable(u64),
 }

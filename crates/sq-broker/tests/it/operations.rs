@@ -133,6 +133,35 @@ fn a_directory_lost_right_after_the_first_append_is_noticed() {
 }
 
 #[test]
+fn a_log_that_ends_before_its_recovery_point_stays_offline_until_the_loss_is_accepted() {
+    block_on(async {
+        let broker = TestBroker::with(|config| config.reserve_bytes = 0).await;
+        let mut client = broker.client_with("t").await;
+        for _ in 0..RECORDS {
+            client
+                .append("t", Batch::of(1).sized(100_000).bytes())
+                .await;
+        }
+        // As after a kill, only the recovery point and its snapshot know the end.
+        let dir = broker.stop().await;
+        let partition = dir.path().join("data/t/0");
+        fs::remove_file(partition.join("manifest")).unwrap();
+        fs::remove_dir_all(dir.path().join("data/@offsets")).unwrap();
+        let segment = fs::File::options()
+            .write(true)
+            .open(&segments(&partition)[0]);
+        segment.unwrap().set_len(250_000).unwrap();
+        let broker = TestBroker::again(dir).await;
+        assert_ne!(append(&broker).await.0, 0);
+        let broker = broker.restart().await;
+        assert_ne!(append(&broker).await.0, 0);
+        let dir = broker.stop().await;
+        fs::write(partition.join("accept-data-loss"), "").unwrap();
+        assert_eq!(append(&TestBroker::again(dir).await).await, (0, RECORDS));
+    });
+}
+
+#[test]
 fn a_lost_manifest_alone_loses_no_record() {
     block_on(async {
         let dir = filled().await;

@@ -6,6 +6,7 @@
 
 mod adoption;
 mod chain;
+mod evidence;
 mod leftovers;
 mod replay;
 mod resumed;
@@ -26,8 +27,9 @@ use self::chain::{Chain, build_chain};
 use self::replay::Replay;
 use self::rewrite::rewrite;
 use super::config::{MAX_UNSYNCED_BYTES, WalConfig};
+use super::format::companion::Companion;
 use super::format::scan::{Scope, walk_runs};
-use super::format::snapshot::RecoveryVisitor;
+use super::format::snapshot::{AT_START, RecoveryVisitor};
 use super::maintenance::manifest::Manifest;
 use super::manifest::{self, MANIFEST_NAME, ManifestContent, ManifestEntry, read_manifest};
 use super::prealloc::recycle;
@@ -39,7 +41,7 @@ use crate::reserve::is_out_of_space;
 
 use leftovers::{keep_last_sidecar, remove_leftovers, remove_prepared, set_aside};
 pub(super) use resumed::Resumed;
-use resumed::has_point;
+use resumed::has_companion;
 pub(super) use scanned::Scan;
 use scanned::{is_segment, scan};
 use settle::settle;
@@ -72,7 +74,7 @@ pub struct RecoveryReport {
     pub to_remove: Vec<PathBuf>,
     /// Acknowledged records that are lost. The others remain readable.
     pub damage: Vec<Damage>,
-    /// The number of unreadable manifest lines, counting a damaged header as one.
+    /// The number of damaged manifest lines, corrected or not, counting a damaged header as one.
     pub damaged_manifest_lines: usize,
 }
 
@@ -152,6 +154,8 @@ pub(super) struct Candidate {
     pub(super) ends_early: Option<(u64, u64)>,
     /// Whether it has a recovery point file.
     pub(super) has_point: bool,
+    /// The end offset that its recovery point, state snapshot or index proves; 0 if none does.
+    pub(super) proven_end: u64,
     /// Whether its file is much longer than its sealed length.
     pub(super) is_overlong: bool,
     /// `None` if it is sealed or missing.
@@ -258,6 +262,7 @@ pub(super) async fn recover<F: FileSystem>(
     let replay = &mut visitor.map(|visitor| Replay::new(visitor, &found));
     let (mut candidates, gone) =
         open_candidates(fs, config, place, &names, &found, &mut report, replay).await?;
+    evidence::gather(fs, place, &names, &found, &mut candidates).await;
     let most = longest_tear(config);
     let prepared = adoption::look(fs, place, most, &names, &found, &candidates).await?;
     for mut candidate in prepared.switched {
@@ -277,6 +282,9 @@ pub(super) async fn recover<F: FileSystem>(
     let mut chain = build_chain(candidates, &found)?;
     chain.gone = gone;
     check_that_the_start_is_known(config, place, &names, &found, &chain)?;
+    if !config.serve_around_missing {
+        evidence::check_unlisted(fs, place, &names, &found, chain.end_offset()).await?;
+    }
     let unexplained = chain.aside.iter().map(Candidate::found_at);
     for path in unexplained.chain(prepared.unexplained.iter().map(PathBuf::as_path)) {
         report.set_aside.push(set_aside(fs, path, &names).await?);
@@ -336,6 +344,10 @@ async fn known_manifest<F: FileSystem>(fs: &F, place: &LogLocation) -> Result<Ma
     let path = place.dir.join(MANIFEST_NAME);
     let found = read_manifest(fs, &place.dir).await;
     let found = found.map_err(Error::io("read", &path))?;
+    if found.damaged_lines > 0 {
+        tracing::warn!(path = %path.display(), lines = found.damaged_lines,
+            "the manifest has torn or damaged lines; its next update rewrites it");
+    }
     match found.later_version {
         Some(version) => Err(Error::ManifestVersion { path, version }),
         None => Ok(found),
@@ -407,8 +419,10 @@ fn check_that_the_start_is_known(
     chain: &Chain,
 ) -> Result<()> {
     let is_known = found.is_intact() || found.log_start.is_some() || !chain.links.is_empty();
-    let there_is_one = names.iter().any(|(name, _)| name == MANIFEST_NAME);
-    if is_known || !there_is_one || config.serve_around_missing {
+    let was_used = names
+        .iter()
+        .any(|(name, _)| name == MANIFEST_NAME || name == AT_START);
+    if is_known || !was_used || config.serve_around_missing {
         return Ok(());
     }
     Err(Error::UnknownStart {
@@ -459,7 +473,8 @@ async fn open_candidates<F: FileSystem>(
             entry,
             unfit: None,
             ends_early: None,
-            has_point: has_point(names, &name),
+            has_point: has_companion(names, &name, Companion::Checkpoint),
+            proven_end: 0,
             is_overlong: false,
             scan: None,
         };
@@ -500,6 +515,7 @@ async fn open_candidates<F: FileSystem>(
             unfit,
             ends_early: None,
             has_point: false,
+            proven_end: 0,
             is_overlong: false,
             scan: None,
         });

@@ -601,6 +601,9 @@ impl Life {
         fs.write_file(dir.join("manifest"), listed.encode())
             .unwrap();
         fs.remove_file(&newest.path).await.unwrap();
+        for companion in ["point", "sidecar", "index"] {
+            let _ = fs.remove_file(&newest.path.with_extension(companion)).await;
+        }
         fs.sync_dir(dir).await.unwrap();
         oracle.lose_from(newest.base_offset);
         self.machine.config.serve_around_missing = true;

@@ -14,7 +14,7 @@ use sq_storage::{
 use crate::layer::Layer;
 use crate::oracle::Oracle;
 use crate::scrub;
-use crate::support::{DIR, Machine, Reader, Stop, Writer, block_on, segment, value, values};
+use crate::support::{DIR, Machine, Reader, Stop, Writer, block_on, segment, value};
 
 /// The bytes between checkpoints.
 pub(crate) const INTERVAL: u64 = 4_000;
@@ -329,24 +329,57 @@ fn recovery_resumes_from_an_older_checkpoint() {
 }
 
 #[test]
-fn segment_shorter_than_its_checkpoint_is_fully_scanned() {
-    block_on(async {
-        let machine = machine(10);
-        crashed(&machine, 100).await;
-        let log = machine.open().await;
-        let position = resumed(log.recovery_report()).unwrap().position as usize;
-        drop(log);
-        for cut in [1, 100, 4_000] {
-            let mut file = machine.fs.read_file(segment(0)).unwrap();
-            file.truncate(position - cut);
-            machine.fs.write_file(segment(0), file).unwrap();
-            let log = machine.open().await;
-            assert_eq!(resumed(log.recovery_report()), None);
-            let found = values(&log.reader()).await;
-            assert!(found.iter().zip(0..).all(|(v, n)| *v == value(n)));
-            assert!(found.len() < 100);
+fn offsets_that_a_companion_file_proves_are_reported_and_not_reused() {
+    for kind in ["point", "sidecar", "index"] {
+        for len in [Some(0), Some(32), Some(at(10)), Some(at(10) + 9), None] {
+            block_on(async {
+                let machine = machine(10);
+                let fs = &machine.fs;
+                let mut log = machine.open().await;
+                log.set_snapshot_source(|_| Some("state".into()));
+                append(&mut log, &mut Oracle::default(), 0..100).await;
+                let manifest = PathBuf::from(DIR).join("manifest");
+                let (unsealed, saved) = (fs.read_file(&manifest), fs.read_file(point(0)).unwrap());
+                let mut end = u64::from_be_bytes(saved[68..76].try_into().unwrap());
+                if kind != "point" {
+                    log.close_active_segment().await.unwrap();
+                    end = 100;
+                }
+                drop(log);
+                fs.process_crash();
+                fs.write_file(&manifest, unsealed.unwrap()).unwrap();
+                for other in ["sidecar", "index"]
+                    .into_iter()
+                    .filter(|other| *other != kind)
+                {
+                    let _ = fs.delete_file(segment(0).with_extension(other));
+                }
+                let mut file = fs.read_file(segment(0)).unwrap();
+                if len.is_none() {
+                    fs.delete_file(segment(0)).unwrap();
+                    fs.delete_file(&manifest).unwrap();
+                    let error = machine.try_open().await.unwrap_err();
+                    assert!(
+                        matches!(error, sq_storage::Error::MissingSegment { .. }),
+                        "{error}"
+                    );
+                }
+                file.truncate(len.unwrap_or(0) as usize);
+                fs.write_file(segment(0), file).unwrap();
+                let kept = if len >= Some(at(10)) { 10 } else { 0 };
+                let mut log = machine.open().await;
+                let damage = &log.recovery_report().damage;
+                assert_eq!(damage.last().unwrap().offsets, kept..end, "{kind} {len:?}");
+                assert_eq!(log.append(None, b"next", &[], 0).await.unwrap(), end);
+                drop(log);
+                fs.power_loss(Keep::None);
+                let log = machine.open().await;
+                assert_eq!(log.next_offset(), end + 1);
+                let lost = log.reader().read(kept, 1).await;
+                assert!(matches!(lost, Err(ReadError::Damaged(_))), "{lost:?}");
+            });
         }
-    });
+    }
 }
 
 /// A log of 1200 records whose checkpoint has a valid checksum but misplaces a middle frame by one byte.

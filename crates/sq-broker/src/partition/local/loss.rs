@@ -66,6 +66,17 @@ impl Evidence {
                 dir.display()
             ));
         }
+        // A recovery point is a lower bound: later offsets may have been acknowledged too.
+        if let Some(damage) = log.recovery_report().damage.last()
+            && damage.evidence == sq_storage::Evidence::Readable(end)
+            && damage.offsets.end == end
+        {
+            return Some(format!(
+                "acknowledged records are missing from {}: it ends at offset {}, but had reached {end}",
+                damage.path.display(),
+                damage.offsets.start
+            ));
+        }
         // With a sync interval, the directory is durable before any offset is.
         let is_gone = end == 0
             && self.checkpoint.is_some()

@@ -19,7 +19,7 @@
 //!
 //! A point covers only durable data, so losing it only lengthens recovery. It is synced only if it comes
 //! with a [snapshot](super::snapshot). Recovery checks that the last frame matches and reads nothing
-//! earlier.
+//! earlier. If the segment ends before its point, the missing offsets are reported as damage.
 
 use std::io;
 
@@ -97,6 +97,12 @@ impl Checkpoint {
             index,
         };
         point.fits(id, base_offset).then_some(point)
+    }
+
+    /// The segment and extent that a valid file covers.
+    pub(crate) fn subject_of(file: &[u8], base_offset: u64) -> Option<Subject> {
+        let id = Index::subject_of(file.get(INDEX_POSITION..)?)?.id;
+        Self::decode(file, id, base_offset).map(|point| point.subject)
     }
 
     /// Whether the point is consistent with this segment.

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use sq_sim::FileSystem;
 
-use super::snapshot;
+use super::checkpoint::Checkpoint;
+use super::index::Index;
+use super::snapshot::{self, StateSnapshot};
 use crate::wal::segment::SegmentName;
 
 /// A file that belongs to a segment and is deleted with it.
@@ -76,6 +78,24 @@ impl Companion {
         name: &SegmentName,
     ) -> Option<Bytes> {
         self.read_at(fs, &self.path(dir, name)).await
+    }
+
+    /// The segment id and the end offset that the file covers; `None` if it is missing or invalid.
+    pub(crate) async fn read_end<F: FileSystem>(
+        self,
+        fs: &F,
+        dir: &Path,
+        name: &SegmentName,
+    ) -> Option<(u64, u64)> {
+        let file = self.read(fs, dir, name).await?;
+        let subject = match self {
+            Self::Index => Index::subject_of(&file).filter(|of| Index::decode(&file, of).is_some()),
+            Self::Checkpoint => Checkpoint::subject_of(&file, name.base_offset),
+            Self::StateSnapshot => {
+                return StateSnapshot::decode(&file).map(|(id, state)| (id, state.end_offset));
+            }
+        };
+        subject.map(|of| (of.id, of.extent.end_offset))
     }
 
     /// Like [`read`](Self::read), by path. Allocates no more than the file's length.

@@ -33,7 +33,7 @@ use crate::wal::segment::SegmentName;
 const SIDECAR_HEADER: [u8; 8] = *b"SQSC\x00\x01\x00\x00";
 
 /// The snapshot of the last purged segment.
-const AT_START: &str = "start.sidecar";
+pub(crate) const AT_START: &str = "start.sidecar";
 
 const CONTENT_POSITION: usize = 24;
 
@@ -65,7 +65,7 @@ impl StateSnapshot {
     }
 
     /// Returns the segment id and the snapshot.
-    fn decode(file: &Bytes) -> Option<(u64, Self)> {
+    pub(super) fn decode(file: &Bytes) -> Option<(u64, Self)> {
         let covered = file.len().checked_sub(CRC_LEN)?;
         let (body, crc) = file.split_at_checked(covered)?;
         let (mut head, _) = body.split_at_checked(CONTENT_POSITION)?;

@@ -150,6 +150,7 @@ pub(crate) async fn look<F: FileSystem>(
             unfit: None,
             ends_early: None,
             has_point: false,
+            proven_end: 0,
             is_overlong: false,
             scan: None,
         });

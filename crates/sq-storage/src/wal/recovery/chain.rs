@@ -43,6 +43,7 @@ pub(crate) struct Chain {
 impl Link {
     /// Finds a segment's valid extent, given the committed offset in `evidence` and the next segment's base, `bound`.
     fn new(candidate: Candidate, evidence: Known, bound: u64) -> Self {
+        let evidence = evidence.with(&candidate);
         let adopted = Adopted::new(&candidate, evidence.committed_before, bound);
         let mut extent = adopted.extent;
         let readable_end = extent.end_offset;
@@ -317,7 +318,7 @@ pub(crate) fn build_chain(
 #[derive(Clone, Copy, Debug)]
 struct Known {
     committed_before: u64,
-    by_manifest: bool,
+    source: fn(u64) -> Evidence,
 }
 
 impl Known {
@@ -327,16 +328,27 @@ impl Known {
         let listed = found.committed_before();
         Self {
             committed_before: frames.max(listed),
-            by_manifest: listed >= frames,
+            source: if listed >= frames {
+                Evidence::Manifest
+            } else {
+                Evidence::LaterFrame
+            },
+        }
+    }
+
+    /// Adds what a segment's companions prove. That holds for this segment alone: a successor may have cut it.
+    fn with(self, candidate: &Candidate) -> Self {
+        if candidate.proven_end <= self.committed_before {
+            return self;
+        }
+        Self {
+            committed_before: candidate.proven_end,
+            source: Evidence::Readable,
         }
     }
 
     fn evidence(self) -> Evidence {
-        if self.by_manifest {
-            Evidence::Manifest(self.committed_before)
-        } else {
-            Evidence::LaterFrame(self.committed_before)
-        }
+        (self.source)(self.committed_before)
     }
 }
 
@@ -362,7 +374,8 @@ impl Candidate {
 
     /// Whether it has no frame data, or was sealed empty.
     fn is_empty(&self) -> bool {
-        let had_records = self.entry.is_some_and(|e| e.closed_at.is_some());
+        let had_records = self.entry.is_some_and(|e| e.closed_at.is_some())
+            || self.proven_end > self.name.base_offset;
         match &self.scan {
             Some(scan) => scan.first.is_none() && !scan.has_data_behind && !had_records,
             None => self.entry.is_some_and(|e| e.is_empty()),

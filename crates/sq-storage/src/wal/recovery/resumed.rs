@@ -19,15 +19,19 @@ pub(crate) struct Resumed {
     pub(super) last: FrameHeader,
 }
 
-/// Whether the sorted listing `names` has a recovery point file for a segment.
-pub(super) fn has_point(names: &[(OsString, u64)], name: &SegmentName) -> bool {
-    let path = Companion::Checkpoint.path(Path::new(""), name);
+/// Whether the sorted listing `names` has this file for a segment.
+pub(super) fn has_companion(
+    names: &[(OsString, u64)],
+    name: &SegmentName,
+    companion: Companion,
+) -> bool {
+    let path = companion.path(Path::new(""), name);
     let found = names.binary_search_by(|(name, _)| name.as_os_str().cmp(path.as_os_str()));
     found.is_ok()
 }
 
 /// A segment's recovery point, if it is usable: intact, for this segment, matching its last frame, and not past a
-/// truncation. A scan yields the same information, so ignoring a point loses nothing.
+/// truncation. Without it, the whole segment is scanned.
 pub(super) async fn resumed<F: FileSystem>(
     fs: &F,
     config: &WalConfig,

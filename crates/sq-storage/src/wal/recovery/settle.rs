@@ -231,7 +231,8 @@ async fn continue_segment(
 /// Resets an empty segment's file to just a header.
 async fn begin_again(file: &dyn FileHandle, place: &LogLocation) -> io::Result<()> {
     let header = bytes::Bytes::copy_from_slice(&place.header.encode());
-    file.set_len(0).await?;
+    // Never shorter than a header, which would look like a truncated file after a crash.
+    file.set_len(SEGMENT_HEADER_LEN as u64).await?;
     file.write_at(0, &[header]).await?;
     file.sync_all().await
 }
