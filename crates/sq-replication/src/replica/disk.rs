@@ -4,7 +4,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sq_sim::{Clock, EntryKind, FileSystem};
+use sq_sim::{Clock, DirEntry, EntryKind, FileSystem};
+use sq_storage::wal::manifest::MANIFEST_NAME;
+use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
 use sq_storage::{
     Batch, MaintenanceMode, Rotation, Spares, SyncPolicy, TopicName, WalConfig, WalWriter,
 };
@@ -53,9 +55,37 @@ impl<F: FileSystem> Disk<F> {
     ) -> Result<WalWriter<F>, ReplicaError> {
         let mut config = self.config.clone();
         adjust(&mut config);
+        if !config.serve_around_missing {
+            self.check_not_emptied(&config.data_dir.join(name).join("0"))
+                .await?;
+        }
         let name = TopicName::new(name).map_err(ReplicaError::unavailable)?;
         let (fs, clock) = (Arc::clone(&self.fs), Arc::clone(&self.clock));
         Ok(WalWriter::with_clock(fs, config, name, 0, clock).await?)
+    }
+
+    /// Fails if a segment file has lost even its header, which was durable before the manifest was written.
+    /// Recovery would take it for an unfinished file and make it an empty replica.
+    async fn check_not_emptied(&self, dir: &Path) -> Result<(), ReplicaError> {
+        let entries = self.list(dir).await?;
+        let emptied = entries.iter().find(|entry| {
+            SegmentName::parse(&entry.name).is_some() && entry.len < SEGMENT_HEADER_LEN as u64
+        });
+        match emptied.filter(|_| entries.iter().any(|entry| entry.name == MANIFEST_NAME)) {
+            Some(entry) => Err(ReplicaError::Damaged(format!(
+                "{} is truncated",
+                dir.join(&entry.name).display()
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Lists a directory. A missing one has no entries.
+    pub(super) async fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
+        match self.fs.list_dir(dir).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            entries => entries,
+        }
     }
 
     /// Removes a directory tree. Large files shrink in steps, faster the longer the `backlog`.

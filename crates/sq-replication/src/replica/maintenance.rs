@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use sq_meta::PartitionId;
 use sq_sim::FileSystem;
+use sq_storage::wal::segment::SEGMENT_HEADER_LEN;
 use sq_storage::{Scrub, TailCache};
 
 use super::disk::append_all;
@@ -18,6 +19,8 @@ use crate::model::segment::SegmentKey;
 
 /// Holds a copy until it is complete.
 const INCOMING: &str = "@incoming";
+/// Holds a complete copy until it has replaced the old replica.
+const COMPLETE: &str = "@complete";
 
 impl<F: FileSystem> Store<F> {
     /// Every replica that exists here or is recorded in the catalog.
@@ -25,11 +28,12 @@ impl<F: FileSystem> Store<F> {
         self.replicas.lock().keys().copied().collect()
     }
 
-    /// Marks the replicas whose files were lost while the broker was down.
+    /// Finishes an interrupted install, and marks the replicas whose files were lost while the broker was down.
     pub(crate) async fn find_missing(&self) -> io::Result<()> {
+        self.finish_install().await?;
         for key in self.keys() {
             if let Some(replica) = self.get(key).filter(|replica| replica.recovered)
-                && self.size_on_disk(key).await? == 0
+                && self.size_on_disk(key).await? < SEGMENT_HEADER_LEN as u64
             {
                 replica.damaged.store(true, Ordering::Relaxed);
             }
@@ -51,19 +55,10 @@ impl<F: FileSystem> Store<F> {
     }
 
     pub(super) async fn size_on_disk(&self, key: SegmentKey) -> io::Result<u64> {
-        match self
-            .disk
-            .fs
-            .list_dir(&self.disk.path(&key.to_string()).join("0"))
-            .await
-        {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-            entries => Ok(entries?
-                .iter()
-                .filter(|entry| entry.name.as_encoded_bytes().ends_with(b".wal"))
-                .map(|entry| entry.len)
-                .sum()),
-        }
+        let dir = self.disk.path(&key.to_string()).join("0");
+        let entries = self.disk.list(&dir).await?.into_iter();
+        let files = entries.filter(|entry| entry.name.as_encoded_bytes().ends_with(b".wal"));
+        Ok(files.map(|entry| entry.len).sum())
     }
 
     pub(crate) async fn mark_if_idle(&self, key: SegmentKey) -> Result<(), ReplicaError> {
@@ -133,6 +128,7 @@ impl<F: FileSystem> Store<F> {
         S: Future<Output = Result<Vec<Entry>, ReplicaError>>,
     {
         let (name, incoming) = (key.to_string(), self.disk.path(INCOMING));
+        self.finish_install().await?;
         self.disk.remove_tree(&incoming, usize::MAX).await?;
         let wal = self.disk.open(&name, |config| {
             config.data_dir.clone_from(&incoming);
@@ -156,17 +152,30 @@ impl<F: FileSystem> Store<F> {
         }
         wal.close_active_segment().await?;
         wal.close().await?;
-        self.remove(key, usize::MAX).await?;
-        self.disk
-            .fs
-            .rename(&incoming.join(&name), &self.disk.path(&name))
-            .await?;
-        self.disk.fs.sync_dir(&incoming).await?;
-        self.disk.fs.sync_dir(&self.disk.config.data_dir).await?;
-        self.replicas
-            .lock()
-            .insert(key, Arc::new(Replica::new(key, true)));
-        Ok(())
+        let (fs, complete) = (&self.disk.fs, self.disk.path(COMPLETE));
+        fs.rename(&incoming, &complete).await?;
+        Ok(self.finish_install().await?)
+    }
+
+    /// Puts a complete copy, if there is one, in place of the old replica. Safe to repeat after any failure.
+    async fn finish_install(&self) -> io::Result<()> {
+        let (disk, complete) = (&self.disk, self.disk.path(COMPLETE));
+        for entry in disk.list(&complete).await? {
+            let Some(key) = entry.name.to_str().and_then(SegmentKey::parse) else {
+                continue;
+            };
+            // The old replica may go only once a restart would find the copy.
+            disk.fs.sync_dir(&disk.config.data_dir).await?;
+            self.remove(key, usize::MAX).await?;
+            let path = disk.path(&key.to_string());
+            disk.fs.rename(&complete.join(entry.name), &path).await?;
+            self.replicas
+                .lock()
+                .insert(key, Arc::new(Replica::new(key, true)));
+            disk.fs.sync_dir(&disk.config.data_dir).await?;
+            disk.fs.sync_dir(&complete).await?;
+        }
+        disk.remove_tree(&complete, usize::MAX).await
     }
 
     /// Verifies a replica that must hold at least `records` records, and marks it if damaged.

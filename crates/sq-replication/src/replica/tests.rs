@@ -107,3 +107,95 @@ async fn a_cancelled_catalog_write_fails_no_other() {
     let reopened = Catalog::open(&store.disk, Vec::new()).await.unwrap();
     assert!(reopened.contents.lock().created.contains(&key(2)));
 }
+
+async fn reopen(fs: &InMemoryFileSystem) -> Arc<Store<InMemoryFileSystem>> {
+    let config = WalConfig {
+        recovery_point_bytes: 1000,
+        ..WalConfig::new("/data")
+    };
+    let (fs, state) = (Arc::new(fs.for_this_process()), MetaState::default());
+    let store = Store::open(fs, Arc::new(SystemClock), config, &state, None)
+        .await
+        .unwrap();
+    store.find_missing().await.unwrap();
+    Arc::new(store)
+}
+
+fn entries(offsets: std::ops::Range<u64>) -> Vec<Entry> {
+    let entry = |offset| {
+        let mut entry = Entry::new(vec![7; 500].into(), 1, 0);
+        entry.offset = offset;
+        entry
+    };
+    offsets.map(entry).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_at_any_step_of_an_install_keeps_the_old_or_the_new_replica() {
+    let source = |from| async move { Ok(entries(from..4)) };
+    for stop in sq_sim::Stop::ALL {
+        for step in sq_sim::test_sample(5, 0..) {
+            let fs = InMemoryFileSystem::new(step);
+            let store = reopen(&fs).await;
+            store.install(key(0), 0..2, source).await.unwrap();
+            fs.crash_after(step);
+            let is_installed = store.install(key(0), 0..4, source).await.is_ok();
+            let is_last = !fs.is_crashed();
+            drop(store);
+            stop.strike(&fs);
+            let store = reopen(&fs).await;
+            let replica = store.get(key(0)).expect("the replica is lost");
+            let reader = replica.reader(&store.disk).await.unwrap();
+            let records = reader.read(0, 1 << 20).await.unwrap().len();
+            assert!(
+                records == 4 || records == 2 && !is_installed,
+                "{stop:?} at {step}: {records}"
+            );
+            if is_last {
+                break;
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shortened_replica_does_not_answer_a_fence_as_intact() {
+    for len in [0, 10, 32, 700] {
+        let fs = InMemoryFileSystem::new(1);
+        let store = reopen(&fs).await;
+        for offset in 0..10 {
+            let append = Append {
+                base: 0,
+                high_watermark: 0,
+                segment_bytes: 1 << 16,
+                entries: entries(offset..offset + 1),
+            };
+            store
+                .clone()
+                .call(BrokerId(1), key(0), Call::Append(append))
+                .await
+                .unwrap();
+        }
+        SystemClock.sleep(DELAY).await;
+        drop(store);
+        fs.process_crash();
+        let path = format!("/data/{}/0/{:020}.wal", key(0), 0);
+        fs.write_file(&path, &fs.read_file(&path).unwrap()[..len])
+            .unwrap();
+        if len < 32 {
+            // The catalog and the manifest are evidence enough.
+            fs.delete_file(path.replace(".wal", ".point")).unwrap();
+        }
+        for _ in 0..2 {
+            match reopen(&fs)
+                .await
+                .call(BrokerId(1), key(0), Call::Fence(1))
+                .await
+            {
+                Ok(response) => assert!(response.extent.unwrap().damaged, "{len} bytes"),
+                Err(error) => assert!(matches!(error, ReplicaError::Damaged(_)), "{error}"),
+            }
+            fs.process_crash();
+        }
+    }
+}
