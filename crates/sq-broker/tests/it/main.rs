@@ -32,6 +32,7 @@ mod public_paths;
 mod replication;
 mod retention;
 mod settings;
+mod state_files;
 mod support;
 mod topics;
 mod upgrade;

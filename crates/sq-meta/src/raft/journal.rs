@@ -313,6 +313,10 @@ impl<F: FileSystem> Journal<F> {
                     })?;
             }
         }
+        // Without a marker, damage to the last record would look like a torn write and drop it.
+        if let Err(error) = writer.mark().await {
+            tracing::warn!(%error, "cannot write a sync marker to the metadata journal");
+        }
         Ok(())
     }
 }

@@ -6,6 +6,7 @@ use std::error::Error;
 
 use bytes::Bytes;
 use sq_meta::{Operation, ReplicaSet};
+use sq_replication::membership::has_replica_store;
 use sq_replication::{Entry, ReplicaError, Replicator};
 use sq_sim::FileSystem;
 use sq_storage::{LogReader, ReadError};
@@ -27,7 +28,10 @@ pub(crate) async fn import_standalone<F: FileSystem>(
     replicator: &Replicator<F>,
 ) -> Result<()> {
     let metadata = env.metadata.as_ref().ok_or("the broker has no metadata")?;
-    if data_dir.needs_import().await? {
+    // If only the marker of a finished import is lost, importing empty logs would hide the replicas.
+    let was_imported =
+        !data_dir.holds_topics() && has_replica_store(&*env.fs, data_dir.path()).await?;
+    if data_dir.needs_import().await? && !was_imported {
         let imports = local_partitions(env, metadata);
         // The quick step comes first for all, before brokers that join can begin a failover.
         for import in &imports {
