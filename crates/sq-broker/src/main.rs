@@ -103,7 +103,8 @@ fn command_line() -> clap::Command {
         .value_name("N")
         .value_parser(clap::value_parser!(u8))
         .help("Replicas of each partition [default: 3, or the number of brokers if fewer]");
-    Cli::command().mut_subcommand("topic", |topic| {
+    let command = Cli::command().long_version(&*sq_broker::cli::long_version().leak());
+    command.mut_subcommand("topic", |topic| {
         topic.mut_subcommand("create", |create| create.arg(flag))
     })
 }

@@ -103,6 +103,8 @@ pub mod codec;
 mod command;
 pub mod failover;
 mod ids;
+#[doc(hidden)]
+pub mod internal;
 mod log;
 mod operation;
 pub mod placement;

@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use crate::command::{Applied, Command, NewPartition, Refusal};
 use crate::ids::{BrokerId, PartitionId, ReplicaSet, SegmentId, TopicId};
+use crate::internal::Change;
 use crate::state::{AccessChange, Broker, MemberState};
 
 /// The maximum nesting depth of [`Operation::Batch`].
@@ -112,6 +113,8 @@ pub enum Operation {
         /// The advertised `host:port` of each listener, by name.
         listeners: BTreeMap<String, String>,
     },
+    #[doc(hidden)]
+    Internal(Change),
 }
 
 impl From<Command> for Operation {
@@ -125,6 +128,7 @@ impl Operation {
     pub fn fits_depth(&self, depth: usize) -> bool {
         match self {
             Self::Batch(all) => depth > 0 && all.iter().all(|one| one.fits_depth(depth - 1)),
+            Self::Internal(Change::Guarded(_, one)) => depth > 0 && one.fits_depth(depth - 1),
             _ => true,
         }
     }
@@ -193,6 +197,9 @@ pub enum Rejection {
     /// The operation is too large or too deeply nested for one log entry.
     #[error("the operation is too large or too deeply nested for the metadata log")]
     TooLarge,
+    #[doc(hidden)]
+    #[error("the metadata was changed concurrently")]
+    Conflict,
 }
 
 /// Identifies a forwarded proposal, so that it is applied at most once however often it is sent.

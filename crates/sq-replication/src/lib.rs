@@ -5,6 +5,8 @@
 //! append is acknowledged once all replicas of its segment have synced it.
 
 mod context;
+#[doc(hidden)]
+pub mod internal;
 mod log;
 pub mod membership;
 mod model;

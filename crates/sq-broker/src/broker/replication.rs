@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use sq_meta::internal::Change;
 use sq_replication::membership::{Cluster, has_replica_store, record_replica_store};
 use sq_replication::peer::MAX_FRAME_BYTES;
 use sq_replication::{Replicator, ReplicatorConfig};
@@ -48,6 +49,12 @@ async fn open_replicator<F: FileSystem>(
     data_dir: &DataDir<F>,
     settings: &Settings,
 ) -> io::Result<Replicator<F>> {
+    if data_dir.needs_import().await? && cluster.require_feature("an import").is_ok() {
+        // Clients may still know the standalone epoch of a topic that has been deleted.
+        let raise = Change::RaiseFirstEpoch(data_dir.leader_epoch().unsigned_abs());
+        let raised = cluster.propose(raise.into()).await;
+        raised.map_err(io::Error::other)?;
+    }
     let (fs, dir, scrub) = (&env.fs, data_dir.path(), &settings.config.scrub);
     let wal = WalConfig {
         data_dir: dir.join(SEGMENTS_DIR),

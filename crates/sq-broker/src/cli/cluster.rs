@@ -204,6 +204,11 @@ fn status_table(status: &ClusterStatus, format: Format) -> String {
         ),
         None => format!("broker {} cannot reach a controller", status.reported_by),
     };
+    // Scripts parse the plain output, so it gains nothing.
+    let level = match format {
+        Format::Terminal => format!(", {}", feature_level(status)),
+        _ => String::new(),
+    };
     let rows = status.brokers.iter().map(|broker| {
         let role = broker.voter.map(|is_voter| match is_voter {
             _ if status.controller == Some(broker.id) => "controller",
@@ -227,10 +232,26 @@ fn status_table(status: &ClusterStatus, format: Format) -> String {
         "id", "address", "peer", "rack", "state", "alive", "role", "lag", "leaders", "segments",
     ];
     format!(
-        "cluster {}: {summary}\n{}",
+        "cluster {}: {summary}{level}\n{}",
         status.cluster_id,
         Table::new(header).with_rows(rows).render(format)
     )
+}
+
+/// The cluster's level, and the brokers that hold it back.
+fn feature_level(status: &ClusterStatus) -> String {
+    let newest = status.brokers.iter().map(|b| b.feature_level).max();
+    let old = status
+        .brokers
+        .iter()
+        .filter(|b| Some(b.feature_level) < newest);
+    let old: Vec<_> = old.map(|broker| broker.id.to_string()).collect();
+    let level = status.feature_level;
+    if old.is_empty() {
+        format!("feature level {level}")
+    } else {
+        format!("feature level {level} (not upgraded: {})", old.join(", "))
+    }
 }
 
 fn segments_table(topic: &TopicSegments, format: Format) -> String {

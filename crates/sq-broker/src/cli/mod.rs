@@ -76,3 +76,14 @@ fn key_value(argument: &str) -> Result<(String, String), String> {
         _ => Err("expected KEY=VALUE".to_owned()),
     }
 }
+
+/// The text of `sq --version`, after the program's name.
+#[doc(hidden)]
+pub fn long_version() -> String {
+    format!(
+        "{}\ndata directory version {}\nfeature level {}",
+        env!("CARGO_PKG_VERSION"),
+        crate::data_dir::identity::VERSION,
+        sq_meta::internal::FEATURE_LEVEL,
+    )
+}

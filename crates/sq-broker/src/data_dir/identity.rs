@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQDD"     4
-//!   4  version = 3      2     of the layout of the whole directory
+//!   4  version = 4      2     of the layout of the whole directory
 //!   6  zero             2
 //!   8  cluster id      16
 //!  24  broker id        4
@@ -16,7 +16,8 @@ use uuid::Uuid;
 pub(super) const STAMP_LEN: usize = 32;
 
 const MAGIC: &[u8; 4] = b"SQDD";
-const VERSION: u16 = 3;
+/// The directory version that this build writes.
+pub(crate) const VERSION: u16 = 4;
 const CRC_LEN: usize = 4;
 
 /// The cluster and broker that own the directory.

@@ -20,7 +20,7 @@
 
 mod cleanup;
 mod epoch;
-mod identity;
+pub(crate) mod identity;
 mod import;
 pub(crate) mod layout;
 pub(crate) mod offset_checkpoint;

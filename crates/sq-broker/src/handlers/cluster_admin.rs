@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
 use serde::Serialize;
+use sq_meta::internal::FEATURE_LEVEL;
 use sq_meta::{BrokerId, Link, LinkState, MemberState, MetaState, Operation};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
@@ -117,6 +118,9 @@ pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
                 .and_then(|quorum| Some(quorum.high_watermark.saturating_sub(node?.log_end?))),
             leaders: state.load(id).leaderships,
             segments: replicas.get(&id).copied().unwrap_or(0),
+            feature_level: this
+                .cluster()
+                .map_or(Some(FEATURE_LEVEL), |cluster| cluster.supported_level(id)),
         }
     };
     ClusterStatus {
@@ -125,6 +129,9 @@ pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
         reported_by: this.meta.broker().0,
         controller: quorum.as_ref().map(|quorum| quorum.leader),
         term: quorum.as_ref().map(|quorum| quorum.term),
+        feature_level: this
+            .cluster()
+            .map_or(FEATURE_LEVEL, |_| state.feature_level()),
         brokers: ids
             .into_iter()
             .filter(|id| !state.is_removed(*id))

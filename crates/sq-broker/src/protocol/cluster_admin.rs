@@ -42,6 +42,9 @@ pub(crate) struct ClusterStatus {
     pub(crate) reported_by: u32,
     pub(crate) controller: Option<u32>,
     pub(crate) term: Option<u64>,
+    /// An older broker omits it, and its cluster is at level 0.
+    #[serde(default)]
+    pub(crate) feature_level: u32,
     pub(crate) brokers: Vec<BrokerStatus>,
 }
 
@@ -59,6 +62,8 @@ pub(crate) struct BrokerStatus {
     pub(crate) metadata_lag: Option<u64>,
     pub(crate) leaders: u64,
     pub(crate) segments: u64,
+    /// The highest feature level that it supports, if known.
+    pub(crate) feature_level: Option<u32>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

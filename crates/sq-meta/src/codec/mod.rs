@@ -4,6 +4,7 @@
 
 mod access;
 pub mod command;
+mod features;
 pub mod operation;
 pub mod snapshot;
 

@@ -10,7 +10,9 @@ use super::command::{
     self, VERSION, put_broker, put_configs, put_head, put_partitions, read_broker, read_command,
     read_configs, read_partition_id, read_partitions,
 };
-use super::{Damage, Reader, access, put_bool, put_count, put_replicas, put_text, put_topic_id};
+use super::{
+    Damage, Reader, access, features, put_bool, put_count, put_replicas, put_text, put_topic_id,
+};
 use crate::ids::{BrokerId, SegmentId};
 use crate::operation::{MAX_BATCH_DEPTH, Operation, ProposalId};
 use crate::state::MemberState;
@@ -27,6 +29,7 @@ const SET_MEMBER_STATE: u8 = 40;
 const BATCH: u8 = 41;
 const CHANGE_ACCESS: u8 = 42;
 const SET_LISTENERS: u8 = 43;
+const INTERNAL: u8 = 44;
 
 /// Encodes an operation.
 pub fn encode(operation: &Operation) -> Bytes {
@@ -36,7 +39,7 @@ pub fn encode(operation: &Operation) -> Bytes {
     out.freeze()
 }
 
-fn put(out: &mut BytesMut, operation: &Operation) {
+pub(super) fn put(out: &mut BytesMut, operation: &Operation) {
     match operation {
         Operation::Command(inner) => command::put_command(out, inner),
         Operation::AddPartitions {
@@ -121,6 +124,10 @@ fn put(out: &mut BytesMut, operation: &Operation) {
             out.put_u32(broker.0);
             put_configs(out, listeners);
         }
+        Operation::Internal(change) => {
+            out.put_u8(INTERNAL);
+            features::put_change(out, change);
+        }
         Operation::Batch(operations) => {
             out.put_u8(BATCH);
             put_count(out, operations.len());
@@ -146,7 +153,7 @@ pub fn decode(bytes: &[u8]) -> Result<Operation, Damage> {
     Ok(operation)
 }
 
-fn read(reader: &mut Reader<'_>, depth: usize) -> Result<Operation, Damage> {
+pub(super) fn read(reader: &mut Reader<'_>, depth: usize) -> Result<Operation, Damage> {
     Ok(match reader.u8()? {
         ADD_PARTITIONS => Operation::AddPartitions {
             topic: reader.topic_id()?,
@@ -196,6 +203,7 @@ fn read(reader: &mut Reader<'_>, depth: usize) -> Result<Operation, Damage> {
             broker: BrokerId(reader.u32()?),
             listeners: read_configs(reader)?,
         },
+        INTERNAL => Operation::Internal(features::read_change(reader, depth)?),
         BATCH if depth == 0 => return Err(Damage::Content("batches are nested too deeply")),
         BATCH => {
             let operations = (0..reader.count(5)?).map(|_| read(reader, depth - 1));

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 to 3      2
+//!   4  version = 1 to 4      2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -24,6 +24,7 @@
 //!   …  last proposals (v2)   4   then for each, sorted by broker: broker 4, session 8, sequence 8
 //!   …  access (v3)           4   then the decoy key, credentials and ACLs, sorted, as in `access.rs`
 //!   …  listeners (v3)            for each member: count 4, each name 4 + n and address 4 + n, sorted
+//!   …  features (v4)             as in `features.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -35,18 +36,20 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
-    Damage, Reader, access, put_bool, put_count, put_option, put_replicas, put_text, put_topic_id,
+    Damage, Reader, access, features, put_bool, put_count, put_option, put_replicas, put_text,
+    put_topic_id,
 };
 use crate::ids::{BrokerId, SegmentId};
 use crate::state::{
-    AccessControl, ActiveSegment, Broker, Deleted, Member, MetaState, Partition, SealedSegment,
-    Segment, Topic,
+    AccessControl, ActiveSegment, Broker, Deleted, Features, Member, MetaState, Partition,
+    SealedSegment, Segment, Topic,
 };
 
 const MAGIC: &[u8; 4] = b"SQMS";
 const STANDALONE_VERSION: u16 = 1;
 const CLUSTER_VERSION: u16 = 2;
 const SECURITY_VERSION: u16 = 3;
+const FEATURES_VERSION: u16 = 4;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -73,10 +76,7 @@ pub fn encode(state: &MetaState) -> Bytes {
     for (id, deleted) in &state.deleted {
         put_topic_id(&mut out, *id);
         put_text(&mut out, deleted.name.as_str());
-        put_count(&mut out, deleted.holders.len());
-        for holder in &deleted.holders {
-            out.put_u32(holder.0);
-        }
+        put_broker_ids(&mut out, &deleted.holders);
     }
     if version_for(state) >= CLUSTER_VERSION {
         put_cluster_tables(&mut out, state);
@@ -87,6 +87,9 @@ pub fn encode(state: &MetaState) -> Bytes {
             put_configs(&mut out, &member.listeners);
         }
     }
+    if version_for(state) >= FEATURES_VERSION {
+        features::put_table(&mut out, &state.features);
+    }
     let crc = crc32fast::hash(&out);
     out.put_u32(crc);
     out.freeze()
@@ -94,7 +97,9 @@ pub fn encode(state: &MetaState) -> Bytes {
 
 fn version_for(state: &MetaState) -> u16 {
     let has_listeners = state.members().any(|member| !member.listeners.is_empty());
-    if *state.access != AccessControl::default() || has_listeners {
+    if state.features != Features::default() {
+        FEATURES_VERSION
+    } else if *state.access != AccessControl::default() || has_listeners {
         SECURITY_VERSION
     } else if state.members.is_empty() && state.last_proposals.is_empty() {
         STANDALONE_VERSION
@@ -182,7 +187,7 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
         return Err(Damage::Magic);
     }
     let version = reader.u16()?;
-    if !matches!(version, STANDALONE_VERSION..=SECURITY_VERSION) {
+    if !matches!(version, STANDALONE_VERSION..=FEATURES_VERSION) {
         return Err(Damage::Version(version));
     }
     let (stored, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(content));
@@ -201,6 +206,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
         for member in state.members.values_mut() {
             Arc::make_mut(member).listeners = read_configs(&mut reader)?;
         }
+    }
+    if version >= FEATURES_VERSION {
+        state.features = features::read_table(&mut reader)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(
@@ -230,7 +238,7 @@ fn read_state(reader: &mut Reader<'_>) -> Result<MetaState, Damage> {
     let mut deleted = BTreeMap::new();
     for _ in 0..reader.count(16 + 4 + 4)? {
         let (id, name) = (reader.topic_id()?, reader.topic_name()?);
-        let holders = read_holders(reader)?;
+        let holders = read_broker_ids(reader)?;
         insert(&mut deleted, id, Deleted { name, holders })?;
     }
     Ok(MetaState::from_parts(
@@ -243,7 +251,7 @@ fn read_state(reader: &mut Reader<'_>) -> Result<MetaState, Damage> {
 }
 
 /// Inserts an entry, requiring strictly ascending keys.
-fn insert<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: V) -> Result<(), Damage> {
+pub(super) fn insert<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: V) -> Result<(), Damage> {
     if map.last_key_value().is_some_and(|(last, _)| *last >= key) {
         return Err(Damage::Content("entries are not in order"));
     }
@@ -251,16 +259,19 @@ fn insert<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: V) -> Result<(), D
     Ok(())
 }
 
-fn read_holders(reader: &mut Reader<'_>) -> Result<BTreeSet<BrokerId>, Damage> {
-    let mut holders = BTreeSet::new();
-    for _ in 0..reader.count(4)? {
-        let holder = BrokerId(reader.u32()?);
-        if holders.last().is_some_and(|last| *last >= holder) {
-            return Err(Damage::Content("entries are not in order"));
-        }
-        holders.insert(holder);
+pub(super) fn put_broker_ids(out: &mut BytesMut, ids: &BTreeSet<BrokerId>) {
+    put_count(out, ids.len());
+    for id in ids {
+        out.put_u32(id.0);
     }
-    Ok(holders)
+}
+
+pub(super) fn read_broker_ids(reader: &mut Reader<'_>) -> Result<BTreeSet<BrokerId>, Damage> {
+    let mut ids = BTreeMap::new();
+    for _ in 0..reader.count(4)? {
+        insert(&mut ids, BrokerId(reader.u32()?), ())?;
+    }
+    Ok(ids.into_keys().collect())
 }
 
 fn read_topic(reader: &mut Reader<'_>) -> Result<Topic, Damage> {

@@ -5,7 +5,7 @@ use crate::command::{Applied, Ends, NewSegment, Refusal};
 use crate::ids::{BrokerId, PartitionId};
 
 /// Kafka carries epochs as signed 32-bit numbers.
-const MAX_EPOCH: u32 = i32::MAX as u32;
+pub(super) const MAX_EPOCH: u32 = i32::MAX as u32;
 
 impl MetaState {
     pub(super) fn nominate(

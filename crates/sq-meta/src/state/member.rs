@@ -139,6 +139,7 @@ impl MetaState {
             });
         }
         self.put_member(Member { state, ..member });
+        self.raise_required_protection();
         Ok(())
     }
 
@@ -157,7 +158,7 @@ impl MetaState {
         Ok(())
     }
 
-    fn current_member(&self, id: BrokerId) -> Result<&Member, Rejection> {
+    pub(super) fn current_member(&self, id: BrokerId) -> Result<&Member, Rejection> {
         match self.member(id) {
             None => Err(Rejection::UnknownMember(id)),
             Some(_) if self.is_removed(id) => Err(Rejection::MemberRemoved(id)),

@@ -4,6 +4,7 @@
 
 mod access;
 mod failover;
+mod features;
 mod load;
 mod member;
 mod partition;
@@ -20,6 +21,7 @@ use std::sync::Arc;
 use sq_storage::TopicName;
 
 pub use access::{AccessChange, AccessControl, Acl, Credential, DecoyKey};
+pub(crate) use features::Features;
 pub use load::Load;
 pub use member::{MAX_LISTENERS, Member, MemberState};
 pub use partition::{ActiveSegment, Link, LinkState, Partition, SealedSegment, Segment};
@@ -45,6 +47,7 @@ pub struct MetaState {
     /// The last proposal applied for each broker, to skip duplicates.
     pub(crate) last_proposals: BTreeMap<BrokerId, ProposalId>,
     pub(crate) access: Arc<AccessControl>,
+    pub(crate) features: Features,
     /// The topics by name, derived from `topics`.
     names: BTreeMap<TopicName, TopicId>,
     /// Each broker's load, derived from `topics`.
@@ -217,6 +220,7 @@ impl MetaState {
                 self.change_access(changes);
                 Outcome::Done
             }
+            Operation::Internal(change) => self.execute_change(change)?,
             Operation::Batch(all) => {
                 Outcome::Batch(all.iter().map(|one| self.execute(one)).collect())
             }

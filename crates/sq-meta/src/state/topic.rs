@@ -170,6 +170,7 @@ impl MetaState {
 
     fn new_partition(&self, new: &NewPartition) -> Result<Partition, Refusal> {
         self.check_placement(&new.active, new.leader)?;
+        let epoch = self.features.first_epoch;
         let mut ids = BTreeSet::from([new.active.id]);
         let mut sealed = VecDeque::with_capacity(new.sealed.len());
         let mut predecessor = None;
@@ -184,7 +185,7 @@ impl MetaState {
                 return Err(Refusal::SegmentIdTaken(before.segment.id));
             }
             sealed.push_back(SealedSegment {
-                segment: first_epoch(&before.segment, predecessor),
+                segment: segment(&before.segment, predecessor, epoch),
                 base,
                 end,
             });
@@ -205,13 +206,13 @@ impl MetaState {
             });
         }
         Ok(Partition {
-            epoch: 0,
+            epoch,
             elected: true,
             leader: new.leader,
             log_start: new.log_start,
             sealed,
             active: ActiveSegment {
-                segment: first_epoch(&new.active, predecessor),
+                segment: segment(&new.active, predecessor, epoch),
                 base: new.active_base,
             },
             prepared: None,
@@ -226,6 +227,7 @@ impl MetaState {
         }
         let topic = self.topics.remove(&id).ok_or(Refusal::UnknownTopic(id))?;
         self.names.remove(&topic.name);
+        self.retire_epochs(&topic);
         for partition in &topic.partitions {
             self.loads.remove(partition);
         }
@@ -282,12 +284,12 @@ impl MetaState {
     }
 }
 
-fn first_epoch(new: &NewSegment, predecessor: Option<SegmentId>) -> Segment {
+fn segment(new: &NewSegment, predecessor: Option<SegmentId>, writer_epoch: u32) -> Segment {
     Segment {
         id: new.id,
         replicas: new.replicas.clone(),
         predecessor,
-        writer_epoch: 0,
+        writer_epoch,
     }
 }
 

@@ -67,6 +67,7 @@ impl MetaState {
         let deleted: BTreeSet<_> = self.deleted.values().map(|d| &d.name).collect();
         rules! {
             self.next_producer_id >= 0, "producer ids are not negative";
+            self.features.first_epoch <= i32::MAX.unsigned_abs(), "epochs fit in 31 bits";
             self.brokers.iter().all(|(id, broker)| *id == broker.id), "a broker is found by its id";
             self.topics.iter().all(|(id, topic)| *id == topic.id), "a topic is found by its id";
             self.names.len() == self.topics.len(), "each topic has a name of its own";

@@ -10,6 +10,7 @@ mod access;
 mod bytes;
 mod election;
 mod failover;
+mod features;
 mod histories;
 mod log;
 mod metadata;

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::support::{Cluster, broker, ends, replicas, segment};
 
-fn run(cluster: &mut Cluster, given: &Operation) -> Result<Outcome, Rejection> {
+pub(crate) fn run(cluster: &mut Cluster, given: &Operation) -> Result<Outcome, Rejection> {
     let bytes = operation::encode(given);
     assert_eq!(&operation::decode(&bytes).unwrap(), given);
     assert!((0..bytes.len()).all(|len| operation::decode(&bytes[..len]).is_err()));

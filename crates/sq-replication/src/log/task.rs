@@ -78,10 +78,11 @@ impl Task {
             if log.status().leader != Some(me) {
                 self.failures = 0;
                 self.refusing(log.wake.notified()).await;
-            } else if std::mem::take(&mut is_new) && chain.epoch == 0 {
+            } else if std::mem::take(&mut is_new) && chain.elected {
+                // Elected by the partition's creation, so nothing has been written.
                 let active = &chain.active;
                 self.lead(Start::empty(
-                    Epoch(0),
+                    Epoch(chain.epoch),
                     SegmentId(active.segment.id.0),
                     active.base,
                 ))

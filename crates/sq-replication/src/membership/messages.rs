@@ -11,7 +11,7 @@ use crate::peer::{Channel, Endpoint, PeerError};
 
 #[derive(Message)]
 pub(super) struct RequestEnvelope {
-    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub(super) request: Option<Request>,
 }
 
@@ -30,6 +30,9 @@ pub(super) enum Request {
     Join(Join),
     #[prost(message, tag = "6")]
     DescribeQuorum(()),
+    /// Asks for the highest feature level that the receiver supports.
+    #[prost(message, tag = "7")]
+    FeatureLevel(()),
 }
 
 #[derive(Clone, Message)]
@@ -57,11 +60,17 @@ pub(super) struct Join {
     pub(super) directory: Vec<u8>,
     #[prost(string, tag = "2")]
     pub(super) address: String,
+    #[prost(uint32, tag = "3")]
+    pub(super) feature_level: u32,
+    #[prost(uint32, tag = "4")]
+    pub(super) protection: u32,
+    #[prost(bool, tag = "5")]
+    pub(super) force_protection: bool,
 }
 
 #[derive(Message)]
 pub(super) struct ResponseEnvelope {
-    #[prost(oneof = "Response", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "Response", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub(super) response: Option<Response>,
 }
 
@@ -85,6 +94,8 @@ pub(super) enum Response {
     /// The sender was decommissioned.
     #[prost(message, tag = "8")]
     Removed(()),
+    #[prost(uint32, tag = "9")]
+    FeatureLevel(u32),
 }
 
 #[derive(Clone, Message)]
@@ -168,7 +179,7 @@ pub(super) async fn ask(
     request: Request,
 ) -> Result<Response, PeerError> {
     let channel = match request {
-        Request::Heartbeat(_) | Request::Probe(_) => Channel::Heartbeat,
+        Request::Heartbeat(_) | Request::Probe(_) | Request::FeatureLevel(()) => Channel::Heartbeat,
         _ => Channel::Raft,
     };
     let request = RequestEnvelope {

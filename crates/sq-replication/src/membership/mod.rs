@@ -5,6 +5,7 @@
 
 mod controller;
 mod detector;
+pub(crate) mod features;
 mod identity;
 mod messages;
 mod proposer;
@@ -15,7 +16,7 @@ mod start;
 pub(crate) mod tests;
 mod voters;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -78,6 +79,8 @@ struct Inner {
     /// Both are `Some` only while this broker is the controller.
     detector: Mutex<Option<detector::Detector>>,
     view: watch::Sender<Option<View>>,
+    /// What the other members answered while the cluster was below this build's feature level.
+    supported_levels: Mutex<BTreeMap<BrokerId, u32>>,
     proposals: mpsc::Sender<proposer::Pending>,
     commit_delay: Duration,
     stopping: CancellationToken,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use prost::Message;
+use sq_meta::internal::FEATURE_LEVEL;
 use sq_meta::{BrokerId, MetaLog, Operation, Outcome, ProposalId, ProposeError, Transport};
 use sq_sim::FileSystem;
 use uuid::Uuid;
@@ -80,6 +81,7 @@ impl<F: FileSystem> Service<F> {
         Ok(match request.ok_or("malformed request")? {
             Request::Join(join) => self.join(join).await?,
             _ if from == UNASSIGNED => return Err("the sender has not joined the cluster".into()),
+            Request::FeatureLevel(()) => Response::FeatureLevel(FEATURE_LEVEL),
             _ if self.has_left(from).await => Response::Removed(()),
             Request::Raft(request) => Response::Raft(self.log.receive(&request).await?),
             Request::Forward(Forward {
@@ -126,6 +128,12 @@ impl<F: FileSystem> Service<F> {
         // Only the founder's own registration may create the member table.
         if self.cluster.state().members().len() == 0 {
             return Err("the broker is still starting".into());
+        }
+        // This broker's metadata may be behind the cluster's.
+        let catch_up = Operation::Batch(Vec::new());
+        self.cluster.propose(catch_up).await?;
+        if let Some(refusal) = self.cluster.join_refusal(&join) {
+            return Ok(Response::Rejected(refusal));
         }
         let add = Operation::AddMember {
             directory: Uuid::from_slice(&join.directory)?,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sq_meta::internal::FEATURE_LEVEL;
 use sq_meta::{
     Broker, BrokerId, MetaLog, MetaLogConfig, MetaLogPeers, Operation, ProposeError, Rejection,
 };
@@ -16,6 +17,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use super::features::OwnProtection;
 use super::identity::Identity;
 use super::messages::{self, Join, Joined, Request, Response};
 use super::service::{RaftTransport, Service};
@@ -71,6 +73,8 @@ pub struct ClusterConfig {
     pub voters: usize,
     /// Delays every frame this broker sends. For tests and benchmarks.
     pub link_delay: Duration,
+    #[doc(hidden)]
+    pub protection: OwnProtection,
 }
 
 impl ClusterConfig {
@@ -94,6 +98,7 @@ impl ClusterConfig {
             secret: None,
             voters: 3,
             link_delay: Duration::ZERO,
+            protection: OwnProtection::default(),
         }
     }
 }
@@ -131,6 +136,9 @@ pub enum StartError {
     /// The cluster rejected the registration.
     #[error(transparent)]
     Rejected(#[from] Rejection),
+    #[doc(hidden)]
+    #[error("{0}")]
+    Unprotected(String),
 }
 
 impl Cluster {
@@ -164,6 +172,8 @@ impl Cluster {
         let registering = async {
             let directory = Uuid::from_slice(&identity.directory).map_err(io::Error::other)?;
             cluster.register(&config.broker, directory).await?;
+            let negotiated = cluster.negotiate(config.protection).await;
+            negotiated.map_err(StartError::Unprotected)?;
             cluster.advertise(&config.listeners).await?;
             identity.has_registered = true;
             Ok(identity.store(&*fs, &config.data_dir).await?)
@@ -195,6 +205,7 @@ impl Cluster {
             lease_revision: 0.into(),
             detector: Mutex::default(),
             view: watch::Sender::default(),
+            supported_levels: Mutex::default(),
             proposals,
             commit_delay: config.log.commit_delay,
             stopping: CancellationToken::new(),
@@ -381,14 +392,16 @@ async fn enroll<F: FileSystem>(
         }
         StartMode::Join(seeds) if identity.id.is_none() => {
             identity.store(&**fs, dir).await?;
-            let joined = join(local, seeds, identity, JOIN_TIMEOUT).await?;
+            let joined = join(local, seeds, identity, config.protection, JOIN_TIMEOUT).await?;
             identity.id = Some(joined.id);
             identity.cluster_id = joined.cluster_id;
         }
         // The first start was interrupted, perhaps to correct the address. Failure is not fatal:
         // the broker may already be a voter that the quorum is waiting for.
         StartMode::Join(seeds) if !identity.has_registered && !identity.is_founder => {
-            if let Err(error) = join(local, seeds, identity, Duration::ZERO).await {
+            if let Err(error) =
+                join(local, seeds, identity, config.protection, Duration::ZERO).await
+            {
                 tracing::warn!(%error, "could not update this broker's peer address");
             }
         }
@@ -403,11 +416,15 @@ async fn join(
     local: &Local,
     seeds: &[String],
     identity: &Identity,
+    own: OwnProtection,
     retry_for: Duration,
 ) -> Result<Joined, StartError> {
     let request = Request::Join(Join {
         directory: identity.directory.clone(),
         address: local.address.clone(),
+        feature_level: FEATURE_LEVEL,
+        protection: own.protection as u32,
+        force_protection: own.force,
     });
     let started = local.clock.now();
     let mut next_warning = started;

@@ -26,6 +26,7 @@ use super::{Local, PeerError, UNASSIGNED};
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
 const MAGIC: u32 = u32::from_be_bytes(*b"SQPR");
+/// Never raised, so that versions can be mixed. New calls wait for the cluster's feature level.
 const VERSION: u16 = 1;
 const MAX_MESSAGE_BYTES: u16 = 2048;
 

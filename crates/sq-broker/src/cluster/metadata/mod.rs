@@ -15,6 +15,7 @@ use sq_meta::{
     Operation, Outcome, PartitionId, ProposeError, Refusal, ReplicaSet, SegmentId,
 };
 use sq_replication::Replicator;
+pub(crate) use sq_replication::internal::FeatureUnavailable;
 use sq_replication::membership::{Cluster, Quorum};
 use sq_sim::FileSystem;
 use sq_storage::{SegmentIds, TopicName};
@@ -188,6 +189,12 @@ impl<F: FileSystem> Metadata<F> {
             Backend::Standalone(log) => Some(Quorum::new(self.broker(), &log.quorum().await.ok()?)),
             Backend::Clustered(cluster, _) => cluster.quorum().await,
         }
+    }
+
+    /// Checks that every member can handle what this build adds. Always true standalone.
+    pub(crate) fn require_feature(&self, feature: &str) -> Result<(), FeatureUnavailable> {
+        self.cluster()
+            .map_or(Ok(()), |cluster| cluster.require_feature(feature))
     }
 
     pub(crate) fn registration(&self) -> &Broker {

@@ -1,0 +1,114 @@
+//! The encodings that feature level 1 adds.
+//!
+//! ```text
+//!   change     kind 1, then
+//!     1 raise feature level   level 4, count 4, each broker 4, sorted
+//!     2 topic configs guard   topic 16, settings, then the guarded operation
+//!     3 raise first epoch     epoch 4
+//!     4 report protection     broker 4, protection 1, force 1
+//!   table      level 4, first epoch 4, required protection 1, count 4, each broker 4 and protection 1, sorted
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::{BufMut, BytesMut};
+
+use super::command::{put_configs, read_configs};
+use super::snapshot::{insert, put_broker_ids, read_broker_ids};
+use super::{Damage, Reader, operation, put_bool, put_count, put_topic_id};
+use crate::ids::BrokerId;
+use crate::internal::{Change, Guard, Protection};
+use crate::state::Features;
+
+const RAISE_FEATURE_LEVEL: u8 = 1;
+const GUARD_TOPIC_CONFIGS: u8 = 2;
+const RAISE_FIRST_EPOCH: u8 = 3;
+const REPORT_PROTECTION: u8 = 4;
+
+pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
+    match change {
+        Change::RaiseFeatureLevel {
+            level,
+            supported_by,
+        } => {
+            out.put_u8(RAISE_FEATURE_LEVEL);
+            out.put_u32(*level);
+            put_broker_ids(out, supported_by);
+        }
+        Change::Guarded(Guard::TopicConfigs { topic, expected }, guarded) => {
+            out.put_u8(GUARD_TOPIC_CONFIGS);
+            put_topic_id(out, *topic);
+            put_configs(out, expected);
+            operation::put(out, guarded);
+        }
+        Change::RaiseFirstEpoch(epoch) => {
+            out.put_u8(RAISE_FIRST_EPOCH);
+            out.put_u32(*epoch);
+        }
+        Change::ReportProtection {
+            broker,
+            protection,
+            force,
+        } => {
+            out.put_u8(REPORT_PROTECTION);
+            out.put_u32(broker.0);
+            out.put_u8(*protection as u8);
+            put_bool(out, *force);
+        }
+    }
+}
+
+pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Change, Damage> {
+    Ok(match reader.u8()? {
+        RAISE_FEATURE_LEVEL => Change::RaiseFeatureLevel {
+            level: reader.u32()?,
+            supported_by: read_broker_ids(reader)?,
+        },
+        GUARD_TOPIC_CONFIGS if depth == 0 => {
+            return Err(Damage::Content("guards are nested too deeply"));
+        }
+        GUARD_TOPIC_CONFIGS => {
+            let guard = Guard::TopicConfigs {
+                topic: reader.topic_id()?,
+                expected: read_configs(reader)?,
+            };
+            Change::Guarded(guard, Box::new(operation::read(reader, depth - 1)?))
+        }
+        RAISE_FIRST_EPOCH => Change::RaiseFirstEpoch(reader.u32()?),
+        REPORT_PROTECTION => Change::ReportProtection {
+            broker: BrokerId(reader.u32()?),
+            protection: read_protection(reader)?,
+            force: reader.bool()?,
+        },
+        _ => return Err(Damage::Content("unknown kind of change")),
+    })
+}
+
+pub(super) fn put_table(out: &mut BytesMut, features: &Features) {
+    out.put_u32(features.level);
+    out.put_u32(features.first_epoch);
+    out.put_u8(features.required_protection as u8);
+    put_count(out, features.protections.len());
+    for (broker, protection) in &features.protections {
+        out.put_u32(broker.0);
+        out.put_u8(*protection as u8);
+    }
+}
+
+pub(super) fn read_table(reader: &mut Reader<'_>) -> Result<Features, Damage> {
+    let mut features = Features {
+        level: reader.u32()?,
+        first_epoch: reader.u32()?,
+        required_protection: read_protection(reader)?,
+        protections: BTreeMap::new(),
+    };
+    for _ in 0..reader.count(4 + 1)? {
+        let broker = BrokerId(reader.u32()?);
+        insert(&mut features.protections, broker, read_protection(reader)?)?;
+    }
+    Ok(features)
+}
+
+fn read_protection(reader: &mut Reader<'_>) -> Result<Protection, Damage> {
+    Protection::from_code(reader.u8()?.into()).ok_or(Damage::Content("unknown protection"))
+}

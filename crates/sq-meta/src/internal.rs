@@ -1,0 +1,97 @@
+//! Items that other sq crates need. They are not part of the public API and may change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use crate::ids::{BrokerId, TopicId};
+use crate::operation::Operation;
+
+/// The highest feature level that this build supports.
+///
+/// | Level | Adds |
+/// |---|---|
+/// | 0 | Nothing: version 0.1.0 |
+/// | 1 | Every [`Change`], snapshot version 4, and leader epochs that outlive their topic |
+pub const FEATURE_LEVEL: u32 = 1;
+
+/// An operation that a broker at feature level 0 cannot decode. In a cluster, propose none but
+/// [`RaiseFeatureLevel`](Self::RaiseFeatureLevel) below level 1.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Raises the feature level. A lower or equal one is a no-op.
+    RaiseFeatureLevel {
+        /// The new level.
+        level: u32,
+        /// The members known to support it. A conflict if another has joined.
+        supported_by: BTreeSet<BrokerId>,
+    },
+    /// Applies the operation if the guard holds, and is a conflict otherwise.
+    Guarded(Guard, Box<Operation>),
+    /// Makes partitions created from now on start at this leader epoch or a higher one.
+    RaiseFirstEpoch(u32),
+    /// Records how a member protects its clients. A conflict if the cluster requires more.
+    ReportProtection {
+        /// The member.
+        broker: BrokerId,
+        /// Its protection.
+        protection: Protection,
+        /// Lowers the requirement instead of being rejected.
+        force: bool,
+    },
+}
+
+impl From<Change> for Operation {
+    fn from(change: Change) -> Self {
+        Self::Internal(change)
+    }
+}
+
+/// The state that a proposer read. It makes a read-modify-write a compare-and-set.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Guard {
+    /// A topic has exactly these config overrides.
+    TopicConfigs {
+        /// The topic.
+        topic: TopicId,
+        /// Its overrides.
+        expected: BTreeMap<String, String>,
+    },
+}
+
+impl Guard {
+    /// An operation that is rejected with [`Conflict`](crate::Rejection::Conflict) unless this
+    /// holds. A retry of one that was applied may be a conflict too.
+    pub fn around(self, operation: Operation) -> Operation {
+        Change::Guarded(self, Box::new(operation)).into()
+    }
+}
+
+/// How a broker keeps anonymous clients out, weakest first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Protection {
+    /// Some listener gives anyone full access.
+    #[default]
+    None = 0,
+    /// Every listener authenticates its clients.
+    Authentication = 1,
+    /// ACLs are enforced.
+    Authorization = 2,
+}
+
+impl Protection {
+    /// The inverse of `as u8`.
+    pub fn from_code(code: u32) -> Option<Self> {
+        let all = [Self::None, Self::Authentication, Self::Authorization];
+        all.into_iter().find(|one| *one as u32 == code)
+    }
+}
+
+impl fmt::Display for Protection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::None => "no security",
+            Self::Authentication => "authentication on every listener",
+            Self::Authorization => "authorization",
+        })
+    }
+}

@@ -1,0 +1,163 @@
+//! The feature level and the operations that wait for it.
+
+use std::collections::BTreeMap;
+
+use sq_meta::codec::{operation, snapshot};
+use sq_meta::internal::{Change, Guard, Protection};
+use sq_meta::{
+    BrokerId, Command, MAX_BATCH_DEPTH, MemberState, NewPartition, Operation, Outcome, Rejection,
+};
+use uuid::Uuid;
+
+use crate::operations::run;
+use crate::support::{Cluster, broker, new_topic, segment};
+
+/// Brokers 0 to 3 as members, at level 0.
+fn members() -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.meta = sq_meta::MetaState::default();
+    for id in 0..4 {
+        let (directory, peer_address) = (Uuid::from_u128(id.into()), format!("peer:{id}"));
+        if id > 0 {
+            let peer_address = peer_address.clone();
+            let add = Operation::AddMember {
+                directory,
+                peer_address,
+            };
+            run(&mut cluster, &add).unwrap();
+        }
+        let register = Operation::RegisterMember {
+            broker: broker(id),
+            directory,
+            peer_address,
+        };
+        run(&mut cluster, &register).unwrap();
+    }
+    create(&mut cluster, 1);
+    cluster
+}
+
+fn create(cluster: &mut Cluster, id: u128) {
+    let partitions = vec![NewPartition::empty(BrokerId(0), segment(1, &[0, 1]))];
+    let topic = new_topic(id, "orders", partitions);
+    cluster.partition.topic = topic.id;
+    cluster.must(&Command::CreateTopic(topic));
+}
+
+fn recreate(cluster: &mut Cluster, id: u128) {
+    let topic = cluster.partition.topic;
+    cluster.must(&Command::DeleteTopic { topic });
+    for broker in (0..4).map(BrokerId) {
+        cluster.must(&Command::ForgetDeleted { topic, broker });
+    }
+    create(cluster, id);
+}
+
+fn raise(cluster: &mut Cluster, level: u32, by: &[u32]) -> Result<Outcome, Rejection> {
+    let supported_by = by.iter().copied().map(BrokerId).collect();
+    let change = Change::RaiseFeatureLevel {
+        level,
+        supported_by,
+    };
+    run(cluster, &change.into())
+}
+
+fn remove(cluster: &mut Cluster, id: u32) {
+    let remove = Operation::SetMemberState {
+        broker: BrokerId(id),
+        state: MemberState::Removed,
+        force: true,
+    };
+    run(cluster, &remove).unwrap();
+}
+
+#[test]
+fn the_level_rises_only_with_every_member_and_never_falls() {
+    let mut cluster = members();
+    assert_eq!(raise(&mut cluster, 1, &[0, 1, 2]), Err(Rejection::Conflict));
+    remove(&mut cluster, 3);
+    raise(&mut cluster, 1, &[0, 1, 2]).unwrap();
+    raise(&mut cluster, 0, &[0, 1, 2]).unwrap();
+    assert_eq!(cluster.meta.feature_level(), 1);
+}
+
+#[test]
+fn level_0_keeps_the_released_epochs_and_snapshot_version() {
+    let mut cluster = members();
+    cluster.must(&cluster.begin());
+    recreate(&mut cluster, 2);
+    remove(&mut cluster, 3);
+    assert_eq!(cluster.state().epoch, 0);
+    assert_eq!(snapshot::encode(&cluster.meta)[4..6], [0, 2]);
+}
+
+#[test]
+fn a_recreated_topic_starts_above_the_epochs_of_the_deleted_one() {
+    let mut cluster = members();
+    raise(&mut cluster, 1, &[0, 1, 2, 3]).unwrap();
+    cluster.must(&cluster.begin());
+    cluster.must(&cluster.begin());
+    recreate(&mut cluster, 2);
+    assert_eq!((cluster.state().epoch, cluster.state().elected), (3, true));
+    run(&mut cluster, &Change::RaiseFirstEpoch(70).into()).unwrap();
+    let topic = cluster.partition.topic;
+    let add = Operation::AddPartitions {
+        topic,
+        first_index: 1,
+        partitions: vec![NewPartition::empty(BrokerId(2), segment(2, &[2]))],
+    };
+    run(&mut cluster, &add).unwrap();
+    assert_eq!(cluster.meta.topic(topic).unwrap().partitions[1].epoch, 70);
+}
+
+#[test]
+fn a_guard_rejects_an_edit_of_settings_that_have_changed() {
+    let mut cluster = members();
+    let topic = cluster.partition.topic;
+    let expected = cluster.meta.topic(topic).unwrap().configs.clone();
+    let guard = Guard::TopicConfigs { topic, expected };
+    let set = |key: &str| {
+        let configs = BTreeMap::from([(key.to_owned(), "1".to_owned())]);
+        guard
+            .clone()
+            .around(Operation::SetTopicConfigs { topic, configs })
+    };
+    assert_eq!(cluster.meta.execute(&set("a")), Ok(Outcome::Done));
+    assert_eq!(run(&mut cluster, &set("b")), Err(Rejection::Conflict));
+    assert!(cluster.meta.topic(topic).unwrap().configs.contains_key("a"));
+    let nested = (0..MAX_BATCH_DEPTH).fold(set("c"), |inner, _| guard.clone().around(inner));
+    assert!(!nested.fits_depth(MAX_BATCH_DEPTH));
+    assert!(operation::decode(&operation::encode(&nested)).is_err());
+}
+
+#[test]
+fn the_cluster_requires_the_protection_that_all_members_have_had() {
+    use Protection::{Authentication, Authorization, None};
+    let mut cluster = members();
+    let report = |cluster: &mut Cluster, id, protection, force| {
+        let report = Change::ReportProtection {
+            broker: BrokerId(id),
+            protection,
+            force,
+        };
+        run(cluster, &report.into()).map(|_| cluster.meta.required_protection())
+    };
+    for id in 0..3 {
+        assert_eq!(report(&mut cluster, id, Authorization, false), Ok(None));
+    }
+    assert_eq!(
+        report(&mut cluster, 3, Authentication, false),
+        Ok(Authentication)
+    );
+    assert_eq!(
+        report(&mut cluster, 0, None, false),
+        Err(Rejection::Conflict)
+    );
+    remove(&mut cluster, 3);
+    assert_eq!(
+        report(&mut cluster, 0, Authentication, false),
+        Err(Rejection::Conflict)
+    );
+    assert_eq!(report(&mut cluster, 0, None, true), Ok(None));
+    assert_eq!(report(&mut cluster, 1, None, false), Ok(None));
+}

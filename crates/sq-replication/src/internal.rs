@@ -1,0 +1,3 @@
+//! Items that other sq crates need. They are not part of the public API and may change.
+
+pub use crate::membership::features::{FeatureUnavailable, OwnProtection};

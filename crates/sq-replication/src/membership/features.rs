@@ -1,0 +1,200 @@
+//! Negotiates the cluster's feature level, and records each member's protection.
+//!
+//! While the level is below what it supports, every broker asks the other members for theirs. Once
+//! all support a higher one, any broker proposes it, and the state machine rejects the proposal if
+//! a member has joined meanwhile. From then on, older brokers cannot join. A member never goes back
+//! to an older version, so an answer stays true.
+//!
+//! Invariant: no member receives an operation or call above the level that it supports.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use sq_meta::internal::{Change, FEATURE_LEVEL, Protection};
+use sq_meta::{BrokerId, ProposeError, Rejection};
+
+use super::messages::{Join, Request, Response};
+use super::{Cluster, TICK};
+use crate::peer::timeout;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A feature that some members are too old for.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{feature} needs cluster feature level {FEATURE_LEVEL}; {}", remedy(.old_brokers))]
+pub struct FeatureUnavailable {
+    feature: String,
+    old_brokers: Vec<BrokerId>,
+}
+
+fn remedy(old_brokers: &[BrokerId]) -> String {
+    let ids: Vec<_> = old_brokers.iter().map(ToString::to_string).collect();
+    match ids.as_slice() {
+        [] => "all brokers support it, so retry in a moment".to_owned(),
+        [id] => format!("upgrade or decommission broker {id}"),
+        _ => format!("upgrade or decommission brokers {}", ids.join(", ")),
+    }
+}
+
+/// How this broker protects its clients.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct OwnProtection {
+    /// What its settings provide.
+    pub protection: Protection,
+    /// Whether it may start with less than the cluster requires, which lowers the requirement.
+    pub force: bool,
+}
+
+impl OwnProtection {
+    fn refusal(self, required: Protection) -> Option<String> {
+        (self.protection < required && !self.force).then(|| {
+            format!(
+                "the cluster requires {required}, but this broker has {}; give it the other \
+                 brokers' security settings, or set security.allow_weaker_than_cluster = true to \
+                 weaken the whole cluster",
+                self.protection
+            )
+        })
+    }
+}
+
+impl Cluster {
+    /// The highest feature level that a member supports, if this broker knows it.
+    #[doc(hidden)]
+    pub fn supported_level(&self, id: BrokerId) -> Option<u32> {
+        let level = self.inner.state.borrow().feature_level();
+        if id == self.id() || level >= FEATURE_LEVEL {
+            return Some(FEATURE_LEVEL.max(level));
+        }
+        self.inner.supported_levels.lock().get(&id).copied()
+    }
+
+    /// Checks that the cluster is at this build's feature level.
+    ///
+    /// # Errors
+    /// Names `feature`, and the members that are older or have not answered.
+    #[doc(hidden)]
+    pub fn require_feature(&self, feature: &str) -> Result<(), FeatureUnavailable> {
+        if self.is_upgraded() {
+            return Ok(());
+        }
+        let mut old_brokers = self.current_members();
+        old_brokers.retain(|id| self.supported_level(*id) < Some(FEATURE_LEVEL));
+        Err(FeatureUnavailable {
+            feature: feature.to_owned(),
+            old_brokers,
+        })
+    }
+
+    fn is_upgraded(&self) -> bool {
+        self.inner.state.borrow().feature_level() >= FEATURE_LEVEL
+    }
+
+    fn current_members(&self) -> Vec<BrokerId> {
+        let state = self.inner.state.borrow();
+        let ids = state.members().map(|member| member.id);
+        ids.filter(|id| !state.is_removed(*id)).collect()
+    }
+
+    /// Why a broker may not join.
+    pub(super) fn join_refusal(&self, join: &Join) -> Option<String> {
+        let state = self.inner.state.borrow();
+        let level = state.feature_level();
+        if join.feature_level < level {
+            return Some(format!(
+                "the cluster is at feature level {level}, but this broker supports only {}; upgrade it",
+                join.feature_level
+            ));
+        }
+        let joiner = OwnProtection {
+            // A newer broker may know a stronger one.
+            protection: Protection::from_code(join.protection).unwrap_or(Protection::Authorization),
+            force: join.force_protection,
+        };
+        joiner.refusal(state.required_protection())
+    }
+
+    /// Runs one round at start-up, so that the last broker of an upgrade completes it before it
+    /// serves. Further rounds run in the background.
+    ///
+    /// # Errors
+    /// The reason why this broker's protection is refused.
+    pub(super) async fn negotiate(&self, own: OwnProtection) -> Result<(), String> {
+        if self.raise_level().await {
+            return self.report_protection(own).await;
+        }
+        let cluster = self.clone();
+        self.inner.endpoint.spawn(async move {
+            while !cluster.raise_level().await {
+                cluster.clock().sleep(POLL_INTERVAL).await;
+            }
+            // Never refused: the requirement cannot exceed that of a registered member.
+            let _ = cluster.report_protection(own).await;
+        });
+        Ok(())
+    }
+
+    /// Returns whether the cluster is at this build's level.
+    async fn raise_level(&self) -> bool {
+        if self.is_upgraded() {
+            return true;
+        }
+        let members = self.current_members();
+        join_all(members.iter().map(|id| self.learn_level(*id))).await;
+        let lowest = members.iter().map(|id| self.supported_level(*id)).min();
+        if let Some(level) = lowest.flatten()
+            && level > self.state().feature_level()
+        {
+            let raise = Change::RaiseFeatureLevel {
+                level,
+                supported_by: members.into_iter().collect(),
+            };
+            if self.propose(raise.into()).await.is_ok() {
+                tracing::info!(level, "raised the cluster's feature level");
+            }
+        }
+        self.is_upgraded()
+    }
+
+    async fn learn_level(&self, id: BrokerId) {
+        if self.supported_level(id) >= Some(FEATURE_LEVEL) {
+            return;
+        }
+        let asking = self.ask(id, Request::FeatureLevel(()));
+        let level = match timeout(self.clock(), POLL_INTERVAL, asking).await {
+            Some(Ok(Response::FeatureLevel(level))) => level,
+            // Level 0 does not know the request.
+            Some(Ok(Response::Failed(_))) => 0,
+            _ => return,
+        };
+        self.inner.supported_levels.lock().insert(id, level);
+    }
+
+    async fn report_protection(&self, own: OwnProtection) -> Result<(), String> {
+        let report = Change::ReportProtection {
+            broker: self.id(),
+            protection: own.protection,
+            force: own.force,
+        };
+        loop {
+            let (reported, required) = {
+                let state = self.inner.state.borrow();
+                (state.protection(self.id()), state.required_protection())
+            };
+            if let Some(refusal) = own.refusal(required) {
+                return Err(refusal);
+            }
+            if reported == own.protection && required <= reported {
+                return Ok(());
+            }
+            match self.propose(report.clone().into()).await {
+                Ok(_) if own.protection < required => {
+                    tracing::warn!("the cluster no longer requires {required}");
+                }
+                Ok(_) | Err(ProposeError::Rejected(Rejection::Conflict)) => {}
+                Err(ProposeError::Rejected(rejection)) => return Err(rejection.to_string()),
+                Err(_) => self.clock().sleep(TICK).await,
+            }
+        }
+    }
+}
