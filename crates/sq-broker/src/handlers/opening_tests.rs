@@ -73,12 +73,7 @@ impl Machine {
             client_id: None,
             body,
         };
-        let caller = Caller {
-            hurry: self.stop.subscribe(),
-            turn: watch::channel(true).1,
-            cursor: Arc::new(Mutex::new(FetchCursor::default())),
-            ahead: Arc::default(),
-        };
+        let caller = self.caller();
         let before = self.clock.elapsed();
         let mut stop = self.stop.subscribe();
         let sender = Sender {
@@ -153,6 +148,33 @@ impl Machine {
         let partitions = response.topics.iter().map(|topic| &topic.partitions[0]);
         let seen = partitions.map(|p| (p.error_code, p.records.iter().map(Bytes::len).sum()));
         (seen.collect(), took)
+    }
+
+    /// Fetches without advancing the clock, and returns the error code.
+    async fn fetch_unaided(&self, wait_ms: i32, name: &str) -> i16 {
+        let partition = FetchPartition::default().with_current_leader_epoch(-1);
+        let topic = FetchTopic::default()
+            .with_topic(WireName(text(name)))
+            .with_partitions(vec![partition]);
+        let request = FetchRequest::default()
+            .with_max_wait_ms(wait_ms)
+            .with_min_bytes(1)
+            .with_topics(vec![topic]);
+        let (caller, memory) = (self.caller(), MemoryPermit::nothing());
+        let answer = super::fetch::handle(&self.broker, &caller, 12, request, memory).await;
+        let ResponseBody::Fetch(response) = answer.body else {
+            panic!("not a fetch response");
+        };
+        response.topics[0].partitions[0].error_code
+    }
+
+    fn caller(&self) -> Caller {
+        Caller {
+            hurry: self.stop.subscribe(),
+            turn: watch::channel(true).1,
+            cursor: Arc::new(Mutex::new(FetchCursor::default())),
+            ahead: Arc::default(),
+        }
     }
 
     /// Returns both topics' error codes and end offsets, and the elapsed time.
@@ -254,6 +276,27 @@ fn fetch_waits_briefly_for_an_opening_partition_unless_it_has_data() {
 
         let machine = Machine::that_opens_in(Duration::from_millis(100)).await;
         assert_eq!(machine.fetch(&["slow"]).await.0, [(0, 0)]);
+    });
+}
+
+#[test]
+fn fetch_keeps_to_max_wait_while_a_partition_opens() {
+    block_on(async {
+        for (opens_in_ms, code) in [(10, 0), (20_000, ask_again())] {
+            let machine = Machine::that_opens_in(Duration::from_millis(opens_in_ms)).await;
+            let steps = async {
+                for _ in 0..20 {
+                    pass(&machine.clock, Duration::from_millis(25)).await;
+                }
+            };
+            let fetch = machine.fetch_unaided(300, "slow");
+            let seen = tokio::select! {
+                biased;
+                seen = fetch => seen,
+                () = steps => panic!("the fetch outlasted its max_wait"),
+            };
+            assert_eq!(seen, code);
+        }
     });
 }
 

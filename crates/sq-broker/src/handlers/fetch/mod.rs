@@ -32,8 +32,9 @@ pub use request::FetchCursor;
 const NEW_SESSION: i32 = 0;
 const NO_SESSION: i32 = -1;
 
-/// The minimum wait for opening partitions when there is nothing else to return.
-const MIN_OPEN_WAIT: Duration = Duration::from_secs(1);
+/// How long a fetch without a `max_wait` gives opening partitions, if it has nothing else to return.
+/// It is a single read rather than a poll, and opening the log is part of that read.
+const OPEN_WAIT: Duration = Duration::from_secs(1);
 
 /// How often a waiting fetch checks whether request memory is short.
 const MEMORY_CHECK: Duration = Duration::from_secs(1);
@@ -100,7 +101,7 @@ async fn serve<F: FileSystem>(
     let _guards: Vec<_> = partitions().map(|p| p.wake_on_append(&waiter)).collect();
     let mut hurry = caller.hurry.clone();
     let deadline = match (opening, first.bytes) {
-        (1.., 0) => deadline.max(broker.clock.now() + MIN_OPEN_WAIT),
+        (1.., 0) if fetch.max_wait.is_zero() => broker.clock.now() + OPEN_WAIT,
         _ => deadline,
     };
     let mut timer = std::pin::pin!(wait_out(broker, deadline));
