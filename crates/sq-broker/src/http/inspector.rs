@@ -51,8 +51,10 @@ impl Offsets {
 
     /// The total lag of some commits; `None` if any of their partitions has no reachable leader.
     pub(super) fn lag(&self, topic: &str, commits: &[(u32, u64)]) -> Option<u64> {
-        let lag =
-            |&(partition, committed)| Some(self.get(topic, partition)?.1.saturating_sub(committed));
+        let lag = |&(partition, committed): &(u32, u64)| {
+            let (start, end) = self.get(topic, partition)?;
+            Some(end.saturating_sub(committed.max(start)))
+        };
         commits.iter().map(lag).sum()
     }
 }
@@ -282,5 +284,13 @@ impl<F: FileSystem> Handler for PeerHandler<F> {
                 .ok()?
         };
         Box::pin(async move { answer.await.into_iter().collect() })
+    }
+}
+
+#[test]
+fn lag_excludes_deleted_records() {
+    let offsets = Offsets([("t".to_owned(), [(0, (10, 25))].into())].into());
+    for (committed, lag) in [(3, 15), (20, 5), (30, 0)] {
+        assert_eq!(offsets.lag("t", &[(0, committed)]), Some(lag));
     }
 }

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::process::{Process, serve};
+use crate::process::{Process, delete_records, serve};
 use crate::support::{Batch, Client, block_on};
 
 /// A broker whose topic `t` has 20 records in several segments.
@@ -114,6 +114,11 @@ fn groups() {
     );
     assert_eq!(sq.json("group list")[0]["group"], "a\"b");
     assert_eq!(sq.json("group describe a\"b")["partitions"][0]["lag"], 15);
+    block_on(async {
+        let mut client = Client::connect(sq.process.address).await;
+        assert_eq!(delete_records(&mut client, 12).await, (0, 12));
+    });
+    assert_eq!(sq.json("group describe a\"b")["lag"], 8);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use serde_json::json;
 
-use super::{ByPartition, LATEST, check_group, committed_offsets};
+use super::{ByPartition, EARLIEST, LATEST, check_group, committed_offsets};
 use crate::cli::cluster_client::{ClusterClient, Route, text};
 use crate::cli::output::{Format, Table};
 use crate::coordinator::group::embedded::{CONSUMER, assigned_partitions};
@@ -40,16 +40,16 @@ pub(super) async fn run(client: &mut ClusterClient, group: &str, format: Format)
     let mut total_lag = None;
     for key @ (topic, partition) in offsets.keys().chain(owners.keys()).collect::<BTreeSet<_>>() {
         // An offline or deleted partition should not hide the others.
-        let end = client.list_offset(topic, *partition, LATEST).await;
-        let end = end
+        let range = stored_offsets(client, topic, *partition).await;
+        let range = range
             .inspect_err(|error| {
                 tracing::warn!(error = error.to_string(), "cannot get the end offset");
             })
             .ok();
-        let committed = offsets.get(key).copied();
-        let lag = end
+        let (committed, end) = (offsets.get(key).copied(), range.map(|(_, end)| end));
+        let lag = range
             .zip(committed)
-            .map(|(end, committed)| end.saturating_sub(committed).max(0));
+            .map(|((start, end), committed)| end.saturating_sub(committed.max(start)).max(0));
         total_lag = total_lag.into_iter().chain(lag).reduce(i64::saturating_add);
         let owner = owners.get(key).map(StrBytes::as_str);
         partitions.row([
@@ -85,6 +85,16 @@ pub(super) async fn run(client: &mut ClusterClient, group: &str, format: Format)
     let mut tables = vec![summary.render(format), partitions.render(format)];
     tables.extend((!members.is_empty()).then(|| member_table.render(format)));
     Ok(tables.join("\n"))
+}
+
+/// The log start offset and the high watermark.
+async fn stored_offsets(
+    client: &mut ClusterClient,
+    topic: &str,
+    partition: i32,
+) -> Result<(i64, i64)> {
+    let start = client.list_offset(topic, partition, EARLIEST).await?;
+    Ok((start, client.list_offset(topic, partition, LATEST).await?))
 }
 
 /// The protocol sends an absent name as an empty string.
