@@ -76,16 +76,28 @@ impl<F: FileSystem> Service<F> {
             let decisions = tokio::select! {
                 biased;
                 () = abandoned => continue,
-                decisions = self.commit(&mut id, encode(&Operation::Batch(operations))) => decisions,
+                decisions = self.commit(&mut id, operations) => decisions,
             };
             for (reply, decision) in replies.into_iter().zip(decisions) {
-                let _ = reply.send(decision);
+                // A dropped reply reports an unknown outcome.
+                if let Some(decision) = decision {
+                    let _ = reply.send(decision);
+                }
             }
         }
     }
 
-    async fn commit(&self, id: &mut ProposalId, batch: Bytes) -> Vec<Decision> {
-        loop {
+    /// Returns a decision for each operation, or `None` where it is unknown.
+    async fn commit(
+        &self,
+        id: &mut ProposalId,
+        operations: Vec<Operation>,
+    ) -> Vec<Option<Decision>> {
+        let mut decisions = vec![None; operations.len()];
+        let mut open: Vec<_> = decisions.iter_mut().zip(operations).collect();
+        while !open.is_empty() {
+            let operations = open.iter().map(|(_, operation)| operation.clone());
+            let batch = encode(&Operation::Batch(operations.collect()));
             id.sequence += 1;
             let mut outcome = self.log.outcome_of(*id);
             let outcome = tokio::select! {
@@ -93,11 +105,26 @@ impl<F: FileSystem> Service<F> {
                 outcome = &mut outcome => outcome.ok(),
                 () = self.cluster.forward(*id, &batch) => outcome.try_recv().ok(),
             };
-            // There is no outcome if the entry arrived inside a snapshot. Proposing again is safe.
-            if let Some(Ok(Outcome::Batch(decisions))) = outcome {
-                return decisions;
+            if let Some(Ok(Outcome::Batch(decided))) = outcome {
+                for ((slot, _), decision) in open.iter_mut().zip(decided) {
+                    **slot = Some(decision);
+                }
+                break;
+            }
+            // There is no outcome if the entry arrived inside a snapshot. Repeating an operation
+            // yields it, but repeating an overwrite would undo the changes made since.
+            if self.cluster.state().has_applied(*id) {
+                open.retain_mut(|(slot, operation)| match operation {
+                    Operation::ChangeAccess(_) => {
+                        **slot = Some(Ok(Outcome::Done));
+                        false
+                    }
+                    Operation::SetTopicConfigs { .. } => false,
+                    _ => true,
+                });
             }
         }
+        decisions
     }
 }
 

@@ -379,3 +379,34 @@ async fn each_proposal_applies_once_through_crashes_and_partitions() {
     }
     client.await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_change_is_not_repeated_after_a_snapshot() {
+    let world = World::of(3).await;
+    let acl = sq_meta::Acl {
+        principal: "User:a".into(),
+        name: "t".into(),
+        is_prefix: false,
+        resource_type: 2,
+        host: "*".into(),
+        operation: 3,
+        allows: true,
+    };
+    let add = Operation::ChangeAccess(vec![sq_meta::AccessChange::AddAcl(acl.clone())]);
+    let remove = Operation::ChangeAccess(vec![sq_meta::AccessChange::RemoveAcl(acl)]);
+    let has_acl = |state: &MetaState| state.access().acls().next().is_some();
+    let others = async {
+        let mut states = world.node(0).watch();
+        states.wait_for(|state| has_acl(state)).await.unwrap();
+        world.network.isolate(&[2]);
+        world.node(0).propose(remove).await.unwrap();
+        for _ in 0..400 {
+            allocate(world.node(0)).await;
+        }
+        assert!(!has_acl(&world.node(2).state()));
+        world.network.isolate(&[]);
+    };
+    let (added, ()) = tokio::join!(world.node(2).propose(add), others);
+    assert_eq!(added.unwrap(), Outcome::Done);
+    assert!(!has_acl(&world.node(2).state()));
+}
