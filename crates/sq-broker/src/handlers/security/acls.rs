@@ -14,7 +14,7 @@ use kafka_protocol::messages::describe_acls_response::{AclDescription, DescribeA
 use sq_meta::{AccessChange, AccessControl, Acl};
 use sq_sim::FileSystem;
 
-use super::{check_capacity, check_length, commit};
+use super::{catch_up, check_capacity, check_length, commit};
 use crate::broker::Broker;
 use crate::handlers::admin::{Refusal, error_fields, invalid_request};
 use crate::handlers::text;
@@ -166,12 +166,16 @@ pub(crate) async fn delete<F: FileSystem>(
     by: &Principal,
     request: &kafka::DeleteAclsRequest,
 ) -> kafka::DeleteAclsResponse {
-    broker.topics.catch_up().await;
+    let ready = async {
+        check_enabled(broker)?;
+        catch_up(broker).await
+    }
+    .await;
     let access = broker.security.access();
     let (mut removed, mut outcomes) = (BTreeSet::new(), Vec::new());
     for filter in &request.filters {
         tokio::task::yield_now().await;
-        let mut found = check_enabled(broker).and_then(|()| select(&access, filter));
+        let mut found = ready.clone().and_then(|()| select(&access, filter));
         if let Ok(acls) = &mut found {
             // Each ACL is reported once, so that repeated filters cannot inflate the response.
             acls.retain(|acl| removed.insert(*acl));

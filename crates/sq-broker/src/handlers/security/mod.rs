@@ -47,6 +47,16 @@ fn check_capacity(entries: &str, count: usize) -> Result<(), Refusal> {
     ))
 }
 
+/// Waits for every change that the cluster has committed. A deletion that is planned from stale
+/// metadata would find nothing, and leave the user or ACL in force.
+async fn catch_up<F: FileSystem>(broker: &Broker<F>) -> Result<(), Refusal> {
+    if !broker.topics.is_clustered() {
+        return Ok(());
+    }
+    let settled = broker.meta.settle().await;
+    settled.map_err(|error| (ResponseError::RequestTimedOut, error.to_string()))
+}
+
 /// Applies all changes or none.
 async fn commit<F: FileSystem>(
     broker: &Broker<F>,

@@ -11,7 +11,7 @@ use kafka_protocol::messages::describe_user_scram_credentials_response::{
 use sq_meta::{AccessChange, AccessControl, Credential, DecoyKey};
 use sq_sim::FileSystem;
 
-use super::{check_capacity, check_length, commit};
+use super::{catch_up, check_capacity, check_length, commit};
 use crate::broker::Broker;
 use crate::handlers::admin::{Refusal, distinct, error_fields};
 use crate::handlers::text;
@@ -76,7 +76,7 @@ pub(crate) async fn alter<F: FileSystem>(
     by: &Principal,
     request: &kafka::AlterUserScramCredentialsRequest,
 ) -> kafka::AlterUserScramCredentialsResponse {
-    broker.topics.catch_up().await;
+    let caught_up = catch_up(broker).await;
     let access = broker.security.access();
     let mut edits = BTreeMap::<&str, Vec<Edit<'_>>>::new();
     for deletion in &request.deletions {
@@ -94,7 +94,9 @@ pub(crate) async fn alter<F: FileSystem>(
     let (mut changes, mut outcomes) = (Vec::new(), Vec::new());
     for (user, edits) in edits {
         tokio::task::consume_budget().await;
-        let planned = plan(&access, changes.len(), user, edits);
+        let planned = caught_up
+            .clone()
+            .and_then(|()| plan(&access, changes.len(), user, edits));
         outcomes.push((user, planned.map(|planned| changes.extend(planned))));
     }
     let committed = async {
