@@ -173,7 +173,7 @@ pub struct Limits {
     pub fetch_memory_bytes: usize,
     /// The size of the cache of newest batches; 0 disables it (`limits.tail_cache_bytes`).
     pub tail_cache_bytes: usize,
-    /// The largest decompressed size of a batch (`limits.max_decompressed_bytes`).
+    /// The most bytes decompressed in one piece (`limits.max_decompressed_bytes`).
     pub max_decompressed_bytes: usize,
 }
 

@@ -9,7 +9,8 @@ use sq_storage::{Retention, SyncPolicy};
 
 use super::nearest::{nearest, suggestion};
 use super::topic_options::{
-    self, CompressionType, FixedSetting, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, TimestampType,
+    self, CLEANUP_POLICY, CompressionType, FixedSetting, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR,
+    TIMESTAMP_DIFFERENCE, TimestampType,
 };
 use crate::util::quote::quote;
 
@@ -130,7 +131,22 @@ impl TopicKey {
     /// # Errors
     /// [`TopicConfigError::OutOfRange`].
     pub fn check(self, value: i64) -> Result<i64, TopicConfigError> {
+        self.check_within(value, self.range())
+    }
+
+    /// Like [`check`](Self::check), but also accepts the lower values that Kafka does. They count
+    /// as the least one.
+    fn check_override(self, value: i64) -> Result<i64, TopicConfigError> {
         let (least, most) = self.range();
+        let least = match self {
+            Self::RetentionBytes => i64::MIN,
+            Self::SegmentBytes => 14,
+            _ => least,
+        };
+        self.check_within(value, (least, most))
+    }
+
+    fn check_within(self, value: i64, (least, most): (i64, i64)) -> Result<i64, TopicConfigError> {
         if (least..=most).contains(&value) {
             Ok(value)
         } else {
@@ -219,7 +235,7 @@ impl TopicOverrides {
                 key,
                 value: quote(text),
             })?;
-            values.insert(key, key.check(number)?);
+            values.insert(key, key.check_override(number)?);
         }
         Ok(Self { values, options })
     }
@@ -264,7 +280,16 @@ impl TopicOverrides {
         let number = |name| self.option(name)?.parse::<usize>().ok();
         let wanted = number(REPLICATION_FACTOR).unwrap_or(1);
         let least = number(MIN_INSYNC_REPLICAS).unwrap_or(if wanted >= 3 { 2 } else { 1 });
-        ReplicaCount { wanted, least }
+        ReplicaCount {
+            wanted,
+            least: least.min(wanted),
+        }
+    }
+
+    /// How far a timestamp may precede the broker's clock, in ms; `None` is unlimited.
+    pub(crate) fn timestamp_before_max_ms(&self) -> Option<u64> {
+        self.limit("message.timestamp.before.max.ms")
+            .or_else(|| self.limit(TIMESTAMP_DIFFERENCE))
     }
 
     /// Sets the replication factor unless one is set.
@@ -312,6 +337,14 @@ impl TopicOverrides {
         let mut config = defaults.clone();
         for (key, value) in self.iter() {
             config.set(key, value);
+        }
+        if let Some(difference) = self.limit(TIMESTAMP_DIFFERENCE)
+            && config.get(TopicKey::TimestampAfterMaxMs) == i64::MAX
+        {
+            config.timestamp_after_max_ms = difference;
+        }
+        if self.option(CLEANUP_POLICY) == Some("") {
+            (config.retention_bytes, config.retention_ms) = (None, None);
         }
         config
     }
@@ -437,9 +470,72 @@ mod tests {
             let padded = format!(" {} ", setting.value);
             let overrides = TopicOverrides::from_pairs([(setting.name, Some(&*padded))]).unwrap();
             assert_eq!(overrides.option(setting.name), Some(setting.value));
-            for bad in [None, Some("-17"), Some("x")] {
+            for bad in [None, Some("-2147483649"), Some("x")] {
                 TopicOverrides::from_pairs([(setting.name, bad)]).unwrap_err();
             }
+        }
+    }
+
+    fn parsed(pairs: &[(&str, &str)]) -> TopicOverrides {
+        TopicOverrides::from_pairs(pairs.iter().map(|(name, value)| (*name, Some(*value)))).unwrap()
+    }
+
+    #[test]
+    fn kafkas_values_are_accepted() {
+        let new = [
+            ("cleanup.policy", ""),
+            ("compression.gzip.level", "9"),
+            ("compression.lz4.level", "17"),
+            ("compression.zstd.level", "-131072"),
+            ("errors.deadletterqueue.group.enable", "false"),
+            ("follower.replication.throttled.replicas", "*"),
+            ("internal.segment.bytes", "100"),
+            ("leader.replication.throttled.replicas", "0:1, 1:2"),
+            ("message.timestamp.difference.max.ms", "0"),
+            ("min.insync.replicas", "2"),
+            ("min.insync.replicas", "2147483647"),
+            ("remote.copy.lag.bytes", "-1"),
+            ("remote.copy.lag.ms", "0"),
+            ("remote.storage.enable", "true"),
+            ("retention.bytes", "-2"),
+            ("segment.bytes", "14"),
+            ("unclean.leader.election.enable", "true"),
+        ];
+        for (name, value) in new {
+            assert_eq!(parsed(&[(name, value)]).to_map()[name], value);
+        }
+        for (name, value, stored) in [
+            ("cleanup.policy", "delete, delete", "delete"),
+            ("compression.zstd.level", "+3", "3"),
+            ("message.format.version", "3.9.0-rc3", "3.9"),
+            ("message.format.version", "0.10.0-IV1", "0.10.0-IV1"),
+            ("min.cleanable.dirty.ratio", "0.25d", "0.25"),
+            ("min.insync.replicas", "1", "1"),
+            ("unclean.leader.election.enable", "FALSE", "false"),
+        ] {
+            let overrides = parsed(&[(name, value)]);
+            assert_eq!(overrides.option(name), Some(stored));
+        }
+    }
+
+    #[test]
+    fn values_take_effect_as_in_kafka() {
+        let config = |pairs| parsed(pairs).over(&TopicConfig::default());
+        assert_eq!(config(&[("segment.bytes", "14")]).segment_bytes, 1024);
+        assert_eq!(config(&[("retention.bytes", "-7")]).retention_bytes, None);
+        let kept = config(&[("cleanup.policy", ""), ("retention.bytes", "1")]);
+        assert_eq!((kept.retention_bytes, kept.retention_ms), (None, None));
+        let replicas = parsed(&[("min.insync.replicas", "99")])
+            .or_factor(3)
+            .replicas();
+        assert_eq!((replicas.wanted, replicas.least), (3, 3));
+        for (bound, expected) in [
+            ("message.timestamp.before.max.ms", (Some(9), 5)),
+            ("message.timestamp.after.max.ms", (Some(5), 9)),
+        ] {
+            let set = parsed(&[(TIMESTAMP_DIFFERENCE, "5"), (bound, "9")]);
+            let after = set.over(&TopicConfig::default()).timestamp_after_max_ms;
+            assert_eq!((set.timestamp_before_max_ms(), after), expected);
         }
     }
 
@@ -496,7 +592,7 @@ mod tests {
             (
                 "min.insync.replicas",
                 None,
-                "min.insync.replicas: unsupported value; expected an integer from 1 to 15",
+                "min.insync.replicas: unsupported value; expected a positive integer",
             ),
             (
                 "segment.ms",
@@ -517,7 +613,7 @@ mod tests {
             (
                 "segment.bytes",
                 Some("2147483648"),
-                "segment.bytes: 2147483648 is not between 1024 and 2147483647",
+                "segment.bytes: 2147483648 is not between 14 and 2147483647",
             ),
             (
                 "segment.bytes",

@@ -1,5 +1,8 @@
 //! Incremental changes to a topic's overrides.
 
+use std::collections::BTreeSet;
+
+use super::topic_options::items;
 use super::{ConfigType, FixedSetting, TopicConfigError, TopicKey, TopicOverrides};
 
 #[derive(Debug)]
@@ -36,10 +39,12 @@ impl TopicOverrides {
                     let only = "SET or DELETE, since the setting is not a list";
                     let list = option.filter(|option| option.config_type == ConfigType::List);
                     let default = list.ok_or(TopicConfigError::Fixed { name, only })?.value;
-                    let mut list: Vec<_> = items(old.as_deref().unwrap_or(default)).collect();
-                    for item in items(operand) {
-                        list.retain(|kept| *kept != item);
-                        list.extend(matches!(edit.kind, EditKind::Append(_)).then_some(item));
+                    let old = old.as_deref().unwrap_or(default);
+                    let joined = format!("{old},{operand}");
+                    let mut list: Vec<_> = items(&joined).collect();
+                    if matches!(edit.kind, EditKind::Subtract(_)) {
+                        let removed: BTreeSet<_> = items(operand).collect();
+                        list.retain(|item| !removed.contains(item));
                     }
                     list.join(",")
                 }
@@ -48,10 +53,4 @@ impl TopicOverrides {
         }
         Self::from_pairs(values.iter().map(|(name, value)| (&**name, Some(&**value))))
     }
-}
-
-fn items(list: &str) -> impl Iterator<Item = &str> {
-    list.split(',')
-        .map(str::trim)
-        .filter(|item| !item.is_empty())
 }

@@ -1,10 +1,17 @@
 //! Kafka topic settings that have no broker-wide default in `sq.toml`, and the values sq accepts.
 
+use std::collections::BTreeSet;
+
 use super::topic::ConfigType::{self, Boolean, Int, List, Long};
 use super::topic::TopicConfigError;
 
 pub(crate) const REPLICATION_FACTOR: &str = "replication.factor";
 pub(crate) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
+pub(super) const TIMESTAMP_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
+
+/// The longest string that every version of `DescribeConfigs` can carry, and Kafka's limit.
+const MAX_VALUE_BYTES: usize = i16::MAX as usize;
 
 /// The source of record timestamps (`message.timestamp.type`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,7 +57,7 @@ pub struct FixedSetting {
 }
 
 impl FixedSetting {
-    /// The settings described for every topic. Others are described only where they are set.
+    /// The most common settings. `DescribeConfigs` lists all that are accepted.
     pub const ALL: [Self; 8] = {
         let o = &OPTIONS;
         [
@@ -62,24 +69,34 @@ impl FixedSetting {
     pub(crate) fn accepted() -> impl Iterator<Item = Self> {
         OPTIONS.iter().map(|(setting, _)| *setting)
     }
+
+    /// The type's number in `DescribeConfigs`. [`ConfigType`] lacks Kafka's DOUBLE.
+    pub(crate) fn type_code(self) -> i8 {
+        match find(self.name) {
+            Some((_, Ratio)) => 6,
+            _ => self.config_type as i8,
+        }
+    }
 }
 
-/// The values a setting accepts besides its default.
+/// The values a setting accepts.
 #[derive(Clone, Copy)]
 enum Accepts {
-    DefaultOnly,
     /// Alternatives separated by `" or "`.
     OneOf(&'static str),
-    NonNegative,
-    /// Applies only to tiered storage, in Kafka too.
-    LocalRetention,
+    /// An inclusive range, and its description.
+    Integer(i64, i64, &'static str),
     Ratio,
-    Replicas,
     KafkaVersion,
+    CleanupPolicy,
+    ThrottledReplicas,
 }
 
-use Accepts::{DefaultOnly, KafkaVersion, LocalRetention, NonNegative, OneOf, Ratio, Replicas};
+use Accepts::{CleanupPolicy, Integer, KafkaVersion, OneOf, Ratio, ThrottledReplicas};
 
+const NON_NEGATIVE: Accepts = Integer(0, i64::MAX, "a non-negative integer");
+const FROM_MINUS_1: Accepts = Integer(-1, i64::MAX, "an integer of at least -1");
+const FROM_MINUS_2: Accepts = Integer(-2, i64::MAX, "an integer of at least -2");
 const TEXT: ConfigType = ConfigType::String;
 const EITHER: Accepts = OneOf("true or false");
 const MAX: &str = "9223372036854775807";
@@ -103,60 +120,70 @@ const fn option(
     )
 }
 
-/// A value is accepted if sq implements it or if ignoring it breaks no guarantee to clients.
+/// The topic settings of Kafka 3.9 and 4. One is ignored only if that breaks no guarantee to clients.
 #[rustfmt::skip]
-const OPTIONS: [(FixedSetting, Accepts); 31] = [
-    option("cleanup.policy", "delete", List, DefaultOnly, "Old segments are deleted. Compaction is unsupported."),
+const OPTIONS: [(FixedSetting, Accepts); 35] = [
+    option(CLEANUP_POLICY, "delete", List, CleanupPolicy, "With delete, retention deletes old segments; an empty list keeps them. Compaction is unsupported."),
     option("compression.type", "producer", TEXT, OneOf("producer or uncompressed or gzip or snappy or lz4 or zstd"), "The codec of stored batches."),
     option("message.downconversion.enable", "false", Boolean, EITHER, IGNORED),
-    option("message.timestamp.before.max.ms", MAX, Long, NonNegative, "How far a record's timestamp may precede the broker's clock, in milliseconds."),
+    option("message.timestamp.before.max.ms", MAX, Long, NON_NEGATIVE, "How far a record's timestamp may precede the broker's clock, in milliseconds."),
     option("message.timestamp.type", "CreateTime", TEXT, OneOf("CreateTime or LogAppendTime"), "Whether the producer or the broker sets record timestamps."),
-    option(MIN_INSYNC_REPLICAS, "1", Int, Replicas, "Replicas that must store a write with acks=all."),
-    option("remote.storage.enable", "false", Boolean, DefaultOnly, "Tiered storage is unsupported."),
-    option("unclean.leader.election.enable", "false", Boolean, DefaultOnly, "A replica that lacks acknowledged records never becomes leader."),
-    option(REPLICATION_FACTOR, "1", Int, Replicas, "Replicas of each segment."),
-    option("flush.messages", MAX, Long, NonNegative, "Maximum number of records between syncs."),
-    option("flush.ms", MAX, Long, NonNegative, "Maximum time until a record is synced, in milliseconds."),
-    option("compression.gzip.level", "-1", Int, DefaultOnly, IGNORED),
-    option("compression.lz4.level", "9", Int, DefaultOnly, IGNORED),
-    option("compression.zstd.level", "3", Int, DefaultOnly, IGNORED),
-    option("delete.retention.ms", "86400000", Long, NonNegative, IGNORED),
-    option("file.delete.delay.ms", "60000", Long, NonNegative, IGNORED),
-    option("follower.replication.throttled.replicas", "", List, DefaultOnly, IGNORED),
-    option("index.interval.bytes", "4096", Int, NonNegative, IGNORED),
-    option("leader.replication.throttled.replicas", "", List, DefaultOnly, IGNORED),
-    option("local.retention.bytes", "-2", Long, LocalRetention, IGNORED),
-    option("local.retention.ms", "-2", Long, LocalRetention, IGNORED),
-    option("max.compaction.lag.ms", MAX, Long, NonNegative, IGNORED),
+    option(MIN_INSYNC_REPLICAS, "1", Int, Integer(1, i64::MAX, "a positive integer"), "Replicas that must store a write. A value above the replication factor counts as the factor."),
+    option("remote.storage.enable", "false", Boolean, EITHER, "Has no effect: all retained records stay on the brokers."),
+    option("unclean.leader.election.enable", "false", Boolean, EITHER, "Has no effect: a replica that lacks acknowledged records never becomes leader."),
+    option(REPLICATION_FACTOR, "1", Int, Integer(1, 15, "an integer from 1 to 15"), "Replicas of each segment."),
+    option("flush.messages", MAX, Long, NON_NEGATIVE, "Maximum number of records between syncs."),
+    option("flush.ms", MAX, Long, NON_NEGATIVE, "Maximum time until a record is synced, in milliseconds."),
+    option(TIMESTAMP_DIFFERENCE, MAX, Long, NON_NEGATIVE, "Replaces message.timestamp.before.max.ms and message.timestamp.after.max.ms where they are unlimited."),
+    option("compression.gzip.level", "-1", Int, Integer(-1, 9, "an integer from -1 to 9"), IGNORED),
+    option("compression.lz4.level", "9", Int, Integer(1, 17, "an integer from 1 to 17"), IGNORED),
+    option("compression.zstd.level", "3", Int, Integer(-131_072, 22, "an integer from -131072 to 22"), IGNORED),
+    option("delete.retention.ms", "86400000", Long, NON_NEGATIVE, IGNORED),
+    option("errors.deadletterqueue.group.enable", "false", Boolean, EITHER, IGNORED),
+    option("file.delete.delay.ms", "60000", Long, NON_NEGATIVE, IGNORED),
+    option("follower.replication.throttled.replicas", "", List, ThrottledReplicas, IGNORED),
+    option("index.interval.bytes", "4096", Int, NON_NEGATIVE, IGNORED),
+    option("internal.segment.bytes", "1073741824", Int, Integer(i64::MIN, i64::MAX, "an integer"), IGNORED),
+    option("leader.replication.throttled.replicas", "", List, ThrottledReplicas, IGNORED),
+    option("local.retention.bytes", "-2", Long, FROM_MINUS_2, IGNORED),
+    option("local.retention.ms", "-2", Long, FROM_MINUS_2, IGNORED),
+    option("max.compaction.lag.ms", MAX, Long, NON_NEGATIVE, IGNORED),
     option("message.format.version", "3.0-IV1", TEXT, KafkaVersion, IGNORED),
-    option("message.timestamp.difference.max.ms", MAX, Long, DefaultOnly, IGNORED),
     option("min.cleanable.dirty.ratio", "0.5", TEXT, Ratio, IGNORED),
-    option("min.compaction.lag.ms", "0", Long, NonNegative, IGNORED),
+    option("min.compaction.lag.ms", "0", Long, NON_NEGATIVE, IGNORED),
     option("preallocate", "false", Boolean, EITHER, IGNORED),
+    option("remote.copy.lag.bytes", "0", Long, FROM_MINUS_1, IGNORED),
+    option("remote.copy.lag.ms", "0", Long, FROM_MINUS_1, IGNORED),
     option("remote.log.copy.disable", "false", Boolean, EITHER, IGNORED),
     option("remote.log.delete.on.disable", "false", Boolean, EITHER, IGNORED),
-    option("segment.index.bytes", "10485760", Int, NonNegative, IGNORED),
-    option("segment.jitter.ms", "0", Long, NonNegative, IGNORED),
+    option("segment.index.bytes", "10485760", Int, NON_NEGATIVE, IGNORED),
+    option("segment.jitter.ms", "0", Long, NON_NEGATIVE, IGNORED),
 ];
+
+const _: () = assert!(sq_meta::MAX_REPLICAS == 15);
+
+fn find(name: &str) -> Option<(FixedSetting, Accepts)> {
+    OPTIONS
+        .iter()
+        .find(|(setting, _)| setting.name == name)
+        .copied()
+}
 
 /// Validates a value and returns its canonical spelling, or `None` if `name` is not in the table.
 pub(super) fn parse(
     name: &str,
     value: Option<&str>,
 ) -> Option<Result<(&'static str, String), TopicConfigError>> {
-    let &(setting, accepts) = OPTIONS.iter().find(|(setting, _)| setting.name == name)?;
+    let (setting, accepts) = find(name)?;
     let name = setting.name;
     let only = match accepts {
-        _ if name == "cleanup.policy" => "delete (compaction is unsupported)",
-        DefaultOnly if setting.value.is_empty() => "an empty list",
-        DefaultOnly => setting.value,
-        OneOf(values) => values,
-        NonNegative => "a non-negative integer",
-        LocalRetention => "an integer of at least -2",
-        Replicas => "an integer from 1 to 15",
+        OneOf(expected) | Integer(.., expected) => expected,
         Ratio => "a number from 0 to 1",
         KafkaVersion => "a Kafka version such as 3.0-IV1",
+        CleanupPolicy => "delete (compaction is unsupported)",
+        ThrottledReplicas => "* or a list of PARTITION:BROKER of at most 32767 bytes",
     };
+    let value = value.filter(|value| value.len() <= MAX_VALUE_BYTES);
     let value = value.and_then(|value| canonical(setting, accepts, value.trim()));
     Some(
         value
@@ -166,27 +193,58 @@ pub(super) fn parse(
 }
 
 fn canonical(setting: FixedSetting, accepts: Accepts, value: &str) -> Option<String> {
-    let one_of = |values: &str| {
-        let found = values
-            .split(" or ")
-            .find(|known| known.eq_ignore_ascii_case(value));
-        found.map(str::to_owned)
-    };
-    let is_valid = match accepts {
-        DefaultOnly => return one_of(setting.value),
-        OneOf(values) => return one_of(values),
-        NonNegative if setting.config_type == Int => value.parse().is_ok_and(|n: i32| n >= 0),
-        NonNegative => value.parse().is_ok_and(|n: i64| n >= 0),
-        LocalRetention => value.parse().is_ok_and(|n: i64| n >= -2),
-        Replicas => value
-            .parse()
-            .is_ok_and(|n: usize| (1..=sq_meta::MAX_REPLICAS).contains(&n)),
-        Ratio => value.parse().is_ok_and(|n: f64| (0.0..=1.0).contains(&n)),
-        KafkaVersion => {
-            let mut parts = value.split("-IV").flat_map(|part| part.split('.'));
-            value.contains('.') && parts.all(|part| part.parse::<u8>().is_ok())
+    // Version 0.1.0 refuses longer spellings of numbers and versions.
+    let short = |value: &str| (value.len() <= 32).then(|| value.to_owned());
+    match accepts {
+        OneOf(values) => {
+            let mut known = values.split(" or ");
+            known
+                .find(|known| known.eq_ignore_ascii_case(value))
+                .map(str::to_owned)
         }
-    };
-    // Values are stored in the metadata log, so padded numbers are bounded too.
-    (is_valid && value.len() <= 32).then(|| value.to_owned())
+        Integer(least, most, _) => {
+            let number = value.parse().ok().filter(|n| (least..=most).contains(n))?;
+            let fits = setting.config_type != Int || i32::try_from(number).is_ok();
+            fits.then(|| number.to_string())
+        }
+        Ratio => {
+            // Java allows a type suffix.
+            let value = value.strip_suffix(['d', 'D', 'f', 'F']).unwrap_or(value);
+            let ratio: f64 = value.parse().ok().filter(|n| (0.0..=1.0).contains(n))?;
+            short(value).or_else(|| Some(format!("{ratio:?}")))
+        }
+        KafkaVersion => {
+            // Kafka ignores what follows the minor version, as in 3.9.0-rc3.
+            let minor = value
+                .rmatch_indices('.')
+                .filter_map(|(at, _)| value.get(..at));
+            std::iter::once(value)
+                .chain(minor)
+                .filter_map(short)
+                .find(|version| {
+                    let mut parts = version.split("-IV").flat_map(|part| part.split('.'));
+                    version.contains('.') && parts.all(|part| part.parse::<u8>().is_ok())
+                })
+        }
+        CleanupPolicy if value.is_empty() => Some(String::new()),
+        CleanupPolicy => value
+            .split(',')
+            .all(|policy| policy.trim().eq_ignore_ascii_case("delete"))
+            .then(|| "delete".to_owned()),
+        ThrottledReplicas => {
+            let is_id = |id: &str| !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit());
+            let is_pair = |item: &str| {
+                item.split_once(':')
+                    .is_some_and(|(p, b)| is_id(p) && is_id(b))
+            };
+            (value == "*" || items(value).all(is_pair)).then(|| value.to_owned())
+        }
+    }
+}
+
+/// The distinct items of a comma-separated list, in order.
+pub(super) fn items(list: &str) -> impl Iterator<Item = &str> {
+    let mut seen = BTreeSet::new();
+    let all = list.split(',').map(str::trim);
+    all.filter(move |item| !item.is_empty() && seen.insert(*item))
 }

@@ -70,10 +70,11 @@ impl From<AlterError> for Refusal {
         let code = match error {
             AlterError::Partitions { .. } => ResponseError::InvalidPartitions,
             AlterError::BrokerFull => ResponseError::PolicyViolation,
-            AlterError::Config(_) | AlterError::SyncPolicy => ResponseError::InvalidConfig,
+            AlterError::Config(_) => ResponseError::InvalidConfig,
+            AlterError::Assignments(_) => ResponseError::InvalidReplicaAssignment,
             AlterError::Meta(MetaError::UnknownTopic(_)) => ResponseError::UnknownTopicOrPartition,
             AlterError::Meta(_) | AlterError::Quarantine(_) => ResponseError::KafkaStorageError,
-            AlterError::Stopping => ResponseError::RequestTimedOut,
+            AlterError::Contended | AlterError::Stopping => ResponseError::RequestTimedOut,
         };
         (code, error.to_string())
     }

@@ -16,6 +16,7 @@ use super::admin::{
 use crate::broker::Broker;
 use crate::cluster::metadata::TopicId;
 use crate::config::{ConfigEdit, EditKind, TopicOverrides};
+use crate::protocol::ResponseError;
 use crate::topics::{AlterError, Alteration};
 use crate::util::quote::quote;
 
@@ -123,9 +124,14 @@ fn check_unique<'a>(mut names: impl Iterator<Item = &'a StrBytes>) -> Result<(),
 }
 
 fn edit(config: &AlterableConfig) -> Result<ConfigEdit, Refusal> {
-    // No valid name or value is long enough to be shortened by `quote`.
+    // No valid name is long enough to be shortened by `quote`.
     let name = quote(&config.name);
-    let kind = match (config.config_operation, config.value.as_deref().map(quote)) {
+    let value = config.value.as_deref();
+    if value.is_some_and(|value| i16::try_from(value.len()).is_err()) {
+        let message = format!("{name}: a value has at most {} bytes", i16::MAX);
+        return Err((ResponseError::InvalidConfig, message));
+    }
+    let kind = match (config.config_operation, value.map(str::to_owned)) {
         (0, Some(value)) => EditKind::Set(value),
         (1, _) => EditKind::Delete,
         (2, Some(value)) => EditKind::Append(value),

@@ -14,8 +14,8 @@ use super::admin::{BROKER, GROUP, Refusal, TOPIC, find_topic};
 use super::{short, text};
 use crate::broker::{BROKER_ID, Broker, Identity};
 use crate::config::{
-    ConfigType, FixedSetting, ListenerConfig, MIN_INSYNC_REPLICAS, Settings, TopicConfig, TopicKey,
-    TopicOverrides, kafka_names,
+    ConfigType, FixedSetting, ListenerConfig, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, Settings,
+    TopicConfig, TopicKey, TopicOverrides, kafka_names,
 };
 use crate::protocol::ResponseError;
 
@@ -38,7 +38,7 @@ pub(super) struct Described {
     pub(super) value: String,
     pub(super) source: Source,
     pub(super) read_only: bool,
-    config_type: ConfigType,
+    type_code: i8,
     documentation: &'static str,
     /// The value at each source, in order of precedence.
     synonyms: Vec<(&'static str, String, Source)>,
@@ -141,26 +141,27 @@ pub(super) fn describe_topic(overrides: &TopicOverrides, defaults: &TopicConfig)
     let own = own.map(|key| {
         broker_key(key, defaults).for_topic(key.name(), overrides.get(key).map(|v| v.to_string()))
     });
-    let options = FixedSetting::accepted().filter_map(|option| {
-        let value = overrides.option(option.name);
-        (value.is_some() || FixedSetting::ALL.contains(&option)).then(|| {
-            let default = match option.name {
-                MIN_INSYNC_REPLICAS => TopicOverrides::default()
-                    .or_factor(overrides.replicas().wanted)
-                    .replicas()
-                    .least
-                    .to_string(),
-                _ => option.value.to_owned(),
-            };
-            let described = setting(
-                option.name,
-                option.config_type,
-                option.documentation,
-                default.clone(),
-                default,
-            );
-            described.for_topic(option.name, value.map(str::to_owned))
-        })
+    let factor = overrides.replicas().wanted;
+    let options = FixedSetting::accepted().map(|option| {
+        let set = overrides.option(option.name);
+        let (default, set) = match option.name {
+            // Tools copy a topic's own settings to Kafka, which refuses this one.
+            REPLICATION_FACTOR => (factor.to_string(), None),
+            MIN_INSYNC_REPLICAS => {
+                let replicas = TopicOverrides::default().or_factor(factor).replicas();
+                (replicas.least.to_string(), set)
+            }
+            _ => (option.value.to_owned(), set),
+        };
+        let mut described = setting(
+            option.name,
+            option.config_type,
+            option.documentation,
+            default.clone(),
+            default,
+        );
+        described.type_code = option.type_code();
+        described.for_topic(option.name, set.map(str::to_owned))
     });
     let mut all: Vec<_> = own.chain(options).collect();
     all.sort_by_key(|described| described.name);
@@ -287,7 +288,7 @@ fn setting(
         value,
         source,
         read_only: true,
-        config_type,
+        type_code: config_type as i8,
         documentation,
         synonyms,
     }
@@ -317,7 +318,7 @@ impl Described {
             .with_value(Some(text(self.value)))
             .with_read_only(self.read_only)
             .with_config_source(self.source as i8)
-            .with_config_type(self.config_type as i8)
+            .with_config_type(self.type_code)
             .with_documentation(documentation.then(|| text(self.documentation)));
         if synonyms {
             result.with_synonyms(self.synonyms.into_iter().map(synonym).collect())

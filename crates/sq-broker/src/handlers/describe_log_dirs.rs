@@ -32,6 +32,7 @@ pub(super) async fn handle<F: FileSystem>(
         Some(replicator) => Some(replicator.sizes().await),
         None => None,
     };
+    broker.topics.catch_up().await;
     for topic in broker.topics.current().iter() {
         let wanted = wanted.get(topic.record.name.as_str());
         let mut described =
@@ -46,7 +47,10 @@ pub(super) async fn handle<F: FileSystem>(
             };
             // As in Kafka, offline partitions are omitted.
             let size = match &replica_sizes {
-                Some(sizes) => sizes.get(&id).copied(),
+                Some(sizes) => sizes
+                    .get(&id)
+                    .copied()
+                    .or_else(|| is_replica(broker, id).then_some(0)),
                 None => partition
                     .readable()
                     .await
@@ -63,4 +67,15 @@ pub(super) async fn handle<F: FileSystem>(
         }
     }
     DescribeLogDirsResponse::default().with_results(vec![dir])
+}
+
+/// Whether a segment of the partition is assigned to this broker. An empty one has no files.
+fn is_replica<F: FileSystem>(broker: &Broker<F>, id: sq_meta::PartitionId) -> bool {
+    let (state, me) = (broker.meta.state(), broker.meta.broker());
+    state.partition(id).is_some_and(|chain| {
+        let sealed = chain.sealed.iter().map(|sealed| &sealed.segment);
+        sealed
+            .chain([&chain.active.segment])
+            .any(|segment| segment.replicas.contains(me))
+    })
 }

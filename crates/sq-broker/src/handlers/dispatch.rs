@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use kafka_protocol::messages::{DescribeClientQuotasResponse, ListPartitionReassignmentsResponse};
 use kafka_protocol::protocol::StrBytes;
 use sq_sim::FileSystem;
 use tokio::sync::watch;
@@ -83,6 +84,15 @@ async fn start<F: FileSystem>(
         // Cluster administration.
         R::DescribeQuorum(r) => {
             ready(super::describe_quorum::handle(&broker, context.version, &r).await)
+        }
+        // sq has no quotas, and it moves segments rather than partitions.
+        R::DescribeClientQuotas(_) => ready(
+            DescribeClientQuotasResponse::default()
+                .with_error_message(None)
+                .with_entries(Some(Vec::new())),
+        ),
+        R::ListPartitionReassignments(_) => {
+            ready(ListPartitionReassignmentsResponse::default().with_error_message(None))
         }
         R::ClusterAdmin(r) => deferred(async move {
             let _memory = context;

@@ -212,6 +212,14 @@ impl<F: FileSystem> Partition<F> {
         self.submit(batch).await?.committed().await
     }
 
+    /// Makes the committed records durable. Replicas sync before they acknowledge.
+    pub(crate) async fn sync(&self) -> Result<(), WriteError> {
+        match &self.0 {
+            Backend::Local(p) => Ok(p.sync().await?),
+            Backend::Replicated(_) => Ok(()),
+        }
+    }
+
     /// Runs `action` on the committed producer state, if the log is open.
     pub(crate) fn with_producers<T>(
         &self,

@@ -127,6 +127,10 @@ apis! {
         kafka::DescribeTopicPartitionsRequest => kafka::DescribeTopicPartitionsResponse;
     ClusterAdmin = 29554, 0..=0, NEVER, CLUSTER_ADMIN,
         cluster_admin::ClusterAdminRequest => cluster_admin::ClusterAdminResponse;
+    ListPartitionReassignments = 46, 0..=0, 0, LIST_PARTITION_REASSIGNMENTS,
+        kafka::ListPartitionReassignmentsRequest => kafka::ListPartitionReassignmentsResponse;
+    DescribeClientQuotas = 48, 0..=1, 1, DESCRIBE_CLIENT_QUOTAS,
+        kafka::DescribeClientQuotasRequest => kafka::DescribeClientQuotasResponse;
 }
 
 /// `kafka-protocol` lacks the versions that Kafka 4 removed. Except for `OffsetCommit` requests,

@@ -530,3 +530,18 @@ pub(super) static ALTER_USER_SCRAM_CREDENTIALS: Struct = plain(&[
         ]
     ),
 ]);
+
+pub(super) static LIST_PARTITION_REASSIGNMENTS: Struct =
+    plain(&[i32("timeout_ms"), OPTIONAL_TOPICS]);
+
+pub(super) static DESCRIBE_CLIENT_QUOTAS: Struct = plain(&[
+    structs!(
+        "components",
+        [
+            text("entity_type"),
+            i8("match_type"),
+            text("match").null_since(0)
+        ]
+    ),
+    boolean("strict"),
+]);

@@ -1,14 +1,20 @@
 //! Adds partitions to a topic and changes its settings.
+//!
+//! Another broker may change the topic between this one's read and its commit. The state machine
+//! then rejects the operation, and it is planned again from the new metadata.
 
 use std::io;
 use std::sync::Arc;
 
-use sq_meta::Operation;
+use sq_meta::{Operation, ProposeError, Rejection};
 use sq_sim::FileSystem;
 
 use super::{Assignment, Changes, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
 use crate::cluster::metadata::{MetaError, TopicId};
 use crate::config::{ConfigEdit, TopicConfigError, TopicOverrides};
+
+/// Each failed attempt means that another change to the topic has committed.
+const MAX_ATTEMPTS: usize = 64;
 
 #[derive(Debug)]
 pub(crate) enum Alteration {
@@ -27,10 +33,10 @@ pub(crate) enum AlterError {
     BrokerFull,
     #[error(transparent)]
     Config(#[from] TopicConfigError),
-    #[error(
-        "flush.ms and flush.messages stricter than the broker's sync_interval_ms can only be set when the topic is created"
-    )]
-    SyncPolicy,
+    #[error("expected {0} assignments, one per new partition")]
+    Assignments(u32),
+    #[error("other changes to the topic keep committing first; try again")]
+    Contended,
     #[error(transparent)]
     Meta(#[from] MetaError),
     #[error("cannot quarantine stray partition directories: {0}")]
@@ -64,27 +70,44 @@ impl<F: FileSystem> Topics<F> {
             // An edit computed from stale settings would undo that change.
             return Err(MetaError::Unavailable("an earlier change is unresolved".into()).into());
         }
-        let current = self.current();
-        let topic = current.by_id(id).ok_or(MetaError::UnknownTopic(id))?;
-        let operation = match alteration {
-            Alteration::PartitionCount(count, assigned) => {
-                self.add_partitions(topic, count, &assigned)?
+        if self.is_clustered() {
+            // Nothing would reject an edit that is based on stale settings.
+            let settled = self.meta.settle().await;
+            self.end_change(&mut changes, settled).await?;
+        }
+        for _ in 0..MAX_ATTEMPTS {
+            let current = self.current();
+            let topic = current.by_id(id).ok_or(MetaError::UnknownTopic(id))?;
+            let operation = self.plan(topic, &alteration)?;
+            if validate_only {
+                return Ok(());
             }
-            Alteration::ReplaceConfigs(overrides) => self.set_configs(topic, &overrides)?,
-            Alteration::EditConfigs(edits) => {
-                self.set_configs(topic, &topic.overrides.edited(&edits)?)?
+            if !self.is_clustered() && matches!(operation, Operation::AddPartitions { .. }) {
+                self.quarantine_extra_partitions(id).await?;
             }
-        };
-        if validate_only {
+            let result = self.meta.propose(operation).await;
+            if let Err(ProposeError::Rejected(Rejection::PartitionCount { .. })) = result {
+                self.reconcile_locked(&mut changes).await;
+                continue;
+            }
+            self.end_change(&mut changes, result.map_err(MetaError::from))
+                .await?;
+            tracing::info!(name = %topic.record.name, %id, "topic altered");
             return Ok(());
         }
-        if !self.is_clustered() && matches!(operation, Operation::AddPartitions { .. }) {
-            self.quarantine_extra_partitions(id).await?;
+        Err(AlterError::Contended)
+    }
+
+    fn plan(&self, topic: &Topic<F>, alteration: &Alteration) -> Result<Operation, AlterError> {
+        match alteration {
+            Alteration::PartitionCount(count, assigned) => {
+                self.add_partitions(topic, *count, assigned)
+            }
+            Alteration::ReplaceConfigs(overrides) => self.set_configs(topic, overrides),
+            Alteration::EditConfigs(edits) => {
+                self.set_configs(topic, &topic.overrides.edited(edits)?)
+            }
         }
-        let result = self.meta.propose(operation).await.map_err(MetaError::from);
-        self.end_change(&mut changes, result).await?;
-        tracing::info!(name = %topic.record.name, %id, "topic altered");
-        Ok(())
     }
 
     fn add_partitions(
@@ -100,6 +123,9 @@ impl<F: FileSystem> Topics<F> {
         if count <= current || count > MAX_PARTITIONS_PER_TOPIC {
             return Err(AlterError::Partitions { current, requested });
         }
+        if !assigned.is_empty() && assigned.len() != (count - current) as usize {
+            return Err(AlterError::Assignments(count - current));
+        }
         if self.current().partitions() + u64::from(count - current) > MAX_PARTITIONS {
             return Err(AlterError::BrokerFull);
         }
@@ -114,11 +140,6 @@ impl<F: FileSystem> Topics<F> {
         // Omitting the factor must not drop replicas.
         let new = new.clone().or_factor(topic.replicas.wanted);
         self.check_replication(&new, topic.replicas.wanted)?;
-        // An open log cannot change its sync policy. Replicas always sync.
-        let running = topic.overrides.sync_policy(self.env.wal.sync);
-        if !self.is_clustered() && new.sync_policy(running) != running {
-            return Err(AlterError::SyncPolicy);
-        }
         Ok(Operation::SetTopicConfigs {
             topic: topic.record.id,
             configs: new.to_map(),

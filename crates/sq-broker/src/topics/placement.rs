@@ -8,7 +8,7 @@ use sq_sim::FileSystem;
 
 use super::Topics;
 use crate::cluster::metadata::MetaError;
-use crate::config::{MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
+use crate::config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
 
 const DEFAULT_FACTOR: usize = 3;
 
@@ -56,21 +56,19 @@ impl<F: FileSystem> Topics<F> {
         overrides.or_factor(self.eligible_brokers().len().min(DEFAULT_FACTOR))
     }
 
-    /// Checks the replication settings. A topic may keep its `current` factor in a shrunk cluster.
+    /// Checks the replication factor. A topic may keep its `current` factor in a shrunk cluster.
     pub(super) fn check_replication(
         &self,
         overrides: &TopicOverrides,
         current: usize,
     ) -> Result<(), TopicConfigError> {
-        let ReplicaCount { wanted, least } = overrides.replicas();
-        let (name, only) = if wanted > self.eligible_brokers().len().max(current) {
-            (REPLICATION_FACTOR, "at most the number of brokers")
-        } else if least > wanted {
-            (MIN_INSYNC_REPLICAS, "at most the replication factor")
-        } else {
+        if overrides.replicas().wanted <= self.eligible_brokers().len().max(current) {
             return Ok(());
-        };
-        Err(TopicConfigError::Fixed { name, only })
+        }
+        Err(TopicConfigError::Fixed {
+            name: REPLICATION_FACTOR,
+            only: "at most the number of brokers",
+        })
     }
 
     /// Validates a manual assignment of `factor` replicas. The first one leads.

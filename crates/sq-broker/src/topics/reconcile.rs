@@ -168,7 +168,7 @@ impl<F: FileSystem> Topics<F> {
         Ok(Arc::new(Topic {
             partitions: running.iter().cloned().chain(started).collect(),
             timestamp_type: overrides.timestamp_type(),
-            timestamp_before_max_ms: overrides.limit("message.timestamp.before.max.ms"),
+            timestamp_before_max_ms: overrides.timestamp_before_max_ms(),
             compression: overrides.compression(),
             record: Arc::new(record),
             replicas,

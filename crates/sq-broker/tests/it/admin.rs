@@ -14,13 +14,12 @@ use kafka_protocol::messages::{
 };
 use sq_broker::protocol::{DescribeRollsRequest, ResponseError as E};
 use sq_sim::{Clock, SystemClock};
-use sq_storage::SyncPolicy;
 
 use crate::support::{
     Batch, Client, PRODUCE, TestBroker, block_on, metadata, name, new_topic, produce,
 };
 
-const SET: i8 = 0;
+pub(crate) const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
@@ -41,12 +40,16 @@ fn edit_request(edits: &[Edit]) -> kafka::IncrementalAlterConfigsRequest {
     kafka::IncrementalAlterConfigsRequest::default().with_resources(vec![resource])
 }
 
-async fn edit(client: &mut Client, edits: &[Edit]) -> i16 {
+pub(crate) async fn edit(client: &mut Client, edits: &[Edit]) -> i16 {
     client.call(1, &edit_request(edits)).await.responses[0].error_code
 }
 
 /// The settings of a resource that are not built-in defaults, as `key=value`.
-async fn overrides(client: &mut Client, resource_type: i8, name: &'static str) -> Vec<String> {
+pub(crate) async fn overrides(
+    client: &mut Client,
+    resource_type: i8,
+    name: &'static str,
+) -> Vec<String> {
     let resource = DescribeConfigsResource::default()
         .with_resource_type(resource_type)
         .with_resource_name(name.into());
@@ -61,7 +64,7 @@ async fn overrides(client: &mut Client, resource_type: i8, name: &'static str) -
         .collect()
 }
 
-fn grow(topic: &str, count: i32, brokers: &[i32]) -> kafka::CreatePartitionsRequest {
+pub(crate) fn grow(topic: &str, count: i32, brokers: &[i32]) -> kafka::CreatePartitionsRequest {
     let assignments = brokers
         .iter()
         .map(|&id| CreatePartitionsAssignment::default().with_broker_ids(vec![id.into()]));
@@ -230,14 +233,18 @@ fn settings_that_sq_satisfies_are_accepted() {
             TestBroker::with(|c| c.retention_check_interval = Duration::from_millis(5)).await;
         let mut client = broker.client().await;
         let configs = [
+            ("compression.zstd.level", "19"),
             ("flush.messages", "1"),
             ("local.retention.bytes", "-1"),
             ("local.retention.ms", "1"),
             ("max.message.bytes", "2147483647"),
             ("message.format.version", "2.8-IV1"),
+            ("min.insync.replicas", "2"),
             ("retention.bytes", "9223372036854775807"),
             ("retention.ms", "9223372036854775807"),
+            ("segment.bytes", "14"),
             ("segment.ms", "9223372036854775807"),
+            ("unclean.leader.election.enable", "true"),
         ];
         assert_eq!(client.create("t", 1, &configs).await, 0);
         client.append("t", Batch::of(2).bytes()).await;
@@ -255,17 +262,40 @@ fn settings_that_sq_satisfies_are_accepted() {
 }
 
 #[test]
-fn an_open_log_refuses_a_flush_setting_it_cannot_meet() {
+fn long_lists_are_edited_whole() {
     block_on(async {
-        let broker = TestBroker::with(|c| c.sync = SyncPolicy::Every(Duration::from_secs(1))).await;
+        const KEY: &str = "leader.replication.throttled.replicas";
+        let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
-        assert_eq!(edit(&mut client, &[(SET, "flush.ms", "1000")]).await, 0);
-        for key in ["flush.ms", "flush.messages"] {
-            assert_eq!(
-                edit(&mut client, &[(SET, key, "999")]).await,
-                E::InvalidConfig.code()
-            );
+        let pairs: Vec<_> = (0..200).map(|partition| format!("{partition}:1")).collect();
+        for change in [
+            (SET, KEY, &*pairs.join(",").leak()),
+            (APPEND, KEY, "5:1,0:2"),
+            (SUBTRACT, KEY, "0:1"),
+        ] {
+            assert_eq!(edit(&mut client, &[change]).await, 0);
         }
+        let expected = format!("{KEY}={},0:2", pairs[1..].join(","));
+        assert_eq!(overrides(&mut client, 2, "t").await, [expected]);
+        broker.stop().await;
+    });
+}
+
+#[test]
+fn there_are_no_quotas_or_reassignments() {
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let mut client = broker.client().await;
+        for version in 0..=1 {
+            let quotas = client
+                .call(version, &kafka::DescribeClientQuotasRequest::default())
+                .await;
+            assert_eq!((quotas.error_code, quotas.entries), (0, Some(Vec::new())));
+        }
+        let moves = client
+            .call(0, &kafka::ListPartitionReassignmentsRequest::default())
+            .await;
+        assert_eq!((moves.error_code, moves.topics.len()), (0, 0));
         broker.stop().await;
     });
 }

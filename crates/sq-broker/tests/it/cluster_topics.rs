@@ -4,10 +4,14 @@ use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;
 
-use kafka_protocol::messages::{DescribeLogDirsRequest, ElectLeadersRequest};
+use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialDeletion;
+use kafka_protocol::messages::{
+    AlterUserScramCredentialsRequest, DescribeLogDirsRequest, ElectLeadersRequest,
+};
 use sq_broker::protocol::ResponseError;
 use sq_sim::{Clock, SystemClock};
 
+use crate::admin::grow;
 use crate::commands;
 use crate::process::{Process, serve};
 use crate::support::{Client, METADATA, block_on, metadata};
@@ -108,5 +112,59 @@ fn topics_are_managed_through_any_broker() {
         sq(&second, "topic create t", "").unwrap();
         sq(&second, "produce t", "new\n").unwrap();
         assert_eq!(sq(&first, "consume t", "").unwrap(), "new\n");
+    });
+}
+
+/// Two brokers, and a client of each.
+async fn pair(dir: &std::path::Path) -> ([Process; 2], [Client; 2]) {
+    let start = |name: &str, flag: &str| {
+        Process::run(serve(&dir.join(name)).arg(flag).stderr(Stdio::null()))
+    };
+    let first = start("1", "--bootstrap-cluster");
+    let second = start("2", &format!("--join={}", first.address));
+    let mut clients = [
+        Client::connect(first.address).await,
+        Client::connect(second.address).await,
+    ];
+    for client in &mut clients {
+        wait_for_brokers(client, 2).await;
+    }
+    ([first, second], clients)
+}
+
+#[test]
+fn concurrent_changes_through_two_brokers_all_hold() {
+    block_on(async {
+        let dir = tempfile::tempdir().unwrap();
+        let (brokers, [mut one, mut two]) = pair(dir.path()).await;
+        let create = "topic create t --replication-factor 2 --timeout-ms 60000";
+        commands::sq(brokers[0].address, create, "").unwrap();
+        for round in 1..=4 {
+            let (fewer, more) = (grow("t", 2 * round, &[]), grow("t", 2 * round + 1, &[]));
+            let (fewer, more) = tokio::join!(one.call(3, &fewer), two.call(3, &more));
+            assert_eq!(more.results[0].error_code, 0);
+            assert!(
+                [0, ResponseError::InvalidPartitions.code()].contains(&fewer.results[0].error_code)
+            );
+        }
+        let dirs = two
+            .call(4, &DescribeLogDirsRequest::default().with_topics(None))
+            .await;
+        assert_eq!(dirs.results[0].topics[0].partitions.len(), 9);
+    });
+}
+
+#[test]
+fn a_broker_without_a_quorum_does_not_judge_access_changes() {
+    block_on(async {
+        let dir = tempfile::tempdir().unwrap();
+        let ([first, _second], [_, mut two]) = pair(dir.path()).await;
+        drop(first);
+        let deletion = ScramCredentialDeletion::default()
+            .with_name("alice".into())
+            .with_mechanism(1);
+        let request = AlterUserScramCredentialsRequest::default().with_deletions(vec![deletion]);
+        let code = two.call(0, &request).await.results[0].error_code;
+        assert_eq!(code, ResponseError::RequestTimedOut.code());
     });
 }

@@ -61,30 +61,32 @@ fn topic_configs_report_their_source() {
                 })
                 .collect();
             // Sources: 1 is the topic, 4 the broker's file, 5 the default.
-            assert_eq!(
-                all,
-                [
-                    ("cleanup.policy", "delete", 1),
-                    ("compression.type", "producer", 5),
-                    ("max.message.bytes", "1048588", 5),
-                    ("message.downconversion.enable", "true", 1),
-                    ("message.timestamp.after.max.ms", "3600000", 1),
-                    ("message.timestamp.before.max.ms", "9223372036854775807", 5),
-                    ("message.timestamp.type", "CreateTime", 5),
-                    ("min.insync.replicas", "1", 5),
-                    ("remote.storage.enable", "false", 5),
-                    ("retention.bytes", "-1", 5),
-                    ("retention.ms", "-1", 1),
-                    ("segment.bytes", "2048", 1),
-                    ("segment.ms", "5000", 4),
-                    ("unclean.leader.election.enable", "false", 5),
-                ]
-            );
-            let types: Vec<_> = result.configs.iter().map(|c| c.config_type).collect();
-            let told = [7, 2, 3, 1, 5, 5, 2, 3, 1, 5, 5, 3, 5, 1];
-            assert_eq!(types, if version >= 3 { told } else { [0; 14] });
+            assert_eq!(all.len(), 41);
+            assert_eq!(all.iter().filter(|config| config.2 != 5).count(), 6);
+            for (expected, kind) in [
+                (("cleanup.policy", "delete", 1), 7),
+                (("compression.type", "producer", 5), 2),
+                (("flush.ms", "9223372036854775807", 5), 5),
+                (("max.message.bytes", "1048588", 5), 3),
+                (("message.downconversion.enable", "true", 1), 1),
+                (("message.timestamp.after.max.ms", "3600000", 1), 5),
+                (("min.cleanable.dirty.ratio", "0.5", 5), 6),
+                (("min.insync.replicas", "1", 5), 3),
+                (("replication.factor", "1", 5), 3),
+                (("retention.ms", "-1", 1), 5),
+                (("segment.bytes", "2048", 1), 3),
+                (("segment.ms", "5000", 4), 5),
+            ] {
+                let at = all.iter().position(|config| *config == expected);
+                let config = &result.configs[at.expect(expected.0)];
+                assert_eq!(config.config_type, if version >= 3 { kind } else { 0 });
+            }
             assert!(result.configs.iter().all(|config| !config.read_only));
-            let segment_bytes = &result.configs[11];
+            let segment_bytes = result
+                .configs
+                .iter()
+                .find(|c| c.name.as_str() == "segment.bytes")
+                .unwrap();
             let synonyms: Vec<_> = segment_bytes
                 .synonyms
                 .iter()
@@ -130,7 +132,7 @@ fn settings_that_match_the_brokers_behaviour_are_accepted() {
             .map(|c| (c.name.as_str(), c.value.as_deref().unwrap()))
             .collect();
         assert_eq!(told, asked);
-        for (name, value) in [("cleanup.policy", "compact"), ("min.insync.replicas", "2")] {
+        for (name, value) in [("cleanup.policy", "compact"), ("min.insync.replicas", "0")] {
             let refused = client.create("u", 1, &[(name, value)]).await;
             assert_eq!(refused, code(ResponseError::InvalidConfig), "{name}");
         }

@@ -31,7 +31,7 @@ use authorizer::Denied;
 use crate::broker::Broker;
 use crate::protocol::extended::{ExtendedRequest, ExtendedResponse};
 use crate::protocol::{Request, RequestBody, ResponseBody};
-use crate::security::Operation::{Describe, Read};
+use crate::security::Operation::{Describe, DescribeConfigs, Read};
 use crate::security::Resource::{Cluster, Group};
 
 /// Edits a handler's response.
@@ -136,6 +136,12 @@ pub(super) fn extended(
         R::OffsetDelete(r) => offsets::delete(&auth, r),
         R::DescribeLogDirs(_) => needs!(Describe, Cluster, DescribeLogDirsResponse),
         R::DescribeQuorum(_) => needs!(Describe, Cluster, DescribeQuorumResponse),
+        R::DescribeClientQuotas(_) => {
+            needs!(DescribeConfigs, Cluster, DescribeClientQuotasResponse)
+        }
+        R::ListPartitionReassignments(_) => {
+            needs!(Describe, Cluster, ListPartitionReassignmentsResponse)
+        }
         R::DescribeAcls(_) => needs!(Describe, Cluster, DescribeAclsResponse),
         R::DescribeUserScramCredentials(_) => {
             needs!(Describe, Cluster, DescribeUserScramCredentialsResponse)

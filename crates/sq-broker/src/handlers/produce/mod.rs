@@ -69,12 +69,18 @@ struct Queued<F: FileSystem> {
     size: BatchSize,
     /// The partition, if its topic uses log append time.
     stamped_by: Option<Partition<F>>,
+    /// The partition, if its topic's flush settings are stricter than the broker's sync interval.
+    /// An open log keeps the policy that it was opened with.
+    synced_by: Option<Partition<F>>,
 }
 
 impl<F: FileSystem> Queued<F> {
     /// Waits for the commit. Also returns the log append time to report.
     async fn committed(self) -> Result<(Committed, i64), Rejection> {
         let committed = self.pending.committed().await?;
+        if let Some(partition) = &self.synced_by {
+            Box::pin(partition.sync()).await?;
+        }
         let time = match (&self.stamped_by, committed.append_time_ms) {
             (None, _) => None,
             (Some(_), Some(ms)) => i64::try_from(ms).ok(),
@@ -282,9 +288,12 @@ async fn queue<F: FileSystem>(
         partition.submit(batch).await?
     };
     let stamped_by = log_append_time.then(|| partition.clone());
+    let policy = broker.config.sync;
+    let is_stricter = policy != SyncPolicy::Always && topic.overrides.sync_policy(policy) != policy;
     Ok(Queued {
         pending,
         size,
+        synced_by: is_stricter.then(|| partition.clone()),
         stamped_by,
     })
 }
@@ -503,6 +512,37 @@ mod tests {
                 (response.error_code, response.base_offset),
                 (0, i64::from(stored))
             );
+        });
+    }
+
+    #[test]
+    fn flush_settings_apply_to_an_open_log() {
+        block_on(async {
+            let (fs, clock) = (disk(1).await, VirtualClock::new());
+            let lazy = |config: &mut crate::config::Config| {
+                config.sync = SyncPolicy::Every(Duration::from_hours(1));
+                config.topic.segment_bytes = 1 << 20;
+            };
+            let broker = testing::broker(&fs, &clock, lazy).await;
+            let topic = broker.topics.create(testing::new_topic("t")).await.unwrap();
+            assert_eq!(produce(&broker, &clock, 0).await.error_code, 0);
+            let strict = TopicOverrides::from_pairs([("flush.messages", Some("1"))]).unwrap();
+            let change = crate::topics::Alteration::ReplaceConfigs(strict);
+            broker
+                .topics
+                .alter(topic.record.id, change, false)
+                .await
+                .unwrap();
+            let (_going_on, mut stop) = watch::channel(false);
+            let memory = MemoryPermit::nothing();
+            // The clock stands still, so no timer syncs the log.
+            let produced = begin(&broker, 9, request(1, 400), memory, None, &mut stop).await;
+            produced.finish().await;
+            fs.power_loss(sq_sim::Keep::None);
+            let broker = testing::broker(&fs, &clock, lazy).await;
+            let current = broker.topics.current();
+            let partition = current.by_name("t").unwrap().partition(0).unwrap();
+            assert_eq!(partition.reader().await.unwrap().end_offset(), 2);
         });
     }
 

@@ -12,7 +12,7 @@ use sq_storage::{Error, SyncPolicy, WalWriter};
 use super::LocalPartition;
 use super::append::Appender;
 use super::writer::PartitionHead;
-use crate::partition::PartitionId;
+use crate::partition::{AppendError, PartitionId};
 
 /// Which timer tasks are running.
 #[derive(Debug, Default)]
@@ -45,6 +45,27 @@ impl FlushTimers {
         {
             env.runtime.spawn(timer(interval).sync_until_durable());
         }
+    }
+}
+
+impl<F: FileSystem> LocalPartition<F> {
+    /// Syncs the committed records of a log that was opened with a sync interval.
+    pub(crate) async fn sync(&self) -> Result<(), AppendError> {
+        if self.config.borrow().sync == SyncPolicy::Always {
+            return Ok(());
+        }
+        let open = self.log_now()?;
+        let synced = open.log.with_writer(|head, appender| {
+            Box::pin(async move {
+                let head = head.as_mut().ok_or(AppendError::Closed)?;
+                appender.resume_writes(head.writer_mut());
+                head.sync().await.map_err(|error| {
+                    appender.write_failed(&error, "cannot sync a produced batch");
+                    AppendError::Storage(error.to_string().into())
+                })
+            })
+        });
+        synced.await.unwrap_or(Err(AppendError::Closed))
     }
 }
 

@@ -377,6 +377,14 @@ impl Walk {
             .await;
         self.check(describe, |_| kafka::DescribeQuorumRequest::default())
             .await;
+        self.check(describe, |_| {
+            kafka::ListPartitionReassignmentsRequest::default()
+        })
+        .await;
+        self.check(&[(DESCRIBE_CONFIGS, CLUSTER)], |_| {
+            kafka::DescribeClientQuotasRequest::default()
+        })
+        .await;
         self.check(describe, |_| kafka::DescribeAclsRequest::default())
             .await;
         self.check(describe, |_| {
