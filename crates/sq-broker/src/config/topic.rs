@@ -286,6 +286,20 @@ impl TopicOverrides {
         }
     }
 
+    /// The first override that version 0.1.0 would refuse or misread, as `name=value`.
+    pub(crate) fn beyond_level_0(&self) -> Option<String> {
+        let values = self
+            .iter()
+            .filter(|(key, value)| key.check(*value).is_err());
+        let mut values = values.map(|(key, value)| format!("{}={value}", key.name()));
+        let options = self.options.iter().filter(|(name, value)| match **name {
+            MIN_INSYNC_REPLICAS => value.parse() != Ok(self.replicas().least),
+            name => !topic_options::is_in_level_0(name, value),
+        });
+        let mut options = options.map(|(name, value)| format!("{name}={}", quote(value)));
+        values.next().or_else(|| options.next())
+    }
+
     /// How far a timestamp may precede the broker's clock, in ms; `None` is unlimited.
     pub(crate) fn timestamp_before_max_ms(&self) -> Option<u64> {
         self.limit("message.timestamp.before.max.ms")
@@ -502,7 +516,8 @@ mod tests {
             ("unclean.leader.election.enable", "true"),
         ];
         for (name, value) in new {
-            assert_eq!(parsed(&[(name, value)]).to_map()[name], value);
+            let found = parsed(&[(name, value)]).beyond_level_0();
+            assert_eq!(found, Some(format!("{name}={value}")));
         }
         for (name, value, stored) in [
             ("cleanup.policy", "delete, delete", "delete"),
@@ -515,6 +530,7 @@ mod tests {
         ] {
             let overrides = parsed(&[(name, value)]);
             assert_eq!(overrides.option(name), Some(stored));
+            assert_eq!(overrides.beyond_level_0(), None);
         }
     }
 

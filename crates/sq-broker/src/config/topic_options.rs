@@ -169,6 +169,26 @@ fn find(name: &str) -> Option<(FixedSetting, Accepts)> {
         .copied()
 }
 
+/// Whether version 0.1.0 accepts this canonical value.
+pub(super) fn is_in_level_0(name: &str, value: &str) -> bool {
+    match name {
+        "errors.deadletterqueue.group.enable"
+        | "internal.segment.bytes"
+        | "remote.copy.lag.bytes"
+        | "remote.copy.lag.ms" => false,
+        CLEANUP_POLICY
+        | TIMESTAMP_DIFFERENCE
+        | "compression.gzip.level"
+        | "compression.lz4.level"
+        | "compression.zstd.level"
+        | "follower.replication.throttled.replicas"
+        | "leader.replication.throttled.replicas"
+        | "remote.storage.enable"
+        | "unclean.leader.election.enable" => find(name).is_some_and(|(s, _)| s.value == value),
+        _ => true,
+    }
+}
+
 /// Validates a value and returns its canonical spelling, or `None` if `name` is not in the table.
 pub(super) fn parse(
     name: &str,

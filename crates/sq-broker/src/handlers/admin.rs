@@ -70,7 +70,7 @@ impl From<AlterError> for Refusal {
         let code = match error {
             AlterError::Partitions { .. } => ResponseError::InvalidPartitions,
             AlterError::BrokerFull => ResponseError::PolicyViolation,
-            AlterError::Config(_) => ResponseError::InvalidConfig,
+            AlterError::Config(_) | AlterError::Feature(_) => ResponseError::InvalidConfig,
             AlterError::Assignments(_) => ResponseError::InvalidReplicaAssignment,
             AlterError::Meta(MetaError::UnknownTopic(_)) => ResponseError::UnknownTopicOrPartition,
             AlterError::Meta(_) | AlterError::Quarantine(_) => ResponseError::KafkaStorageError,

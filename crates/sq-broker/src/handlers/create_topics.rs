@@ -92,6 +92,10 @@ async fn create<F: FileSystem>(
     let overrides = TopicOverrides::from_pairs(pairs)
         .map_err(|e| (ResponseError::InvalidConfig, e.to_string()))?;
     let overrides = with_factor(broker, &topic, overrides)?;
+    broker
+        .topics
+        .check_features(&overrides)
+        .map_err(|e| (ResponseError::InvalidConfig, e.to_string()))?;
     let factor = i16::try_from(overrides.replicas().wanted).unwrap_or(i16::MAX);
     let configs = describe_topic(&overrides, broker.topics.defaults());
     let configs = configs.into_iter().map(config).collect();

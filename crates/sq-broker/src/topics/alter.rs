@@ -6,11 +6,12 @@
 use std::io;
 use std::sync::Arc;
 
+use sq_meta::internal::Guard;
 use sq_meta::{Operation, ProposeError, Rejection};
 use sq_sim::FileSystem;
 
 use super::{Assignment, Changes, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
-use crate::cluster::metadata::{MetaError, TopicId};
+use crate::cluster::metadata::{FeatureUnavailable, MetaError, TopicId};
 use crate::config::{ConfigEdit, TopicConfigError, TopicOverrides};
 
 /// Each failed attempt means that another change to the topic has committed.
@@ -35,6 +36,8 @@ pub(crate) enum AlterError {
     Config(#[from] TopicConfigError),
     #[error("expected {0} assignments, one per new partition")]
     Assignments(u32),
+    #[error(transparent)]
+    Feature(#[from] FeatureUnavailable),
     #[error("other changes to the topic keep committing first; try again")]
     Contended,
     #[error(transparent)]
@@ -70,7 +73,7 @@ impl<F: FileSystem> Topics<F> {
             // An edit computed from stale settings would undo that change.
             return Err(MetaError::Unavailable("an earlier change is unresolved".into()).into());
         }
-        if self.is_clustered() {
+        if !self.has_guards() {
             // Nothing would reject an edit that is based on stale settings.
             let settled = self.meta.settle().await;
             self.end_change(&mut changes, settled).await?;
@@ -86,7 +89,10 @@ impl<F: FileSystem> Topics<F> {
                 self.quarantine_extra_partitions(id).await?;
             }
             let result = self.meta.propose(operation).await;
-            if let Err(ProposeError::Rejected(Rejection::PartitionCount { .. })) = result {
+            if let Err(ProposeError::Rejected(
+                Rejection::Conflict | Rejection::PartitionCount { .. },
+            )) = result
+            {
                 self.reconcile_locked(&mut changes).await;
                 continue;
             }
@@ -96,6 +102,10 @@ impl<F: FileSystem> Topics<F> {
             return Ok(());
         }
         Err(AlterError::Contended)
+    }
+
+    fn has_guards(&self) -> bool {
+        self.meta.require_feature("guarded changes").is_ok()
     }
 
     fn plan(&self, topic: &Topic<F>, alteration: &Alteration) -> Result<Operation, AlterError> {
@@ -140,9 +150,19 @@ impl<F: FileSystem> Topics<F> {
         // Omitting the factor must not drop replicas.
         let new = new.clone().or_factor(topic.replicas.wanted);
         self.check_replication(&new, topic.replicas.wanted)?;
-        Ok(Operation::SetTopicConfigs {
+        self.check_features(&new)?;
+        let operation = Operation::SetTopicConfigs {
             topic: topic.record.id,
             configs: new.to_map(),
-        })
+        };
+        // Standalone, the change lock excludes other writers.
+        if !self.is_clustered() || !self.has_guards() {
+            return Ok(operation);
+        }
+        let guard = Guard::TopicConfigs {
+            topic: topic.record.id,
+            expected: topic.record.configs.clone(),
+        };
+        Ok(guard.around(operation))
     }
 }

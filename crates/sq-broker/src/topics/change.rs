@@ -78,6 +78,8 @@ impl<F: FileSystem> Topics<F> {
             return Err(MetaError::TopicExists(topic.name.clone()).into());
         }
         self.check_replication(&topic.overrides, 1)?;
+        self.check_features(&topic.overrides)
+            .map_err(|error| MetaError::Unavailable(error.to_string()))?;
         let present = current.partitions();
         if present + u64::from(topic.partitions) > MAX_PARTITIONS {
             return Err(CreateTopicError::BrokerFull { present });

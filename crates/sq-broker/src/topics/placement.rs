@@ -7,7 +7,7 @@ use sq_meta::{BrokerId, MemberState, MetaState, NewPartition, ReplicaSet};
 use sq_sim::FileSystem;
 
 use super::Topics;
-use crate::cluster::metadata::MetaError;
+use crate::cluster::metadata::{FeatureUnavailable, MetaError};
 use crate::config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
 
 const DEFAULT_FACTOR: usize = 3;
@@ -69,6 +69,16 @@ impl<F: FileSystem> Topics<F> {
             name: REPLICATION_FACTOR,
             only: "at most the number of brokers",
         })
+    }
+
+    /// Checks that every broker can read these settings. One that cannot would not start again.
+    pub(crate) fn check_features(
+        &self,
+        overrides: &TopicOverrides,
+    ) -> Result<(), FeatureUnavailable> {
+        overrides
+            .beyond_level_0()
+            .map_or(Ok(()), |setting| self.meta.require_feature(&setting))
     }
 
     /// Validates a manual assignment of `factor` replicas. The first one leads.

@@ -11,7 +11,7 @@ use kafka_protocol::messages::{
 use sq_broker::protocol::ResponseError;
 use sq_sim::{Clock, SystemClock};
 
-use crate::admin::grow;
+use crate::admin::{SET, edit, grow, overrides};
 use crate::commands;
 use crate::process::{Process, serve};
 use crate::support::{Client, METADATA, block_on, metadata};
@@ -139,7 +139,15 @@ fn concurrent_changes_through_two_brokers_all_hold() {
         let (brokers, [mut one, mut two]) = pair(dir.path()).await;
         let create = "topic create t --replication-factor 2 --timeout-ms 60000";
         commands::sq(brokers[0].address, create, "").unwrap();
-        for round in 1..=4 {
+        for (round, value) in (1..).zip(["1000001", "1000002", "1000003", "1000004"]) {
+            let edits = ["max.message.bytes", "retention.ms"].map(|key| [(SET, key, value)]);
+            let codes = tokio::join!(edit(&mut one, &edits[0]), edit(&mut two, &edits[1]));
+            assert_eq!(codes, (0, 0));
+            // An empty edit brings the broker up to date.
+            assert_eq!(edit(&mut one, &[]).await, 0);
+            let expected = edits.map(|[(_, key, value)]| format!("{key}={value}"));
+            assert_eq!(overrides(&mut one, 2, "t").await, expected);
+
             let (fewer, more) = (grow("t", 2 * round, &[]), grow("t", 2 * round + 1, &[]));
             let (fewer, more) = tokio::join!(one.call(3, &fewer), two.call(3, &more));
             assert_eq!(more.results[0].error_code, 0);

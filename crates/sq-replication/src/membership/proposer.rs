@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sq_meta::codec::operation::encode;
+use sq_meta::internal::Change;
 use sq_meta::{MAX_BATCH_DEPTH, MAX_OPERATION_BYTES, Operation, Outcome, ProposalId, Rejection};
 use sq_sim::FileSystem;
 use tokio::sync::{mpsc, oneshot};
@@ -119,7 +120,8 @@ impl<F: FileSystem> Service<F> {
                         **slot = Some(Ok(Outcome::Done));
                         false
                     }
-                    Operation::SetTopicConfigs { .. } => false,
+                    Operation::SetTopicConfigs { .. }
+                    | Operation::Internal(Change::Guarded(..)) => false,
                     _ => true,
                 });
             }
