@@ -39,6 +39,9 @@ class Watch:
                 # Killed, and not back yet.
                 time.sleep(0.02)
             except wire.WireError as error:
+                if str(error).endswith(": error 6"):
+                    # NOT_LEADER_OR_FOLLOWER: back, but still opening the partition.
+                    continue
                 self._failed.append(f"{where}: {error}")
                 return
 
