@@ -8,6 +8,8 @@ use super::pattern::Pattern;
 pub fn fuzz_group_parsers(bytes: &[u8]) {
     assert!(embedded::subscribed_topics(bytes).is_none_or(|topics| topics.len() <= bytes.len()));
     assert!(embedded::assigned_partitions(bytes).is_none_or(|all| all.len() <= bytes.len()));
+    assert!(embedded::owned_partitions(bytes).is_none_or(|all| all.len() <= bytes.len()));
+    assert!(embedded::plain_assignment(bytes).is_none_or(|all| all.len() <= bytes.len()));
     if let Ok(record) = Record::from_value(bytes) {
         assert_eq!(
             Record::from_value(&record.to_value()).ok().as_ref(),

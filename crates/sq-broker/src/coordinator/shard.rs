@@ -182,6 +182,7 @@ impl Shard {
             topics: &*topics,
             topics_version: self.topics_version,
             free_bytes: self.free_bytes(),
+            require_feature: &|feature| self.env.host.require_feature(feature),
             rng: &mut self.rng,
             effects: Effects::default(),
         };

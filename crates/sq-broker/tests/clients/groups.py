@@ -5,6 +5,7 @@ import argparse
 import sys
 from contextlib import closing
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 from suite.clients import HERE, KINDS, PYTHON
@@ -88,10 +89,36 @@ def run_scenario(client: str, mode: str, options: argparse.Namespace, directory:
         sq.stop()
 
 
+def run_migration(client: str, mode: str, options: argparse.Namespace, directory: Path) -> None:
+    """Replaces classic members with KIP-848 members one at a time, and back, across broker crashes."""
+    with (
+        Deployment(options.sq, directory, options.nodes, CONFIG) as sq,
+        closing(Group(sq, member_command(client), mode)) as group,
+    ):
+        group.add()
+        group.add()
+        group.wait_balanced("two classic members joined")
+        for new_mode in ("consumer", mode):
+            for step in range(2):
+                group.add(new_mode)
+                group.wait_balanced(f"a member joined in mode {new_mode}")
+                if step == 0:
+                    sq.kill()
+                    sq.start()
+                    group.wait_balanced("the broker of the mixed group was killed")
+                group.remove(group.members[0])
+                group.wait_balanced("the oldest member left")
+        group.wait_committed()
+        sq.stop()
+
+
 def main() -> int:
     options = argument_parser(__doc__, jobs=4).parse_args()
     scenarios = ((client, mode) for client, modes in MODES.items() for mode in modes)
-    return run_jobs({" ".join(each): partial(run_scenario, *each, options) for each in scenarios}, options)
+    jobs = {" ".join(each): partial(run_scenario, *each, options) for each in scenarios}
+    for client, mode in product(("java", "confluent-kafka"), ("eager", "cooperative")):
+        jobs[f"{client} {mode} migration"] = partial(run_migration, client, mode, options)
+    return run_jobs(jobs, options)
 
 
 if __name__ == "__main__":

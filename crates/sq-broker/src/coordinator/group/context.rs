@@ -116,6 +116,8 @@ pub(crate) struct Context<'a> {
     pub(crate) topics_version: u64,
     /// The unused part of the broker's group memory.
     pub(crate) free_bytes: usize,
+    /// Fails, naming the brokers to upgrade, while an old one could become the coordinator.
+    pub(crate) require_feature: &'a dyn Fn(&str) -> Result<(), String>,
     pub(crate) rng: &'a mut StdRng,
     pub(crate) effects: Effects,
 }

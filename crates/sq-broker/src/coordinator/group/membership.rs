@@ -53,10 +53,23 @@ impl Membership {
 
     pub(super) fn resume(&mut self, cx: &mut Context<'_>) {
         either!(self, group => group.resume(cx));
+        self.downgrade_if_due(cx);
     }
 
     pub(super) fn expire(&mut self, cx: &mut Context<'_>) {
         either!(self, group => group.expire(cx));
+        self.downgrade_if_due(cx);
+    }
+
+    /// Makes a KIP-848 group classic once it has only classic members.
+    pub(super) fn downgrade_if_due(&mut self, cx: &mut Context<'_>) {
+        if let Self::Consumer(group) = self
+            && let Some(mut classic) = group.to_classic(cx.topics)
+        {
+            cx.effects.records.push(classic.to_record());
+            classic.resume(cx);
+            *self = Self::Classic(classic);
+        }
     }
 
     pub(super) fn leave(

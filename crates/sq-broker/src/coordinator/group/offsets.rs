@@ -198,7 +198,14 @@ impl Groups {
                 epoch,
             ),
             Some(Membership::Consumer(group)) => {
-                group.check_commit(member_id, epoch, version, offsets.keys().copied())
+                let instance_id = request.group_instance_id.as_deref();
+                group.check_commit(
+                    member_id,
+                    instance_id,
+                    epoch,
+                    version,
+                    offsets.keys().copied(),
+                )
             }
         }
     }

@@ -55,6 +55,9 @@ pub(super) struct ClassicMember {
     pub(super) protocols: Vec<Protocol>,
     #[prost(bytes = "bytes", tag = "5")]
     pub(super) assignment: bytes::Bytes,
+    /// From a downgrade until the next generation: the member's epoch, which it uses as generation.
+    #[prost(int32, optional, tag = "6")]
+    pub(super) epoch: Option<i32>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -110,6 +113,17 @@ pub(super) struct ConsumerMember {
     pub(super) revoking: Vec<Partitions>,
     #[prost(string, optional, tag = "9")]
     pub(super) rack_id: Option<String>,
+    /// Set if the member uses the classic protocol.
+    #[prost(message, optional, tag = "10")]
+    pub(super) classic: Option<ClassicSettings>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ClassicSettings {
+    #[prost(uint32, tag = "1")]
+    pub(super) session_timeout_ms: u32,
+    #[prost(message, repeated, tag = "2")]
+    pub(super) protocols: Vec<Protocol>,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -13,12 +13,34 @@ use super::context::{
     CheckedPattern, Client, Context, MAX_ID_BYTES, MatchJob, Matches, Ticket, wire,
 };
 use super::{Groups, Membership};
+use crate::util::quote::quote;
+
+/// Old brokers would take a classic member of a KIP-848 group for a KIP-848 member.
+const MIGRATION: &str = "changing group.protocol in a running group";
 
 pub(super) fn check_group_id(id: &str) -> Result<(), ResponseError> {
     if id.is_empty() || id.len() > MAX_ID_BYTES {
         return Err(ResponseError::InvalidGroupId);
     }
     Ok(())
+}
+
+/// The KIP-848 form of a live classic group, which stays unchanged in case the join then fails.
+fn upgraded(
+    cx: &mut Context<'_>,
+    id: &str,
+    classic: &ClassicGroup,
+) -> Result<ConsumerGroup, HeartbeatError> {
+    let refused = |message| HeartbeatError(ResponseError::GroupIdNotFound, Some(message));
+    let group = ConsumerGroup::from_classic(cx, id, classic.stored()).map_err(|reason| {
+        refused(format!("the classic group cannot be upgraded while it runs, because {reason}; stop its members first"))
+    })?;
+    (cx.require_feature)(MIGRATION).map_err(refused)?;
+    cx.admit(
+        classic.bytes(),
+        group.bytes().saturating_sub(classic.bytes()),
+    )?;
+    Ok(group)
 }
 
 impl Groups {
@@ -31,7 +53,7 @@ impl Groups {
         request: &JoinGroupRequest,
     ) {
         match self.try_join(cx, ticket, client, request) {
-            Ok(()) => self.reindex(&request.group_id),
+            Ok(()) => self.members_changed(cx, &request.group_id),
             Err(error) => cx
                 .effects
                 .joins
@@ -54,7 +76,16 @@ impl Groups {
         }
         match self.membership(id) {
             Some(Membership::Classic(group)) => group.join(cx, ticket, client, request),
-            Some(other) if !other.is_empty() => Err(ResponseError::InconsistentGroupProtocol),
+            Some(Membership::Consumer(group)) if !group.is_empty() => {
+                (cx.require_feature)(MIGRATION).map_err(|error| {
+                    // The response has no field for a message.
+                    tracing::warn!(group = ?quote(id), error, "refused a classic member");
+                    ResponseError::InconsistentGroupProtocol
+                })?;
+                let response = group.classic_join(cx, client, request)?;
+                cx.effects.joins.push((ticket, response));
+                Ok(())
+            }
             _ => {
                 let mut group = ClassicGroup::new(id);
                 group.empty_since_ms = cx.wall_ms;
@@ -65,12 +96,16 @@ impl Groups {
         }
     }
 
-    fn classic(&mut self, id: &str) -> Result<&mut ClassicGroup, ResponseError> {
-        check_group_id(id)?;
-        match self.membership(id) {
-            Some(Membership::Classic(group)) => Ok(group),
-            _ => Err(ResponseError::UnknownMemberId),
+    fn members_changed(&mut self, cx: &mut Context<'_>, id: &str) {
+        if let Some(membership) = self.membership(id) {
+            membership.downgrade_if_due(cx);
         }
+        self.reindex(id);
+    }
+
+    fn joined(&mut self, id: &str) -> Result<&mut Membership, ResponseError> {
+        check_group_id(id)?;
+        self.membership(id).ok_or(ResponseError::UnknownMemberId)
     }
 
     /// Handles `SyncGroup`. The ticket is answered exactly once, by this or a later transition.
@@ -80,8 +115,17 @@ impl Groups {
         ticket: Ticket,
         request: &SyncGroupRequest,
     ) {
-        let group = self.classic(&request.group_id);
-        if let Err(error) = group.and_then(|group| group.sync(cx, ticket, request)) {
+        let result = self
+            .joined(&request.group_id)
+            .and_then(|group| match group {
+                Membership::Classic(group) => group.sync(cx, ticket, request),
+                Membership::Consumer(group) => {
+                    let response = group.classic_sync(cx, request)?;
+                    cx.effects.syncs.push((ticket, response));
+                    Ok(())
+                }
+            });
+        if let Err(error) = result {
             cx.effects.syncs.push((ticket, sync_error(error)));
         }
         self.reindex(&request.group_id);
@@ -93,13 +137,18 @@ impl Groups {
         request: &HeartbeatRequest,
     ) -> Result<(), ResponseError> {
         let instance_id = request.group_instance_id.as_deref();
-        let group = self.classic(&request.group_id)?;
-        group.heartbeat(
-            cx.now_ms,
-            &request.member_id,
-            instance_id,
-            request.generation_id,
-        )
+        let (id, generation) = (request.member_id.as_str(), request.generation_id);
+        match self.joined(&request.group_id)? {
+            Membership::Classic(group) => group.heartbeat(cx.now_ms, id, instance_id, generation),
+            Membership::Consumer(group) => {
+                let result = group.classic_heartbeat(cx, id, instance_id, generation);
+                // The member now has a deadline to join again.
+                if result == Err(ResponseError::RebalanceInProgress) {
+                    self.reindex(&request.group_id);
+                }
+                result
+            }
+        }
     }
 
     /// Removes members, given by member id and instance id. Returns a result for each.
@@ -115,7 +164,7 @@ impl Groups {
             membership.leave(cx, member_id, instance_id)
         });
         let results = results.collect();
-        self.reindex(id);
+        self.members_changed(cx, id);
         Ok(results)
     }
 
@@ -130,15 +179,18 @@ impl Groups {
         let id = request.group_id.as_str();
         let response = match self.membership(id) {
             Some(Membership::Consumer(group)) => group.heartbeat(cx, client, request, pattern)?,
-            Some(other) if !other.is_empty() => {
-                let message =
-                    "the group has classic members; stop them before changing group.protocol";
-                return Err(HeartbeatError(
-                    ResponseError::GroupIdNotFound,
-                    Some(message.to_owned()),
-                ));
+            // A member that was removed before a downgrade joins again after this error.
+            Some(other) if request.member_epoch != 0 && !other.is_empty() => {
+                return Err(ResponseError::UnknownMemberId.into());
             }
             _ if request.member_epoch != 0 => return Err(ResponseError::GroupIdNotFound.into()),
+            Some(Membership::Classic(classic)) if !classic.is_empty() => {
+                let mut group = upgraded(cx, id, classic)?;
+                let response = group.heartbeat(cx, client, request, pattern)?;
+                group.take_over_requests(cx, std::mem::take(classic));
+                self.get_or_create(id).membership = Membership::Consumer(group);
+                response
+            }
             _ => {
                 let mut group = ConsumerGroup::new(id);
                 let response = group.heartbeat(cx, client, request, pattern)?;
@@ -148,7 +200,7 @@ impl Groups {
         };
         // A routine heartbeat only postpones a deadline.
         if !cx.effects.records.is_empty() {
-            self.reindex(id);
+            self.members_changed(cx, id);
         }
         Ok(response)
     }

@@ -82,7 +82,8 @@ class Group:
     def __init__(self, sq: Deployment, command: Sequence[str], mode: str) -> None:
         self.members: list[Member] = []
         self._sq, self._started = sq, 0
-        self._command = [*command, sq.bootstrap, TOPIC, GROUP, mode]
+        self._command = [*command, sq.bootstrap, TOPIC, GROUP]
+        self._mode = mode
         # Per partition: the offset after the highest one read. With default settings a group starts at the log end.
         self._consumed = {} if mode == "default" else dict.fromkeys(PARTITIONS, 0)
         self._committed = dict.fromkeys(PARTITIONS, 0)
@@ -98,9 +99,10 @@ class Group:
             member.kill()
         del self._producer
 
-    def add(self) -> Member:
+    def add(self, mode: str | None = None) -> Member:
         self._started += 1
-        self.members.append(Member(self._command, self._sq.directory / f"member-{self._started}"))
+        command = [*self._command, mode or self._mode]
+        self.members.append(Member(command, self._sq.directory / f"member-{self._started}"))
         return self.members[-1]
 
     def remove(self, member: Member, *, kill: bool = False) -> None:

@@ -4,13 +4,14 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::join_group_response::JoinGroupResponseMember;
 use kafka_protocol::messages::{JoinGroupRequest, JoinGroupResponse};
 
-use super::{ClassicGroup, Member, State};
+use super::{ClassicGroup, Member, State, stored_member};
 use crate::coordinator::group::context::{Client, Context, MAX_ID_BYTES, Ticket, wire};
 use crate::coordinator::group::embedded::{CONSUMER, subscribed_topics};
+use crate::coordinator::group::record::ClassicMember;
 use crate::util::quote::quote;
 
 /// The first version in which a new member must join again with the id it is given (KIP-394).
-const MEMBER_ID_REQUIRED_VERSION: i16 = 4;
+pub(in crate::coordinator::group) const MEMBER_ID_REQUIRED_VERSION: i16 = 4;
 
 /// The first version in which a leader can be told to skip the assignment (KIP-814).
 const SKIP_ASSIGNMENT_VERSION: i16 = 9;
@@ -25,6 +26,20 @@ pub(crate) fn join_error(member_id: &str, error: ResponseError) -> JoinGroupResp
         .with_member_id(wire(member_id))
 }
 
+pub(in crate::coordinator::group) fn check_names(
+    protocol_type: &str,
+    member: &ClassicMember,
+) -> Result<(), ResponseError> {
+    let names = member.protocols.iter().map(|p| p.name.as_str());
+    let mut names = names
+        .chain(member.identity.instance_id.as_deref())
+        .chain([protocol_type]);
+    if member.protocols.len() > MAX_PROTOCOLS || names.any(|name| name.len() > MAX_ID_BYTES) {
+        return Err(ResponseError::InvalidRequest);
+    }
+    Ok(())
+}
+
 impl ClassicGroup {
     /// Handles `JoinGroup`. Unless it fails, the ticket is answered now or when the phase ends.
     pub(in crate::coordinator::group) fn join(
@@ -34,7 +49,7 @@ impl ClassicGroup {
         client: &Client,
         request: &JoinGroupRequest,
     ) -> Result<(), ResponseError> {
-        let mut member = Member::from_request(client, request);
+        let mut member = Member::new(stored_member(client, request));
         let instance_id = request.group_instance_id.as_deref();
         let previous_id = self.previous_id(&request.member_id, instance_id)?;
         self.check_protocols(&request.protocol_type, &member, previous_id.as_deref())?;
@@ -45,6 +60,7 @@ impl ClassicGroup {
         if let Some(previous) = previous {
             member.stored.assignment = previous.stored.assignment.clone();
             member.stored.identity.instance_id = previous.instance_id().map(str::to_owned);
+            member.stored.epoch = previous.stored.epoch;
             member.sync_deadline_ms = previous.sync_deadline_ms;
         }
         let growth = member
@@ -97,15 +113,7 @@ impl ClassicGroup {
         member: &Member,
         previous_id: Option<&str>,
     ) -> Result<(), ResponseError> {
-        let mut names = member
-            .protocol_names()
-            .chain(member.instance_id())
-            .chain([protocol_type]);
-        if member.stored.protocols.len() > MAX_PROTOCOLS
-            || names.any(|name| name.len() > MAX_ID_BYTES)
-        {
-            return Err(ResponseError::InvalidRequest);
-        }
+        check_names(protocol_type, &member.stored)?;
         let is_shared = |name| {
             let mut members = self.members.iter();
             members.all(|(id, m)| Some(id.as_str()) == previous_id || m.metadata(name).is_some())
@@ -246,6 +254,9 @@ impl ClassicGroup {
 
     fn start_generation(&mut self, cx: &mut Context<'_>, joined: &[String]) {
         self.generation = self.generation.checked_add(1).unwrap_or(1);
+        for member in self.members.values_mut() {
+            member.stored.epoch = None;
+        }
         if !joined.contains(&self.leader) {
             self.leader = joined.first().cloned().unwrap_or_default();
         }

@@ -27,29 +27,6 @@ impl Member {
         }
     }
 
-    /// Copies the request's fields, so that the member does not pin the connection's buffer.
-    pub(super) fn from_request(client: &Client, request: &JoinGroupRequest) -> Self {
-        let session_timeout_ms = request.session_timeout_ms.unsigned_abs();
-        let protocols = request.protocols.iter().map(|protocol| Protocol {
-            name: protocol.name.to_string(),
-            metadata: Bytes::copy_from_slice(&protocol.metadata),
-        });
-        Self::new(ClassicMember {
-            identity: Identity {
-                member_id: request.member_id.to_string(),
-                instance_id: request.group_instance_id.as_deref().map(str::to_owned),
-                client_id: client.id.clone(),
-                client_host: client.host.clone(),
-            },
-            session_timeout_ms,
-            // Version 0 has no rebalance timeout and decodes as -1.
-            rebalance_timeout_ms: u32::try_from(request.rebalance_timeout_ms)
-                .unwrap_or(session_timeout_ms),
-            protocols: protocols.collect(),
-            assignment: Bytes::new(),
-        })
-    }
-
     pub(super) fn instance_id(&self) -> Option<&str> {
         self.stored.identity.instance_id.as_deref()
     }
@@ -92,5 +69,32 @@ impl Member {
             let response = join_error(&self.stored.identity.member_id, error);
             cx.effects.joins.push((ticket, response));
         }
+    }
+}
+
+/// Copies the request's fields, so that the member does not pin the connection's buffer.
+pub(in crate::coordinator::group) fn stored_member(
+    client: &Client,
+    request: &JoinGroupRequest,
+) -> ClassicMember {
+    let session_timeout_ms = request.session_timeout_ms.unsigned_abs();
+    let protocols = request.protocols.iter().map(|protocol| Protocol {
+        name: protocol.name.to_string(),
+        metadata: Bytes::copy_from_slice(&protocol.metadata),
+    });
+    ClassicMember {
+        identity: Identity {
+            member_id: request.member_id.to_string(),
+            instance_id: request.group_instance_id.as_deref().map(str::to_owned),
+            client_id: client.id.clone(),
+            client_host: client.host.clone(),
+        },
+        session_timeout_ms,
+        // Version 0 has no rebalance timeout and decodes as -1.
+        rebalance_timeout_ms: u32::try_from(request.rebalance_timeout_ms)
+            .unwrap_or(session_timeout_ms),
+        protocols: protocols.collect(),
+        assignment: Bytes::new(),
+        epoch: None,
     }
 }

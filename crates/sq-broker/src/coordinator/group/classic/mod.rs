@@ -10,11 +10,13 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_groups_response::{DescribedGroup, DescribedGroupMember};
 
 pub(crate) use join::join_error;
+pub(super) use join::{MEMBER_ID_REQUIRED_VERSION, check_names};
+pub(super) use member::stored_member;
 pub(crate) use sync::sync_error;
 
-use super::context::{Context, ENTRY_BYTES, wire};
+use super::context::{Context, ENTRY_BYTES, Ticket, wire};
 use super::embedded::{CONSUMER, subscribed_topics};
-use super::record::{ClassicRecord, Record};
+use super::record::{ClassicMember, ClassicRecord, Record};
 use crate::util::quote::quote;
 use member::Member;
 
@@ -89,7 +91,14 @@ impl ClassicGroup {
     }
 
     pub(super) fn to_record(&self) -> Record {
-        let classic = ClassicRecord {
+        Record {
+            classic: Some(self.stored()),
+            ..Record::new(&self.id)
+        }
+    }
+
+    pub(super) fn stored(&self) -> ClassicRecord {
+        ClassicRecord {
             generation: self.generation,
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
@@ -97,11 +106,16 @@ impl ClassicGroup {
             rebalancing: !self.members.is_empty() && self.state != State::Stable,
             empty_since_ms: self.empty_since_ms,
             members: self.members.values().map(|m| m.stored.clone()).collect(),
-        };
-        Record {
-            classic: Some(classic),
-            ..Record::new(&self.id)
         }
+    }
+
+    /// Ends the group for an upgrade. Members that wait for an assignment are told to join again.
+    pub(super) fn into_held_joins(self, cx: &mut Context<'_>) -> Vec<(Ticket, ClassicMember)> {
+        let joins = self.members.into_values().filter_map(|mut member| {
+            member.fail_sync(cx, ResponseError::RebalanceInProgress);
+            Some((member.join?, member.stored))
+        });
+        joins.collect()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -173,7 +187,7 @@ impl ClassicGroup {
     ) -> Result<(), ResponseError> {
         let current = self.generation;
         let member = self.member(id, instance_id)?;
-        if generation != current {
+        if generation != member.stored.epoch.unwrap_or(current) {
             return Err(ResponseError::IllegalGeneration);
         }
         member.renew_session(now_ms);

@@ -28,8 +28,10 @@ impl ClassicGroup {
         );
         self.check_in(cx.now_ms, id, instance_id, request.generation_id)?;
         let differs = |given: Option<&str>, ours: &str| given.is_some_and(|given| given != ours);
+        // A group that was just downgraded has not selected a protocol.
         if differs(request.protocol_type.as_deref(), &self.protocol_type)
-            || differs(request.protocol_name.as_deref(), &self.protocol)
+            || (!self.protocol.is_empty()
+                && differs(request.protocol_name.as_deref(), &self.protocol))
         {
             return Err(ResponseError::InconsistentGroupProtocol);
         }

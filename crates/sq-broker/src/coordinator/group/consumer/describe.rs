@@ -8,7 +8,8 @@ use super::ConsumerGroup;
 use super::member::by_topic;
 use crate::coordinator::group::context::{Catalog, TopicPartition, wire};
 
-/// The member type of the consumer protocol (KIP-1099).
+/// Member types (KIP-1099).
+const CLASSIC_MEMBER: i8 = 0;
 const CONSUMER_MEMBER: i8 = 1;
 
 impl ConsumerGroup {
@@ -27,7 +28,11 @@ impl ConsumerGroup {
                 .with_subscribed_topic_regex(Some(wire(&profile.subscription.regex)))
                 .with_assignment(assignment(catalog, member.assigned.keys()))
                 .with_target_assignment(assignment(catalog, member.target.iter()))
-                .with_member_type(CONSUMER_MEMBER)
+                .with_member_type(if member.is_classic() {
+                    CLASSIC_MEMBER
+                } else {
+                    CONSUMER_MEMBER
+                })
         });
         DescribedGroup::default()
             .with_group_state(wire(self.state_name()))

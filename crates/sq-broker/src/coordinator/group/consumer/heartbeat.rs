@@ -170,6 +170,9 @@ impl ConsumerGroup {
             "" => cx.new_member_id(&client.id),
             id => id.to_owned(),
         };
+        if self.members.get(&id).is_some_and(Member::is_classic) {
+            return Err(ResponseError::UnknownMemberId.into());
+        }
         let response = match request.member_epoch {
             STATIC_LEAVE_EPOCH => {
                 self.suspend(cx, &id, request.instance_id.as_deref())?;
@@ -190,7 +193,8 @@ impl ConsumerGroup {
                     let old_id = old.map_or(&id, |old| &old.identity.member_id).clone();
                     members_changed = self.update_member(cx, &old_id, profile, matches)?;
                 }
-                self.retarget(cx, members_changed);
+                // An upgraded group may still be in generation 0, which is no valid epoch.
+                self.retarget(cx, members_changed || self.epoch == 0);
                 self.start_match_jobs(cx);
                 self.reconcile(cx, &id, owned.as_deref(), is_full(request))?
             }
@@ -231,7 +235,7 @@ impl ConsumerGroup {
         self.member(id, instance_id)?;
         if let Some(member) = self.members.get_mut(id) {
             member.epoch = STATIC_LEAVE_EPOCH;
-            member.session_deadline_ms = cx.now_ms + cx.config.consumer_session_timeout_ms;
+            member.renew_session(cx);
             member.release(&mut self.taken);
             self.dirty.insert(id.to_owned());
         }
@@ -256,7 +260,8 @@ impl ConsumerGroup {
         let holder = instance_id.and_then(|instance| self.static_member(instance));
         match holder.filter(|holder| holder.profile.identity.member_id != id) {
             None => Ok(self.members.get(id)),
-            Some(holder) if holder.epoch != STATIC_LEAVE_EPOCH => {
+            // A classic static member stops without telling the coordinator.
+            Some(holder) if holder.epoch != STATIC_LEAVE_EPOCH && !holder.is_classic() => {
                 Err(ResponseError::UnreleasedInstanceId)
             }
             Some(_) if self.members.contains_key(id) => Err(ResponseError::FencedInstanceId),
@@ -298,8 +303,15 @@ impl ConsumerGroup {
         }
         let id = profile.identity.member_id.clone();
         let member = self.members.remove(old_id).unwrap_or_default();
-        self.members
-            .insert(id.clone(), Member { profile, ..member });
+        self.members.insert(
+            id.clone(),
+            Member {
+                profile,
+                join_deadline_ms: None,
+                sync_deadline_ms: None,
+                ..member
+            },
+        );
         self.dirty.extend([old_id.to_owned(), id]);
         Ok(changed)
     }
@@ -315,7 +327,7 @@ impl ConsumerGroup {
             .members
             .get_mut(id)
             .ok_or(ResponseError::UnknownMemberId)?;
-        member.session_deadline_ms = cx.now_ms + cx.config.consumer_session_timeout_ms;
+        member.renew_session(cx);
         let before = (member.epoch, member.revoking.len());
         let changed = member.reconcile(cx.now_ms, self.epoch, owned, &mut self.taken);
         if changed || before != (member.epoch, member.revoking.len()) {

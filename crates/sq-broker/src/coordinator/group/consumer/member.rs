@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use prost::Message;
 use uuid::Uuid;
 
-use crate::coordinator::group::context::{ENTRY_BYTES, ITEM_BYTES, TopicPartition};
-use crate::coordinator::group::record::{ConsumerMember, Identity, Partitions, Subscription};
+use crate::coordinator::group::context::{Context, ENTRY_BYTES, ITEM_BYTES, TopicPartition};
+use crate::coordinator::group::record::{
+    ClassicSettings, ConsumerMember, Identity, Partitions, Subscription,
+};
 
 /// The epoch of a static member that has left and is expected back.
 pub(super) const STATIC_LEAVE_EPOCH: i32 = -2;
@@ -21,6 +23,8 @@ pub(super) struct Profile {
     pub(super) subscription: Subscription,
     pub(super) rack_id: Option<String>,
     pub(super) rebalance_timeout_ms: u32,
+    /// Set if the member uses the classic protocol.
+    pub(super) classic: Option<ClassicSettings>,
 }
 
 impl Profile {
@@ -30,6 +34,10 @@ impl Profile {
             + self.subscription.encoded_len()
             + self.subscription.topics.len() * size_of::<String>()
             + self.rack_id.as_ref().map_or(0, String::len)
+            + self
+                .classic
+                .as_ref()
+                .map_or(0, |c| c.encoded_len() + c.protocols.len() * ITEM_BYTES)
     }
 }
 
@@ -45,6 +53,9 @@ pub(super) struct Member {
     pub(super) session_deadline_ms: u64,
     /// Applies while `revoking` is not empty.
     pub(super) revoke_deadline_ms: u64,
+    /// Set while a classic member owes a `JoinGroup` or a `SyncGroup`.
+    pub(super) join_deadline_ms: Option<u64>,
+    pub(super) sync_deadline_ms: Option<u64>,
 }
 
 impl Member {
@@ -55,6 +66,7 @@ impl Member {
                 subscription: record.subscription,
                 rack_id: record.rack_id,
                 rebalance_timeout_ms: record.rebalance_timeout_ms,
+                classic: record.classic,
             },
             epoch: record.epoch,
             previous_epoch: record.previous_epoch,
@@ -72,6 +84,7 @@ impl Member {
             subscription: profile.subscription,
             rack_id: profile.rack_id,
             rebalance_timeout_ms: profile.rebalance_timeout_ms,
+            classic: profile.classic,
             epoch: self.epoch,
             previous_epoch: self.previous_epoch,
             target: pack(self.target.iter().map(|partition| (partition, &0))),
@@ -92,11 +105,26 @@ impl Member {
         self.assigned.keys().chain(self.revoking.keys())
     }
 
+    pub(super) fn is_classic(&self) -> bool {
+        self.profile.classic.is_some()
+    }
+
+    pub(super) fn renew_session(&mut self, cx: &Context<'_>) {
+        let own = self
+            .profile
+            .classic
+            .as_ref()
+            .map(|c| u64::from(c.session_timeout_ms));
+        self.session_deadline_ms = cx.now_ms + own.unwrap_or(cx.config.consumer_session_timeout_ms);
+    }
+
     pub(super) fn deadline_ms(&self) -> u64 {
-        if self.revoking.is_empty() {
-            return self.session_deadline_ms;
-        }
-        self.session_deadline_ms.min(self.revoke_deadline_ms)
+        let revoke = (!self.revoking.is_empty()).then_some(self.revoke_deadline_ms);
+        let steps = [revoke, self.join_deadline_ms, self.sync_deadline_ms];
+        steps
+            .into_iter()
+            .flatten()
+            .fold(self.session_deadline_ms, u64::min)
     }
 
     pub(super) fn is_reconciled(&self, group_epoch: i32) -> bool {

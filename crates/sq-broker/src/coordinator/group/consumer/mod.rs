@@ -1,6 +1,8 @@
 //! A group that uses the consumer protocol (KIP-848), in which the coordinator assigns partitions.
 
 mod assignor;
+mod classic;
+mod convert;
 mod describe;
 mod heartbeat;
 mod member;
@@ -69,7 +71,7 @@ impl ConsumerGroup {
     pub(super) fn resume(&mut self, cx: &mut Context<'_>) {
         for member in self.members.values_mut() {
             self.taken.extend(member.held());
-            member.session_deadline_ms = cx.now_ms + cx.config.consumer_session_timeout_ms;
+            member.renew_session(cx);
             member.revoke_deadline_ms = cx.now_ms + u64::from(member.profile.rebalance_timeout_ms);
         }
         self.find_untargeted();
@@ -202,18 +204,23 @@ impl ConsumerGroup {
     pub(super) fn check_commit(
         &self,
         id: &str,
+        instance_id: Option<&str>,
         epoch: i32,
         version: i16,
         mut partitions: impl Iterator<Item = TopicPartition>,
     ) -> Result<(), ResponseError> {
-        let member = self.member(id, None)?;
-        if version < MEMBER_EPOCH_COMMIT_VERSION {
+        let is_consumer = self.members.get(id).is_some_and(|m| !m.is_classic());
+        let member = self.member(id, instance_id.filter(|_| !is_consumer))?;
+        if is_consumer && version < MEMBER_EPOCH_COMMIT_VERSION {
             return Err(ResponseError::UnsupportedVersion);
         }
-        let is_accepted = partitions.all(|partition| member.accepts_commit(epoch, &partition));
-        is_accepted
-            .then_some(())
-            .ok_or(ResponseError::StaleMemberEpoch)
+        if partitions.all(|partition| member.accepts_commit(epoch, &partition)) {
+            Ok(())
+        } else if is_consumer {
+            Err(ResponseError::StaleMemberEpoch)
+        } else {
+            Err(ResponseError::IllegalGeneration)
+        }
     }
 
     pub(super) fn check_fetch(&self, id: &str, epoch: i32) -> Result<(), ResponseError> {

@@ -101,13 +101,9 @@ fn an_empty_group_changes_protocol_and_keeps_its_offsets() {
     let mut w = World::new();
     w.commit(&commit("t", 0, 7)).unwrap();
     w.beat(&subscribe("a", &["t"])).unwrap();
-    assert_eq!(
-        w.join_now(5, &join("")).error_code,
-        E::InconsistentGroupProtocol.code()
-    );
     w.beat(&beat("a", -1)).unwrap();
     w.stable([join("")]);
     w.reload();
-    assert_eq!(w.beat(&subscribe("a", &["t"])), Err(E::GroupIdNotFound));
+    assert_eq!(w.groups.describe_classic("g").unwrap().members.len(), 1);
     assert_eq!(w.offsets(), [7]);
 }

@@ -3,6 +3,7 @@
 mod classic;
 mod consumer;
 mod memory;
+mod migration;
 mod offsets;
 mod patterns;
 mod properties;
@@ -73,6 +74,7 @@ struct World {
     joins: BTreeMap<Ticket, JoinGroupResponse>,
     syncs: BTreeMap<Ticket, SyncGroupResponse>,
     match_jobs: Vec<MatchJob>,
+    feature: Result<(), String>,
 }
 
 impl World {
@@ -89,6 +91,7 @@ impl World {
             joins: BTreeMap::new(),
             syncs: BTreeMap::new(),
             match_jobs: Vec::new(),
+            feature: Ok(()),
         }
     }
 
@@ -100,6 +103,7 @@ impl World {
             topics: &self.topics,
             topics_version: self.topics_version,
             free_bytes: self.config.memory_bytes.saturating_sub(self.groups.bytes()),
+            require_feature: &|_| self.feature.clone(),
             rng: &mut self.rng,
             effects: Effects::default(),
         };

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use rand::RngExt;
 
+use super::migration::Classic;
 use super::*;
 
 const SEEDS: u64 = 100;
@@ -193,5 +194,101 @@ fn no_partition_has_two_owners_and_consumer_groups_settle() {
         }
         w.pass(45_000);
         assert_eq!(w.state(), "Empty", "seed {seed}");
+    }
+}
+
+/// A process of an application that changes its protocol when it restarts.
+enum Instance {
+    Classic(Box<Classic>),
+    Consumer(Box<Consumer>),
+}
+
+impl Instance {
+    fn start(rng: &mut StdRng, instance_id: Option<&'static str>, is_classic: bool) -> Self {
+        if is_classic {
+            let is_cooperative = rng.random();
+            return Self::Classic(Box::new(Classic {
+                is_cooperative,
+                instance_id,
+                ..Classic::default()
+            }));
+        }
+        let request = subscribe(&rng.random::<u64>().to_string(), &["t"]);
+        let request = request.with_instance_id(instance_id.map(wire));
+        Self::Consumer(Box::new(Consumer {
+            request,
+            owned: Vec::new(),
+        }))
+    }
+
+    fn step(&mut self, w: &mut World) {
+        match self {
+            Self::Classic(client) => client.step(w),
+            Self::Consumer(client) => client.step(w, false),
+        }
+    }
+
+    fn stop(&self, w: &mut World) {
+        match self {
+            Self::Classic(client) if client.instance_id.is_some() => {}
+            Self::Classic(client) => _ = w.leave(&client.joined.member_id, None),
+            Self::Consumer(client) => {
+                let epoch = -1 - i32::from(client.request.instance_id.is_some());
+                _ = w.beat(&client.request.clone().with_member_epoch(epoch));
+            }
+        }
+    }
+
+    fn owned(&self) -> Vec<i32> {
+        match self {
+            Self::Classic(client) => [&*client.owned, &client.revoking].concat(),
+            Self::Consumer(client) => client.owned.iter().map(|(_, index)| *index).collect(),
+        }
+    }
+}
+
+#[test]
+fn no_partition_has_two_owners_while_members_change_protocol() {
+    let ids = [None, None, Some("i"), Some("j")];
+    for seed in 0..sq_sim::test_scale(SEEDS, 5_000) {
+        let (mut w, mut rng) = (World::new(), StdRng::seed_from_u64(seed));
+        // No time passes before the last phase, so every running process stays a member.
+        w.config.initial_rebalance_delay_ms = 0;
+        let mut instances = ids.map(|id| Instance::start(&mut rng, id, true));
+        let check = |instances: &[Instance]| {
+            let owned: Vec<_> = instances.iter().flat_map(Instance::owned).collect();
+            let distinct: BTreeSet<_> = owned.iter().collect();
+            assert_eq!(distinct.len(), owned.len(), "seed {seed}");
+        };
+        for _ in 0..400 {
+            let n = rng.random_range(0..4);
+            match rng.random_range(0..60) {
+                0..3 => {
+                    instances[n].stop(&mut w);
+                    let is_classic = rng.random_ratio(3, 4);
+                    instances[n] = Instance::start(&mut rng, ids[n], is_classic);
+                }
+                3 => {
+                    w.reload();
+                    for instance in &mut instances {
+                        if let Instance::Classic(client) = instance {
+                            client.waiting = None;
+                        }
+                    }
+                }
+                _ => instances[n].step(&mut w),
+            }
+            check(&instances);
+        }
+        // A static member that restarted while revoking leaves no one to start the next rebalance.
+        instances[0].stop(&mut w);
+        instances[0] = Instance::start(&mut rng, None, true);
+        for n in 0..400 {
+            instances[n % 4].step(&mut w);
+            w.pass(150);
+            check(&instances);
+        }
+        let shares = instances.map(|instance| instance.owned().len());
+        assert_eq!((shares, w.state()), ([1; 4], "Stable"), "seed {seed}");
     }
 }
