@@ -56,6 +56,12 @@ impl<F: FileSystem> Host for BrokerHost<F> {
         Some(self.topics.upgrade()?.current())
     }
 
+    fn require_feature(&self, feature: &str) -> Result<(), String> {
+        let topics = self.topics.upgrade().ok_or("the broker is stopping")?;
+        let available = topics.metadata().require_feature(feature);
+        available.map_err(|error| error.to_string())
+    }
+
     fn log(&self) -> Option<Vec<Arc<dyn LogPartition>>> {
         let topics = self.topics.upgrade()?.current();
         let partitions = topics.internal(KIND)?.partitions().iter();

@@ -363,6 +363,10 @@ impl<F: FileSystem> Topics<F> {
         not_durable
     }
 
+    pub(crate) fn metadata(&self) -> &Metadata<F> {
+        &self.meta
+    }
+
     pub(crate) fn is_clustered(&self) -> bool {
         self.meta.cluster().is_some()
     }
