@@ -175,12 +175,12 @@ fn a_pattern_meets_each_topic_once() {
         let mut from = 0;
         for id in [5, 9, 1] {
             cluster.create(id, format!("t{id}"));
-            let matches = Arc::clone(&matcher)
+            let found = Arc::clone(&matcher)
                 .resume("t.".into(), from)
                 .await
                 .unwrap();
-            assert_eq!(matches.topics, [Uuid::from_u128(id)]);
-            from = matches.next_number;
+            assert_eq!(found.topics, [Uuid::from_u128(id)]);
+            from = found.next_number;
             Arc::make_mut(&mut cluster.topics.lock()).retain(|topic| topic.name != "t9");
         }
     });

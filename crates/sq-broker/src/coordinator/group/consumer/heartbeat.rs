@@ -291,10 +291,10 @@ impl ConsumerGroup {
             .bytes()
             .saturating_sub(old.map_or(0, Profile::bytes))
             + matches.map_or(0, |matches| self.patterns.growth(&wanted.regex, matches));
-        let matched = matches.map_or(&[][..], |matches| &matches.topics);
+        let found = matches.map_or(&[][..], |matches| &matches.topics);
         // The partitions take their memory when they enter the targets.
         let used = self.bytes();
-        if growth + self.subscription_growth(wanted, matched, cx.topics) > cx.room(used) {
+        if growth + self.subscription_growth(wanted, found, cx.topics) > cx.room(used) {
             return Err(full(MEMORY_FULL));
         }
         cx.admit(used, growth)?;
