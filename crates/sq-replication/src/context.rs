@@ -11,14 +11,14 @@ use sq_meta::{BrokerId, MemberState, ReplicaSet};
 use sq_roll::Node;
 use sq_roll::internal::expiry_clock;
 use sq_sim::Clock;
-use sq_storage::SegmentIds;
+use sq_storage::{Reserve, SegmentIds, WalConfig};
 use tokio::sync::{Semaphore, watch};
 
 use crate::membership::Cluster;
 use crate::model::entry::Entry;
 use crate::model::health::{Condition, Health};
 use crate::model::messages::{Call, Query, Read, ReplicaError, Report, Response};
-use crate::model::segment::{Location, SegmentKey};
+use crate::model::segment::{Location, SegmentKey, lost_offsets};
 use crate::peer::Lane;
 use crate::replica::{Replicas, Reply};
 
@@ -41,6 +41,7 @@ pub(crate) struct Context {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) node: Node,
     pub(crate) segment_ids: SegmentIds,
+    pub(crate) reserve: Option<Reserve>,
     pub(crate) store: Arc<dyn Replicas>,
     pub(crate) health: watch::Sender<Arc<Health>>,
     pub(crate) uncommitted_bytes: Arc<Semaphore>,
@@ -55,6 +56,7 @@ struct Peer {
     incarnation: u64,
     down_since: Option<Duration>,
     failed_at: Option<Duration>,
+    is_full: bool,
     acknowledged_at: Duration,
     /// When it last completed a background preparation.
     prepared_at: Duration,
@@ -65,7 +67,7 @@ impl Context {
         cluster: Cluster,
         clock: Arc<dyn Clock>,
         node: Node,
-        segment_ids: SegmentIds,
+        wal: &WalConfig,
         store: Arc<dyn Replicas>,
         repair_delay: Duration,
     ) -> Self {
@@ -73,7 +75,8 @@ impl Context {
             cluster,
             clock,
             node,
-            segment_ids,
+            segment_ids: wal.segment_ids.clone(),
+            reserve: wal.reserve.clone(),
             store,
             health: watch::Sender::default(),
             uncommitted_bytes: Arc::new(Semaphore::new(UNCOMMITTED_BYTES)),
@@ -115,6 +118,9 @@ impl Context {
             }
             peer.down_since =
                 (!liveness.alive.contains(&broker.id)).then(|| peer.down_since.unwrap_or(now));
+            if broker.id == self.cluster.id() {
+                peer.is_full = self.is_full();
+            }
             let within =
                 |at: Option<Duration>, span| at.is_some_and(|at| now.saturating_sub(at) < span);
             let condition = match state.member(broker.id).map(|member| member.state) {
@@ -122,6 +128,8 @@ impl Context {
                 _ if within(peer.down_since, self.repair_delay) => Condition::Down,
                 _ if peer.down_since.is_some() => Condition::Lost,
                 _ if liveness.stopping.contains(&broker.id) => Condition::Stopping,
+                // A drain must go on, since it frees the disk.
+                Some(MemberState::Active) if peer.is_full => Condition::Full,
                 _ if within(peer.failed_at, FAILING_FOR) => Condition::Failing,
                 _ if within(peer.failed_at, SUSPECT_FOR) => Condition::Suspect,
                 Some(MemberState::Draining) => Condition::Draining,
@@ -137,11 +145,17 @@ impl Context {
     pub(crate) fn own_report(&self) -> Report {
         Report {
             now_ms: expiry_clock(&self.node).own_ms(),
+            is_full: self.is_full(),
         }
+    }
+
+    fn is_full(&self) -> bool {
+        self.reserve.as_ref().is_some_and(Reserve::is_given_back)
     }
 
     fn record_report(&self, broker: BrokerId, report: Report) {
         expiry_clock(&self.node).set_peer(broker.0, Some(report.now_ms));
+        self.peers.lock().entry(broker).or_default().is_full = report.is_full;
     }
 
     /// Keeps new segments off a broker that failed a write.
@@ -301,6 +315,13 @@ impl Context {
     ) -> Result<Response, ReplicaError> {
         let (me, health) = (self.cluster.id(), self.health());
         let mut replicas: Vec<_> = location.replicas.iter().collect();
+        let is_removed = |broker| {
+            health.of(broker) == Condition::Lost && self.cluster.state().is_removed(broker)
+        };
+        replicas.retain(|broker| !is_removed(*broker));
+        if replicas.is_empty() {
+            return Err(ReplicaError::Damaged(lost_offsets(&location.offsets)));
+        }
         replicas.sort_by_key(|broker| (*broker != me, health.of(*broker)));
         let call = Call::Read(Read {
             base: location.offsets.start,

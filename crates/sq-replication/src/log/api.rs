@@ -104,6 +104,9 @@ pub enum AppendError {
     /// The segment is full and no successor became ready in time. Nothing was written.
     #[error("the next segment is not ready")]
     NoSegment,
+    /// Too many of the brokers' disks are full. Nothing was written.
+    #[error("the disks of the replicas are full")]
+    DiskFull,
     /// [`StateMachine::admit`] rejected the entry.
     #[error(transparent)]
     Rejected(Box<dyn Error + Send + Sync>),

@@ -1,4 +1,6 @@
 //! Takes over a partition: fence the old leader, rebuild the state, copy the tail, get elected.
+//!
+//! If full disks cannot take a copy, the tail stays in the old segments and the new one starts empty.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -152,6 +154,11 @@ async fn fence(
         let Some((segment, broker, reply)) = reply else {
             let undecided =
                 |error| ReplicaError::Unavailable(format!("{error} ({})", failures.join("; ")));
+            let decision = if has_no_space(log) {
+                ballot.decide_in_place(chain)
+            } else {
+                decision
+            };
             return Ok((decision.map_err(undecided)?, ballot.checkpoint));
         };
         awaited -= usize::from(health.is_alive(broker));
@@ -164,6 +171,14 @@ async fn fence(
             Err(error) => failures.push(format!("broker {broker}: {error}")),
         }
     }
+}
+
+/// Whether no leader could copy the tail, according to the answers to the fence.
+fn has_no_space(log: &Shared) -> bool {
+    let (context, count) = (&log.context, log.config.lock().replicas);
+    context.refresh_health();
+    let (me, health) = (context.cluster.id(), context.health());
+    health.is_out_of_space(me, election_count(count)) && !health.should_hand_over(me, count)
 }
 
 /// The old open segments up to `end`, each with the brokers known to hold all of it.

@@ -4,7 +4,7 @@ use super::ReplicatedLog;
 use super::api::{LogError, Role, Status};
 use super::shared::{CachedSummary, View};
 use crate::model::entry::Entry;
-use crate::model::messages::Query;
+use crate::model::messages::{Query, ReplicaError, Response};
 use crate::model::segment::Location;
 
 impl ReplicatedLog {
@@ -54,24 +54,16 @@ impl ReplicatedLog {
         for location in locations {
             let base = location.offsets.start;
             if location.offsets.end < status.high_watermark
-                && self
-                    .summary(&location, base)
-                    .await?
-                    .summary
-                    .max_timestamp_ms
-                    < timestamp_ms
+                && let Some(cached) = self.summary(&location, base).await?
+                && cached.summary.max_timestamp_ms < timestamp_ms
             {
                 continue;
             }
             let from = from.max(status.log_start).max(base);
-            if let Some(entry) = self
-                .shared
-                .context
+            let found = self
                 .query(&location, from, Query::Timestamp(timestamp_ms))
-                .await?
-                .entries
-                .pop()
-            {
+                .await?;
+            if let Some(entry) = found.and_then(|mut found| found.entries.pop()) {
                 return Ok(Some(entry));
             }
         }
@@ -83,16 +75,16 @@ impl ReplicatedLog {
     /// # Errors
     /// [`LogError`].
     pub async fn find_max_timestamp(&self, from: u64) -> Result<Option<Entry>, LogError> {
-        let (status, locations) = self.locate(from, usize::MAX)?;
+        let (status, mut locations) = self.locate(from, usize::MAX)?;
+        // A cached summary may outlive its segment.
+        let state = self.shared.context.cluster.state();
+        locations.retain(|location| location.replicas.iter().any(|id| !state.is_removed(id)));
         let mut largest = i64::MIN;
         for location in locations {
             let from = from.max(status.log_start).max(location.offsets.start);
-            largest = largest.max(
-                self.summary(&location, from)
-                    .await?
-                    .summary
-                    .max_timestamp_ms,
-            );
+            if let Some(cached) = self.summary(&location, from).await? {
+                largest = largest.max(cached.summary.max_timestamp_ms);
+            }
         }
         self.find_by_timestamp(from, largest).await
     }
@@ -128,22 +120,33 @@ impl ReplicatedLog {
         Ok((status, readable.take(limit).collect()))
     }
 
+    /// `None` if no replica is intact. Lookups skip such offsets, as on a standalone broker.
+    async fn query(
+        &self,
+        location: &Location,
+        from: u64,
+        query: Query,
+    ) -> Result<Option<Response>, LogError> {
+        match self.shared.context.query(location, from, query).await {
+            Err(ReplicaError::Damaged(_)) => Ok(None),
+            response => Ok(Some(response?)),
+        }
+    }
+
+    /// `None` if no replica is intact.
     pub(super) async fn summary(
         &self,
         location: &Location,
         from: u64,
-    ) -> Result<CachedSummary, LogError> {
+    ) -> Result<Option<CachedSummary>, LogError> {
         let cached = self.shared.summaries.lock().get(&from).copied();
         if let Some(cached) = cached.filter(|cached| cached.end == location.offsets.end) {
-            return Ok(cached);
+            return Ok(Some(cached));
         }
-        let summary = self
-            .shared
-            .context
-            .query(location, from, Query::Summary(()))
-            .await?
-            .summary
-            .unwrap_or_default();
+        let Some(response) = self.query(location, from, Query::Summary(())).await? else {
+            return Ok(None);
+        };
+        let summary = response.summary.unwrap_or_default();
         let start = self.status().log_start;
         let mut summaries = self.shared.summaries.lock();
         while let Some(deleted) = summaries
@@ -158,6 +161,6 @@ impl ReplicatedLog {
             taken_at: self.shared.context.node.now(),
         };
         summaries.insert(from, cached);
-        Ok(cached)
+        Ok(Some(cached))
     }
 }

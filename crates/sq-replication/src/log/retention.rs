@@ -13,7 +13,6 @@ use super::ReplicatedLog;
 use super::api::LogError;
 use super::shared::{CachedSummary, Command};
 use crate::model::health::Condition;
-use crate::model::messages::ReplicaError;
 use crate::model::segment::Location;
 
 const CHECKPOINT_TRIES: u32 = 10;
@@ -49,7 +48,19 @@ impl ReplicatedLog {
         self.shared
             .view
             .send_modify(|view| view.status.log_start = view.status.log_start.max(offset));
+        self.roll_if_emptied();
         Ok(offset)
+    }
+
+    /// Only sealed segments are removed from disk.
+    fn roll_if_emptied(&self) {
+        let status = self.status();
+        if let Some(chain) = self.shared.chain()
+            && status.log_start == status.high_watermark
+            && status.log_start > chain.active.base
+        {
+            self.roll(chain.active.segment.id.0);
+        }
     }
 
     /// Retries because a failed checkpoint rolls the log onto healthy brokers.
@@ -94,9 +105,7 @@ impl ReplicatedLog {
         let Some(chain) = self.shared.chain() else {
             return Ok(());
         };
-        if start == status.high_watermark && start > chain.active.base {
-            self.roll(chain.active.segment.id.0);
-        }
+        self.roll_if_emptied();
         if chain
             .sealed
             .front()
@@ -131,10 +140,7 @@ impl ReplicatedLog {
         {
             return Ok(None);
         }
-        match self.summary(location, location.offsets.start).await {
-            Err(LogError::Replica(ReplicaError::Damaged(_))) => Ok(None),
-            cached => cached.map(Some),
-        }
+        self.summary(location, location.offsets.start).await
     }
 
     /// The age of a segment's newest record. The segment counts as opened at its last append, or

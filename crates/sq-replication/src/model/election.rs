@@ -3,10 +3,13 @@
 use std::collections::BTreeMap;
 
 use sq_meta::failover::{Decision, FenceAnswer, SuccessorCopy, Undecided, decide};
-use sq_meta::{BrokerId, Partition};
+use sq_meta::{BrokerId, Ends, Kept, Partition};
 
 use super::entry::Checkpoint;
 use super::messages::{Extent, Response};
+
+/// One answer for each segment id.
+type Answers = BTreeMap<u64, (BrokerId, Extent)>;
 
 /// The best answers so far.
 ///
@@ -14,7 +17,9 @@ use super::messages::{Extent, Response};
 /// a replica that silently lost its tail cannot shorten the log while another one answers.
 #[derive(Debug, Default)]
 pub(crate) struct Ballot {
-    longest: BTreeMap<u64, (BrokerId, Extent)>,
+    longest: Answers,
+    /// Of the replicas that cannot have lost their tail.
+    shortest_exact: Answers,
     committed: u64,
     pub(crate) checkpoint: Checkpoint,
 }
@@ -50,12 +55,45 @@ impl Ballot {
         if extent.end > longest.1.end {
             *longest = (broker, extent);
         }
+        if extent.is_exact {
+            let shortest = self
+                .shortest_exact
+                .entry(segment)
+                .or_insert((broker, extent));
+            if extent.end < shortest.1.end {
+                *shortest = (broker, extent);
+            }
+        }
     }
 
     pub(crate) fn decide(&self, chain: &Partition) -> Result<Decision, Undecided> {
+        self.decide_by(chain, &self.longest)
+    }
+
+    /// A decision that needs no disk space: the old segments are sealed with their tail.
+    ///
+    /// Nothing beyond the end of an exact replica was acknowledged, so the shortest of those counts.
+    pub(crate) fn decide_in_place(&self, chain: &Partition) -> Result<Decision, Undecided> {
+        let mut chosen = self.longest.clone();
+        chosen.extend(&self.shortest_exact);
+        let decision = self.decide_by(chain, &chosen)?;
+        let end = decision.tail.end;
+        let base = decision.successor_from.filter(|base| *base < end);
+        let ends = Ends {
+            active_end: base.unwrap_or(end),
+            successor: base.map(|base| Kept { base, end }),
+        };
+        Ok(Decision {
+            ends,
+            tail: end..end,
+            ..decision
+        })
+    }
+
+    fn decide_by(&self, chain: &Partition, chosen: &Answers) -> Result<Decision, Undecided> {
         let committed_before = self.committed.max(self.checkpoint.offset);
         let mut answers = BTreeMap::new();
-        for (segment, (broker, extent)) in &self.longest {
+        for (segment, (broker, extent)) in chosen {
             let answer = answers.entry(*broker).or_insert(FenceAnswer {
                 committed_before,
                 ..FenceAnswer::default()

@@ -13,6 +13,8 @@ pub(crate) enum Condition {
     Draining,
     /// Failed a write recently; used only to reach the minimum replica count.
     Suspect,
+    /// Refuses records for lack of space. It can still lead, and hold an empty segment.
+    Full,
     /// Failed a write a moment ago.
     Failing,
     Stopping,
@@ -58,7 +60,17 @@ impl Health {
                 pool.extend(self.with(fallback));
             }
         }
+        if pool.len() < count.least || self.of(leader) == Condition::Full {
+            pool.extend(self.with(Condition::Full));
+        }
         pool
+    }
+
+    /// Whether full disks keep `leader` from storing records.
+    pub(crate) fn is_out_of_space(&self, leader: BrokerId, count: ReplicaCount) -> bool {
+        let is_full = |broker| self.of(broker) == Condition::Full;
+        self.with(Condition::Full).next().is_some()
+            && self.pool(leader, count).into_iter().any(is_full)
     }
 
     /// Places a segment by load and rack. `None` if fewer than `count.least` brokers qualify.
@@ -101,9 +113,11 @@ impl Health {
 
     /// Whether `leader` should give up a partition, and another broker could be elected.
     pub(crate) fn should_hand_over(&self, leader: BrokerId, count: ReplicaCount) -> bool {
+        let has_space = |other| !self.is_out_of_space(other, count);
         let count = election_count(count);
         let is_unfit = match self.of(leader) {
             Condition::Draining => true,
+            Condition::Full => count.wanted > 1 && self.with(Condition::Healthy).any(has_space),
             Condition::Failing | Condition::Stopping => count.wanted > 1,
             _ => false,
         };

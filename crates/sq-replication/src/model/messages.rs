@@ -123,6 +123,9 @@ pub(crate) struct Report {
     /// Its vote on the time by which records expire.
     #[prost(uint64, tag = "1")]
     pub(crate) now_ms: u64,
+    /// It has released its disk reserve, and refuses records.
+    #[prost(bool, tag = "2")]
+    pub(crate) is_full: bool,
 }
 
 /// The offsets that a replica holds.
@@ -138,6 +141,9 @@ pub(crate) struct Extent {
     /// The last entry is unreadable, so the base is unknown and `end` counts from zero.
     #[prost(bool, tag = "4")]
     pub(crate) damaged: bool,
+    /// The running process wrote the replica, so it has lost no acknowledged entry.
+    #[prost(bool, tag = "5")]
+    pub(crate) is_exact: bool,
 }
 
 /// The inputs of retention and timestamp lookups.
@@ -176,7 +182,14 @@ pub enum ReplicaError {
     Unavailable(String),
 }
 
+const DISK_FULL: &str = "the disk is full";
+
 impl ReplicaError {
+    /// Not a variant, because older brokers would read an unknown one as success.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Unavailable(text) if text.starts_with(DISK_FULL))
+    }
+
     pub(crate) fn unavailable(cause: impl std::fmt::Display) -> Self {
         Self::Unavailable(format!("{cause}"))
     }
@@ -192,6 +205,11 @@ impl From<sq_storage::Error> for ReplicaError {
     fn from(error: sq_storage::Error) -> Self {
         match error.action() {
             sq_storage::Action::Repair => Self::Damaged(error.to_string()),
+            _ if error.is_out_of_space()
+                && !matches!(error, sq_storage::Error::DiskFull { .. }) =>
+            {
+                Self::Unavailable(format!("{DISK_FULL}: {error}"))
+            }
             _ => Self::unavailable(error),
         }
     }

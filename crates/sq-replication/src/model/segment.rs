@@ -87,3 +87,11 @@ impl Location {
         Self::new(partition, &sealed.segment, sealed.base..sealed.end)
     }
 }
+
+/// Describes sealed offsets whose replicas were all decommissioned, and the remedy.
+pub(crate) fn lost_offsets(Range { start, end }: &Range<u64>) -> String {
+    format!(
+        "offsets {start}..{end} are lost, because all their replicas were decommissioned; \
+         move consumers to offset {end}, or delete the records before it with DeleteRecords"
+    )
+}

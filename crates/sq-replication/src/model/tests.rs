@@ -167,7 +167,7 @@ fn a_short_replica_does_not_shorten_the_log() {
             base: Some(0),
             end,
             high_watermark,
-            damaged: false,
+            ..Extent::default()
         });
         ballot.record(
             chain,
@@ -180,6 +180,33 @@ fn a_short_replica_does_not_shorten_the_log() {
         );
     }
     assert_eq!(ballot.decide(chain).unwrap().tail, 5..9);
+}
+
+#[test]
+fn without_space_the_log_ends_with_its_shortest_exact_replica() {
+    let state = state(&[1]);
+    let chain = partitions(&state).next().unwrap().1;
+    let mut ballot = Ballot::default();
+    for (broker, end, is_exact, sealed_end) in [(1, 4, false, 4), (2, 9, true, 9), (3, 7, true, 7)]
+    {
+        let extent = Some(Extent {
+            base: Some(0),
+            end,
+            high_watermark: 3,
+            damaged: false,
+            is_exact,
+        });
+        let response = Response {
+            extent,
+            ..Response::default()
+        };
+        ballot.record(chain, 1, BrokerId(broker), response);
+        let decision = ballot.decide_in_place(chain).unwrap();
+        assert_eq!(
+            (decision.ends.active_end, decision.tail),
+            (sealed_end, sealed_end..sealed_end)
+        );
+    }
 }
 
 #[test]

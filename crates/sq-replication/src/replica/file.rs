@@ -182,6 +182,7 @@ impl<F: FileSystem> Replica<F> {
             return Ok(Extent {
                 base,
                 end: base.map_or(0, |base| base + records),
+                is_exact: true,
                 ..accepted
             });
         }
@@ -207,7 +208,7 @@ impl<F: FileSystem> Replica<F> {
             base: entry.offset.checked_sub(frame.base_offset),
             end: entry.end(),
             high_watermark,
-            damaged: false,
+            ..Extent::default()
         })
     }
 

@@ -178,6 +178,13 @@ impl<F: FileSystem> Store<F> {
         disk.remove_tree(&complete, usize::MAX).await
     }
 
+    /// Frees the space of a copy that failed. Must not overlap with [`install`](Self::install).
+    pub(crate) async fn discard_partial_copy(&self) -> io::Result<()> {
+        self.disk
+            .remove_tree(&self.disk.path(INCOMING), usize::MAX)
+            .await
+    }
+
     /// Verifies a replica that must hold at least `records` records, and marks it if damaged.
     pub(crate) async fn scrub(&self, scrub: &Scrub, key: SegmentKey, records: u64) {
         let Some(replica) = self.get(key) else { return };

@@ -74,7 +74,8 @@ impl<F: FileSystem> Store<F> {
             assigned.extend(held.map(|segment| SegmentKey::of(id, segment)));
         }
         let disk = Disk::new(fs, clock, config);
-        let catalog = Catalog::open(&disk, assigned).await?;
+        let open = || Box::pin(Catalog::open(&disk, assigned.clone()));
+        let catalog = with_reserve(&disk.config, open).await?;
         let keys = keys.chain(catalog.contents.lock().created.clone());
         let replicas = keys
             .map(|key| (key, Arc::new(Replica::new(key, true))))
@@ -132,21 +133,23 @@ impl<F: FileSystem> Store<F> {
                     .background
                     .then(|| self.disk.preparations.acquire(leader)),
             );
-            self.get_or_add(key)
+            let replica = self.get_or_add(key);
+            let created = replica
                 .flush(&self.disk, &self.catalog, permit, 0, bytes)
-                .await?;
+                .await;
+            release_if_full(&self.disk.config, &created).await;
+            created?;
         }
         let mut checkpoint = prepare.checkpoint;
         if checkpoint.offset > 0 {
             // A copy, so that the connection's read buffer is not pinned.
             checkpoint.state = checkpoint.state.to_vec().into();
-            self.catalog
-                .write(Record {
-                    key,
-                    created: false,
-                    checkpoint: Some(checkpoint),
-                })
-                .await?;
+            let record = Record {
+                key,
+                created: false,
+                checkpoint: Some(checkpoint),
+            };
+            with_reserve(&self.disk.config, || self.catalog.write(record.clone())).await?;
         }
         self.fence(key, key.epoch).map(|()| Response::default())
     }
@@ -161,9 +164,11 @@ impl<F: FileSystem> Store<F> {
             let (records, replica) = queued?;
             if has_entries {
                 let permit = self.disk.first_appends.acquire(leader);
-                replica
+                let written = replica
                     .flush(&self.disk, &self.catalog, permit, records, segment_bytes)
-                    .await?;
+                    .await;
+                release_if_full(&self.disk.config, &written).await;
+                written?;
             }
             // A fence that arrived during the sync was answered without these entries.
             self.fence(key, key.epoch).map(|()| Response::default())
@@ -178,7 +183,7 @@ impl<F: FileSystem> Store<F> {
         self.fence(key, epoch)?;
         let _permit = self.recoveries.acquire().await;
         let extent = match self.get(key) {
-            Some(replica) => replica.extent(&self.disk).await?,
+            Some(replica) => with_reserve(&self.disk.config, || replica.extent(&self.disk)).await?,
             None => Extent::default(),
         };
         if extent.base.is_none() && self.was_created(key) && self.size_on_disk(key).await? == 0 {
@@ -200,7 +205,11 @@ impl<F: FileSystem> Store<F> {
 
     async fn read(self: Arc<Self>, key: SegmentKey, read: Read) -> Result<Response, ReplicaError> {
         let replica = self.get(key).ok_or_else(|| missing(key))?;
-        let response = async { query::run(replica.reader(&self.disk).await?, read).await }.await;
+        let response = async {
+            let reader = with_reserve(&self.disk.config, || replica.reader(&self.disk)).await?;
+            query::run(reader, read).await
+        }
+        .await;
         if let Err(error @ ReplicaError::Damaged(_)) = &response
             && !replica.damaged.swap(true, Ordering::Relaxed)
         {
@@ -213,6 +222,28 @@ impl<F: FileSystem> Store<F> {
         }
         Ok(response)
     }
+}
+
+/// Releases the disk reserve if `result` failed for lack of space, and returns whether it did.
+async fn release_if_full<T>(config: &WalConfig, result: &Result<T, ReplicaError>) -> bool {
+    let is_full = result.as_ref().is_err_and(ReplicaError::is_disk_full);
+    let Some(reserve) = config.reserve.as_ref().filter(|_| is_full) else {
+        return false;
+    };
+    Box::pin(reserve.give_back()).await;
+    true
+}
+
+/// Runs a step that reads and deletion need, using the reserve if the disk is full.
+async fn with_reserve<T, S: Future<Output = Result<T, ReplicaError>>>(
+    config: &WalConfig,
+    step: impl Fn() -> S,
+) -> Result<T, ReplicaError> {
+    let result = step().await;
+    if release_if_full(config, &result).await {
+        return step().await;
+    }
+    result
 }
 
 impl<F: FileSystem> Replicas for Store<F> {

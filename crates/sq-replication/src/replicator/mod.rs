@@ -1,6 +1,7 @@
 //! The replication service of one broker: owns the replica store, the logs and background tasks.
 
 mod controller;
+mod lost;
 mod registry;
 mod repair;
 mod reports;
@@ -106,12 +107,11 @@ impl<F: FileSystem> Replicator<F> {
             ))
             .await?,
         );
-        let ids = config.wal.segment_ids.clone();
         let context = Arc::new(Context::new(
             cluster,
             clock,
             node,
-            ids,
+            &config.wal,
             store.clone(),
             config.repair_delay,
         ));
@@ -186,6 +186,8 @@ impl<F: FileSystem> Replicator<F> {
             .set_handler(self.logs.handler(context, self.queries.clone()));
         self.spawn(Arc::clone(&self.logs).follow(Arc::clone(context)));
         self.spawn(reports::poll_peers(Arc::clone(context)));
+        self.spawn(reports::restore_reserve(Arc::clone(context)));
+        self.spawn(lost::log_lost_segments(Arc::clone(context)));
         self.spawn(controller::replace_dead_leaders(Arc::clone(context)));
         self.spawn(controller::balance_leaders(Arc::clone(context)));
         let repair = Arc::new(Repair::new(

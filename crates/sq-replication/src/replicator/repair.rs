@@ -139,7 +139,12 @@ impl<F: FileSystem> Repair<F> {
                     .await;
                 Ok(entries)
             };
-            Box::pin(self.store.install(key, location.offsets.clone(), source)).await?;
+            let copied = Box::pin(self.store.install(key, location.offsets.clone(), source)).await;
+            if copied.is_err() {
+                // The copy may be what filled the disk, and a full broker starts no other.
+                let _ = self.store.discard_partial_copy().await;
+            }
+            copied?;
             tracing::info!(segment = %key, "copied replica from a peer");
         }
         if let Some((_, replicas)) = step {

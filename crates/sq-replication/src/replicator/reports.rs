@@ -1,4 +1,4 @@
-//! Keeps the reports of peers current when there is no other traffic to carry them.
+//! Keeps the brokers' reports current when no writes do.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,5 +20,13 @@ pub(super) async fn poll_peers(context: Arc<Context>) {
             .map(|peer| context.call(peer, SegmentKey::default(), &Call::Roll(())));
         context.within(INTERVAL, join_all(calls)).await;
         context.clock.sleep(INTERVAL).await;
+    }
+}
+
+/// Notices when a full disk has room again. No append would, since leaders avoid a full broker.
+pub(super) async fn restore_reserve(context: Arc<Context>) {
+    while let Some(reserve) = &context.reserve {
+        context.clock.sleep(INTERVAL).await;
+        let _ = reserve.restore().await;
     }
 }

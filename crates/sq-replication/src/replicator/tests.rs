@@ -2,6 +2,8 @@
 
 mod clocks;
 mod cluster;
+mod full_disks;
+mod lost;
 
 use std::error::Error;
 

@@ -76,6 +76,9 @@ impl Leader {
     }
 
     fn replica_shortage(&self) -> Option<AppendError> {
+        if self.is_out_of_space() {
+            return Some(AppendError::DiskFull);
+        }
         let count = self.config.replicas;
         let pool = self
             .active

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use sq_meta::{BrokerId, Partition, ReplicaSet};
+use sq_meta::{BrokerId, Operation, Partition, ReplicaSet};
 use sq_roll::{Event, RetryPolicy, Roll, SegmentId, Slack, Start, Ticket, Trigger};
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -73,6 +73,8 @@ enum Completion {
     /// The metadata request for a successor, made at this time, has returned.
     Placed(Ticket, Trigger, Duration),
     Failed(SegmentId),
+    /// The request to end this epoch has returned.
+    EpochRequested,
     Event(Event),
 }
 
@@ -105,6 +107,8 @@ pub(super) struct Leader {
     /// The next leader, and when to stop waiting for appends in flight.
     transfer: Option<(BrokerId, Duration)>,
     resigned: bool,
+    /// A request to end this epoch is in flight.
+    is_ending_epoch: bool,
     calls: FuturesUnordered<BoxFuture<'static, Option<Completion>>>,
 }
 
@@ -157,6 +161,7 @@ impl Leader {
             needs_review: true,
             transfer: None,
             resigned: false,
+            is_ending_epoch: false,
             calls: FuturesUnordered::new(),
             log,
             context,
@@ -257,6 +262,10 @@ impl Leader {
                 self.prepare(ticket, trigger, requested);
             }
             Some(Completion::Failed(segment)) => self.fail(segment),
+            Some(Completion::EpochRequested) => {
+                self.is_ending_epoch = false;
+                self.refresh();
+            }
             Some(Completion::Event(event)) => self.on(event),
             Some(Completion::Synced(..)) | None => {}
         }
@@ -283,11 +292,37 @@ impl Leader {
         }
     }
 
+    fn is_out_of_space(&self) -> bool {
+        let me = self.context.cluster.id();
+        self.context
+            .health()
+            .is_out_of_space(me, self.config.replicas)
+    }
+
+    /// Starts a failover to this broker, which drops the entries that no disk can take and seals
+    /// their segment. Reads go on until the metadata log, which may be full too, accepts that.
+    fn end_epoch(&mut self) {
+        if self.transfer.is_some() || std::mem::replace(&mut self.is_ending_epoch, true) {
+            return;
+        }
+        let context = Arc::clone(&self.context);
+        let operation = Operation::BeginFailover {
+            partition: self.log.id,
+            expected_epoch: self.roll.epoch().0,
+            candidate: context.cluster.id(),
+        };
+        self.calls.push(Box::pin(async move {
+            let _ = context.cluster.propose(operation).await;
+            Some(Completion::EpochRequested)
+        }));
+    }
+
     fn tick(&mut self) {
         self.on(Event::Tick);
         self.evict_slow_followers();
         match self.uncommitted.front() {
             None => self.announce(),
+            Some(_) if self.active.broken && self.is_out_of_space() => self.end_epoch(),
             Some(oldest)
                 if self.now() > oldest.arrived.max(self.committed_at) + self.commit_timeout() =>
             {
@@ -339,7 +374,7 @@ impl Leader {
         {
             self.hand_over(
                 to,
-                if health.of(me) == Condition::Failing {
+                if matches!(health.of(me), Condition::Failing | Condition::Full) {
                     Duration::ZERO
                 } else {
                     DRAIN_TIMEOUT

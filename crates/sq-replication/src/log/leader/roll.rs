@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_meta::{Command, NewSegment, Partition};
+use sq_meta::{Command, NewSegment, Operation, Partition};
 use sq_roll::{
     Action, Event, Mark, Mode, PrepareFailure, SegmentId, State, Switch, Ticket, Trigger,
 };
@@ -61,6 +61,7 @@ impl Leader {
                 Action::Finish { .. } => {
                     self.old = None;
                     self.log.history.lock().sealed(mark);
+                    self.drop_deleted_segment();
                     self.publish_segments();
                 }
                 // Garbage collection removes its replicas.
@@ -191,7 +192,9 @@ impl Leader {
         }
         // A forced roll of an idle partition creates no files.
         let is_planned = matches!(trigger, Trigger::Size | Trigger::Age);
-        let size = (is_planned || self.announced < self.roll.next_offset())
+        let needs_files = is_planned || self.announced < self.roll.next_offset();
+        // Nor does one on full disks, where deletion depends on it.
+        let size = (needs_files && !(self.uncommitted.is_empty() && self.is_out_of_space()))
             .then_some(self.config.roll.limits.cap_bytes);
         self.successor_has_files = size.is_some();
         let call = Call::Prepare(Prepare {
@@ -287,6 +290,27 @@ impl Leader {
             (chain.active.segment.id == successor)
                 .then_some(Completion::Event(Event::Sealed { segment }))
         });
+    }
+
+    /// Drops a segment whose records were all deleted before it was sealed.
+    fn drop_deleted_segment(&self) {
+        let Some(chain) = self.log.chain().filter(|chain| {
+            let first = chain.sealed.front();
+            first.is_some_and(|sealed| sealed.base < sealed.end && sealed.end <= chain.log_start)
+        }) else {
+            return;
+        };
+        let operation = Operation::SetLogStart {
+            partition: self.log.id,
+            epoch: self.roll.epoch().0,
+            log_start: chain.log_start,
+        };
+        let context = Arc::clone(&self.context);
+        self.calls.push(Box::pin(async move {
+            // The next retention check repeats it.
+            let _ = context.cluster.propose(operation).await;
+            None
+        }));
     }
 
     fn publish_segments(&self) {

@@ -1,0 +1,59 @@
+//! Logs the segments whose replicas were all decommissioned, whether or not anyone reads them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sq_meta::{MetaState, Segment};
+
+use crate::context::Context;
+use crate::model::segment::lost_offsets;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const REPEAT_AFTER: Duration = Duration::from_hours(1);
+/// The most partitions that one round names.
+const MAX_LINES: usize = 100;
+
+pub(super) async fn log_lost_segments(context: Arc<Context>) {
+    let (mut known, mut repeat_at) = (0, Duration::MAX);
+    loop {
+        context.clock.sleep(CHECK_INTERVAL).await;
+        let (state, now) = (context.cluster.state(), context.node.now());
+        let removed = state.members().filter(|m| state.is_removed(m.id)).count();
+        if removed > known || now >= repeat_at {
+            (known, repeat_at) = (removed, now + REPEAT_AFTER);
+            log(&state);
+        }
+    }
+}
+
+fn log(state: &MetaState) {
+    let is_lost = |segment: &Segment| segment.replicas.iter().all(|id| state.is_removed(id));
+    let chains = state.topics().flat_map(|topic| {
+        let indexed = topic.partitions.iter().enumerate();
+        indexed.map(move |(partition, chain)| (topic, partition, chain))
+    });
+    let losses = chains.filter_map(|(topic, partition, chain)| {
+        let mut lost = chain
+            .sealed
+            .iter()
+            .filter(|s| s.base.max(chain.log_start) < s.end && is_lost(&s.segment));
+        let loss = if chain.open_segments().any(is_lost) {
+            format!(
+                "the offsets from {} on are lost, because all their replicas were decommissioned; \
+                 the partition stays offline until the topic is deleted",
+                chain.active.base
+            )
+        } else {
+            let first = lost.next()?;
+            let more = match lost.count() {
+                0 => String::new(),
+                count => format!("; {count} later segments are lost too, see `sq topic segments`"),
+            };
+            lost_offsets(&(first.base..first.end)) + &more
+        };
+        Some((topic, partition, loss))
+    });
+    for (topic, partition, loss) in losses.take(MAX_LINES) {
+        tracing::error!(topic = %topic.name, partition, "{loss}");
+    }
+}
