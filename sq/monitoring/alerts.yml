@@ -32,6 +32,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Partitions have no leader
+      - alert: SqUnavailableSegments
+        expr: sq_unavailable_segments > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Segments have no live replica and cannot be read; see sq cluster status
       - alert: SqUnderMinIsr
         expr: sq_under_min_isr_partitions > 0
         for: 1m

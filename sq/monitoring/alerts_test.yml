@@ -11,6 +11,7 @@ tests:
       - {series: 'sq_brokers', values: 3x30}
       - {series: 'sq_brokers_alive', values: 3x28 2 2}
       - {series: 'sq_offline_partitions', values: 0x30}
+      - {series: 'sq_unavailable_segments', values: 0x29 1}
       - {series: 'sq_under_min_isr_partitions', values: 0x30}
       - {series: 'sq_under_replicated_segments', values: 0x25 9x4}
       - {series: 'sq_damaged_replicas', values: 0x30}
@@ -37,6 +38,7 @@ tests:
       - {series: 'sq_brokers', values: 3x30}
       - {series: 'sq_brokers_alive', values: 2x30}
       - {series: 'sq_offline_partitions', values: 1x30}
+      - {series: 'sq_unavailable_segments', values: 1x30}
       - {series: 'sq_under_min_isr_partitions', values: 1x30}
       - {series: 'sq_under_replicated_segments', values: 9x30}
       - {series: 'sq_damaged_replicas', values: 1x30}
@@ -59,6 +61,7 @@ tests:
           - {labels: '{alertname="SqBrokerMissing"}', value: 1}
           - {labels: '{alertname="SqOfflinePartitions"}', value: 1}
           - {labels: '{alertname="SqUnderMinIsr"}', value: 1}
+          - {labels: '{alertname="SqUnavailableSegments"}', value: 1}
           - {labels: '{alertname="SqUnderReplicated"}', value: 1}
           - {labels: '{alertname="SqDamagedData"}', value: 1}
           - {labels: '{alertname="SqDiskAlmostFull"}', value: 1}

@@ -93,6 +93,7 @@ pub struct Broker<F: FileSystem> {
     pub(crate) metrics: Option<Arc<Metrics>>,
     pub(crate) security: Arc<Security>,
     background: BackgroundTasks,
+    pub(crate) coverage: Arc<crate::cluster::coverage::CoverageCache>,
     journal: Option<RunningJournal>,
     pub(crate) coordinator: GroupCoordinator,
 }
@@ -245,6 +246,7 @@ impl<F: FileSystem> Broker<F> {
             coordinator,
             security,
             background,
+            coverage: Arc::default(),
             journal,
             identity: Identity {
                 cluster_id,

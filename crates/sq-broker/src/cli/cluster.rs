@@ -88,7 +88,16 @@ impl ClusterArgs {
         match self.command {
             ClusterCommand::Status(options) => {
                 let status = options.call(&AdminCommand::Status).await?;
-                options.print(&status, &status_table(&status, options.format.get()))
+                options.print(&status, &status_table(&status, options.format.get()))?;
+                if let (Some(count @ 1..), Some(lost)) =
+                    (status.unavailable_segments, status.lost_segments)
+                {
+                    tracing::warn!(
+                        "{count} segments have no live replica and cannot be read, of which {lost} are lost \
+                         with decommissioned brokers; see `sq topic segments` and the brokers' logs"
+                    );
+                }
+                Ok(())
             }
             ClusterCommand::Drain {
                 id,

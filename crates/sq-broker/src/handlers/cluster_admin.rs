@@ -123,7 +123,13 @@ pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
                 .map_or(Some(FEATURE_LEVEL), |cluster| cluster.supported_level(id)),
         }
     };
+    let counts = liveness.as_ref().map_or(Some((0, 0)), |view| {
+        this.coverage.count_unavailable(&state, view)
+    });
+    let (unavailable_segments, lost_segments) = counts.unzip();
     ClusterStatus {
+        unavailable_segments,
+        lost_segments,
         cluster_id: this.identity.cluster_id.clone(),
         standalone: this.cluster().is_none(),
         reported_by: this.meta.broker().0,

@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use super::{operations, text};
 use crate::broker::Broker;
+use crate::cluster::coverage::CoverageCache;
 use crate::cluster::metadata::{MetaError, TopicId};
 use crate::config::TopicOverrides;
 use crate::partition::Partition;
@@ -253,7 +254,7 @@ pub(super) fn describe_partition<F: FileSystem>(
             topic: topic.record.id,
             partition: index,
         };
-        describe_replicas(cluster, id, topic.replicas.wanted)
+        describe_replicas(cluster, &broker.coverage, id, topic.replicas.wanted)
     } else {
         let id = BrokerId(broker.identity.broker_id);
         let (epoch, has_leader) = partition.leadership();
@@ -270,9 +271,10 @@ pub(super) fn describe_partition<F: FileSystem>(
     described.with_partition_index(index.cast_signed())
 }
 
-/// The ISR is the live replicas of the active segment.
+/// The ISR is the live replicas of the active segment, but no more than any sealed segment has.
 fn describe_replicas(
     cluster: &Cluster,
+    coverage: &CoverageCache,
     id: sq_meta::PartitionId,
     factor: usize,
 ) -> MetadataResponsePartition {
@@ -302,6 +304,9 @@ fn describe_replicas(
         } else if active.contains(id) || id == chain.leader {
             described.isr_nodes.push(wire_id(id));
         }
+    }
+    if let Some(fewest) = coverage.get(id, chain, &liveness).fewest_replicas() {
+        described.isr_nodes.truncate(fewest);
     }
     if liveness.in_session && liveness.alive.contains(&chain.leader) {
         described.leader_id = wire_id(chain.leader);

@@ -10,6 +10,7 @@ use sq_sim::FileSystem;
 use tokio::sync::watch;
 
 use crate::broker::Broker;
+use crate::cluster::coverage::{Coverage, CoverageCache};
 use crate::partition::Partition;
 use crate::topics::Topic;
 
@@ -51,13 +52,15 @@ impl Readiness {
     }
 }
 
-/// The state of a partition's leader and active segment, best first.
+/// The state of a partition's leader and segments, best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Health {
     Online,
     UnderReplicated,
     UnderMinIsr,
+    /// A sealed segment has no live replica.
+    Unreadable,
     Offline,
 }
 
@@ -65,6 +68,9 @@ pub(super) struct PartitionHealth<'a> {
     pub(super) index: u32,
     pub(super) chain: &'a sq_meta::Partition,
     pub(super) health: Health,
+    /// Whether the active segment has too few live replicas to accept writes.
+    pub(super) is_under_min_isr: bool,
+    pub(super) coverage: Arc<Coverage>,
 }
 
 /// The metadata and the live brokers, as this broker knows them.
@@ -72,6 +78,7 @@ pub(super) struct ClusterView {
     pub(super) state: Arc<MetaState>,
     liveness: Option<Arc<Liveness>>,
     brokers: usize,
+    coverage: Arc<CoverageCache>,
 }
 
 impl ClusterView {
@@ -85,6 +92,7 @@ impl ClusterView {
             liveness: broker
                 .cluster()
                 .map(|cluster| cluster.liveness().borrow().clone()),
+            coverage: Arc::clone(&broker.coverage),
             state,
         }
     }
@@ -106,13 +114,17 @@ impl ClusterView {
         self.liveness.as_ref().is_none_or(|view| view.in_session)
     }
 
-    pub(super) fn lacks_replicas<F: FileSystem>(
-        &self,
-        topic: &Topic<F>,
-        segment: &Segment,
-    ) -> bool {
+    pub(super) fn factor<F: FileSystem>(&self, topic: &Topic<F>) -> usize {
         // The group state log asks for three replicas even in a smaller cluster.
-        self.live_replicas(segment) < topic.replicas.wanted.min(self.brokers)
+        topic.replicas.wanted.min(self.brokers)
+    }
+
+    /// The segments without a live replica, and those of them that cannot return.
+    pub(super) fn unavailable_segments(&self) -> (usize, usize) {
+        let liveness = self.liveness.as_ref();
+        liveness
+            .and_then(|view| self.coverage.count_unavailable(&self.state, view))
+            .unwrap_or_default()
     }
 
     fn live_replicas(&self, segment: &Segment) -> usize {
@@ -128,26 +140,39 @@ impl ClusterView {
         topic: &Topic<F>,
         index: u32,
     ) -> Option<PartitionHealth<'_>> {
-        let chain = self.state.partition(sq_meta::PartitionId {
+        let id = sq_meta::PartitionId {
             topic: topic.record.id,
             partition: index,
-        })?;
+        };
+        let chain = self.state.partition(id)?;
+        let coverage = match &self.liveness {
+            Some(liveness) if liveness.in_session => self.coverage.get(id, chain, liveness),
+            _ => Arc::default(),
+        };
         let partition = topic.partition(index.try_into().ok()?)?;
         let is_served = if partition.is_replicated() {
             chain.elected && self.has_controller() && self.is_alive(chain.leader)
         } else {
             !partition.is_unavailable()
         };
-        let health = match &chain.active.segment {
+        let (live, factor) = (
+            self.live_replicas(&chain.active.segment),
+            self.factor(topic),
+        );
+        let is_under_min_isr = live < topic.replicas.least;
+        let health = match coverage.fewest_replicas().unwrap_or(live) {
             _ if !is_served => Health::Offline,
-            active if self.live_replicas(active) < topic.replicas.least => Health::UnderMinIsr,
-            active if self.lacks_replicas(topic, active) => Health::UnderReplicated,
+            _ if coverage.below(1) > 0 => Health::Unreadable,
+            _ if is_under_min_isr => Health::UnderMinIsr,
+            fewest if fewest.min(live) < factor => Health::UnderReplicated,
             _ => Health::Online,
         };
         Some(PartitionHealth {
             index,
             chain,
             health,
+            is_under_min_isr,
+            coverage,
         })
     }
 

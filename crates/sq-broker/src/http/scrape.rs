@@ -143,19 +143,28 @@ impl<F: FileSystem> Scrape<'_, F> {
     fn partitions(&mut self) {
         let (cluster, out, topics) = (&self.cluster, &mut self.out, self.broker.topics.current());
         let (mut led, mut offline, mut segments) = (Vec::new(), 0, 0);
+        let (mut under_min_isr, (unavailable, lost)) = (0, cluster.unavailable_segments());
         for topic in topics.all() {
             for partition in cluster.partitions(topic) {
                 if partition.health == Health::Offline {
                     offline += 1;
                 } else if partition.chain.leader == self.broker.meta.broker() {
                     led.push(partition.health);
-                    let sealed = partition.chain.sealed.iter();
-                    segments += sealed
-                        .filter(|s| s.base < s.end && cluster.lacks_replicas(topic, &s.segment))
-                        .count();
+                    under_min_isr += usize::from(partition.is_under_min_isr);
+                    segments += partition.coverage.below(cluster.factor(topic));
                 }
             }
         }
+        out.gauge(
+            "unavailable_segments",
+            "Segments in the cluster without a live replica",
+            unavailable,
+        );
+        out.gauge(
+            "lost_segments",
+            "Segments in the cluster whose replicas were all decommissioned",
+            lost,
+        );
         let count = |least| led.iter().filter(|health| **health >= least).count();
         out.gauge("topics", "Topics in the cluster", topics.iter().count());
         out.gauge(
@@ -176,7 +185,7 @@ impl<F: FileSystem> Scrape<'_, F> {
         out.gauge(
             "under_min_isr_partitions",
             "Led partitions below min.insync.replicas",
-            count(Health::UnderMinIsr),
+            under_min_isr,
         );
         out.gauge(
             "under_replicated_segments",

@@ -45,6 +45,10 @@ pub(crate) struct ClusterStatus {
     /// An older broker omits it, and its cluster is at level 0.
     #[serde(default)]
     pub(crate) feature_level: u32,
+    /// Segments without a live replica. Unknown without a controller, and to an older broker.
+    pub(crate) unavailable_segments: Option<usize>,
+    /// Those whose brokers were all decommissioned.
+    pub(crate) lost_segments: Option<usize>,
     pub(crate) brokers: Vec<BrokerStatus>,
 }
 

@@ -448,6 +448,55 @@ fn a_drain_moves_a_topic_with_one_replica() {
 }
 
 #[test]
+fn health_covers_sealed_segments() {
+    block_on(async {
+        let mut cluster = Cluster::start().await;
+        cluster.sq("topic create t --replication-factor 1");
+        cluster.append(batch(0).sized(400_000).bytes()).await;
+        let (old, _) = cluster.leader().await;
+        // The other brokers copy nothing within the test, so the sealed segment stays on the old one.
+        let others = || (1..=3).filter(|id| *id != old);
+        let slow = format!("cluster.repair_bytes_per_second = 1024\n{CONFIG}");
+        fs::write(cluster.dir.path().join("sq.toml"), slow).unwrap();
+        for id in others() {
+            cluster.stop(id, Signal::TERM);
+            cluster.start_broker(id);
+        }
+        cluster.sq(&format!("cluster drain {old} --no-wait"));
+        eventually("another leader", async || cluster.leader().await.0 != old).await;
+        cluster.stop(old, Signal::KILL);
+        let wait_for_isr = async |count| {
+            eventually("the ISR size", async || {
+                let partition = &cluster.leader().await.1.describe("t").await.partitions[0];
+                (partition.replica_nodes.len(), partition.isr_nodes.len()) == (1, count)
+            })
+            .await;
+        };
+        wait_for_isr(0).await;
+        let wait_for_status = async |unavailable: u64, lost: u64| {
+            eventually("the status", async || {
+                let status = cluster.json("cluster status");
+                status["unavailable_segments"] == unavailable && status["lost_segments"] == lost
+            })
+            .await;
+        };
+        wait_for_status(1, 0).await;
+        cluster.sq(&format!("cluster decommission {old} --force"));
+        wait_for_status(1, 1).await;
+        eventually("CORRUPT_MESSAGE", async || {
+            cluster.leader().await.1.fetch("t", 0).await.0 == ResponseError::CorruptMessage.code()
+        })
+        .await;
+        eventually("DeleteRecords", async || {
+            delete_records(&mut cluster.leader().await.1, 2).await == (0, 2)
+        })
+        .await;
+        wait_for_isr(1).await;
+        wait_for_status(0, 0).await;
+    });
+}
+
+#[test]
 fn a_large_batch_is_stored_or_refused_as_too_large() {
     block_on(async {
         let mut cluster = Cluster::empty();

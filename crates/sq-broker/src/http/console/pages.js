@@ -12,6 +12,7 @@ const HEALTH = {
   'online': ['Online', 'good'],
   'under-replicated': ['Under-replicated', 'warn'],
   'under-min-isr': ['Below min. ISR', 'bad'],
+  'unreadable': ['Segments unavailable', 'bad'],
   'offline': ['Offline', 'bad'],
 }
 const NO_MATCH = 'Nothing matches the filter.'
@@ -25,6 +26,7 @@ const flagged = (value, tone, format = count) => html('span', { class: value > 0
 const healthTiles = (health) => ({
   'Partitions': count(sum(Object.values(health))),
   'Under-replicated': flagged((health['under-replicated'] ?? 0) + (health['under-min-isr'] ?? 0), 'warn'),
+  'With unavailable segments': flagged(health.unreadable ?? 0, 'bad'),
   'Offline': flagged(health.offline ?? 0, 'bad'),
 })
 

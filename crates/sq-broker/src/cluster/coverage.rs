@@ -1,0 +1,186 @@
+//! How many live replicas the sealed segments of each partition have.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use sq_meta::{BrokerId, MetaState, Partition, PartitionId};
+use sq_replication::membership::Liveness;
+
+/// A partition's sealed segments that hold readable records.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Coverage {
+    /// The number of segments, by their number of live replicas.
+    counts: BTreeMap<usize, usize>,
+    /// The positions in `Partition::sealed` of those without any.
+    unavailable: Vec<usize>,
+}
+
+impl Coverage {
+    fn of(chain: &Partition, is_alive: impl Fn(BrokerId) -> bool) -> Self {
+        let mut coverage = Self::default();
+        for (position, sealed) in chain.sealed.iter().enumerate() {
+            if sealed.base.max(chain.log_start) < sealed.end {
+                let live = sealed
+                    .segment
+                    .replicas
+                    .iter()
+                    .filter(|id| is_alive(*id))
+                    .count();
+                *coverage.counts.entry(live).or_default() += 1;
+                coverage.unavailable.extend((live == 0).then_some(position));
+            }
+        }
+        coverage
+    }
+
+    /// The live replicas of the worst segment, if there is a segment.
+    pub(crate) fn fewest_replicas(&self) -> Option<usize> {
+        self.counts.keys().next().copied()
+    }
+
+    /// The number of segments with fewer live replicas than `factor`.
+    pub(crate) fn below(&self, factor: usize) -> usize {
+        self.counts.range(..factor).map(|(_, count)| count).sum()
+    }
+}
+
+/// Scans a chain again only after it or the live brokers have changed.
+#[derive(Debug, Default)]
+pub(crate) struct CoverageCache(Mutex<Entries>);
+
+#[derive(Debug, Default)]
+struct Entries {
+    by_id: BTreeMap<PartitionId, Entry>,
+    /// The size after outdated entries, such as those of deleted topics, were last removed.
+    pruned_len: usize,
+}
+
+/// The metadata is copied on write, so equal pointers mean equal contents.
+#[derive(Debug)]
+struct Entry {
+    chain: Weak<Partition>,
+    liveness: Arc<Liveness>,
+    coverage: Arc<Coverage>,
+}
+
+impl CoverageCache {
+    /// Counts the cluster's segments without a live replica, and those of them whose brokers were
+    /// all decommissioned. Unknown without a controller.
+    pub(crate) fn count_unavailable(
+        &self,
+        state: &MetaState,
+        liveness: &Arc<Liveness>,
+    ) -> Option<(usize, usize)> {
+        if !liveness.in_session {
+            return None;
+        }
+        let (mut unavailable, mut lost) = (0, 0);
+        for topic in state.topics() {
+            for (partition, chain) in (0..).zip(&topic.partitions) {
+                let coverage = self.get(
+                    PartitionId {
+                        topic: topic.id,
+                        partition,
+                    },
+                    chain,
+                    liveness,
+                );
+                let sealed = coverage
+                    .unavailable
+                    .iter()
+                    .filter_map(|at| Some(&chain.sealed.get(*at)?.segment));
+                let active = Some(&chain.active.segment).filter(|active| {
+                    !active
+                        .replicas
+                        .iter()
+                        .any(|id| liveness.alive.contains(&id))
+                });
+                for segment in sealed.chain(active) {
+                    unavailable += 1;
+                    lost += usize::from(segment.replicas.iter().all(|id| state.is_removed(id)));
+                }
+            }
+        }
+        Some((unavailable, lost))
+    }
+
+    pub(crate) fn get(
+        &self,
+        id: PartitionId,
+        chain: &Arc<Partition>,
+        liveness: &Arc<Liveness>,
+    ) -> Arc<Coverage> {
+        if let Some(entry) = self.0.lock().by_id.get(&id)
+            && entry.chain.as_ptr() == Arc::as_ptr(chain)
+            && (Arc::ptr_eq(&entry.liveness, liveness) || entry.liveness.alive == liveness.alive)
+        {
+            return Arc::clone(&entry.coverage);
+        }
+        let coverage = Arc::new(Coverage::of(chain, |id| liveness.alive.contains(&id)));
+        let entry = Entry {
+            chain: Arc::downgrade(chain),
+            liveness: Arc::clone(liveness),
+            coverage: Arc::clone(&coverage),
+        };
+        let Entries { by_id, pruned_len } = &mut *self.0.lock();
+        by_id.insert(id, entry);
+        if by_id.len() > 2 * *pruned_len {
+            by_id.retain(|_, entry| entry.chain.strong_count() > 0);
+            *pruned_len = by_id.len();
+        }
+        coverage
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sq_meta::{ActiveSegment, ReplicaSet, SealedSegment, Segment, SegmentId, TopicId};
+
+    use super::*;
+
+    fn liveness(alive: &[u32]) -> Arc<Liveness> {
+        let mut liveness = Liveness::default();
+        liveness.alive = alive.iter().copied().map(BrokerId).collect();
+        Arc::new(liveness)
+    }
+
+    #[test]
+    fn a_chain_is_scanned_once_for_each_change() {
+        let segment = |broker| Segment {
+            id: SegmentId(1),
+            replicas: ReplicaSet::new([BrokerId(broker), BrokerId(broker + 1)].as_slice()).unwrap(),
+            predecessor: None,
+            writer_epoch: 0,
+        };
+        let sealed = |(broker, base, end)| SealedSegment {
+            segment: segment(broker),
+            base,
+            end,
+        };
+        let mut chain = Arc::new(Partition {
+            epoch: 0,
+            elected: true,
+            leader: BrokerId(1),
+            log_start: 0,
+            sealed: [(3, 0, 5), (2, 5, 9), (3, 9, 9)].map(sealed).into(),
+            active: ActiveSegment {
+                segment: segment(1),
+                base: 9,
+            },
+            prepared: None,
+            attempt: 0,
+        });
+        let id = PartitionId {
+            topic: TopicId::from_random(1),
+            partition: 0,
+        };
+        let (cache, two) = (CoverageCache::default(), liveness(&[1, 2]));
+        let first = cache.get(id, &chain, &two);
+        assert_eq!((first.below(2), &first.unavailable[..]), (2, &[0][..]));
+        assert!(Arc::ptr_eq(&first, &cache.get(id, &chain, &two)));
+        Arc::make_mut(&mut chain).log_start = 5;
+        assert_eq!(cache.get(id, &chain, &two).fewest_replicas(), Some(1));
+        assert_eq!(cache.get(id, &chain, &liveness(&[2, 3])).below(2), 0);
+    }
+}
