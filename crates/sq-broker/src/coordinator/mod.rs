@@ -22,6 +22,7 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::list_groups_response::ListedGroup;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sq_roll::internal::ExpiryClock;
 use sq_sim::{Clock, FileSystem};
 use tokio::sync::oneshot;
 
@@ -75,6 +76,7 @@ impl GroupCoordinator {
             config,
             clock,
             executor,
+            topics.expiry_clock().clone(),
             seed,
         )
     }
@@ -85,6 +87,7 @@ impl GroupCoordinator {
         config: GroupConfig,
         clock: Arc<dyn Clock>,
         executor: &Decoding,
+        expiry_clock: ExpiryClock,
         seed: u64,
     ) -> Self {
         let coordinator = Self {
@@ -92,6 +95,7 @@ impl GroupCoordinator {
                 broker_id,
                 config,
                 clock,
+                expiry_clock,
                 matcher: Matcher::new(Arc::clone(&host), executor),
                 host,
                 used_bytes: AtomicUsize::new(0),

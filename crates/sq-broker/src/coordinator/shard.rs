@@ -43,6 +43,7 @@ pub(super) struct Env {
     pub(super) broker_id: i32,
     pub(super) config: GroupConfig,
     pub(super) clock: Arc<dyn Clock>,
+    pub(super) expiry_clock: sq_roll::internal::ExpiryClock,
     pub(super) host: Arc<dyn Host>,
     pub(super) matcher: Arc<Matcher>,
     pub(super) used_bytes: AtomicUsize,
@@ -115,7 +116,9 @@ impl Shard {
             responses: VecDeque::new(),
         };
         if shard.log.has_gaps() {
-            shard.groups.clear_members(shard.env.clock.wall_ms());
+            shard
+                .groups
+                .clear_members(shard.env.expiry_clock.latest_ms());
             // The barrier's commit starts the snapshot that deletes the damaged records.
             shard.log.push(Vec::new());
         }
@@ -178,7 +181,8 @@ impl Shard {
         let mut cx = Context {
             config: &self.env.config,
             now_ms: self.now_ms(),
-            wall_ms: self.env.clock.wall_ms(),
+            wall_ms: self.env.expiry_clock.latest_ms(),
+            expiry_ms: self.env.expiry_clock.earliest_ms(),
             topics: &*topics,
             topics_version: self.topics_version,
             free_bytes: self.free_bytes(),

@@ -151,6 +151,7 @@ async fn faulty() -> (GroupCoordinator, Arc<Faulty>, VirtualClock) {
         GroupConfig::default(),
         Arc::new(clock.clone()),
         &Decoding::default(),
+        ExpiryClock::new(Arc::new(clock.clone())),
         1,
     );
     (coordinator, log, clock)
@@ -190,6 +191,26 @@ fn commits_survive_power_loss_and_the_log_stays_bounded() {
         {
             let reader = partition.wait_readable().await.unwrap();
             assert!(reader.high_watermark() - reader.start_offset() < 150);
+        }
+    });
+}
+
+#[test]
+fn offsets_expire_on_time_despite_clock_jumps() {
+    block_on(async {
+        let (coordinator, _log, clock) = faulty().await;
+        let now_ms = clock.wall_ms();
+        for (group, wall_ms) in [("behind", now_ms / 2), ("ahead", now_ms * 2)] {
+            clock.set_wall_ms(wall_ms);
+            store(&coordinator, group, 0, 7).await.unwrap();
+        }
+        // Offsets are kept for a week.
+        for (days, expected) in [(1, &[7][..]), (5, &[7]), (3, &[])] {
+            clock.advance(Duration::from_hours(24 * days));
+            pass(&clock, Duration::from_secs(2)).await;
+            for group in ["behind", "ahead"] {
+                assert_eq!(stored(&coordinator, group).await.unwrap(), expected);
+            }
         }
     });
 }

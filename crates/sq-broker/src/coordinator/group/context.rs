@@ -109,8 +109,10 @@ pub(crate) struct Context<'a> {
     pub(crate) config: &'a GroupConfig,
     /// Monotonic time, for timeouts.
     pub(crate) now_ms: u64,
-    /// Unix time, for offset retention.
+    /// Unix time to store. If clocks disagree, the latest.
     pub(crate) wall_ms: u64,
+    /// Unix time for offset retention. If clocks disagree, the earliest.
+    pub(crate) expiry_ms: u64,
     pub(crate) topics: &'a dyn Catalog,
     /// Changes whenever `topics` does.
     pub(crate) topics_version: u64,

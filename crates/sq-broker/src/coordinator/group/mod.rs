@@ -43,6 +43,9 @@ struct Group {
     timer_ms: Option<u64>,
     /// The members' share of [`Groups::bytes`].
     member_bytes: usize,
+    /// The monotonic time of the first retention check since the last member or commit. It bounds
+    /// how long a clock that was ahead delays expiry.
+    unused_since_ms: Option<u64>,
 }
 
 /// The groups of one state log partition.
@@ -160,6 +163,7 @@ impl Groups {
                 offsets: BTreeMap::new(),
                 timer_ms: None,
                 member_bytes: 0,
+                unused_since_ms: None,
             }
         })
     }
@@ -172,6 +176,9 @@ impl Groups {
         self.bytes -= group.member_bytes;
         group.member_bytes = group.membership.bytes();
         self.bytes += group.member_bytes;
+        if group.membership.is_in_use() {
+            group.unused_since_ms = None;
+        }
         if let Some(at) = group.timer_ms {
             self.timers.remove(&(at, id.to_owned()));
         }

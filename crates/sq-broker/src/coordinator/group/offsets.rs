@@ -114,7 +114,9 @@ impl Groups {
         let old = match record.committed {
             Some(committed) => {
                 self.bytes += committed.bytes();
-                self.get_or_create(id).offsets.insert(key, committed)
+                let group = self.get_or_create(id);
+                group.unused_since_ms = None;
+                group.offsets.insert(key, committed)
             }
             None => self
                 .by_id
@@ -325,15 +327,18 @@ impl Groups {
         let Some(Group {
             membership,
             offsets,
+            unused_since_ms,
             ..
-        }) = self.by_id.get(id)
+        }) = self.by_id.get_mut(id)
         else {
             return;
         };
+        *unused_since_ms = (!membership.is_in_use()).then(|| unused_since_ms.unwrap_or(cx.now_ms));
+        let unused_ms = unused_since_ms.map_or(0, |since_ms| cx.now_ms.saturating_sub(since_ms));
         let subscribed = membership.subscribed_topics(cx.topics);
         let idle_ms = |since_ms: u64| {
-            cx.wall_ms
-                .saturating_sub(since_ms.max(membership.empty_since_ms()))
+            let since_ms = since_ms.max(membership.empty_since_ms());
+            cx.expiry_ms.saturating_sub(since_ms).max(unused_ms)
         };
         let expired = offsets.iter().filter(|((topic, _), committed)| {
             let retention_ms = committed

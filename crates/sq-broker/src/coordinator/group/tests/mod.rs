@@ -100,6 +100,7 @@ impl World {
             config: &self.config,
             now_ms: self.now_ms,
             wall_ms: self.now_ms,
+            expiry_ms: self.now_ms,
             topics: &self.topics,
             topics_version: self.topics_version,
             free_bytes: self.config.memory_bytes.saturating_sub(self.groups.bytes()),
