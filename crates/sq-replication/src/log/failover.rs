@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use sq_meta::failover::Decision;
 use sq_meta::{BrokerId, Command, NewSegment, Partition, ReplicaSet, SegmentId};
@@ -16,7 +17,7 @@ use super::shared::Shared;
 use crate::model::election::Ballot;
 use crate::model::entry::{Checkpoint, Entry};
 use crate::model::health::election_count;
-use crate::model::messages::{Append, Call, Prepare, ReplicaError};
+use crate::model::messages::{Append, Call, Prepare, Query, Read, ReplicaError};
 use crate::model::segment::{Location, SegmentKey};
 
 /// How long to wait for more live replicas once the answers suffice for a decision.
@@ -48,9 +49,11 @@ async fn attempt(
     let context = &log.context;
     let (decision, checkpoint) = fence(log, chain, unreadable).await?;
     let Range {
-        start: base,
+        start: committed,
         end: next,
     } = decision.tail;
+    // Where the new segment starts: at the tail, or after it if that stays in place.
+    let base = decision.ends.end();
     let has_reads = checkpoint.offset < next;
     let permit = if has_reads {
         Some(context.tail_copies.acquire().await)
@@ -59,14 +62,15 @@ async fn attempt(
     };
     replay(log, chain, &decision, &checkpoint).await?;
     let checkpoint = Checkpoint {
-        offset: base,
-        state: log.machine.snapshot(base),
+        offset: committed,
+        state: log.machine.snapshot(committed),
     };
-    let tail = read_tail(log, chain, &decision, unreadable).await?;
-    let bytes = tail.iter().map(super::leader::stored_bytes).sum();
+    let mut tail = read_tail(log, chain, &decision, unreadable).await?;
     for entry in &tail {
         log.machine.apply(entry);
     }
+    tail.retain(|entry| entry.offset >= base);
+    let bytes = tail.iter().map(super::leader::stored_bytes).sum();
 
     let (me, id) = (context.cluster.id(), SegmentId(context.segment_ids.draw()));
     let config = *log.config.lock();
@@ -112,6 +116,9 @@ async fn attempt(
         .chain()
         .is_some_and(|chain| chain.active.segment.id == id)
     {
+        if committed < base {
+            expose_short_replicas(log, chain, &decision);
+        }
         return Ok(Start {
             bytes,
             next,
@@ -121,6 +128,25 @@ async fn attempt(
     Err(proposed.map_or_else(ReplicaError::unavailable, |_| {
         ReplicaError::unavailable("a newer election has completed")
     }))
+}
+
+/// Reads the end of each segment that was sealed in place from all its replicas. One that lacks it
+/// counts as damaged from then on, so that repair copies it.
+fn expose_short_replicas(log: &Shared, chain: &Partition, decision: &Decision) {
+    let sealed = open_segments(log, chain, decision, decision.tail.end).into_iter();
+    for (location, _) in sealed.filter(|(location, _)| !location.offsets.is_empty()) {
+        let Range { start: base, end } = location.offsets;
+        let read = Call::Read(Read {
+            base,
+            from: end - 1,
+            end,
+            query: Some(Query::Entries(1)),
+        });
+        let replies = log
+            .context
+            .broadcast(&location.replicas, location.key, &read);
+        tokio::spawn(join_all(replies.into_iter().map(|(_, reply)| reply)));
+    }
 }
 
 async fn fence(

@@ -83,11 +83,7 @@ impl Ballot {
             active_end: base.unwrap_or(end),
             successor: base.map(|base| Kept { base, end }),
         };
-        Ok(Decision {
-            ends,
-            tail: end..end,
-            ..decision
-        })
+        Ok(Decision { ends, ..decision })
     }
 
     fn decide_by(&self, chain: &Partition, chosen: &Answers) -> Result<Decision, Undecided> {
