@@ -22,6 +22,9 @@ use crate::topics::{Assignment, CreateTopicError, NewTopic};
 /// Selects the broker's default partition count or replication factor.
 const DEFAULT: i32 = -1;
 
+/// Topics whose settings one response lists. Each list takes about 6 kB.
+const MAX_DESCRIBED: usize = 10_000;
+
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: CreateTopicsRequest,
@@ -41,7 +44,9 @@ pub(super) async fn handle<F: FileSystem>(
             }
             Err(refusal) => Err(refusal),
         };
-        results.push(result(name, outcome));
+        let mut result = result(name, outcome);
+        result.configs.take_if(|_| results.len() >= MAX_DESCRIBED);
+        results.push(result);
     }
     CreateTopicsResponse::default().with_topics(results)
 }

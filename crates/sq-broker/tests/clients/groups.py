@@ -96,6 +96,7 @@ def run_migration(client: str, mode: str, options: argparse.Namespace, directory
         closing(Group(sq, member_command(client), mode)) as group,
     ):
         group.add()
+        group.wait_balanced("a classic member joined")
         group.add()
         group.wait_balanced("two classic members joined")
         for new_mode in ("consumer", mode):

@@ -45,7 +45,13 @@ impl Node {
     }
 
     /// Makes a concatenation or an alternation.
-    fn join(nodes: Vec<Self>, join: fn(Vec<Hir>) -> Hir) -> Result<Self> {
+    fn join(mut nodes: Vec<Self>, join: fn(Vec<Hir>) -> Hir) -> Result<Self> {
+        // Rebuilding it for each redundant pair of parentheses would take quadratic time.
+        if nodes.len() == 1
+            && let Some(only) = nodes.pop()
+        {
+            return Ok(only);
+        }
         let level = usize::from(nodes.len() > 1);
         let size = nodes.iter().map(|node| node.size).sum::<usize>().max(1) + level;
         let depth = nodes.iter().map(|node| node.depth).max().unwrap_or(0) + level;

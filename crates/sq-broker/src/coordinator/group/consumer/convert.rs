@@ -29,6 +29,8 @@ impl ConsumerGroup {
             empty_since_ms: classic.empty_since_ms,
             ..Self::new(id)
         };
+        // librdkafka's sticky assignor echoes user data that only the assignor itself reads.
+        let is_sticky = classic.protocol == "cooperative-sticky";
         let mut members = Vec::new();
         for stored in classic.members {
             let epoch = stored.epoch.unwrap_or(classic.generation);
@@ -37,6 +39,7 @@ impl ConsumerGroup {
                 ..Member::default()
             };
             let assigned = embedded::plain_assignment(&stored.assignment)
+                .or_else(|| embedded::assigned_partitions(&stored.assignment).filter(|_| is_sticky))
                 .ok_or("its assignments carry user data or are not a consumer's")?;
             for partition in existing(assigned, cx.topics) {
                 if member.target.insert(partition) && !group.taken.insert(partition) {
