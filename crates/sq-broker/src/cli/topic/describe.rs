@@ -12,9 +12,11 @@ use serde_json::json;
 use super::TOPIC;
 use crate::cli::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, first, text};
 use crate::cli::output::{Cell, Format, Table};
+use crate::config::{FixedSetting, TopicKey};
 
 /// The `config_source` of a setting that the topic overrides.
 const SET_FOR_TOPIC: i8 = 1;
+const FACTOR: &str = "replication.factor";
 
 pub(super) async fn list(broker: &Broker, format: Format) -> Result<String, TopicError> {
     let mut client = ClusterClient::connect(broker).await?;
@@ -51,9 +53,12 @@ pub(super) async fn describe(
             setting.name.as_str(),
             setting.value.as_deref().unwrap_or(""),
         );
-        let (source, phrase) = match setting.config_source {
-            SET_FOR_TOPIC => ("topic", "set for this topic"),
-            _ => ("default", "default"),
+        // The broker calls the factor a default, so that mirroring tools do not copy it.
+        let is_set = setting.config_source == SET_FOR_TOPIC || key == FACTOR && value != "1";
+        let (source, phrase) = match (is_set, is_always_listed(key)) {
+            (true, _) => ("topic", "set for this topic"),
+            (false, true) => ("default", "default"),
+            (false, false) => continue,
         };
         let _ = writeln!(plain, "{key}={value}\t({phrase})");
         table.row([key.into(), Cell::setting(key, value.into()), source.into()]);
@@ -72,6 +77,13 @@ pub(super) async fn describe(
                 + "\n"
         }
     })
+}
+
+/// Most of Kafka's settings have no effect, and are shown only when they are set.
+fn is_always_listed(key: &str) -> bool {
+    key == FACTOR
+        || TopicKey::ALL.iter().any(|own| own.name() == key)
+        || FixedSetting::ALL.iter().any(|fixed| fixed.name == key)
 }
 
 /// Also appends the lines for a pipe to `plain`.
