@@ -212,6 +212,23 @@ fn a_consumer_detects_truncation_after_a_failed_first_open() {
 }
 
 #[test]
+fn a_recreated_topic_keeps_up_with_a_partition_that_opened_late() {
+    block_on(async {
+        let (fs, clock, _) = what_a_power_failure_left().await;
+        let fault = Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::ListDir]);
+        fs.inject(fault.path(PathPattern::Under("/data/t/0".into())));
+        let broker = broker(&fs, &clock, set).await;
+        pass(&clock, Duration::from_millis(1)).await;
+        pass(&clock, Duration::from_secs(2)).await;
+        let before = leader_epoch(&broker).await;
+        let id = broker.topics.current().by_name("t").unwrap().record.id;
+        in_time(&clock, broker.topics.delete(id)).await.unwrap();
+        let created = in_time(&clock, broker.topics.create(new_topic("t"))).await;
+        assert!(created.unwrap().partitions()[0].leader_epoch() >= before);
+    });
+}
+
+#[test]
 fn fetch_reports_the_diverging_epoch_after_truncation() {
     // A client may refresh its metadata between validating its positions and fetching, as
     // kafka-python does on another thread. It would resume at 150.

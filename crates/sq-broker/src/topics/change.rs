@@ -14,6 +14,7 @@ use super::placement::{Assignment, replica_count};
 use super::{Changes, INTERNAL_KEY, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
 use crate::cluster::metadata::{MetaError, TopicId};
 use crate::config::{TopicConfigError, TopicOverrides};
+use crate::partition::Partition;
 use crate::partition::local::backoff;
 
 /// A topic to be created.
@@ -262,6 +263,15 @@ impl<F: FileSystem> Topics<F> {
         let (record, id) = (&topic.record, topic.record.id);
         self.replace(self.current().without(record));
         topic.close(true).await;
+        // A partition that opened late is one epoch ahead, and a new topic must not start below it.
+        let is_ahead =
+            |partition: &Partition<F>| partition.leader_epoch() > self.data_dir.leader_epoch();
+        if !self.is_clustered()
+            && topic.partitions().iter().any(is_ahead)
+            && let Err(error) = self.data_dir.raise_leader_epoch().await
+        {
+            tracing::warn!(%error, "cannot raise the leader epoch");
+        }
         tracing::info!(name = %record.name, %id, "topic deleted");
         if let Err(error) = self.remove_directory(&record.name, id).await {
             self.retry_remove_directory(record.name.clone(), id, &error);
