@@ -267,11 +267,15 @@ pub(super) fn put_broker_ids(out: &mut BytesMut, ids: &BTreeSet<BrokerId>) {
 }
 
 pub(super) fn read_broker_ids(reader: &mut Reader<'_>) -> Result<BTreeSet<BrokerId>, Damage> {
-    let mut ids = BTreeMap::new();
+    let mut ids = BTreeSet::new();
     for _ in 0..reader.count(4)? {
-        insert(&mut ids, BrokerId(reader.u32()?), ())?;
+        let id = BrokerId(reader.u32()?);
+        if ids.last().is_some_and(|last| *last >= id) {
+            return Err(Damage::Content("entries are not in order"));
+        }
+        ids.insert(id);
     }
-    Ok(ids.into_keys().collect())
+    Ok(ids)
 }
 
 fn read_topic(reader: &mut Reader<'_>) -> Result<Topic, Damage> {

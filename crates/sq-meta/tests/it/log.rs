@@ -361,7 +361,10 @@ fn a_damaged_log_fails_startup_with_its_path() {
             .files()
             .into_iter()
             .find(|p| p.extension().is_some_and(|e| e == "wal"));
-        fs.flip_bit(journal.unwrap(), 200, 1).unwrap();
+        // More than a sync marker, whose loss is harmless.
+        for position in 200..264 {
+            fs.flip_bit(journal.as_ref().unwrap(), position, 1).unwrap();
+        }
         let refused = try_start(&fs, 2).await.unwrap_err();
         assert!(
             matches!(refused, StartError::Open(OpenError::Journal(_))),
@@ -410,7 +413,7 @@ fn file_operations_are_deterministic() {
 }
 
 #[test]
-fn a_commit_is_one_write_and_one_sync() {
+fn a_commit_is_one_synced_write_and_its_marker() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let log = begin(&fs).await;
@@ -420,7 +423,7 @@ fn a_commit_is_one_write_and_one_sync() {
                 .await
                 .unwrap();
             let kinds: Vec<_> = fs.trace().iter().map(|op| op.kind).collect();
-            assert_eq!(kinds, [OpKind::WriteAt, OpKind::SyncData]);
+            assert_eq!(kinds, [OpKind::WriteAt, OpKind::SyncData, OpKind::WriteAt]);
         }
     });
 }
