@@ -83,8 +83,17 @@ async fn run_cluster(dir: &Path, expected: &mut Expected, seed: u64) {
 
 #[test]
 fn opens_four_brokers_of_version_3_after_a_kill() {
+    check_cluster_fixture("v3-four-brokers");
+}
+
+#[test]
+fn opens_four_brokers_of_version_4_after_a_kill() {
+    check_cluster_fixture("v4-four-brokers");
+}
+
+fn check_cluster_fixture(name: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let mut expected = unpack("v3-four-brokers", dir.path());
+    let mut expected = unpack(name, dir.path());
     // The second start reads what the upgrade wrote.
     for seed in 0..2 {
         block_on(Box::pin(run_cluster(dir.path(), &mut expected, seed)));
