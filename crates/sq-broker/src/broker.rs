@@ -16,11 +16,12 @@ use sq_sim::{Clock, FileSystem, Network, TcpNetwork};
 use sq_storage::journal::RunningJournal;
 use sq_storage::{Reserve, SegmentIds, Spares, TailCache, WalConfig};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use uuid::Uuid;
 
 use self::journal::start_journal;
 use self::replication::start_replication;
+pub(crate) use self::security::Waiting;
 use crate::background::{self, BackgroundTasks};
 use crate::batch::decoding::Decoding;
 use crate::cluster::membership::Membership;
@@ -171,6 +172,25 @@ impl<F: FileSystem> Broker<F> {
         surroundings: BrokerEnv<F>,
         network: Arc<dyn Network>,
     ) -> Result<Arc<Self>, StartError> {
+        let (unheard, _) = oneshot::channel();
+        Box::pin(Self::start_reporting(
+            settings,
+            advertised,
+            surroundings,
+            network,
+            unheard,
+        ))
+        .await
+    }
+
+    /// Like [`start_on`](Self::start_on). A cluster member reports itself before it waits for a quorum.
+    pub(crate) async fn start_reporting(
+        settings: Settings,
+        advertised: HostPort,
+        surroundings: BrokerEnv<F>,
+        network: Arc<dyn Network>,
+        waiting: oneshot::Sender<Waiting>,
+    ) -> Result<Arc<Self>, StartError> {
         let config = settings.config.clone();
         let BrokerEnv {
             fs,
@@ -195,14 +215,13 @@ impl<F: FileSystem> Broker<F> {
             settings: &settings.cluster,
             listeners: settings.listeners.advertised(),
             network,
+            protection: settings.protection(),
             cluster_id: cluster_id.clone(),
         };
-        let meta = membership
-            .open(&data_dir, setup, |topic| {
-                let overrides = topics::overrides_of(topic).unwrap_or_default();
-                topics::wal_config(&wal, &overrides.over(&config.topic))
-            })
-            .await?;
+        let topic_wal = |topic: &_| topic_wal(&wal, &config, topic);
+        let report =
+            |c: &_| drop(waiting.send(Waiting::new(c, &settings, password.clone(), &clock)));
+        let meta = membership.open(&data_dir, setup, topic_wal, report).await?;
         let env = Arc::new(PartitionEnv {
             fs,
             appends,
@@ -227,12 +246,8 @@ impl<F: FileSystem> Broker<F> {
         let topics = topics?;
         let background = BackgroundTasks::start(&topics, &clock, &settings);
         let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
-        let security = security::start(&settings, password, &cluster_id, &meta, &clock);
-        let decoding = if settings.inline_decoding {
-            Decoding::inline()
-        } else {
-            Decoding::default()
-        };
+        let security = security::start(&settings, password, &cluster_id, meta.watch(), &clock);
+        let decoding = decoding(&settings);
         let coordinator = GroupCoordinator::start(
             &topics,
             &security,
@@ -355,6 +370,19 @@ async fn open_storage<F: FileSystem>(
         ..WalConfig::new(data_dir.path())
     };
     Ok((data_dir, wal))
+}
+
+fn decoding(settings: &Settings) -> Decoding {
+    if settings.inline_decoding {
+        Decoding::inline()
+    } else {
+        Decoding::default()
+    }
+}
+
+fn topic_wal(wal: &WalConfig, config: &Config, topic: &metadata::TopicRecord) -> WalConfig {
+    let overrides = topics::overrides_of(topic).unwrap_or_default();
+    topics::wal_config(wal, &overrides.over(&config.topic))
 }
 
 /// Reserves space for deletion and shutdown on a full disk.

@@ -1,3 +1,4 @@
 //! Items that other sq crates need. They are not part of the public API and may change.
 
 pub use crate::membership::features::{FeatureUnavailable, OwnProtection};
+pub use crate::membership::watchdog::Stall;

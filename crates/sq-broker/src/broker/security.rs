@@ -3,10 +3,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use sq_meta::MetaState;
+use sq_replication::membership::Cluster;
 use sq_sim::{Clock, FileSystem};
+use tokio::sync::watch;
 
 use super::Broker;
-use crate::cluster::metadata::{Metadata, OpenError};
+use crate::cluster::metadata::OpenError;
 use crate::config::{Secret, SecuritySettings, Settings};
 use crate::security::sasl::server::INVALID_CREDENTIALS;
 use crate::security::{Grant, Operation, Resource, Security, Session, read_password};
@@ -24,18 +27,48 @@ pub(super) async fn bootstrap_password<F: FileSystem>(
         .map_err(|error| OpenError::Io { path, error })
 }
 
-pub(super) fn start<F: FileSystem>(
+/// A cluster member that has not registered yet.
+pub(crate) struct Waiting {
+    pub(crate) cluster: Cluster,
+    pub(crate) security: Arc<Security>,
+    pub(crate) settings: SecuritySettings,
+    pub(crate) clock: Arc<dyn Clock>,
+}
+
+impl Waiting {
+    pub(super) fn new(
+        cluster: &Cluster,
+        settings: &Settings,
+        password: Option<Secret>,
+        clock: &Arc<dyn Clock>,
+    ) -> Self {
+        Self {
+            security: start(
+                settings,
+                password,
+                cluster.cluster_id(),
+                cluster.watch(),
+                clock,
+            ),
+            cluster: cluster.clone(),
+            settings: settings.security.clone(),
+            clock: Arc::clone(clock),
+        }
+    }
+}
+
+pub(super) fn start(
     settings: &Settings,
     password: Option<Secret>,
     cluster_id: &str,
-    meta: &Metadata<F>,
+    state: watch::Receiver<Arc<MetaState>>,
     clock: &Arc<dyn Clock>,
 ) -> Arc<Security> {
     Security::new(
         &settings.security,
         password,
         cluster_id,
-        meta.watch(),
+        state,
         Arc::clone(clock),
     )
 }

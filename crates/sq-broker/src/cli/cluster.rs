@@ -230,7 +230,8 @@ fn status_table(status: &ClusterStatus, format: Format) -> String {
             Cell::from(broker.peer_address.as_deref()),
             Cell::from(broker.rack.as_deref()),
             broker.state.as_str().into(),
-            Cell::from(broker.alive.map(|alive| if alive { "yes" } else { "no" })),
+            Cell::from(broker.alive.map(|alive| if alive { "yes" } else { "no" }))
+                .readable(|_| broker.stalled.then(|| "stalled".to_owned())),
             Cell::from(role),
             Cell::from(broker.metadata_lag),
             broker.leaders.into(),

@@ -9,11 +9,11 @@ use clap::Args;
 use rand::SeedableRng;
 use rand::rngs::{StdRng, SysRng};
 use rustix::fs::{Mode, OFlags};
-use sq_sim::{DescriptorCache, OsFileSystem, SystemClock};
+use sq_sim::{DescriptorCache, OsFileSystem, SystemClock, TcpNetwork};
 use sq_storage::log::{AppendThreads, Executor};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::cluster_flags::{self, ClusterFlags};
 use super::http_flags::{self, HttpFlags};
@@ -143,7 +143,7 @@ impl ServeArgs {
         let mut stop =
             stop_signal(Arc::clone(log), may_take_hangups()).map_err(ServeError::Signals)?;
         let fs = Arc::new(OsFileSystem::blocking_pool());
-        let (server, advertised) = Server::bind_all(&mut settings, fs, Arc::new(SystemClock))
+        let (mut server, advertised) = Server::bind_all(&mut settings, fs, Arc::new(SystemClock))
             .await
             .map_err(|(address, error)| ServeError::Listen { address, error })?;
         let config = &settings.config;
@@ -180,9 +180,14 @@ impl ServeArgs {
         }
         .with_journal();
         let may_wait = cluster_flags::waits_for_peers(&settings).await;
+        let (report, waiting) = oneshot::channel();
+        let network = Arc::new(TcpNetwork);
+        let starting = Broker::start_reporting(settings, advertised.clone(), env, network, report);
+        let answering = async { Some(server.serve_waiting(waiting.await.ok()?).await) };
         let broker = tokio::select! {
             biased;
-            started = Box::pin(Broker::start_with(settings, advertised.clone(), env)) => started?,
+            started = Box::pin(starting) => started?,
+            Some(never) = Box::pin(answering) => match never {},
             _ = stop.wait_for(|stop| *stop), if may_wait => return Ok(()),
         };
         greet(&server, &advertised, &broker.settings);

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sq_meta::MetaLogConfig;
+use sq_replication::internal::OwnProtection;
 use sq_replication::membership::{Cluster, ClusterConfig, StartError, StartMode, is_member};
 use sq_replication::peer::Secret;
 use sq_sim::{FileSystem, Network};
@@ -30,6 +31,7 @@ pub(crate) struct Membership<'a> {
     /// The advertised address of each named listener.
     pub(crate) listeners: BTreeMap<String, String>,
     pub(crate) network: Arc<dyn Network>,
+    pub(crate) protection: OwnProtection,
     /// The directory's own cluster id, which a cluster bootstrapped from it keeps.
     pub(crate) cluster_id: String,
 }
@@ -41,6 +43,7 @@ impl Membership<'_> {
         data_dir: &DataDir<F>,
         setup: Setup<F>,
         wal: impl Fn(&TopicRecord) -> WalConfig,
+        on_waiting: impl FnOnce(&Cluster),
     ) -> Result<Metadata<F>, OpenError> {
         let (fs, dir) = (Arc::clone(&setup.fs), data_dir.path());
         let failed = |error: StartError| OpenError::Io {
@@ -74,7 +77,9 @@ impl Membership<'_> {
             }
             _ => {}
         }
-        let cluster = Box::pin(Cluster::start(fs, config)).await.map_err(failed)?;
+        let cluster = Box::pin(Cluster::start_reporting(fs, config, on_waiting))
+            .await
+            .map_err(failed)?;
         Ok(Metadata::clustered(cluster, broker, segment_ids))
     }
 
@@ -87,6 +92,7 @@ impl Membership<'_> {
             settings,
             listeners,
             mut network,
+            protection,
             cluster_id,
         } = self;
         if settings.tls.is_set() {
@@ -125,6 +131,7 @@ impl Membership<'_> {
         }
         config.advertise = settings.peer_advertise.as_ref().map(ToString::to_string);
         config.listeners = listeners;
+        config.protection = protection;
         config.voters = settings.voters;
         config.link_delay = settings.peer_delay;
         Ok(config)

@@ -11,6 +11,7 @@ use super::{ConfigError, Secret};
 
 pub(super) const KEYS: &[Key] = &[
     key!("security.authorization" => security.authorization = boolean()),
+    key!("security.allow_weaker_than_cluster" => security.allow_weaker_than_cluster = boolean()),
     key!("security.super_users" => security.super_users = principals()),
     key!("security.sasl_mechanisms" => security.sasl_mechanisms = list(choice)),
     key!("security.session_lifetime_ms" => security.session_lifetime = delay(MAX_SESSION_LIFETIME_MS)),
@@ -28,6 +29,8 @@ const MAX_SESSION_LIFETIME_MS: i64 = 10 * 365 * 24 * 60 * 60 * 1000;
 pub struct SecuritySettings {
     /// Whether a request is denied unless an ACL allows it.
     pub authorization: bool,
+    /// Whether a member may start with less security than all members have had.
+    pub allow_weaker_than_cluster: bool,
     /// Principals that ACLs do not apply to, such as `User:admin`.
     pub super_users: Vec<String>,
     /// The mechanisms that SASL listeners offer.
@@ -46,6 +49,7 @@ impl Default for SecuritySettings {
     fn default() -> Self {
         Self {
             authorization: false,
+            allow_weaker_than_cluster: false,
             super_users: Vec::new(),
             sasl_mechanisms: Mechanism::ALL.to_vec(),
             session_lifetime: Duration::ZERO,

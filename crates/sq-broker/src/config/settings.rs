@@ -1,6 +1,9 @@
 //! The complete set of `sq.toml` settings.
 
-use super::{Config, ConfigError, GroupConfig, Loader};
+use sq_meta::internal::Protection;
+use sq_replication::internal::OwnProtection;
+
+use super::{ClientAuth, Config, ConfigError, GroupConfig, ListenerConfig, Loader};
 
 /// All broker settings. New keys are added here, because [`Config`] cannot gain fields.
 #[derive(Clone, Debug, PartialEq)]
@@ -85,6 +88,23 @@ impl Settings {
     /// Whether authentication or authorization is on.
     pub(crate) fn is_secured(&self) -> bool {
         self.authenticates_clients() || self.security.authorization
+    }
+
+    /// How the broker keeps anonymous clients out.
+    pub(crate) fn protection(&self) -> OwnProtection {
+        let authenticates =
+            |l: ListenerConfig| l.protocol.uses_sasl() || l.client_auth == ClientAuth::Required;
+        let protection = if self.security.authorization {
+            Protection::Authorization
+        } else if !self.listeners.is_empty() && self.listeners.iter().all(authenticates) {
+            Protection::Authentication
+        } else {
+            Protection::None
+        };
+        OwnProtection {
+            protection,
+            force: self.security.allow_weaker_than_cluster,
+        }
     }
 
     /// Without a secret, any local process could join and serve the data to anonymous clients.

@@ -6,15 +6,17 @@ use anyhow::{Context, ensure};
 use serde::Serialize;
 use sq_meta::internal::FEATURE_LEVEL;
 use sq_meta::{BrokerId, Link, LinkState, MemberState, MetaState, Operation};
+use sq_replication::membership::{Cluster, Quorum};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
-use crate::broker::Broker;
+use crate::broker::{Broker, Waiting};
 use crate::config::HostPort;
 use crate::protocol::cluster_admin::{
     AdminCommand, BrokerStatus, ClusterAdminRequest, ClusterAdminResponse, ClusterStatus,
     PartitionSegments, SegmentStatus, TopicSegments,
 };
+use crate::security::{self, Resource, Session};
 
 const MAX_COMMAND_BYTES: usize = 4096;
 
@@ -24,6 +26,34 @@ pub(super) async fn handle<F: FileSystem>(
 ) -> ClusterAdminResponse {
     let response = execute(broker, request).await;
     response.unwrap_or_else(|error| ClusterAdminResponse::of(&Err::<(), _>(error.to_string())))
+}
+
+/// Answers for a member that waits for a quorum. It can only report its status.
+pub(crate) fn handle_waiting(
+    this: &Waiting,
+    session: &Session,
+    request: &ClusterAdminRequest,
+) -> ClusterAdminResponse {
+    let (cluster, describe) = (&this.cluster, security::Operation::Describe);
+    let policy = this.security.policy();
+    let refusal =
+        if policy.is_some_and(|p| !p.allows(session.subject(), describe, Resource::Cluster)) {
+            this.security
+                .record_denial(session, describe, Resource::Cluster);
+            "not authorized: requires Describe on the Cluster resource"
+        } else if matches!(parse(request), Ok(AdminCommand::Status)) {
+            let (id, state) = (cluster.id(), cluster.state());
+            return success(describe_brokers(
+                cluster.cluster_id(),
+                id,
+                Some(cluster),
+                &state,
+                None,
+            ));
+        } else {
+            "the broker is waiting for a majority of the voters"
+        };
+    ClusterAdminResponse::of(&Err::<(), _>(refusal))
 }
 
 pub(super) fn parse(request: &ClusterAdminRequest) -> anyhow::Result<AdminCommand> {
@@ -74,15 +104,33 @@ fn success(value: impl Serialize) -> ClusterAdminResponse {
 
 pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
     let quorum = this.meta.quorum().await;
-    let liveness = this
-        .cluster()
-        .map(|cluster| cluster.liveness().borrow().clone());
-    let state = this.meta.state();
+    let (state, cluster) = (this.meta.state(), this.cluster());
+    let liveness = cluster.map(|cluster| cluster.liveness().borrow().clone());
+    let counts = liveness.as_ref().map_or(Some((0, 0)), |view| {
+        this.coverage.count_unavailable(&state, view)
+    });
+    let (unavailable_segments, lost_segments) = counts.unzip();
+    let (cluster_id, own_id) = (&this.identity.cluster_id, this.meta.broker());
+    ClusterStatus {
+        unavailable_segments,
+        lost_segments,
+        ..describe_brokers(cluster_id, own_id, cluster, &state, quorum.as_ref())
+    }
+}
+
+fn describe_brokers(
+    cluster_id: &str,
+    own_id: BrokerId,
+    cluster: Option<&Cluster>,
+    state: &MetaState,
+    quorum: Option<&Quorum>,
+) -> ClusterStatus {
+    let liveness = cluster.map(|cluster| cluster.liveness().borrow().clone());
     let replicas = state.replica_counts();
     let ids: BTreeSet<_> = state
         .members()
         .map(|member| member.id)
-        .chain([this.meta.broker()])
+        .chain([own_id])
         .collect();
     let describe = |id: BrokerId| {
         let (member, broker) = (state.member(id), state.broker(id));
@@ -107,37 +155,32 @@ pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
             peer_address: member.map(|member| member.peer_address.clone()),
             rack: broker.and_then(|broker| broker.rack.clone()),
             state: name.to_owned(),
-            alive: quorum.as_ref().map(|_| {
+            stalled: liveness
+                .as_ref()
+                .is_some_and(|view| view.stalled.contains(&id)),
+            alive: quorum.map(|_| {
                 liveness
                     .as_ref()
                     .is_none_or(|view| view.alive.contains(&id))
             }),
             voter: node.map(|node| node.is_voter),
             metadata_lag: quorum
-                .as_ref()
                 .and_then(|quorum| Some(quorum.high_watermark.saturating_sub(node?.log_end?))),
             leaders: state.load(id).leaderships,
             segments: replicas.get(&id).copied().unwrap_or(0),
-            feature_level: this
-                .cluster()
+            feature_level: cluster
                 .map_or(Some(FEATURE_LEVEL), |cluster| cluster.supported_level(id)),
         }
     };
-    let counts = liveness.as_ref().map_or(Some((0, 0)), |view| {
-        this.coverage.count_unavailable(&state, view)
-    });
-    let (unavailable_segments, lost_segments) = counts.unzip();
     ClusterStatus {
-        unavailable_segments,
-        lost_segments,
-        cluster_id: this.identity.cluster_id.clone(),
-        standalone: this.cluster().is_none(),
-        reported_by: this.meta.broker().0,
-        controller: quorum.as_ref().map(|quorum| quorum.leader),
-        term: quorum.as_ref().map(|quorum| quorum.term),
-        feature_level: this
-            .cluster()
-            .map_or(FEATURE_LEVEL, |_| state.feature_level()),
+        unavailable_segments: None,
+        lost_segments: None,
+        cluster_id: cluster_id.to_owned(),
+        standalone: cluster.is_none(),
+        reported_by: own_id.0,
+        controller: quorum.map(|quorum| quorum.leader),
+        term: quorum.map(|quorum| quorum.term),
+        feature_level: cluster.map_or(FEATURE_LEVEL, |_| state.feature_level()),
         brokers: ids
             .into_iter()
             .filter(|id| !state.is_removed(*id))

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::Serialize;
 use sq_meta::{BrokerId, MetaState, Segment};
+use sq_replication::internal::Stall;
 use sq_replication::membership::Liveness;
 use sq_sim::FileSystem;
 use tokio::sync::watch;
@@ -34,6 +35,11 @@ impl Readiness {
             return Err("the broker is stopping\n");
         }
         if let Some(cluster) = broker.cluster() {
+            match cluster.stall() {
+                Some(Stall::Disk) => return Err("the disk is not responding\n"),
+                Some(Stall::Metadata) => return Err("committed metadata is not being applied\n"),
+                None => {}
+            }
             if !cluster.liveness().borrow().in_session {
                 return Err("no controller is reachable\n");
             }

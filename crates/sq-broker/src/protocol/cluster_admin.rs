@@ -60,6 +60,9 @@ pub(crate) struct BrokerStatus {
     pub(crate) rack: Option<String>,
     /// `joining`, `active`, `draining` or `stopping`.
     pub(crate) state: String,
+    /// Whether it reports that it cannot write or apply metadata.
+    #[serde(default)]
+    pub(crate) stalled: bool,
     /// This and the next two are unknown without a controller.
     pub(crate) alive: Option<bool>,
     pub(crate) voter: Option<bool>,

@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use super::lease::{Admission, Expiry, Lease};
-use super::login::{self, LoginError, Renewal};
+use super::login::{self, LoginEnv, LoginError, Renewal};
 use super::reply::{PendingResponse, Reply, ReplyError};
 use super::response_queue::{InFlight, ResponseQueue};
 use super::timeouts::ProgressTimeout;
@@ -211,7 +211,8 @@ where
     let (mut renewal, mut open) = (None, None);
     loop {
         let stream = tokio::io::join(&mut reader, &mut writer);
-        let login = login::authenticate(broker, &session, renewal, stream, &mut buffer);
+        let login =
+            login::authenticate(LoginEnv::of(broker), &session, renewal, stream, &mut buffer);
         let lease = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => None,

@@ -43,6 +43,14 @@ impl FailureLog {
 }
 
 impl Endpoint {
+    pub(super) fn session(&self, peer: SocketAddr) -> Session {
+        Session {
+            listener: self.name.clone(),
+            requires_sasl: self.requires_sasl,
+            ..Session::anonymous(peer)
+        }
+    }
+
     pub(super) async fn serve<F: FileSystem>(
         &self,
         broker: &Arc<Broker<F>>,
@@ -54,11 +62,7 @@ impl Endpoint {
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%peer, %error, "TCP_NODELAY not set");
         }
-        let session = Session {
-            listener: self.name.clone(),
-            requires_sasl: self.requires_sasl,
-            ..Session::anonymous(peer)
-        };
+        let session = self.session(peer);
         let outcome = if let Some(acceptor) = &self.tls {
             Box::pin(self.serve_tls(broker, acceptor, stream, session, stop)).await
         } else {
@@ -106,7 +110,7 @@ impl Endpoint {
     }
 }
 
-async fn handshake(
+pub(super) async fn handshake(
     acceptor: &Acceptor,
     stream: TcpStream,
     session: &mut Session,

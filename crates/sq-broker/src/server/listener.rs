@@ -18,7 +18,7 @@ use crate::security::tls::Acceptor;
 use crate::util::log_throttle::LogThrottle;
 
 /// The pause after a failed accept, usually for lack of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long connections may write pending responses at shutdown.
 const DRAIN: Duration = Duration::from_secs(10);
@@ -142,7 +142,7 @@ impl Server {
         broker.close().await
     }
 
-    async fn accept(&mut self) -> (io::Result<(TcpStream, SocketAddr)>, Arc<Endpoint>) {
+    pub(super) async fn accept(&mut self) -> (io::Result<(TcpStream, SocketAddr)>, Arc<Endpoint>) {
         // A busy listener must not starve the others.
         self.listeners.rotate_left(1);
         std::future::poll_fn(|context| {

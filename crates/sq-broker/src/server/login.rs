@@ -10,11 +10,12 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
 use kafka_protocol::protocol::StrBytes;
-use sq_sim::FileSystem;
+use sq_sim::{Clock, FileSystem};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::lease::{Expiry, Lease};
 use crate::broker::Broker;
+use crate::config::SecuritySettings;
 use crate::handlers::api_versions;
 use crate::protocol::extended::{
     CheckedFrame, CodecError, ExtendedRequest, ExtendedResponse, Header,
@@ -23,10 +24,10 @@ use crate::protocol::request::peek_header;
 use crate::protocol::{self, Api, FrameError, RequestBody, ResponseBody, ResponseError};
 use crate::security::sasl::scram::{ScramHash, new_nonce};
 use crate::security::sasl::server::{ClientFirst, INVALID_CREDENTIALS, parse_plain};
-use crate::security::{Grant, Mechanism, SaslError, Session};
+use crate::security::{Grant, Mechanism, SaslError, Security, Session};
 
-const MAX_FRAME_BYTES: usize = 16 << 10;
-const TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const MAX_FRAME_BYTES: usize = 16 << 10;
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A client sends `ApiVersions` twice at most, and then its handshake.
 const MAX_NEGOTIATION_REQUESTS: usize = 8;
@@ -63,17 +64,35 @@ impl From<io::Error> for LoginError {
     }
 }
 
+/// What a login needs of its broker, which may still be starting.
+#[derive(Clone, Copy)]
+pub(super) struct LoginEnv<'a> {
+    pub(super) security: &'a Security,
+    pub(super) settings: &'a SecuritySettings,
+    pub(super) clock: &'a dyn Clock,
+}
+
+impl<'a> LoginEnv<'a> {
+    pub(super) fn of<F: FileSystem>(broker: &'a Broker<F>) -> Self {
+        Self {
+            security: &broker.security,
+            settings: &broker.settings.security,
+            clock: &*broker.clock,
+        }
+    }
+}
+
 /// Authenticates the client. Returns `None` if it left or was rejected. Requests that it sent
 /// after its last token remain in `buffer`.
-pub(super) async fn authenticate<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn authenticate(
+    env: LoginEnv<'_>,
     session: &Session,
     renewal: Option<Renewal>,
     stream: impl AsyncRead + AsyncWrite + Unpin,
     buffer: &mut BytesMut,
 ) -> Result<Option<Lease>, LoginError> {
     let login = Login {
-        broker,
+        env,
         stream,
         buffer,
         is_framed: false,
@@ -82,13 +101,13 @@ pub(super) async fn authenticate<F: FileSystem>(
     };
     tokio::select! {
         biased;
-        () = broker.clock.sleep(TIMEOUT) => Err(LoginError::Timeout),
+        () = env.clock.sleep(TIMEOUT) => Err(LoginError::Timeout),
         result = login.run(session, renewal) => result,
     }
 }
 
-struct Login<'a, F: FileSystem, S> {
-    broker: &'a Broker<F>,
+struct Login<'a, S> {
+    env: LoginEnv<'a>,
     stream: S,
     buffer: &'a mut BytesMut,
     /// Whether tokens travel in `SaslAuthenticate`. After `SaslHandshake` v0 they have only a length.
@@ -99,7 +118,7 @@ struct Login<'a, F: FileSystem, S> {
     user: String,
 }
 
-impl<F: FileSystem, S: AsyncRead + AsyncWrite + Unpin> Login<'_, F, S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
     async fn run(
         mut self,
         session: &Session,
@@ -109,7 +128,7 @@ impl<F: FileSystem, S: AsyncRead + AsyncWrite + Unpin> Login<'_, F, S> {
             Ok(lease) => Ok(Some(lease)),
             Err(LoginError::Closed) => Ok(None),
             Err(LoginError::Rejected(error)) => {
-                self.broker
+                self.env
                     .security
                     .login_failed(session, &self.user, error)
                     .await;
@@ -141,12 +160,12 @@ impl<F: FileSystem, S: AsyncRead + AsyncWrite + Unpin> Login<'_, F, S> {
             return Err(CHANGED_IDENTITY.into());
         }
         // The password may have changed during the exchange.
-        if !self.broker.security.is_current(&grant) {
+        if !self.env.security.is_current(&grant) {
             return Err(INVALID_CREDENTIALS.into());
         }
-        let lifetime = self.broker.settings.security.session_lifetime;
+        let lifetime = self.env.settings.session_lifetime;
         self.write_token(&last_token, lifetime).await?;
-        let expiry = Expiry::after(lifetime, self.broker.clock.now());
+        let expiry = Expiry::after(lifetime, self.env.clock.now());
         Ok(Lease { grant, expiry })
     }
 
@@ -170,7 +189,7 @@ impl<F: FileSystem, S: AsyncRead + AsyncWrite + Unpin> Login<'_, F, S> {
             return Err(LoginError::Unexpected);
         };
         self.is_framed = fields.request_api_version >= 1;
-        let offered = &self.broker.settings.security.sasl_mechanisms;
+        let offered = &self.env.settings.sasl_mechanisms;
         let chosen = offered
             .iter()
             .copied()
@@ -188,7 +207,7 @@ impl<F: FileSystem, S: AsyncRead + AsyncWrite + Unpin> Login<'_, F, S> {
         let token = self.read_token().await?;
         let (user, password) = parse_plain(&token)?;
         user.clone_into(&mut self.user);
-        let grant = self.broker.security.verify(user, password).await;
+        let grant = self.env.security.verify(user, password).await;
         Ok(grant.ok_or(INVALID_CREDENTIALS)?)
     }
 
@@ -201,7 +220,7 @@ impl<F: FileSystem, S: AsyncRead + AsyncWrite + Unpin> Login<'_, F, S> {
         let token = self.read_token().await?;
         let first = ClientFirst::parse(&token)?;
         self.user.clone_from(&first.user);
-        let grant = self.broker.security.claim(&first.user, mechanism).await;
+        let grant = self.env.security.claim(&first.user, mechanism).await;
         let challenge = first.challenge(hash, grant.credential.clone(), &new_nonce()?);
         self.write_token(&challenge.message, Duration::ZERO).await?;
         let signature = challenge.verify(&self.read_token().await?)?;
@@ -251,7 +270,7 @@ impl<F: FileSystem, S: AsyncRead + AsyncWrite + Unpin> Login<'_, F, S> {
     }
 }
 
-fn answer_api_versions(frame: Bytes) -> Option<protocol::Encoded> {
+pub(super) fn answer_api_versions(frame: Bytes) -> Option<protocol::Encoded> {
     let request = match protocol::decode(frame) {
         Ok(request) => request,
         Err(error) => return error.into_answer(),
@@ -282,7 +301,7 @@ fn a_stalled_login_times_out() {
             BytesMut::new(),
         );
         let (result, ()) = tokio::join!(
-            authenticate(&broker, &session, None, stream, &mut buffer),
+            authenticate(LoginEnv::of(&broker), &session, None, stream, &mut buffer),
             pass(&clock, TIMEOUT)
         );
         assert!(matches!(result, Err(LoginError::Timeout)));

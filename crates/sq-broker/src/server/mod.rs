@@ -8,6 +8,7 @@ mod login;
 mod reply;
 mod response_queue;
 mod timeouts;
+mod waiting;
 
 pub use connection::serve_connection;
 pub use listener::Server;

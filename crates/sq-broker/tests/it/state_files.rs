@@ -185,7 +185,7 @@ async fn check(original: &Path, file: &Path, damage: Damage) {
     let Some(mut client) = client else {
         let name = file.iter().nth(1).unwrap().to_str().unwrap();
         assert!(
-            log().contains(name) || name == "@member" && log().contains("membership file"),
+            log().contains(name),
             "the refusal names no file: {}",
             case()
         );

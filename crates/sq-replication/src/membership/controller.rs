@@ -74,10 +74,11 @@ impl Cluster {
             .alive()
             .filter_map(|(id, stopping)| stopping.then_some(id.0))
             .collect();
+        let stalled: Vec<_> = detector.stalled().map(|id| id.0).collect();
         self.inner.view.send_if_modified(|view| {
-            let changed = view
-                .as_ref()
-                .is_none_or(|old| old.alive != alive || old.stopping != stopping);
+            let changed = view.as_ref().is_none_or(|old| {
+                old.alive != alive || old.stopping != stopping || old.stalled != stalled
+            });
             if changed {
                 let version = view.as_ref().map_or(1, |old| old.version + 1);
                 *view = Some(View {
@@ -85,6 +86,7 @@ impl Cluster {
                     alive,
                     stopping,
                     revision: 0,
+                    stalled,
                 });
             }
             changed

@@ -9,12 +9,16 @@ use super::{Liveness, TICK};
 
 /// A broker is dead after this long without a heartbeat.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Lets the others report a stall that has the same cause.
+const STALL_GRACE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 struct Peer {
     silence: Duration,
     refuses_connections: bool,
     stopping: bool,
+    /// How long it has reported a stall.
+    stalled: Option<Duration>,
 }
 
 impl Peer {
@@ -25,7 +29,7 @@ impl Peer {
         }
     }
 
-    fn is_alive(&self) -> bool {
+    fn is_running(&self) -> bool {
         self.silence < SILENCE_TIMEOUT && !self.refuses_connections
     }
 }
@@ -50,7 +54,8 @@ impl Detector {
             if !inherited.in_session {
                 return Peer::default();
             }
-            if !inherited.alive.contains(id) && *id != own_id {
+            let stalled = inherited.stalled.contains(id);
+            if !inherited.alive.contains(id) && !stalled && *id != own_id {
                 return Peer::dead();
             }
             let silence = previous.filter(|(old, _)| old == id);
@@ -60,6 +65,7 @@ impl Detector {
                 }),
                 refuses_connections: false,
                 stopping: inherited.stopping.contains(id),
+                stalled: stalled.then_some(STALL_GRACE),
             }
         };
         Self {
@@ -76,10 +82,11 @@ impl Detector {
         }
     }
 
-    pub(super) fn heartbeat(&mut self, from: BrokerId, stopping: bool) {
+    pub(super) fn heartbeat(&mut self, from: BrokerId, stopping: bool, stalled: bool) {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.silence = Duration::ZERO;
             peer.stopping = stopping;
+            peer.stalled = stalled.then(|| peer.stalled.unwrap_or_default());
         }
     }
 
@@ -98,6 +105,13 @@ impl Detector {
         for (_, peer) in self.peers.iter_mut().filter(|(id, _)| **id != self.own_id) {
             peer.silence += TICK;
         }
+        for stalled in self
+            .peers
+            .values_mut()
+            .filter_map(|peer| peer.stalled.as_mut())
+        {
+            *stalled += TICK;
+        }
     }
 
     pub(super) fn silence(&self, id: BrokerId) -> Duration {
@@ -106,11 +120,21 @@ impl Detector {
             .map_or(Duration::MAX, |peer| peer.silence)
     }
 
-    /// The live brokers, each with whether it is stopping.
+    fn running(&self) -> impl Iterator<Item = (&BrokerId, &Peer)> {
+        self.peers.iter().filter(|(_, peer)| peer.is_running())
+    }
+
+    pub(super) fn stalled(&self) -> impl Iterator<Item = BrokerId> {
+        let stalled = self.running().filter(|(_, peer)| peer.stalled.is_some());
+        stalled.map(|(id, _)| *id)
+    }
+
+    /// The live brokers, each with whether it is stopping. A stalled broker is down, unless most
+    /// are stalled: they probably share their storage, and no failover would help.
     pub(super) fn alive(&self) -> impl Iterator<Item = (BrokerId, bool)> {
-        self.peers
-            .iter()
-            .filter(|(_, peer)| peer.is_alive())
+        let are_most_stalled = 2 * self.stalled().count() > self.running().count();
+        self.running()
+            .filter(move |(_, peer)| peer.stalled < Some(STALL_GRACE) || are_most_stalled)
             .map(|(id, peer)| (*id, peer.stopping))
     }
 }

@@ -52,6 +52,8 @@ pub(super) struct Heartbeat {
     pub(super) known_version: u64,
     #[prost(bool, tag = "2")]
     pub(super) stopping: bool,
+    #[prost(bool, tag = "3")]
+    pub(super) stalled: bool,
 }
 
 #[derive(Clone, Message)]
@@ -109,6 +111,8 @@ pub(super) struct View {
     /// The controller's metadata revision when it answered.
     #[prost(uint64, tag = "4")]
     pub(super) revision: u64,
+    #[prost(uint32, repeated, tag = "5")]
+    pub(super) stalled: Vec<u32>,
 }
 
 #[derive(Message)]

@@ -11,10 +11,12 @@ mod messages;
 mod proposer;
 mod service;
 mod session;
+pub(crate) mod stall;
 mod start;
 #[cfg(test)]
 pub(crate) mod tests;
 mod voters;
+pub(crate) mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -57,6 +59,9 @@ pub struct Liveness {
     pub alive: BTreeSet<BrokerId>,
     /// Live brokers that have announced a shutdown.
     pub stopping: BTreeSet<BrokerId>,
+    /// Brokers that report that they cannot write or apply metadata.
+    #[doc(hidden)]
+    pub stalled: BTreeSet<BrokerId>,
     /// False after [`SESSION_TIMEOUT`] without a controller. The sets are stale then.
     pub in_session: bool,
 }
@@ -76,6 +81,10 @@ struct Inner {
     contact: Mutex<Option<(BrokerId, Instant)>>,
     /// The metadata revision to reach before a lapsed lease counts again.
     lease_revision: AtomicU64,
+    /// The highest metadata revision that a controller has reported.
+    committed_revision: AtomicU64,
+    writes: Arc<stall::Writes>,
+    stall: Mutex<Option<watchdog::Stall>>,
     /// Both are `Some` only while this broker is the controller.
     detector: Mutex<Option<detector::Detector>>,
     view: watch::Sender<Option<View>>,

@@ -9,7 +9,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use prost::Message;
 use sq_meta::internal::FEATURE_LEVEL;
-use sq_meta::{BrokerId, MetaLog, Operation, Outcome, ProposalId, ProposeError, Transport};
+use sq_meta::{
+    BrokerId, MemberState, MetaLog, Operation, Outcome, ProposalId, ProposeError, Transport,
+};
 use sq_sim::FileSystem;
 use uuid::Uuid;
 
@@ -64,7 +66,7 @@ impl<F: FileSystem> Handler for Service<F> {
         // Recorded here because the futures may run out of order.
         if let Some(Request::Heartbeat(heartbeat)) = &request {
             self.cluster
-                .detect(|detector| detector.heartbeat(from, heartbeat.stopping));
+                .detect(|detector| detector.heartbeat(from, heartbeat.stopping, heartbeat.stalled));
         }
         let this = self.clone();
         Box::pin(async move {
@@ -137,9 +139,23 @@ impl<F: FileSystem> Service<F> {
         }
         let add = Operation::AddMember {
             directory: Uuid::from_slice(&join.directory)?,
-            peer_address: join.address,
+            peer_address: join.address.clone(),
         };
         match self.cluster.propose(add).await {
+            // The level rose meanwhile, and the joiner could not read the metadata.
+            Ok(Outcome::MemberAdded(broker))
+                if let Some(refusal) = self.cluster.join_refusal(&join) =>
+            {
+                let remove = Operation::SetMemberState {
+                    broker,
+                    state: MemberState::Removed,
+                    force: false,
+                };
+                if self.cluster.state().broker(broker).is_none() {
+                    self.cluster.propose(remove).await?;
+                }
+                Ok(Response::Rejected(refusal))
+            }
             Ok(Outcome::MemberAdded(id)) => Ok(Response::Joined(Joined {
                 cluster_id: self.cluster.cluster_id().to_owned(),
                 id: id.0,

@@ -52,6 +52,7 @@ impl<F: FileSystem> Service<F> {
                     Request::Heartbeat(Heartbeat {
                         known_version,
                         stopping,
+                        stalled: cluster.stall().is_some(),
                     }),
                 )
                 .await
@@ -72,21 +73,23 @@ impl<F: FileSystem> Service<F> {
         }
     }
 
-    /// Tracks peer addresses, and gives up Raft leadership while stopping or draining.
+    /// Tracks peer addresses, and gives up Raft leadership while stopping, draining or stalled.
     pub(super) async fn follow_members(self, mut known: KnownMembers) {
         let cluster = &self.cluster;
-        let mut state = cluster.watch();
+        let (mut state, mut liveness) = (cluster.watch(), cluster.liveness());
         loop {
             cluster.update_addresses(&mut known);
             let stopping = cluster.inner.stopping.is_cancelled();
             let is_leaving = known
                 .get(&cluster.id())
                 .is_some_and(|own| own.state != MemberState::Active);
-            self.log.set_resigning(stopping || is_leaving);
+            let is_stalled = cluster.stall().is_some() && !liveness.borrow().in_session;
+            self.log.set_resigning(stopping || is_leaving || is_stalled);
             tokio::select! {
                 biased;
                 () = cluster.inner.stopping.cancelled(), if !stopping => {}
                 _ = state.changed() => {}
+                _ = liveness.changed() => {}
             }
         }
     }
@@ -114,17 +117,22 @@ impl Cluster {
                 .lease_revision
                 .store(view.revision, Ordering::Release);
         }
+        let committed = &self.inner.committed_revision;
+        committed.fetch_max(view.revision, Ordering::Relaxed);
+        // Its metadata may never show that it was replaced, so it acts as if it were cut off.
+        let me = self.id().0;
+        let in_session = view.alive.contains(&me) || !view.stalled.contains(&me);
         let mut contact = self.inner.contact.lock();
-        let is_new = contact
-            .replace((controller, at))
-            .is_none_or(|(old, _)| old != controller);
+        let before = std::mem::replace(&mut *contact, in_session.then_some((controller, at)));
+        let is_new = in_session && before.is_none_or(|(old, _)| old != controller);
         let next = Liveness {
             alive: broker_ids(&view.alive),
             stopping: broker_ids(&view.stopping),
-            in_session: true,
+            stalled: broker_ids(&view.stalled),
+            in_session,
         };
         if is_new || **self.inner.liveness.borrow() != next {
-            tracing::info!(%controller, alive = ?view.alive, stopping = ?view.stopping, "cluster view changed");
+            tracing::info!(%controller, alive = ?view.alive, stopping = ?view.stopping, stalled = ?view.stalled, "cluster view changed");
             self.inner.liveness.send_replace(Arc::new(next));
         }
     }

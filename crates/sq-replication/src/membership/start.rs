@@ -124,7 +124,7 @@ pub enum StartError {
     NotEmpty,
     /// The directory has lost part of its Raft state, so it must not vote again.
     #[error(
-        "the metadata log or the membership file is missing; rejoin with an empty data directory"
+        "the metadata log or the membership file @member is missing; rejoin with an empty data directory"
     )]
     StateLost,
     /// No seed accepted the broker.
@@ -152,6 +152,20 @@ impl Cluster {
         fs: Arc<F>,
         config: ClusterConfig,
     ) -> Result<Self, StartError> {
+        Self::start_reporting(fs, config, |_| {}).await
+    }
+
+    /// Like [`start`](Self::start), and calls `on_waiting` before it waits for a quorum. The
+    /// metadata is then what the broker has stored.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    #[doc(hidden)]
+    pub async fn start_reporting<F: FileSystem>(
+        fs: Arc<F>,
+        config: ClusterConfig,
+        on_waiting: impl FnOnce(&Self),
+    ) -> Result<Self, StartError> {
         let stored = Identity::read(&*fs, &config.data_dir).await?;
         let mut identity = stored.unwrap_or_else(|| {
             let random = || u128::from(config.log.store.segment_ids.draw());
@@ -169,6 +183,11 @@ impl Cluster {
         let log = open_log(&fs, &config, &endpoint, &identity).await?;
         let cluster = Self::spawn(endpoint, log, &config);
         cluster.inner.endpoint.listen(listener);
+        let watchdog = cluster
+            .clone()
+            .watch_for_stalls(fs.clone(), config.data_dir.clone());
+        cluster.inner.endpoint.spawn(watchdog);
+        on_waiting(&cluster);
         let registering = async {
             let directory = Uuid::from_slice(&identity.directory).map_err(io::Error::other)?;
             cluster.register(&config.broker, directory).await?;
@@ -203,6 +222,9 @@ impl Cluster {
             liveness: watch::Sender::default(),
             contact: Mutex::default(),
             lease_revision: 0.into(),
+            committed_revision: 0.into(),
+            writes: Arc::default(),
+            stall: Mutex::default(),
             detector: Mutex::default(),
             view: watch::Sender::default(),
             supported_levels: Mutex::default(),

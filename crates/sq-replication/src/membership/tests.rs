@@ -1,5 +1,8 @@
 //! Whole control planes on simulated disks and an in-memory network, in virtual time.
 
+mod features;
+mod stalls;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -54,7 +57,7 @@ impl World {
         let fs = self
             .disks
             .entry(host)
-            .or_insert_with(|| InMemoryFileSystem::new(self.starts))
+            .or_insert_with(|| InMemoryFileSystem::with_clock(self.starts, Arc::new(SystemClock)))
             .for_this_process();
         sq_sim::create_dir_durably(&fs, Path::new("/data"))
             .await
@@ -395,6 +398,8 @@ async fn a_change_is_not_repeated_after_a_snapshot() {
     let add = Operation::ChangeAccess(vec![sq_meta::AccessChange::AddAcl(acl.clone())]);
     let remove = Operation::ChangeAccess(vec![sq_meta::AccessChange::RemoveAcl(acl)]);
     let has_acl = |state: &MetaState| state.access().acls().next().is_some();
+    // Broker 2 is still storing the entry when it is cut off, so it does not learn of the commit.
+    world.disks[&2].inject(sq_sim::Fault::delay(Duration::from_millis(100)).times(1));
     let others = async {
         let mut states = world.node(0).watch();
         states.wait_for(|state| has_acl(state)).await.unwrap();

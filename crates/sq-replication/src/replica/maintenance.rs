@@ -158,7 +158,7 @@ impl<F: FileSystem> Store<F> {
     }
 
     /// Puts a complete copy, if there is one, in place of the old replica. Safe to repeat after any failure.
-    async fn finish_install(&self) -> io::Result<()> {
+    pub(super) async fn finish_install(&self) -> io::Result<()> {
         let (disk, complete) = (&self.disk, self.disk.path(COMPLETE));
         for entry in disk.list(&complete).await? {
             let Some(key) = entry.name.to_str().and_then(SegmentKey::parse) else {

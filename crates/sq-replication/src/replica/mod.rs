@@ -9,6 +9,7 @@ mod query;
 #[cfg(test)]
 mod tests;
 mod throttle;
+pub(crate) mod watched;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,13 +84,18 @@ impl<F: FileSystem> Store<F> {
         let fences = partitions(state).map(|(id, chain)| (id, chain.epoch));
         #[cfg(feature = "mutants")]
         let fences = fences.filter(|_| !crate::mutants::Mutant::FenceInMemory.is_planted());
-        Ok(Self {
+        let store = Self {
             catalog,
             disk,
             replicas: Mutex::new(replicas),
             fences: Mutex::new(fences.collect()),
             recoveries: Semaphore::new(CONCURRENT_RECOVERIES),
-        })
+        };
+        // Before a failover can ask for the replica.
+        if let Err(error) = store.finish_install().await {
+            tracing::warn!(%error, "cannot finish an interrupted repair; will retry");
+        }
+        Ok(store)
     }
 
     /// Raises the partition's fence to `epoch`, or fails if it is higher.

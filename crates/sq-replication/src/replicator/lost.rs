@@ -33,7 +33,7 @@ fn log(state: &MetaState) {
         indexed.map(move |(partition, chain)| (topic, partition, chain))
     });
     let losses = chains.filter_map(|(topic, partition, chain)| {
-        let mut lost = chain
+        let mut segments = chain
             .sealed
             .iter()
             .filter(|s| s.base.max(chain.log_start) < s.end && is_lost(&s.segment));
@@ -44,8 +44,8 @@ fn log(state: &MetaState) {
                 chain.active.base
             )
         } else {
-            let first = lost.next()?;
-            let more = match lost.count() {
+            let first = segments.next()?;
+            let more = match segments.count() {
                 0 => String::new(),
                 count => format!("; {count} later segments are lost too, see `sq topic segments`"),
             };

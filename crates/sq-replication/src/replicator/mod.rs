@@ -34,6 +34,7 @@ use crate::model::messages::{Call, Prepare, ReplicaError, Request};
 use crate::model::segment::SegmentKey;
 use crate::peer::{Handler, Lane, PeerError};
 use crate::replica::Store;
+use crate::replica::watched::Watched;
 use registry::{QueryHandler, Registry};
 use repair::Repair;
 
@@ -107,12 +108,16 @@ impl<F: FileSystem> Replicator<F> {
             ))
             .await?,
         );
+        let watched = Watched {
+            store: store.clone(),
+            writes: cluster.writes(),
+        };
         let context = Arc::new(Context::new(
             cluster,
             clock,
             node,
             &config.wal,
-            store.clone(),
+            Arc::new(watched),
             config.repair_delay,
         ));
         Ok(Self {

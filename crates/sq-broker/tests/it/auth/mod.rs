@@ -15,6 +15,7 @@ macro_rules! message {
 }
 
 mod acls;
+mod cluster;
 mod every_api;
 mod login;
 mod sessions;

@@ -78,6 +78,7 @@ enum Completion {
     Event(Event),
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct Leader {
     log: Arc<Shared>,
     context: Arc<Context>,

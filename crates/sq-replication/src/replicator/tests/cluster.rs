@@ -61,9 +61,11 @@ impl TestCluster {
     /// Starts a broker for each skew. The partition begins on `replicas`, led by the first.
     pub(super) async fn start(skews_ms: &[i64], replicas: &[u32], segment_bytes: u64) -> Self {
         let zero = SystemClock.now();
-        let clock = |skew_ms: &i64| {
-            let skew_ms = AtomicI64::new(*skew_ms);
-            Arc::new(SkewedClock { zero, skew_ms })
+        let clock = |skew: &i64| {
+            Arc::new(SkewedClock {
+                zero,
+                skew_ms: AtomicI64::new(*skew),
+            })
         };
         let count = ReplicaCount {
             wanted: replicas.len(),

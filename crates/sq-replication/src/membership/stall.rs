@@ -1,0 +1,101 @@
+//! Takes a broker that cannot write, or cannot apply metadata, out of service.
+//!
+//! Each broker watches its replica writes and its metadata, and probes its disk when they are
+//! quiet. It reports a stall in its heartbeats. The controller then counts it as down, unless most
+//! brokers have stalled, and the broker ends its own session when it sees that.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use sq_sim::FileSystem;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::Cluster;
+use super::watchdog::{CHECK_INTERVAL, Observation, Stall, Watchdog};
+
+/// Overwritten and synced by the probe. Its content means nothing.
+const PROBE_FILE: &str = "@probe";
+
+/// Counts this broker's replica writes.
+#[derive(Debug, Default)]
+pub(crate) struct Writes {
+    pending: AtomicU64,
+    completed: AtomicU64,
+}
+
+/// A write that is pending until this is dropped.
+pub(crate) struct PendingWrite(Arc<Writes>);
+
+impl Writes {
+    pub(crate) fn begin(self: &Arc<Self>) -> PendingWrite {
+        self.pending.fetch_add(1, Relaxed);
+        PendingWrite(Arc::clone(self))
+    }
+}
+
+impl PendingWrite {
+    pub(crate) fn complete(&self) {
+        self.0.completed.fetch_add(1, Relaxed);
+    }
+}
+
+impl Drop for PendingWrite {
+    fn drop(&mut self) {
+        self.0.pending.fetch_sub(1, Relaxed);
+    }
+}
+
+impl Cluster {
+    /// Why this broker cannot serve, if it has stalled.
+    #[doc(hidden)]
+    pub fn stall(&self) -> Option<Stall> {
+        *self.inner.stall.lock()
+    }
+
+    pub(crate) fn writes(&self) -> Arc<Writes> {
+        Arc::clone(&self.inner.writes)
+    }
+
+    pub(super) async fn watch_for_stalls(self, fs: Arc<dyn FileSystem>, data_dir: PathBuf) {
+        let mut watchdog = Watchdog::default();
+        let mut probe: Option<AbortOnDropHandle<_>> = None;
+        loop {
+            self.clock().sleep(CHECK_INTERVAL).await;
+            probe.take_if(|probe| probe.is_finished());
+            let stall = watchdog.check(Observation {
+                pending_writes: self.inner.writes.pending.load(Relaxed),
+                completed_writes: self.inner.writes.completed.load(Relaxed),
+                is_probing: probe.is_some(),
+                applied_revision: self.inner.state.borrow().revision(),
+                committed_revision: self.inner.committed_revision.load(Relaxed),
+            });
+            match (
+                std::mem::replace(&mut *self.inner.stall.lock(), stall),
+                stall,
+            ) {
+                (None, Some(cause)) => tracing::error!(%cause, "this broker has stalled"),
+                (Some(_), None) => tracing::info!("this broker is no longer stalled"),
+                _ => {}
+            }
+            if watchdog.wants_probe() {
+                let (fs, path) = (Arc::clone(&fs), data_dir.join(PROBE_FILE));
+                // An error is an answer too: a full disk still serves reads.
+                let probing = tokio::spawn(async move { write_probe(&*fs, &path).await });
+                probe = Some(AbortOnDropHandle::new(probing));
+            }
+        }
+    }
+}
+
+async fn write_probe(fs: &dyn FileSystem, path: &Path) -> io::Result<()> {
+    let file = match fs.open(path).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create_new(path).await?,
+        opened => opened?,
+    };
+    let content = [Bytes::from_static(b"probe")];
+    Ok(file.write_and_sync_at(0, &content).await?)
+}

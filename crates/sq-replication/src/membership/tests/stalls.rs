@@ -1,0 +1,56 @@
+//! Brokers whose disks hang.
+
+use sq_sim::Fault;
+
+use super::*;
+
+fn hang(world: &World, host: usize) {
+    world.disks[&host].inject(Fault::delay(Duration::from_mins(1)));
+}
+
+async fn heal(world: &World) {
+    world
+        .disks
+        .values()
+        .for_each(InMemoryFileSystem::clear_faults);
+    sleep(65_000).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_broker_with_a_hung_disk_is_down_until_the_disk_returns() {
+    // The controller, a voter and a learner.
+    for host in [0, 1, 3] {
+        let world = World::of(4).await;
+        hang(&world, host);
+        sleep(12_000).await;
+        let others: Vec<u32> = (0..4).filter(|id| *id as usize != host).collect();
+        assert_eq!(world.alive(2), others);
+        assert_eq!(world.node(host).stall(), Some(watchdog::Stall::Disk));
+        assert!(!world.node(host).liveness().borrow().in_session);
+        assert!(!world.node(host).has_read_lease());
+        assert_eq!(allocate(world.node(2)).await, 0);
+        heal(&world).await;
+        assert_eq!(world.alive(host), [0, 1, 2, 3]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broker_that_cannot_store_metadata_is_down() {
+    let world = World::of(3).await;
+    hang(&world, 2);
+    allocate(world.node(0)).await;
+    sleep(4000).await;
+    assert_eq!(world.alive(1), [0, 1]);
+    assert_eq!(world.node(2).stall(), Some(watchdog::Stall::Metadata));
+    heal(&world).await;
+    assert_eq!(world.alive(2), [0, 1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn brokers_that_all_stall_stay_alive() {
+    let world = World::of(3).await;
+    (0..3).for_each(|host| hang(&world, host));
+    sleep(15_000).await;
+    assert_eq!(world.node(1).liveness().borrow().stalled.len(), 3);
+    assert_eq!(world.alive(1), [0, 1, 2]);
+}
