@@ -16,6 +16,8 @@ use crate::host::{self, CLIENT_PORT, Turmoil};
 pub(crate) const TOPIC: &str = "events";
 pub(crate) const SEGMENT_BYTES: u64 = 4096;
 /// Shorter than a follower's eviction, so that retries meet their uncommitted originals.
+/// Far longer than a run, so only a wrong clock expires anything.
+const RETENTION_MS: u64 = 86_400_000;
 const TIMEOUT: Duration = Duration::from_millis(400);
 
 pub(crate) struct Client {
@@ -87,7 +89,12 @@ impl Client {
                 .with_name(name.into())
                 .with_value(Some(value.to_string().into()))
         };
-        let configs = [("segment.bytes", SEGMENT_BYTES), ("min.insync.replicas", 2)].map(config);
+        let configs = [
+            ("segment.bytes", SEGMENT_BYTES),
+            ("min.insync.replicas", 2),
+            ("retention.ms", RETENTION_MS),
+        ]
+        .map(config);
         let new = CreatableTopic::default()
             .with_name(topic())
             .with_num_partitions(partitions)

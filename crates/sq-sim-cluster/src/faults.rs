@@ -1,5 +1,7 @@
-//! The faults of the network, processes and disks.
+//! The faults of the network, processes, clocks and disks.
 
+use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -7,7 +9,7 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 use sq_sim::{Effect, Errno, Fault, Keep, OpKind, Stop, SyncFailure};
 
-use crate::host::{SEGMENTS, empty_disk, name};
+use crate::host::{Host, SEGMENTS, empty_disk, name};
 use crate::world::World;
 
 impl World {
@@ -31,7 +33,7 @@ impl World {
             self.millis(2500),
         );
         let syncs = [OpKind::SyncData, OpKind::SyncAll];
-        let kind = self.rng.random_range(0..18);
+        let kind = self.rng.random_range(0..22);
         tracing::info!("fault {kind} on {a}, with {b}");
         match kind {
             0..=2 => self.crash(victim, stop, down_for)?,
@@ -61,8 +63,36 @@ impl World {
             15 if !self.hosts.iter().any(|host| host.lost_data.get()) => {
                 self.destroy(victim, down_for)?;
             }
+            18 => self.delay_disk(victim, Duration::from_secs(3) + down_for * 4)?,
+            19 => self.delay_disk(victim, down_for / 20)?,
+            20 | 21 => self.step_clock(victim)?,
             _ => self.heal(),
         }
+        Ok(())
+    }
+
+    /// Makes every operation of a disk take this long: slow, or hung for as long as anyone waits.
+    pub(crate) fn delay_disk(&self, victim: usize, delay: Duration) -> Result<()> {
+        let fault = Fault::delay(delay).always();
+        self.host(victim)?.disk.borrow().inject(fault);
+        Ok(())
+    }
+
+    /// Sets one host's clock wrong by up to a month, and any other's by up to a minute.
+    fn step_clock(&mut self, victim: usize) -> Result<()> {
+        const MINUTE_MS: i64 = 60_000;
+        let host = self.host(victim)?;
+        let is_far_off = |other: &Rc<Host>| {
+            other.name != host.name && other.clock.error_ms.load(Relaxed).abs() > MINUTE_MS
+        };
+        let minutes = if self.hosts.iter().any(is_far_off) {
+            1
+        } else {
+            30 * 24 * 60
+        };
+        let error_ms = self.rng.random_range(-MINUTE_MS..=MINUTE_MS) * minutes;
+        tracing::info!("the clock of {} is now off by {error_ms} ms", host.name);
+        host.clock.error_ms.store(error_ms, Relaxed);
         Ok(())
     }
 

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -43,6 +44,7 @@ pub(crate) struct Host {
     /// Whether the simulation has destroyed durable data here.
     pub(crate) lost_data: Cell<bool>,
     pub(crate) sigterm: Notify,
+    pub(crate) clock: Arc<HostClock>,
     peers: Vec<HostPort>,
     rng: RefCell<StdRng>,
 }
@@ -63,6 +65,7 @@ impl Host {
             broker: RefCell::default(),
             lost_data: Cell::new(false),
             sigterm: Notify::new(),
+            clock: Arc::default(),
             peers: (0..hosts)
                 .filter(|other| *other != index)
                 .map(|other| HostPort::new(name(other), 9093))
@@ -100,7 +103,7 @@ impl Host {
                 executor: Executor::Runtime(tokio::runtime::Handle::current()),
             },
             in_place: InlineFlushPolicy::never(),
-            clock: Arc::new(Turmoil),
+            clock: self.clock.clone(),
             rng: StdRng::seed_from_u64(self.rng.borrow_mut().random()),
         };
         let advertised = HostPort::new(&self.name, CLIENT_PORT);
@@ -127,6 +130,29 @@ impl Host {
         stop.send_replace(true);
         broker.close().await;
         Ok(())
+    }
+}
+
+/// A host's clock, whose wall time may be wrong. The error survives a restart.
+#[derive(Debug, Default)]
+pub(crate) struct HostClock {
+    pub(crate) error_ms: AtomicI64,
+}
+
+#[async_trait]
+impl Clock for HostClock {
+    fn now(&self) -> Instant {
+        Turmoil.now()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        Turmoil
+            .wall_ms()
+            .saturating_add_signed(self.error_ms.load(Relaxed))
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        Turmoil.sleep(duration).await;
     }
 }
 

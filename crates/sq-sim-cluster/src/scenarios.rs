@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use rand::RngExt;
 use sq_sim::Stop;
 
@@ -17,6 +17,7 @@ pub(crate) fn run(seed: u64) -> Result<(usize, usize)> {
     let world = match seed % 50 {
         0 => deposed_leader_meets_restarted_replica(seed)?,
         1 => only_a_wiped_replica_answers(seed)?,
+        49 => a_leaders_disk_hangs(seed)?,
         _ => random_faults(seed)?,
     };
     Ok((world.workload.records(), world.invariants.sealed_segments()))
@@ -112,4 +113,34 @@ fn only_a_wiped_replica_answers(seed: u64) -> Result<World> {
     world.crash(leader, Stop::Process, 6 * SECOND)?;
     world.wipe_replicas(follower, Duration::ZERO)?;
     verify(&mut world, 1).map(|()| world)
+}
+
+/// The leader, which may also be the controller, is replaced and gets nothing back while it hangs.
+fn a_leaders_disk_hangs(seed: u64) -> Result<World> {
+    let mut world = World::start(seed, 3, 2, 3)?;
+    for partition in [0, 1] {
+        world.spawn(|workload| workload.produce(partition, SECOND / 10));
+    }
+    world.run_for(2 * SECOND)?;
+    let leader = world.partition(0)?.leader;
+    let hung_at = world.sim.elapsed();
+    world.delay_disk(world.host_of(leader)?, 30 * SECOND)?;
+    let is_replaced = |world: &World| {
+        let chains = (0..2).filter_map(|index| world.partition(index).ok());
+        chains
+            .filter(|chain| chain.elected && chain.leader != leader)
+            .count()
+            == 2
+    };
+    world.wait_for("a failover", is_replaced)?;
+    let pause = world.sim.elapsed().saturating_sub(hung_at);
+    tracing::info!("the hung leader was replaced after {pause:?}");
+    ensure!(pause < 7 * SECOND, "liveness: the failover took {pause:?}");
+    let before = world.workload.records();
+    world.run_for(15 * SECOND)?;
+    ensure!(
+        is_replaced(&world) && world.workload.records() > before + 100,
+        "liveness: writes did not resume around the hung disk"
+    );
+    verify(&mut world, 2).map(|()| world)
 }

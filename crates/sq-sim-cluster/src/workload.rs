@@ -68,7 +68,8 @@ impl Workload {
         Client::new(self.hosts, 0)
     }
 
-    fn start(&self, partition: i32) -> i64 {
+    /// The offset below which a client asked to delete records.
+    pub(crate) fn start(&self, partition: i32) -> i64 {
         self.deleted.borrow().get(&partition).copied().unwrap_or(0)
     }
 
@@ -111,7 +112,7 @@ impl Workload {
             let mut batch = BatchBuilder::new();
             batch.set_producer(id, 0, sequence);
             for value in &values {
-                batch.push(1, None, Some(value), &[]);
+                batch.push(Turmoil.wall_ms().cast_signed(), None, Some(value), &[]);
             }
             let batch = batch.finish();
             let base = retry!(client.produce(partition, batch.clone()));
@@ -133,7 +134,12 @@ impl Workload {
     /// Sends one record to one broker, once.
     pub(crate) async fn produce_to(self: Rc<Self>, host: usize, value: &'static str) -> Result<()> {
         let mut batch = BatchBuilder::new();
-        batch.push(1, None, Some(value.as_bytes()), &[]);
+        batch.push(
+            Turmoil.wall_ms().cast_signed(),
+            None,
+            Some(value.as_bytes()),
+            &[],
+        );
         let offset = Client::new(self.hosts, host)
             .produce(0, batch.finish())
             .await;

@@ -141,9 +141,24 @@ impl World {
             if let Some(state) = state.filter(|state| state.revision() > self.state.revision()) {
                 self.invariants.check(&state, &self.hosts)?;
                 self.state = state;
+                self.check_retention()?;
             }
         }
         self.failure.take().map_or(Ok(()), Err)
+    }
+
+    fn check_retention(&self) -> Result<()> {
+        let topics = self
+            .state
+            .topics()
+            .filter(|topic| topic.name.as_str() == TOPIC);
+        for (index, chain) in (0..).zip(topics.flat_map(|topic| &topic.partitions)) {
+            ensure!(
+                chain.log_start.cast_signed() <= self.workload.start(index),
+                "safety: retention deleted records of partition {index} that had not expired"
+            );
+        }
+        Ok(())
     }
 
     pub(crate) fn host(&self, index: usize) -> Result<Rc<Host>> {
