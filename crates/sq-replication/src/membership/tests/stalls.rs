@@ -1,6 +1,6 @@
 //! Brokers whose disks hang.
 
-use sq_sim::Fault;
+use sq_sim::{Fault, PathPattern};
 
 use super::*;
 
@@ -37,7 +37,8 @@ async fn an_idle_broker_with_a_hung_disk_is_down_until_the_disk_returns() {
 #[tokio::test(start_paused = true)]
 async fn a_broker_that_cannot_store_metadata_is_down() {
     let world = World::of(3).await;
-    hang(&world, 2);
+    let log = PathPattern::Under("/data/@raft".into());
+    world.disks[&2].inject(Fault::delay(Duration::from_mins(1)).path(log));
     allocate(world.node(0)).await;
     sleep(4000).await;
     assert_eq!(world.alive(1), [0, 1]);
