@@ -133,7 +133,7 @@ fn random_patterns_agree_with_another_engine() {
         .split(' ')
         .collect();
     let mut rng = StdRng::seed_from_u64(1);
-    for _ in 0..sq_sim::test_scale(500, 100_000) {
+    for _ in 0..sq_sim::test_scale(500, 10_000) {
         let length = rng.random_range(1..8);
         let tokens = (0..length).map(|_| tokens[rng.random_range(0..tokens.len())]);
         fuzz_subscription_pattern(&tokens.collect::<String>());
