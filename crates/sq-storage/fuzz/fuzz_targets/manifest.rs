@@ -50,6 +50,11 @@ fn check_lines(lines: &[u8], content: &ManifestContent) {
     let lines: Vec<_> = lines.chunks(MANIFEST_LINE_LEN).collect();
     let decode = |line: &&[u8]| ManifestLine::decode(line);
     let read: Vec<_> = lines.iter().filter_map(decode).collect();
+    if content.is_older {
+        // The header was damaged, which only lines of the other version can show.
+        assert!(read.is_empty() && content.damaged_lines > 0);
+        return;
+    }
     assert_eq!(content.damaged_lines, lines.len() - read.len());
     if content.damaged_lines > 0 {
         // Corrected lines count too.
