@@ -193,6 +193,11 @@ pub enum Command {
     },
 }
 
+impl Command {
+    /// Changes nothing, since no producer id is below zero.
+    pub(crate) const NO_OP: Self = Self::SkipProducerIds { below: 0 };
+}
+
 /// The result of a successful command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Applied {

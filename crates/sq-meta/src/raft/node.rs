@@ -216,12 +216,13 @@ impl<F: FileSystem> Node<F> {
         let wait = self.raft.wait(None);
         let leads = wait.state(ServerState::Leader, "to lead").await;
         leads.map_err(NodeError::failed)?;
-        // Earlier commits are applied in the background, and the stored commit position lags. Once this no-op entry is
-        // applied, all earlier ones are.
-        let barrier = self
-            .write(Command::SkipProducerIds { below: 0 }.into())
-            .await;
-        barrier.map(drop).map_err(NodeError::failed)
+        // Earlier commits are applied in the background, and the stored commit position lags.
+        self.catch_up().await.map_err(NodeError::failed)
+    }
+
+    /// Commits a no-op. Once it is applied, all earlier entries are.
+    async fn catch_up(&self) -> Result<(), WriteError> {
+        self.write(Command::NO_OP.into()).await.map(drop)
     }
 
     pub(crate) async fn write(&self, proposal: Proposal) -> Result<Response, WriteError> {

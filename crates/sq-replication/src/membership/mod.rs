@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sq_meta::{BrokerId, MetaState, Operation, Outcome};
+use sq_meta::{BrokerId, Command, MetaState, Operation, Outcome};
 use sq_sim::{Clock, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -186,6 +186,12 @@ impl Cluster {
                 "not committed within {PROPOSE_TIMEOUT:?}; check that a majority of the voters is running"
             )))
         })
+    }
+
+    /// Commits a no-op, after which the local state includes everything committed before the call.
+    pub(crate) async fn catch_up(&self) -> Result<(), ProposeError> {
+        let no_op = Command::SkipProducerIds { below: 0 };
+        self.propose(no_op.into()).await.map(drop)
     }
 
     /// Sends the concatenation of `request` to a broker's [`Handler`]. The request is enqueued

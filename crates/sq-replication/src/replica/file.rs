@@ -14,6 +14,9 @@ use super::envelope;
 use crate::model::messages::{Append, Extent, ReplicaError};
 use crate::model::segment::SegmentKey;
 
+/// The idle check that writes the sync marker. The first one may come right after an append.
+const IDLE_CHECKS_BEFORE_MARKER: u8 = 2;
+
 #[derive(Debug)]
 pub(super) struct Replica<F: FileSystem> {
     key: SegmentKey,
@@ -38,10 +41,19 @@ struct Queue {
 #[derive(Debug)]
 struct Writer<F: FileSystem> {
     wal: Option<Box<WalWriter<F>>>,
-    /// Also set for the duration of each write, so that a cancelled write closes the replica.
-    closed: bool,
+    state: WriterState,
     /// Calls of `mark_if_idle` since the last append.
     idle_checks: u8,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WriterState {
+    /// Takes appends.
+    Open,
+    /// A write has begun. If it fails or is cancelled, the state stays and appends are refused.
+    Writing,
+    /// Sealed, being removed, or found on disk.
+    Closed,
 }
 
 impl<F: FileSystem> Replica<F> {
@@ -52,7 +64,11 @@ impl<F: FileSystem> Replica<F> {
             queue: Mutex::default(),
             writer: Writer {
                 wal: None,
-                closed: recovered,
+                state: if recovered {
+                    WriterState::Closed
+                } else {
+                    WriterState::Open
+                },
                 idle_checks: 0,
             }
             .into(),
@@ -96,9 +112,10 @@ impl<F: FileSystem> Replica<F> {
             return Ok(());
         }
         let batches = std::mem::take(&mut self.queue.lock().batches);
-        if std::mem::replace(&mut writer.closed, true) {
+        if writer.state != WriterState::Open {
             return Err(ReplicaError::Closed(()));
         }
+        writer.state = WriterState::Writing;
         let wal = match &mut writer.wal {
             Some(wal) => wal,
             none => {
@@ -108,7 +125,7 @@ impl<F: FileSystem> Replica<F> {
         };
         *self.appended_at.lock() = Some(disk.clock.now());
         append_all(wal, &batches).await?;
-        (writer.closed, writer.idle_checks) = (false, 0);
+        (writer.state, writer.idle_checks) = (WriterState::Open, 0);
         Ok(())
     }
 
@@ -121,8 +138,8 @@ impl<F: FileSystem> Replica<F> {
         writer.idle_checks = writer.idle_checks.saturating_add(1);
         if let Writer {
             wal: Some(wal),
-            closed: false,
-            idle_checks: 2,
+            state: WriterState::Open,
+            idle_checks: IDLE_CHECKS_BEFORE_MARKER,
         } = &mut *writer
         {
             wal.mark().await?;
@@ -227,7 +244,7 @@ impl<F: FileSystem> Replica<F> {
     /// Ends appends, and returns the WAL if it is still open.
     pub(super) async fn close(&self) -> Option<Box<WalWriter<F>>> {
         let mut writer = self.writer.lock().await;
-        writer.closed = true;
+        writer.state = WriterState::Closed;
         writer.wal.take()
     }
 }

@@ -313,17 +313,21 @@ impl<F: FileSystem> Replicator<F> {
     fn is_handing_over(&self) -> bool {
         let (me, health) = (self.context.cluster.id(), self.context.health());
         let is_moving = |(id, chain): (_, &Partition)| {
-            let is_needed =
-                chain.leader == me || !chain.elected && chain.active.segment.replicas.contains(me);
-            is_needed
+            let is_leader = chain.leader == me;
+            let is_needed_for_election =
+                !chain.elected && chain.active.segment.replicas.contains(me);
+            (is_leader || is_needed_for_election)
                 && self
                     .logs
                     .get(id)
                     .is_some_and(|log| health.should_hand_over(me, log.config().replicas))
         };
-        health.in_session
-            && (health.of(me) < Condition::Stopping && self.context.cluster.controller().is_some()
-                || partitions(&self.context.cluster.state()).any(is_moving))
+        let cluster = &self.context.cluster;
+        // Partitions move only once the controller's view lists this broker as stopping.
+        let awaits_stopping_view =
+            health.of(me) < Condition::Stopping && cluster.controller().is_some();
+        let has_moving_partition = || partitions(&cluster.state()).any(is_moving);
+        health.in_session && (awaits_stopping_view || has_moving_partition())
     }
 
     /// Stops all logs and closes the replicas. Everything acknowledged is already synced.

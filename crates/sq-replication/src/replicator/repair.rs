@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_meta::{Command, LinkState, MetaState, Operation, PartitionId, SealedSegment};
+use sq_meta::{LinkState, MetaState, Operation, PartitionId, SealedSegment};
 use sq_sim::FileSystem;
 use sq_storage::Scrub;
 
@@ -118,7 +118,8 @@ impl<F: FileSystem> Repair<F> {
                 .partition(id)
                 .is_some_and(|chain| chain.sealed.contains(sealed))
         };
-        if step.is_none() && (is_intact || !is_listed) || !health.in_session || !is_current() {
+        let has_work = step.is_some() || is_listed && !is_intact;
+        if !has_work || !health.in_session || !is_current() {
             return Ok(());
         }
         if !is_intact {
@@ -208,9 +209,8 @@ impl<F: FileSystem> Repair<F> {
             .into_iter()
             .filter(is_deleted)
             .collect();
-        // This broker's metadata may lag behind the leader that created a replica; a no-op catches it up.
-        let barrier = Command::SkipProducerIds { below: 0 };
-        if garbage.len() + deleted.len() > 0 && cluster.propose(barrier.into()).await.is_ok() {
+        // This broker's metadata may lag behind the leader that created a replica.
+        if garbage.len() + deleted.len() > 0 && cluster.catch_up().await.is_ok() {
             deleted
                 .into_iter()
                 .filter(is_deleted)

@@ -293,8 +293,7 @@ impl Worker {
 
     /// Waits for the log to reopen and resolves the in-doubt command; false if the process crashed.
     async fn reopens(&mut self) -> Result<bool, Violation> {
-        let nothing = Command::SkipProducerIds { below: 0 };
-        if !submits(&self.log, &self.disk, &nothing).await? {
+        if !submits(&self.log, &self.disk, &Command::NO_OP).await? {
             return Ok(false);
         }
         self.seen.reopened += 1;

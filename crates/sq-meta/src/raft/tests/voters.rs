@@ -153,7 +153,7 @@ impl World {
                 SystemClock.sleep(HEARTBEAT).await;
                 continue;
             };
-            let submit = log.submit(Command::SkipProducerIds { below: 0 });
+            let submit = log.submit(Command::NO_OP);
             if let Ok(Ok(_)) = tokio::time::timeout(PATIENCE, submit).await {
                 return Ok(log.state());
             }
