@@ -10,7 +10,7 @@ use sq_sim::{Clock, FileSystem};
 use tokio::sync::{Semaphore, watch};
 
 use super::append::Append;
-use super::executor::{Executor, Turns, take_turn_of, wake_the_only_one};
+use super::executor::{Executor, Runnable, run_catching_panic, wake_sole_caller};
 use super::flusher::{Flusher, Job, QueueOf};
 use super::hook::AppendHook;
 use super::queue::{Phase, Queued, SubmissionQueue, Work};
@@ -20,23 +20,23 @@ use super::writer::LogWriter;
 /// The state of the flusher: between group commits or in one.
 enum Driver<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     Idle(Box<Flusher<F, I, H>>),
-    Turning(TurnFuture<F, I, H>),
+    Committing(CommitFuture<F, I, H>),
     /// A group commit panicked.
-    Gone,
+    Poisoned,
 }
 
 /// Whether the last group commit left frames for the next one to write.
-fn is_under_way<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>>(
+fn has_unwritten_frames<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>>(
     driver: &Driver<F, I, H>,
 ) -> bool {
-    matches!(driver, Driver::Idle(flusher) if flusher.is_under_way())
+    matches!(driver, Driver::Idle(flusher) if flusher.has_unwritten_frames())
 }
 
-type TurnFuture<F, I, H> = Pin<Box<dyn Future<Output = Box<Flusher<F, I, H>>> + Send>>;
+type CommitFuture<F, I, H> = Pin<Box<dyn Future<Output = Box<Flusher<F, I, H>>> + Send>>;
 
 /// State shared by a log's handles.
 pub(super) struct Core<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
-    front: Mutex<QueueOf<F, I, H>>,
+    submissions: Mutex<QueueOf<F, I, H>>,
     /// The queue length, readable without the lock.
     queued: AtomicUsize,
     /// Locked only by the thread that runs a group commit.
@@ -65,7 +65,7 @@ struct Deferred {
 }
 
 /// Bounds the iterations of the fill wait, since a simulated clock may not advance.
-const MOST_LOOKS: usize = 10_000;
+const MAX_SPINS: usize = 10_000;
 
 /// Closes the log if a group commit panics, so that callers do not wait forever. It is forgotten on success.
 /// `thread::panicking` would not do: the thread may already be unwinding for an unrelated reason.
@@ -73,7 +73,7 @@ struct PoisonGuard<'a, F: FileSystem, I: AppendHook<F>, H: LogWriter<F>>(&'a Cor
 
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Drop for PoisonGuard<'_, F, I, H> {
     fn drop(&mut self) {
-        let wakers = self.0.front.lock().poison(I::closed);
+        let wakers = self.0.submissions.lock().poison(I::closed);
         self.0.refuse_more();
         wakers.into_iter().for_each(Waker::wake);
     }
@@ -88,7 +88,7 @@ struct RoomWaiter<'a, F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Drop for RoomWaiter<'_, F, I, H> {
     fn drop(&mut self) {
         // Drop the waker after the lock is released, as in `abandon`.
-        let _waker = self.core.front.lock().leave_room(self.id);
+        let _waker = self.core.submissions.lock().leave_room(self.id);
     }
 }
 
@@ -100,7 +100,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         clock: Arc<dyn Clock>,
     ) -> Self {
         Self {
-            front: Mutex::new(SubmissionQueue::new()),
+            submissions: Mutex::new(SubmissionQueue::new()),
             queued: AtomicUsize::new(0),
             driver: Mutex::new(Driver::Idle(Box::new(flusher))),
             room: Semaphore::new(room),
@@ -126,7 +126,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         work: Work<I::Entry, Job<I, H>>,
     ) -> SlotId {
         let (slot, schedule) = self.push_only(size, work);
-        if schedule && take_turn_of(self) {
+        if schedule && run_catching_panic(self) {
             self.executor.schedule(self);
         }
         slot
@@ -134,12 +134,12 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
 
     /// Queues work. Returns its slot and whether to schedule the executor.
     fn push_only(self: &Arc<Self>, size: Size, work: Work<I::Entry, Job<I, H>>) -> (SlotId, bool) {
-        let mut front = self.front.lock();
-        let (slot, schedule) = self.queue(&mut front, size, work, false);
+        let mut submissions = self.submissions.lock();
+        let (slot, schedule) = self.queue(&mut submissions, size, work, false);
         // Callers waiting for capacity may have had nothing to commit until now.
-        let idle = front.phase == Phase::Idle;
-        let wakers = idle.then(|| front.take_room_waiters());
-        drop(front);
+        let idle = submissions.phase == Phase::Idle;
+        let wakers = idle.then(|| submissions.take_room_waiters());
+        drop(submissions);
         wakers.into_iter().flatten().for_each(Waker::wake);
         (slot, schedule)
     }
@@ -152,18 +152,18 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         work: Work<I::Entry, Job<I, H>>,
         waker: &Waker,
     ) -> (SlotId, bool) {
-        let mut front = self.front.lock();
-        let (slot, schedule) = self.queue(&mut front, size, work, true);
-        front.slots.wait(slot, waker);
-        let waits = front.slots.waker(slot).is_some();
-        let lead = waits && self.executor.is_inline() && front.lead();
-        drop(front);
+        let mut submissions = self.submissions.lock();
+        let (slot, schedule) = self.queue(&mut submissions, size, work, true);
+        submissions.slots.wait(slot, waker);
+        let waits = submissions.slots.waker(slot).is_some();
+        let lead = waits && self.executor.is_inline() && submissions.lead();
+        drop(submissions);
         if schedule {
             self.executor.schedule(self);
         }
         if lead {
             // The next poll picks up the result.
-            let _ = self.take_turn(Some(slot), true);
+            let _ = self.run_group_commit(Some(slot), true);
         }
         (slot, waits && !lead)
     }
@@ -171,34 +171,35 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
     /// Queues work. Returns its slot and whether to schedule the executor.
     fn queue(
         &self,
-        front: &mut QueueOf<F, I, H>,
+        submissions: &mut QueueOf<F, I, H>,
         size: Size,
         work: Work<I::Entry, Job<I, H>>,
         blocks: bool,
     ) -> (SlotId, bool) {
-        let slot = front.slots.allocate();
+        let slot = submissions.slots.allocate();
         let refusal = match work {
-            Work::Append(_) if front.closed => Some(Answered::Append(I::closed())),
+            Work::Append(_) if submissions.closed => Some(Answered::Append(I::closed())),
             // Jobs are accepted after a close, since another caller may have to finish it.
-            Work::Job(_) if front.poisoned => Some(Answered::Closed),
+            Work::Job(_) if submissions.poisoned => Some(Answered::Closed),
             _ => None,
         };
         if let Some(refusal) = refusal {
-            let _ = front.slots.answer(slot, refusal);
+            let _ = submissions.slots.answer(slot, refusal);
             return (slot, false);
         }
         let Size { weight, bytes } = size;
-        front.push(Queued {
+        submissions.push(Queued {
             slot,
             weight,
             bytes,
             blocks,
             work,
         });
-        self.queued.store(front.queue.len(), Ordering::Relaxed);
-        let schedule = front.phase == Phase::Idle && !self.executor.is_inline();
+        self.queued
+            .store(submissions.queue.len(), Ordering::Relaxed);
+        let schedule = submissions.phase == Phase::Idle && !self.executor.is_inline();
         if schedule {
-            front.phase = Phase::Scheduled;
+            submissions.phase = Phase::Scheduled;
         }
         (slot, schedule)
     }
@@ -224,7 +225,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         let mut acquire = std::pin::pin!(self.room.acquire_many(weight));
         let waiter = RoomWaiter {
             core: self,
-            id: self.front.lock().room_waiter(),
+            id: self.submissions.lock().room_waiter(),
         };
         std::future::poll_fn(|context| {
             loop {
@@ -235,11 +236,11 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
                     return Poll::Ready(());
                 }
                 if self.executor.is_inline() {
-                    let mut front = self.front.lock();
-                    front.wait_for_room(waiter.id, context.waker());
-                    let lead = front.lead();
-                    drop(front);
-                    if lead && self.take_turn(None, false).is_ready() {
+                    let mut submissions = self.submissions.lock();
+                    submissions.wait_for_room(waiter.id, context.waker());
+                    let lead = submissions.lead();
+                    drop(submissions);
+                    if lead && self.run_group_commit(None, false).is_ready() {
                         continue;
                     }
                 }
@@ -257,14 +258,14 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         may_wait: bool,
     ) -> Poll<Answered<I::Answer>> {
         loop {
-            let mut front = self.front.lock();
-            if let Some(answer) = front.slots.fetch(slot) {
+            let mut submissions = self.submissions.lock();
+            if let Some(answer) = submissions.slots.fetch(slot) {
                 return Poll::Ready(answer);
             }
-            front.slots.wait(slot, context.waker());
-            let lead = self.executor.is_inline() && front.lead();
-            drop(front);
-            if !lead || self.take_turn(Some(slot), may_wait).is_pending() {
+            submissions.slots.wait(slot, context.waker());
+            let lead = self.executor.is_inline() && submissions.lead();
+            drop(submissions);
+            if !lead || self.run_group_commit(Some(slot), may_wait).is_pending() {
                 return Poll::Pending;
             }
         }
@@ -273,7 +274,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
     /// Abandons a result. Any offer to lead that its task received also went to other tasks.
     pub(super) fn abandon(&self, slot: SlotId) {
         // Drop the waker after the lock is released: it may own a task that waits for other results.
-        let _waker = self.front.lock().slots.abandon(slot);
+        let _waker = self.submissions.lock().slots.abandon(slot);
     }
 
     pub(super) fn clock(&self) -> &dyn Clock {
@@ -282,7 +283,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
 
     /// Rejects further appends, including those that wait for capacity.
     pub(super) fn refuse_more(&self) {
-        self.front.lock().closed = true;
+        self.submissions.lock().closed = true;
         self.room.close();
         self.closed.send_replace(true);
     }
@@ -293,29 +294,29 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
     }
 
     /// Resumes or starts a group commit. The caller must be the leader, and stops being it on return.
-    fn take_turn(self: &Arc<Self>, own: Option<SlotId>, may_wait: bool) -> Poll<()> {
+    fn run_group_commit(self: &Arc<Self>, own: Option<SlotId>, may_wait: bool) -> Poll<()> {
         let poison = PoisonGuard(self);
         let mut deferred = Deferred::default();
-        let (polled, successors) = {
+        let (polled, next_leaders) = {
             let mut driver = self.driver.lock();
             let polled = self.poll_driver(&mut driver, may_wait, &mut deferred);
-            let mut front = self.front.lock();
-            let woken = front.phase == (Phase::Running { again: true });
+            let mut submissions = self.submissions.lock();
+            let woken = submissions.phase == (Phase::Running { again: true });
             let pending = polled.is_pending();
-            front.phase = if pending || is_under_way(&driver) {
+            submissions.phase = if pending || has_unwritten_frames(&driver) {
                 Phase::Suspended
             } else {
                 Phase::Idle
             };
-            let goes_on = own.is_some_and(|own| front.slots.waker(own).is_some());
-            let successors = match (pending, goes_on) {
-                (true, _) if woken => front.everybody(),
+            let is_still_waiting = own.is_some_and(|own| submissions.slots.waker(own).is_some());
+            let next_leaders = match (pending, is_still_waiting) {
+                (true, _) if woken => submissions.all_waiters(),
                 (true, _) | (false, true) => Vec::new(),
-                (false, false) => front.successors(),
+                (false, false) => submissions.next_leaders(),
             };
-            (polled, successors)
+            (polled, next_leaders)
         };
-        successors.into_iter().for_each(Waker::wake);
+        next_leaders.into_iter().for_each(Waker::wake);
         deferred.wakers.into_iter().for_each(Waker::wake);
         std::mem::forget(poison);
         polled
@@ -327,45 +328,46 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         may_wait: bool,
         deferred: &mut Deferred,
     ) -> Poll<()> {
-        let (mut turning, is_noted) = match std::mem::replace(driver, Driver::Gone) {
-            Driver::Gone => return Poll::Ready(()),
-            Driver::Turning(turning) => (turning, false),
+        let (mut commit, counts_callers) = match std::mem::replace(driver, Driver::Poisoned) {
+            Driver::Poisoned => return Poll::Ready(()),
+            Driver::Committing(commit) => (commit, false),
             Driver::Idle(mut flusher) => {
-                if !flusher.is_under_way() {
+                if !flusher.has_unwritten_frames() {
                     if may_wait {
                         self.wait_to_fill(&flusher);
                     }
-                    let mut front = self.front.lock();
-                    let some = flusher.take(&mut front);
-                    self.queued.store(front.queue.len(), Ordering::Relaxed);
-                    drop(front);
-                    if !some {
+                    let mut submissions = self.submissions.lock();
+                    let has_work = flusher.take(&mut submissions);
+                    self.queued
+                        .store(submissions.queue.len(), Ordering::Relaxed);
+                    drop(submissions);
+                    if !has_work {
                         *driver = Driver::Idle(flusher);
                         return Poll::Ready(());
                     }
                     flusher.stage();
                 }
-                (Box::pin(flusher.write()) as TurnFuture<F, I, H>, may_wait)
+                (Box::pin(flusher.write()) as CommitFuture<F, I, H>, may_wait)
             }
         };
         let waker = Waker::from(Arc::clone(self));
-        let mut flusher = match turning.as_mut().poll(&mut Context::from_waker(&waker)) {
+        let mut flusher = match commit.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(flusher) => flusher,
             Poll::Pending => {
-                *driver = Driver::Turning(turning);
+                *driver = Driver::Committing(commit);
                 return Poll::Pending;
             }
         };
         deferred.garbage = flusher.settle();
-        let mut front = self.front.lock();
+        let mut submissions = self.submissions.lock();
         for (slot, answer) in flusher.answers.drain(..) {
-            let waker = front.slots.answer(slot, answer);
+            let waker = submissions.slots.answer(slot, answer);
             deferred.wakers.extend(waker);
         }
-        let queued = front.queue.len();
-        drop(front);
+        let queued = submissions.queue.len();
+        drop(submissions);
         self.room.add_permits(std::mem::take(&mut flusher.freed));
-        if is_noted {
+        if counts_callers {
             flusher.callers = flusher.entries + queued;
         }
         *driver = Driver::Idle(flusher);
@@ -376,7 +378,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
     /// A lone caller never waits.
     fn wait_to_fill(&self, flusher: &Flusher<F, I, H>) {
         let began = self.clock.now();
-        for _ in 0..MOST_LOOKS {
+        for _ in 0..MAX_SPINS {
             if self.queued.load(Ordering::Relaxed) >= flusher.callers
                 || self.clock.now() - began >= flusher.fill_wait
             {
@@ -391,20 +393,22 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Wake for Core<F, I, H> {
     /// Called when I/O of the current group commit can make progress.
     fn wake(self: Arc<Self>) {
-        let mut front = self.front.lock();
-        let wakers = match front.phase {
+        let mut submissions = self.submissions.lock();
+        let wakers = match submissions.phase {
             Phase::Running { .. } => {
-                front.phase = Phase::Running { again: true };
+                submissions.phase = Phase::Running { again: true };
                 return;
             }
             Phase::Scheduled => return,
-            Phase::Idle | Phase::Suspended if self.executor.is_inline() => front.everybody(),
+            Phase::Idle | Phase::Suspended if self.executor.is_inline() => {
+                submissions.all_waiters()
+            }
             Phase::Idle | Phase::Suspended => {
-                front.phase = Phase::Scheduled;
+                submissions.phase = Phase::Scheduled;
                 Vec::new()
             }
         };
-        drop(front);
+        drop(submissions);
         if self.executor.is_inline() {
             wakers.into_iter().for_each(Waker::wake);
         } else {
@@ -413,19 +417,19 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Wake for Core<F, I, H> {
     }
 }
 
-impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Turns for Core<F, I, H> {
-    fn take_one(self: Arc<Self>) -> bool {
-        self.front.lock().phase = Phase::Running { again: false };
+impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Runnable for Core<F, I, H> {
+    fn run_once(self: Arc<Self>) -> bool {
+        self.submissions.lock().phase = Phase::Running { again: false };
         let poison = PoisonGuard(&*self);
         let mut deferred = Deferred::default();
         let again = {
             let mut driver = self.driver.lock();
             let polled = self.poll_driver(&mut driver, false, &mut deferred);
-            let mut front = self.front.lock();
-            let woken = front.phase == (Phase::Running { again: true });
-            let more = is_under_way(&driver) || !front.queue.is_empty();
+            let mut submissions = self.submissions.lock();
+            let woken = submissions.phase == (Phase::Running { again: true });
+            let more = has_unwritten_frames(&driver) || !submissions.queue.is_empty();
             let more = polled.is_ready() && more;
-            front.phase = match (woken || more, polled) {
+            submissions.phase = match (woken || more, polled) {
                 (true, _) => Phase::Scheduled,
                 (false, Poll::Pending) => Phase::Suspended,
                 (false, Poll::Ready(())) => Phase::Idle,
@@ -433,7 +437,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Turns for Core<F, I, H> {
             woken || more
         };
         match deferred.wakers.pop() {
-            Some(only) if deferred.wakers.is_empty() && !again => wake_the_only_one(only),
+            Some(only) if deferred.wakers.is_empty() && !again => wake_sole_caller(only),
             last => deferred
                 .wakers
                 .into_iter()

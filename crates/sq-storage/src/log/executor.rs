@@ -34,16 +34,16 @@ thread_local! {
 }
 
 /// Wakes the only caller of a group commit that left its log idle.
-pub(super) fn wake_the_only_one(waker: Waker) {
+pub(super) fn wake_sole_caller(waker: Waker) {
     HAS_TIME.set(IS_ALONE.get());
     waker.wake();
     HAS_TIME.set(false);
 }
 
 /// Runs one group commit. Returns whether work remains.
-pub(super) fn take_turn_of<T: Turns + ?Sized>(turns: &Arc<T>) -> bool {
-    let turn = || Arc::clone(turns).take_one();
-    catch_unwind(AssertUnwindSafe(turn)).unwrap_or_else(|_| {
+pub(super) fn run_catching_panic<T: Runnable + ?Sized>(task: &Arc<T>) -> bool {
+    let run = || Arc::clone(task).run_once();
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
         // The poison guard has closed that log and woken its callers. Other logs continue.
         tracing::error!("a group commit panicked; the log is closed and must be reopened");
         false
@@ -51,9 +51,9 @@ pub(super) fn take_turn_of<T: Turns + ?Sized>(turns: &Arc<T>) -> bool {
 }
 
 /// A log whose group commits an executor runs.
-pub(super) trait Turns: Send + Sync {
+pub(super) trait Runnable: Send + Sync {
     /// Runs one group commit. Returns whether work remains.
-    fn take_one(self: Arc<Self>) -> bool;
+    fn run_once(self: Arc<Self>) -> bool;
 }
 
 impl Executor {
@@ -61,15 +61,15 @@ impl Executor {
         matches!(self, Self::Inline)
     }
 
-    pub(super) fn schedule<T: Turns + 'static>(&self, turns: &Arc<T>) {
+    pub(super) fn schedule<T: Runnable + 'static>(&self, task: &Arc<T>) {
         match self {
             Self::Inline => {}
-            Self::Threads(threads) => threads.owner.ready.push(Arc::clone(turns) as _),
+            Self::Threads(threads) => threads.owner.ready.push(Arc::clone(task) as _),
             Self::Runtime(runtime) => {
-                let turns = Arc::clone(turns);
+                let task = Arc::clone(task);
                 // The task ends when the log is idle.
                 drop(runtime.spawn(async move {
-                    while Arc::clone(&turns).take_one() {
+                    while Arc::clone(&task).run_once() {
                         tokio::task::yield_now().await;
                     }
                 }));
@@ -94,16 +94,16 @@ struct Owner {
 
 #[derive(Default)]
 struct Ready {
-    line: Mutex<Line>,
+    queue: Mutex<RunQueue>,
 }
 
 #[derive(Default)]
-struct Line {
-    turns: VecDeque<Arc<dyn Turns>>,
+struct RunQueue {
+    tasks: VecDeque<Arc<dyn Runnable>>,
     /// Parked threads, woken last in, first out. The last has the warmest caches, and under light load it runs every
     /// group commit.
     idle: Vec<Thread>,
-    over: bool,
+    is_shut_down: bool,
 }
 
 impl AppendThreads {
@@ -145,49 +145,49 @@ impl fmt::Debug for AppendThreads {
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        let mut line = self.ready.line.lock();
-        line.over = true;
-        line.idle.drain(..).for_each(|thread| thread.unpark());
+        let mut queue = self.ready.queue.lock();
+        queue.is_shut_down = true;
+        queue.idle.drain(..).for_each(|thread| thread.unpark());
     }
 }
 
 impl Ready {
-    fn push(&self, turns: Arc<dyn Turns>) {
-        let mut line = self.line.lock();
-        line.turns.push_back(turns);
-        let wake = line.idle.pop();
-        drop(line);
+    fn push(&self, task: Arc<dyn Runnable>) {
+        let mut queue = self.queue.lock();
+        queue.tasks.push_back(task);
+        let wake = queue.idle.pop();
+        drop(queue);
         if let Some(thread) = wake {
             thread.unpark();
         }
     }
 
     /// Requeues a log that has more work, and takes the next one. No thread is woken, since the queue does not grow.
-    fn next(&self, again: Option<Arc<dyn Turns>>) -> Option<Arc<dyn Turns>> {
+    fn next(&self, again: Option<Arc<dyn Runnable>>) -> Option<Arc<dyn Runnable>> {
         let me = std::thread::current();
-        let mut line = self.line.lock();
-        line.turns.extend(again);
+        let mut queue = self.queue.lock();
+        queue.tasks.extend(again);
         loop {
             // After a spurious wakeup, this thread is still on the idle list.
-            line.idle.retain(|thread| thread.id() != me.id());
-            if let Some(turns) = line.turns.pop_front() {
-                IS_ALONE.set(line.turns.is_empty());
-                return Some(turns);
+            queue.idle.retain(|thread| thread.id() != me.id());
+            if let Some(task) = queue.tasks.pop_front() {
+                IS_ALONE.set(queue.tasks.is_empty());
+                return Some(task);
             }
-            if line.over {
+            if queue.is_shut_down {
                 return None;
             }
-            line.idle.push(me.clone());
-            drop(line);
+            queue.idle.push(me.clone());
+            drop(queue);
             std::thread::park();
-            line = self.line.lock();
+            queue = self.queue.lock();
         }
     }
 
     fn serve(&self) {
         let mut again = None;
-        while let Some(turns) = self.next(again) {
-            again = take_turn_of(&turns).then_some(turns);
+        while let Some(task) = self.next(again) {
+            again = run_catching_panic(&task).then_some(task);
         }
     }
 }
@@ -202,14 +202,14 @@ mod tests {
     struct Busy {
         name: usize,
         left: AtomicUsize,
-        told: mpsc::Sender<usize>,
+        sender: mpsc::Sender<usize>,
     }
 
-    impl Turns for Busy {
-        fn take_one(self: Arc<Self>) -> bool {
+    impl Runnable for Busy {
+        fn run_once(self: Arc<Self>) -> bool {
             let left = self.left.fetch_sub(1, Ordering::Relaxed) - 1;
             // An error means that the test is over.
-            let _ = self.told.send(self.name);
+            let _ = self.sender.send(self.name);
             left > 0
         }
     }
@@ -217,16 +217,16 @@ mod tests {
     #[test]
     fn ready_logs_are_served_round_robin() {
         let ready = Ready::default();
-        let (told, turns) = mpsc::channel();
+        let (sender, commits) = mpsc::channel();
         for name in 0..5 {
             let left = AtomicUsize::new(name + 1);
-            let told = told.clone();
-            ready.push(Arc::new(Busy { name, left, told }));
+            let sender = sender.clone();
+            ready.push(Arc::new(Busy { name, left, sender }));
         }
-        drop(told);
-        ready.line.lock().over = true;
+        drop(sender);
+        ready.queue.lock().is_shut_down = true;
         ready.serve();
-        let order: Vec<_> = turns.iter().collect();
+        let order: Vec<_> = commits.iter().collect();
         assert_eq!(order, [0, 1, 2, 3, 4, 1, 2, 3, 4, 2, 3, 4, 3, 4, 4]);
     }
 
@@ -234,22 +234,22 @@ mod tests {
     #[test]
     fn requeued_log_wakes_no_idle_thread() {
         let ready = Ready::default();
-        let (told, turns) = mpsc::channel();
+        let (sender, commits) = mpsc::channel();
         let idle = std::thread::Builder::new().spawn(|| {}).unwrap();
         let left = AtomicUsize::new(3);
         let busy = Arc::new(Busy {
             name: 0,
             left,
-            told,
+            sender,
         });
-        *ready.line.lock() = Line {
-            turns: VecDeque::from([busy as Arc<dyn Turns>]),
+        *ready.queue.lock() = RunQueue {
+            tasks: VecDeque::from([busy as Arc<dyn Runnable>]),
             idle: vec![idle.thread().clone()],
-            over: true,
+            is_shut_down: true,
         };
         ready.serve();
-        assert_eq!(turns.iter().count(), 3);
-        assert_eq!(ready.line.lock().idle.len(), 1);
+        assert_eq!(commits.iter().count(), 3);
+        assert_eq!(ready.queue.lock().idle.len(), 1);
     }
 
     #[test]
@@ -258,15 +258,15 @@ mod tests {
         let ready = Arc::downgrade(&threads.owner.ready);
         let clone = threads.clone();
         drop(threads);
-        let (told, turns) = mpsc::channel();
+        let (sender, commits) = mpsc::channel();
         let left = AtomicUsize::new(100);
         clone.owner.ready.push(Arc::new(Busy {
             name: 0,
             left,
-            told,
+            sender,
         }));
         drop(clone);
-        assert_eq!(turns.iter().count(), 100);
+        assert_eq!(commits.iter().count(), 100);
         while ready.strong_count() > 0 {
             std::thread::yield_now();
         }

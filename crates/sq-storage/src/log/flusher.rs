@@ -28,7 +28,7 @@ pub(super) type QueueOf<F, I, H> =
 
 /// The limits of one group commit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TurnLimits {
+pub(super) struct GroupLimits {
     pub(super) bytes: usize,
     pub(super) entries: usize,
 }
@@ -47,7 +47,7 @@ pub(super) struct Flusher<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     /// `None` once the log is closed.
     head: Option<H>,
     hook: I,
-    limits: TurnLimits,
+    limits: GroupLimits,
     taken: VecDeque<Queued<I::Entry, Job<I, H>>>,
     frames: Vec<Append>,
     /// How many of the frames are durable.
@@ -65,7 +65,7 @@ pub(super) struct Flusher<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
 }
 
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
-    pub(super) fn new(head: H, hook: I, limits: TurnLimits, fill_wait: Duration) -> Self {
+    pub(super) fn new(head: H, hook: I, limits: GroupLimits, fill_wait: Duration) -> Self {
         Self {
             head: Some(head),
             hook,
@@ -84,26 +84,26 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
     }
 
     /// Whether the last group commit left frames unwritten.
-    pub(super) fn is_under_way(&self) -> bool {
+    pub(super) fn has_unwritten_frames(&self) -> bool {
         self.written < self.frames.len()
     }
 
     /// Dequeues the next group: a single job, or at least one entry up to the limits. Returns whether there was any.
-    pub(super) fn take(&mut self, front: &mut QueueOf<F, I, H>) -> bool {
-        let TurnLimits { bytes, entries } = self.limits;
-        if let Some(all) = front.take_all(bytes, entries, std::mem::take(&mut self.taken)) {
+    pub(super) fn take(&mut self, submissions: &mut QueueOf<F, I, H>) -> bool {
+        let GroupLimits { bytes, entries } = self.limits;
+        if let Some(all) = submissions.take_all(bytes, entries, std::mem::take(&mut self.taken)) {
             self.taken = all;
             return !self.taken.is_empty();
         }
         let mut taken = 0;
-        while let Some(next) = front.queue.front() {
+        while let Some(next) = submissions.queue.front() {
             let is_job = matches!(next.work, Work::Job(_));
             let full = is_job || self.taken.len() >= entries || taken + next.bytes > bytes;
             if full && !self.taken.is_empty() {
                 break;
             }
             taken += next.bytes;
-            self.taken.extend(front.pop());
+            self.taken.extend(submissions.pop());
             if is_job {
                 break;
             }
@@ -201,8 +201,8 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
             self.entries += 1;
         }
         self.hook.end(head.writer_mut(), outcome);
-        let over = self.failure.take().is_some() || self.written >= self.frames.len();
-        if !over {
+        let is_finished = self.failure.take().is_some() || self.written >= self.frames.len();
+        if !is_finished {
             return Vec::new();
         }
         self.written = 0;

@@ -92,7 +92,7 @@ use self::core::{Core, Size};
 use crate::error::{Error, Result};
 use crate::record::Header;
 use crate::wal::{Batch, LogReader, SyncPolicy, WalWriter};
-use flusher::{Flusher, Job, TurnLimits};
+use flusher::{Flusher, GroupLimits, Job};
 use park::{block_on, block_on_begun};
 use queue::Work;
 use slots::{Answered, SlotId};
@@ -139,7 +139,7 @@ pub struct Log<F: FileSystem, I: AppendHook<F> = Direct, H: LogWriter<F> = WalWr
 struct Limits {
     queue_bytes: u32,
     /// An entry counts as at least this many bytes.
-    least_weight: u32,
+    min_weight: u32,
     frame_bytes: usize,
     sync: SyncPolicy,
 }
@@ -239,16 +239,16 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
         let entries = config.queue_entries.max(1);
         let limits = Limits {
             queue_bytes: config.queue_bytes.max(1),
-            least_weight: config.queue_bytes.max(1).div_ceil(entries),
+            min_weight: config.queue_bytes.max(1).div_ceil(entries),
             frame_bytes: writer.config().max_frame_bytes,
             sync: writer.config().sync,
         };
-        let turn = TurnLimits {
+        let group = GroupLimits {
             bytes: config.turn_bytes,
             entries: entries as usize,
         };
         let clock = writer.clock();
-        let flusher = Flusher::new(head, hook, turn, config.fill_wait);
+        let flusher = Flusher::new(head, hook, group, config.fill_wait);
         let room = limits.queue_bytes as usize;
         let core = Core::new(flusher, room, config.executor, clock);
         Self {
@@ -329,14 +329,14 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
         tokio::select! {
             biased;
             _ = closed.wait_for(|closed| *closed) => {}
-            () = self.sync_again_and_again(interval) => {}
+            () = self.sync_periodically(interval) => {}
         }
         // A close syncs everything, but its caller may have been cancelled. This job queues after it, and so completes
         // it under the inline executor.
         let _ = self.sync().await;
     }
 
-    async fn sync_again_and_again(&self, interval: Duration) {
+    async fn sync_periodically(&self, interval: Duration) {
         let mut end = self.reader.watch();
         // Treat earlier appends as new.
         end.mark_changed();
@@ -395,7 +395,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
         let bytes = I::bytes(entry);
         let weight = u32::try_from(bytes).unwrap_or(u32::MAX);
         let weight = weight
-            .max(self.limits.least_weight)
+            .max(self.limits.min_weight)
             .min(self.limits.queue_bytes);
         Size { weight, bytes }
     }

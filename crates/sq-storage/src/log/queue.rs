@@ -90,13 +90,13 @@ impl<E, A, J> SubmissionQueue<E, A, J> {
     /// submitters are not delayed.
     pub(super) fn take_all(
         &mut self,
-        most_bytes: usize,
-        most_entries: usize,
+        max_bytes: usize,
+        max_entries: usize,
         empty: VecDeque<Queued<E, J>>,
     ) -> Option<VecDeque<Queued<E, J>>> {
         let fits = self.queued_jobs == 0
-            && self.queued_bytes <= most_bytes
-            && self.queue.len() <= most_entries;
+            && self.queued_bytes <= max_bytes
+            && self.queue.len() <= max_entries;
         fits.then(|| {
             self.queued_bytes = 0;
             std::mem::replace(&mut self.queue, empty)
@@ -118,19 +118,19 @@ impl<E, A, J> SubmissionQueue<E, A, J> {
 
     /// The callers to wake as the next leader: the first blocking one, or else all, since an async caller may never be
     /// polled again.
-    pub(super) fn successors(&mut self) -> Vec<Waker> {
+    pub(super) fn next_leaders(&mut self) -> Vec<Waker> {
         if self.queue.is_empty() && self.phase != Phase::Suspended {
             return Vec::new();
         }
         let mut blocked = self.queue.iter().filter(|q| q.blocks);
         match blocked.find_map(|q| self.slots.waker(q.slot)) {
             Some(waker) => vec![waker.clone()],
-            None => self.everybody(),
+            None => self.all_waiters(),
         }
     }
 
     /// All callers that could resume a suspended group commit.
-    pub(super) fn everybody(&mut self) -> Vec<Waker> {
+    pub(super) fn all_waiters(&mut self) -> Vec<Waker> {
         let mut all: Vec<_> = self.slots.wakers().cloned().collect();
         all.extend(self.take_room_waiters());
         all

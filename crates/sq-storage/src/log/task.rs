@@ -7,7 +7,7 @@ use std::task::{Context, Wake, Waker};
 
 use parking_lot::Mutex;
 
-use super::executor::{Executor, Turns};
+use super::executor::{Executor, Runnable};
 
 type BoxFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -40,8 +40,8 @@ impl Wake for Task {
     }
 }
 
-impl Turns for Task {
-    fn take_one(self: Arc<Self>) -> bool {
+impl Runnable for Task {
+    fn run_once(self: Arc<Self>) -> bool {
         let seen = self.wakes.load(Ordering::Acquire);
         // Taken out, so that a panic drops it and its callers get an error.
         let Some(mut future) = self.future.lock().take() else {
