@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sq_sim::FileSystem;
 
-use crate::log::{AppendHook, AppendThreads, Log, LogConfig, LogWriter};
+use crate::log::{AppendHook, AppendThreads, HAS_TIME, Log, LogConfig, LogWriter};
 use crate::wal::{
     LogReader, Maintenance, Preparation, Preparer, Removal, SegmentCache, SegmentIds, TailCache,
     WalWriter,
@@ -70,6 +70,15 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
     /// Former name of [`with_hook`](Self::with_hook).
     pub fn with_intake(head: H, hook: I, config: LogConfig) -> Self {
         Self::with_hook(head, hook, config)
+    }
+}
+
+impl AppendThreads {
+    /// Whether the caller is a [`Waker`](std::task::Waker) running on an otherwise idle append thread.
+    /// Such a waker may do a few microseconds of work directly, which is cheaper than waking another
+    /// thread.
+    pub fn has_time() -> bool {
+        HAS_TIME.get()
     }
 }
 

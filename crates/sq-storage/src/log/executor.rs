@@ -26,11 +26,12 @@ pub enum Executor {
     Runtime(Handle),
 }
 
+// These serve only the released `AppendThreads::has_time`, which sq itself does not call.
 thread_local! {
     /// Whether no other log was queued when this thread started its current group commit.
     static IS_ALONE: Cell<bool> = const { Cell::new(false) };
     /// The value of [`AppendThreads::has_time`].
-    static HAS_TIME: Cell<bool> = const { Cell::new(false) };
+    pub(crate) static HAS_TIME: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Wakes the only caller of a group commit that left its log idle.
@@ -128,12 +129,6 @@ impl AppendThreads {
                 })?;
         }
         Ok(Self { owner })
-    }
-
-    /// Whether the caller is a [`Waker`] running on an otherwise idle append thread. Such a waker may do
-    /// a few microseconds of work directly, which is cheaper than waking another thread.
-    pub fn has_time() -> bool {
-        HAS_TIME.get()
     }
 }
 

@@ -84,6 +84,7 @@ use sq_sim::FileSystem;
 pub use crate::compat::log::*;
 pub use append::{Append, ChecksummedBytes};
 pub use error::AppendError;
+pub(crate) use executor::HAS_TIME;
 pub use executor::{AppendThreads, Executor};
 pub use hook::{AppendHook, Direct, DirectEntry, Outcome, Stage};
 pub use writer::LogWriter;
