@@ -3,8 +3,8 @@
 //! Durability does not depend on these jobs, so the writer queues them on a [`Backlog`]. They run one at
 //! a time, in order. Each is idempotent, and a crash between any two recovers to the same log.
 
-mod checkpoints;
 pub(super) mod manifest;
+mod recovery_points;
 pub(super) mod removal;
 pub(super) mod scrub;
 
@@ -66,7 +66,7 @@ pub(super) enum MaintenanceJob {
     WriteIndex(Arc<Segment>, SegmentCache),
     /// Durably write a finished segment's state snapshot.
     WriteSidecar(Arc<Segment>, StateSnapshot),
-    /// Write the active segment's pending checkpoint.
+    /// Write the active segment's pending recovery point.
     WritePoint(Arc<Segment>),
     /// Record a new segment in the manifest.
     ListCreated(Arc<Segment>),
@@ -106,7 +106,7 @@ impl MaintenanceJob {
                 written.await.map_err(Error::io("write", path))
             }
             Self::WritePoint(segment) => {
-                checkpoints::write(fs, segment).await;
+                recovery_points::write(fs, segment).await;
                 Ok(())
             }
             // `Backlog::run` handles these itself, and batches the manifest lines.
@@ -136,7 +136,7 @@ impl MaintenanceJob {
     fn outdated_point(&self) -> Option<PathBuf> {
         match self {
             Self::ListSealed(segment) if segment.points.may_be_there() => {
-                Some(Companion::Checkpoint.path(dir(segment), &segment.name))
+                Some(Companion::RecoveryPoint.path(dir(segment), &segment.name))
             }
             _ => None,
         }

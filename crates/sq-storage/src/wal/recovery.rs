@@ -473,7 +473,7 @@ async fn open_candidates<F: FileSystem>(
             entry,
             unfit: None,
             ends_early: None,
-            has_point: has_companion(names, &name, Companion::Checkpoint),
+            has_point: has_companion(names, &name, Companion::RecoveryPoint),
             proven_end: 0,
             is_overlong: false,
             scan: None,

@@ -1,6 +1,6 @@
 //! State shared between a partition's writer and readers.
 
-pub(super) mod checkpoints;
+pub(super) mod recovery_points;
 pub(super) mod reuse;
 
 use std::io;
@@ -13,7 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use sq_sim::{FileHandle, FileSystem, Instant};
 use tokio::sync::watch;
 
-use self::checkpoints::Checkpoints;
+use self::recovery_points::RecoveryPoints;
 use self::reuse::ReuseFlag;
 use super::cache::tail::{Tail, TailCache};
 use super::cache::{SealedIndex, SegmentCache, Slot};
@@ -44,7 +44,7 @@ pub(crate) struct Segment {
     /// The index file's checksum, or 0 if unknown.
     index_checksum: AtomicU32,
     /// The recovery point state while the segment is active.
-    pub(super) points: Checkpoints,
+    pub(super) points: RecoveryPoints,
     /// The segment's slot in the readers' cache.
     pub(super) slot: Slot,
     /// Whether the file is safe to recycle.
@@ -73,7 +73,7 @@ impl Segment {
             times: OnceLock::new(),
             live_index: Mutex::default(),
             index_checksum: AtomicU32::new(0),
-            points: Checkpoints::default(),
+            points: RecoveryPoints::default(),
             slot: Slot::default(),
             reuse: Arc::default(),
             recycled: None,
@@ -139,7 +139,7 @@ impl Segment {
     }
 
     /// Sets the recovery point state that recovery found.
-    pub(super) fn with_points(self, points: Checkpoints) -> Self {
+    pub(super) fn with_points(self, points: RecoveryPoints) -> Self {
         Self { points, ..self }
     }
 

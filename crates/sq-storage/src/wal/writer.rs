@@ -1,7 +1,6 @@
 //! The writer of a partition's log.
 
 pub(super) mod batch;
-mod checkpoints;
 mod file;
 pub(super) mod framed;
 mod interval;
@@ -9,6 +8,7 @@ mod layout;
 mod open;
 pub(super) mod prepared;
 pub(super) mod previous;
+mod recovery_points;
 mod retention;
 mod roll;
 mod switch;

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use sq_sim::FileSystem;
 
-use super::checkpoint::Checkpoint;
 use super::index::Index;
+use super::recovery_point::RecoveryPointFile;
 use super::snapshot::{self, StateSnapshot};
 use crate::wal::segment::SegmentName;
 
@@ -17,20 +17,20 @@ use crate::wal::segment::SegmentName;
 pub(crate) enum Companion {
     /// Frame positions.
     Index,
-    /// Application state at the segment's end or checkpoint.
+    /// Application state at the segment's end or recovery point.
     StateSnapshot,
     /// The position where recovery starts scanning.
-    Checkpoint,
+    RecoveryPoint,
 }
 
 impl Companion {
-    pub(crate) const ALL: [Self; 3] = [Self::Index, Self::StateSnapshot, Self::Checkpoint];
+    pub(crate) const ALL: [Self; 3] = [Self::Index, Self::StateSnapshot, Self::RecoveryPoint];
 
     pub(crate) fn extension(self) -> &'static str {
         match self {
             Self::Index => "index",
             Self::StateSnapshot => "sidecar",
-            Self::Checkpoint => "point",
+            Self::RecoveryPoint => "point",
         }
     }
 
@@ -38,14 +38,14 @@ impl Companion {
         match self {
             Self::Index => "index-tmp",
             Self::StateSnapshot => "sidecar-tmp",
-            Self::Checkpoint => "point-tmp",
+            Self::RecoveryPoint => "point-tmp",
         }
     }
 
     /// The largest file size accepted, in bytes. No valid file exceeds it.
     fn max_len(self) -> usize {
         match self {
-            Self::Index | Self::Checkpoint => 1 << 20,
+            Self::Index | Self::RecoveryPoint => 1 << 20,
             Self::StateSnapshot => snapshot::MAX_FILE_LEN,
         }
     }
@@ -90,7 +90,7 @@ impl Companion {
         let file = self.read(fs, dir, name).await?;
         let subject = match self {
             Self::Index => Index::subject_of(&file).filter(|of| Index::decode(&file, of).is_some()),
-            Self::Checkpoint => Checkpoint::subject_of(&file, name.base_offset),
+            Self::RecoveryPoint => RecoveryPointFile::subject_of(&file, name.base_offset),
             Self::StateSnapshot => {
                 return StateSnapshot::decode(&file).map(|(id, state)| (id, state.end_offset));
             }

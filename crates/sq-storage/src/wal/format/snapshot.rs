@@ -12,7 +12,7 @@
 //! The CRC-32 covers all preceding bytes. Integers are big-endian. The segment id and end offset
 //! identify the records covered, so a truncation invalidates the snapshot.
 //!
-//! A snapshot is durable before its [recovery point](super::checkpoint) is written, and the final one
+//! A snapshot is durable before its [recovery point](super::recovery_point) is written, and the final one
 //! before the manifest records the seal. If it is missing or invalid, the segment is replayed.
 //!
 //! When a segment's deletion is durable, its snapshot becomes `start.sidecar`. That file is used while

@@ -97,7 +97,7 @@ pub(super) async fn remove_leftovers<F: FileSystem>(
             || Companion::is_unfinished(name)
             || of.is_some_and(|(companion, of)| {
                 let is_outdated = sealed.contains(&of) && active != Some(of);
-                !segments.contains(&of) || companion == Companion::Checkpoint && is_outdated
+                !segments.contains(&of) || companion == Companion::RecoveryPoint && is_outdated
             })
     };
     for (name, _) in names.iter().filter(|(name, _)| is_leftover(name)) {

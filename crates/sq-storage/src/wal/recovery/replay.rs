@@ -43,7 +43,7 @@ enum Began {
     AtStart,
     /// After this segment, whose snapshot was restored.
     Behind(u64),
-    /// Within this segment, at the end offset of its checkpoint's snapshot.
+    /// Within this segment, at the end offset of its recovery point's snapshot.
     Within(u64, u64),
 }
 

@@ -8,14 +8,14 @@ use sq_sim::{FileHandle, FileSystem};
 use super::{Candidate, LogLocation, longest_write};
 use crate::frame::FrameHeader;
 use crate::wal::config::WalConfig;
-use crate::wal::format::checkpoint::Checkpoint;
 use crate::wal::format::companion::Companion;
+use crate::wal::format::recovery_point::RecoveryPointFile;
 use crate::wal::manifest::ManifestContent;
 use crate::wal::segment::SegmentName;
 
 /// A verified recovery point and the frame that ends at it.
 pub(crate) struct Resumed {
-    pub(crate) point: Checkpoint,
+    pub(crate) point: RecoveryPointFile,
     pub(super) last: FrameHeader,
 }
 
@@ -43,8 +43,8 @@ pub(super) async fn resumed<F: FileSystem>(
     // The point needs a known segment id to check against. Prepared files have no point.
     let id = candidate.id().filter(|_| candidate.has_point)?;
     let name = &candidate.name;
-    let written = Companion::Checkpoint.read(fs, &place.dir, name).await;
-    let point = written.and_then(|file| Checkpoint::decode(&file, id, name.base_offset));
+    let written = Companion::RecoveryPoint.read(fs, &place.dir, name).await;
+    let point = written.and_then(|file| RecoveryPointFile::decode(&file, id, name.base_offset));
     let resumed = match point {
         Some(point) => confirmed(config, file, found, candidate, point).await,
         None => None,
@@ -60,7 +60,7 @@ async fn confirmed(
     file: &dyn FileHandle,
     found: &ManifestContent,
     candidate: &Candidate,
-    point: Checkpoint,
+    point: RecoveryPointFile,
 ) -> Option<Resumed> {
     let len = file.len().await.ok()?;
     let last = point

@@ -19,7 +19,7 @@ use crate::wal::manifest::{ManifestContent, ManifestEntry, Seal};
 use crate::wal::prealloc::recycle::RecyclePool;
 use crate::wal::segment::SEGMENT_HEADER_LEN;
 use crate::wal::state::Segment;
-use crate::wal::state::checkpoints::Checkpoints;
+use crate::wal::state::recovery_points::RecoveryPoints;
 
 pub(super) async fn settle<F: FileSystem>(
     fs: &F,
@@ -158,7 +158,7 @@ fn settle_link(
     } = candidate;
     let recycled = scan.as_ref().and_then(Scan::recycled);
     let resumed_at = scan.as_ref().and_then(|s| s.resumed_at);
-    let points = Checkpoints::found(has_point, resumed_at.map_or(0, |(position, _)| position));
+    let points = RecoveryPoints::found(has_point, resumed_at.map_or(0, |(position, _)| position));
     let mut segment = Segment::new(id, ordinal, name, path, extent)
         .recycled(recycled)
         .with_points(points);

@@ -1,4 +1,4 @@
-//! The recovery checkpoint state of an active segment.
+//! The recovery point state of an active segment.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -17,7 +17,7 @@ pub(crate) struct Reached {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Checkpoints {
+pub(crate) struct RecoveryPoints {
     /// The next recovery point to write.
     pub(crate) due: Mutex<Option<Reached>>,
     /// Whether a recovery point file may exist.
@@ -26,7 +26,7 @@ pub(crate) struct Checkpoints {
     unverified_below: AtomicU64,
 }
 
-impl Checkpoints {
+impl RecoveryPoints {
     /// The state after recovery. `is_there` also covers an unusable file.
     pub(crate) fn found(is_there: bool, unverified_below: u64) -> Self {
         Self {

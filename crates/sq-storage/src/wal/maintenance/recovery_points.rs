@@ -6,13 +6,13 @@ use std::sync::atomic::Ordering;
 use sq_sim::{FileHandle, FileSystem};
 
 use crate::frame::{FRAME_HEADER_LEN, stored_crc};
-use crate::wal::format::checkpoint::{Checkpoint, LastFrame};
 use crate::wal::format::companion::Companion;
 use crate::wal::format::index::{Index, Subject};
+use crate::wal::format::recovery_point::{LastFrame, RecoveryPointFile};
 use crate::wal::format::scan::{Expected, Found, Walk, Window, frame_at};
 use crate::wal::format::snapshot::{self, StateSnapshot};
 use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN};
-use crate::wal::state::checkpoints::Reached;
+use crate::wal::state::recovery_points::Reached;
 use crate::wal::state::{Segment, dir};
 
 impl Segment {
@@ -37,7 +37,7 @@ pub(crate) async fn write<F: FileSystem>(fs: &F, segment: &Segment) {
     let Some(reached) = due else { return };
     let written = async {
         let file = segment.open_read_only(fs).await?;
-        let Some(point) = Checkpoint::of(segment, &*file, &reached).await? else {
+        let Some(point) = RecoveryPointFile::of(segment, &*file, &reached).await? else {
             return Ok(());
         };
         let (dir, name) = (dir(segment), &segment.name);
@@ -48,7 +48,7 @@ pub(crate) async fn write<F: FileSystem>(fs: &F, segment: &Segment) {
         segment.points.is_there.store(true, Ordering::Release);
         // Without the point, the application would replay the whole segment after a power loss.
         let sync = reached.sidecar.is_some();
-        Companion::Checkpoint
+        Companion::RecoveryPoint
             .write(fs, dir, name, point.encode(), sync)
             .await
     };
@@ -57,7 +57,7 @@ pub(crate) async fn write<F: FileSystem>(fs: &F, segment: &Segment) {
     }
 }
 
-impl Checkpoint {
+impl RecoveryPointFile {
     /// Builds the point at `reached`; `None` if the segment's frames do not read back as expected.
     async fn of(
         segment: &Segment,

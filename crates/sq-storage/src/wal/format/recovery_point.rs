@@ -39,7 +39,7 @@ const CRC_LEN: usize = 4;
 
 /// A segment position before which all data is durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Checkpoint {
+pub(crate) struct RecoveryPointFile {
     /// The segment, and the position and offset of the point.
     pub(crate) subject: Subject,
     pub(crate) last: LastFrame,
@@ -57,7 +57,7 @@ pub(crate) struct LastFrame {
     pub(crate) crc: u32,
 }
 
-impl Checkpoint {
+impl RecoveryPointFile {
     pub(crate) fn encode(&self) -> Bytes {
         let index = self.index.encode(&self.subject);
         let mut file = BytesMut::with_capacity(INDEX_POSITION + index.len() + CRC_LEN);
@@ -165,7 +165,7 @@ mod tests {
     const BASE: u64 = 1000;
 
     /// A point after frames with these lengths, counts and timestamps, and an optional sync marker.
-    fn point(frames: &[(u64, u32, i64)], crc: u32, ends_in_mark: bool) -> Checkpoint {
+    fn point(frames: &[(u64, u32, i64)], crc: u32, ends_in_mark: bool) -> RecoveryPointFile {
         let mut index = Index::default();
         let (mut position, mut offset) = (SEGMENT_HEADER_LEN as u64, BASE);
         let mut last = (position, offset);
@@ -192,7 +192,7 @@ mod tests {
         if ends_in_mark {
             add(64, 0, -1);
         }
-        Checkpoint {
+        RecoveryPointFile {
             subject: Subject {
                 id: ID,
                 base_offset: BASE,
@@ -211,7 +211,7 @@ mod tests {
         }
     }
 
-    fn points() -> impl Strategy<Value = Checkpoint> {
+    fn points() -> impl Strategy<Value = RecoveryPointFile> {
         let frames = vec((64..100_000_u64, 1..9_u32, any::<i64>()), 1..40);
         (frames, any::<u32>(), any::<bool>()).prop_map(|(f, crc, mark)| point(&f, crc, mark))
     }
@@ -225,7 +225,7 @@ mod tests {
         #[test]
         fn round_trip(point in points()) {
             let file = point.encode();
-            prop_assert_eq!(Checkpoint::decode(&file, ID, BASE), Some(point));
+            prop_assert_eq!(RecoveryPointFile::decode(&file, ID, BASE), Some(point));
         }
 
         #[test]
@@ -234,27 +234,27 @@ mod tests {
             for bit in 0..file.len() * 8 {
                 let mut flipped = file.to_vec();
                 flipped[bit / 8] ^= 1 << (bit % 8);
-                prop_assert_eq!(Checkpoint::decode(&flipped, ID, BASE), None);
+                prop_assert_eq!(RecoveryPointFile::decode(&flipped, ID, BASE), None);
             }
             for len in 0..file.len() {
-                prop_assert_eq!(Checkpoint::decode(&file[..len], ID, BASE), None);
+                prop_assert_eq!(RecoveryPointFile::decode(&file[..len], ID, BASE), None);
             }
-            prop_assert_eq!(Checkpoint::decode(&[&file[..], &[0]].concat(), ID, BASE), None);
+            prop_assert_eq!(RecoveryPointFile::decode(&[&file[..], &[0]].concat(), ID, BASE), None);
         }
 
         #[test]
-        fn checkpoint_of_another_segment_is_rejected(point in points(), by in 1..u64::MAX) {
+        fn point_of_another_segment_is_rejected(point in points(), by in 1..u64::MAX) {
             let file = point.encode();
-            prop_assert_eq!(Checkpoint::decode(&file, ID ^ by, BASE), None);
-            prop_assert_eq!(Checkpoint::decode(&file, ID, BASE ^ by), None);
+            prop_assert_eq!(RecoveryPointFile::decode(&file, ID ^ by, BASE), None);
+            prop_assert_eq!(RecoveryPointFile::decode(&file, ID, BASE ^ by), None);
         }
 
         #[test]
         fn invalid_fields_are_rejected_despite_a_valid_checksum(point in points()) {
-            let change = |change: &dyn Fn(&mut Checkpoint)| {
+            let change = |change: &dyn Fn(&mut RecoveryPointFile)| {
                 let mut point = point.clone();
                 change(&mut point);
-                Checkpoint::decode(&point.encode(), ID, BASE)
+                RecoveryPointFile::decode(&point.encode(), ID, BASE)
             };
             let Extent { end_offset, bytes } = point.subject.extent;
             prop_assert_eq!(change(&|p| p.last.position = bytes), None);
@@ -266,10 +266,10 @@ mod tests {
 
         #[test]
         fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..300), point in points()) {
-            prop_assert!(Checkpoint::decode(&bytes, ID, BASE).is_none());
-            let _ = Checkpoint::decode(&sealed(&[&POINT_HEADER[..], &bytes].concat()), ID, BASE);
+            prop_assert!(RecoveryPointFile::decode(&bytes, ID, BASE).is_none());
+            let _ = RecoveryPointFile::decode(&sealed(&[&POINT_HEADER[..], &bytes].concat()), ID, BASE);
             let head = &point.encode()[..INDEX_POSITION];
-            let _ = Checkpoint::decode(&sealed(&[head, &bytes].concat()), ID, BASE);
+            let _ = RecoveryPointFile::decode(&sealed(&[head, &bytes].concat()), ID, BASE);
         }
     }
 
