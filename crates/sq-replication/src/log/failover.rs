@@ -15,7 +15,7 @@ use sq_roll::{Epoch, Start};
 
 use super::shared::Shared;
 use crate::model::election::Ballot;
-use crate::model::entry::{Checkpoint, Entry};
+use crate::model::entry::{Entry, StateSnapshot};
 use crate::model::health::election_count;
 use crate::model::messages::{Append, Call, Prepare, Query, Read, ReplicaError};
 use crate::model::segment::{Location, SegmentKey};
@@ -47,21 +47,21 @@ async fn attempt(
     unreadable: &mut Unreadable,
 ) -> Result<Start, ReplicaError> {
     let context = &log.context;
-    let (decision, checkpoint) = fence(log, chain, unreadable).await?;
+    let (decision, snapshot) = fence(log, chain, unreadable).await?;
     let Range {
         start: committed,
         end: next,
     } = decision.tail;
     // Where the new segment starts: at the tail, or after it if that stays in place.
     let base = decision.ends.end();
-    let has_reads = checkpoint.offset < next;
+    let has_reads = snapshot.offset < next;
     let permit = if has_reads {
         Some(context.tail_copies.acquire().await)
     } else {
         None
     };
-    replay(log, chain, &decision, &checkpoint).await?;
-    let checkpoint = Checkpoint {
+    replay(log, chain, &decision, &snapshot).await?;
+    let snapshot = StateSnapshot {
         offset: committed,
         state: log.machine.snapshot(committed),
     };
@@ -86,7 +86,7 @@ async fn attempt(
         .ok_or_else(|| ReplicaError::unavailable("too few healthy brokers for a new segment"))?;
     let key = SegmentKey::new(log.id, chain.epoch, id);
     let prepare = Call::Prepare(Prepare {
-        checkpoint,
+        snapshot,
         ..Prepare::default()
     });
     let append = Call::Append(Append {
@@ -153,7 +153,7 @@ async fn fence(
     log: &Shared,
     chain: &Partition,
     unreadable: &Unreadable,
-) -> Result<(Decision, Checkpoint), ReplicaError> {
+) -> Result<(Decision, StateSnapshot), ReplicaError> {
     let context = &log.context;
     let health = context.health();
     let mut replies = FuturesUnordered::new();
@@ -185,7 +185,7 @@ async fn fence(
             } else {
                 decision
             };
-            return Ok((decision.map_err(undecided)?, ballot.checkpoint));
+            return Ok((decision.map_err(undecided)?, ballot.snapshot));
         };
         awaited -= usize::from(health.is_alive(broker));
         match reply {
@@ -233,10 +233,10 @@ async fn replay(
     log: &Shared,
     chain: &Partition,
     decision: &Decision,
-    checkpoint: &Checkpoint,
+    snapshot: &StateSnapshot,
 ) -> Result<(), ReplicaError> {
-    let restored = if log.machine.restore(&checkpoint.state) {
-        checkpoint.offset
+    let restored = if log.machine.restore(&snapshot.state) {
+        snapshot.offset
     } else {
         0
     };

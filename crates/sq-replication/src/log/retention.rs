@@ -15,8 +15,8 @@ use super::shared::{CachedSummary, Command};
 use crate::model::health::Condition;
 use crate::model::segment::Location;
 
-const CHECKPOINT_TRIES: u32 = 10;
-const CHECKPOINT_BACKOFF: Duration = Duration::from_millis(100);
+const SNAPSHOT_TRIES: u32 = 10;
+const SNAPSHOT_BACKOFF: Duration = Duration::from_millis(100);
 
 impl ReplicatedLog {
     /// Deletes the records below `offset`, and returns the log start once that is committed.
@@ -33,7 +33,7 @@ impl ReplicatedLog {
             return Ok(status.log_start);
         }
         // A failover must not need the deleted entries to rebuild its state.
-        self.checkpoint().await?;
+        self.store_snapshot().await?;
         let operation = Operation::SetLogStart {
             partition: self.shared.id,
             epoch: status.epoch,
@@ -63,17 +63,17 @@ impl ReplicatedLog {
         }
     }
 
-    /// Retries because a failed checkpoint rolls the log onto healthy brokers.
-    async fn checkpoint(&self) -> Result<(), LogError> {
+    /// Retries because a failed state snapshot rolls the log onto healthy brokers.
+    async fn store_snapshot(&self) -> Result<(), LogError> {
         let mut tries = 1;
         loop {
             let (reply, outcome) = oneshot::channel();
-            self.send(Command::Checkpoint(reply));
+            self.send(Command::StoreSnapshot(reply));
             match outcome.await.map_err(|_| LogError::NotLeader)? {
-                Err(_) if tries < CHECKPOINT_TRIES => tries += 1,
+                Err(_) if tries < SNAPSHOT_TRIES => tries += 1,
                 outcome => return outcome,
             }
-            self.shared.context.clock.sleep(CHECKPOINT_BACKOFF).await;
+            self.shared.context.clock.sleep(SNAPSHOT_BACKOFF).await;
         }
     }
 

@@ -58,8 +58,8 @@ pub(super) struct Proposal {
 
 pub(super) enum Command {
     Append(Proposal),
-    /// Stores a checkpoint on the replicas of all open segments.
-    Checkpoint(oneshot::Sender<Result<(), LogError>>),
+    /// Stores a state snapshot on the replicas of all open segments.
+    StoreSnapshot(oneshot::Sender<Result<(), LogError>>),
     /// Ends this segment if it is the active one.
     Roll(u64),
     Transfer(BrokerId),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use sq_meta::failover::{Decision, FenceAnswer, SuccessorCopy, Undecided, decide};
 use sq_meta::{BrokerId, Ends, Kept, Partition};
 
-use super::entry::Checkpoint;
+use super::entry::StateSnapshot;
 use super::messages::{Extent, Response};
 
 /// One answer for each segment id.
@@ -21,7 +21,7 @@ pub(crate) struct Ballot {
     /// Of the replicas that cannot have lost their tail.
     shortest_exact: Answers,
     committed: u64,
-    pub(crate) checkpoint: Checkpoint,
+    pub(crate) snapshot: StateSnapshot,
 }
 
 impl Ballot {
@@ -33,10 +33,10 @@ impl Ballot {
         response: Response,
     ) {
         if let Some(newer) = response
-            .checkpoint
-            .filter(|c| c.offset > self.checkpoint.offset)
+            .snapshot
+            .filter(|snapshot| snapshot.offset > self.snapshot.offset)
         {
-            self.checkpoint = newer;
+            self.snapshot = newer;
         }
         let Some(mut extent) = response.extent else {
             return;
@@ -87,7 +87,7 @@ impl Ballot {
     }
 
     fn decide_by(&self, chain: &Partition, chosen: &Answers) -> Result<Decision, Undecided> {
-        let committed_before = self.committed.max(self.checkpoint.offset);
+        let committed_before = self.committed.max(self.snapshot.offset);
         let mut answers = BTreeMap::new();
         for (segment, (broker, extent)) in chosen {
             let answer = answers.entry(*broker).or_insert(FenceAnswer {

@@ -45,7 +45,7 @@ impl Entry {
 
 /// A snapshot of the state derived from all entries below a committed offset.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct Checkpoint {
+pub(crate) struct StateSnapshot {
     #[prost(uint64, tag = "1")]
     pub(crate) offset: u64,
     #[prost(bytes = "bytes", tag = "2")]

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::entry::{Checkpoint, Entry};
+use super::entry::{Entry, StateSnapshot};
 use super::segment::SegmentKey;
 
 #[derive(Clone, PartialEq, Message)]
@@ -49,11 +49,11 @@ impl Call {
     }
 }
 
-/// Stores a checkpoint, and optionally creates the replica's files ahead of the first append.
+/// Stores a state snapshot, and optionally creates the replica's files ahead of the first append.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Prepare {
     #[prost(message, required, tag = "1")]
-    pub(crate) checkpoint: Checkpoint,
+    pub(crate) snapshot: StateSnapshot,
     /// The expected segment size. Without it the first append creates the files.
     #[prost(uint64, optional, tag = "2")]
     pub(crate) segment_bytes: Option<u64>,
@@ -109,7 +109,7 @@ pub(crate) struct Response {
     #[prost(message, optional, tag = "6")]
     pub(crate) extent: Option<Extent>,
     #[prost(message, optional, tag = "7")]
-    pub(crate) checkpoint: Option<Checkpoint>,
+    pub(crate) snapshot: Option<StateSnapshot>,
     #[prost(message, optional, tag = "8")]
     pub(crate) summary: Option<Summary>,
     /// Absent from brokers of version 0.1.0.

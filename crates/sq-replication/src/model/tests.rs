@@ -202,7 +202,7 @@ fn without_space_the_log_ends_with_its_shortest_exact_replica() {
         };
         ballot.record(chain, 1, BrokerId(broker), response);
         let decision = ballot.decide_in_place(chain).unwrap();
-        // The tail stays uncommitted until the election, so no checkpoint may cover it.
+        // The tail stays uncommitted until the election, so no state snapshot may cover it.
         assert_eq!(
             (decision.ends.active_end, decision.tail),
             (sealed_end, 3..sealed_end)

@@ -1,5 +1,5 @@
 //! One group-committed log per broker that records which replicas it created, so that a lost
-//! replica is not mistaken for an empty one, and the newest checkpoint of each partition.
+//! replica is not mistaken for an empty one, and the newest state snapshot of each partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use sq_storage::{Batch, ReadError, TailCache, WalWriter};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::disk::{Disk, append_all};
-use crate::model::entry::Checkpoint;
+use crate::model::entry::StateSnapshot;
 use crate::model::messages::ReplicaError;
 use crate::model::segment::SegmentKey;
 
@@ -25,7 +25,7 @@ pub(super) struct Record {
     #[prost(bool, tag = "2")]
     pub(super) created: bool,
     #[prost(message, optional, tag = "3")]
-    pub(super) checkpoint: Option<Checkpoint>,
+    pub(super) snapshot: Option<StateSnapshot>,
 }
 
 impl Record {
@@ -33,7 +33,7 @@ impl Record {
         Self {
             key,
             created: true,
-            checkpoint: None,
+            snapshot: None,
         }
     }
 
@@ -50,7 +50,7 @@ impl Record {
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     pub(super) created: BTreeSet<SegmentKey>,
-    pub(super) checkpoints: BTreeMap<PartitionId, (SegmentKey, Checkpoint)>,
+    pub(super) snapshots: BTreeMap<PartitionId, (SegmentKey, StateSnapshot)>,
 }
 
 impl Contents {
@@ -58,23 +58,23 @@ impl Contents {
         if record.created {
             self.created.insert(record.key);
         }
-        if let Some(checkpoint) = record.checkpoint {
-            let known = self.checkpoints.entry(record.key.partition()).or_default();
-            if checkpoint.offset >= known.1.offset {
-                *known = (record.key, checkpoint);
+        if let Some(snapshot) = record.snapshot {
+            let known = self.snapshots.entry(record.key.partition()).or_default();
+            if snapshot.offset >= known.1.offset {
+                *known = (record.key, snapshot);
             }
         }
     }
 
     fn to_batches(&self) -> Vec<Batch> {
         let created = self.created.iter().copied().map(Record::created);
-        let checkpoints = self.checkpoints.values().map(|(key, checkpoint)| Record {
+        let snapshots = self.snapshots.values().map(|(key, snapshot)| Record {
             key: *key,
             created: false,
-            checkpoint: Some(checkpoint.clone()),
+            snapshot: Some(snapshot.clone()),
         });
         created
-            .chain(checkpoints)
+            .chain(snapshots)
             .map(|record| record.to_batch())
             .collect()
     }

@@ -97,16 +97,16 @@ impl<F: FileSystem> Store<F> {
         Ok(())
     }
 
-    /// Drops the checkpoints of deleted partitions.
+    /// Drops the state snapshots of deleted partitions.
     pub(crate) fn forget(&self, partition: PartitionId) {
-        self.catalog.contents.lock().checkpoints.remove(&partition);
+        self.catalog.contents.lock().snapshots.remove(&partition);
     }
 
-    pub(crate) fn checkpointed(&self) -> Vec<PartitionId> {
+    pub(crate) fn partitions_with_snapshots(&self) -> Vec<PartitionId> {
         self.catalog
             .contents
             .lock()
-            .checkpoints
+            .snapshots
             .keys()
             .copied()
             .collect()

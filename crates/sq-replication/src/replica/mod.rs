@@ -146,14 +146,14 @@ impl<F: FileSystem> Store<F> {
             release_if_full(&self.disk.config, &created).await;
             created?;
         }
-        let mut checkpoint = prepare.checkpoint;
-        if checkpoint.offset > 0 {
+        let mut snapshot = prepare.snapshot;
+        if snapshot.offset > 0 {
             // A copy, so that the connection's read buffer is not pinned.
-            checkpoint.state = checkpoint.state.to_vec().into();
+            snapshot.state = snapshot.state.to_vec().into();
             let record = Record {
                 key,
                 created: false,
-                checkpoint: Some(checkpoint),
+                snapshot: Some(snapshot),
             };
             with_reserve(&self.disk.config, || self.catalog.write(record.clone())).await?;
         }
@@ -195,16 +195,16 @@ impl<F: FileSystem> Store<F> {
         if extent.base.is_none() && self.was_created(key) && self.size_on_disk(key).await? == 0 {
             return Err(missing(key));
         }
-        let checkpoint = self
+        let snapshot = self
             .catalog
             .contents
             .lock()
-            .checkpoints
+            .snapshots
             .get(&key.partition())
-            .map(|(_, c)| c.clone());
+            .map(|(_, snapshot)| snapshot.clone());
         Ok(Response {
             extent: Some(extent),
-            checkpoint,
+            snapshot,
             ..Response::default()
         })
     }

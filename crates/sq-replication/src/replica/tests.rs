@@ -8,7 +8,7 @@ use sq_meta::{SegmentId, TopicId};
 use sq_sim::{Fault, InMemoryFileSystem, OpKind, SystemClock};
 
 use super::*;
-use crate::model::entry::{Checkpoint, Entry};
+use crate::model::entry::{Entry, StateSnapshot};
 
 const BURST: usize = 120;
 const DELAY: Duration = Duration::from_millis(10);
@@ -24,7 +24,7 @@ fn first_append() -> Call {
 
 fn preparation() -> Call {
     Call::Prepare(Prepare {
-        checkpoint: Checkpoint::default(),
+        snapshot: StateSnapshot::default(),
         background: true,
         segment_bytes: Some(1 << 16),
     })

@@ -27,7 +27,7 @@ use crate::context::Context;
 use crate::log::ReplicatedLog;
 use crate::log::api::{LogConfig, StateMachine};
 use crate::membership::Cluster;
-use crate::model::entry::{Checkpoint, Entry};
+use crate::model::entry::{Entry, StateSnapshot};
 use crate::model::health::Condition;
 use crate::model::leadership::{partitions, rebalance};
 use crate::model::messages::{Call, Prepare, ReplicaError, Request};
@@ -173,7 +173,7 @@ impl<F: FileSystem> Replicator<F> {
             .partition(partition)
             .map_or(0, |chain| chain.epoch);
         let call = Call::Prepare(Prepare {
-            checkpoint: Checkpoint { offset, state },
+            snapshot: StateSnapshot { offset, state },
             ..Prepare::default()
         });
         let key = SegmentKey::new(partition, epoch, sq_meta::SegmentId(0));

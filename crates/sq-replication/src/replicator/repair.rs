@@ -205,7 +205,7 @@ impl<F: FileSystem> Repair<F> {
         let is_deleted = |id: &PartitionId| cluster.state().partition(*id).is_none();
         let deleted: Vec<_> = self
             .store
-            .checkpointed()
+            .partitions_with_snapshots()
             .into_iter()
             .filter(is_deleted)
             .collect();

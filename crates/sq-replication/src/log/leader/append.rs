@@ -1,4 +1,4 @@
-//! The leader's write path: assign offsets, send to all replicas, commit, checkpoint.
+//! The leader's write path: assign offsets, send to all replicas, commit, state snapshot.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use super::{Completion, Leader};
 use crate::context::BACKLOG_TIMEOUT;
 use crate::log::api::{AppendError, LogError};
 use crate::log::shared::Proposal;
-use crate::model::entry::{Checkpoint, Entry};
+use crate::model::entry::{Entry, StateSnapshot};
 use crate::model::health::Condition;
 use crate::model::messages::{Append, Call, Prepare, ReplicaError};
 use crate::replica::envelope::ENVELOPE_LEN;
 
-/// Committed bytes between checkpoints: about the most that a failover replays.
-pub(super) const CHECKPOINT_BYTES: u64 = 8 << 20;
+/// Committed bytes between state snapshots: about the most that a failover replays.
+pub(super) const SNAPSHOT_INTERVAL_BYTES: u64 = 8 << 20;
 /// An append message takes no more entries beyond this size, so that slow links show progress.
 const MESSAGE_BYTES: u64 = 512 << 10;
 /// A follower is evicted after this long behind the leader's copy with no progress anywhere.
@@ -231,8 +231,8 @@ impl Leader {
             .partition_point(|proposal| proposal.entry.end() <= end);
         for proposal in self.uncommitted.range(..count) {
             self.log.machine.apply(&proposal.entry);
-            self.until_checkpoint = self
-                .until_checkpoint
+            self.until_snapshot_bytes = self
+                .until_snapshot_bytes
                 .saturating_sub(stored_bytes(&proposal.entry));
         }
         self.log.publish(|view| view.status.high_watermark = end);
@@ -250,8 +250,8 @@ impl Leader {
             history.acknowledged(now);
             history.seen(now, self.active.id());
         }
-        if self.until_checkpoint == 0 {
-            self.checkpoint(None);
+        if self.until_snapshot_bytes == 0 {
+            self.store_snapshot(None);
         }
     }
 
@@ -310,7 +310,7 @@ impl Leader {
     pub(super) fn prepare_call(&self) -> Prepare {
         let offset = self.roll.committed();
         Prepare {
-            checkpoint: Checkpoint {
+            snapshot: StateSnapshot {
                 offset,
                 state: self.log.machine.snapshot(offset),
             },
@@ -319,10 +319,11 @@ impl Leader {
     }
 
     /// Stores the committed state on every broker that a failover may ask for it.
-    pub(super) fn checkpoint(&mut self, reply: Option<oneshot::Sender<Result<(), LogError>>>) {
+    pub(super) fn store_snapshot(&mut self, reply: Option<oneshot::Sender<Result<(), LogError>>>) {
         let prepare = self.prepare_call();
         // Large states are stored less often, to keep them a small share of the traffic.
-        self.until_checkpoint = CHECKPOINT_BYTES.max(16 * prepare.checkpoint.state.len() as u64);
+        self.until_snapshot_bytes =
+            SNAPSHOT_INTERVAL_BYTES.max(16 * prepare.snapshot.state.len() as u64);
         let call = Call::Prepare(prepare);
         let successor = self
             .successor

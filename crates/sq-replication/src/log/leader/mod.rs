@@ -101,8 +101,8 @@ pub(super) struct Leader {
     /// Entries below `sent` and the high watermark `announced` have gone to the replicas.
     sent: u64,
     announced: u64,
-    /// Committed bytes left until the next periodic checkpoint.
-    until_checkpoint: u64,
+    /// Committed bytes left until the next periodic state snapshot.
+    until_snapshot_bytes: u64,
     /// Health has changed since the last append.
     needs_review: bool,
     /// The next leader, and when to stop waiting for appends in flight.
@@ -158,7 +158,7 @@ impl Leader {
             duplicates: Vec::new(),
             sent: start.next,
             announced: start.base,
-            until_checkpoint: append::CHECKPOINT_BYTES,
+            until_snapshot_bytes: append::SNAPSHOT_INTERVAL_BYTES,
             needs_review: true,
             transfer: None,
             resigned: false,
@@ -234,7 +234,7 @@ impl Leader {
     fn execute(&mut self, command: Command) {
         match command {
             Command::Append(proposal) => self.waiting.push_back(proposal),
-            Command::Checkpoint(reply) => self.checkpoint(Some(reply)),
+            Command::StoreSnapshot(reply) => self.store_snapshot(Some(reply)),
             Command::Roll(segment) if segment == self.active.id().0 => self.roll_now(),
             // The controller does not know whose writes fail.
             Command::Transfer(to) if self.context.health().of(to) == Condition::Healthy => {
