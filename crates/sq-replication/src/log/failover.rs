@@ -1,6 +1,20 @@
-//! Takes over a partition: fence the old leader, rebuild the state, copy the tail, get elected.
+//! Takes over a partition. `BeginFailover` has raised the epoch and named this broker the
+//! **candidate**: the **controller** proposes that for a dead leader, and a leader does to hand
+//! over or to lead again. The **replicas** of the open segments tell where the log ends.
+//!
+//! 1. Fence those replicas, so that the old leader can commit nothing more. Each reports its
+//!    offsets, high watermark and state snapshot. One intact replica of each segment is enough.
+//! 2. Decide. The *tail* runs from the highest offset known to be committed to the end of the
+//!    longest answer. The old leader may have acknowledged any of it.
+//! 3. Rebuild the state from the newest state snapshot and the entries after it.
+//! 4. Copy the tail and a state snapshot to all replicas of a new segment.
+//! 5. Commit `ElectLeader`, which seals the old segments where the tail starts and makes the new
+//!    one active. The chain is unchanged until then, so any step can be repeated.
 //!
 //! If full disks cannot take a copy, the tail stays in the old segments and the new one starts empty.
+//!
+//! Invariant: every acknowledged entry keeps its offset. It is on all replicas of its segment, so
+//! any intact answer includes it.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -54,6 +68,7 @@ async fn attempt(
     } = decision.tail;
     // Where the new segment starts: at the tail, or after it if that stays in place.
     let base = decision.ends.end();
+    // The permit bounds how many failovers read and hold a tail at once.
     let has_reads = snapshot.offset < next;
     let permit = if has_reads {
         Some(context.tail_copies.acquire().await)
@@ -61,6 +76,8 @@ async fn attempt(
         None
     };
     replay(log, chain, &decision, &snapshot).await?;
+    // Taken before the tail is applied: the tail is uncommitted until the election, and a later
+    // failover treats a snapshot's offset as committed.
     let snapshot = StateSnapshot {
         offset: committed,
         state: log.machine.snapshot(committed),
@@ -149,6 +166,7 @@ fn expose_short_replicas(log: &Shared, chain: &Partition, decision: &Decision) {
     }
 }
 
+/// Fences the replicas of the open segments. Returns the decision and the newest state snapshot.
 async fn fence(
     log: &Shared,
     chain: &Partition,
@@ -169,6 +187,7 @@ async fn fence(
     let (mut ballot, mut failures) = (Ballot::default(), Vec::new());
     loop {
         let decision = ballot.decide(chain);
+        // One answer may suffice, but a longer one exposes a replica that silently lost its tail.
         let reply = match &decision {
             Ok(_) if awaited == 0 => None,
             Ok(_) => context

@@ -1,4 +1,11 @@
-//! Advances the log start. Each broker deletes its own replicas once the metadata drops them.
+//! Advances the log start, for retention and for explicit deletion.
+//!
+//! 1. The **leader** stores a state snapshot on the replicas of the open segments.
+//! 2. It commits `SetLogStart`, which drops the sealed segments below the new start. If no record
+//!    remains, it also rolls the active segment, so that this can be dropped too.
+//! 3. **Every broker** deletes its replicas of the dropped segments in garbage collection.
+//!
+//! Invariant: a failover needs no deleted entry to rebuild the state.
 
 use std::time::Duration;
 

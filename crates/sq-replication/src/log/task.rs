@@ -1,4 +1,12 @@
-//! A log's life cycle on one broker: follower, candidate, leader, and back.
+//! A log's life cycle on one broker. The metadata decides the role.
+//!
+//! - A **follower** refuses appends and waits for a change. Its replicas are written by the replica
+//!   store, not by this task.
+//! - A **candidate** is named in the metadata but not elected yet. It runs the failover, and
+//!   retries with a backoff. Appends stay queued for a short while, and are then refused.
+//! - The **leader** serves until it is deposed, resigns or hands over.
+//!
+//! Invariant: a broker leads at most once per epoch, so a segment has one writer.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -67,6 +75,7 @@ impl Task {
     async fn run(&mut self, mut is_new: bool) {
         let log = Arc::clone(&self.log);
         let me = log.context.cluster.id();
+        // After repeated failures, requests are refused at once instead of waiting for an election.
         while let Some(chain) = publish_role(
             &log,
             if self.failures < 3 {

@@ -1,4 +1,14 @@
 //! The controller's tasks: failure detection and Raft membership changes.
+//!
+//! While this broker leads Raft, it probes every other broker, ticks the detector and publishes a
+//! new view whenever the result changes. It also brings the Raft group in line with the member
+//! table, one change at a time:
+//!
+//! 1. Finish a change that the previous controller left halfway.
+//! 2. Add new members as learners, and remove decommissioned learners.
+//! 3. Choose the voters.
+//!
+//! Invariant: it starts a change of voters only if a majority of the new set is alive and caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,14 @@
 //! The controller's failure detector, as a pure state machine.
+//!
+//! Its inputs are each **broker**'s heartbeats, and the **controller**'s probes and ticks. A broker
+//! is down in three cases:
+//!
+//! - It has sent no heartbeat for `SILENCE_TIMEOUT`.
+//! - It refuses a probe's connection, which shows at once that its process has exited.
+//! - It has reported a stall for `STALL_GRACE`, unless most running brokers are stalled.
+//!
+//! Invariant: only the broker's own heartbeat ends its silence. The detector is not stored; a new
+//! controller starts from the last view that it received.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,7 +1,16 @@
 //! The control plane: joining a cluster, replicated metadata and failure detection.
 //!
-//! The Raft leader of the metadata log is the controller. It tracks heartbeats, publishes the set
-//! of live brokers and chooses the Raft voters. [`Cluster`] is a broker's handle to all of this.
+//! Every broker is a **member** and applies the metadata log. Some are Raft **voters**, and the rest
+//! are learners. The Raft leader is the **controller**. [`Cluster`] is a broker's handle to all this.
+//!
+//! 1. A new broker joins through any member and gets an id. Every broker registers at each start.
+//! 2. Members send heartbeats to the controller, which answers with the set of live brokers.
+//! 3. The controller counts a broker as down if it is silent, refuses connections or reports a
+//!    stall. It also chooses the voters.
+//! 4. Members forward their metadata changes to the controller, and apply the committed log.
+//!
+//! A broker that hears from no controller for [`SESSION_TIMEOUT`] is out of session and leads no
+//! partition. Failure detection may be wrong without losing data: fences keep appends safe.
 
 mod controller;
 mod detector;

@@ -1,6 +1,17 @@
 //! Batches this broker's proposals and forwards them to the controller, one batch at a time.
 //!
-//! Outcomes never cross the network: the local state machine reports them as it applies the entry.
+//! 1. The **proposer** takes the queued operations and gives the batch an id: broker, session and
+//!    sequence number.
+//! 2. It sends the batch to the **controller**, which appends it to the metadata log. After a
+//!    failure or a change of controller, it sends it again with the same id.
+//! 3. The **local state machine** reports the outcomes as it applies the entry, so they never cross
+//!    the network.
+//!
+//! An entry that arrives inside a Raft snapshot has no outcome. Those of its operations that are
+//! safe to repeat are then proposed under a new id.
+//!
+//! Invariant: an id is applied at most once, and a caller gets an outcome only after the local state
+//! includes its operation.
 
 use std::time::Duration;
 

@@ -1,4 +1,15 @@
 //! Every broker's tasks: heartbeats to the controller, session expiry and peer addresses.
+//!
+//! 1. The **broker** sends a heartbeat that says whether it is stopping or stalled.
+//! 2. The **controller** holds it until its view of the live brokers changes, or for the heartbeat
+//!    interval, and answers with that view and its metadata revision.
+//! 3. The answer renews the broker's session and read lease, and the next heartbeat follows at once.
+//!
+//! Without answers, the broker searches for a controller among all members. Its read lease lapses,
+//! which stops reads, and then its session ends, which makes its leaders resign.
+//!
+//! Invariant: a lapsed lease counts again only after the broker has applied the controller's
+//! revision, so a replaced leader learns of that before it serves another read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,12 @@
 //! Takes a broker that cannot write, or cannot apply metadata, out of service.
 //!
-//! Each broker watches its replica writes and its metadata, and probes its disk when they are
-//! quiet. It reports a stall in its heartbeats. The controller then counts it as down, unless most
-//! brokers have stalled, and the broker ends its own session when it sees that.
+//! 1. Each **broker** watches its replica writes and its metadata, and probes its disk when the
+//!    writes are quiet. The watchdog decides whether it has stalled.
+//! 2. It reports a stall in its heartbeats.
+//! 3. The **controller** counts it as down, unless most brokers have stalled.
+//! 4. The broker ends its own session when it sees that, and returns after a probation.
+//!
+//! Invariant: a stall is a time without any progress, so a backlog that moves is not one.
 
 use std::io;
 use std::path::{Path, PathBuf};

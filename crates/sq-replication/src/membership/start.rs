@@ -1,4 +1,16 @@
 //! Startup: bootstrapping a cluster, joining one, or resuming as a member.
+//!
+//! 1. Enroll, if the directory has no broker id. A **founder** takes the configured id. A **joiner**
+//!    stores a random directory id and sends it to a **seed**, which checks its feature level and
+//!    protection, commits `AddMember` and returns the broker id.
+//! 2. Open the metadata log. A founder starts as the only voter, and the **controller** adds a
+//!    joiner as a learner.
+//! 3. Commit `RegisterMember` for this incarnation, and wait to be counted as alive.
+//! 4. Negotiate the feature level, and advertise the listeners.
+//!
+//! Invariant: once started, the broker has applied everything that was committed before its process
+//! began. The replica store restores its fences from that state. A member that lost its metadata
+//! log does not start, since it could vote twice.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -103,6 +103,7 @@ impl<F: FileSystem> Replica<F> {
         segment_bytes: u64,
     ) -> Result<(), ReplicaError> {
         let writer = &mut *self.writer.lock().await;
+        // An earlier caller's group commit may have synced these records.
         if !self.recovered
             && self
                 .reader

@@ -1,4 +1,18 @@
 //! The replica store: every segment copy on this broker, and the fences that guard them.
+//!
+//! A partition's **leader** sends `Prepare` and `Append`, and a **candidate** sends `Fence`. The
+//! store makes no calls of its own. It handles an append in four steps:
+//!
+//! 1. Check the fence, which refuses a leader of an older epoch.
+//! 2. Queue the entries in call order. They must continue the replica without a gap.
+//! 3. Write and sync everything queued, as one group commit.
+//! 4. Check the fence again, then respond.
+//!
+//! `Fence` raises the fence first, then reports the synced offsets and the newest state snapshot.
+//! A replica takes no more appends after a failed write or a restart.
+//!
+//! Invariant: the answer to a `Fence` covers every append of an older epoch that the replica
+//! confirms, whether before or after it. A replica that was lost answers with an error, not as empty.
 
 mod catalog;
 mod disk;
@@ -192,6 +206,7 @@ impl<F: FileSystem> Store<F> {
             Some(replica) => with_reserve(&self.disk.config, || replica.extent(&self.disk)).await?,
             None => Extent::default(),
         };
+        // A lost replica that answered as empty would shorten the log.
         if extent.base.is_none() && self.was_created(key) && self.size_on_disk(key).await? == 0 {
             return Err(missing(key));
         }

@@ -1,4 +1,25 @@
-//! Keeps this broker's replicas in line with the metadata: copy, seal, delete and scrub.
+//! Keeps this broker's replicas in line with the metadata. There is no coordinator: **every broker**
+//! derives the same plan from the metadata and broker health, and does its own part.
+//!
+//! Repair works on sealed segments. For a damaged active one, it asks the **leader** to roll first.
+//!
+//! 1. Find a segment whose replica here is damaged or missing, or whose next change of replicas
+//!    falls to this broker.
+//! 2. Unless the local replica is intact, copy the segment, each range from any replica that can
+//!    read it. The copy replaces the old replica only when it is complete.
+//! 3. If the replica set changes, commit `SetReplicas`. It is a compare-and-set, so a broker with a
+//!    stale plan is rejected.
+//!
+//! Garbage collection closes sealed replicas and deletes unlisted ones:
+//!
+//! 1. Find the replicas that the local metadata does not place on this broker.
+//! 2. Catch up with the metadata log.
+//! 3. Check each one again, and delete it.
+//!
+//! The scrub verifies checksums and marks damaged replicas for repair.
+//!
+//! Invariant: repair lists a replica only after its copy is durable, and garbage collection deletes
+//! only what current metadata does not list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;

@@ -15,6 +15,7 @@ pub(super) async fn poll_peers(context: Arc<Context>) {
     loop {
         let (me, health) = (context.cluster.id(), context.health());
         let peers = health.brokers.keys().copied();
+        // A roll of an unknown segment does nothing, but its response carries the peer's report.
         let calls = peers
             .filter(|peer| *peer != me && health.is_alive(*peer))
             .map(|peer| context.call(peer, SegmentKey::default(), &Call::Roll(())));

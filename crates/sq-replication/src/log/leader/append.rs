@@ -1,4 +1,18 @@
-//! The leader's write path: assign offsets, send to all replicas, commit, state snapshot.
+//! The leader's side of an append. The **leader** orders entries, and every **replica** of the
+//! active segment stores them, the leader's own included.
+//!
+//! 1. Admit. The state machine rejects the entry, finds it a duplicate, or lets it take the next
+//!    offset. A duplicate is acknowledged once its original is committed.
+//! 2. Send. Entries go to all replicas with the high watermark, without waiting for earlier ones.
+//! 3. Commit. The high watermark advances to the lowest offset that the replicas have synced. The
+//!    entries below it are applied to the state machine, published to readers and acknowledged.
+//! 4. Snapshot. The replicas periodically store a state snapshot, which bounds a failover's replay.
+//!
+//! A replica that fails or falls silent ends the segment, and a roll sends the uncommitted entries
+//! again at the same offsets.
+//!
+//! Invariant: an entry is acknowledged only after all earlier ones, and only once every replica of
+//! its segment has synced it. A failover can therefore rely on any one intact replica.
 
 use std::time::Duration;
 

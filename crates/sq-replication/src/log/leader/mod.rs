@@ -1,4 +1,13 @@
 //! Leads a partition for one epoch: drives [`Roll`] and carries out its actions.
+//!
+//! One task owns all of the leader's state and never waits for a single call. Calls to replicas
+//! and to the metadata log run concurrently and return as a [`Completion`]. After each event, the
+//! task admits waiting appends and sends new entries. `append.rs` has the append protocol and
+//! `roll.rs` the roll protocol.
+//!
+//! The leader stops when it is fenced, the epoch changes, its session ends, it cannot commit or it
+//! hands over. Appends that it has not acknowledged fail with `NotLeader`, but those already sent
+//! may still be kept by the failover.
 
 mod append;
 mod roll;

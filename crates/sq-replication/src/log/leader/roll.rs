@@ -1,4 +1,18 @@
-//! The leader's roll path: place and prepare a successor, switch to it, seal the old segment.
+//! The leader's side of a roll. `Roll` decides each step, the **leader** carries it out, the
+//! **metadata log** records the chain, and the successor's **replicas** create its files.
+//!
+//! 1. Place. The leader picks the replicas and commits `PrepareSegment`. Appends continue.
+//! 2. Prepare. Each replica stores a state snapshot and creates its files. After a forced roll of
+//!    an idle partition, the first append creates them instead.
+//! 3. Switch. The successor becomes the active segment, in memory only. It starts at the log end,
+//!    or at the high watermark if a replica failed. The entries from there on are sent again.
+//! 4. Seal. Once all of the old segment is committed, the leader commits `SealSegment`.
+//!
+//! A successor that fails before the switch is abandoned and another is placed. So is one whose
+//! predecessor loses a replica between the switch and the seal request, which undoes the switch.
+//!
+//! Invariant: at most two segments are unsealed, and the metadata lists each before it is written.
+//! A failover therefore knows every replica that may hold an acknowledged entry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -225,6 +239,7 @@ impl Leader {
             self.resigned = true;
             return 0;
         };
+        // Entries admitted before the switch still belong to the old segment.
         if switch.reissue.is_empty() {
             self.send();
         }
