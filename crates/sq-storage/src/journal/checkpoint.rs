@@ -1,4 +1,15 @@
-//! Checkpoints: sync the leased files, then free the journal.
+//! Journal checkpoints, which one task runs when the journal is half full and at an interval.
+//!
+//! 1. Note the journal's end offset.
+//! 2. Write and sync the pending bytes of every leased file. Commits continue meanwhile.
+//! 3. Durably advance the journal's start to the noted offset.
+//! 4. End the leases that have no later entry, wake appends that wait for room, and remove the
+//!    journal's old files.
+//!
+//! After a fault and at close, the journal is *retired* instead: every file is flushed and the whole
+//! journal is deleted.
+//!
+//! Invariant: an entry is freed only after its bytes are durable in their segment file.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,8 +1,16 @@
 //! A redo journal that lets many logs share one write and one sync.
 //!
-//! [`Journal::wrap`] puts the journal between the logs and their file system. While many segment
-//! files take small appends, each append is made durable in the journal and held in memory, where
-//! reads find it. A checkpoint writes the held bytes to their files and frees the journal.
+//! [`Journal::wrap`] puts the journal between the **logs** and their file system. It is used while
+//! many segment files take small appends.
+//!
+//! 1. Commit. A **commit task** makes the queued appends of all logs durable with one write and one
+//!    sync. Their bytes are then held in memory, where reads find them.
+//! 2. Checkpoint. A **checkpoint task** writes the held bytes to their segment files, syncs those,
+//!    and frees that part of the journal.
+//! 3. Recovery. After a crash, [`replay`] writes the remaining entries to their files before any
+//!    log is opened.
+//!
+//! Invariant: a synced append is durable in the journal, in its segment file, or in both.
 //!
 //! Before any other change to a file, the journal *releases* it: it syncs the file and then durably
 //! voids its entries. [`replay`] therefore never touches a file that was since written directly,

@@ -1,4 +1,13 @@
-//! Reads the journal after a crash, to replay or to inspect it.
+//! Reads the journal after a crash, to replay or to inspect it. Replay runs before any log is opened:
+//!
+//! 1. Read the commits from the journal's start offset, and collect the writes of each file. A
+//!    release discards the file's earlier writes.
+//! 2. Write and sync each file's bytes at their recorded positions.
+//! 3. Delete the journal.
+//!
+//! Invariant: the journal stays until every file is synced, so an interrupted replay can be repeated.
+//! Damage or a missing file stops the replay, unless the operator accepts the loss or the missing
+//! file has copies elsewhere.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,14 @@
 //! The running journal: admits entries, commits them in groups and releases files.
+//!
+//! 1. A **file handle** takes its file's gate, waits for room in the journal and queues an entry.
+//! 2. The **commit task** writes and syncs the queued entries as one frame.
+//! 3. It applies each entry: a write starts or extends the file's lease, and a release ends it.
+//!    Then it opens the gate and answers the caller.
+//!
+//! A failed commit degrades the journal. Appends then go directly to their files until it is retired.
+//!
+//! Invariant: a file has a lease whenever replay might write to it. A failed write therefore takes
+//! a lease too, because its frame may have reached the disk.
 
 use std::collections::BTreeMap;
 use std::io;

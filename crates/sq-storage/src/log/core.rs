@@ -1,4 +1,17 @@
 //! Group commit scheduling: picks the next writer and wakes callers.
+//!
+//! **Callers** submit entries, and one **leader** at a time commits them. The leader is a waiting
+//! caller under [`Executor::Inline`], and otherwise a thread or task of the executor.
+//!
+//! 1. A caller takes queue capacity, queues its entry and waits on a result slot.
+//! 2. The leader dequeues a group and stages it through the hook.
+//! 3. It writes and syncs the group. If the I/O is pending, the commit is suspended, and the next
+//!    leader resumes it.
+//! 4. It stores the results, frees the capacity and wakes the callers. Remaining work goes to the
+//!    next leader.
+//!
+//! Invariant: a log has at most one group commit in progress, and groups follow the queue order.
+//! The commit's future lives in [`Core`], so a caller that is dropped cannot cancel it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -367,6 +380,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         let queued = submissions.queue.len();
         drop(submissions);
         self.room.add_permits(std::mem::take(&mut flusher.freed));
+        // The next fill wait expects this many callers.
         if counts_callers {
             flusher.callers = flusher.entries + queued;
         }
