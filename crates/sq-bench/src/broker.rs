@@ -59,7 +59,8 @@ impl Broker {
         Self::start_as(command, ANY_PORT, data_dir)
     }
 
-    /// Starts one with settings in a directory of its own, logging rolls and checkpoints for [`read_log`].
+    /// Starts one with settings in a directory of its own, logging rolls and journal checkpoints for
+    /// [`read_log`].
     pub(crate) fn start_with(sq: &Path, dir: &Path, settings: &str) -> Result<Self> {
         Self::start_on(sq, dir, settings, ANY_PORT, &[])
     }

@@ -18,7 +18,7 @@ use crate::time::{now, sleep};
 
 const PARTITIONS: u32 = 1_000;
 
-/// Checkpoint times since the Unix epoch. One that is still running ends at `Duration::MAX`.
+/// Journal checkpoint times since the Unix epoch. One that is still running ends at `Duration::MAX`.
 fn checkpoints(log: &str) -> Result<Vec<Range<Duration>>> {
     let time = |line: &str| -> Result<Duration> {
         let stamp = line.split(' ').next().unwrap_or_default();
@@ -111,7 +111,7 @@ pub(super) fn replay(bench: &Bench<'_>) -> Result<Vec<Row>> {
     ])
 }
 
-/// Produces until a checkpoint is about three quarters done. The journal is fullest at its end.
+/// Produces until a journal checkpoint is about three quarters done. The journal is fullest at its end.
 fn fill_journal(producer: &mut Producer, dir: &Path) -> Result<()> {
     let began = now();
     loop {

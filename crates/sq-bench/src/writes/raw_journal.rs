@@ -1,4 +1,5 @@
-//! The floor for many partitions: one synced journal, and data files that are synced at checkpoints.
+//! The floor for many partitions: one synced journal, and data files that are synced at journal
+//! checkpoints.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -29,7 +30,7 @@ impl DataFile {
     }
 }
 
-/// Returns the records per second of a single-threaded loop, over whole checkpoint cycles.
+/// Returns the records per second of a single-threaded loop, over whole journal checkpoint cycles.
 pub(super) fn measure(parent: &Path, partitions: u32, duration: Duration) -> Result<f64> {
     allow_open_files()?;
     let dir = tempfile::tempdir_in(parent)?;
