@@ -14,7 +14,7 @@
 //! If full disks cannot take a copy, the tail stays in the old segments and the new one starts empty.
 //!
 //! Invariant: every acknowledged entry keeps its offset. It is on all replicas of its segment, so
-//! any intact answer includes it.
+//! the answer of any intact one includes it.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -11,8 +11,8 @@
 //! A successor that fails before the switch is abandoned and another is placed. So is one whose
 //! predecessor loses a replica between the switch and the seal request, which undoes the switch.
 //!
-//! Invariant: at most two segments are unsealed, and the metadata lists each before it is written.
-//! A failover therefore knows every replica that may hold an acknowledged entry.
+//! Invariant: at most two segments are unsealed, and the metadata lists each before the leader
+//! appends to it. A failover therefore knows every replica that may hold an acknowledged entry.
 
 use std::sync::Arc;
 use std::time::Duration;
