@@ -24,7 +24,7 @@ use sq_storage::{
 };
 
 use crate::disk::Disk;
-use crate::support::{Machine, block_on, value, values};
+use crate::support::{Machine, assert_returns, block_on, value, values};
 
 async fn open(machine: &Machine, config: LogConfig) -> Log<Disk> {
     Log::new(machine.open().await, config)
@@ -555,43 +555,45 @@ fn append_hook_sees_the_assigned_offset() {
 fn panic_in_a_group_commit_fails_the_log_without_hanging_callers() {
     // A writer's panic must not leave callers waiting forever.
     let machine = Machine::new(12);
-    for threads in [false, true] {
-        let executor = if threads {
-            Executor::Threads(AppendThreads::start(1).unwrap())
-        } else {
-            Executor::Inline
-        };
-        let config = LogConfig {
-            executor: executor.clone(),
-            ..LogConfig::default()
-        };
-        let writer = block_on(machine.open());
-        let log = Log::with_intake(writer, Numbering::default(), config);
-        let failed = AtomicU32::new(0);
-        std::thread::scope(|scope| {
-            for n in 0..8 {
-                let (log, failed) = (&log, &failed);
-                scope.spawn(move || {
-                    let entry = if n == 3 { PANIC } else { n };
-                    let enter = || log.enter_blocking(entry);
-                    let answer = std::panic::catch_unwind(std::panic::AssertUnwindSafe(enter));
-                    if !matches!(answer, Ok(Answer::Stored(_))) {
-                        failed.fetch_add(1, Ordering::Relaxed);
-                    }
-                });
-            }
-        });
-        assert!(failed.into_inner() >= 1);
-        assert!(matches!(log.enter_blocking(9), Answer::Failed));
-        // The thread that panicked still serves other logs.
-        let other = machine.clone();
-        let config = LogConfig {
-            executor,
-            ..LogConfig::default()
-        };
-        let log = Log::new(block_on(other.open_as("others", 0)).unwrap(), config);
-        log.append_blocking(None, b"x", &[], 0).unwrap();
-    }
+    assert_returns(move || {
+        for threads in [false, true] {
+            let executor = if threads {
+                Executor::Threads(AppendThreads::start(1).unwrap())
+            } else {
+                Executor::Inline
+            };
+            let config = LogConfig {
+                executor: executor.clone(),
+                ..LogConfig::default()
+            };
+            let writer = block_on(machine.open());
+            let log = Log::with_intake(writer, Numbering::default(), config);
+            let failed = AtomicU32::new(0);
+            std::thread::scope(|scope| {
+                for n in 0..8 {
+                    let (log, failed) = (&log, &failed);
+                    scope.spawn(move || {
+                        let entry = if n == 3 { PANIC } else { n };
+                        let enter = || log.enter_blocking(entry);
+                        let answer = std::panic::catch_unwind(std::panic::AssertUnwindSafe(enter));
+                        if !matches!(answer, Ok(Answer::Stored(_))) {
+                            failed.fetch_add(1, Ordering::Relaxed);
+                        }
+                    });
+                }
+            });
+            assert!(failed.into_inner() >= 1);
+            assert!(matches!(log.enter_blocking(9), Answer::Failed));
+            // The thread that panicked still serves other logs.
+            let other = machine.clone();
+            let config = LogConfig {
+                executor,
+                ..LogConfig::default()
+            };
+            let log = Log::new(block_on(other.open_as("others", 0)).unwrap(), config);
+            log.append_blocking(None, b"x", &[], 0).unwrap();
+        }
+    });
 }
 
 #[test]

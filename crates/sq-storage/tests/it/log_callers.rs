@@ -18,7 +18,7 @@ use sq_storage::log::{Append, AppendError, AppendThreads, Executor, Log, LogConf
 use sq_storage::{SyncPolicy, TopicName, WalConfig, WalWriter};
 
 use crate::disk::Disk;
-use crate::support::{Machine, Stop, block_on, value, values};
+use crate::support::{Machine, Stop, assert_returns, block_on, value, values};
 
 const TASKS: u64 = 6;
 const STEPS: u64 = 25;
@@ -224,7 +224,9 @@ fn live(seed: u64, threads: u64, executor: Executor) -> usize {
 fn live_all(seeds: std::ops::Range<u64>, threads: u64, executor: impl Fn(u64) -> Executor) {
     let mut told = 0;
     for seed in seeds {
-        let lived = catch_unwind(AssertUnwindSafe(|| live(seed, threads, executor(seed))));
+        let executor = executor(seed);
+        let work = move || live(seed, threads, executor);
+        let lived = catch_unwind(AssertUnwindSafe(|| assert_returns(work)));
         told += lived.unwrap_or_else(|cause| {
             println!("seed {seed} failed");
             std::panic::resume_unwind(cause)
@@ -257,10 +259,11 @@ fn blocking_appends_complete_inside_a_runtime() {
     let fs = Arc::new(OsFileSystem::inline());
     let writer = block_on(WalWriter::new(fs, config, topic, 0)).unwrap();
     let log = Log::new(writer, LogConfig::default());
-    block_on(async {
+    let appends = async move {
         for offset in 0..500 {
             let appended = log.append_blocking(None, b"x", &[], 1);
             assert_eq!(appended.unwrap(), offset);
         }
-    });
+    };
+    assert_returns(|| block_on(appends));
 }

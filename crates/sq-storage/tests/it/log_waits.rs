@@ -15,7 +15,7 @@ use sq_storage::{Batch, SyncPolicy, TopicName, WalConfig, WalWriter};
 use tokio::task::JoinHandle;
 
 use crate::disk::Disk;
-use crate::support::{Machine, Stop, block_on, value, values};
+use crate::support::{Machine, Stop, assert_returns, block_on, value, values};
 
 fn record(n: u64) -> Append {
     Append::record(None, Some(&value(n)), &[], n).unwrap()
@@ -297,13 +297,16 @@ fn group_commit_wait_ends_with_a_frozen_clock() {
     let config = WalConfig::new(dir.path());
     let writer = block_on(WalWriter::with_clock(fs, config, topic, 7, clock)).unwrap();
     let log = Log::new(writer, LogConfig::default());
-    for n in 0..30 {
-        // Alternate between two callers and one.
-        let other = block_on(log.submit(record(n))).unwrap();
-        log.append_blocking(None, b"both", &[], 0).unwrap();
-        block_on(other).unwrap();
-        log.append_blocking(None, b"alone", &[], 0).unwrap();
-    }
+    assert_returns(move || {
+        for n in 0..30 {
+            // Alternate between two callers and one.
+            let other = block_on(log.submit(record(n))).unwrap();
+            let both = log.append_blocking(None, b"both", &[], 0).unwrap();
+            let other = block_on(other).unwrap();
+            let alone = log.append_blocking(None, b"alone", &[], 0).unwrap();
+            assert_eq!([other, both, alone], [3 * n, 3 * n + 1, 3 * n + 2]);
+        }
+    });
 }
 
 /// Offsets are assigned when a group forms, so later appends cannot be stored if an earlier one fails.

@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 pub(crate) use sq_sim::Stop;
@@ -32,6 +33,21 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
         .build()
         .unwrap()
         .block_on(future)
+}
+
+/// Runs `work` on its own thread and fails if it hangs. A runtime timeout cannot interrupt a blocked thread.
+#[track_caller]
+pub(crate) fn assert_returns<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let (done, waiting) = mpsc::channel::<()>();
+    let thread = std::thread::Builder::new().name("test".to_owned());
+    let thread = thread.spawn(move || {
+        let _done = done;
+        work()
+    });
+    let outcome = waiting.recv_timeout(Duration::from_mins(2));
+    assert_ne!(outcome, Err(RecvTimeoutError::Timeout), "a call hangs");
+    let result = thread.unwrap().join();
+    result.unwrap_or_else(|cause| std::panic::resume_unwind(cause))
 }
 
 /// Runs a future, advancing the clock whenever it sleeps.

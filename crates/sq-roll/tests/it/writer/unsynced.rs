@@ -175,6 +175,10 @@ fn a_seal_requested_during_a_switch_completes() {
         world.wait(open.writer.sync()).await.unwrap();
         world.append(&mut open, n).await.unwrap();
         world.wait(sealing).await.unwrap();
+        assert_eq!(world.fs.faults_left(), 0);
+        world.append(&mut open, n + 1).await.unwrap();
+        let stored = values(open.writer.writer()).await;
+        assert!((0..=n + 1).map(value).eq(stored));
     });
 }
 

@@ -270,10 +270,10 @@ impl World {
         self.fs.files().into_iter().filter(is_prepared).collect()
     }
 
-    /// Advances time until `work` completes.
+    /// Advances time until `work` completes, and fails if it never does.
     pub(crate) async fn wait<T>(&self, work: impl Future<Output = T>) -> T {
         let passing = async {
-            loop {
+            for _ in 0..100_000 {
                 self.settle().await;
                 self.clock.advance_to_next();
             }
@@ -281,7 +281,7 @@ impl World {
         tokio::select! {
             biased;
             output = work => output,
-            () = passing => unreachable!("time does not end"),
+            () = passing => unreachable!("still waiting after {:?}", self.clock.elapsed()),
         }
     }
 
