@@ -13,10 +13,9 @@ use kafka_protocol::messages::{
     alter_configs_request as replace, incremental_alter_configs_request as incremental,
 };
 use sq_broker::protocol::{DescribeRollsRequest, ResponseError as E};
-use sq_sim::{Clock, SystemClock};
 
 use crate::support::{
-    Batch, Client, PRODUCE, TestBroker, block_on, metadata, name, new_topic, produce,
+    Batch, Client, PRODUCE, TestBroker, block_on, eventually, metadata, name, new_topic, produce,
 };
 
 pub(crate) const SET: i8 = 0;
@@ -401,9 +400,8 @@ fn a_change_that_times_out_still_completes() {
             client.call(7, &request).await.topics[0].error_code,
             E::RequestTimedOut.code()
         );
-        while client.describe("t").await.error_code != 0 {
-            SystemClock.sleep(Duration::from_millis(20)).await;
-        }
+        let exists = async || client.describe("t").await.error_code == 0;
+        eventually("the topic is created", exists).await;
         broker.stop().await;
     });
 }

@@ -12,6 +12,7 @@ use kafka_protocol::messages::metadata_response::{
 use sq_broker::protocol::{Api, ResponseBody, decode, encode, read_frame, response, write_frame};
 use tokio::net::TcpListener;
 
+use crate::support::child::{wait_for, wait_for_exit, wait_for_output};
 use crate::support::{TestBroker, block_on, name};
 
 fn spawn(broker: SocketAddr, line: &str) -> Child {
@@ -34,7 +35,7 @@ pub(crate) fn sq(broker: SocketAddr, line: &str, input: &str) -> Result<String, 
         .unwrap()
         .write_all(input.as_bytes())
         .unwrap();
-    let output = child.wait_with_output().unwrap();
+    let output = wait_for_output(child);
     let [out, error] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
     output.status.success().then_some(out).ok_or(error)
 }
@@ -100,14 +101,15 @@ fn follow_reads_partitions_added_by_alter() {
             "consume t --follow -n 2 --print partition,value",
         );
         let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines();
-        assert_eq!(lines.next().unwrap().unwrap(), "0\ta");
+        let mut next_line = || wait_for(&mut follower, "print a record", |_| lines.next());
+        assert_eq!(next_line().unwrap().unwrap(), "0\ta");
         sq("topic alter t --partitions 1 --config segment.ms=77", "").unwrap_err();
         sq("topic alter t --partitions 2 --config retention.ms=-1", "").unwrap();
         let described = sq("topic describe t", "").unwrap();
         assert!(described.contains("retention.ms=-1") && !described.contains("segment.ms=77"));
         sq("produce t -p 1", "b\n").unwrap();
-        assert_eq!(lines.next().unwrap().unwrap(), "1\tb");
-        assert!(follower.wait().unwrap().success());
+        assert_eq!(next_line().unwrap().unwrap(), "1\tb");
+        assert!(wait_for_exit(&mut follower).success());
         broker.stop().await;
     });
 }

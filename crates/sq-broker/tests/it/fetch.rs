@@ -10,8 +10,8 @@ use sq_broker::protocol::{Api, ResponseError};
 use sq_sim::VirtualClock;
 
 use crate::support::{
-    Batch, Client, FETCH, PRODUCE, TestBroker, batches, block_on, code, fetch, fetch_partition,
-    name, produce, values,
+    Batch, Client, FETCH, PRODUCE, TestBroker, batches, block_on, code, expect_done, fetch,
+    fetch_partition, name, produce, values,
 };
 
 #[test]
@@ -134,7 +134,8 @@ fn a_fetch_without_partitions_does_not_wait() {
         let mut client = broker.client().await;
         let mut request = fetch("t", 0, 0).with_max_wait_ms(i32::MAX);
         request.topics.clear();
-        assert!(client.call(FETCH, &request).await.responses.is_empty());
+        let response = expect_done("the fetch does not wait", client.call(FETCH, &request)).await;
+        assert!(response.responses.is_empty());
         broker.stop().await;
     });
 }
@@ -339,7 +340,8 @@ fn a_fetch_that_reaches_its_size_limit_does_not_wait() {
         }
         for (partition_max, max_bytes) in [(250_000, 50 << 20), (1 << 20, 250_000)] {
             let request = large_fetch(partition_max, max_bytes);
-            let response = client.call(FETCH, &request).await;
+            let response =
+                expect_done("the fetch does not wait", client.call(FETCH, &request)).await;
             let records = &response.responses[0].partitions[0].records;
             assert_eq!(batches(records.as_ref()).len(), 2);
         }

@@ -16,6 +16,7 @@ use kafka_protocol::messages::{
     OffsetFetchRequest, SyncGroupRequest,
 };
 
+use crate::support::child::RunToExit;
 use crate::support::{Batch, Client, METADATA, TestBroker, block_on, code, metadata, name};
 
 fn group() -> GroupId {
@@ -298,9 +299,8 @@ async fn sq(broker: &TestBroker, args: &str) -> Result<String, String> {
         .arg("group")
         .args(args.split(' '))
         .args(["--bootstrap", &broker.address.to_string()]);
-    let output = tokio::task::spawn_blocking(move || command.output())
+    let output = tokio::task::spawn_blocking(move || command.run_to_exit())
         .await
-        .unwrap()
         .unwrap();
     let words = |bytes| {
         String::from_utf8(bytes)

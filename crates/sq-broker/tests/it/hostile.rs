@@ -6,13 +6,17 @@ use std::time::Duration;
 use sq_sim::VirtualClock;
 use tokio::io::AsyncWriteExt;
 
-use crate::support::{Batch, Client, PRODUCE, TestBroker, block_on, encode, metadata, produce};
+use crate::support::{
+    Batch, Client, PRODUCE, TestBroker, block_on, encode, eventually, expect_done, metadata,
+    produce,
+};
 
 /// Sends bytes and waits until the broker closes the connection.
 async fn is_closed_after(broker: &TestBroker, bytes: &[u8]) -> bool {
     let mut client = broker.client().await;
     client.stream.write_all(bytes).await.unwrap();
-    client.receive_frame().await.is_none()
+    let frame = expect_done("the connection is closed", client.receive_frame()).await;
+    frame.is_none()
 }
 
 fn framed(body: &[u8]) -> Vec<u8> {
@@ -105,13 +109,12 @@ fn only_connections_beyond_the_limit_are_closed() {
         first.append("t", Batch::of(1).bytes()).await;
         drop(third);
         // The slot is free once the broker notices the close.
-        loop {
+        eventually("a new connection is served", async || {
             let mut again = Client::connect(broker.address).await;
             again.send(12, &metadata(None)).await;
-            if again.receive_frame().await.is_some() {
-                break;
-            }
-        }
+            again.receive_frame().await.is_some()
+        })
+        .await;
         broker.stop().await;
     });
 }
@@ -131,7 +134,7 @@ fn stalled_and_idle_connections_time_out() {
         let closed = async {
             client.receive_frame().await.is_none() && idle.receive_frame().await.is_none()
         };
-        let mut closed = std::pin::pin!(closed);
+        let mut closed = std::pin::pin!(expect_done("both connections time out", closed));
         loop {
             tokio::select! {
                 biased;
@@ -171,9 +174,7 @@ fn producers_that_together_exceed_the_memory_limit_all_succeed() {
                 }
             });
         }
-        while let Some(outcome) = tasks.join_next().await {
-            outcome.unwrap();
-        }
+        expect_done("every producer gets memory", tasks.join_all()).await;
         assert_eq!(broker.client().await.end("t").await, 15);
         broker.stop().await;
     });

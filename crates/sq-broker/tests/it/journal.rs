@@ -7,6 +7,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::process::{Process, output, serve};
+use crate::support::child::RunToExit;
 use crate::support::{Batch, Client, FETCH, PRODUCE, block_on, fetch, produce, values};
 
 const PARTITIONS: i32 = 12;
@@ -56,8 +57,7 @@ fn verify(dir: &Path, records: usize) {
     let output = sq
         .args(["segment", "verify"])
         .arg(dir.join("t"))
-        .output()
-        .unwrap();
+        .run_to_exit();
     let expected = format!(" {} records, 0 problems\n", records * PARTITIONS as usize);
     assert!(output.stdout.ends_with(expected.as_bytes()), "{output:?}");
 }

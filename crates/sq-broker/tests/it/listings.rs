@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::process::{Process, delete_records, serve};
+use crate::support::child::RunToExit;
 use crate::support::{Batch, Client, block_on};
 
 /// A broker whose topic `t` has 20 records in several segments.
@@ -42,7 +43,7 @@ impl Fixture {
                 &format!("PLAINTEXT://{}", self.process.address),
             ]);
         }
-        command.output().unwrap()
+        command.run_to_exit()
     }
 
     fn text(&self, line: &str) -> String {
@@ -155,8 +156,8 @@ fn completions() {
     for shell in ["bash", "zsh", "fish"] {
         let output = Command::new(env!("CARGO_BIN_EXE_sq"))
             .args(["completions", shell])
-            .output();
-        let script = String::from_utf8(output.unwrap().stdout).unwrap();
+            .run_to_exit();
+        let script = String::from_utf8(output.stdout).unwrap();
         for word in ["decommission", "replication-factor", "json"] {
             assert!(script.contains(word), "{shell}: {word}");
         }

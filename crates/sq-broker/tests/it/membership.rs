@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::{Value, json};
 use sq_sim::{Clock, SystemClock};
 
+use crate::support::child::{RunToExit, wait_for, wait_for_exit};
 use crate::support::{Client, block_on, name};
 
 const SERVE: &str = "serve --listen 127.0.0.1:0 --data-dir";
@@ -31,8 +32,7 @@ fn query(address: &str, arguments: &str) -> Value {
         Path::new("."),
         &format!("{arguments} --json --bootstrap {address}"),
     )
-    .output()
-    .unwrap();
+    .run_to_exit();
     assert!(output.status.success(), "{output:?}");
     serde_json::from_slice(&output.stdout).unwrap()
 }
@@ -47,7 +47,7 @@ fn column(address: &str, field: &str) -> Value {
 }
 
 fn fails(dir: &Path, arguments: &str, message: &str) {
-    let output = sq(dir, arguments).output().unwrap();
+    let output = sq(dir, arguments).run_to_exit();
     assert!(
         !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(message),
         "{output:?}"
@@ -73,17 +73,14 @@ impl Running {
         let output = BufReader::new(child.stdout.take().unwrap())
             .lines()
             .take(lines);
-        Self(
-            child,
-            output
-                .map(|line| line.unwrap().split(' ').map(str::to_owned).collect())
-                .collect(),
-        )
+        let words = output.map(|line| line.unwrap().split(' ').map(str::to_owned).collect());
+        let words = wait_for(&mut child, "start", |_| words.collect());
+        Self(child, words)
     }
 
     fn stop(&mut self) {
         kill_process(Pid::from_child(&self.0), Signal::TERM).unwrap();
-        assert!(self.0.wait().unwrap().success());
+        assert!(wait_for_exit(&mut self.0).success());
     }
 
     fn dev_pid(&self, index: usize) -> Pid {

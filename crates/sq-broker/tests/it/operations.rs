@@ -14,6 +14,7 @@ use sq_sim::{Clock, OsFileSystem, SystemClock};
 use sq_storage::{TopicName, WalConfig, WalWriter};
 use tempfile::TempDir;
 
+use crate::support::child::{RunToExit, wait_for};
 use crate::support::{Batch, Client, PRODUCE, TestBroker, block_on, forged, name, produce};
 
 const RECORDS: i64 = 20;
@@ -65,8 +66,7 @@ fn verify(dir: &TempDir) -> (bool, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_sq"))
         .args(["segment", "verify"])
         .arg(dir.path().join("data"))
-        .output()
-        .unwrap();
+        .run_to_exit();
     (
         output.status.success(),
         String::from_utf8(output.stdout).unwrap(),
@@ -295,11 +295,11 @@ impl Process {
                 .spawn()
                 .unwrap(),
         );
-        let greeting = BufReader::new(process.0.stdout.as_mut().unwrap())
-            .lines()
-            .next()
-            .unwrap()
-            .unwrap();
+        let greeting = wait_for(&mut process.0, "start", |child| {
+            let output = BufReader::new(child.stdout.as_mut().unwrap());
+            output.lines().next()
+        });
+        let greeting = greeting.unwrap().unwrap();
         let address = greeting.split(' ').nth(3).unwrap().parse().unwrap();
         (process, Client::connect(address).await)
     }

@@ -11,8 +11,8 @@ use sq_sim::VirtualClock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::{
-    Batch, CREATE_TOPICS, FETCH, PRODUCE, TestBroker, block_on, encode, fetch, name, new_topic,
-    produce,
+    Batch, CREATE_TOPICS, FETCH, PRODUCE, TestBroker, block_on, encode, eventually, expect_done,
+    fetch, name, new_topic, produce,
 };
 
 /// A fetch with the maximum wait.
@@ -36,8 +36,9 @@ fn a_waiting_fetch_does_not_block_later_requests() {
         let third = waiting.send(CREATE_TOPICS, &create).await;
 
         // The later requests execute while the first response is still pending.
-        while other.end("loud").await < 3 {}
-        while other.describe("later").await.error_code != 0 {}
+        eventually("the batch is stored", async || other.end("loud").await == 3).await;
+        let exists = async || other.describe("later").await.error_code == 0;
+        eventually("the topic is created", exists).await;
         let mut nothing = [0; 1];
         assert!(
             waiting.stream.try_read(&mut nothing).is_err(),
@@ -235,7 +236,8 @@ fn a_slow_reader_does_not_block_other_clients() {
         }
         let mut other = broker.client().await;
         for n in 0..50 {
-            assert_eq!(other.append("t", Batch::of(1).bytes()).await, 4 + n);
+            let append = other.append("t", Batch::of(1).bytes());
+            assert_eq!(expect_done("others are served", append).await, 4 + n);
         }
         for _ in 0..20 {
             slow.receive::<FetchRequest>(FETCH).await;

@@ -14,9 +14,11 @@ use kafka_protocol::messages::delete_records_request::{
 use rustix::process::{Pid, Signal, kill_process};
 use sq_sim::{Clock, SystemClock};
 use tempfile::TempDir;
+use tokio::signal::unix::SignalKind;
 
+use crate::support::child::{RunToExit, in_own_process, wait_for, wait_for_exit, wait_for_output};
 use crate::support::{
-    Batch, Client, FETCH, LIST_OFFSETS, block_on, fetch, metadata, name, produce,
+    Batch, Client, FETCH, LIST_OFFSETS, block_on, expect_done, fetch, metadata, name, produce,
 };
 
 pub(crate) struct Process {
@@ -46,13 +48,11 @@ impl Process {
 
     pub(crate) fn run(command: &mut Command) -> Self {
         let mut child = command.spawn().unwrap();
-        let mut output = BufReader::new(child.stdout.take().unwrap());
-        let mut greeting = Vec::new();
-        for _ in 0..3 {
-            let mut line = String::new();
-            output.read_line(&mut line).unwrap();
-            greeting.push(line);
-        }
+        let output = BufReader::new(child.stdout.take().unwrap());
+        let greeting: Vec<String> = wait_for(&mut child, "start", |_| {
+            output.lines().take(3).map(Result::unwrap).collect()
+        });
+        assert_eq!(greeting.len(), 3, "the broker did not start");
         let address = greeting[0]
             .split_whitespace()
             .nth(3)
@@ -70,8 +70,9 @@ impl Process {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
+    #[track_caller]
     pub(crate) fn wait(&mut self) -> Option<i32> {
-        self.child.wait().unwrap().code()
+        wait_for_exit(&mut self.child).code()
     }
 }
 
@@ -84,7 +85,7 @@ impl Drop for Process {
 }
 
 pub(crate) fn output(arguments: &[&str]) -> Output {
-    sq(arguments).output().unwrap()
+    sq(arguments).run_to_exit()
 }
 
 /// Deletes the records of topic `t` below `to`, or all for -1. Returns the error code and the log start offset.
@@ -162,12 +163,14 @@ fn startup_prints_the_address_data_dir_and_an_example_command() {
 #[test]
 fn a_signal_drains_syncs_and_exits_with_0() {
     // Regression: SIGHUP killed the broker at once, so the next start had to recover every log.
-    for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
-        let dir = TempDir::new().unwrap();
-        let mut process = Process::start(dir.path());
-        let address = process.address;
-        block_on(async {
-            let mut client = Client::connect(address).await;
+    in_own_process(async {
+        // Under `nohup`, a broker would inherit SIGHUP as ignored and keep ignoring it. A signal
+        // that has a handler here is reset to its default by exec.
+        let _handler = tokio::signal::unix::signal(SignalKind::hangup()).unwrap();
+        for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
+            let dir = TempDir::new().unwrap();
+            let mut process = Process::start(dir.path());
+            let mut client = Client::connect(process.address).await;
             client.call(12, &metadata(Some(&["t"]))).await;
             client.append("t", Batch::of(3).bytes()).await;
             // A fetch that waits an hour at the log end.
@@ -175,23 +178,23 @@ fn a_signal_drains_syncs_and_exits_with_0() {
                 .send(FETCH, &fetch("t", 0, 3).with_max_wait_ms(3_600_000))
                 .await;
             // A round trip on another connection gives the fetch time to start.
-            let mut other = Client::connect(address).await;
-            assert_eq!(other.end("t").await, 3);
+            assert_eq!(Client::connect(process.address).await.end("t").await, 3);
             process.signal(signal);
-            let answered = client.receive_frame().await;
+            let what = format!("{signal:?} ends the fetch");
+            let answered = expect_done(&what, client.receive_frame()).await;
             assert!(answered.is_none_or(|frame| !frame.is_empty()));
-        });
-        assert_eq!(process.wait(), Some(0));
-        let mut again = Process::start(dir.path());
-        let address = again.address;
-        block_on(async {
-            let mut client = Client::connect(address).await;
+            drop(client);
+            assert_eq!(process.wait(), Some(0), "{signal:?}");
+
+            let mut again = Process::start(dir.path());
+            let mut client = Client::connect(again.address).await;
             assert_eq!(client.fetch("t", 0).await.1.len(), 3);
             assert_eq!(client.append("t", Batch::of(1).bytes()).await, 3);
-        });
-        again.signal(signal);
-        assert_eq!(again.wait(), Some(0));
-    }
+            drop(client);
+            again.signal(signal);
+            assert_eq!(again.wait(), Some(0), "{signal:?}");
+        }
+    });
 }
 
 #[test]
@@ -481,7 +484,7 @@ fn a_failed_output_write_is_an_error_but_a_closed_pipe_is_not() {
     for command in [&["topic", "list"][..], &["roll", "log", "t"]] {
         let run = |output: OwnedFd| {
             let mut command = sq(&[command, &["--bootstrap", &bootstrap]].concat());
-            command.stdout(output).output().unwrap()
+            wait_for_output(command.stdout(output).spawn().unwrap())
         };
         let flags = rustix::fs::OFlags::WRONLY;
         let full = rustix::fs::open("/dev/full", flags, rustix::fs::Mode::empty()).unwrap();
@@ -551,8 +554,7 @@ fn verify_finds_journaled_records_through_any_path() {
     for path in [".", "../0", "../../t/1/../0", link.to_str().unwrap()] {
         let output = sq(&["segment", "verify", path])
             .current_dir(&partition)
-            .output()
-            .unwrap();
+            .run_to_exit();
         let expected = format!(" {records} records, 0 problems\n");
         assert!(
             output.stdout.ends_with(expected.as_bytes()),

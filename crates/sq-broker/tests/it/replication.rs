@@ -28,6 +28,7 @@ use tempfile::TempDir;
 
 use crate::commands;
 use crate::process::{Process, delete_records, serve};
+use crate::support::child::RunToExit;
 use crate::support::{
     Batch, CREATE_TOPICS, Client, FETCH, LIST_OFFSETS, block_on, fetch, name, new_topic,
 };
@@ -418,7 +419,7 @@ fn lost_and_damaged_replicas_are_copied_from_peers() {
             verify
                 .args(["segment", "verify"])
                 .arg(file.parent().unwrap());
-            verify.output().unwrap().status.success() && file.exists()
+            verify.run_to_exit().status.success() && file.exists()
         };
         assert!(!is_intact());
         // Draining the others makes broker 4 the leader, which reads its own copy first.

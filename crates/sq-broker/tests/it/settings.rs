@@ -1,11 +1,13 @@
 //! Settings from files, variables and flags, as `sq config` reports them.
 
 use std::io::Write;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
 use serde_json::{Value, json};
 use sq_broker::config::Settings;
 use tempfile::NamedTempFile;
+
+use crate::support::child::{RunToExit, wait_for_output};
 
 fn config(arguments: &[&str], file: impl AsRef<[u8]>, variables: &[(&str, &str)]) -> Output {
     let mut path = NamedTempFile::new().unwrap();
@@ -13,7 +15,7 @@ fn config(arguments: &[&str], file: impl AsRef<[u8]>, variables: &[(&str, &str)]
     let mut command = Command::new(env!("CARGO_BIN_EXE_sq"));
     command.env_clear().envs(variables.iter().copied());
     command.arg("config").args(arguments).arg(path.path());
-    command.output().unwrap()
+    command.run_to_exit()
 }
 
 fn show(flags: &[&str], file: impl AsRef<[u8]>, variables: &[(&str, &str)]) -> Vec<Value> {
@@ -121,7 +123,7 @@ fn syntax_errors_give_the_line_number_but_not_the_value() {
 #[test]
 #[cfg(target_os = "linux")]
 fn a_listener_without_a_host_advertises_the_host_name() {
-    let name = Command::new("uname").arg("-n").output().unwrap().stdout;
+    let name = Command::new("uname").arg("-n").run_to_exit().stdout;
     let config = Settings::from_toml("listen = ':9092'").unwrap().config;
     assert_eq!(config.validate(), Ok(()));
     assert_eq!(config.listen.to_string(), "0.0.0.0:9092");
@@ -138,7 +140,8 @@ fn the_file_may_be_a_pipe() {
     command
         .args(["config", "show", "--json", "/dev/stdin"])
         .stdin(reader);
-    let rows: Vec<_> = serde_json::from_slice(&command.output().unwrap().stdout).unwrap();
+    let output = wait_for_output(command.stdout(Stdio::piped()).spawn().unwrap());
+    let rows: Vec<_> = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(row(&rows, "default_partitions")["value"], 7);
 }
 

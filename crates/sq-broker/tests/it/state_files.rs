@@ -18,6 +18,7 @@ use sq_sim::{Clock, SystemClock, test_scale};
 use tempfile::TempDir;
 
 use crate::process::{delete_records, serve};
+use crate::support::child::{wait_for, wait_for_exit};
 use crate::support::{Batch, Client, block_on};
 
 const CONFIG: &str = "reserve_bytes = 0
@@ -58,10 +59,12 @@ impl Broker {
         command.stderr(fs::File::create(dir.join("log")).unwrap());
         let mut broker = Self(command.spawn().unwrap());
         let mut greeting = String::new();
-        let mut output = BufReader::new(broker.0.stdout.as_mut().unwrap());
-        output.read_line(&mut greeting).unwrap();
+        wait_for(&mut broker.0, "start", |child| {
+            let mut output = BufReader::new(child.stdout.as_mut().unwrap());
+            output.read_line(&mut greeting).unwrap();
+        });
         let Some(address) = greeting.split_whitespace().nth(3) else {
-            broker.0.wait().unwrap();
+            wait_for_exit(&mut broker.0);
             return (broker, None);
         };
         let client = Client::connect(address.parse().unwrap()).await;

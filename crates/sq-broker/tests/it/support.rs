@@ -1,9 +1,11 @@
 //! An in-process broker and a raw protocol client.
 
+pub(crate) mod child;
+
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -63,6 +65,22 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     })
 }
 
+/// Awaits `future`, and fails with `what` if it hangs. The limit is far above any real delay.
+pub(crate) async fn expect_done<T>(what: &str, future: impl Future<Output = T>) -> T {
+    let limit = Duration::from_mins(1);
+    tokio::time::timeout(limit, future).await.expect(what)
+}
+
+/// Polls `holds`, and fails with `what` if it never does.
+pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let polling = async {
+        while !holds().await {
+            SystemClock.sleep(Duration::from_millis(2)).await;
+        }
+    };
+    expect_done(what, polling).await;
+}
+
 pub(crate) fn code(error: ResponseError) -> i16 {
     error.code()
 }
@@ -72,6 +90,7 @@ pub(crate) struct TestBroker {
     pub(crate) dir: Arc<TempDir>,
     /// Two threads for the appends that are not flushed inline.
     pub(crate) append_threads: AppendThreads,
+    broker: Weak<Broker<OsFileSystem>>,
     config: Config,
     clock: Arc<dyn Clock>,
     stop: watch::Sender<bool>,
@@ -126,11 +145,12 @@ impl TestBroker {
             .await
             .unwrap();
         let (stop, stopped) = watch::channel(false);
-        let task = tokio::spawn(server.run(broker, stopped));
+        let task = tokio::spawn(server.run(Arc::clone(&broker), stopped));
         Self {
             address,
             dir,
             append_threads,
+            broker: Arc::downgrade(&broker),
             config,
             clock,
             stop,
@@ -140,6 +160,10 @@ impl TestBroker {
 
     pub(crate) fn data_dir(&self) -> &Path {
         &self.config.data_dir
+    }
+
+    pub(crate) fn inner(&self) -> Arc<Broker<OsFileSystem>> {
+        self.broker.upgrade().unwrap()
     }
 
     pub(crate) fn begin_stop(&self) {

@@ -25,6 +25,7 @@ use sq_sim::{Clock, Instant, SystemClock};
 
 use crate::commands;
 use crate::process::{Process, serve};
+use crate::support::child::RunToExit;
 use crate::support::{
     Batch, Client, FETCH, LIST_OFFSETS, METADATA, PRODUCE, TestBroker, batches, block_on, code,
     fetch, metadata, name, produce,
@@ -102,7 +103,7 @@ impl Clock for FixtureClock {
 }
 
 fn run(command: &mut Command) -> Vec<u8> {
-    let output = command.output().unwrap();
+    let output = command.run_to_exit();
     assert!(output.status.success(), "{command:?}: {output:?}");
     output.stdout
 }

@@ -7,6 +7,7 @@ use tempfile::TempDir;
 
 use super::Secured;
 use crate::commands;
+use crate::support::child::{RunToExit, wait_for};
 
 const BOOTSTRAP: [&str; 2] = ["--bootstrap-cluster", "--secret-file=password"];
 
@@ -25,8 +26,7 @@ fn a_broker_without_the_security_settings_cannot_join() {
             "serve --data-dir second --listen 127.0.0.1:0 --secret-file=password --join".split(' '),
         )
         .arg(before["brokers"][0]["peer_address"].as_str().unwrap())
-        .output()
-        .unwrap();
+        .run_to_exit();
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(
         error.contains("the cluster requires authorization"),
@@ -57,9 +57,12 @@ fn a_member_that_waits_for_a_quorum_reports_its_status_to_those_allowed() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    while std::net::TcpStream::connect(address).is_err() && waiting.try_wait().unwrap().is_none() {
-        std::thread::yield_now();
-    }
+    wait_for(&mut waiting, "listen", |child| {
+        while std::net::TcpStream::connect(address).is_err() && child.try_wait().unwrap().is_none()
+        {
+            std::thread::yield_now();
+        }
+    });
     let [allowed, denied, unknown] = [
         ("admin", super::ADMIN_PASSWORD),
         ("checkout", "secret"),

@@ -1,7 +1,10 @@
 //! The end of a SASL session: a changed password, and expiry (KIP-368).
 
+use std::time::Duration;
+
 use kafka_protocol::messages::{FetchRequest, SaslHandshakeRequest};
 use sq_broker::security::Mechanism::{self, Plain, ScramSha256, ScramSha512};
+use sq_sim::{Clock, SystemClock};
 
 use super::{ADMIN_PASSWORD, PASSWORD, Secured, authenticate};
 use crate::commands;
@@ -170,6 +173,12 @@ fn an_expired_session_is_closed() {
         let flags = ["--set=security.session_lifetime_ms=1"];
         let broker = Secured::run(tempfile::tempdir().unwrap(), &flags);
         let mut client = broker.admin().await;
-        while is_served(&mut client).await {}
+        // The lifetime starts after the login's last response, so the first request may be in time.
+        let mut is_open = is_served(&mut client).await;
+        if is_open {
+            SystemClock.sleep(Duration::from_millis(2)).await;
+            is_open = is_served(&mut client).await;
+        }
+        assert!(!is_open);
     });
 }

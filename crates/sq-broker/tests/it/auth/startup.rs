@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use super::Secured;
 use crate::commands;
 use crate::process::{Process, serve};
+use crate::support::child::RunToExit;
 
 #[test]
 fn unsafe_settings_are_refused_or_reported() {
@@ -72,8 +73,7 @@ fn unsafe_settings_are_refused_or_reported() {
             .current_dir(&dir)
             .env_clear()
             .args(line.split(' '))
-            .output()
-            .unwrap();
+            .run_to_exit();
         let log = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(code), "{line}: {log}");
         assert!(
