@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_beyond_the_input_is_refused_without_an_allocation() {
+    fn a_length_beyond_the_input_is_refused() {
         let mut lie = vec![0xff; 4];
         lie.resize(64, 1);
         assert!(matches!(

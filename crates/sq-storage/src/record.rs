@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_count_beyond_the_bytes_is_refused_before_anything_is_allocated() {
+    fn a_header_count_beyond_the_input_is_refused() {
         let mut lie = BytesMut::new();
         lie.put_i32(-1);
         lie.put_i32(-1);

@@ -1,45 +1,28 @@
-//! Bounds on the broker's memory use, measured across the whole process.
+//! Bounds on the memory that the broker and its storage allocate.
 
 use std::collections::BTreeSet;
 use std::future::Future;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use kafka_protocol::messages::produce_request::TopicProduceData;
 use kafka_protocol::messages::{MetadataRequest, ProduceRequest};
-use sq_sim::{Clock, SystemClock, VirtualClock};
+use sq_sim::{Clock, FileSystem, OsFileSystem, SystemClock, VirtualClock};
+use sq_storage::Record;
+use sq_storage::frame::Frame;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
 use crate::alloc;
+use crate::support::child::in_own_process;
 use crate::support::{
     self, Batch, Client, FETCH, METADATA, PRODUCE, TestBroker, block_on, encode, fetch,
     fetch_partition, produce,
 };
 
 const MIB: usize = 1 << 20;
-
-/// Runs the calling test in a child process, so that other tests' allocations are not counted.
-fn in_own_process(test: impl Future<Output = ()>) {
-    const CHILD: &str = "SQ_TEST_CHILD";
-    if std::env::var_os(CHILD).is_some() {
-        return block_on(test);
-    }
-    // The test harness names each thread after its test.
-    let output = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", std::thread::current().name().unwrap()])
-        .env(CHILD, "1")
-        .output()
-        .unwrap();
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.success() && stdout.contains(" 1 passed"),
-        "{stdout}{stderr}"
-    );
-}
 
 /// Discards a response and returns its length in bytes.
 async fn discard_response(client: &mut Client) -> usize {
@@ -197,5 +180,44 @@ fn hostile_clients_stay_within_memory_limits_and_others_progress() {
         drop(producer);
         drop(consumer);
         by_and_by(&clock, broker.stop()).await;
+    });
+}
+
+// The tests below are here because only this test binary counts allocations.
+
+#[test]
+fn a_stored_header_count_beyond_the_input_allocates_little() {
+    for count in [1_000_000, u32::MAX] {
+        // A null key and a null value.
+        let record = Bytes::from([[0xff; 4], [0xff; 4], count.to_be_bytes()].concat());
+        let (decoded, used) = alloc::measure(|| Record::decode(record));
+        assert!(decoded.is_err());
+        assert!(used.peak < 1024, "{used:?}");
+    }
+}
+
+#[test]
+fn a_stored_frame_length_beyond_the_input_allocates_little() {
+    for length in [1_000_000, u32::MAX] {
+        let frame = Bytes::from([&length.to_be_bytes()[..], &[1; 100]].concat());
+        let (decoded, used) = alloc::measure(|| Frame::decode(&frame));
+        assert!(decoded.is_err());
+        assert!(used.peak < 1024, "{used:?}");
+    }
+}
+
+#[test]
+fn a_read_allocates_no_more_than_the_file_holds() {
+    let dir = tempfile::tempdir().unwrap();
+    block_on(async {
+        // Reads run on this thread, which is the one measured.
+        let fs = OsFileSystem::inline();
+        let file = fs.create_new(&dir.path().join("a")).await.unwrap();
+        file.write_at(0, &[Bytes::from("abc")]).await.unwrap();
+        for len in [10_000, 100 * MIB, usize::MAX] {
+            let (read, used) = alloc::measure(|| file.read_at(1, len).now_or_never());
+            assert_eq!(read.unwrap().unwrap(), "bc");
+            assert!(used.peak < 4096, "{used:?}");
+        }
     });
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::produce_request::TopicProduceData;
 use kafka_protocol::messages::{
@@ -12,12 +13,14 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use sq_broker::protocol::{Checked, ResponseError};
+use sq_broker::util::budget::MemoryPermit;
+use sq_broker::util::request_memory::SMALL_BYTES;
 use sq_sim::{Clock, SystemClock, VirtualClock};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::{
-    Batch, Client, FETCH, METADATA, PRODUCE, TestBroker, block_on, code, encode, fetch, metadata,
-    produce, values,
+    Batch, Client, FETCH, METADATA, PRODUCE, TestBroker, block_on, code, encode, eventually,
+    expect_done, fetch, metadata, produce, values,
 };
 
 const MANY: i32 = 50_000;
@@ -40,6 +43,41 @@ async fn by_and_by<T>(clock: &VirtualClock, work: impl Future<Output = T>) -> T 
             }
         }
     }
+}
+
+/// The free bytes for request bodies, measured by taking them all. The reserve pool counts only if
+/// it is unused.
+fn free_request_bytes(broker: &TestBroker) -> usize {
+    let broker = broker.inner();
+    let take = |bytes| {
+        let mut held = MemoryPermit::nothing();
+        let memory = &broker.request_memory;
+        let grown = memory
+            .grow(&*broker.clock, &mut held, bytes, bytes)
+            .now_or_never();
+        grown.map(|()| held)
+    };
+    // Only the reserve pool grants more than it has. Small requests use only the common pool.
+    let mut taken = Vec::from_iter(take(usize::MAX));
+    for bytes in (0..=SMALL_BYTES.ilog2()).rev().map(|power| 1 << power) {
+        taken.extend(std::iter::from_fn(|| take(bytes)));
+    }
+    taken.iter().map(MemoryPermit::bytes).sum()
+}
+
+/// Asserts that as much request memory is free as on the idle broker, which had `idle_bytes`.
+async fn assert_no_request_memory_held(broker: &TestBroker, idle_bytes: usize) {
+    // A request releases its memory shortly after its effect is visible.
+    let is_free = async || free_request_bytes(broker) == idle_bytes;
+    eventually("all request memory is free", is_free).await;
+}
+
+/// Returns once the broker has started all of `client`'s requests, by sending a batch after them
+/// to the empty `topic`.
+async fn wait_until_started(client: &mut Client, other: &mut Client, topic: &str) {
+    let marker = produce(topic, 0, -1, Batch::of(1).bytes());
+    client.send(PRODUCE, &marker).await;
+    eventually("the batch is stored", async || other.end(topic).await == 1).await;
 }
 
 #[test]
@@ -87,7 +125,14 @@ fn fetches_queued_after_a_waiting_fetch_hold_no_memory() {
         for _ in 0..10 {
             hostile.send(FETCH, &patient_fetch("loud")).await;
         }
+        assert_eq!(other.create("marker", 1, &[]).await, 0);
+        wait_until_started(&mut hostile, &mut other, "marker").await;
+        let memory = broker.inner().fetch_memory.clone();
         for _ in 0..20 {
+            eventually("all fetch memory is free", async || {
+                memory.free_bytes() == 100_000
+            })
+            .await;
             let response = other.call(FETCH, &patient_fetch("loud")).await;
             let records = response.responses[0].partitions[0].records.clone();
             assert_eq!(values(records).len(), 1);
@@ -114,6 +159,7 @@ fn batches_stored_after_a_waiting_fetch_hold_no_memory() {
             config.limits.node_in_flight_bytes = 1_500_000;
         })
         .await;
+        let idle_bytes = free_request_bytes(&broker);
         let mut hostile = broker.client_with("quiet").await;
         let mut other = broker.client_with("loud").await;
         let batch = Batch::of(1).sized(1_000_000).bytes();
@@ -121,7 +167,8 @@ fn batches_stored_after_a_waiting_fetch_hold_no_memory() {
         hostile
             .send(PRODUCE, &produce("loud", 0, -1, batch.clone()))
             .await;
-        while other.end("loud").await < 1 {}
+        eventually("the batch is stored", async || other.end("loud").await == 1).await;
+        assert_no_request_memory_held(&broker, idle_bytes).await;
         assert_eq!(other.append("loud", batch).await, 1);
         broker.stop().await;
     });
@@ -147,6 +194,7 @@ fn a_length_prefix_alone_reserves_no_request_memory() {
             config.limits.node_in_flight_bytes = 1_200_000;
         })
         .await;
+        let idle_bytes = free_request_bytes(&broker);
         let mut other = broker.client_with("t").await;
         let mut silent = Vec::new();
         for _ in 0..6 {
@@ -154,6 +202,7 @@ fn a_length_prefix_alone_reserves_no_request_memory() {
         }
         let batch = Batch::of(1).sized(1_000_000).bytes();
         for offset in 0..10 {
+            assert_no_request_memory_held(&broker, idle_bytes).await;
             assert_eq!(other.append("t", batch.clone()).await, offset);
         }
         broker.stop().await;
@@ -180,7 +229,11 @@ fn stalled_requests_delay_large_requests_but_not_small_ones() {
             silent.push(half_a_request(&broker, 1_200_000, 1_100_000).await);
         }
         for offset in 0..10 {
-            assert_eq!(small.append("t", Batch::of(1).bytes()).await, offset);
+            let append = small.append("t", Batch::of(1).bytes());
+            assert_eq!(
+                expect_done("a small request is served", append).await,
+                offset
+            );
         }
         let batch = Batch::of(1).sized(1_000_000).bytes();
         let working = async {
@@ -203,6 +256,7 @@ fn a_waiting_fetch_releases_its_request_memory() {
             config.limits.node_in_flight_bytes = 1_500_000;
         })
         .await;
+        let idle_bytes = free_request_bytes(&broker);
         let mut waiting = broker.client_with("quiet").await;
         let mut other = broker.client_with("loud").await;
         let mut request = patient_fetch("quiet");
@@ -210,10 +264,8 @@ fn a_waiting_fetch_releases_its_request_memory() {
         let unknown = vec![0; 700_000].into();
         request.unknown_tagged_fields.insert(99, unknown);
         waiting.send(FETCH, &request).await;
-        // Once this batch is stored, the fetch has been read.
-        let behind = produce("loud", 0, -1, Batch::of(1).bytes());
-        waiting.send(PRODUCE, &behind).await;
-        while other.end("loud").await < 1 {}
+        wait_until_started(&mut waiting, &mut other, "loud").await;
+        assert_no_request_memory_held(&broker, idle_bytes).await;
         let batch = Batch::of(1).sized(1_000_000).bytes();
         for offset in 1..4 {
             assert_eq!(other.append("loud", batch.clone()).await, offset);
@@ -235,6 +287,7 @@ fn requests_queued_after_a_waiting_fetch_hold_memory_only_briefly() {
             config.roll.longest_wait = Duration::from_hours(1);
         })
         .await;
+        let idle_bytes = free_request_bytes(&broker);
         let mut waiting = broker.client_with("quiet").await;
         let mut other = broker.client_with("loud").await;
         waiting.send(FETCH, &patient_fetch("quiet")).await;
@@ -242,13 +295,12 @@ fn requests_queued_after_a_waiting_fetch_hold_memory_only_briefly() {
         let unknown = vec![0; 1_000_000].into();
         request.unknown_tagged_fields.insert(99, unknown);
         waiting.send(METADATA, &request).await;
-        // Once this batch is stored, the Metadata request has been read.
-        let behind = produce("loud", 0, -1, Batch::of(1).bytes());
-        waiting.send(PRODUCE, &behind).await;
-        while other.end("loud").await < 1 {}
+        wait_until_started(&mut waiting, &mut other, "loud").await;
+        assert!(free_request_bytes(&broker) < idle_bytes);
         let batch = Batch::of(1).sized(1_000_000).bytes();
         assert_eq!(by_and_by(&clock, other.append("loud", batch)).await, 1);
         assert!(clock.elapsed() < Duration::from_mins(1));
+        assert_no_request_memory_held(&broker, idle_bytes).await;
         broker.stop().await;
     });
 }
@@ -327,6 +379,8 @@ fn unread_responses_leave_fetch_memory_for_others() {
         for _ in 0..10 {
             deaf.push(deaf_client(&broker).await);
         }
+        let free_bytes = broker.inner().fetch_memory.free_bytes();
+        assert!((1_000_000..ROOMY / 2).contains(&free_bytes), "{free_bytes}");
         let mut other = broker.client().await;
         let mut next = 0;
         while next < 30 {
@@ -374,7 +428,9 @@ fn a_slow_consumer_stays_connected_under_memory_pressure() {
             clock.advance(Duration::from_secs(1));
             SystemClock.sleep(Duration::from_millis(5)).await;
         }
-        other.receive::<FetchRequest>(FETCH).await;
+        let receive = other.receive::<FetchRequest>(FETCH);
+        let (_, response) = expect_done("the other fetch gets the memory", receive).await;
+        assert!(!values(response.responses[0].partitions[0].records.clone()).is_empty());
         by_and_by(&clock, broker.stop()).await;
     });
 }
@@ -397,7 +453,7 @@ fn shutdown_answers_a_connection_at_its_in_flight_limit() {
         // The in-flight limit, plus the request that waits for a slot.
         while other.end("t").await < 256 {}
         let stored = other.end("t").await;
-        broker.stop().await;
+        expect_done("the broker stops before the drain times out", broker.stop()).await;
         client.receive::<FetchRequest>(FETCH).await;
         for offset in 0..stored {
             let (_, response) = client.receive::<ProduceRequest>(PRODUCE).await;

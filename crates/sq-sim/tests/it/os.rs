@@ -45,9 +45,8 @@ fn writes_more_buffers_than_one_call_takes() {
     }
 }
 
-/// A request that lies about a length must not make the reader allocate it.
 #[test]
-fn a_read_allocates_no_more_than_the_file_holds() {
+fn a_read_stops_at_the_end_of_the_file() {
     let dir = tempfile::tempdir().unwrap();
     block_on(async {
         let fs = OsFileSystem::inline();
