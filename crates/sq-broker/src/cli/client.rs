@@ -19,7 +19,7 @@ use tokio_util::either::Either;
 
 use super::credentials::{Credentials, Login};
 use crate::config::HostPort;
-use crate::protocol::extended::FIRST_PRIVATE_KEY;
+use crate::protocol::table::FIRST_PRIVATE_KEY;
 use crate::protocol::{FrameError, read_frame};
 use crate::security::SaslClient;
 use crate::security::tls::{self, ClientStream};

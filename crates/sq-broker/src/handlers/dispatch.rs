@@ -1,21 +1,26 @@
-//! Routes the APIs of [`protocol::extended`](crate::protocol::extended) to their handlers.
+//! Routes every request to its handler, and says when the handler runs.
 
+use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use kafka_protocol::messages::{DescribeClientQuotasResponse, ListPartitionReassignmentsResponse};
+use kafka_protocol::messages::{
+    DescribeClientQuotasResponse, ListPartitionReassignmentsResponse, ProduceRequest,
+};
 use kafka_protocol::protocol::StrBytes;
 use sq_sim::FileSystem;
 use tokio::sync::watch;
 
-use super::authorize::{self, Authorizer, Verdict};
 use super::security::{self, acls, users};
 use super::{
-    alter_configs, create_partitions, describe_log_dirs, describe_topic_partitions, elect_leaders,
-    group,
+    Caller, Produced, Sender, alter_configs, api_versions, cluster_admin, create_partitions,
+    create_topics, delete_records, delete_topics, describe_cluster, describe_configs,
+    describe_log_dirs, describe_quorum, describe_rolls, describe_topic_partitions, elect_leaders,
+    fetch, find_coordinator, group, init_producer_id, list_offsets, metadata,
+    offset_for_leader_epoch, produce,
 };
 use crate::broker::Broker;
-use crate::protocol::extended::{ExtendedRequest as R, ExtendedResponse};
+use crate::protocol::table::{AnyRequest as R, AnyResponse, ApiId};
 use crate::security::Session;
 use crate::util::budget::MemoryPermit;
 
@@ -26,130 +31,214 @@ pub(crate) struct RequestContext {
     /// Empty if the client sent none.
     pub(crate) client_id: StrBytes,
     pub(crate) session: Arc<Session>,
-    /// Turns true when the client disconnects or the broker stops: respond without further waiting.
-    pub(crate) hurry: watch::Receiver<bool>,
-    /// The request's share of the node's request memory.
-    pub(crate) _memory: MemoryPermit,
+    /// Whether the client waits for each response before its next request.
+    pub(crate) is_closed_loop: bool,
+    /// Turns true when the client disconnects or the broker stops.
+    pub(crate) respond_now: watch::Receiver<bool>,
+    /// The request's share of the node's request memory, held until the handler ends.
+    pub(crate) memory: MemoryPermit,
 }
 
-pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = ExtendedResponse> + Send>>;
-
-/// Authorizes and starts a request.
-pub(crate) async fn dispatch<F: FileSystem>(
-    broker: Arc<Broker<F>>,
-    context: RequestContext,
-    mut request: R,
-) -> ResponseFuture {
-    let auth = Authorizer::new(&broker.security, &context.session);
-    match auth.map_or(Verdict::Allow, |auth| {
-        authorize::extended(auth, context.version, &mut request)
-    }) {
-        Verdict::Allow => start(broker, context, request).await,
-        Verdict::Deny(response) => ready(response),
-        Verdict::Filter(filter) => {
-            let response = start(broker, context, request).await;
-            deferred(async {
-                let mut response = response.await;
-                filter(&mut response);
-                response
-            })
-        }
+impl RequestContext {
+    fn listener(&self) -> Option<&str> {
+        self.session.listener.as_deref()
     }
+}
+
+pub(crate) type ResponseFuture<'a, T = AnyResponse> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// What is left to do for a request before the connection can answer it.
+pub(crate) enum Started<'a, F: FileSystem> {
+    Ready(AnyResponse),
+    /// A produce request whose batches are queued.
+    Queued(Produced<F>),
+    /// To be awaited once all earlier responses are written.
+    Deferred(ResponseFuture<'a>),
+    /// To be run as a task at once. It also returns the fetch memory that the response holds.
+    Concurrent(ResponseFuture<'a, (AnyResponse, MemoryPermit)>),
 }
 
 /// Starts a request. Whatever an arm awaits runs in arrival order, before the connection reads its
-/// next request, so long waits belong in [`deferred`].
-async fn start<F: FileSystem>(
-    broker: Arc<Broker<F>>,
+/// next request. That suits changes: otherwise a batch for a recreated topic could go to the deleted
+/// one. Long waits belong in the future that the arm returns.
+///
+/// `caller` is called at most once, and only for a [`Started::Concurrent`] request.
+pub(crate) async fn dispatch<'a, F: FileSystem>(
+    broker: impl Deref<Target = Broker<F>> + Send + Sync + 'a,
     context: RequestContext,
     request: R,
-) -> ResponseFuture {
-    let by = &context.session.principal;
+    caller: impl FnOnce() -> Caller,
+    stop: &mut watch::Receiver<bool>,
+) -> Started<'a, F> {
+    // Boxed, so that a connection does not hold the state of the largest handler.
+    macro_rules! in_order {
+        ($handler:expr) => {
+            ready(Box::pin($handler).await)
+        };
+    }
+    // Borrowing the whole context moves its memory permit into the future.
+    macro_rules! later {
+        ($handler:expr) => {
+            deferred(async move {
+                let _held = &context;
+                $handler.await
+            })
+        };
+    }
+    macro_rules! concurrent {
+        ($handler:expr) => {
+            Started::Concurrent(Box::pin(async move {
+                let _held = &context;
+                ($handler.await.into(), MemoryPermit::nothing())
+            }))
+        };
+    }
+    // Offset lookups must see earlier produce requests, and a connection holds one huge response at a time.
+    macro_rules! in_turn {
+        ($handler:expr) => {{
+            let caller = caller();
+            concurrent!(async {
+                caller.turn().await;
+                $handler.await
+            })
+        }};
+    }
+    let (version, by) = (context.version, &context.session.principal);
+    let groups = &broker.coordinator;
     match request {
+        // Records.
+        R::Produce(r) => {
+            let sender = Sender {
+                peer: context.session.peer,
+                waits: context.is_closed_loop,
+            };
+            Started::Queued(queue_batches(&broker, sender, version, r, context.memory, stop).await)
+        }
+        R::Fetch(r) => {
+            let (caller, memory) = (caller(), context.memory);
+            Started::Concurrent(Box::pin(async move {
+                let (response, memory) = fetch::handle(&broker, &caller, version, r, memory).await;
+                (response.into(), memory)
+            }))
+        }
+        R::ListOffsets(r) => in_turn!(list_offsets::handle(&broker, version, r)),
+        R::OffsetForLeaderEpoch(r) => in_turn!(offset_for_leader_epoch::handle(&broker, r)),
+        R::InitProducerId(r) => concurrent!(init_producer_id::handle(&broker, &r)),
+        R::DeleteRecords(r) => in_order!(delete_records::handle(&broker, r)),
+
+        // Discovery.
+        R::ApiVersions(r) => ready(api_versions::handle(version, &r)),
+        R::Metadata(r) => in_turn!(metadata::handle(&broker, &context.session, version, r)),
+        R::FindCoordinator(r) => concurrent!(find_coordinator::handle(
+            &broker,
+            context.listener(),
+            version,
+            r
+        )),
+        R::DescribeCluster(r) => ready(describe_cluster::handle(&broker, context.listener(), &r)),
+
         // Security.
         R::SaslHandshake(_) => ready(security::unexpected_handshake()),
         R::SaslAuthenticate(_) => ready(security::unexpected_authenticate()),
-        R::AlterUserScramCredentials(r) => ready(users::alter(&broker, by, &r.0).await),
-        R::CreateAcls(r) => ready(acls::create(&broker, by, &r).await),
-        R::DeleteAcls(r) => ready(acls::delete(&broker, by, &r).await),
-        R::DescribeUserScramCredentials(r) => deferred(async move {
-            let _memory = context;
-            users::describe(&broker, &r).await
-        }),
-        R::DescribeAcls(r) => deferred(async move {
-            let _memory = context;
-            acls::describe(&broker, r).await
-        }),
+        R::AlterUserScramCredentials(r) => in_order!(users::alter(&broker, by, &r.0)),
+        R::CreateAcls(r) => in_order!(acls::create(&broker, by, &r)),
+        R::DeleteAcls(r) => in_order!(acls::delete(&broker, by, &r)),
+        R::DescribeUserScramCredentials(r) => later!(users::describe(&broker, &r)),
+        R::DescribeAcls(r) => later!(acls::describe(&broker, r)),
 
-        // Cluster administration.
-        R::DescribeQuorum(r) => {
-            ready(super::describe_quorum::handle(&broker, context.version, &r).await)
-        }
-        // sq has no quotas, and it moves segments rather than partitions.
-        R::DescribeClientQuotas(_) => ready(
-            DescribeClientQuotasResponse::default()
-                .with_error_message(None)
-                .with_entries(Some(Vec::new())),
-        ),
-        R::ListPartitionReassignments(_) => {
-            ready(ListPartitionReassignmentsResponse::default().with_error_message(None))
-        }
-        R::ClusterAdmin(r) => deferred(async move {
-            let _memory = context;
-            super::cluster_admin::handle(&broker, &r).await
-        }),
+        // Cluster administration. sq has no quotas, and it moves segments rather than partitions.
+        R::DescribeQuorum(r) => in_order!(describe_quorum::handle(&broker, version, &r)),
+        R::DescribeClientQuotas(_) => ready(no_quotas()),
+        R::ListPartitionReassignments(_) => ready(no_reassignments()),
+        R::ClusterAdmin(r) => later!(cluster_admin::handle(&broker, &r)),
 
         // Topic administration.
-        R::CreatePartitions(r) => ready(create_partitions::handle(&broker, r).await),
-        R::AlterConfigs(r) => ready(alter_configs::replace(&broker, r).await),
-        R::IncrementalAlterConfigs(r) => ready(alter_configs::incremental(&broker, r).await),
-        R::ElectLeaders(r) => {
-            deferred(async move { elect_leaders::handle(&broker, &context, r).await })
-        }
-        R::DescribeLogDirs(r) => deferred(async move {
-            let _memory = context;
-            describe_log_dirs::handle(&broker, r).await
-        }),
-        R::DescribeTopicPartitions(r) => deferred(async move {
-            let context = &context;
-            describe_topic_partitions::handle(&broker, &context.session, &r).await
-        }),
+        R::CreateTopics(r) => in_order!(create_topics::handle(&broker, r)),
+        R::DeleteTopics(r) => in_order!(delete_topics::handle(&broker, version, r)),
+        R::CreatePartitions(r) => in_order!(create_partitions::handle(&broker, r)),
+        R::AlterConfigs(r) => in_order!(alter_configs::replace(&broker, r)),
+        R::IncrementalAlterConfigs(r) => in_order!(alter_configs::incremental(&broker, r)),
+        R::DescribeConfigs(r) => in_turn!(describe_configs::handle(&broker, r)),
+        R::DescribeRolls(r) => in_turn!(describe_rolls::handle(&broker, &r)),
+        R::ElectLeaders(r) => later!(elect_leaders::handle(&broker, &context, r)),
+        R::DescribeLogDirs(r) => later!(describe_log_dirs::handle(&broker, r)),
+        R::DescribeTopicPartitions(r) => later!(describe_topic_partitions::handle(
+            &broker,
+            &context.session,
+            &r
+        )),
 
-        // Consumer groups.
-        R::JoinGroup(r) => deferred(group::join(&broker.coordinator, &context, r).await),
-        R::SyncGroup(r) => deferred(group::sync(&broker.coordinator, &context, r).await),
-        R::Heartbeat(r) => deferred(group::heartbeat(&broker.coordinator, r).await),
-        R::LeaveGroup(r) => deferred(group::leave(&broker.coordinator, context.version, r).await),
+        // Consumer groups. Changes are queued on their shard in arrival order.
+        R::JoinGroup(r) => deferred(group::join(groups, &context, r).await),
+        R::SyncGroup(r) => deferred(group::sync(groups, &context, r).await),
+        R::Heartbeat(r) => deferred(group::heartbeat(groups, r).await),
+        R::LeaveGroup(r) => deferred(group::leave(groups, version, r).await),
         R::ConsumerGroupHeartbeat(r) => {
-            deferred(group::consumer_heartbeat(&broker.coordinator, &context, r).await)
+            deferred(group::consumer_heartbeat(groups, &context, r).await)
         }
         R::OffsetCommit(r) => deferred(group::offset_commit(&broker, context, r).await),
-        R::OffsetDelete(r) => deferred(group::offset_delete(&broker.coordinator, r).await),
-        R::DeleteGroups(r) => deferred(group::delete(&broker.coordinator, r).await),
-        R::OffsetFetch(r) => {
-            deferred(async move { group::offset_fetch(&broker.coordinator, &context, r).await })
-        }
-        R::DescribeGroups(r) => {
-            deferred(async move { group::describe(&broker.coordinator, &context, r).await })
-        }
-        R::ListGroups(r) => deferred(async move {
-            let _memory = context;
-            group::list(&broker.coordinator, r).await
-        }),
-        R::ConsumerGroupDescribe(r) => deferred(async move {
-            let _memory = context;
-            group::consumer_describe(&broker.coordinator, r).await
-        }),
+        R::OffsetDelete(r) => deferred(group::offset_delete(groups, r).await),
+        R::DeleteGroups(r) => deferred(group::delete(groups, r).await),
+        R::OffsetFetch(r) => later!(group::offset_fetch(&broker.coordinator, &context, r)),
+        R::DescribeGroups(r) => later!(group::describe(&broker.coordinator, &context, r)),
+        R::ListGroups(r) => later!(group::list(&broker.coordinator, r)),
+        R::ConsumerGroupDescribe(r) => later!(group::consumer_describe(&broker.coordinator, r)),
     }
 }
 
-fn ready(response: impl Into<ExtendedResponse>) -> ResponseFuture {
-    Box::pin(std::future::ready(response.into()))
+/// Whether a broker that has lost contact with its cluster takes the request. Otherwise it
+/// disconnects, which makes the client try another broker.
+pub(crate) const fn is_served_in_isolation(api: ApiId) -> bool {
+    use ApiId as A;
+    !matches!(
+        api,
+        A::Produce
+            | A::Fetch
+            | A::ListOffsets
+            | A::OffsetForLeaderEpoch
+            | A::InitProducerId
+            | A::DeleteRecords
+            | A::Metadata
+            | A::FindCoordinator
+            | A::DescribeCluster
+            | A::CreateTopics
+            | A::DeleteTopics
+            | A::DescribeConfigs
+            | A::DescribeRolls
+    )
 }
 
-/// Runs `response` once all earlier responses on the connection have been written.
-fn deferred<T: Into<ExtendedResponse>>(
-    response: impl Future<Output = T> + Send + 'static,
-) -> ResponseFuture {
-    Box::pin(async move { response.await.into() })
+/// Queues a produce request's batches. A lone batch of a closed-loop client may be flushed inline.
+pub(super) async fn queue_batches<F: FileSystem>(
+    broker: &Broker<F>,
+    sender: Sender,
+    version: i16,
+    request: ProduceRequest,
+    memory: MemoryPermit,
+    stop: &mut watch::Receiver<bool>,
+) -> Produced<F> {
+    let may_flush = sender.waits && produce::is_one_batch(&request);
+    let now = broker.clock.now();
+    let permit = broker.in_place.try_acquire(sender.peer, now, may_flush);
+    produce::begin(broker, version, request, memory, permit, stop).await
+}
+
+fn no_quotas() -> DescribeClientQuotasResponse {
+    DescribeClientQuotasResponse::default()
+        .with_error_message(None)
+        .with_entries(Some(Vec::new()))
+}
+
+fn no_reassignments() -> ListPartitionReassignmentsResponse {
+    ListPartitionReassignmentsResponse::default().with_error_message(None)
+}
+
+fn ready<'a, F: FileSystem>(response: impl Into<AnyResponse>) -> Started<'a, F> {
+    Started::Ready(response.into())
+}
+
+fn deferred<'a, F: FileSystem, T: Into<AnyResponse>>(
+    response: impl Future<Output = T> + Send + 'a,
+) -> Started<'a, F> {
+    Started::Deferred(Box::pin(async move { response.await.into() }))
 }

@@ -77,7 +77,7 @@ pub(super) async fn handle<F: FileSystem>(
                     });
                 };
                 let left = deadline.saturating_duration_since(broker.clock.now());
-                if left.is_zero() || *context.hurry.borrow() {
+                if left.is_zero() || *context.respond_now.borrow() {
                     return Err(ResponseError::RequestTimedOut);
                 }
                 replicator

@@ -161,10 +161,7 @@ impl Machine {
             .with_min_bytes(1)
             .with_topics(vec![topic]);
         let (caller, memory) = (self.caller(), MemoryPermit::nothing());
-        let answer = super::fetch::handle(&self.broker, &caller, 12, request, memory).await;
-        let ResponseBody::Fetch(response) = answer.body else {
-            panic!("not a fetch response");
-        };
+        let (response, _) = super::fetch::handle(&self.broker, &caller, 12, request, memory).await;
         response.topics[0].partitions[0].error_code
     }
 

@@ -8,8 +8,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 
 use super::{Exposition, latency_histogram};
-use crate::protocol::Api;
-use crate::protocol::extended::ExtendedApi;
+use crate::protocol::table::ApiId;
 
 /// A request that has been read and not yet answered.
 #[derive(Clone, Copy, Debug)]
@@ -47,10 +46,6 @@ struct ApiMetrics {
 
 impl Default for RequestMetrics {
     fn default() -> Self {
-        let core = Api::ALL.iter().map(|api| (api.key(), api.to_string()));
-        let extended = ExtendedApi::ALL
-            .iter()
-            .map(|api| (*api as i16, format!("{api:?}")));
         let new = |name| ApiMetrics {
             name,
             requests: Counter::default(),
@@ -59,9 +54,9 @@ impl Default for RequestMetrics {
             duration: latency_histogram(),
         };
         Self {
-            apis: core
-                .chain(extended)
-                .map(|(key, name)| (key, new(name)))
+            apis: ApiId::ALL
+                .iter()
+                .map(|api| (api.key(), new(format!("{api:?}"))))
                 .collect(),
             connections: Arc::default(),
         }

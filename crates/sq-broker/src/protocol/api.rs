@@ -1,6 +1,10 @@
-//! The core APIs and their versions. Further APIs are in [`extended`](super::extended).
+//! The core APIs of release 0.1.0. The others of that release are in [`extended`](super::extended).
 
 use std::ops::RangeInclusive;
+
+use super::request::RequestBody;
+use super::response::ResponseBody;
+use super::table::{AnyRequest, AnyResponse, ApiId};
 
 /// A core API. The discriminant is its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -62,7 +66,7 @@ impl Api {
 
     /// Whether Kafka defines the API. Others are not advertised.
     pub const fn is_kafkas(self) -> bool {
-        !matches!(self, Self::DescribeRolls)
+        self.id().is_advertised()
     }
 
     /// The key on the wire.
@@ -72,21 +76,7 @@ impl Api {
 
     /// The supported versions.
     pub const fn served(self) -> RangeInclusive<i16> {
-        match self {
-            Self::Produce => 3..=12,
-            Self::Fetch => 4..=17,
-            Self::ListOffsets => 1..=10,
-            Self::Metadata => 0..=13,
-            Self::FindCoordinator => 0..=6,
-            Self::ApiVersions => 0..=4,
-            Self::DescribeConfigs => 1..=4,
-            Self::CreateTopics => 2..=7,
-            Self::DeleteTopics => 1..=6,
-            Self::InitProducerId => 0..=5,
-            Self::OffsetForLeaderEpoch => 2..=4,
-            Self::DeleteRecords | Self::DescribeCluster => 0..=2,
-            Self::DescribeRolls => 0..=0,
-        }
+        self.id().versions()
     }
 
     /// The versions advertised by `ApiVersions`.
@@ -95,30 +85,17 @@ impl Api {
     /// librdkafka sends everything uncompressed to a broker whose lowest Produce is above 0, and
     /// Apache Kafka advertises 0 for the same reason (KIP-896).
     pub const fn advertised(self) -> RangeInclusive<i16> {
-        match self {
-            Self::Produce => 0..=*self.served().end(),
-            _ => self.served(),
-        }
+        self.id().advertised()
     }
 
     /// The first version with compact lengths and tagged fields, in header and body (KIP-482).
     pub const fn flexible_from(self) -> i16 {
-        match self {
-            Self::Produce | Self::Metadata => 9,
-            Self::Fetch => 12,
-            Self::ListOffsets => 6,
-            Self::FindCoordinator | Self::ApiVersions => 3,
-            Self::CreateTopics => 5,
-            Self::DeleteTopics | Self::OffsetForLeaderEpoch | Self::DescribeConfigs => 4,
-            Self::DeleteRecords | Self::InitProducerId => 2,
-            Self::DescribeCluster => 0,
-            Self::DescribeRolls => i16::MAX,
-        }
+        self.id().flexible_from()
     }
 
     /// Whether a request's header ends in tagged fields (request header version 2).
     pub const fn flexible_request_header(self, version: i16) -> bool {
-        version >= self.flexible_from()
+        self.id().is_flexible(version)
     }
 
     /// Whether a response's header ends in tagged fields (response header version 1).
@@ -126,8 +103,48 @@ impl Api {
     /// Never for `ApiVersions`, whose response a client must be able to read before it knows which
     /// version the broker answered in (KIP-511).
     pub const fn flexible_response_header(self, version: i16) -> bool {
-        !matches!(self, Self::ApiVersions) && version >= self.flexible_from()
+        self.id().has_flexible_response_header(version)
     }
+}
+
+macro_rules! conversions {
+    ($($name:ident)*) => {
+        impl Api {
+            pub(super) const fn id(self) -> ApiId {
+                match self { $(Self::$name => ApiId::$name,)* }
+            }
+        }
+
+        impl RequestBody {
+            pub(super) fn from_table(request: AnyRequest) -> Option<Self> {
+                match request { $(AnyRequest::$name(body) => Some(Self::$name(body)),)* _ => None }
+            }
+
+            pub(crate) fn into_table(self) -> AnyRequest {
+                match self { $(Self::$name(body) => AnyRequest::$name(body),)* }
+            }
+        }
+
+        impl ResponseBody {
+            /// The API this answers.
+            pub fn api(&self) -> Api {
+                match self { $(Self::$name(_) => Api::$name,)* }
+            }
+
+            pub(crate) fn from_table(response: AnyResponse) -> Option<Self> {
+                match response { $(AnyResponse::$name(body) => Some(Self::$name(body)),)* _ => None }
+            }
+
+            pub(super) fn into_table(self) -> AnyResponse {
+                match self { $(Self::$name(body) => AnyResponse::$name(body),)* }
+            }
+        }
+    };
+}
+
+conversions! {
+    Produce Fetch ListOffsets Metadata FindCoordinator ApiVersions CreateTopics DeleteTopics DeleteRecords
+    InitProducerId OffsetForLeaderEpoch DescribeConfigs DescribeCluster DescribeRolls
 }
 
 impl std::fmt::Display for Api {
@@ -142,34 +159,10 @@ mod tests {
     use kafka_protocol::messages::ApiKey;
 
     #[test]
-    fn keys_and_versions_match_the_kafka_protocol() {
-        for api in Api::ALL.into_iter().filter(|api| api.is_kafkas()) {
-            let key = ApiKey::try_from(api.key()).unwrap();
-            assert_eq!(format!("{key:?}"), api.to_string());
+    fn keys_match_the_table() {
+        for api in Api::ALL {
+            assert_eq!(api.key(), api.id().key(), "{api}");
             assert_eq!(Api::from_key(api.key()), Some(api));
-            for version in api.served() {
-                let request = if api.flexible_request_header(version) {
-                    2
-                } else {
-                    1
-                };
-                assert_eq!(
-                    key.request_header_version(version),
-                    request,
-                    "{api} {version}"
-                );
-                let response = i16::from(api.flexible_response_header(version));
-                assert_eq!(
-                    key.response_header_version(version),
-                    response,
-                    "{api} {version}"
-                );
-            }
-            let known = key.valid_versions();
-            assert!(
-                known.min <= *api.served().start() && *api.served().end() <= known.max,
-                "{api}"
-            );
         }
         assert!(Api::ALL.is_sorted());
     }

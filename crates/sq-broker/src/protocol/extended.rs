@@ -1,31 +1,19 @@
-//! The table of APIs beyond the fixed set in [`Api`](super::Api).
-//!
-//! To add an API, add a row to the table, a request schema to `schemas.rs`, an arm to
-//! `handlers/dispatch.rs` and a rule to `handlers/authorize`.
-//! `ApiVersions`, the schema tests and the fuzz target follow the table.
-//! Messages implement `kafka-protocol`'s `Message`, `Decodable` and `Encodable`.
+//! The APIs of release 0.1.0 beyond the set in [`Api`](super::Api).
 
 use std::ops::RangeInclusive;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use kafka_protocol::messages as kafka;
-use kafka_protocol::protocol::{Decodable, Encodable, Message};
 
-use super::chunks::Chunks;
-use super::response::{self, Encoded};
-use super::schema::{self, Struct};
+use super::cluster_admin;
+use super::message::{RequestError, RequestFrame, RequestHead};
+use super::response::Encoded;
 use super::sensitive::Sensitive;
-use super::{cluster_admin, legacy, request, schemas};
-
-/// The first flexible version of an API that has none.
-const NEVER: i16 = i16::MAX;
-
-/// Keys from here on are sq's own and are not advertised.
-pub(crate) const FIRST_PRIVATE_KEY: i16 = i16::from_be_bytes(*b"sq");
+use super::table::{AnyRequest, AnyResponse, ApiId};
 
 macro_rules! apis {
-    ($($name:ident = $key:literal, $versions:expr, $flexible:expr, $schema:ident, $request:ty => $response:ty;)*) => {
-        /// An API in the table. The discriminant is its key.
+    ($($name:ident = $key:literal, $request:ty => $response:ty;)*) => {
+        /// An API. The discriminant is its key.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[non_exhaustive]
         #[repr(i16)]
@@ -54,89 +42,61 @@ macro_rules! apis {
         })*
 
         impl ExtendedApi {
-            /// Every API in the table.
+            /// Every API.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// The supported versions.
-            pub const fn versions(self) -> RangeInclusive<i16> {
-                match self { $(Self::$name => $versions,)* }
+            const fn id(self) -> ApiId {
+                match self { $(Self::$name => ApiId::$name,)* }
             }
+        }
 
-            pub(super) fn is_flexible(self, version: i16) -> bool {
-                version >= match self { $(Self::$name => $flexible,)* }
-            }
-
-            pub(super) fn schema(self) -> &'static Struct {
-                match self { $(Self::$name => &schemas::$schema,)* }
-            }
-
-            pub(super) fn decode(self, body: &mut Bytes, version: i16) -> anyhow::Result<ExtendedRequest> {
-                match self {
-                    Self::OffsetCommit if version < 2 => {
-                        legacy::decode_offset_commit(body, version).map(ExtendedRequest::OffsetCommit)
-                    }
-                    $(Self::$name => {
-                        Decodable::decode(body, codec_version::<$request>(version)).map(ExtendedRequest::$name)
-                    })*
-                }
+        impl ExtendedRequest {
+            fn from_table(request: AnyRequest) -> Option<Self> {
+                match request { $(AnyRequest::$name(body) => Some(Self::$name(body)),)* _ => None }
             }
         }
 
         impl ExtendedResponse {
-            fn encode(&self, out: &mut BytesMut, version: i16) -> anyhow::Result<()> {
-                match self { $(Self::$name(body) => body.encode(out, codec_version::<$response>(version)),)* }
+            fn into_table(self) -> AnyResponse {
+                match self { $(Self::$name(body) => AnyResponse::$name(body),)* }
             }
         }
     };
 }
 
-// Name = key, versions, first flexible version, schema, request => response.
 apis! {
-    OffsetCommit = 8, 0..=9, 8, OFFSET_COMMIT, kafka::OffsetCommitRequest => kafka::OffsetCommitResponse;
-    OffsetFetch = 9, 0..=9, 6, OFFSET_FETCH, kafka::OffsetFetchRequest => kafka::OffsetFetchResponse;
-    JoinGroup = 11, 0..=9, 6, JOIN_GROUP, kafka::JoinGroupRequest => kafka::JoinGroupResponse;
-    Heartbeat = 12, 0..=4, 4, HEARTBEAT, kafka::HeartbeatRequest => kafka::HeartbeatResponse;
-    LeaveGroup = 13, 0..=5, 4, LEAVE_GROUP, kafka::LeaveGroupRequest => kafka::LeaveGroupResponse;
-    SyncGroup = 14, 0..=5, 4, SYNC_GROUP, kafka::SyncGroupRequest => kafka::SyncGroupResponse;
-    DescribeGroups = 15, 0..=6, 5, DESCRIBE_GROUPS, kafka::DescribeGroupsRequest => kafka::DescribeGroupsResponse;
-    ListGroups = 16, 0..=5, 3, LIST_GROUPS, kafka::ListGroupsRequest => kafka::ListGroupsResponse;
-    SaslHandshake = 17, 0..=1, NEVER, SASL_HANDSHAKE, kafka::SaslHandshakeRequest => kafka::SaslHandshakeResponse;
-    DescribeAcls = 29, 1..=3, 2, DESCRIBE_ACLS, kafka::DescribeAclsRequest => kafka::DescribeAclsResponse;
-    CreateAcls = 30, 1..=3, 2, CREATE_ACLS, kafka::CreateAclsRequest => kafka::CreateAclsResponse;
-    DeleteAcls = 31, 1..=3, 2, DELETE_ACLS, kafka::DeleteAclsRequest => kafka::DeleteAclsResponse;
-    AlterConfigs = 33, 0..=2, 2, ALTER_CONFIGS, kafka::AlterConfigsRequest => kafka::AlterConfigsResponse;
-    DescribeLogDirs = 35, 0..=4, 2, DESCRIBE_LOG_DIRS, kafka::DescribeLogDirsRequest => kafka::DescribeLogDirsResponse;
-    SaslAuthenticate = 36, 0..=2, 2, SASL_AUTHENTICATE,
-        Sensitive<kafka::SaslAuthenticateRequest> => kafka::SaslAuthenticateResponse;
-    CreatePartitions = 37, 0..=3, 2, CREATE_PARTITIONS, kafka::CreatePartitionsRequest => kafka::CreatePartitionsResponse;
-    DeleteGroups = 42, 0..=2, 2, DELETE_GROUPS, kafka::DeleteGroupsRequest => kafka::DeleteGroupsResponse;
-    ElectLeaders = 43, 0..=2, 2, ELECT_LEADERS, kafka::ElectLeadersRequest => kafka::ElectLeadersResponse;
-    IncrementalAlterConfigs = 44, 0..=1, 1, INCREMENTAL_ALTER_CONFIGS,
-        kafka::IncrementalAlterConfigsRequest => kafka::IncrementalAlterConfigsResponse;
-    OffsetDelete = 47, 0..=0, NEVER, OFFSET_DELETE, kafka::OffsetDeleteRequest => kafka::OffsetDeleteResponse;
-    DescribeUserScramCredentials = 50, 0..=0, 0, DESCRIBE_USER_SCRAM_CREDENTIALS,
-        kafka::DescribeUserScramCredentialsRequest => kafka::DescribeUserScramCredentialsResponse;
-    AlterUserScramCredentials = 51, 0..=0, 0, ALTER_USER_SCRAM_CREDENTIALS,
-        Sensitive<kafka::AlterUserScramCredentialsRequest> => kafka::AlterUserScramCredentialsResponse;
-    DescribeQuorum = 55, 0..=2, 0, DESCRIBE_QUORUM, kafka::DescribeQuorumRequest => kafka::DescribeQuorumResponse;
-    ConsumerGroupHeartbeat = 68, 0..=1, 0, CONSUMER_GROUP_HEARTBEAT,
-        kafka::ConsumerGroupHeartbeatRequest => kafka::ConsumerGroupHeartbeatResponse;
-    ConsumerGroupDescribe = 69, 0..=1, 0, CONSUMER_GROUP_DESCRIBE,
-        kafka::ConsumerGroupDescribeRequest => kafka::ConsumerGroupDescribeResponse;
-    DescribeTopicPartitions = 75, 0..=0, 0, DESCRIBE_TOPIC_PARTITIONS,
-        kafka::DescribeTopicPartitionsRequest => kafka::DescribeTopicPartitionsResponse;
-    ClusterAdmin = 29554, 0..=0, NEVER, CLUSTER_ADMIN,
-        cluster_admin::ClusterAdminRequest => cluster_admin::ClusterAdminResponse;
-    ListPartitionReassignments = 46, 0..=0, 0, LIST_PARTITION_REASSIGNMENTS,
-        kafka::ListPartitionReassignmentsRequest => kafka::ListPartitionReassignmentsResponse;
-    DescribeClientQuotas = 48, 0..=1, 1, DESCRIBE_CLIENT_QUOTAS,
-        kafka::DescribeClientQuotasRequest => kafka::DescribeClientQuotasResponse;
-}
-
-/// `kafka-protocol` lacks the versions that Kafka 4 removed. Except for `OffsetCommit` requests,
-/// those in the table have the layout of the oldest remaining version.
-fn codec_version<M: Message>(version: i16) -> i16 {
-    version.max(M::VERSIONS.min)
+    OffsetCommit = 8, kafka::OffsetCommitRequest => kafka::OffsetCommitResponse;
+    OffsetFetch = 9, kafka::OffsetFetchRequest => kafka::OffsetFetchResponse;
+    JoinGroup = 11, kafka::JoinGroupRequest => kafka::JoinGroupResponse;
+    Heartbeat = 12, kafka::HeartbeatRequest => kafka::HeartbeatResponse;
+    LeaveGroup = 13, kafka::LeaveGroupRequest => kafka::LeaveGroupResponse;
+    SyncGroup = 14, kafka::SyncGroupRequest => kafka::SyncGroupResponse;
+    DescribeGroups = 15, kafka::DescribeGroupsRequest => kafka::DescribeGroupsResponse;
+    ListGroups = 16, kafka::ListGroupsRequest => kafka::ListGroupsResponse;
+    SaslHandshake = 17, kafka::SaslHandshakeRequest => kafka::SaslHandshakeResponse;
+    DescribeAcls = 29, kafka::DescribeAclsRequest => kafka::DescribeAclsResponse;
+    CreateAcls = 30, kafka::CreateAclsRequest => kafka::CreateAclsResponse;
+    DeleteAcls = 31, kafka::DeleteAclsRequest => kafka::DeleteAclsResponse;
+    AlterConfigs = 33, kafka::AlterConfigsRequest => kafka::AlterConfigsResponse;
+    DescribeLogDirs = 35, kafka::DescribeLogDirsRequest => kafka::DescribeLogDirsResponse;
+    SaslAuthenticate = 36, Sensitive<kafka::SaslAuthenticateRequest> => kafka::SaslAuthenticateResponse;
+    CreatePartitions = 37, kafka::CreatePartitionsRequest => kafka::CreatePartitionsResponse;
+    DeleteGroups = 42, kafka::DeleteGroupsRequest => kafka::DeleteGroupsResponse;
+    ElectLeaders = 43, kafka::ElectLeadersRequest => kafka::ElectLeadersResponse;
+    IncrementalAlterConfigs = 44, kafka::IncrementalAlterConfigsRequest => kafka::IncrementalAlterConfigsResponse;
+    OffsetDelete = 47, kafka::OffsetDeleteRequest => kafka::OffsetDeleteResponse;
+    DescribeUserScramCredentials = 50, kafka::DescribeUserScramCredentialsRequest =>
+        kafka::DescribeUserScramCredentialsResponse;
+    AlterUserScramCredentials = 51, Sensitive<kafka::AlterUserScramCredentialsRequest> =>
+        kafka::AlterUserScramCredentialsResponse;
+    DescribeQuorum = 55, kafka::DescribeQuorumRequest => kafka::DescribeQuorumResponse;
+    ConsumerGroupHeartbeat = 68, kafka::ConsumerGroupHeartbeatRequest => kafka::ConsumerGroupHeartbeatResponse;
+    ConsumerGroupDescribe = 69, kafka::ConsumerGroupDescribeRequest => kafka::ConsumerGroupDescribeResponse;
+    DescribeTopicPartitions = 75, kafka::DescribeTopicPartitionsRequest => kafka::DescribeTopicPartitionsResponse;
+    ClusterAdmin = 29554, cluster_admin::ClusterAdminRequest => cluster_admin::ClusterAdminResponse;
+    ListPartitionReassignments = 46, kafka::ListPartitionReassignmentsRequest =>
+        kafka::ListPartitionReassignmentsResponse;
+    DescribeClientQuotas = 48, kafka::DescribeClientQuotasRequest => kafka::DescribeClientQuotasResponse;
 }
 
 impl ExtendedApi {
@@ -145,15 +105,20 @@ impl ExtendedApi {
         self as i16
     }
 
+    /// The supported versions.
+    pub const fn versions(self) -> RangeInclusive<i16> {
+        self.id().versions()
+    }
+
     /// Whether `ApiVersions` lists the API.
     pub const fn is_advertised(self) -> bool {
-        self.key() < FIRST_PRIVATE_KEY
+        self.id().is_advertised()
     }
 }
 
 /// A request that cannot be decoded or a response that cannot be encoded. Closes the connection.
 #[derive(Debug, thiserror::Error)]
-#[error("{:?} request {} of version {}: {reason}", header.api, header.correlation_id, header.version)]
+#[error("{}: {reason}", header.head)]
 pub struct CodecError {
     header: Header,
     reason: String,
@@ -163,20 +128,15 @@ pub struct CodecError {
 #[derive(Clone, Copy, Debug)]
 pub struct Header {
     api: ExtendedApi,
-    version: i16,
-    correlation_id: i32,
+    head: RequestHead,
 }
 
 impl Header {
-    /// Reads the header of a frame. Returns `None` unless its API is in the table.
+    /// Reads the header of a frame. Returns `None` unless its API is an [`ExtendedApi`].
     pub fn peek(frame: &[u8]) -> Option<Self> {
-        let (key, version, correlation_id) = request::peek_header(frame)?;
-        let api = *ExtendedApi::ALL.iter().find(|api| api.key() == key)?;
-        Some(Self {
-            api,
-            version,
-            correlation_id,
-        })
+        let head = RequestHead::parse(frame).ok()?;
+        let api = *ExtendedApi::ALL.iter().find(|api| api.id() == head.api)?;
+        Some(Self { api, head })
     }
 
     /// The API of the request.
@@ -189,19 +149,10 @@ impl Header {
     /// # Errors
     /// The version is unsupported or the frame is malformed.
     pub fn check(self, frame: Bytes) -> Result<CheckedFrame, CodecError> {
-        let Self { api, version, .. } = self;
-        if !api.versions().contains(&version) {
-            return Err(self.error(format_args!(
-                "only versions {:?} are supported",
-                api.versions()
-            )));
-        }
-        let items = schema::check_frame(&frame, api.schema(), version, api.is_flexible(version))
-            .map_err(|error| self.error(error))?;
+        let frame = self.head.check(frame).map_err(|e| self.request_error(e))?;
         Ok(CheckedFrame {
             header: self,
-            frame: Sensitive(frame),
-            items,
+            frame,
         })
     }
 
@@ -209,17 +160,21 @@ impl Header {
     ///
     /// # Errors
     /// The body cannot be expressed in this version.
-    pub fn encode_response(self, mut body: ExtendedResponse) -> Result<Encoded, CodecError> {
-        let mut out = BytesMut::with_capacity(128);
-        out.put_i32(0);
-        out.put_i32(self.correlation_id);
-        if self.api.is_flexible(self.version) {
-            out.put_u8(0);
+    pub fn encode_response(self, body: ExtendedResponse) -> Result<Encoded, CodecError> {
+        let encoded = self.head.encode_response(body.into_table());
+        encoded.map_err(|error| self.error(error.cause))
+    }
+
+    fn request_error(self, error: RequestError) -> CodecError {
+        match error {
+            RequestError::UnsupportedVersion { .. } => self.error(format_args!(
+                "only versions {:?} are supported",
+                self.api.versions()
+            )),
+            RequestError::Malformed { source, .. } => self.error(source),
+            RequestError::Content { reason, .. } => self.error(reason),
+            other => self.error(other),
         }
-        body.fit_to(self.version);
-        body.encode(&mut out, self.version)
-            .map_err(|error| self.error(error))?;
-        response::finish(Chunks::new(out)).map_err(|error| self.error(error))
     }
 
     fn error(self, reason: impl std::fmt::Display) -> CodecError {
@@ -234,8 +189,7 @@ impl Header {
 #[derive(Debug)]
 pub struct CheckedFrame {
     header: Header,
-    frame: Sensitive<Bytes>,
-    items: usize,
+    frame: RequestFrame,
 }
 
 impl CheckedFrame {
@@ -246,17 +200,27 @@ impl CheckedFrame {
 
     /// See [`Checked::weight`](super::Checked::weight).
     pub fn weight(&self) -> usize {
-        request::weight(self.items)
+        self.frame.weight()
     }
 
     /// Decodes the request.
     ///
     /// # Errors
     /// A string is not UTF-8.
-    pub fn decode(mut self) -> Result<(kafka::RequestHeader, ExtendedRequest), CodecError> {
-        let Header { api, version, .. } = self.header;
-        kafka::RequestHeader::decode(&mut self.frame.0, 1 + i16::from(api.is_flexible(version)))
-            .and_then(|header| Ok((header, api.decode(&mut self.frame.0, version)?)))
-            .map_err(|error| self.header.error(error))
+    pub fn decode(self) -> Result<(kafka::RequestHeader, ExtendedRequest), CodecError> {
+        let Self { header, frame } = self;
+        let (fields, body) = frame.decode().map_err(|e| header.request_error(e))?;
+        let body = ExtendedRequest::from_table(body);
+        Ok((
+            fields,
+            body.ok_or_else(|| header.error("not an extended API"))?,
+        ))
+    }
+}
+
+#[test]
+fn keys_match_the_table() {
+    for api in ExtendedApi::ALL {
+        assert_eq!(api.key(), api.id().key(), "{api:?}");
     }
 }

@@ -4,13 +4,12 @@ use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::StrBytes;
 
 use super::ResponseError;
-use super::extended::ExtendedResponse;
-use super::response::ResponseBody;
+use super::table::AnyResponse;
 
 /// The value of an authorized-operations field that was not requested.
 const NO_OPERATIONS: i32 = i32::MIN;
 
-impl ResponseBody {
+impl AnyResponse {
     /// Returns the body without the fields that `version` lacks.
     pub(super) fn fitted_to(self, version: i16) -> Self {
         match self {
@@ -36,39 +35,41 @@ impl ResponseBody {
                 body.with_ongoing_txn_producer_id((-1).into())
                     .with_ongoing_txn_producer_epoch(-1),
             ),
+            Self::JoinGroup(body) => Self::JoinGroup(join_group(body, version)),
+            Self::LeaveGroup(body) if version < 3 => Self::LeaveGroup(single_member(body)),
+            Self::DescribeGroups(body) if version < 6 => {
+                Self::DescribeGroups(groups(body, version))
+            }
             other => other,
         }
     }
 }
 
-impl ExtendedResponse {
-    /// Clears the fields that `version` lacks.
-    pub(super) fn fit_to(&mut self, version: i16) {
-        match self {
-            Self::JoinGroup(body) => {
-                body.skip_assignment &= version >= 9;
-                if version < 7 {
-                    body.protocol_name.get_or_insert_default();
-                }
-            }
-            Self::LeaveGroup(body) if version < 3 => {
-                // These versions report the only member's error at the top level.
-                if let (0, Some(member)) = (body.error_code, body.members.first()) {
-                    body.error_code = member.error_code;
-                }
-                body.members.clear();
-            }
-            Self::DescribeGroups(body) if version < 6 => {
-                for group in &mut body.groups {
-                    group.error_message = None;
-                    if version < 3 {
-                        group.authorized_operations = NO_OPERATIONS;
-                    }
-                }
-            }
-            _ => {}
+fn join_group(mut body: kafka::JoinGroupResponse, version: i16) -> kafka::JoinGroupResponse {
+    body.skip_assignment &= version >= 9;
+    if version < 7 {
+        body.protocol_name.get_or_insert_default();
+    }
+    body
+}
+
+/// Old versions report the only member's error at the top level.
+fn single_member(mut body: kafka::LeaveGroupResponse) -> kafka::LeaveGroupResponse {
+    if let (0, Some(member)) = (body.error_code, body.members.first()) {
+        body.error_code = member.error_code;
+    }
+    body.members.clear();
+    body
+}
+
+fn groups(mut body: kafka::DescribeGroupsResponse, version: i16) -> kafka::DescribeGroupsResponse {
+    for group in &mut body.groups {
+        group.error_message = None;
+        if version < 3 {
+            group.authorized_operations = NO_OPERATIONS;
         }
     }
+    body
 }
 
 /// Maps `KAFKA_STORAGE_ERROR` to `NOT_LEADER_OR_FOLLOWER` for old clients, which would treat it as fatal (KIP-112).

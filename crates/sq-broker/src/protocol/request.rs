@@ -1,14 +1,14 @@
 //! Request decoding for the core APIs.
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use kafka_protocol::messages as kafka;
-use kafka_protocol::protocol::{Decodable, StrBytes};
+use kafka_protocol::protocol::StrBytes;
 
-use super::legacy;
-use super::response::{self, Encoded, ResponseBody};
+use super::Api;
+use super::message::{RequestError, RequestFrame, RequestHead};
+use super::response::Encoded;
 use super::rolls::DescribeRollsRequest;
-use super::schema::{self, SchemaError};
-use super::{Api, ResponseError};
+use super::schema::SchemaError;
 
 /// A request, decoded. Its strings and records share the frame's memory.
 #[derive(Clone, Debug, PartialEq)]
@@ -132,41 +132,85 @@ impl DecodeError {
             _ => None,
         }
     }
+
+    fn from_table(error: RequestError) -> Self {
+        let convert = || {
+            Ok(match error {
+                RequestError::NoHeader { length } => Self::NoHeader { length },
+                RequestError::UnknownApi {
+                    key,
+                    version,
+                    correlation_id,
+                } => Self::UnknownApi {
+                    key,
+                    version,
+                    correlation_id,
+                },
+                RequestError::UnsupportedVersion { head, answer } => {
+                    let (api, version, correlation_id) = core_fields(head)?;
+                    Self::UnsupportedVersion {
+                        api,
+                        version,
+                        correlation_id,
+                        answer,
+                    }
+                }
+                RequestError::Malformed { head, source } => {
+                    let (api, version, correlation_id) = core_fields(head)?;
+                    Self::Malformed {
+                        api,
+                        version,
+                        correlation_id,
+                        source,
+                    }
+                }
+                RequestError::Content { head, reason } => {
+                    let (api, version, correlation_id) = core_fields(head)?;
+                    Self::Content {
+                        api,
+                        version,
+                        correlation_id,
+                        reason,
+                    }
+                }
+            })
+        };
+        convert().unwrap_or_else(|unknown| unknown)
+    }
+
+    fn unknown(head: RequestHead) -> Self {
+        Self::UnknownApi {
+            key: head.api.key(),
+            version: head.version,
+            correlation_id: head.correlation_id,
+        }
+    }
 }
 
-/// The estimated memory to decode and answer one request element, beyond its encoded bytes.
-const ITEM_BYTES: usize = 256;
-
-/// Requests with at most this many elements are not charged. Most have two or three.
-const FEW_ITEMS: usize = 16;
+/// The API, version and correlation id of a request for a core API.
+fn core_fields(head: RequestHead) -> Result<(Api, i16, i32), DecodeError> {
+    let api = Api::from_key(head.api.key()).ok_or(DecodeError::unknown(head))?;
+    Ok((api, head.version, head.correlation_id))
+}
 
 /// A request frame, without its length prefix, with all lengths and counts validated.
 #[derive(Debug)]
 pub struct Checked {
-    frame: Bytes,
-    outcome: Result<Head, DecodeError>,
-}
-
-/// A frame's header fields and element count.
-#[derive(Clone, Copy, Debug)]
-struct Head {
-    api: Api,
-    version: i16,
-    correlation_id: i32,
-    items: usize,
+    outcome: Result<RequestFrame, DecodeError>,
 }
 
 impl Checked {
     /// Validates a frame. Allocates only for an `UNSUPPORTED_VERSION` response.
     pub fn new(frame: Bytes) -> Self {
-        let outcome = check(&frame);
-        Self { frame, outcome }
+        let checked = RequestFrame::new(frame).map_err(DecodeError::from_table);
+        let outcome = checked.and_then(|frame| core_fields(frame.head()).map(|_| frame));
+        Self { outcome }
     }
 
     /// The estimated bytes needed to decode and answer the request, beyond its frame. A list of short
     /// names can expand fiftyfold. An invalid request weighs nothing.
     pub fn weight(&self) -> usize {
-        self.outcome.as_ref().map_or(0, |head| weight(head.items))
+        self.outcome.as_ref().map_or(0, RequestFrame::weight)
     }
 
     /// Decodes the request, allocating in proportion to the frame's actual size.
@@ -174,25 +218,16 @@ impl Checked {
     /// # Errors
     /// [`DecodeError`], which may carry a response.
     pub fn decode(self) -> Result<Request, DecodeError> {
-        let Head {
-            api,
-            version,
-            correlation_id,
-            ..
-        } = self.outcome?;
-        let decoded = decode_checked(self.frame, api, version);
-        let (client_id, body) = decoded.map_err(|reason| DecodeError::Content {
-            api,
-            version,
-            correlation_id,
-            reason,
-        })?;
+        let frame = self.outcome?;
+        let head = frame.head();
+        let (api, version, correlation_id) = core_fields(head)?;
+        let (header, body) = frame.decode().map_err(DecodeError::from_table)?;
         Ok(Request {
             api,
             version,
             correlation_id,
-            client_id,
-            body,
+            client_id: header.client_id,
+            body: RequestBody::from_table(body).ok_or(DecodeError::unknown(head))?,
         })
     }
 }
@@ -203,110 +238,4 @@ impl Checked {
 /// As for [`Checked::decode`].
 pub fn decode(frame: Bytes) -> Result<Request, DecodeError> {
     Checked::new(frame).decode()
-}
-
-pub(super) fn weight(items: usize) -> usize {
-    if items > FEW_ITEMS {
-        items * ITEM_BYTES
-    } else {
-        0
-    }
-}
-
-/// The API key, version and correlation id of a frame.
-pub(crate) fn peek_header(mut frame: &[u8]) -> Option<(i16, i16, i32)> {
-    (frame.len() >= 8).then(|| (frame.get_i16(), frame.get_i16(), frame.get_i32()))
-}
-
-fn check(frame: &Bytes) -> Result<Head, DecodeError> {
-    let Some((key, version, correlation_id)) = peek_header(frame) else {
-        return Err(DecodeError::NoHeader {
-            length: frame.len(),
-        });
-    };
-    let Some(api) = Api::from_key(key) else {
-        return Err(DecodeError::UnknownApi {
-            key,
-            version,
-            correlation_id,
-        });
-    };
-    if !api.served().contains(&version) {
-        let answer = answer_to_unsupported(frame, api, version, correlation_id);
-        return Err(DecodeError::UnsupportedVersion {
-            api,
-            version,
-            correlation_id,
-            answer,
-        });
-    }
-    let items = schema::check_request(frame, api, version);
-    let items = items.map_err(|source| DecodeError::Malformed {
-        api,
-        version,
-        correlation_id,
-        source,
-    })?;
-    Ok(Head {
-        api,
-        version,
-        correlation_id,
-        items,
-    })
-}
-
-/// Builds an `UNSUPPORTED_VERSION` response for the APIs whose clients can parse one.
-fn answer_to_unsupported(
-    frame: &Bytes,
-    api: Api,
-    version: i16,
-    correlation_id: i32,
-) -> Option<Encoded> {
-    let unsupported = ResponseError::UnsupportedVersion.code();
-    match api {
-        // KIP-511: always respond in version 0, and the client retries.
-        Api::ApiVersions => {
-            let body = ResponseBody::ApiVersions(response::all_api_versions(unsupported));
-            response::encode(0, correlation_id, body).ok()
-        }
-        Api::Produce if (0..=2).contains(&version) => {
-            legacy::refuse_produce(frame, version, correlation_id, unsupported)
-        }
-        _ => None,
-    }
-}
-
-fn decode_checked(
-    mut frame: Bytes,
-    api: Api,
-    version: i16,
-) -> Result<(Option<StrBytes>, RequestBody), String> {
-    let header_version = if api.flexible_request_header(version) {
-        2
-    } else {
-        1
-    };
-    let header = message::<kafka::RequestHeader>(&mut frame, header_version)?;
-    let from = &mut frame;
-    let body = match api {
-        Api::Produce => RequestBody::Produce(message(from, version)?),
-        Api::Fetch => RequestBody::Fetch(message(from, version)?),
-        Api::ListOffsets => RequestBody::ListOffsets(message(from, version)?),
-        Api::Metadata => RequestBody::Metadata(message(from, version)?),
-        Api::FindCoordinator => RequestBody::FindCoordinator(message(from, version)?),
-        Api::ApiVersions => RequestBody::ApiVersions(message(from, version)?),
-        Api::CreateTopics => RequestBody::CreateTopics(message(from, version)?),
-        Api::DeleteTopics => RequestBody::DeleteTopics(message(from, version)?),
-        Api::DeleteRecords => RequestBody::DeleteRecords(message(from, version)?),
-        Api::InitProducerId => RequestBody::InitProducerId(message(from, version)?),
-        Api::OffsetForLeaderEpoch => RequestBody::OffsetForLeaderEpoch(message(from, version)?),
-        Api::DescribeConfigs => RequestBody::DescribeConfigs(message(from, version)?),
-        Api::DescribeCluster => RequestBody::DescribeCluster(message(from, version)?),
-        Api::DescribeRolls => RequestBody::DescribeRolls(message(from, version)?),
-    };
-    Ok((header.client_id, body))
-}
-
-fn message<M: Decodable>(frame: &mut Bytes, version: i16) -> Result<M, String> {
-    M::decode(frame, version).map_err(|e| format!("{e:#}"))
 }

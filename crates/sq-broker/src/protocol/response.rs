@@ -1,16 +1,16 @@
-//! Response encoding for the core APIs.
+//! Encoded responses, and response encoding for the core APIs.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use kafka_protocol::messages as kafka;
 use kafka_protocol::messages::api_versions_response::ApiVersion;
-use kafka_protocol::protocol::Encodable;
 
 use super::Api;
 use super::chunks::Chunks;
-use super::extended::ExtendedApi;
 use super::fetch::FetchResponse;
 use super::frame::LENGTH_PREFIX;
+use super::message::RequestHead;
 use super::rolls::DescribeRollsResponse;
+use super::table::ApiId;
 
 /// The body of a response.
 #[derive(Clone, Debug, PartialEq)]
@@ -104,16 +104,21 @@ pub fn encode(
     body: ResponseBody,
 ) -> Result<Encoded, EncodeError> {
     let api = body.api();
-    let body = body.fitted_to(version);
-    let mut head = BytesMut::with_capacity(LENGTH_PREFIX + 5 + body.own_size(version)?);
-    head.put_i32(0);
-    head.put_i32(correlation_id);
-    if api.flexible_response_header(version) {
-        head.put_u8(0);
-    }
-    let mut out = Chunks::new(head);
-    body.append_to(&mut out, version)?;
-    finish(out)
+    let head = RequestHead {
+        api: api.id(),
+        version,
+        correlation_id,
+    };
+    head.encode_response(body.into_table()).map_err(|error| {
+        error
+            .cause
+            .downcast()
+            .unwrap_or_else(|cause| EncodeError::Body {
+                api,
+                version,
+                reason: format!("{cause:#}"),
+            })
+    })
 }
 
 /// Fills in the length and returns the buffers.
@@ -131,24 +136,18 @@ pub(super) fn finish(mut out: Chunks) -> Result<Encoded, EncodeError> {
     })
 }
 
-/// The broker's `ApiVersions` response, listing both [`Api`] and [`ExtendedApi`].
+/// The broker's `ApiVersions` response.
 pub fn all_api_versions(error_code: i16) -> kafka::ApiVersionsResponse {
-    let mut response = api_versions(error_code);
-    let advertised = ExtendedApi::ALL.iter().filter(|api| api.is_advertised());
-    response.api_keys.extend(advertised.map(|api| {
-        ApiVersion::default()
-            .with_api_key(api.key())
-            .with_min_version(*api.versions().start())
-            .with_max_version(*api.versions().end())
-    }));
-    response.api_keys.sort_by_key(|api| api.api_key);
-    response
+    list_versions(ApiId::ALL, error_code)
 }
 
 /// An `ApiVersions` response that lists only [`Api`].
 pub fn api_versions(error_code: i16) -> kafka::ApiVersionsResponse {
-    let advertised = Api::ALL.into_iter().filter(|api| api.is_kafkas());
-    let keys = advertised.map(|api| {
+    list_versions(&Api::ALL.map(Api::id), error_code)
+}
+
+fn list_versions(apis: &[ApiId], error_code: i16) -> kafka::ApiVersionsResponse {
+    let keys = apis.iter().filter(|api| api.is_advertised()).map(|api| {
         ApiVersion::default()
             .with_api_key(api.key())
             .with_min_version(*api.advertised().start())
@@ -157,75 +156,4 @@ pub fn api_versions(error_code: i16) -> kafka::ApiVersionsResponse {
     kafka::ApiVersionsResponse::default()
         .with_error_code(error_code)
         .with_api_keys(keys.collect())
-}
-
-/// Evaluates `$do` for a body that `kafka-protocol`'s traits encode, and `$do_fetch` for Fetch.
-macro_rules! each_body {
-    ($body:expr, $own:ident => $do:expr, $fetch:ident => $do_fetch:expr $(,)?) => {
-        match $body {
-            ResponseBody::Produce($own) => $do,
-            ResponseBody::Fetch($fetch) => $do_fetch,
-            ResponseBody::ListOffsets($own) => $do,
-            ResponseBody::Metadata($own) => $do,
-            ResponseBody::FindCoordinator($own) => $do,
-            ResponseBody::ApiVersions($own) => $do,
-            ResponseBody::CreateTopics($own) => $do,
-            ResponseBody::DeleteTopics($own) => $do,
-            ResponseBody::DeleteRecords($own) => $do,
-            ResponseBody::InitProducerId($own) => $do,
-            ResponseBody::OffsetForLeaderEpoch($own) => $do,
-            ResponseBody::DescribeConfigs($own) => $do,
-            ResponseBody::DescribeCluster($own) => $do,
-            ResponseBody::DescribeRolls($own) => $do,
-        }
-    };
-}
-
-impl ResponseBody {
-    /// The API this answers.
-    pub fn api(&self) -> Api {
-        match self {
-            Self::Produce(_) => Api::Produce,
-            Self::Fetch(_) => Api::Fetch,
-            Self::ListOffsets(_) => Api::ListOffsets,
-            Self::Metadata(_) => Api::Metadata,
-            Self::FindCoordinator(_) => Api::FindCoordinator,
-            Self::ApiVersions(_) => Api::ApiVersions,
-            Self::CreateTopics(_) => Api::CreateTopics,
-            Self::DeleteTopics(_) => Api::DeleteTopics,
-            Self::DeleteRecords(_) => Api::DeleteRecords,
-            Self::InitProducerId(_) => Api::InitProducerId,
-            Self::OffsetForLeaderEpoch(_) => Api::OffsetForLeaderEpoch,
-            Self::DescribeConfigs(_) => Api::DescribeConfigs,
-            Self::DescribeCluster(_) => Api::DescribeCluster,
-            Self::DescribeRolls(_) => Api::DescribeRolls,
-        }
-    }
-
-    /// Bytes of the body, without the batches of a Fetch response.
-    fn own_size(&self, version: i16) -> Result<usize, EncodeError> {
-        let api = self.api();
-        each_body!(
-            self,
-            own => own.compute_size(version).map_err(|e| body_error(api, version, &e)),
-            fetch => Ok(fetch.own_size()),
-        )
-    }
-
-    fn append_to(self, out: &mut Chunks, version: i16) -> Result<(), EncodeError> {
-        let api = self.api();
-        each_body!(
-            self,
-            own => own.encode(out.own(), version).map_err(|e| body_error(api, version, &e)),
-            fetch => fetch.encode(out, version),
-        )
-    }
-}
-
-fn body_error(api: Api, version: i16, error: &impl std::fmt::Display) -> EncodeError {
-    EncodeError::Body {
-        api,
-        version,
-        reason: format!("{error:#}"),
-    }
 }

@@ -6,6 +6,7 @@
 
 use super::Api;
 use super::schemas;
+use super::table::ApiId;
 
 /// The maximum number of array elements and tagged fields in a request. It bounds the decoded size to
 /// tens of megabytes.
@@ -153,20 +154,10 @@ pub(super) struct Struct {
 /// # Errors
 /// [`SchemaError`]: the first thing that does not fit.
 pub fn check_request(frame: &[u8], api: Api, version: i16) -> Result<usize, SchemaError> {
-    check_frame(
-        frame,
-        schemas::request(api),
-        version,
-        api.flexible_request_header(version),
-    )
+    check_frame(frame, api.id(), version)
 }
 
-pub(super) fn check_frame(
-    frame: &[u8],
-    body: &Struct,
-    version: i16,
-    flexible: bool,
-) -> Result<usize, SchemaError> {
+pub(super) fn check_frame(frame: &[u8], api: ApiId, version: i16) -> Result<usize, SchemaError> {
     let mut walk = Walk {
         bytes: frame,
         at: 0,
@@ -178,9 +169,9 @@ pub(super) fn check_frame(
     for field in schemas::REQUEST_HEADER.fields {
         walk.field(field)?;
     }
-    walk.flexible = flexible;
+    walk.flexible = api.is_flexible(version);
     walk.tagged_fields(&schemas::REQUEST_HEADER)?;
-    walk.structure(body)?;
+    walk.structure(api.schema())?;
     Ok(walk.items)
 }
 

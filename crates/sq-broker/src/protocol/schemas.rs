@@ -1,6 +1,5 @@
 //! Request schemas: the fields of each API by version.
 
-use super::Api;
 use super::schema::{Field, Kind, Struct};
 
 const fn i8(name: &'static str) -> Field {
@@ -61,27 +60,7 @@ pub(super) static REQUEST_HEADER: Struct = plain(&[
     text("client_id").null_since(0),
 ]);
 
-/// The table of an API's request.
-pub(super) const fn request(api: Api) -> &'static Struct {
-    match api {
-        Api::Produce => &PRODUCE,
-        Api::Fetch => &FETCH,
-        Api::ListOffsets => &LIST_OFFSETS,
-        Api::Metadata => &METADATA,
-        Api::FindCoordinator => &FIND_COORDINATOR,
-        Api::ApiVersions => &API_VERSIONS,
-        Api::CreateTopics => &CREATE_TOPICS,
-        Api::DeleteTopics => &DELETE_TOPICS,
-        Api::DeleteRecords => &DELETE_RECORDS,
-        Api::InitProducerId => &INIT_PRODUCER_ID,
-        Api::OffsetForLeaderEpoch => &OFFSET_FOR_LEADER_EPOCH,
-        Api::DescribeConfigs => &DESCRIBE_CONFIGS,
-        Api::DescribeCluster => &DESCRIBE_CLUSTER,
-        Api::DescribeRolls => &DESCRIBE_ROLLS,
-    }
-}
-
-static PRODUCE: Struct = plain(&[
+pub(super) static PRODUCE: Struct = plain(&[
     text("transactional_id").since(3).null_since(3),
     i16("acks"),
     i32("timeout_ms"),
@@ -98,7 +77,7 @@ static PRODUCE: Struct = plain(&[
     ),
 ]);
 
-static FETCH: Struct = Struct {
+pub(super) static FETCH: Struct = Struct {
     fields: &[
         i32("replica_id").until(14),
         i32("max_wait_ms"),
@@ -151,7 +130,7 @@ static FETCH_PARTITION: Struct = Struct {
     tagged: &[(0, uuid("replica_directory_id").since(17))],
 };
 
-static LIST_OFFSETS: Struct = plain(&[
+pub(super) static LIST_OFFSETS: Struct = plain(&[
     i32("replica_id"),
     i8("isolation_level").since(2),
     list(
@@ -171,7 +150,7 @@ static LIST_OFFSETS: Struct = plain(&[
     i32("timeout_ms").since(10),
 ]);
 
-static METADATA: Struct = plain(&[
+pub(super) static METADATA: Struct = plain(&[
     list(
         "topics",
         &Kind::Nested(&plain(&[
@@ -187,18 +166,18 @@ static METADATA: Struct = plain(&[
     boolean("include_topic_authorized_operations").since(8),
 ]);
 
-static FIND_COORDINATOR: Struct = plain(&[
+pub(super) static FIND_COORDINATOR: Struct = plain(&[
     text("key").until(3),
     i8("key_type").since(1),
     list("coordinator_keys", &Kind::Text).since(4),
 ]);
 
-static API_VERSIONS: Struct = plain(&[
+pub(super) static API_VERSIONS: Struct = plain(&[
     text("client_software_name").since(3),
     text("client_software_version").since(3),
 ]);
 
-static CREATE_TOPICS: Struct = plain(&[
+pub(super) static CREATE_TOPICS: Struct = plain(&[
     list(
         "topics",
         &Kind::Nested(&plain(&[
@@ -222,7 +201,7 @@ static CREATE_TOPICS: Struct = plain(&[
     boolean("validate_only").since(1),
 ]);
 
-static DELETE_TOPICS: Struct = plain(&[
+pub(super) static DELETE_TOPICS: Struct = plain(&[
     list(
         "topics",
         &Kind::Nested(&plain(&[text("name").null_since(6), uuid("topic_id")])),
@@ -232,7 +211,7 @@ static DELETE_TOPICS: Struct = plain(&[
     i32("timeout_ms"),
 ]);
 
-static DELETE_RECORDS: Struct = plain(&[
+pub(super) static DELETE_RECORDS: Struct = plain(&[
     list(
         "topics",
         &Kind::Nested(&plain(&[
@@ -246,14 +225,14 @@ static DELETE_RECORDS: Struct = plain(&[
     i32("timeout_ms"),
 ]);
 
-static INIT_PRODUCER_ID: Struct = plain(&[
+pub(super) static INIT_PRODUCER_ID: Struct = plain(&[
     text("transactional_id").null_since(0),
     i32("transaction_timeout_ms"),
     i64("producer_id").since(3),
     i16("producer_epoch").since(3),
 ]);
 
-static OFFSET_FOR_LEADER_EPOCH: Struct = plain(&[
+pub(super) static OFFSET_FOR_LEADER_EPOCH: Struct = plain(&[
     i32("replica_id").since(3),
     list(
         "topics",
@@ -271,7 +250,7 @@ static OFFSET_FOR_LEADER_EPOCH: Struct = plain(&[
     ),
 ]);
 
-static DESCRIBE_CONFIGS: Struct = plain(&[
+pub(super) static DESCRIBE_CONFIGS: Struct = plain(&[
     list(
         "resources",
         &Kind::Nested(&plain(&[
@@ -284,13 +263,13 @@ static DESCRIBE_CONFIGS: Struct = plain(&[
     boolean("include_documentation").since(3),
 ]);
 
-static DESCRIBE_CLUSTER: Struct = plain(&[
+pub(super) static DESCRIBE_CLUSTER: Struct = plain(&[
     boolean("include_cluster_authorized_operations"),
     i8("endpoint_type").since(1),
     boolean("include_fenced_brokers").since(2),
 ]);
 
-static DESCRIBE_ROLLS: Struct = plain(&[text("topic"), i32("partition"), i32("most")]);
+pub(super) static DESCRIBE_ROLLS: Struct = plain(&[text("topic"), i32("partition"), i32("most")]);
 
 const GROUP_INSTANCE_ID: Field = text("group_instance_id").null_since(0);
 const PARTITIONS: Field = list("partitions", &Kind::Fixed(4));

@@ -17,16 +17,16 @@ use tokio::sync::watch;
 
 use super::lease::{Admission, Expiry, Lease};
 use super::login::{self, LoginEnv, LoginError, Renewal};
-use super::reply::{PendingResponse, Reply, ReplyError};
+use super::reply::{PendingResponse, Reply, ReplyError, Responder};
 use super::response_queue::{InFlight, ResponseQueue};
 use super::timeouts::ProgressTimeout;
 use crate::broker::Broker;
 use crate::handlers::authorize::{self, Authorizer, Verdict};
-use crate::handlers::{self, Begun, Caller, FetchCursor, ReadAhead, RequestContext, Sender};
+use crate::handlers::{self, Caller, FetchCursor, ReadAhead, RequestContext, Started};
 use crate::metrics::{Metrics, RequestStart};
-use crate::protocol::extended::{CheckedFrame, CodecError, ExtendedApi, Header};
 use crate::protocol::frame::{self, FrameError, Unsent};
-use crate::protocol::{Checked, DecodeError};
+use crate::protocol::message::{RequestError, RequestFrame};
+use crate::protocol::table::ApiId;
 use crate::security::{Principal, Session};
 use crate::util::budget::{Budget, MemoryPermit};
 use crate::util::request_memory::SMALL_BYTES;
@@ -55,9 +55,7 @@ pub(super) enum ConnectionError {
     Frame(#[from] FrameError),
     /// An invalid request.
     #[error(transparent)]
-    Decode(#[from] DecodeError),
-    #[error(transparent)]
-    Codec(#[from] CodecError),
+    Request(#[from] RequestError),
     #[error(transparent)]
     Login(#[from] LoginError),
     #[error("{0} was deleted or has a new password")]
@@ -106,10 +104,7 @@ pub(super) enum ConnectionError {
 impl ConnectionError {
     /// Whether the client sent invalid input.
     pub(super) fn is_malformed(&self) -> bool {
-        matches!(
-            self,
-            Self::Frame(_) | Self::Decode(_) | Self::Codec(_) | Self::Login(_)
-        )
+        matches!(self, Self::Frame(_) | Self::Request(_) | Self::Login(_))
     }
 
     /// Whether the client disconnected or went idle.
@@ -131,21 +126,9 @@ impl ConnectionError {
     }
 }
 
-/// A request frame whose lengths have been checked.
-enum Frame {
-    Core(Checked),
-    Extended(CheckedFrame),
-}
-
-impl Frame {
-    fn is_handshake(&self) -> bool {
-        matches!(self, Self::Extended(frame) if frame.header().api() == ExtendedApi::SaslHandshake)
-    }
-}
-
 /// A complete request and the memory that it holds.
 struct Arrived {
-    frame: Frame,
+    frame: Result<RequestFrame, RequestError>,
     start: Option<RequestStart>,
     bytes: MemoryPermit,
     memory: (MemoryPermit, MemoryPermit),
@@ -156,7 +139,8 @@ struct Connection<F: FileSystem> {
     broker: Arc<Broker<F>>,
     session: Arc<Session>,
     expiry: Expiry,
-    hurry: watch::Sender<bool>,
+    /// Ends the waits of all requests in flight.
+    respond_now: watch::Sender<bool>,
     cursor: Arc<Mutex<FetchCursor>>,
     ahead: Arc<ReadAhead>,
     /// Bytes of this connection's requests in flight.
@@ -242,7 +226,7 @@ where
 }
 
 /// The handshake with which the client asked to authenticate again, or `None` if the connection is over.
-type Ended = Result<Option<CheckedFrame>, ConnectionError>;
+type Ended = Result<Option<RequestFrame>, ConnectionError>;
 
 impl<F: FileSystem> Connection<F> {
     fn new(broker: &Arc<Broker<F>>, session: Session, expiry: Expiry) -> Self {
@@ -250,7 +234,7 @@ impl<F: FileSystem> Connection<F> {
             broker: Arc::clone(broker),
             session: Arc::new(session),
             expiry,
-            hurry: watch::Sender::new(false),
+            respond_now: watch::Sender::new(false),
             cursor: Arc::new(Mutex::new(FetchCursor::default())),
             ahead: Arc::default(),
             memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
@@ -273,7 +257,7 @@ impl<F: FileSystem> Connection<F> {
             ended = &mut running => return ended,
         };
         close.send_replace(true);
-        self.hurry.send_replace(true);
+        self.respond_now.send_replace(true);
         if !is_revoked {
             return running.await;
         }
@@ -297,7 +281,7 @@ impl<F: FileSystem> Connection<F> {
             let outcome = self.read_all(reader, buffer, stop).await;
             if !matches!(outcome, Ok(Some(_))) {
                 // No more requests will arrive, so waiting fetches respond at once.
-                self.hurry.send_replace(true);
+                self.respond_now.send_replace(true);
             }
             self.responses.end();
             outcome
@@ -331,7 +315,7 @@ impl<F: FileSystem> Connection<F> {
         buffer: &mut BytesMut,
         mut stop: watch::Receiver<bool>,
     ) -> Ended {
-        let mut alone = 0_u32;
+        let mut unpipelined_requests = 0_u32;
         loop {
             let next = tokio::select! {
                 biased;
@@ -350,20 +334,24 @@ impl<F: FileSystem> Connection<F> {
                 arrived = self.read_request(&mut reader, buffer, length) => arrived?,
                 _ = stop.wait_for(|stop| *stop) => return Ok(None),
             };
-            let is_alone =
+            let is_unpipelined =
                 self.responses.is_settled() && buffer.is_empty() && length <= SMALL_BYTES;
-            alone = if is_alone { alone.saturating_add(1) } else { 0 };
-            let waits = alone > CLOSED_LOOP_THRESHOLD;
-            let admission = self
-                .expiry
-                .admit(frame.is_handshake(), || self.broker.clock.now());
+            unpipelined_requests = if is_unpipelined {
+                unpipelined_requests.saturating_add(1)
+            } else {
+                0
+            };
+            let is_closed_loop = unpipelined_requests > CLOSED_LOOP_THRESHOLD;
+            let is_handshake =
+                matches!(&frame, Ok(frame) if frame.head().api == ApiId::SaslHandshake);
+            let admission = self.expiry.admit(is_handshake, || self.broker.clock.now());
             let pending = match (admission, frame) {
                 (Admission::Close, _) => {
                     return Err(ConnectionError::Expired(self.session.principal.clone()));
                 }
-                (Admission::Reauthenticate, Frame::Extended(frame)) => return Ok(Some(frame)),
-                (_, Frame::Core(frame)) => self.begin(frame, bytes, waits, &mut stop).await?,
-                (_, Frame::Extended(frame)) => self.begin_extended(frame, bytes).await?,
+                (Admission::Reauthenticate, Ok(frame)) => return Ok(Some(frame)),
+                (_, Ok(frame)) => self.begin(frame, bytes, is_closed_loop, &mut stop).await?,
+                (_, Err(error)) => self.refuse(error)?,
             };
             let mut room = std::pin::pin!(self.responses.room());
             let has_room = tokio::select! {
@@ -373,7 +361,7 @@ impl<F: FileSystem> Connection<F> {
             };
             if !has_room {
                 // Earlier responses may be waiting for data.
-                self.hurry.send_replace(true);
+                self.respond_now.send_replace(true);
                 room.await;
             }
             self.responses.push(InFlight {
@@ -425,14 +413,8 @@ impl<F: FileSystem> Connection<F> {
         let metrics = self.broker.metrics.as_ref();
         let start = metrics.and_then(|metrics| metrics.start_request(&frame));
         node.grow(clock, &mut bytes, length, length).await;
-        let frame = match Header::peek(&frame) {
-            Some(header) => Frame::Extended(header.check(frame)?),
-            None => Frame::Core(Checked::new(frame)),
-        };
-        let weight = match &frame {
-            Frame::Core(frame) => frame.weight(),
-            Frame::Extended(frame) => frame.weight(),
-        };
+        let frame = RequestFrame::new(frame);
+        let weight = frame.as_ref().map_or(0, RequestFrame::weight);
         let elements = node.take_for_elements(weight).await;
         if weight == 0 {
             return Ok(Arrived {
@@ -482,106 +464,59 @@ impl<F: FileSystem> Connection<F> {
         }
     }
 
-    async fn begin_extended(
-        &self,
-        frame: CheckedFrame,
-        memory: MemoryPermit,
-    ) -> Result<PendingResponse<F>, ConnectionError> {
-        let header = frame.header();
-        let (decoded, request) = frame.decode()?;
-        let context = RequestContext {
-            version: decoded.request_api_version,
-            client_id: decoded.client_id.unwrap_or_default(),
-            session: Arc::clone(&self.session),
-            hurry: self.hurry.subscribe(),
-            _memory: memory,
+    /// Answers an invalid request if its client can parse an answer.
+    fn refuse(&self, error: RequestError) -> Result<PendingResponse<F>, RequestError> {
+        let Some(answer) = error.answer() else {
+            return Err(error);
         };
-        let response = Box::pin(handlers::dispatch(
-            Arc::clone(&self.broker),
-            context,
-            request,
-        ))
-        .await;
-        Ok(PendingResponse::extended(header, response))
+        tracing::info!(peer = %self.session.peer, %error, "unsupported API version; sent UNSUPPORTED_VERSION");
+        Ok(PendingResponse::ready(answer))
     }
 
-    /// Begins a request.
+    /// Decodes, authorizes and starts a request.
     async fn begin(
         &self,
-        frame: Checked,
+        frame: RequestFrame,
         memory: MemoryPermit,
-        waits: bool,
+        is_closed_loop: bool,
         stop: &mut watch::Receiver<bool>,
     ) -> Result<PendingResponse<F>, ConnectionError> {
-        let mut request = match frame.decode() {
-            Ok(request) => request,
-            Err(
-                error @ DecodeError::UnsupportedVersion {
-                    answer: Some(_), ..
-                },
-            ) => {
-                tracing::info!(peer = %self.session.peer, %error, "unsupported API version; sent UNSUPPORTED_VERSION");
-                return error
-                    .into_answer()
-                    .map(PendingResponse::ready)
-                    .ok_or(ConnectionError::Idle);
-            }
-            Err(error) => return Err(error.into()),
-        };
-        // Disconnecting makes the client try another broker. `sq cluster status` still connects.
-        if self.broker.is_isolated()
-            && !matches!(request.body, crate::protocol::RequestBody::ApiVersions(_))
-        {
+        let (broker, head) = (&self.broker, frame.head());
+        let (header, mut request) = frame.decode()?;
+        if !handlers::is_served_in_isolation(head.api) && broker.is_isolated() {
             return Err(io::Error::other("this broker has lost contact with its cluster").into());
         }
-        let (version, correlation_id) = (request.version, request.correlation_id);
-        let verdict = match Authorizer::new(&self.broker.security, &self.session) {
-            Some(auth) => Box::pin(authorize::core(&self.broker, auth, &mut request)).await,
+        let verdict = match Authorizer::new(&broker.security, &self.session) {
+            Some(auth) => {
+                Box::pin(authorize::check(broker, auth, head.version, &mut request)).await
+            }
             None => Verdict::Allow,
         };
-        let filter = match verdict {
-            Verdict::Allow => None,
-            Verdict::Filter(filter) => Some(filter),
+        let mut responder = Responder { head, filter: None };
+        match verdict {
+            Verdict::Allow => {}
+            Verdict::Filter(filter) => responder.filter = Some(filter),
             Verdict::Deny(body) => {
-                let encoded = crate::protocol::encode(version, correlation_id, body);
-                return Ok(PendingResponse::ready(encoded.map_err(ReplyError::from)?));
+                return Ok(PendingResponse::new(responder, Started::Ready(body), None)?);
             }
+        }
+        let context = RequestContext {
+            version: head.version,
+            client_id: header.client_id.unwrap_or_default(),
+            session: Arc::clone(&self.session),
+            is_closed_loop,
+            respond_now: self.respond_now.subscribe(),
+            memory,
         };
-        let sender = Sender {
-            peer: self.session.peer,
-            waits,
+        let mut turn = None;
+        let caller = || Caller {
+            hurry: self.respond_now.subscribe(),
+            turn: turn.insert(watch::Sender::new(false)).subscribe(),
+            cursor: Arc::clone(&self.cursor),
+            ahead: Arc::clone(&self.ahead),
         };
-        let begun = handlers::begin(&self.broker, sender, request, memory, stop).await;
-        Ok(match begun {
-            Begun::Produce(produced) => {
-                PendingResponse::produced(produced, filter, version, correlation_id)
-            }
-            Begun::Later(request, memory) => {
-                let (broker, session) = (Arc::clone(&self.broker), Arc::clone(&self.session));
-                let (turn_sender, turn) = watch::channel(false);
-                let caller = Caller {
-                    hurry: self.hurry.subscribe(),
-                    turn,
-                    cursor: Arc::clone(&self.cursor),
-                    ahead: Arc::clone(&self.ahead),
-                };
-                let is_a_change = handlers::is_a_change(&request.body);
-                let execution = async move {
-                    let mut answer =
-                        handlers::execute(&broker, &session, &caller, *request, memory).await;
-                    if let Some(filter) = filter {
-                        filter(&mut answer.body);
-                    }
-                    Reply::encode(version, correlation_id, answer)
-                };
-                if is_a_change {
-                    // Later requests may depend on this change, so they must not start before it completes.
-                    let reply = Box::pin(execution).await.map_err(ReplyError::from)?;
-                    return Ok(PendingResponse::ready(reply.encoded));
-                }
-                PendingResponse::task(tokio::spawn(execution), turn_sender)
-            }
-        })
+        let started = handlers::dispatch(Arc::clone(broker), context, request, caller, stop).await;
+        Ok(PendingResponse::new(responder, started, turn)?)
     }
 
     async fn write_all<W: AsyncWrite + Unpin>(&self, mut writer: W) -> Result<(), ConnectionError> {

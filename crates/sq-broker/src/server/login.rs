@@ -17,11 +17,9 @@ use super::lease::{Expiry, Lease};
 use crate::broker::Broker;
 use crate::config::SecuritySettings;
 use crate::handlers::api_versions;
-use crate::protocol::extended::{
-    CheckedFrame, CodecError, ExtendedRequest, ExtendedResponse, Header,
-};
-use crate::protocol::request::peek_header;
-use crate::protocol::{self, Api, FrameError, RequestBody, ResponseBody, ResponseError};
+use crate::protocol::message::{RequestError, RequestFrame, RequestHead, UnencodableResponse};
+use crate::protocol::table::{AnyRequest, AnyResponse, ApiId};
+use crate::protocol::{self, FrameError, ResponseError};
 use crate::security::sasl::scram::{ScramHash, new_nonce};
 use crate::security::sasl::server::{ClientFirst, INVALID_CREDENTIALS, parse_plain};
 use crate::security::{Grant, Mechanism, SaslError, Security, Session};
@@ -37,7 +35,7 @@ const CHANGED_IDENTITY: SaslError =
 
 /// A handshake that arrived during a session.
 pub(super) struct Renewal {
-    pub(super) handshake: CheckedFrame,
+    pub(super) handshake: RequestFrame,
     pub(super) previous: Grant,
 }
 
@@ -47,7 +45,9 @@ pub(super) enum LoginError {
     #[error("before authentication: {0}")]
     Frame(#[from] FrameError),
     #[error("before authentication: {0}")]
-    Codec(#[from] CodecError),
+    Request(#[from] RequestError),
+    #[error(transparent)]
+    Encode(#[from] UnencodableResponse),
     #[error("unexpected request before authentication; this listener requires SASL")]
     Unexpected,
     #[error("not authenticated within {} s", TIMEOUT.as_secs())]
@@ -113,7 +113,7 @@ struct Login<'a, S> {
     /// Whether tokens travel in `SaslAuthenticate`. After `SaslHandshake` v0 they have only a length.
     is_framed: bool,
     /// The `SaslAuthenticate` request that awaits its response.
-    pending: Option<Header>,
+    pending: Option<RequestHead>,
     /// The name that the client claims.
     user: String,
 }
@@ -132,13 +132,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
                     .security
                     .login_failed(session, &self.user, error)
                     .await;
-                if let Some(header) = self.pending {
+                if let Some(head) = self.pending {
                     let response = SaslAuthenticateResponse::default()
                         .with_error_code(ResponseError::SaslAuthenticationFailed.code())
                         .with_error_message(Some(StrBytes::from_string(format!(
                             "Authentication failed: {error}"
                         ))));
-                    self.respond(header, response.into()).await?;
+                    self.respond(head, response.into()).await?;
                 }
                 Ok(None)
             }
@@ -169,13 +169,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
         Ok(Lease { grant, expiry })
     }
 
-    /// Answers `ApiVersions` requests, and returns the first other one.
-    async fn negotiate(&mut self) -> Result<CheckedFrame, LoginError> {
+    /// Answers `ApiVersions` requests, and returns the handshake that follows them.
+    async fn negotiate(&mut self) -> Result<RequestFrame, LoginError> {
         for _ in 0..MAX_NEGOTIATION_REQUESTS {
             let frame = self.read_frame().await?;
-            if peek_header(&frame).is_none_or(|(key, ..)| key != Api::ApiVersions.key()) {
-                let header = Header::peek(&frame).ok_or(LoginError::Unexpected)?;
-                return Ok(header.check(frame)?);
+            if is_for(ApiId::SaslHandshake, &frame) {
+                return Ok(RequestFrame::new(frame)?);
             }
             let response = answer_api_versions(frame).ok_or(LoginError::Unexpected)?;
             protocol::write_frame(&mut self.stream, &response).await?;
@@ -183,12 +182,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
         Err(LoginError::Unexpected)
     }
 
-    async fn handshake(&mut self, frame: CheckedFrame) -> Result<Mechanism, LoginError> {
-        let header = frame.header();
-        let (fields, ExtendedRequest::SaslHandshake(request)) = frame.decode()? else {
+    async fn handshake(&mut self, frame: RequestFrame) -> Result<Mechanism, LoginError> {
+        let head = frame.head();
+        let (_, AnyRequest::SaslHandshake(request)) = frame.decode()? else {
             return Err(LoginError::Unexpected);
         };
-        self.is_framed = fields.request_api_version >= 1;
+        self.is_framed = head.version >= 1;
         let offered = &self.env.settings.sasl_mechanisms;
         let chosen = offered
             .iter()
@@ -197,7 +196,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
         let response = SaslHandshakeResponse::default()
             .with_error_code(chosen.map_or(ResponseError::UnsupportedSaslMechanism.code(), |_| 0))
             .with_mechanisms(offered.iter().map(|m| m.name().into()).collect());
-        self.respond(header, response.into()).await?;
+        self.respond(head, response.into()).await?;
         Ok(chosen.ok_or(SaslError(
             "the client's mechanism is not in security.sasl_mechanisms",
         ))?)
@@ -232,25 +231,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
         if !self.is_framed {
             return Ok(frame);
         }
-        self.pending = Header::peek(&frame);
-        match self
-            .pending
-            .ok_or(LoginError::Unexpected)?
-            .check(frame)?
-            .decode()?
-        {
-            (_, ExtendedRequest::SaslAuthenticate(request)) => Ok(request.0.auth_bytes),
+        if !is_for(ApiId::SaslAuthenticate, &frame) {
+            return Err(LoginError::Unexpected);
+        }
+        let frame = RequestFrame::new(frame)?;
+        self.pending = Some(frame.head());
+        match frame.decode()? {
+            (_, AnyRequest::SaslAuthenticate(request)) => Ok(request.0.auth_bytes),
             _ => Err(LoginError::Unexpected),
         }
     }
 
     async fn write_token(&mut self, token: &str, lifetime: Duration) -> Result<(), LoginError> {
-        if let Some(header) = self.pending.take() {
+        if let Some(head) = self.pending.take() {
             let response = SaslAuthenticateResponse::default()
                 .with_error_message(None)
                 .with_session_lifetime_ms(lifetime.as_millis().try_into().unwrap_or(i64::MAX))
                 .with_auth_bytes(token.to_owned().into());
-            return self.respond(header, response.into()).await;
+            return self.respond(head, response.into()).await;
         }
         let length = u32::try_from(token.len()).unwrap_or(u32::MAX).to_be_bytes();
         self.stream
@@ -265,21 +263,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
             .ok_or(LoginError::Closed)
     }
 
-    async fn respond(&mut self, header: Header, body: ExtendedResponse) -> Result<(), LoginError> {
-        Ok(protocol::write_frame(&mut self.stream, &header.encode_response(body)?).await?)
+    async fn respond(&mut self, head: RequestHead, body: AnyResponse) -> Result<(), LoginError> {
+        Ok(protocol::write_frame(&mut self.stream, &head.encode_response(body)?).await?)
     }
 }
 
+/// Only the errors of an expected API are reported, because any other frame may be a bare password.
+pub(super) fn is_for(api: ApiId, frame: &[u8]) -> bool {
+    RequestHead::parse(frame).is_ok_and(|head| head.api == api)
+}
+
+/// `None` unless the frame is an `ApiVersions` request that can be answered.
 pub(super) fn answer_api_versions(frame: Bytes) -> Option<protocol::Encoded> {
-    let request = match protocol::decode(frame) {
-        Ok(request) => request,
-        Err(error) => return error.into_answer(),
-    };
-    let RequestBody::ApiVersions(body) = &request.body else {
-        return None;
-    };
-    let body = ResponseBody::ApiVersions(api_versions::handle(request.version, body));
-    protocol::encode(request.version, request.correlation_id, body).ok()
+    let head = RequestHead::parse(&frame)
+        .ok()
+        .filter(|head| head.api == ApiId::ApiVersions)?;
+    match head.check(frame).and_then(RequestFrame::decode) {
+        Ok((_, AnyRequest::ApiVersions(body))) => head
+            .encode_response(api_versions::handle(head.version, &body).into())
+            .ok(),
+        Ok(_) => None,
+        Err(error) => error.answer(),
+    }
 }
 
 #[test]

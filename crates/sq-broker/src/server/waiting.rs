@@ -20,7 +20,8 @@ use super::login::{self, LoginEnv};
 use crate::broker::Waiting;
 use crate::handlers::cluster_admin;
 use crate::protocol;
-use crate::protocol::extended::{ExtendedRequest, Header};
+use crate::protocol::message::RequestFrame;
+use crate::protocol::table::{AnyRequest, ApiId};
 use crate::security::{Principal, Session};
 
 /// Clients of a broker that starts normally wait in the listen backlog instead.
@@ -89,12 +90,14 @@ async fn answer(
     loop {
         let frame = protocol::read_frame(&mut stream, &mut buffer, login::MAX_FRAME_BYTES).await?;
         let frame = frame.context("the client left")?;
-        let response = if let Some(header) = Header::peek(&frame) {
-            let (_, ExtendedRequest::ClusterAdmin(request)) = header.check(frame)?.decode()? else {
+        let response = if login::is_for(ApiId::ClusterAdmin, &frame) {
+            let frame = RequestFrame::new(frame)?;
+            let head = frame.head();
+            let (_, AnyRequest::ClusterAdmin(request)) = frame.decode()? else {
                 bail!("the broker is waiting for a quorum");
             };
             let response = cluster_admin::handle_waiting(broker, &session, &request);
-            header.encode_response(response.into())?
+            head.encode_response(response.into())?
         } else {
             login::answer_api_versions(frame).context("the broker is waiting for a quorum")?
         };

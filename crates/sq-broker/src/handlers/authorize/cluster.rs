@@ -9,14 +9,10 @@ use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaE
 use super::{Authorizer, Verdict, require};
 use crate::handlers::cluster_admin;
 use crate::protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
-use crate::protocol::extended::ExtendedResponse;
 use crate::security::Operation::{Alter, Describe};
 use crate::security::Resource::{Cluster, Topic};
 
-pub(super) fn create_acls(
-    auth: &Authorizer,
-    request: &kafka::CreateAclsRequest,
-) -> Verdict<ExtendedResponse> {
+pub(super) fn create_acls(auth: &Authorizer, request: &kafka::CreateAclsRequest) -> Verdict {
     require(auth.check(Alter, Cluster), |denied| {
         let error = AclCreationResult::default()
             .with_error_code(denied.code())
@@ -25,10 +21,7 @@ pub(super) fn create_acls(
     })
 }
 
-pub(super) fn delete_acls(
-    auth: &Authorizer,
-    request: &kafka::DeleteAclsRequest,
-) -> Verdict<ExtendedResponse> {
+pub(super) fn delete_acls(auth: &Authorizer, request: &kafka::DeleteAclsRequest) -> Verdict {
     require(auth.check(Alter, Cluster), |denied| {
         let error = DeleteAclsFilterResult::default()
             .with_error_code(denied.code())
@@ -40,7 +33,7 @@ pub(super) fn delete_acls(
 pub(super) fn alter_credentials(
     auth: &Authorizer,
     request: &kafka::AlterUserScramCredentialsRequest,
-) -> Verdict<ExtendedResponse> {
+) -> Verdict {
     require(auth.check(Alter, Cluster), |denied| {
         let error = AlterUserScramCredentialsResult::default()
             .with_error_code(denied.code())
@@ -60,7 +53,7 @@ pub(super) fn elect_leaders(
     auth: &Authorizer,
     version: i16,
     request: &kafka::ElectLeadersRequest,
-) -> Verdict<ExtendedResponse> {
+) -> Verdict {
     require(auth.check(Alter, Cluster), |denied| {
         let error = PartitionResult::default().with_error_code(denied.code());
         let topics = request.topic_partitions.iter().flatten().map(|topic| {
@@ -78,7 +71,7 @@ pub(super) fn elect_leaders(
     })
 }
 
-pub(super) fn admin(auth: &Authorizer, request: &ClusterAdminRequest) -> Verdict<ExtendedResponse> {
+pub(super) fn admin(auth: &Authorizer, request: &ClusterAdminRequest) -> Verdict {
     let check = match cluster_admin::parse(request) {
         Ok(AdminCommand::Status | AdminCommand::PeerAddress) => auth.check(Describe, Cluster),
         Ok(AdminCommand::Segments { topic, .. }) => auth.check(Describe, Topic(&topic)),

@@ -7,8 +7,7 @@ use kafka_protocol::protocol::StrBytes;
 
 use super::{Authorizer, Denied, Verdict, remove_denied, require};
 use crate::handlers::find_coordinator::{BATCHED, TRANSACTION};
-use crate::protocol::ResponseBody;
-use crate::protocol::extended::ExtendedResponse;
+use crate::protocol::table::AnyResponse;
 use crate::security::Operation::{Delete, Describe, Read};
 use crate::security::Resource::{Cluster, Group, Topic, TransactionalId};
 
@@ -16,7 +15,7 @@ pub(super) fn find_coordinator(
     auth: &Authorizer,
     version: i16,
     request: &mut kafka::FindCoordinatorRequest,
-) -> Verdict<ResponseBody> {
+) -> Verdict {
     if version < BATCHED {
         request.coordinator_keys = vec![request.key.clone()];
     }
@@ -34,9 +33,9 @@ pub(super) fn find_coordinator(
     });
     if request.coordinator_keys.is_empty() {
         let response = kafka::FindCoordinatorResponse::default().with_coordinators(errors);
-        return Verdict::Deny(ResponseBody::FindCoordinator(response));
+        return Verdict::Deny(AnyResponse::FindCoordinator(response));
     }
-    filter!(ResponseBody::FindCoordinator, |r| {
+    filter!(AnyResponse::FindCoordinator, |r| {
         r.coordinators.extend(errors);
     })
 }
@@ -45,7 +44,7 @@ pub(super) fn find_coordinator(
 pub(super) fn consumer_heartbeat(
     auth: &Authorizer,
     request: &kafka::ConsumerGroupHeartbeatRequest,
-) -> Verdict<ExtendedResponse> {
+) -> Verdict {
     let mut topics = request.subscribed_topic_names.iter().flatten();
     let check = auth
         .check(Read, Group(&request.group_id))
@@ -57,21 +56,18 @@ pub(super) fn consumer_heartbeat(
     })
 }
 
-pub(super) fn list(auth: Authorizer) -> Verdict<ExtendedResponse> {
+pub(super) fn list(auth: Authorizer) -> Verdict {
     if auth.allows(Describe, Cluster) {
         return Verdict::Allow;
     }
-    filter!(ExtendedResponse::ListGroups, |response| {
+    filter!(AnyResponse::ListGroups, |response| {
         response
             .groups
             .retain(|group| auth.allows(Describe, Group(&group.group_id)));
     })
 }
 
-pub(super) fn describe(
-    auth: Authorizer,
-    request: &mut kafka::DescribeGroupsRequest,
-) -> Verdict<ExtendedResponse> {
+pub(super) fn describe(auth: Authorizer, request: &mut kafka::DescribeGroupsRequest) -> Verdict {
     let errors = remove_denied(
         &mut request.groups,
         |id| auth.check(Describe, Group(id)),
@@ -81,7 +77,7 @@ pub(super) fn describe(
                 .with_error_code(denied.code())
         },
     );
-    filter!(ExtendedResponse::DescribeGroups, |response| {
+    filter!(AnyResponse::DescribeGroups, |response| {
         for group in &mut response.groups {
             auth.restrict(&mut group.authorized_operations, Group(&group.group_id));
         }
@@ -92,7 +88,7 @@ pub(super) fn describe(
 pub(super) fn consumer_describe(
     auth: Authorizer,
     request: &mut kafka::ConsumerGroupDescribeRequest,
-) -> Verdict<ExtendedResponse> {
+) -> Verdict {
     let error = |id: &kafka::GroupId, denied: Denied| {
         kafka::consumer_group_describe_response::DescribedGroup::default()
             .with_group_id(id.clone())
@@ -104,7 +100,7 @@ pub(super) fn consumer_describe(
         |id| auth.check(Describe, Group(id)),
         error,
     );
-    filter!(ExtendedResponse::ConsumerGroupDescribe, |response| {
+    filter!(AnyResponse::ConsumerGroupDescribe, |response| {
         for group in &mut response.groups {
             let check = group
                 .members
@@ -121,10 +117,7 @@ pub(super) fn consumer_describe(
     })
 }
 
-pub(super) fn delete(
-    auth: &Authorizer,
-    request: &mut kafka::DeleteGroupsRequest,
-) -> Verdict<ExtendedResponse> {
+pub(super) fn delete(auth: &Authorizer, request: &mut kafka::DeleteGroupsRequest) -> Verdict {
     let errors = remove_denied(
         &mut request.groups_names,
         |id| auth.check(Delete, Group(id)),
@@ -134,5 +127,5 @@ pub(super) fn delete(
                 .with_error_code(denied.code())
         },
     );
-    filter!(ExtendedResponse::DeleteGroups, |r| r.results.extend(errors))
+    filter!(AnyResponse::DeleteGroups, |r| r.results.extend(errors))
 }

@@ -1,10 +1,10 @@
 //! The authorization layer between a connection and the handlers.
 //!
 //! Each API has a rule. A rule answers the request itself, or removes the denied resources from it
-//! and adds their errors to the handler's response. The two matches here have no default arm, so an
-//! API without a rule does not compile.
+//! and adds their errors to the handler's response. The match here has no default arm, so an API
+//! without a rule does not compile.
 
-/// A [`Verdict::Filter`] that edits one variant of a response enum.
+/// A [`Verdict::Filter`] that edits the response of one API.
 macro_rules! filter {
     ($variant:path, |$response:ident| $edit:expr) => {
         Verdict::Filter(Box::new(move |body| {
@@ -29,27 +29,26 @@ pub(crate) use authorizer::Authorizer;
 use authorizer::Denied;
 
 use crate::broker::Broker;
-use crate::protocol::extended::{ExtendedRequest, ExtendedResponse};
-use crate::protocol::{Request, RequestBody, ResponseBody};
+use crate::protocol::table::{AnyRequest, AnyResponse};
 use crate::security::Operation::{Describe, DescribeConfigs, Read};
 use crate::security::Resource::{Cluster, Group};
 
 /// Edits a handler's response.
-pub(crate) type ResponseFilter<R> = Box<dyn FnOnce(&mut R) + Send>;
+pub(crate) type ResponseFilter = Box<dyn FnOnce(&mut AnyResponse) + Send>;
 
-pub(crate) enum Verdict<R> {
+pub(crate) enum Verdict {
     Allow,
     /// Send this response instead of running the handler.
-    Deny(R),
+    Deny(AnyResponse),
     /// Run the handler on what is left of the request, then edit its response.
-    Filter(ResponseFilter<R>),
+    Filter(ResponseFilter),
 }
 
 /// The verdict on a request that is allowed or denied as a whole.
-fn require<R, T: Into<R>>(
+fn require<T: Into<AnyResponse>>(
     check: Result<(), Denied>,
     response: impl FnOnce(Denied) -> T,
-) -> Verdict<R> {
+) -> Verdict {
     check.err().map_or(Verdict::Allow, |denied| {
         Verdict::Deny(response(denied).into())
     })
@@ -70,15 +69,24 @@ fn remove_denied<T, D, E>(
     errors
 }
 
-pub(crate) async fn core<F: FileSystem>(
+/// Applies the rule of the request's API.
+pub(crate) async fn check<F: FileSystem>(
     broker: &Broker<F>,
     auth: Authorizer,
-    request: &mut Request,
-) -> Verdict<ResponseBody> {
-    use RequestBody as R;
-    let version = request.version;
-    match &mut request.body {
-        R::ApiVersions(_) => Verdict::Allow,
+    version: i16,
+    request: &mut AnyRequest,
+) -> Verdict {
+    use AnyRequest as R;
+    // For responses with a top-level error code.
+    macro_rules! needs {
+        ($operation:expr, $resource:expr, $response:ident) => {
+            require(auth.check($operation, $resource), |denied| {
+                kafka::$response::default().with_error_code(denied.code())
+            })
+        };
+    }
+    match request {
+        R::ApiVersions(_) | R::SaslHandshake(_) | R::SaslAuthenticate(_) => Verdict::Allow,
         R::Produce(r) => records::produce(&auth, r),
         R::Fetch(r) => records::fetch(&auth, &broker.topics.current(), version, r),
         R::ListOffsets(r) => records::list_offsets(&auth, r),
@@ -96,28 +104,9 @@ pub(crate) async fn core<F: FileSystem>(
         R::DescribeRolls(r) => topics::describe_rolls(&auth, r),
         R::FindCoordinator(r) => groups::find_coordinator(&auth, version, r),
         // Like Metadata, it lists the brokers to everyone.
-        R::DescribeCluster(_) => filter!(ResponseBody::DescribeCluster, |response| {
+        R::DescribeCluster(_) => filter!(AnyResponse::DescribeCluster, |response| {
             auth.restrict(&mut response.cluster_authorized_operations, Cluster);
         }),
-    }
-}
-
-pub(super) fn extended(
-    auth: Authorizer,
-    version: i16,
-    request: &mut ExtendedRequest,
-) -> Verdict<ExtendedResponse> {
-    use ExtendedRequest as R;
-    // For responses with a top-level error code.
-    macro_rules! needs {
-        ($operation:expr, $resource:expr, $response:ident) => {
-            require(auth.check($operation, $resource), |denied| {
-                kafka::$response::default().with_error_code(denied.code())
-            })
-        };
-    }
-    match request {
-        R::SaslHandshake(_) | R::SaslAuthenticate(_) => Verdict::Allow,
         R::CreatePartitions(r) => topics::create_partitions(&auth, r),
         R::AlterConfigs(r) => topics::alter_configs(&auth, r),
         R::IncrementalAlterConfigs(r) => topics::incremental_alter_configs(&auth, r),

@@ -16,14 +16,11 @@ use kafka_protocol::messages::offset_fetch_response::{
 
 use super::{Authorizer, Denied, Verdict, remove_denied};
 use crate::handlers::group::offsets::{BATCHED_FETCH_VERSION, TOP_LEVEL_ERROR_VERSION, failed};
-use crate::protocol::extended::ExtendedResponse;
+use crate::protocol::table::AnyResponse;
 use crate::security::Operation::{Delete, Describe, Read};
 use crate::security::Resource::{Group, Topic};
 
-pub(super) fn commit(
-    auth: &Authorizer,
-    request: &mut kafka::OffsetCommitRequest,
-) -> Verdict<ExtendedResponse> {
+pub(super) fn commit(auth: &Authorizer, request: &mut kafka::OffsetCommitRequest) -> Verdict {
     let group = auth.check(Read, Group(&request.group_id));
     let errors = remove_denied(
         &mut request.topics,
@@ -46,13 +43,10 @@ pub(super) fn commit(
                 .into(),
         );
     }
-    filter!(ExtendedResponse::OffsetCommit, |r| r.topics.extend(errors))
+    filter!(AnyResponse::OffsetCommit, |r| r.topics.extend(errors))
 }
 
-pub(super) fn delete(
-    auth: &Authorizer,
-    request: &mut kafka::OffsetDeleteRequest,
-) -> Verdict<ExtendedResponse> {
+pub(super) fn delete(auth: &Authorizer, request: &mut kafka::OffsetDeleteRequest) -> Verdict {
     if let Err(denied) = auth.check(Delete, Group(&request.group_id)) {
         return Verdict::Deny(
             kafka::OffsetDeleteResponse::default()
@@ -74,7 +68,7 @@ pub(super) fn delete(
                 .with_partitions(partitions.collect())
         },
     );
-    filter!(ExtendedResponse::OffsetDelete, |r| r.topics.extend(errors))
+    filter!(AnyResponse::OffsetDelete, |r| r.topics.extend(errors))
 }
 
 /// A hidden topic gets an error if the request names it, and is omitted otherwise.
@@ -82,7 +76,7 @@ pub(super) fn fetch(
     auth: Authorizer,
     version: i16,
     request: &mut kafka::OffsetFetchRequest,
-) -> Verdict<ExtendedResponse> {
+) -> Verdict {
     if version >= BATCHED_FETCH_VERSION {
         return fetch_groups(auth, request);
     }
@@ -98,7 +92,7 @@ pub(super) fn fetch(
             Verdict::Deny(response.with_topics(errors).into())
         }
         Err(denied) => Verdict::Deny(response.with_error_code(denied.code()).into()),
-        Ok(()) => filter!(ExtendedResponse::OffsetFetch, |r| {
+        Ok(()) => filter!(AnyResponse::OffsetFetch, |r| {
             r.topics
                 .retain(|topic| auth.allows(Describe, Topic(&topic.name)));
             r.topics.extend(errors);
@@ -106,10 +100,7 @@ pub(super) fn fetch(
     }
 }
 
-fn fetch_groups(
-    auth: Authorizer,
-    request: &mut kafka::OffsetFetchRequest,
-) -> Verdict<ExtendedResponse> {
+fn fetch_groups(auth: Authorizer, request: &mut kafka::OffsetFetchRequest) -> Verdict {
     let group_errors = remove_denied(
         &mut request.groups,
         |group| auth.check(Describe, Group(&group.group_id)),
@@ -130,7 +121,7 @@ fn fetch_groups(
             topic_errors.entry(group.group_id.clone()).or_insert(errors);
         }
     }
-    filter!(ExtendedResponse::OffsetFetch, |response| {
+    filter!(AnyResponse::OffsetFetch, |response| {
         for group in &mut response.groups {
             group
                 .topics

@@ -17,16 +17,14 @@ use sq_sim::FileSystem;
 
 use super::{Authorizer, Denied, Verdict, remove_denied, require};
 use crate::handlers::{fetch, text};
-use crate::protocol::{FetchedPartition, FetchedTopic, ResponseBody, ResponseError};
+use crate::protocol::table::AnyResponse;
+use crate::protocol::{FetchedPartition, FetchedTopic, ResponseError};
 use crate::security::Operation::{Delete, Describe, IdempotentWrite, Read, Write};
 use crate::security::Resource::{Cluster, Topic, TransactionalId};
 use crate::topics::TopicMap;
 
 /// Returns a filter only if something is denied, which closes the connection under `acks=0`.
-pub(super) fn produce(
-    auth: &Authorizer,
-    request: &mut kafka::ProduceRequest,
-) -> Verdict<ResponseBody> {
+pub(super) fn produce(auth: &Authorizer, request: &mut kafka::ProduceRequest) -> Verdict {
     let id = request
         .transactional_id
         .as_ref()
@@ -53,7 +51,7 @@ pub(super) fn produce(
     if errors.is_empty() {
         return Verdict::Allow;
     }
-    filter!(ResponseBody::Produce, |r| r.responses.extend(errors))
+    filter!(AnyResponse::Produce, |r| r.responses.extend(errors))
 }
 
 pub(super) fn fetch<F: FileSystem>(
@@ -61,7 +59,7 @@ pub(super) fn fetch<F: FileSystem>(
     topics: &TopicMap<F>,
     version: i16,
     request: &mut kafka::FetchRequest,
-) -> Verdict<ResponseBody> {
+) -> Verdict {
     let check = |topic: &FetchTopic| {
         let name = if version >= fetch::BY_ID {
             // An unknown id is answered here, because it may exist by the time the handler runs.
@@ -95,13 +93,10 @@ pub(super) fn fetch<F: FileSystem>(
         return Verdict::Allow;
     }
     request.max_wait_ms = 0;
-    filter!(ResponseBody::Fetch, |r| r.topics.extend(errors))
+    filter!(AnyResponse::Fetch, |r| r.topics.extend(errors))
 }
 
-pub(super) fn list_offsets(
-    auth: &Authorizer,
-    request: &mut kafka::ListOffsetsRequest,
-) -> Verdict<ResponseBody> {
+pub(super) fn list_offsets(auth: &Authorizer, request: &mut kafka::ListOffsetsRequest) -> Verdict {
     let errors = remove_denied(
         &mut request.topics,
         |topic| auth.check(Describe, Topic(&topic.name)),
@@ -116,13 +111,13 @@ pub(super) fn list_offsets(
                 .with_partitions(partitions.collect())
         },
     );
-    filter!(ResponseBody::ListOffsets, |r| r.topics.extend(errors))
+    filter!(AnyResponse::ListOffsets, |r| r.topics.extend(errors))
 }
 
 pub(super) fn offset_for_leader_epoch(
     auth: &Authorizer,
     request: &mut kafka::OffsetForLeaderEpochRequest,
-) -> Verdict<ResponseBody> {
+) -> Verdict {
     let errors = remove_denied(
         &mut request.topics,
         |topic| auth.check(Describe, Topic(&topic.topic)),
@@ -137,15 +132,12 @@ pub(super) fn offset_for_leader_epoch(
                 .with_partitions(partitions.collect())
         },
     );
-    filter!(ResponseBody::OffsetForLeaderEpoch, |r| {
+    filter!(AnyResponse::OffsetForLeaderEpoch, |r| {
         r.topics.extend(errors);
     })
 }
 
-pub(super) fn delete(
-    auth: &Authorizer,
-    request: &mut kafka::DeleteRecordsRequest,
-) -> Verdict<ResponseBody> {
+pub(super) fn delete(auth: &Authorizer, request: &mut kafka::DeleteRecordsRequest) -> Verdict {
     let errors = remove_denied(
         &mut request.topics,
         |topic| auth.check(Delete, Topic(&topic.name)),
@@ -162,13 +154,13 @@ pub(super) fn delete(
                 .with_partitions(partitions.collect())
         },
     );
-    filter!(ResponseBody::DeleteRecords, |r| r.topics.extend(errors))
+    filter!(AnyResponse::DeleteRecords, |r| r.topics.extend(errors))
 }
 
 pub(super) fn init_producer_id(
     auth: &Authorizer,
     request: &kafka::InitProducerIdRequest,
-) -> Verdict<ResponseBody> {
+) -> Verdict {
     let check = match &request.transactional_id {
         Some(id) => auth.check(Write, TransactionalId(id)),
         // Producers are idempotent by default, so a topic permission must be enough (KIP-679).
@@ -177,6 +169,6 @@ pub(super) fn init_producer_id(
     };
     require(check, |denied| {
         let response = kafka::InitProducerIdResponse::default().with_producer_epoch(-1);
-        ResponseBody::InitProducerId(response.with_error_code(denied.code()))
+        AnyResponse::InitProducerId(response.with_error_code(denied.code()))
     })
 }

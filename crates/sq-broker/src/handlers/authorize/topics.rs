@@ -14,8 +14,8 @@ use sq_sim::FileSystem;
 
 use super::{Authorizer, Denied, Verdict, remove_denied, require};
 use crate::handlers::admin::{GROUP, TOPIC};
-use crate::protocol::extended::ExtendedResponse;
-use crate::protocol::{DescribeRollsRequest, DescribeRollsResponse, ResponseBody, ResponseError};
+use crate::protocol::table::AnyResponse;
+use crate::protocol::{DescribeRollsRequest, DescribeRollsResponse, ResponseError};
 use crate::security::Operation::{Alter, AlterConfigs, Create, Delete, Describe, DescribeConfigs};
 use crate::security::Resource::{self, Cluster, Group, Topic};
 use crate::topics::TopicMap;
@@ -33,7 +33,7 @@ pub(super) fn metadata(
     auto_create: bool,
     version: i16,
     request: &kafka::MetadataRequest,
-) -> Verdict<ResponseBody> {
+) -> Verdict {
     let lists_all = request
         .topics
         .as_ref()
@@ -45,7 +45,7 @@ pub(super) fn metadata(
         .flatten()
         .filter(|topic| topic.topic_id.is_nil());
     let mut named: BTreeSet<_> = by_name.filter_map(|topic| topic.name.clone()).collect();
-    filter!(ResponseBody::Metadata, |response| {
+    filter!(AnyResponse::Metadata, |response| {
         auth.restrict(&mut response.cluster_authorized_operations, Cluster);
         if lists_all {
             response.topics.retain(|t| {
@@ -79,8 +79,8 @@ pub(super) fn metadata(
 }
 
 /// The handler itself skips hidden topics, since they must not appear in its page cursor.
-pub(super) fn describe_partitions(auth: Authorizer) -> Verdict<ExtendedResponse> {
-    filter!(ExtendedResponse::DescribeTopicPartitions, |response| {
+pub(super) fn describe_partitions(auth: Authorizer) -> Verdict {
+    filter!(AnyResponse::DescribeTopicPartitions, |response| {
         for topic in &mut response.topics {
             if let Some(name) = &topic.name
                 && auth.check(Describe, Topic(name)).is_ok()
@@ -91,22 +91,16 @@ pub(super) fn describe_partitions(auth: Authorizer) -> Verdict<ExtendedResponse>
     })
 }
 
-pub(super) fn describe_rolls(
-    auth: &Authorizer,
-    request: &DescribeRollsRequest,
-) -> Verdict<ResponseBody> {
+pub(super) fn describe_rolls(auth: &Authorizer, request: &DescribeRollsRequest) -> Verdict {
     require(auth.check(Describe, Topic(&request.topic)), |denied| {
-        ResponseBody::DescribeRolls(DescribeRollsResponse {
+        AnyResponse::DescribeRolls(DescribeRollsResponse {
             error_code: denied.code(),
             rolls: Vec::new(),
         })
     })
 }
 
-pub(super) fn create(
-    auth: Authorizer,
-    request: &mut kafka::CreateTopicsRequest,
-) -> Verdict<ResponseBody> {
+pub(super) fn create(auth: Authorizer, request: &mut kafka::CreateTopicsRequest) -> Verdict {
     let errors = remove_denied(
         &mut request.topics,
         |topic| check_create(&auth, &topic.name),
@@ -117,7 +111,7 @@ pub(super) fn create(
                 .with_error_message(denied.message())
         },
     );
-    filter!(ResponseBody::CreateTopics, |response| {
+    filter!(AnyResponse::CreateTopics, |response| {
         for topic in &mut response.topics {
             if topic.error_code == 0 && !auth.allows(DescribeConfigs, Topic(&topic.name)) {
                 topic.topic_config_error_code = ResponseError::TopicAuthorizationFailed.code();
@@ -133,7 +127,7 @@ pub(super) fn delete<F: FileSystem>(
     auth: &Authorizer,
     topics: &TopicMap<F>,
     request: &mut kafka::DeleteTopicsRequest,
-) -> Verdict<ResponseBody> {
+) -> Verdict {
     let error = |code| DeletableTopicResult::default().with_error_code(code);
     let check_name = |name: &str| {
         auth.check(Delete, Topic(name))
@@ -156,13 +150,13 @@ pub(super) fn delete<F: FileSystem>(
         |name| check_name(name),
         |name, error| error.with_name(Some(name.clone())),
     ));
-    filter!(ResponseBody::DeleteTopics, |r| r.responses.extend(errors))
+    filter!(AnyResponse::DeleteTopics, |r| r.responses.extend(errors))
 }
 
 pub(super) fn create_partitions(
     auth: &Authorizer,
     request: &mut kafka::CreatePartitionsRequest,
-) -> Verdict<ExtendedResponse> {
+) -> Verdict {
     let errors = remove_denied(
         &mut request.topics,
         |topic| auth.check(Alter, Topic(&topic.name)),
@@ -173,7 +167,7 @@ pub(super) fn create_partitions(
                 .with_error_message(denied.message())
         },
     );
-    filter!(ExtendedResponse::CreatePartitions, |r| {
+    filter!(AnyResponse::CreatePartitions, |r| {
         r.results.extend(errors);
     })
 }
@@ -211,18 +205,18 @@ macro_rules! remove_denied_configs {
 pub(super) fn describe_configs(
     auth: &Authorizer,
     request: &mut kafka::DescribeConfigsRequest,
-) -> Verdict<ResponseBody> {
+) -> Verdict {
     let errors = remove_denied_configs!(auth, request, DescribeConfigs, DescribeConfigsResult);
-    filter!(ResponseBody::DescribeConfigs, |r| r.results.extend(errors))
+    filter!(AnyResponse::DescribeConfigs, |r| r.results.extend(errors))
 }
 
 pub(super) fn alter_configs(
     auth: &Authorizer,
     request: &mut kafka::AlterConfigsRequest,
-) -> Verdict<ExtendedResponse> {
+) -> Verdict {
     use kafka::alter_configs_response::AlterConfigsResourceResponse;
     let errors = remove_denied_configs!(auth, request, AlterConfigs, AlterConfigsResourceResponse);
-    filter!(ExtendedResponse::AlterConfigs, |r| {
+    filter!(AnyResponse::AlterConfigs, |r| {
         r.responses.extend(errors);
     })
 }
@@ -230,10 +224,10 @@ pub(super) fn alter_configs(
 pub(super) fn incremental_alter_configs(
     auth: &Authorizer,
     request: &mut kafka::IncrementalAlterConfigsRequest,
-) -> Verdict<ExtendedResponse> {
+) -> Verdict {
     use kafka::incremental_alter_configs_response::AlterConfigsResourceResponse;
     let errors = remove_denied_configs!(auth, request, AlterConfigs, AlterConfigsResourceResponse);
-    filter!(ExtendedResponse::IncrementalAlterConfigs, |r| {
+    filter!(AnyResponse::IncrementalAlterConfigs, |r| {
         r.responses.extend(errors);
     })
 }

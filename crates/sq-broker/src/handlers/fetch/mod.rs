@@ -14,10 +14,10 @@ use kafka_protocol::messages::FetchRequest;
 use sq_sim::{FileSystem, Instant};
 use tokio::sync::Notify;
 
-use super::{Answer, Caller, wire_offset};
+use super::{Caller, wire_offset};
 use crate::broker::Broker;
 use crate::partition::Partition;
-use crate::protocol::{FetchResponse, FetchedPartition, FetchedTopic, ResponseBody, ResponseError};
+use crate::protocol::{FetchResponse, FetchedPartition, FetchedTopic, ResponseError};
 use crate::util::budget::MemoryPermit;
 use crate::util::request_memory::SMALL_BYTES;
 
@@ -39,24 +39,22 @@ const OPEN_WAIT: Duration = Duration::from_secs(1);
 /// How often a waiting fetch checks whether request memory is short.
 const MEMORY_CHECK: Duration = Duration::from_secs(1);
 
+/// Returns the response and the fetch memory that its batches hold.
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     caller: &Caller,
     version: i16,
     request: FetchRequest,
     mut memory: MemoryPermit,
-) -> Answer {
+) -> (FetchResponse, MemoryPermit) {
     if !matches!(request.session_epoch, NEW_SESSION | NO_SESSION) {
         // The broker never opens sessions. On this error the client falls back to a full fetch.
         let error_code = ResponseError::FetchSessionIdNotFound.code();
-        let body = ResponseBody::Fetch(FetchResponse {
+        let response = FetchResponse {
             error_code,
             ..FetchResponse::default()
-        });
-        return Answer {
-            body,
-            memory: MemoryPermit::nothing(),
         };
+        return (response, MemoryPermit::nothing());
     }
     let fetch = Fetch::new(broker, version, request);
     // The fetch may wait a long time and keeps only copies of the topic names. Names of valid
@@ -75,10 +73,7 @@ pub(super) async fn handle<F: FileSystem>(
         topics,
         ..FetchResponse::default()
     };
-    Answer {
-        body: ResponseBody::Fetch(response),
-        memory,
-    }
+    (response, memory)
 }
 
 /// Reads until there is enough data, an error occurs or the deadline passes.

@@ -28,11 +28,14 @@ fn client(context: &RequestContext) -> Client {
 }
 
 /// Waits for a response that may take a whole rebalance, unless the connection is closing.
-async fn held<T>(queued: Queued<T>, mut hurry: watch::Receiver<bool>) -> Result<T, ResponseError> {
+async fn held<T>(
+    queued: Queued<T>,
+    mut respond_now: watch::Receiver<bool>,
+) -> Result<T, ResponseError> {
     tokio::select! {
         biased;
         response = queued.response() => response,
-        _ = hurry.wait_for(|hurry| *hurry) => Err(ResponseError::NotCoordinator),
+        _ = respond_now.wait_for(|respond_now| *respond_now) => Err(ResponseError::NotCoordinator),
     }
 }
 
@@ -58,7 +61,7 @@ pub(crate) async fn join(
     let queued = coordinator.submit_job(&id, move |shard, reply| {
         shard.join(&client, &request, reply);
     });
-    let response = held(queued.await, context.hurry.clone());
+    let response = held(queued.await, context.respond_now.clone());
     async move {
         response
             .await
@@ -73,7 +76,7 @@ pub(crate) async fn sync(
 ) -> impl Future<Output = SyncGroupResponse> + use<> {
     let id = request.group_id.clone();
     let queued = coordinator.submit_job(&id, move |shard, reply| shard.sync(&request, reply));
-    let response = held(queued.await, context.hurry.clone());
+    let response = held(queued.await, context.respond_now.clone());
     let failed = |error| sync_error(while_loading(error, ResponseError::RebalanceInProgress));
     async move { response.await.unwrap_or_else(failed) }
 }

@@ -14,13 +14,13 @@ use kafka_protocol::messages::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchResponse,
 };
-use sq_sim::FileSystem;
+use sq_sim::{Clock, FileSystem};
 
 use crate::broker::Broker;
 use crate::coordinator::group::commit_response;
 use crate::coordinator::{GroupCoordinator, InlineFlush};
 use crate::handlers::RequestContext;
-use crate::partition::local::inline_flush::InlineFlushPermit;
+use crate::partition::local::inline_flush::{InlineFlushHandle, InlineFlushPermit};
 
 /// The first `OffsetFetch` version with a top-level error code.
 pub(crate) const TOP_LEVEL_ERROR_VERSION: i16 = 2;
@@ -28,26 +28,32 @@ pub(crate) const TOP_LEVEL_ERROR_VERSION: i16 = 2;
 /// The first `OffsetFetch` version with a list of groups (KIP-709).
 pub(crate) const BATCHED_FETCH_VERSION: i16 = 8;
 
-struct Committer<F: FileSystem>(Arc<Broker<F>>, RequestContext);
+struct Committer {
+    flush: InlineFlushHandle,
+    clock: Arc<dyn Clock>,
+    context: RequestContext,
+}
 
-impl<F: FileSystem> InlineFlush for Committer<F> {
+impl InlineFlush for Committer {
     fn permit(&self) -> Option<InlineFlushPermit<'_>> {
-        let Self(broker, context) = self;
-        broker
-            .in_place
-            .try_acquire(context.session.peer, broker.clock.now(), true)
+        self.flush
+            .try_acquire(self.context.session.peer, self.clock.now(), true)
     }
 }
 
 pub(crate) async fn offset_commit<F: FileSystem>(
-    broker: &Arc<Broker<F>>,
+    broker: &Broker<F>,
     context: RequestContext,
     request: OffsetCommitRequest,
 ) -> impl Future<Output = OffsetCommitResponse> + use<F> {
     let request = Arc::new(request);
     let shared = Arc::clone(&request);
     let version = context.version;
-    let committer = Box::new(Committer(Arc::clone(broker), context));
+    let committer = Box::new(Committer {
+        flush: broker.in_place.handle(),
+        clock: Arc::clone(&broker.clock),
+        context,
+    });
     let queued = broker
         .coordinator
         .submit_job(&request.group_id, move |shard, reply| {

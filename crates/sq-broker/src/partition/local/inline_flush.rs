@@ -26,7 +26,11 @@ const IDLE_POLLS: u32 = 50;
 
 /// Decides where batches are written and synced.
 #[derive(Debug, Default)]
-pub struct InlineFlushPolicy(Option<Arc<Shared>>);
+pub struct InlineFlushPolicy(InlineFlushHandle);
+
+/// A policy's permits, for a task that cannot borrow the policy.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct InlineFlushHandle(Option<Arc<Shared>>);
 
 #[derive(Debug, Default)]
 struct Shared {
@@ -62,12 +66,28 @@ impl InlineFlushPolicy {
         thread::Builder::new()
             .name("sq-watchdog".to_owned())
             .spawn(move || watchdog.watch(&runtime))?;
-        Ok(Self(Some(shared)))
+        Ok(Self(InlineFlushHandle(Some(shared))))
     }
 
     /// Records a batch from `client`. Grants a permit if no other producer is active and the client
     /// `waits` for each response.
     pub fn try_acquire(
+        &self,
+        client: SocketAddr,
+        now: Instant,
+        waits: bool,
+    ) -> Option<InlineFlushPermit<'_>> {
+        self.0.try_acquire(client, now, waits)
+    }
+
+    pub(crate) fn handle(&self) -> InlineFlushHandle {
+        self.0.clone()
+    }
+}
+
+impl InlineFlushHandle {
+    /// See [`InlineFlushPolicy::try_acquire`].
+    pub(crate) fn try_acquire(
         &self,
         client: SocketAddr,
         now: Instant,
@@ -85,7 +105,7 @@ impl InlineFlushPolicy {
 
 impl Drop for InlineFlushPolicy {
     fn drop(&mut self) {
-        if let Some(shared) = &self.0 {
+        if let InlineFlushHandle(Some(shared)) = &self.0 {
             shared.is_stopped.store(true, SeqCst);
             shared.wake();
         }

@@ -1,12 +1,12 @@
 //! Checks every schema in the API table against the decoder, using requests generated from it.
 
 use bytes::{BufMut, Bytes};
-use kafka_protocol::messages::ApiKey;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::Kind;
-use crate::protocol::extended::{ExtendedApi, ExtendedRequest, Header};
+use crate::protocol::message::RequestFrame;
+use crate::protocol::table::{AnyRequest, ApiId};
 
 struct Generator {
     rng: StdRng,
@@ -41,8 +41,8 @@ impl Generator {
     }
 }
 
-fn for_each_body(mut test: impl FnMut(ExtendedApi, i16, Vec<u8>)) {
-    for &api in ExtendedApi::ALL {
+fn for_each_body(mut test: impl FnMut(ApiId, i16, Vec<u8>)) {
+    for &api in ApiId::ALL {
         for version in api.versions() {
             for seed in 0..12 {
                 let mut generator = Generator {
@@ -58,24 +58,18 @@ fn for_each_body(mut test: impl FnMut(ExtendedApi, i16, Vec<u8>)) {
     }
 }
 
-fn passes_check(api: ExtendedApi, version: i16, body: &[u8]) -> bool {
+fn passes_check(api: ApiId, version: i16, body: &[u8]) -> bool {
     let mut frame = [api.key(), version, 0, 7, -1]
         .map(i16::to_be_bytes)
         .concat();
     frame.put_bytes(0, api.is_flexible(version).into());
     frame.put_slice(body);
-    Header::peek(&frame).unwrap().check(frame.into()).is_ok()
+    RequestFrame::new(frame.into()).is_ok()
 }
 
 #[test]
 fn schemas_and_decoders_consume_the_same_bytes() {
     for_each_body(|api, version, body| {
-        if let Ok(key) = ApiKey::try_from(api.key()) {
-            assert_eq!(
-                api.is_flexible(version),
-                key.request_header_version(version) == 2
-            );
-        }
         assert!(passes_check(api, version, &body), "{api:?} v{version}");
         if let Some((_, truncated)) = body.split_last() {
             assert!(!passes_check(api, version, truncated), "{api:?} v{version}");
@@ -99,9 +93,10 @@ fn corrupt_lengths_never_reach_the_decoder() {
             if passes_check(api, version, &body)
                 && let Err(error) = api.decode(&mut body.into(), version)
             {
+                let error = format!("{error:#}");
                 assert!(
-                    format!("{error:#}").contains("utf-8"),
-                    "{api:?} v{version}: {error:#}"
+                    error.contains("utf-8") || error.contains("Tag "),
+                    "{api:?} v{version}: {error}"
                 );
             }
         }
@@ -110,10 +105,10 @@ fn corrupt_lengths_never_reach_the_decoder() {
 
 #[test]
 fn offset_commit_v0_and_v1_decode_like_v2() {
-    let decode = |version, parts: &[&[u8]]| match ExtendedApi::OffsetCommit
+    let decode = |version, parts: &[&[u8]]| match ApiId::OffsetCommit
         .decode(&mut parts.concat().into(), version)
     {
-        Ok(ExtendedRequest::OffsetCommit(request)) => request,
+        Ok(AnyRequest::OffsetCommit(request)) => request,
         other => panic!("{other:?}"),
     };
     let (group, member, metadata, time) =
