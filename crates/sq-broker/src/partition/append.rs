@@ -6,8 +6,7 @@ use bytes::Bytes;
 use sq_storage::Batch;
 use sq_storage::log::{Append, ChecksummedBytes};
 
-use super::AppendError;
-use super::state::producers::{Admission, ProducerStamp, ProducerTable, Verdict};
+use super::state::producers::ProducerStamp;
 use crate::batch::{BatchHeader, HEADER_LEN, assign, stamp_append_time};
 use crate::util::budget::MemoryPermit;
 
@@ -47,17 +46,6 @@ pub(crate) struct Committed {
     pub(crate) log_start_offset: u64,
     /// The log append time; `None` if the batch may be a duplicate.
     pub(crate) append_time_ms: Option<u64>,
-}
-
-/// Where a batch belongs in the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Placement {
-    /// At the end: the batch is new.
-    Append,
-    /// It duplicates the committed batch at this offset.
-    Committed(u64),
-    /// It duplicates the uncommitted batch at this offset and shares its outcome.
-    InFlight(u64),
 }
 
 impl NewBatch {
@@ -133,30 +121,5 @@ impl NewBatch {
             leader_epoch: leader_epoch.cast_unsigned(),
         };
         Append::batch_with(batch, self.rest.clone())
-    }
-}
-
-/// Deduplicates a batch against committed and in-flight batches. Does no I/O.
-pub(super) fn deduplicate(
-    producer: Option<&ProducerStamp>,
-    committed: &ProducerTable,
-    in_flight: &mut Admission,
-    next_offset: u64,
-) -> Result<Placement, AppendError> {
-    let Some(stamp) = producer else {
-        return Ok(Placement::Append);
-    };
-    match in_flight.admit(committed, stamp, next_offset) {
-        Verdict::Append => Ok(Placement::Append),
-        Verdict::Duplicate { base_offset } => Ok(Placement::Committed(base_offset)),
-        Verdict::DuplicateInGroup { base_offset } => Ok(Placement::InFlight(base_offset)),
-        Verdict::OutOfOrder { expected } => Err(AppendError::OutOfOrder {
-            found: stamp.first_sequence,
-            expected,
-        }),
-        Verdict::StaleEpoch { current } => Err(AppendError::StaleEpoch {
-            found: stamp.epoch,
-            current,
-        }),
     }
 }

@@ -13,7 +13,6 @@ use super::local::{LifecycleState, LocalAppend, LocalPartition};
 use super::replicated::{ReplicatedAppend, ReplicatedPartition};
 use super::state::leader_epochs::EpochEnd;
 use super::state::producers::{ProducerStamp, ProducerTable};
-use super::state::snapshot::lock;
 use super::{
     AppendError, Appended, Committed, DeleteError, DeleteTo, Leadership, NewBatch, PartitionEnv,
     PartitionId, PartitionReader, Unavailable, WaitGuard, WriteError,
@@ -228,9 +227,9 @@ impl<F: FileSystem> Partition<F> {
         match &self.0 {
             Backend::Local(p) => {
                 let open = p.log_now().ok()?;
-                Some(action(&mut lock(&open.producers).table))
+                Some(action(&mut open.state.lock().producers))
             }
-            Backend::Replicated(p) => Some(action(&mut p.state.lock().table)),
+            Backend::Replicated(p) => Some(action(&mut p.state.lock().producers)),
         }
     }
 

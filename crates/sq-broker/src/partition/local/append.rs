@@ -14,10 +14,9 @@ use super::flush::FlushTimers;
 use super::maintenance::MaintenanceTasks;
 use super::writer::PartitionHead;
 use super::{LocalAppend, LocalPartition, OpenLog};
-use crate::partition::append::{Placement, deduplicate};
 use crate::partition::env::roll_limits;
-use crate::partition::state::producers::{Admission, ProducerLimits, ProducerStamp, ProducerTable};
-use crate::partition::state::snapshot::{SharedProducers, lock};
+use crate::partition::state::producers::{ProducerLimits, ProducerStamp, ProducerTable};
+use crate::partition::state::{CommittedBatch, Placement, SharedState};
 use crate::partition::{AppendError, Committed, NewBatch, PartitionEnv, PartitionId, Unavailable};
 use crate::util::budget::MemoryPermit;
 use crate::util::log_throttle::LogThrottle;
@@ -85,8 +84,7 @@ pub(crate) struct Appender<F: FileSystem> {
     pub(super) tasks: MaintenanceTasks<F>,
     env: Arc<PartitionEnv<F>>,
     partition: Weak<LocalPartition<F>>,
-    producers: SharedProducers,
-    in_flight: Admission,
+    state: SharedState,
     leader_epoch: i32,
     write_errors: LogThrottle,
     group: GroupCommit,
@@ -108,7 +106,7 @@ impl<F: FileSystem> Appender<F> {
     pub(super) fn new(
         partition: &Arc<LocalPartition<F>>,
         head: &PartitionHead<F>,
-        producers: SharedProducers,
+        state: SharedState,
         leader_epoch: i32,
     ) -> Self {
         let (id, env) = (partition.id.clone(), Arc::clone(&partition.env));
@@ -124,8 +122,7 @@ impl<F: FileSystem> Appender<F> {
             timers: FlushTimers::default(),
             tasks: MaintenanceTasks::start(&env, &id, writer),
             partition: Arc::downgrade(partition),
-            producers,
-            in_flight: Admission::default(),
+            state,
             leader_epoch,
             write_errors: LogThrottle::default(),
             group: GroupCommit::default(),
@@ -167,7 +164,7 @@ impl<F: FileSystem> Appender<F> {
 
     fn record_failure(&self, producer: &ProducerStamp) {
         let now_ms = self.env.expiry_clock().earliest_ms();
-        lock(&self.producers).table.record_failure(producer, now_ms);
+        self.state.lock().producers.record_failure(producer, now_ms);
     }
 
     /// The error for the batches of a failed group commit, which is logged once.
@@ -204,11 +201,11 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
         let expiry_ms = steady_ms.min(self.group.now_ms);
         self.group.active_ms = steady_ms.max(self.group.now_ms);
         self.group.log_start_offset = self.reader.start_offset();
-        self.in_flight.begin(expiry_ms);
         self.resume_writes(writer);
-        let mut producers = lock(&self.producers);
-        producers.end_offset = writer.next_offset();
-        producers.table.expire(expiry_ms);
+        let mut state = self.state.lock();
+        state.in_flight.begin(expiry_ms);
+        state.end_offset = writer.next_offset();
+        state.producers.expire(expiry_ms);
     }
 
     fn stage(
@@ -217,12 +214,7 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
         offset: u64,
         frames: &mut Vec<Append>,
     ) -> Stage<Staged, Self::Answer> {
-        let placement = deduplicate(
-            batch.producer.as_ref(),
-            &lock(&self.producers).table,
-            &mut self.in_flight,
-            offset,
-        );
+        let placement = self.state.lock().admit(batch.producer.as_ref(), offset);
         match placement {
             Ok(Placement::Append) => {
                 frames.push(batch.at(offset, self.leader_epoch, self.group.now_ms));
@@ -260,13 +252,14 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
             return Err(self.group_error(failure));
         }
         let (base_offset, now_ms) = (staged.base_offset, self.group.now_ms);
-        let mut producers = lock(&self.producers);
-        if let Some(producer) = &staged.producer {
-            producers
-                .table
-                .record(producer, base_offset, self.group.active_ms);
+        if staged.bytes > 0 {
+            self.state.lock().apply(CommittedBatch {
+                offsets: base_offset..staged.end_offset,
+                leader_epoch: self.leader_epoch,
+                producer: staged.producer,
+                active_ms: self.group.active_ms,
+            });
         }
-        producers.end_offset = producers.end_offset.max(staged.end_offset);
         self.group.stored_bytes += staged.bytes as u64;
         Ok(Committed {
             base_offset,

@@ -104,7 +104,9 @@ impl<F: FileSystem> Import<'_, F> {
     /// Records the log's segments, start offset and leader epoch in the metadata.
     async fn update_metadata(&self, directory_epoch: i32) -> Result<()> {
         let Recovered {
-            writer, producers, ..
+            writer,
+            state: recovered,
+            ..
         } = self.recover().await?;
         let (metadata, partition, log) = (self.metadata, self.id, writer.reader());
         writer.abandon().await;
@@ -138,7 +140,7 @@ impl<F: FileSystem> Import<'_, F> {
                     .await?;
             }
         }
-        let epoch = producers.epochs.above_all(directory_epoch).cast_unsigned();
+        let epoch = recovered.epochs.above_all(directory_epoch).cast_unsigned();
         metadata
             .propose(Operation::RaiseEpoch { partition, epoch })
             .await?;
@@ -146,9 +148,7 @@ impl<F: FileSystem> Import<'_, F> {
     }
 
     async fn copy(&self, replicator: &Replicator<F>) -> Result<()> {
-        let Recovered {
-            writer, producers, ..
-        } = self.recover().await?;
+        let Recovered { writer, state, .. } = self.recover().await?;
         let Some(chain) = self.metadata.state().partition(self.id).cloned() else {
             return Ok(());
         };
@@ -167,8 +167,9 @@ impl<F: FileSystem> Import<'_, F> {
                 .await?;
         }
         if end > 0 {
-            let state = producers.table.encode_snapshot(&producers.epochs, end);
-            replicator.import_state(self.id, end, state).await?;
+            replicator
+                .import_state(self.id, end, state.snapshot(end))
+                .await?;
             tracing::info!(id = %self.name, end_offset = end, "imported a standalone partition");
         }
         writer.abandon().await;

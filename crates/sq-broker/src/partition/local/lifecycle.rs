@@ -13,7 +13,6 @@ use tokio::sync::watch;
 use super::append::Appender;
 use super::open::{self, NotOpened, Opened};
 use super::{LocalPartition, OpenLog, backoff, flush};
-use crate::partition::state::snapshot::lock;
 use crate::partition::waiters::Waiters;
 use crate::partition::{Leadership, PartitionEnv, PartitionId, Unavailable};
 use crate::util::log_throttle::LogThrottle;
@@ -186,7 +185,7 @@ impl<F: FileSystem> LocalPartition<F> {
     async fn serve(self: Arc<Self>, opened: Opened<F>) {
         let Opened {
             head,
-            producers,
+            state,
             leader_epoch,
         } = opened;
         let limits = &self.env.limits;
@@ -197,19 +196,19 @@ impl<F: FileSystem> LocalPartition<F> {
             executor: self.env.appends.executor.clone(),
             ..LogConfig::default()
         };
-        let appender = Appender::new(&self, &head, Arc::clone(&producers), leader_epoch);
+        let appender = Appender::new(&self, &head, Arc::clone(&state), leader_epoch);
         let open = Arc::new(OpenLog {
             reader: appender.reader.clone(),
             rolls: head.rolls(),
             log: Log::with_hook(head, appender, config),
-            producers,
+            state,
         });
         let mut closing = None;
         {
             // Held across the transition, so that every batch is either recorded here or queued.
             let mut refused = self.refused.lock();
             if let Some(refused) = refused.take() {
-                lock(&open.producers).table.take_over_failures(&refused);
+                open.state.lock().producers.take_over_failures(&refused);
             }
             self.transition(|state| {
                 if let LifecycleState::Closing { discard } = state {

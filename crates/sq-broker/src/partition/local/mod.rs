@@ -26,9 +26,9 @@ use sq_storage::log::{Log, Pending};
 use sq_storage::{LogReader, WalConfig};
 use tokio::sync::watch;
 
+use super::state::SharedState;
 use super::state::leader_epochs::EpochEnd;
 use super::state::producers::ProducerTable;
-use super::state::snapshot::{SharedProducers, lock};
 use super::waiters::Waiters;
 use super::{Leadership, PartitionEnv, PartitionId};
 use crate::util::log_throttle::LogThrottle;
@@ -73,16 +73,16 @@ pub(super) struct OpenLog<F: FileSystem> {
     log: Log<F, Appender<F>, PartitionHead<F>>,
     pub(super) reader: LogReader<F>,
     pub(super) rolls: RollHandle<F>,
-    pub(super) producers: SharedProducers,
+    pub(super) state: SharedState,
 }
 
 impl<F: FileSystem> OpenLog<F> {
     pub(super) fn epoch_at(&self, offset: u64) -> Option<i32> {
-        lock(&self.producers).epochs.at(offset)
+        self.state.lock().epochs.at(offset)
     }
 
     pub(super) fn end_of_epoch(&self, epoch: i32) -> Option<EpochEnd> {
         let log = self.reader.start_offset()..self.reader.end_offset();
-        lock(&self.producers).epochs.end_of(epoch, &log)
+        self.state.lock().epochs.end_of(epoch, &log)
     }
 }

@@ -16,13 +16,13 @@ use super::writer::PartitionHead;
 use crate::cluster::metadata::{MetaSource, reconcile};
 use crate::migrate::producer_snapshots;
 use crate::partition::state::producers::ProducerTable;
-use crate::partition::state::snapshot::{self, ProducerStateLoader, SharedProducers};
+use crate::partition::state::{PartitionState, SharedState, StateLoader, snapshot_source};
 use crate::partition::{PartitionEnv, PartitionId};
 
 /// A partition that is ready for appends.
 pub(crate) struct Opened<F: FileSystem> {
     pub(crate) head: PartitionHead<F>,
-    pub(crate) producers: SharedProducers,
+    pub(crate) state: SharedState,
     /// The epoch for new writes.
     pub(crate) leader_epoch: i32,
 }
@@ -64,25 +64,25 @@ pub(crate) async fn open<F: FileSystem>(
 ) -> Result<Opened<F>, NotOpened> {
     let Recovered {
         mut writer,
-        mut producers,
+        mut state,
         evidence,
     } = recover(env, id, config).await?;
     let given = leader_epoch;
-    let leader_epoch = producers.epochs.above_all(given);
+    let leader_epoch = state.epochs.above_all(given);
     if leader_epoch != given {
         tracing::warn!(%id, given, leader_epoch,
             "the log has a higher leader epoch than the broker; the @epoch file was lost or the log was copied from another broker");
     }
-    producers.epochs.begin(leader_epoch, writer.next_offset());
-    let producers = Arc::new(Mutex::new(producers));
-    writer.set_snapshot_source(snapshot::sidecars(&producers));
+    state.epochs.begin(leader_epoch, writer.next_offset());
+    let state = Arc::new(Mutex::new(state));
+    writer.set_snapshot_source(snapshot_source(&state));
 
     let checkpointer = evidence.into_checkpointer(env, &writer).await;
     let mut head = head(env, id, writer).await?;
     head.checkpointer = checkpointer;
     Ok(Opened {
         head,
-        producers,
+        state,
         leader_epoch,
     })
 }
@@ -90,7 +90,7 @@ pub(crate) async fn open<F: FileSystem>(
 /// A recovered log that has passed the check for lost files.
 pub(super) struct Recovered<F: FileSystem> {
     pub(super) writer: WalWriter<F>,
-    pub(super) producers: snapshot::Producers,
+    pub(super) state: PartitionState,
     evidence: Evidence,
 }
 
@@ -117,7 +117,7 @@ pub(super) async fn recover<F: FileSystem>(
     let mut legacy = producer_snapshots::load(&*env.fs, &directory, decode)
         .await
         .map_err(|e| format!("producer snapshots in {}: {e}", directory.display()))?;
-    let mut loader = ProducerStateLoader::new(limits, legacy.newest.take());
+    let mut loader = StateLoader::new(limits, legacy.newest.take());
     let opening = async move {
         let visitor = &mut loader;
         let writer = WalWriter::visited(fs, config, topic, partition, clock, visitor).await;
@@ -131,21 +131,21 @@ pub(super) async fn recover<F: FileSystem>(
             advice: Some(REMEDY),
         });
     }
-    if loader.has_sidecar {
+    if loader.has_snapshot {
         legacy.remove(&*env.fs).await;
     }
     report(id, writer.recovery_report());
-    let mut producers = loader.finish(writer.next_offset());
-    producers.table.expire(env.expiry_clock().earliest_ms());
+    let mut state = loader.finish(writer.next_offset());
+    state.producers.expire(env.expiry_clock().earliest_ms());
     let log_start = writer.reader().start_offset();
-    producers.epochs.forget_below(log_start);
+    state.epochs.forget_below(log_start);
     if !knows_start {
         report_start(env, id, &writer);
     }
     writer.set_background_fs(Arc::clone(&env.fs));
     Ok(Recovered {
         writer,
-        producers,
+        state,
         evidence,
     })
 }

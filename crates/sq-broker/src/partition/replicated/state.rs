@@ -13,9 +13,8 @@ use sq_sim::Clock;
 use tokio::sync::watch;
 
 use crate::batch::BatchHeader;
-use crate::partition::append::{Placement, deduplicate};
-use crate::partition::state::leader_epochs::LeaderEpochs;
-use crate::partition::state::producers::{Admission, ProducerLimits, ProducerStamp, ProducerTable};
+use crate::partition::state::producers::{ProducerLimits, ProducerStamp};
+use crate::partition::state::{CommittedBatch, PartitionState, Placement};
 use crate::partition::waiters::Waiters;
 use crate::partition::{AppendError, Leadership};
 
@@ -31,20 +30,14 @@ pub(in crate::partition) struct ReplicatedState {
     pub(crate) leadership: watch::Sender<Leadership>,
     expiry_clock: ExpiryClock,
     limits: ProducerLimits,
-    derived: Mutex<Derived>,
+    /// Complete only on the leader.
+    state: Mutex<PartitionState>,
+    /// Batches refused with a retriable error, and when. Locked after `state`.
+    refused: Mutex<VecDeque<(ProducerStamp, u64)>>,
+    applied_bytes: AtomicU64,
+    /// The part of `applied_bytes` that fetches can read.
     appended_bytes: AtomicU64,
     is_closed: AtomicBool,
-}
-
-/// State derived from the log. Complete only on the leader.
-#[derive(Debug)]
-pub(crate) struct Derived {
-    pub(crate) table: ProducerTable,
-    pub(crate) epochs: LeaderEpochs,
-    in_flight: Admission,
-    /// Batches refused with a retriable error, and when.
-    refused: VecDeque<(ProducerStamp, u64)>,
-    applied_bytes: u64,
 }
 
 impl ReplicatedState {
@@ -63,20 +56,16 @@ impl ReplicatedState {
                 is_serving: false,
             }),
             limits,
-            derived: Mutex::new(Derived {
-                table: ProducerTable::new(limits),
-                epochs: LeaderEpochs::default(),
-                in_flight: Admission::default(),
-                refused: VecDeque::new(),
-                applied_bytes: 0,
-            }),
+            state: Mutex::new(PartitionState::empty(limits)),
+            refused: Mutex::default(),
+            applied_bytes: AtomicU64::new(0),
             appended_bytes: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
         }
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Derived> {
-        self.derived.lock()
+    pub(crate) fn lock(&self) -> MutexGuard<'_, PartitionState> {
+        self.state.lock()
     }
 
     pub(crate) fn appended_bytes(&self) -> u64 {
@@ -85,9 +74,10 @@ impl ReplicatedState {
 
     pub(crate) fn record_failure(&self, producer: &ProducerStamp) {
         let (mut state, now_ms) = (self.lock(), self.expiry_clock.earliest_ms());
-        state.table.record_failure(producer, now_ms);
-        state.refused.truncate(MAX_REFUSALS - 1);
-        state.refused.push_front((*producer, now_ms));
+        state.producers.record_failure(producer, now_ms);
+        let mut refused = self.refused.lock();
+        refused.truncate(MAX_REFUSALS - 1);
+        refused.push_front((*producer, now_ms));
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -117,55 +107,49 @@ fn producer(entry: &Entry) -> Option<ProducerStamp> {
 
 impl StateMachine for ReplicatedState {
     fn restore(&self, snapshot: &Bytes) -> bool {
-        let decoded = ProducerTable::decode_snapshot(snapshot, self.limits);
+        let decoded = PartitionState::restore(snapshot, self.limits);
         let is_valid = decoded.is_ok() || snapshot.is_empty();
-        let empty = |_| (ProducerTable::new(self.limits), LeaderEpochs::default(), 0);
-        let (mut table, epochs, _) = decoded.unwrap_or_else(empty);
+        let mut restored = decoded.unwrap_or_else(|_| PartitionState::empty(self.limits));
         let mut state = self.lock();
-        table.take_over_failures(&state.table);
-        (state.table, state.epochs) = (table, epochs);
-        state.in_flight = Admission::default();
+        restored.producers.take_over_failures(&state.producers);
+        *state = restored;
         is_valid
     }
 
     fn apply(&self, entry: &Entry) {
+        let producer = producer(entry);
+        // The clock that stamped the entry may have been behind.
+        let steady_ms = producer.map_or(0, |_| self.expiry_clock.steady_ms());
         let mut state = self.lock();
-        state
-            .epochs
-            .see(entry.leader_epoch.cast_signed(), entry.offset);
-        state.applied_bytes += entry.payload.len() as u64;
-        if let Some(producer) = producer(entry) {
-            // The clock that stamped the entry may have been behind.
-            let active_ms = entry.append_time_ms.max(self.expiry_clock.steady_ms());
-            state.table.record(&producer, entry.offset, active_ms);
-        }
+        state.apply(CommittedBatch {
+            offsets: entry.offset..entry.end(),
+            leader_epoch: entry.leader_epoch.cast_signed(),
+            producer,
+            active_ms: entry.append_time_ms.max(steady_ms),
+        });
+        self.applied_bytes
+            .fetch_add(entry.payload.len() as u64, Ordering::Relaxed);
     }
 
     fn snapshot(&self, offset: u64) -> Bytes {
-        let state = self.lock();
-        state.table.encode_snapshot(&state.epochs, offset)
+        self.lock().snapshot(offset)
     }
 
     fn admit(&self, entry: &Entry) -> Result<Option<u64>, Box<dyn Error + Send + Sync>> {
         let Some(producer) = producer(entry) else {
             return Ok(None);
         };
-        let Derived {
-            table,
-            in_flight,
-            refused,
-            ..
-        } = &mut *self.lock();
+        let mut state = self.lock();
         let now_ms = self.expiry_clock.earliest_ms();
-        in_flight.set_time(now_ms);
+        state.in_flight.set_time(now_ms);
         let was_refused = |sequence| {
-            refused.iter().any(|(batch, at_ms)| {
+            self.refused.lock().iter().any(|(batch, at_ms)| {
                 (batch.producer_id, batch.epoch, batch.first_sequence)
                     == (producer.producer_id, producer.epoch, sequence)
                     && now_ms.saturating_sub(*at_ms) < REFUSAL_TTL_MS
             })
         };
-        match deduplicate(Some(&producer), table, in_flight, entry.offset) {
+        match state.admit(Some(&producer), entry.offset) {
             Ok(Placement::Append) => Ok(None),
             Ok(Placement::Committed(offset) | Placement::InFlight(offset)) => Ok(Some(offset)),
             // This broker caused the gap. On a sequence error librdkafka bumps its epoch and
@@ -195,8 +179,10 @@ impl StateMachine for ReplicatedState {
                 .advance(status.high_watermark, self.expiry_clock.earliest_ms());
             state.epochs.forget_below(status.log_start);
             // Not in `apply`: a fetch that sees these bytes must be able to read them.
-            self.appended_bytes
-                .store(state.applied_bytes, Ordering::Release);
+            self.appended_bytes.store(
+                self.applied_bytes.load(Ordering::Relaxed),
+                Ordering::Release,
+            );
         }
         self.leadership.send_if_modified(|published| {
             let current = self.leadership_in(status);

@@ -1,5 +1,9 @@
 //! State derived from a partition's records: idempotent producers and leader epochs.
 
 pub mod leader_epochs;
+mod loader;
+mod partition_state;
 pub mod producers;
-pub(crate) mod snapshot;
+
+pub(crate) use loader::{SharedState, StateLoader, snapshot_source};
+pub(crate) use partition_state::{CommittedBatch, PartitionState, Placement};

@@ -1,0 +1,139 @@
+//! The state that both write paths derive from a partition's records.
+//!
+//! A writer calls [`admit`](PartitionState::admit) for each batch in log order, and
+//! [`apply`](PartitionState::apply) once the batch is committed. Restoring a snapshot and applying
+//! the batches after it gives the same state.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::leader_epochs::LeaderEpochs;
+use super::producers::{
+    Admission, ProducerLimits, ProducerStamp, ProducerTable, SnapshotDamage, Verdict,
+};
+use crate::partition::error::AppendError;
+
+/// Producers and leader epochs as of `end_offset`, and the batches in flight after it.
+#[derive(Debug)]
+pub(crate) struct PartitionState {
+    pub(crate) producers: ProducerTable,
+    pub(crate) epochs: LeaderEpochs,
+    pub(crate) in_flight: Admission,
+    pub(crate) end_offset: u64,
+}
+
+/// What the state needs to know of a committed batch.
+pub(crate) struct CommittedBatch {
+    pub(crate) offsets: Range<u64>,
+    pub(crate) leader_epoch: i32,
+    pub(crate) producer: Option<ProducerStamp>,
+    /// The time from which its producer counts as idle.
+    pub(crate) active_ms: u64,
+}
+
+/// Where a batch belongs in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Placement {
+    /// At the end: the batch is new.
+    Append,
+    /// It duplicates the committed batch at this offset.
+    Committed(u64),
+    /// It duplicates the uncommitted batch at this offset and shares its outcome.
+    InFlight(u64),
+}
+
+impl PartitionState {
+    pub(crate) fn empty(limits: ProducerLimits) -> Self {
+        Self::new(ProducerTable::new(limits), LeaderEpochs::default(), 0)
+    }
+
+    pub(super) fn new(producers: ProducerTable, epochs: LeaderEpochs, end_offset: u64) -> Self {
+        Self {
+            producers,
+            epochs,
+            in_flight: Admission::default(),
+            end_offset,
+        }
+    }
+
+    pub(crate) fn restore(snapshot: &[u8], limits: ProducerLimits) -> Result<Self, SnapshotDamage> {
+        let (producers, epochs, end_offset) = ProducerTable::decode_snapshot(snapshot, limits)?;
+        Ok(Self::new(producers, epochs, end_offset))
+    }
+
+    /// Encodes the committed state as that of a log that ends at `end_offset`.
+    pub(crate) fn snapshot(&self, end_offset: u64) -> Bytes {
+        self.producers.encode_snapshot(&self.epochs, end_offset)
+    }
+
+    /// Deduplicates a batch against committed and in-flight batches. A new one takes `next_offset`.
+    pub(crate) fn admit(
+        &mut self,
+        producer: Option<&ProducerStamp>,
+        next_offset: u64,
+    ) -> Result<Placement, AppendError> {
+        let Some(stamp) = producer else {
+            return Ok(Placement::Append);
+        };
+        match self.in_flight.admit(&self.producers, stamp, next_offset) {
+            Verdict::Append => Ok(Placement::Append),
+            Verdict::Duplicate { base_offset } => Ok(Placement::Committed(base_offset)),
+            Verdict::DuplicateInGroup { base_offset } => Ok(Placement::InFlight(base_offset)),
+            Verdict::OutOfOrder { expected } => Err(AppendError::OutOfOrder {
+                found: stamp.first_sequence,
+                expected,
+            }),
+            Verdict::StaleEpoch { current } => Err(AppendError::StaleEpoch {
+                found: stamp.epoch,
+                current,
+            }),
+        }
+    }
+
+    pub(crate) fn apply(&mut self, batch: CommittedBatch) {
+        let Range { start, end } = batch.offsets;
+        self.epochs.see(batch.leader_epoch, start);
+        if let Some(producer) = &batch.producer {
+            self.producers.record(producer, start, batch.active_ms);
+        }
+        self.end_offset = end;
+    }
+}
+
+#[test]
+fn a_restored_snapshot_and_later_batches_give_the_same_state() {
+    let limits = ProducerLimits::default();
+    let batch = |n: u8| {
+        let bytes = crate::testing::batch(Some((7, 0, n.into())), 1, 1);
+        CommittedBatch {
+            offsets: n.into()..u64::from(n) + 1,
+            leader_epoch: (n / 2).into(),
+            producer: ProducerStamp::of(&crate::batch::BatchHeader::parse(&bytes).unwrap()),
+            active_ms: 0,
+        }
+    };
+    let mut whole = PartitionState::empty(limits);
+    let mut snapshots = Vec::new();
+    for n in 0..5 {
+        snapshots.push(whole.snapshot(n.into()));
+        whole.apply(batch(n));
+    }
+    for (from, snapshot) in (0..).zip(snapshots) {
+        let mut state = PartitionState::restore(&snapshot, limits).unwrap();
+        assert_eq!(state.end_offset, u64::from(from));
+        (from..5).for_each(|n| state.apply(batch(n)));
+        assert_eq!(state.snapshot(state.end_offset), whole.snapshot(5));
+        let mut admit = |n, next_offset| state.admit(batch(n).producer.as_ref(), next_offset);
+        assert_eq!(admit(3, 5), Ok(Placement::Committed(3)));
+        assert_eq!(admit(5, 5), Ok(Placement::Append));
+        assert_eq!(admit(5, 6), Ok(Placement::InFlight(5)));
+        assert_eq!(
+            admit(7, 6),
+            Err(AppendError::OutOfOrder {
+                found: 7,
+                expected: 6
+            })
+        );
+    }
+}
