@@ -35,6 +35,6 @@ pub use compat::modules::*;
 #[cfg(fuzzing)]
 pub use coordinator::fuzz::{fuzz_group_parsers, fuzz_subscription_pattern};
 #[cfg(fuzzing)]
-pub use data_dir::offset_checkpoint::fuzz_offset_checkpoint;
+pub use data_dir::end_offset_record::fuzz_end_offset_record;
 #[cfg(fuzzing)]
 pub use security::sasl::fuzz::fuzz_sasl_parsers;

@@ -6,7 +6,7 @@ use sq_sim::{Fault, FileSystem, InMemoryFileSystem, OpKind, PathPattern, Virtual
 
 use crate::batch::BatchHeader;
 use crate::config::TopicOverrides;
-use crate::data_dir::offset_checkpoint;
+use crate::data_dir::end_offset_record;
 use crate::partition::{NewBatch, Partition};
 use crate::testing::{self, DIR, TestBroker, batch, block_on, disk, in_time, new_topic, pass};
 use crate::topics::{Alteration, NewTopic, Topic};
@@ -171,7 +171,7 @@ fn a_retention_change_does_not_wait_for_the_next_check() {
 }
 
 #[test]
-fn the_offset_checkpoint_of_an_idle_partition_catches_up() {
+fn the_end_offset_record_of_an_idle_partition_catches_up() {
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let broker = testing::broker(&fs, &clock, |_| {}).await;
@@ -180,7 +180,7 @@ fn the_offset_checkpoint_of_an_idle_partition_catches_up() {
             append(&topic.partitions()[0]).await;
         }
         pass(&clock, Duration::from_mins(6)).await;
-        let checkpoints = offset_checkpoint::read_all(&fs, Path::new(DIR)).await;
-        assert_eq!(checkpoints.unwrap(), [(Path::new(DIR).join("t/0"), 3)]);
+        let records = end_offset_record::read_all(&fs, Path::new(DIR)).await;
+        assert_eq!(records.unwrap(), [(Path::new(DIR).join("t/0"), 3)]);
     });
 }

@@ -88,7 +88,7 @@ pub struct Config {
     pub reserve_bytes: u64,
     /// Bytes of deleted segments kept for recycling, per broker (`spare_segment_bytes`).
     pub spare_segment_bytes: u64,
-    /// Bytes between a partition's checkpoints; 0 disables them (`recovery_point_bytes`).
+    /// Bytes between a partition's recovery points; 0 disables them (`recovery_point_bytes`).
     pub recovery_point_bytes: u64,
     /// The interval between retention checks (`retention_check_interval_ms`).
     pub retention_check_interval: Duration,

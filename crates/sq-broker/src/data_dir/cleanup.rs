@@ -11,7 +11,7 @@ use sq_storage::{Reserve, TopicName};
 use uuid::Uuid;
 
 use super::remove::{Throttle, remove_tree};
-use super::{DataDir, layout, offset_checkpoint};
+use super::{DataDir, end_offset_record, layout};
 
 const DELETED_PREFIX: &str = "@deleted-";
 const ORPHANS: &str = "@orphans";
@@ -29,12 +29,10 @@ impl<F: FileSystem> DataDir<F> {
     /// Any I/O error. The call is safe to repeat.
     pub async fn move_deleted(&self, name: &TopicName, id: TopicId) -> io::Result<Option<PathBuf>> {
         let target = self.path.join(format!("{DELETED_PREFIX}{id}"));
-        // A leftover checkpoint is harmless: a new topic of this name has a different id.
-        let checkpoints = offset_checkpoint::topic_dir(&self.path, id);
-        if self.exists(&checkpoints).await
-            && remove_tree(&*self.fs, &checkpoints, None).await.is_ok()
-        {
-            let _ = self.fs.sync_dir(parent(&checkpoints)).await;
+        // A leftover end offset record is harmless: a new topic of this name has a different id.
+        let records = end_offset_record::topic_dir(&self.path, id);
+        if self.exists(&records).await && remove_tree(&*self.fs, &records, None).await.is_ok() {
+            let _ = self.fs.sync_dir(parent(&records)).await;
         }
         match self.fs.rename(&self.topic_path(name), &target).await {
             Ok(()) => {}

@@ -9,7 +9,7 @@ use sq_meta::MetaState;
 use sq_sim::FileSystem;
 
 use super::remove::remove_tree;
-use super::{DataDir, offset_checkpoint};
+use super::{DataDir, end_offset_record};
 
 const COMMITTED: &str = "@import-cleanup";
 const FINISHED: &str = "@imported";
@@ -30,7 +30,7 @@ impl<F: FileSystem> DataDir<F> {
             self.fs.create_new(&committed).await?;
         }
         self.fs.sync_dir(&self.path).await?;
-        remove_tree(&*self.fs, &self.path.join(offset_checkpoint::DIR), None).await?;
+        remove_tree(&*self.fs, &self.path.join(end_offset_record::DIR), None).await?;
         for topic in state.topics() {
             remove_tree(&*self.fs, &self.topic_path(&topic.name), None).await?;
         }

@@ -8,7 +8,7 @@
 //! | `@lock` | Locked by the running broker |
 //! | `@stamp` | Directory version, cluster id, broker id |
 //! | `@epoch-{n}` | The latest leader epoch |
-//! | `@offsets` | Checkpoints of the partitions' end offsets |
+//! | `@offsets` | The partitions' end offset records |
 //! | `@reserve` | Space released when the disk is full |
 //! | `@journal`, `@journal-in-use` | The shared journal |
 //! | `@raft` | The metadata log |
@@ -19,11 +19,11 @@
 //! | `@orphans/{n}` | A quarantined topic or partition directory |
 
 mod cleanup;
+pub(crate) mod end_offset_record;
 mod epoch;
 pub(crate) mod identity;
 mod import;
 pub(crate) mod layout;
-pub(crate) mod offset_checkpoint;
 mod remove;
 
 use std::io;

@@ -76,7 +76,7 @@ async fn run(seed: u64) -> u64 {
     let machine = Machine {
         sync: SyncPolicy::Every(INTERVAL),
         segment_bytes: [600, 2_000, 1 << 20][rng.random_range(0..3)],
-        // About half of the runs recover from a checkpoint.
+        // About half of the runs recover from a recovery point.
         recovery_point_bytes: [300, 64 << 20][rng.random_range(0..2)],
         ..Machine::new(seed)
     };

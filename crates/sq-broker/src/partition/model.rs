@@ -139,7 +139,7 @@ async fn run(seed: u64) {
     let segment_bytes = [600, 2_000, 1 << 20][rng.random_range(0..3)];
     let machine = Machine {
         segment_bytes,
-        // Every other run recovers from a checkpoint.
+        // Every other run recovers from a recovery point.
         recovery_point_bytes: if seed.is_multiple_of(2) {
             300
         } else {

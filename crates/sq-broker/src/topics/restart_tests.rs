@@ -37,7 +37,7 @@ fn written(fs: &InMemoryFileSystem) -> u64 {
 }
 
 #[test]
-fn startup_restores_producers_and_scans_only_from_the_checkpoint() {
+fn startup_restores_producers_and_scans_only_from_the_recovery_point() {
     // Regression: start-up read every active segment in full, up to 1 GiB each, to rebuild producer state.
     for stop in [None].into_iter().chain(Stop::ALL.map(Some)) {
         block_on(async {

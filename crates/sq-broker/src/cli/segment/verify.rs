@@ -1,6 +1,6 @@
 //! `sq segment verify`: checks segments and their continuity.
 //!
-//! Missing records count as damage only if a later frame, the manifest or an offset checkpoint proves
+//! Missing records count as damage only if a later frame, the manifest or an end offset record proves
 //! that they were acknowledged. A successor counts from its first record, even before it is renamed.
 //!
 //! A broker may be changing the files, so a partition with problems is read again, after the journal,
@@ -29,7 +29,7 @@ use super::report::Report;
 use super::walk::{Part, Walk};
 use crate::cli::output::Format;
 use crate::cluster::metadata::META_LOG_DIR;
-use crate::data_dir::{layout, offset_checkpoint};
+use crate::data_dir::{end_offset_record, layout};
 
 /// The depth of a partition below the data directory: `{topic}/{partition}`.
 const DEPTH: usize = 2;
@@ -124,7 +124,7 @@ pub(super) async fn verify<F: FileSystem>(
         progress.set_length(segment_bytes(fs, partitions.keys()).await);
     }
     let mut report = Report::new(out, format, dir);
-    // Read after the offset checkpoints, so that it holds every record that they cover.
+    // Read after the end offset records, so that it holds every record that they cover.
     let mut view = None;
     if let Some(journal) = find_journal(journal_fs.clone(), dir).await {
         let (fs, problems) = journal.view().await;
@@ -135,18 +135,18 @@ pub(super) async fn verify<F: FileSystem>(
     }
     // Partitions from the first suspect on wait here, so that the output stays in order.
     let mut held = Vec::new();
-    for (partition, checkpoint) in &partitions {
-        let found = scan(fs, view.as_ref(), partition, *checkpoint, progress).await;
+    for (partition, recorded_end) in &partitions {
+        let found = scan(fs, view.as_ref(), partition, *recorded_end, progress).await;
         if held.is_empty() && problems_of(&found).is_none() {
             report_partition(found, &mut report)?;
         } else {
-            held.push((partition, *checkpoint, found));
+            held.push((partition, *recorded_end, found));
         }
     }
     for _ in 0..RECHECKS {
         // Records that seemed lost may have reached the journal after it was read.
         view = None;
-        for (partition, checkpoint, found) in &mut held {
+        for (partition, recorded_end, found) in &mut held {
             let Some(problems) = problems_of(found) else {
                 continue;
             };
@@ -156,7 +156,7 @@ pub(super) async fn verify<F: FileSystem>(
                 view = Some(journal.view().await.0);
             }
             progress.inc_length(segment_bytes(fs, std::iter::once(*partition)).await);
-            *found = scan(fs, view.as_ref(), partition, *checkpoint, progress).await;
+            *found = scan(fs, view.as_ref(), partition, *recorded_end, progress).await;
             if let Ok(found) = found {
                 found.keep(&problems);
             }
@@ -184,14 +184,14 @@ async fn segment_bytes<F: FileSystem>(fs: &F, dirs: impl Iterator<Item = &PathBu
     bytes
 }
 
-/// Finds the partition directories under `root`, each with its checkpointed end offset or 0.
+/// Finds the partition directories under `root`, each with its recorded end offset or 0.
 async fn partitions_below<F: FileSystem>(
     fs: &F,
     root: &Path,
 ) -> Result<BTreeMap<PathBuf, u64>, SegmentError> {
     fs.list_dir(root).await.map_err(io_error(root))?;
-    let checkpoints = offset_checkpoint::read_all(fs, root).await;
-    let mut found = BTreeMap::from_iter(checkpoints.map_err(io_error(root))?);
+    let recorded_ends = end_offset_record::read_all(fs, root).await;
+    let mut found = BTreeMap::from_iter(recorded_ends.map_err(io_error(root))?);
     // The metadata log and the replicas are laid out like data directories.
     let mut level = vec![
         root.to_owned(),
@@ -242,12 +242,12 @@ async fn scan<F: FileSystem>(
     fs: &F,
     view: Option<&JournaledFileSystem>,
     dir: &Path,
-    checkpoint: u64,
+    recorded_end: u64,
     progress: &ProgressBar,
 ) -> Result<Findings, SegmentError> {
     match view {
-        Some(view) => look(view, dir, checkpoint, progress).await,
-        None => look(fs, dir, checkpoint, progress).await,
+        Some(view) => look(view, dir, recorded_end, progress).await,
+        None => look(fs, dir, recorded_end, progress).await,
     }
 }
 
@@ -283,7 +283,7 @@ fn report_partition(
 async fn look<F: FileSystem>(
     fs: &F,
     dir: &Path,
-    checkpoint: u64,
+    recorded_end: u64,
     progress: &ProgressBar,
 ) -> Result<Findings, SegmentError> {
     let manifest = read_manifest(fs, dir).await.map_err(io_error(dir))?;
@@ -306,7 +306,7 @@ async fn look<F: FileSystem>(
         segments.extend(read_segment(fs, dir, *name, &manifest, progress).await?);
     }
     segments.sort_by_key(|segment| (segment.base_offset, segment.ordinal));
-    let acknowledged = acknowledged(&segments, &manifest).max(checkpoint);
+    let acknowledged = acknowledged(&segments, &manifest).max(recorded_end);
     let next = segments.iter().skip(1).map(|next| Some(next.base_offset));
     let bounds: Vec<_> = next.chain([None]).collect();
     for (segment, bound) in segments.iter_mut().zip(bounds) {
@@ -324,10 +324,10 @@ async fn look<F: FileSystem>(
     });
     let mut missing: Vec<_> = missing.collect();
     let start = manifest.start_offset();
-    if segments.is_empty() && missing.is_empty() && start < checkpoint {
+    if segments.is_empty() && missing.is_empty() && start < recorded_end {
         let mut lost = Segment::new(dir.to_owned(), start);
         lost.problems.push(format!(
-            "offsets {start}..{checkpoint} were acknowledged and are lost, no segment is left"
+            "offsets {start}..{recorded_end} were acknowledged and are lost, no segment is left"
         ));
         missing.push(lost);
     }

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use sq_sim::FileSystem;
 use sq_storage::{WalConfig, WalWriter};
 
-use super::checkpoint::Checkpointer;
+use super::end_offset_recorder::EndOffsetRecorder;
+use crate::data_dir::end_offset_record::{self, EndOffsetRecord};
 use crate::data_dir::layout::ACCEPT_LOSS_FILE;
-use crate::data_dir::offset_checkpoint::{self, OffsetCheckpoint};
 use crate::partition::{PartitionEnv, PartitionId};
 use crate::util::atomic_file;
 
@@ -23,9 +23,9 @@ const MAX_RESUME_OFFSET: u64 = 1 << 62;
 /// What the files outside a partition's directory prove about its log.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
-    checkpoint_path: Option<PathBuf>,
-    checkpoint: Option<u64>,
-    /// Every lower offset was acknowledged, according to the checkpoint or the metadata.
+    record_path: Option<PathBuf>,
+    recorded_end: Option<u64>,
+    /// Every lower offset was acknowledged, according to the end offset record or the metadata.
     end_offset: u64,
 }
 
@@ -42,14 +42,14 @@ impl Evidence {
         let Some((id, sealed)) = known else {
             return Ok(Self::default());
         };
-        let path = offset_checkpoint::path(data_dir, id);
-        let checkpoint = OffsetCheckpoint::read(&*env.fs, &path)
+        let path = end_offset_record::path(data_dir, id);
+        let recorded_end = EndOffsetRecord::read(&*env.fs, &path)
             .await?
             .map(|found| found.end_offset);
         Ok(Self {
-            checkpoint_path: Some(path),
-            checkpoint,
-            end_offset: sealed.max(checkpoint.unwrap_or(0)),
+            record_path: Some(path),
+            recorded_end,
+            end_offset: sealed.max(recorded_end.unwrap_or(0)),
         })
     }
 
@@ -79,7 +79,7 @@ impl Evidence {
         }
         // With a sync interval, the directory is durable before any offset is.
         let is_gone = end == 0
-            && self.checkpoint.is_some()
+            && self.recorded_end.is_some()
             && fs
                 .list_dir(dir)
                 .await
@@ -87,12 +87,12 @@ impl Evidence {
         is_gone.then(|| format!("partition directory {} is missing", dir.display()))
     }
 
-    pub(super) async fn into_checkpointer<F: FileSystem>(
+    pub(super) async fn into_recorder<F: FileSystem>(
         self,
         env: &PartitionEnv<F>,
         log: &WalWriter<F>,
-    ) -> Option<Checkpointer<F>> {
-        Some(Checkpointer::start(env, self.checkpoint_path?, self.checkpoint, log).await)
+    ) -> Option<EndOffsetRecorder<F>> {
+        Some(EndOffsetRecorder::start(env, self.record_path?, self.recorded_end, log).await)
     }
 
     /// If the operator has accepted the loss, moves the end of the log past the lost offsets.

@@ -5,7 +5,7 @@
 
 mod append;
 pub(crate) mod backoff;
-mod checkpoint;
+mod end_offset_recorder;
 mod flush;
 pub(crate) mod import;
 pub mod inline_flush;

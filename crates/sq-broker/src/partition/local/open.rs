@@ -77,9 +77,9 @@ pub(crate) async fn open<F: FileSystem>(
     let state = Arc::new(Mutex::new(state));
     writer.set_snapshot_source(snapshot_source(&state));
 
-    let checkpointer = evidence.into_checkpointer(env, &writer).await;
+    let recorder = evidence.into_recorder(env, &writer).await;
     let mut head = head(env, id, writer).await?;
-    head.checkpointer = checkpointer;
+    head.recorder = recorder;
     Ok(Opened {
         head,
         state,

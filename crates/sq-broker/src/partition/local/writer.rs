@@ -8,7 +8,7 @@ use sq_storage::log::{Append, LogWriter};
 use sq_storage::{Result, Retention, WalWriter};
 use tokio::task::JoinHandle;
 
-use super::checkpoint::Checkpointer;
+use super::end_offset_recorder::EndOffsetRecorder;
 use crate::partition::PartitionEnv;
 use crate::partition::env::roll_settings;
 
@@ -18,7 +18,7 @@ pub(crate) struct PartitionHead<F: FileSystem> {
     writer: RollingWriter<F>,
     /// The background task that drives rolls.
     driver: JoinHandle<()>,
-    pub(super) checkpointer: Option<Checkpointer<F>>,
+    pub(super) recorder: Option<EndOffsetRecorder<F>>,
 }
 
 impl<F: FileSystem> PartitionHead<F> {
@@ -38,13 +38,13 @@ impl<F: FileSystem> PartitionHead<F> {
         Self {
             writer,
             driver,
-            checkpointer: None,
+            recorder: None,
         }
     }
 
-    async fn checkpoint(&mut self) {
-        if let Some(checkpointer) = &mut self.checkpointer {
-            checkpointer.update(self.writer.writer()).await;
+    async fn record_end_offset(&mut self) {
+        if let Some(recorder) = &mut self.recorder {
+            recorder.update(self.writer.writer()).await;
         }
     }
 
@@ -59,8 +59,8 @@ impl<F: FileSystem> PartitionHead<F> {
         retention: &Retention,
         may_end: bool,
     ) -> Result<()> {
-        // An idle partition has no later append to checkpoint its last records.
-        self.checkpoint().await;
+        // An idle partition has no later append to record its end offset.
+        self.record_end_offset().await;
         self.writer.apply_retention(retention, may_end).await
     }
 
@@ -69,10 +69,10 @@ impl<F: FileSystem> PartitionHead<F> {
         let Self {
             mut writer,
             driver,
-            checkpointer,
+            recorder,
         } = self;
-        if let Some(checkpointer) = checkpointer {
-            checkpointer.finish(None).await;
+        if let Some(recorder) = recorder {
+            recorder.finish(None).await;
         }
         writer.handle().delete();
         writer.writer_mut().let_go().await;
@@ -93,21 +93,21 @@ impl<F: FileSystem> LogWriter<F> for PartitionHead<F> {
 
     async fn append(&mut self, frames: &[Append]) -> Result<usize> {
         let count = self.writer.append(frames).await?;
-        self.checkpoint().await;
+        self.record_end_offset().await;
         Ok(count)
     }
 
     async fn sync(&mut self) -> Result<()> {
         self.writer.sync().await?;
-        self.checkpoint().await;
+        self.record_end_offset().await;
         Ok(())
     }
 
     async fn close(self) -> Result<()> {
         let end = self.writer().next_offset();
         let closed = self.writer.close().await;
-        if let Some(checkpointer) = self.checkpointer {
-            checkpointer.finish(closed.is_ok().then_some(end)).await;
+        if let Some(recorder) = self.recorder {
+            recorder.finish(closed.is_ok().then_some(end)).await;
         }
         // A driver panic has already been reported.
         let _ = self.driver.await;

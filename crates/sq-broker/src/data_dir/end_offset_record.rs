@@ -1,9 +1,9 @@
-//! Offset checkpoints: evidence of how far a log reached, kept outside its directory.
+//! End offset records: evidence of how far a log reached, kept outside its directory.
 //!
 //! ```text
 //! @offsets/{topic id}/{partition}:  end offset (u64) | topic name | CRC-32 of both (u32)
 //! ```
-//! Integers are big-endian. A checkpoint names only durable offsets, so an old or missing one is
+//! Integers are big-endian. A record names only durable offsets, so an old or missing one is
 //! safe. It is therefore not synced, and a damaged one is ignored.
 
 use std::io;
@@ -21,7 +21,7 @@ pub(super) const DIR: &str = "@offsets";
 const MAX_LEN: usize = 512;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct OffsetCheckpoint {
+pub(crate) struct EndOffsetRecord {
     pub(crate) topic: TopicName,
     /// Every lower offset was acknowledged and durable.
     pub(crate) end_offset: u64,
@@ -35,7 +35,7 @@ pub(crate) fn path(data_dir: &Path, id: PartitionId) -> PathBuf {
     topic_dir(data_dir, id.topic).join(id.partition.to_string())
 }
 
-/// Returns the directory and end offset of every partition that has a checkpoint.
+/// Returns the directory and end offset of every partition that has a record.
 pub(crate) async fn read_all<F: FileSystem>(
     fs: &F,
     data_dir: &Path,
@@ -46,7 +46,7 @@ pub(crate) async fn read_all<F: FileSystem>(
         for file in layout::list(fs, &dir).await? {
             let path = dir.join(&file.name);
             if path.extension().is_none()
-                && let Some(found) = OffsetCheckpoint::read(fs, &path).await?
+                && let Some(found) = EndOffsetRecord::read(fs, &path).await?
             {
                 all.push((
                     data_dir.join(found.topic.as_str()).join(file.name),
@@ -58,7 +58,7 @@ pub(crate) async fn read_all<F: FileSystem>(
     Ok(all)
 }
 
-impl OffsetCheckpoint {
+impl EndOffsetRecord {
     pub(crate) async fn read<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Option<Self>> {
         match fs.open_read_only(path).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -99,17 +99,17 @@ impl OffsetCheckpoint {
     }
 }
 
-/// Entry point of the `offset_checkpoint` fuzz target.
+/// Entry point of the `end_offset_record` fuzz target.
 ///
 /// # Panics
-/// If a decoded checkpoint does not encode to the same bytes.
+/// If a decoded record does not encode to the same bytes.
 #[cfg(any(test, fuzzing))]
 #[cfg_attr(test, expect(unreachable_pub, reason = "exported in fuzz builds"))]
-pub fn fuzz_offset_checkpoint(bytes: &[u8]) {
+pub fn fuzz_end_offset_record(bytes: &[u8]) {
     let with_checksum = [bytes, &crc32fast::hash(bytes).to_be_bytes()].concat();
     for input in [bytes, &with_checksum] {
-        if let Some(checkpoint) = OffsetCheckpoint::decode(input) {
-            assert_eq!(checkpoint.encode(), input);
+        if let Some(record) = EndOffsetRecord::decode(input) {
+            assert_eq!(record.encode(), input);
         }
     }
 }
@@ -119,19 +119,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_round_trips_and_any_damage_is_detected() {
-        let checkpoint = OffsetCheckpoint {
+    fn a_record_round_trips_and_any_damage_is_detected() {
+        let record = EndOffsetRecord {
             topic: TopicName::new("orders").unwrap(),
             end_offset: 1 << 40,
         };
-        let bytes = checkpoint.encode();
-        assert_eq!(OffsetCheckpoint::decode(&bytes), Some(checkpoint));
+        let bytes = record.encode();
+        assert_eq!(EndOffsetRecord::decode(&bytes), Some(record));
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(OffsetCheckpoint::decode(&damaged), None);
-            assert_eq!(OffsetCheckpoint::decode(&bytes[..bit / 8]), None);
-            fuzz_offset_checkpoint(&damaged[..bytes.len() - 4]);
+            assert_eq!(EndOffsetRecord::decode(&damaged), None);
+            assert_eq!(EndOffsetRecord::decode(&bytes[..bit / 8]), None);
+            fuzz_end_offset_record(&damaged[..bytes.len() - 4]);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps a partition's offset checkpoint up to date, so that lost files can be detected.
+//! Keeps a partition's end offset record up to date, so that lost files can be detected.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,18 +11,18 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::data_dir::offset_checkpoint::OffsetCheckpoint;
+use crate::data_dir::end_offset_record::EndOffsetRecord;
 use crate::partition::PartitionEnv;
 
-/// The interval at which Kafka checkpoints its recovery points.
+/// The interval at which Kafka stores its recovery points.
 const INTERVAL: Duration = Duration::from_mins(1);
 
 /// Keeps a background write away from the other I/O of a roll, and lets rapid rolls share one.
 const WRITE_DELAY: Duration = Duration::from_millis(25);
 
-/// Writes the checkpoint at open and close, after each segment's first append, and every [`INTERVAL`].
+/// Writes the record at open and close, after each segment's first append, and every [`INTERVAL`].
 #[derive(Debug)]
-pub(crate) struct Checkpointer<F: FileSystem> {
+pub(crate) struct EndOffsetRecorder<F: FileSystem> {
     fs: Arc<F>,
     append_fs: Arc<F>,
     clock: Arc<dyn Clock>,
@@ -32,12 +32,12 @@ pub(crate) struct Checkpointer<F: FileSystem> {
     recorded: Option<u64>,
     due: Instant,
     writing: Option<JoinHandle<()>>,
-    /// The newest checkpoint for the background task, which runs for as long as this is set.
-    pending: Arc<Mutex<Option<OffsetCheckpoint>>>,
+    /// The newest record for the background task, which runs for as long as this is set.
+    pending: Arc<Mutex<Option<EndOffsetRecord>>>,
     closing: CancellationToken,
 }
 
-impl<F: FileSystem> Checkpointer<F> {
+impl<F: FileSystem> EndOffsetRecorder<F> {
     pub(super) async fn start(
         env: &PartitionEnv<F>,
         path: PathBuf,
@@ -77,8 +77,8 @@ impl<F: FileSystem> Checkpointer<F> {
             .active_segment()
             .is_some_and(|active| (recorded..end).contains(&active.base_offset));
         if has_rolled || end > recorded && self.clock.now() >= self.due {
-            let checkpoint = self.advance(end);
-            if self.pending.lock().replace(checkpoint).is_none() {
+            let record = self.advance(end);
+            if self.pending.lock().replace(record).is_none() {
                 self.writing = Some(self.write_in_background());
             }
         }
@@ -91,11 +91,11 @@ impl<F: FileSystem> Checkpointer<F> {
         self.runtime.spawn(async move {
             loop {
                 closing.run_until_cancelled(clock.sleep(WRITE_DELAY)).await;
-                let Some(checkpoint) = pending.lock().clone() else {
+                let Some(record) = pending.lock().clone() else {
                     return;
                 };
-                write(checkpoint.clone(), &*fs, &path).await;
-                if pending.lock().take_if(|p| *p == checkpoint).is_some() {
+                write(record.clone(), &*fs, &path).await;
+                if pending.lock().take_if(|p| *p == record).is_some() {
                     return;
                 }
             }
@@ -113,18 +113,18 @@ impl<F: FileSystem> Checkpointer<F> {
         }
     }
 
-    fn advance(&mut self, end_offset: u64) -> OffsetCheckpoint {
+    fn advance(&mut self, end_offset: u64) -> EndOffsetRecord {
         self.recorded = Some(end_offset);
         self.due = self.clock.now() + INTERVAL;
-        OffsetCheckpoint {
+        EndOffsetRecord {
             topic: self.topic.clone(),
             end_offset,
         }
     }
 }
 
-async fn write<F: FileSystem>(checkpoint: OffsetCheckpoint, fs: &F, path: &Path) {
-    if let Err(error) = checkpoint.write(fs, path).await {
-        tracing::warn!(%error, "failed to write the offset checkpoint; records are not affected");
+async fn write<F: FileSystem>(record: EndOffsetRecord, fs: &F, path: &Path) {
+    if let Err(error) = record.write(fs, path).await {
+        tracing::warn!(%error, "failed to write the end offset record; records are not affected");
     }
 }

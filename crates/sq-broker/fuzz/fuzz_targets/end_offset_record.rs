@@ -1,0 +1,5 @@
+//! The end offset record files under `@offsets`.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sq_broker::fuzz_end_offset_record(bytes));
