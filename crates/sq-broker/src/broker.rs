@@ -40,7 +40,8 @@ use crate::util::budget::Budget;
 use crate::util::log_throttle::LogThrottle;
 use crate::util::request_memory::RequestMemory;
 
-pub use crate::compat::Surroundings;
+/// Former name of [`BrokerEnv`].
+pub use BrokerEnv as Surroundings;
 
 /// The id of a standalone broker.
 pub const BROKER_ID: i32 = 1;

@@ -35,7 +35,8 @@ use sq_sim::{DirEntry, EntryKind, FileLock, FileSystem, create_dir_durably};
 use sq_storage::journal::JOURNAL_DIR;
 use uuid::Uuid;
 
-pub use crate::compat::Stamp;
+/// Former name of [`DirectoryIdentity`].
+pub use DirectoryIdentity as Stamp;
 pub use identity::{DirectoryIdentity, StampDamage};
 
 use crate::util::atomic_file::{self, TEMPORARY_SUFFIX};
