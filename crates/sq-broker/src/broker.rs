@@ -22,6 +22,10 @@ use uuid::Uuid;
 use self::journal::start_journal;
 use self::replication::start_replication;
 pub(crate) use self::security::Waiting;
+use sq_util::budget::Budget;
+use sq_util::log_throttle::LogThrottle;
+use sq_util::request_memory::RequestMemory;
+
 use crate::background::{self, BackgroundTasks};
 use crate::batch::decoding::Decoding;
 use crate::cluster::membership::Membership;
@@ -36,9 +40,6 @@ use crate::partition::state::producers::ProducerLimits;
 use crate::partition::{Appends, PartitionEnv, PartitionLimits};
 use crate::security::Security;
 use crate::topics::{self, Topics, TopicsError};
-use crate::util::budget::Budget;
-use crate::util::log_throttle::LogThrottle;
-use crate::util::request_memory::RequestMemory;
 
 /// Former name of [`BrokerEnv`].
 pub use BrokerEnv as Surroundings;

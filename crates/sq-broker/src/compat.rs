@@ -32,7 +32,6 @@ mod partition {
     }
 
     // Version 0.1.0 had these auto traits, which `parking_lot::Mutex` lacks.
-    impl RefUnwindSafe for crate::util::log_throttle::LogThrottle {}
     impl UnwindSafe for crate::server::Server {}
     impl RefUnwindSafe for crate::server::Server {}
     impl UnwindSafe for crate::cli::Client {}
@@ -45,11 +44,4 @@ mod partition {
     impl RefUnwindSafe for InlineFlushPermit<'_> {}
     impl UnwindSafe for WaitGuard<'_> {}
     impl RefUnwindSafe for WaitGuard<'_> {}
-}
-
-impl crate::util::log_throttle::LogThrottle {
-    /// Former name of [`should_log`](Self::should_log).
-    pub fn say(&self, now: sq_sim::Instant) -> Option<u64> {
-        self.should_log(now)
-    }
 }

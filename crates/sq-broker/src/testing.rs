@@ -1,90 +1,22 @@
 //! Shared unit test fixtures on the simulated disk.
 
-use std::future::Future;
-use std::io::{self, Write};
-use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 pub(crate) use sq_sim::Stop;
-use sq_sim::{
-    Clock, Effect, Errno, Fault, FileSystem, InMemoryFileSystem, OpKind, PathPattern, VirtualClock,
-};
+use sq_sim::{Clock, Effect, Errno, Fault, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
 use sq_storage::TopicName;
 use sq_storage::log::Executor;
-use tracing::subscriber::DefaultGuard;
+pub(crate) use sq_util::testing::{DIR, Logged, block_on, disk, in_time, pass};
 
 use crate::broker::{Broker, BrokerEnv, StartError};
 use crate::config::{Config, HostPort, RollConfig, TopicOverrides};
 use crate::partition::Appends;
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::topics::NewTopic;
-
-/// The data directory of the tests.
-pub(crate) const DIR: &str = "/data";
-
-/// Runs a test on one thread.
-pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap()
-        .block_on(future)
-}
-
-/// Captures this thread's log output until dropped.
-pub(crate) struct Logged {
-    text: Arc<Mutex<Vec<u8>>>,
-    _until_dropped: DefaultGuard,
-}
-
-/// Appends to a shared buffer.
-struct Writer(Arc<Mutex<Vec<u8>>>);
-
-impl Write for Writer {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap().write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl Logged {
-    pub(crate) fn begin() -> Self {
-        // With a single dispatcher, tracing lets a thread without one disable a callsite for all.
-        static SECOND: OnceLock<tracing::Dispatch> = OnceLock::new();
-        SECOND.get_or_init(|| tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default()));
-        let text = Arc::<Mutex<Vec<u8>>>::default();
-        let written = Arc::clone(&text);
-        let log = tracing_subscriber::fmt()
-            .with_writer(move || Writer(Arc::clone(&written)))
-            .with_ansi(false);
-        Self {
-            text,
-            _until_dropped: tracing::subscriber::set_default(log.finish()),
-        }
-    }
-
-    /// The captured lines that contain `words`.
-    pub(crate) fn lines_with(&self, words: &str) -> Vec<String> {
-        let text = String::from_utf8(self.text.lock().unwrap().clone()).unwrap();
-        let lines = text.lines().filter(|line| line.contains(words));
-        lines.map(str::to_owned).collect()
-    }
-}
-
-/// An empty disk with a data directory.
-pub(crate) async fn disk(seed: u64) -> InMemoryFileSystem {
-    let fs = InMemoryFileSystem::new(seed);
-    fs.create_dir_all(Path::new(DIR)).await.unwrap();
-    fs.sync_dir(Path::new("/")).await.unwrap();
-    fs
-}
 
 /// A topic of one partition, with the broker's settings.
 pub(crate) fn new_topic(name: &str) -> NewTopic {
@@ -161,27 +93,6 @@ pub(crate) async fn broker(
     };
     let started = try_start_with(fs, 1, Arc::new(clock.clone()), set).await;
     started.unwrap()
-}
-
-/// Advances the clock by `time` while letting tasks run.
-pub(crate) async fn pass(clock: &VirtualClock, mut time: Duration) {
-    while !time.is_zero() {
-        for _ in 0..200 {
-            tokio::task::yield_now().await;
-        }
-        let step = time.min(Duration::from_secs(1));
-        clock.advance(step);
-        time -= step;
-    }
-}
-
-/// Awaits `future` while advancing the clock, so that its timeouts fire.
-pub(crate) async fn in_time<T>(clock: &VirtualClock, future: impl Future<Output = T>) -> T {
-    tokio::select! {
-        biased;
-        output = future => output,
-        () = pass(clock, Duration::from_mins(1)) => panic!("no end within a minute"),
-    }
 }
 
 /// A valid batch whose first record has a value of `padding` bytes.

@@ -4,10 +4,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sq_sim::{Clock, FileSystem};
+use sq_util::log_throttle::LogThrottle;
 
 use crate::partition::Partition;
 use crate::topics::Topics;
-use crate::util::log_throttle::LogThrottle;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -191,6 +191,6 @@ mod tests {
 
     #[test]
     fn limits_match_the_manual() {
-        crate::config::manual::assert_limit("Queued log lines", MAX_LINES);
+        sq_util::testing::assert_limit("Queued log lines", MAX_LINES);
     }
 }

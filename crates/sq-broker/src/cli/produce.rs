@@ -220,6 +220,6 @@ mod tests {
 
     #[test]
     fn limits_match_the_manual() {
-        crate::config::manual::assert_limit("`sq produce` line, bytes", super::MAX_LINE_BYTES);
+        sq_util::testing::assert_limit("`sq produce` line, bytes", super::MAX_LINE_BYTES);
     }
 }

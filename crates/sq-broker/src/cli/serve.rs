@@ -368,5 +368,5 @@ fn greet(server: &Server, advertised: &HostPort, settings: &Settings) {
 
 #[test]
 fn limits_match_the_manual() {
-    crate::config::manual::assert_limit("Configuration file, bytes", MAX_CONFIG_BYTES);
+    sq_util::testing::assert_limit("Configuration file, bytes", MAX_CONFIG_BYTES);
 }

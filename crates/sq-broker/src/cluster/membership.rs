@@ -11,13 +11,13 @@ use sq_replication::membership::{Cluster, ClusterConfig, StartError, StartMode, 
 use sq_replication::peer::Secret;
 use sq_sim::{FileSystem, Network};
 use sq_storage::WalConfig;
+use sq_util::atomic_file;
 
 use super::metadata::{self, META_LOG_DIR, Metadata, OpenError, Setup, TopicRecord};
 use super::seeds::SeedNetwork;
 use crate::config::ClusterSettings;
 use crate::data_dir::DataDir;
 use crate::security::tls::TlsNetwork;
-use crate::util::atomic_file;
 
 /// The largest batch in a cluster. It must fit a peer message together with a read's other entries.
 pub(crate) const MAX_REPLICATED_BATCH_BYTES: usize = 100 << 20;

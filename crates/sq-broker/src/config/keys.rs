@@ -1,9 +1,10 @@
 //! The registry of keys. Each area declares its own.
 
+use sq_util::quote::quote;
+
 use super::ConfigError;
 use super::key::{Key, variable_name};
 use super::nearest::nearest;
-use crate::util::quote::quote;
 
 const AREAS: &[&[Key]] = &[
     super::core_keys::KEYS,

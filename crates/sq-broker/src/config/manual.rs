@@ -1,15 +1,8 @@
 //! Checks `sq/docs/configuration.md` against the code.
 
-use std::fmt::Display;
+use sq_util::testing::MANUAL;
 
 use super::{ConfigError, FixedSetting, Settings, TopicKey, keys};
-
-const MANUAL: &str = include_str!("../../../../sq/docs/configuration.md");
-
-pub(crate) fn assert_limit(name: &str, value: impl Display) {
-    let row = format!("| {name} | {value} |");
-    assert!(MANUAL.contains(&row), "configuration.md lacks {row}");
-}
 
 #[test]
 fn every_key_is_documented() {

@@ -16,7 +16,7 @@ mod keys;
 mod listeners;
 mod loader;
 #[cfg(test)]
-pub(crate) mod manual;
+mod manual;
 mod nearest;
 mod properties;
 mod security;

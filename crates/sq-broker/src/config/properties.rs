@@ -2,8 +2,9 @@
 
 use std::fmt::Write as _;
 
+use sq_util::quote::quote;
+
 use super::{ConfigError, keys};
-use crate::util::quote::quote;
 
 /// Kafka's name, sq's key, and the unit to append to the value.
 #[rustfmt::skip]

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use sq_meta::placement::ReplicaCount;
 use sq_storage::{Retention, SyncPolicy};
+use sq_util::quote::quote;
 
 use super::nearest::{nearest, suggestion};
 use super::topic_options::{
     self, CLEANUP_POLICY, CompressionType, FixedSetting, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR,
     TIMESTAMP_DIFFERENCE, TimestampType,
 };
-use crate::util::quote::quote;
 
 /// A numeric topic setting with a broker-wide default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -4,11 +4,11 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sq_util::quote::quote;
 use toml::Value;
 
 use super::units::Unit;
 use super::{ConfigError, HostPort};
-use crate::util::quote::quote;
 
 type Parsed<T> = Result<T, ConfigError>;
 

@@ -28,11 +28,12 @@ use tokio::sync::oneshot;
 
 pub(crate) use state_log::InlineFlush;
 
+use sq_util::log_throttle::LogThrottle;
+
 use crate::batch::decoding::Decoding;
 use crate::config::GroupConfig;
 use crate::security::Security;
 use crate::topics::Topics;
-use crate::util::log_throttle::LogThrottle;
 use group::{CheckedPattern, Context, Groups, MAX_ID_BYTES};
 use lifecycle::ShardHandle;
 use pattern::Matcher;

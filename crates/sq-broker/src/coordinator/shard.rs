@@ -18,6 +18,8 @@ use kafka_protocol::messages::{
 };
 use rand::rngs::StdRng;
 use sq_sim::{Clock, Instant};
+use sq_util::log_throttle::LogThrottle;
+use sq_util::quote::quote;
 use tokio::sync::{mpsc, oneshot};
 
 use super::group::{Catalog, Client, Context, Effects, Groups, MatchJob, Matches, Record, Ticket};
@@ -27,8 +29,6 @@ use super::pattern::{Matcher, PatternError};
 use super::state_log::{BATCH_BYTES, InlineFlush, LogPartition, StateLog};
 use crate::config::GroupConfig;
 use crate::security::acl::Policy;
-use crate::util::log_throttle::LogThrottle;
-use crate::util::quote::quote;
 
 /// A snapshot starts when the log has grown by this much, or by the size of the state if larger.
 const SNAPSHOT_AFTER_BYTES: usize = 512 << 10;

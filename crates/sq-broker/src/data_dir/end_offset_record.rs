@@ -13,9 +13,9 @@ use bytes::Bytes;
 use sq_meta::{PartitionId, TopicId};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
+use sq_util::atomic_file;
 
 use super::layout;
-use crate::util::atomic_file;
 
 pub(super) const DIR: &str = "@offsets";
 const MAX_LEN: usize = 512;

@@ -12,8 +12,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use sq_sim::{DirEntry, FileSystem};
-
-use crate::util::atomic_file;
+use sq_util::atomic_file;
 
 const PREFIX: &str = "@epoch-";
 

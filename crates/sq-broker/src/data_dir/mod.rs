@@ -39,8 +39,8 @@ use uuid::Uuid;
 pub use DirectoryIdentity as Stamp;
 pub use identity::{DirectoryIdentity, StampDamage};
 
-use crate::util::atomic_file::{self, TEMPORARY_SUFFIX};
 use identity::STAMP_LEN;
+use sq_util::atomic_file::{self, TEMPORARY_SUFFIX};
 
 const LOCK_FILE: &str = "@lock";
 const STAMP_FILE: &str = "@stamp";

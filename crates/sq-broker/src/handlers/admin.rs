@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use kafka_protocol::protocol::StrBytes;
 use sq_sim::{Clock, FileSystem, Instant};
+use sq_util::quote::quote;
 
 use super::short;
 use crate::broker::Broker;
 use crate::cluster::metadata::MetaError;
 use crate::protocol::ResponseError;
 use crate::topics::{AlterError, Topic};
-use crate::util::quote::quote;
 
 /// `ConfigResource` types.
 pub(super) const TOPIC: i8 = 2;

@@ -9,6 +9,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use sq_sim::FileSystem;
+use sq_util::quote::quote;
 
 use super::admin::{
     BROKER, Deadline, GROUP, Refusal, TOPIC, distinct, error_fields, find_topic, invalid_request,
@@ -18,7 +19,6 @@ use crate::cluster::metadata::TopicId;
 use crate::config::{ConfigEdit, EditKind, TopicOverrides};
 use crate::protocol::ResponseError;
 use crate::topics::{AlterError, Alteration};
-use crate::util::quote::quote;
 
 pub(super) async fn replace<F: FileSystem>(
     broker: &Broker<F>,

@@ -120,8 +120,5 @@ fn partition(metadata: MetadataResponsePartition) -> DescribedPartition {
 
 #[test]
 fn limits_match_the_manual() {
-    crate::config::manual::assert_limit(
-        "Partitions per DescribeTopicPartitions response",
-        MAX_PAGE,
-    );
+    sq_util::testing::assert_limit("Partitions per DescribeTopicPartitions response", MAX_PAGE);
 }

@@ -9,6 +9,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use sq_sim::FileSystem;
+use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
 use super::security::{self, acls, users};
@@ -22,7 +23,6 @@ use super::{
 use crate::broker::Broker;
 use crate::protocol::table::{AnyRequest as R, AnyResponse, ApiId};
 use crate::security::Session;
-use crate::util::budget::MemoryPermit;
 
 /// The header fields of a request and the connection it arrived on.
 #[derive(Debug)]

@@ -13,6 +13,7 @@ use kafka_protocol::messages::{
     TopicName as WireName,
 };
 use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, Keep, OpKind, PathPattern, VirtualClock};
+use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
 use super::{Caller, finish, text};
@@ -21,7 +22,6 @@ use crate::config::Config;
 use crate::partition::DeleteTo;
 use crate::protocol::{Api, FetchedPartition, Request, RequestBody, ResponseBody, ResponseError};
 use crate::testing::{TestBroker, batch, block_on, broker, disk, in_time, new_topic, pass};
-use crate::util::budget::MemoryPermit;
 
 fn name() -> WireName {
     WireName(text("t"))

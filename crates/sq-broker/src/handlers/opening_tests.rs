@@ -16,13 +16,13 @@ use kafka_protocol::messages::{
 use sq_sim::{
     Effect, Errno, Fault, FileSystem, InMemoryFileSystem, OpKind, PathPattern, VirtualClock,
 };
+use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
 use super::{Begun, Caller, FetchCursor, Sender, begin, finish, text};
 use crate::protocol::{Api, Request, RequestBody, ResponseBody, ResponseError};
 use crate::testing::{self, DIR, TestBroker, batch, block_on, in_time, new_topic, pass};
 use crate::topics::NewTopic;
-use crate::util::budget::MemoryPermit;
 
 /// The longest that a request may wait for an opening partition.
 const SHORT: Duration = Duration::from_secs(4);

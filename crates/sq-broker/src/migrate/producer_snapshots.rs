@@ -5,8 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use sq_sim::FileSystem;
-
-use crate::util::atomic_file::{self, TEMPORARY_SUFFIX};
+use sq_util::atomic_file::{self, TEMPORARY_SUFFIX};
 
 const SUFFIX: &str = ".producers";
 

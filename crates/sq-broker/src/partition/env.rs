@@ -8,13 +8,13 @@ use sq_roll::{Limits, Node, RollSettings, SlackSettings};
 use sq_sim::{Clock, FileSystem};
 use sq_storage::WalConfig;
 use sq_storage::log::Executor;
+use sq_util::log_throttle::LogThrottle;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::state::producers::ProducerLimits;
 use crate::cluster::metadata::Metadata;
 use crate::config::RollConfig;
-use crate::util::log_throttle::LogThrottle;
 
 /// Resources shared by all partitions.
 #[derive(Debug)]

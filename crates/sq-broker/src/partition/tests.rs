@@ -11,6 +11,7 @@ use sq_sim::{
 use sq_storage::log::Executor;
 use sq_storage::wal::manifest::ManifestContent;
 use sq_storage::{MaintenanceMode, Retention, SegmentIds, SyncPolicy, TopicName, WalConfig};
+use sq_util::log_throttle::LogThrottle;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
@@ -23,7 +24,6 @@ use crate::config::RollConfig;
 use crate::partition::state::leader_epochs::LeaderEpochs;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp, ProducerTable};
 use crate::testing::{DIR, Logged, Stop, batch, block_on, in_time, pass};
-use crate::util::log_throttle::LogThrottle;
 
 const PARTITION: &str = "/data/orders/0";
 

@@ -10,6 +10,9 @@ use std::time::Duration;
 
 use sq_meta::{AccessControl, MetaState};
 use sq_sim::{Clock, FileSystem};
+use sq_util::atomic_file;
+use sq_util::log_throttle::LogThrottle;
+use sq_util::quote::quote;
 use tokio::sync::watch;
 
 use super::acl::{Operation, Policy, Resource};
@@ -17,9 +20,6 @@ use super::sasl::{SaslError, password_from_file};
 use super::session::{Principal, Session};
 use super::users::{BootstrapUser, Grant, Users};
 use crate::config::{Mechanism, Secret, SecuritySettings};
-use crate::util::atomic_file;
-use crate::util::log_throttle::LogThrottle;
-use crate::util::quote::quote;
 
 /// Slows down clients that retry a wrong password. Kafka's `connection.failed.authentication.delay.ms`.
 const FAILED_LOGIN_DELAY: Duration = Duration::from_millis(100);

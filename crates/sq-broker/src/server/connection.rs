@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use sq_sim::FileSystem;
+use sq_util::budget::{Budget, MemoryPermit};
+use sq_util::request_memory::SMALL_BYTES;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
@@ -28,8 +30,6 @@ use crate::protocol::frame::{self, FrameError, Unsent};
 use crate::protocol::message::{RequestError, RequestFrame};
 use crate::protocol::table::ApiId;
 use crate::security::{Principal, Session};
-use crate::util::budget::{Budget, MemoryPermit};
-use crate::util::request_memory::SMALL_BYTES;
 
 /// The maximum requests in flight per connection.
 const MAX_IN_FLIGHT: usize = 256;
@@ -571,6 +571,6 @@ impl<F: FileSystem> Connection<F> {
 
 #[test]
 fn limits_match_the_manual() {
-    crate::config::manual::assert_limit("Requests in flight per connection", MAX_IN_FLIGHT);
-    crate::config::manual::assert_limit("Idle connection, seconds", MAX_IDLE.as_secs());
+    sq_util::testing::assert_limit("Requests in flight per connection", MAX_IN_FLIGHT);
+    sq_util::testing::assert_limit("Idle connection, seconds", MAX_IDLE.as_secs());
 }

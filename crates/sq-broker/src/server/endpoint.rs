@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sq_sim::FileSystem;
+use sq_util::log_throttle::LogThrottle;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -14,7 +15,6 @@ use super::connection::{self, ConnectionError};
 use crate::broker::Broker;
 use crate::security::tls::{self, Acceptor, ServerStream};
 use crate::security::{Principal, Session};
-use crate::util::log_throttle::LogThrottle;
 
 /// The maximum reads, of up to 16 KiB each, that discard unread input at close.
 const MAX_DISCARDS: usize = 1024;

@@ -7,6 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use sq_sim::{Clock, FileSystem};
+use sq_util::log_throttle::LogThrottle;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -15,7 +16,6 @@ use super::endpoint::Endpoint;
 use crate::broker::Broker;
 use crate::config::{ClientAuth, HostPort, ListenerConfig, Settings};
 use crate::security::tls::Acceptor;
-use crate::util::log_throttle::LogThrottle;
 
 /// The pause after a failed accept, usually for lack of file descriptors.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -300,6 +300,6 @@ mod tests {
 
     #[test]
     fn limits_match_the_manual() {
-        crate::config::manual::assert_limit("Shutdown drain, seconds", DRAIN.as_secs());
+        sq_util::testing::assert_limit("Shutdown drain, seconds", DRAIN.as_secs());
     }
 }

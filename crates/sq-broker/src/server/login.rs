@@ -289,8 +289,8 @@ pub(super) fn answer_api_versions(frame: Bytes) -> Option<protocol::Encoded> {
 
 #[test]
 fn limits_match_the_manual() {
-    crate::config::manual::assert_limit("Request before authentication, bytes", MAX_FRAME_BYTES);
-    crate::config::manual::assert_limit("SASL login, seconds", TIMEOUT.as_secs());
+    sq_util::testing::assert_limit("Request before authentication, bytes", MAX_FRAME_BYTES);
+    sq_util::testing::assert_limit("SASL login, seconds", TIMEOUT.as_secs());
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Pending and encoded responses.
 
 use sq_sim::FileSystem;
+use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -9,7 +10,6 @@ use crate::handlers::{ProduceFailed, Produced, ResponseFuture, Started};
 use crate::protocol::Encoded;
 use crate::protocol::message::{RequestHead, UnencodableResponse};
 use crate::protocol::table::AnyResponse;
-use crate::util::budget::MemoryPermit;
 
 /// An encoded response and the memory that it holds until it is written.
 #[derive(Debug)]

@@ -5,10 +5,10 @@ use std::task::Poll;
 
 use parking_lot::Mutex;
 use sq_sim::FileSystem;
+use sq_util::budget::MemoryPermit;
 
 use super::reply::PendingResponse;
 use crate::metrics::RequestStart;
-use crate::util::budget::MemoryPermit;
 
 /// A pending response and the memory that its request holds.
 pub(super) struct InFlight<F: FileSystem> {

@@ -85,8 +85,8 @@ mod tests {
 
     #[test]
     fn limits_match_the_manual() {
-        crate::config::manual::assert_limit("Stalled transfer, seconds", STALL_TIMEOUT.as_secs());
-        crate::config::manual::assert_limit(
+        sq_util::testing::assert_limit("Stalled transfer, seconds", STALL_TIMEOUT.as_secs());
+        sq_util::testing::assert_limit(
             "Stalled transfer while memory is short, seconds",
             CONTENDED_STALL_TIMEOUT.as_secs(),
         );

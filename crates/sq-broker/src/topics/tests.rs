@@ -765,9 +765,9 @@ fn a_creation_whose_directory_can_not_be_synced_loses_nothing() {
 
 #[test]
 fn limits_match_the_manual() {
-    crate::config::manual::assert_limit("Partitions per topic", super::MAX_PARTITIONS_PER_TOPIC);
-    crate::config::manual::assert_limit("Partitions per broker", super::MAX_PARTITIONS);
-    crate::config::manual::assert_limit(
+    sq_util::testing::assert_limit("Partitions per topic", super::MAX_PARTITIONS_PER_TOPIC);
+    sq_util::testing::assert_limit("Partitions per broker", super::MAX_PARTITIONS);
+    sq_util::testing::assert_limit(
         "Topic name length",
         (1..999)
             .filter(|n| TopicName::new(&"t".repeat(*n)).is_ok())

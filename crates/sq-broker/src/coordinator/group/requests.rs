@@ -6,6 +6,7 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, HeartbeatRequest,
     JoinGroupRequest, SyncGroupRequest, consumer_group_describe_response, describe_groups_response,
 };
+use sq_util::quote::quote;
 
 use super::classic::{ClassicGroup, join_error, sync_error};
 use super::consumer::{self, ConsumerGroup, HeartbeatError};
@@ -13,7 +14,6 @@ use super::context::{
     CheckedPattern, Client, Context, MAX_ID_BYTES, MatchJob, Matches, Ticket, wire,
 };
 use super::{Groups, Membership};
-use crate::util::quote::quote;
 
 /// Old brokers would take a classic member of a KIP-848 group for a KIP-848 member.
 const MIGRATION: &str = "changing group.protocol in a running group";

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_sim::{Clock, FileSystem};
+use sq_util::budget::{Budget, MemoryPermit};
 use tokio::sync::oneshot;
 
 use crate::cluster::metadata::TopicId;
 use crate::partition::{PartitionReader, StoredBatch};
-use crate::util::budget::{Budget, MemoryPermit};
 
 /// How long memory is held while the response is sent, and again while waiting for the next fetch.
 const HOLD_TIME: Duration = Duration::from_secs(1);

@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use kafka_protocol::messages::FetchRequest;
 use sq_sim::{FileSystem, Instant};
+use sq_util::budget::MemoryPermit;
+use sq_util::request_memory::SMALL_BYTES;
 use tokio::sync::Notify;
 
 use super::{Caller, wire_offset};
 use crate::broker::Broker;
 use crate::partition::Partition;
 use crate::protocol::{FetchResponse, FetchedPartition, FetchedTopic, ResponseError};
-use crate::util::budget::MemoryPermit;
-use crate::util::request_memory::SMALL_BYTES;
 
 use read::Pass;
 use request::{Fetch, FetchTarget};

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sq_sim::{FileSystem, Instant};
+use sq_util::budget::{Budget, MemoryPermit};
 
 use super::ahead::ReadAhead;
 use super::request::{Fetch, FetchTarget};
@@ -13,7 +14,6 @@ use crate::handlers::{unavailable, wire_offset};
 use crate::partition::state::leader_epochs::EpochEnd;
 use crate::partition::{Partition, ReadError, StoredBatch, Unavailable};
 use crate::protocol::ResponseError;
-use crate::util::budget::{Budget, MemoryPermit};
 
 /// The result for one partition.
 #[derive(Debug)]

@@ -17,6 +17,8 @@ use kafka_protocol::messages::produce_response::{
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse, TopicName as WireName};
 use sq_sim::{Clock, FileSystem, Instant};
 use sq_storage::SyncPolicy;
+use sq_util::budget::MemoryPermit;
+use sq_util::quote::quote;
 use tokio::sync::watch;
 
 use super::{text, wire_offset};
@@ -30,8 +32,6 @@ use crate::partition::{AppendError, Committed, NewBatch, Partition, PendingAppen
 use crate::protocol::ResponseError;
 use crate::protocol::frame::READ_CHUNK;
 use crate::topics::Topic;
-use crate::util::budget::MemoryPermit;
-use crate::util::quote::quote;
 
 /// No acknowledgement: the response is left out.
 const ACKS_NONE: i16 = 0;

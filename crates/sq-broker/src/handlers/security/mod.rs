@@ -79,9 +79,9 @@ async fn commit<F: FileSystem>(
 
 #[test]
 fn limits_match_the_manual() {
-    crate::config::manual::assert_limit(
+    sq_util::testing::assert_limit(
         "User name, principal or ACL resource name, bytes",
         MAX_FIELD_BYTES,
     );
-    crate::config::manual::assert_limit("ACLs, and SCRAM credentials, per cluster", MAX_ENTRIES);
+    sq_util::testing::assert_limit("ACLs, and SCRAM credentials, per cluster", MAX_ENTRIES);
 }

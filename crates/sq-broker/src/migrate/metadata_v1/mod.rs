@@ -7,14 +7,13 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
-use sq_meta::TopicId;
-use sq_sim::FileSystem;
-use sq_storage::TopicName;
-
-use crate::util::atomic_file;
 pub(crate) use format::decode;
 #[cfg(test)]
 pub(crate) use format::encode;
+use sq_meta::TopicId;
+use sq_sim::FileSystem;
+use sq_storage::TopicName;
+use sq_util::atomic_file;
 
 /// The file's name in the data directory.
 pub const META_FILE: &str = "@meta";

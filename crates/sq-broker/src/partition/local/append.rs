@@ -7,6 +7,8 @@ use sq_roll::RollHandle;
 use sq_sim::FileSystem;
 use sq_storage::log::{Append, AppendHook, LogWriter as _, Outcome, Stage};
 use sq_storage::{Action, Error, LogReader, WalConfig, WalWriter};
+use sq_util::budget::MemoryPermit;
+use sq_util::log_throttle::LogThrottle;
 use tokio::sync::watch;
 
 use super::backoff::WriteBackoff;
@@ -18,8 +20,6 @@ use crate::partition::env::roll_limits;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp, ProducerTable};
 use crate::partition::state::{CommittedBatch, Placement, SharedState};
 use crate::partition::{AppendError, Committed, NewBatch, PartitionEnv, PartitionId, Unavailable};
-use crate::util::budget::MemoryPermit;
-use crate::util::log_throttle::LogThrottle;
 
 impl<F: FileSystem> LocalPartition<F> {
     pub(crate) async fn submit(

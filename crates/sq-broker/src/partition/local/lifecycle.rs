@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use sq_sim::{FileSystem, Instant};
 use sq_storage::WalConfig;
 use sq_storage::log::{Log, LogConfig};
+use sq_util::log_throttle::LogThrottle;
 use tokio::sync::watch;
 
 use super::append::Appender;
@@ -15,7 +16,6 @@ use super::open::{self, NotOpened, Opened};
 use super::{LocalPartition, OpenLog, backoff, flush};
 use crate::partition::waiters::Waiters;
 use crate::partition::{Leadership, PartitionEnv, PartitionId, Unavailable};
-use crate::util::log_throttle::LogThrottle;
 
 /// How long after the start requests wait for the log to open. They share one deadline, because
 /// pipelined requests would otherwise add up their waits and outlast the client's timeout.

@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use sq_sim::FileSystem;
 use sq_storage::{WalConfig, WalWriter};
+use sq_util::atomic_file;
 
 use super::end_offset_recorder::EndOffsetRecorder;
 use crate::data_dir::end_offset_record::{self, EndOffsetRecord};
 use crate::data_dir::layout::ACCEPT_LOSS_FILE;
 use crate::partition::{PartitionEnv, PartitionId};
-use crate::util::atomic_file;
 
 pub(super) const REMEDY: &str = "restore or mount the missing files; or, to continue without the lost records, create \
     an empty file named accept-data-loss in the partition directory (create the directory if needed)";

@@ -24,6 +24,7 @@ use sq_roll::RollHandle;
 use sq_sim::{FileSystem, Instant};
 use sq_storage::log::{Log, Pending};
 use sq_storage::{LogReader, WalConfig};
+use sq_util::log_throttle::LogThrottle;
 use tokio::sync::watch;
 
 use super::state::SharedState;
@@ -31,7 +32,6 @@ use super::state::leader_epochs::EpochEnd;
 use super::state::producers::ProducerTable;
 use super::waiters::Waiters;
 use super::{Leadership, PartitionEnv, PartitionId};
-use crate::util::log_throttle::LogThrottle;
 use append::Appender;
 pub(super) use lifecycle::LifecycleState;
 use writer::PartitionHead;

@@ -12,6 +12,7 @@ use sq_meta::placement::ReplicaCount;
 use sq_replication::{Entry, LogConfig, LogError, ReplicatedLog, Replicator, Role, Status};
 use sq_sim::FileSystem;
 use sq_storage::{Retention, WalConfig};
+use sq_util::log_throttle::LogThrottle;
 
 use super::env::{roll_limits, roll_settings};
 use super::state::leader_epochs::EpochEnd;
@@ -19,7 +20,6 @@ use super::{
     AppendError, Committed, DeleteError, DeleteTo, NewBatch, PartitionEnv, PartitionId,
     Unavailable, WriteError,
 };
-use crate::util::log_throttle::LogThrottle;
 use state::ReplicatedState;
 
 #[derive(Debug)]

@@ -125,5 +125,5 @@ fn offset_commit_v0_and_v1_decode_like_v2() {
 
 #[test]
 fn limits_match_the_manual() {
-    crate::config::manual::assert_limit("Array elements per request", super::MAX_ITEMS);
+    sq_util::testing::assert_limit("Array elements per request", super::MAX_ITEMS);
 }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use sq_sim::{Clock, FileSystem, Listener, Network, Stream};
+use sq_util::log_throttle::LogThrottle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::reload::watch_files;
 use super::{Acceptor, Connector, is_disconnect};
 use crate::config::{ClientAuth, HostPort, TlsFiles};
-use crate::util::log_throttle::LogThrottle;
 
 /// Further connections wait in the socket's backlog.
 const MAX_HANDSHAKES: usize = 256;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sq_sim::FileSystem;
+use sq_util::atomic_file;
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::crypto::ring::sign::any_supported_type;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -17,7 +18,6 @@ use x509_cert::{Certificate, Version};
 
 use super::errors::VERSION_1;
 use crate::config::TlsFiles;
-use crate::util::atomic_file;
 
 pub(super) const MAX_FILE_BYTES: usize = 16 << 20;
 

@@ -6,6 +6,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, IsCa, Issuer, KeyPair,
 };
 use sq_sim::{Clock, InMemoryFileSystem, Network, TcpNetwork, VirtualClock};
+use sq_util::atomic_file;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::crypto::ring::sign::any_supported_type;
@@ -18,7 +19,6 @@ use tokio_rustls::rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion}
 use super::*;
 use crate::config::{ClientAuth, TlsFiles};
 use crate::testing::{Logged, block_on, disk, in_time, pass};
-use crate::util::atomic_file;
 
 struct Identity {
     cert: String,
@@ -419,7 +419,7 @@ fn peers_need_a_certificate_and_do_not_wait_for_each_other() {
 
 #[test]
 fn limits_match_the_manual() {
-    use crate::config::manual::assert_limit;
+    use sq_util::testing::assert_limit;
     assert_limit(
         "TLS handshake, seconds",
         acceptor::HANDSHAKE_TIMEOUT.as_secs(),

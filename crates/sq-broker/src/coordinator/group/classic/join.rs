@@ -3,12 +3,12 @@
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::join_group_response::JoinGroupResponseMember;
 use kafka_protocol::messages::{JoinGroupRequest, JoinGroupResponse};
+use sq_util::quote::quote;
 
 use super::{ClassicGroup, Member, State, stored_member};
 use crate::coordinator::group::context::{Client, Context, MAX_ID_BYTES, Ticket, wire};
 use crate::coordinator::group::embedded::{CONSUMER, subscribed_topics};
 use crate::coordinator::group::record::ClassicMember;
-use crate::util::quote::quote;
 
 /// The first version in which a new member must join again with the id it is given (KIP-394).
 pub(in crate::coordinator::group) const MEMBER_ID_REQUIRED_VERSION: i16 = 4;

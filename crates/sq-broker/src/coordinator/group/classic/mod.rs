@@ -14,10 +14,11 @@ pub(super) use join::{MEMBER_ID_REQUIRED_VERSION, check_names};
 pub(super) use member::stored_member;
 pub(crate) use sync::sync_error;
 
+use sq_util::quote::quote;
+
 use super::context::{Context, ENTRY_BYTES, Ticket, wire};
 use super::embedded::{CONSUMER, subscribed_topics};
 use super::record::{ClassicMember, ClassicRecord, Record};
-use crate::util::quote::quote;
 use member::Member;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{SyncGroupRequest, SyncGroupResponse};
+use sq_util::quote::quote;
 
 use super::{ClassicGroup, State};
 use crate::coordinator::group::context::{Context, Ticket, wire};
-use crate::util::quote::quote;
 
 pub(crate) fn sync_error(error: ResponseError) -> SyncGroupResponse {
     SyncGroupResponse::default().with_error_code(error.code())

@@ -3,6 +3,8 @@
 //! The first KIP-848 member upgrades a classic group: the generation becomes the epoch, and the
 //! members stay as classic members. Once only they are left, the group is downgraded and rebalances.
 
+use sq_util::quote::quote;
+
 use super::ConsumerGroup;
 use super::classic::{existing, read};
 use super::member::Member;
@@ -10,7 +12,6 @@ use crate::coordinator::group::classic::ClassicGroup;
 use crate::coordinator::group::context::{Catalog, Context};
 use crate::coordinator::group::embedded::{self, CONSUMER};
 use crate::coordinator::group::record::{ClassicMember, ClassicRecord};
-use crate::util::quote::quote;
 
 const MALFORMED: &str = "a member's subscription or assignment is not a consumer's";
 

@@ -5,6 +5,7 @@ use kafka_protocol::messages::consumer_group_heartbeat_response::{Assignment, To
 use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest as Request, ConsumerGroupHeartbeatResponse as Response,
 };
+use sq_util::quote::quote;
 
 use super::ConsumerGroup;
 use super::assignor::Assignor;
@@ -13,7 +14,6 @@ use crate::coordinator::group::context::{
     CheckedPattern, Client, Context, MAX_ID_BYTES, Matches, TopicPartition, wire,
 };
 use crate::coordinator::group::record::Viewer;
-use crate::util::quote::quote;
 
 /// The heartbeat interval of a member that waits for revocations or for a pattern to be matched.
 const WAITING_INTERVAL_MS: u64 = 500;

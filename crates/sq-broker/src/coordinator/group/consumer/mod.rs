@@ -16,9 +16,10 @@ use kafka_protocol::ResponseError;
 pub(crate) use heartbeat::HeartbeatError;
 pub(super) use heartbeat::validate;
 
+use sq_util::quote::quote;
+
 use super::context::{Context, ITEM_BYTES, TopicPartition};
 use super::record::{ConsumerRecord, Record};
-use crate::util::quote::quote;
 use member::Member;
 use subscription::Patterns;
 

@@ -6,6 +6,7 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use sq_util::quote::quote;
 use uuid::Uuid;
 
 use super::ConsumerGroup;
@@ -14,7 +15,6 @@ use crate::coordinator::group::context::{
     Catalog, Context, ITEM_BYTES, MatchJob, Matches, TopicPartition,
 };
 use crate::coordinator::group::record::{Subscription, Viewer};
-use crate::util::quote::quote;
 
 /// The topics of each distinct subscription.
 type Resolved<'a> = BTreeMap<(&'a [String], &'a str, Option<&'a Viewer>), TopicSizes>;

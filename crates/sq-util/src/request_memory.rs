@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use sq_sim::Clock;
 
-use crate::util::budget::{Budget, MemoryPermit};
+use crate::budget::{Budget, MemoryPermit};
 
 /// Requests up to this size fit the connection's buffer and are charged only once complete.
 pub const SMALL_BYTES: usize = 64 * 1024;

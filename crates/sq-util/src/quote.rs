@@ -4,7 +4,7 @@
 const MAX_BYTES: usize = 250;
 
 /// Truncates `text`, which may be as large as a whole request.
-pub(crate) fn quote(text: &str) -> String {
+pub fn quote(text: &str) -> String {
     let end = text.floor_char_boundary(MAX_BYTES);
     match text.get(..end) {
         Some(beginning) if end < text.len() => format!("{beginning}..."),

@@ -1,0 +1,17 @@
+//! Small utilities that depend on no other part of the broker.
+//!
+//! This crate is internal. Only the items that `sq-broker` re-exports are stable.
+
+#![expect(
+    missing_docs,
+    reason = "most items are public only for other sq crates"
+)]
+
+pub mod atomic_file;
+pub mod budget;
+mod compat;
+pub mod log_throttle;
+pub mod quote;
+pub mod request_memory;
+#[cfg(any(test, feature = "test-support"))]
+pub mod testing;
