@@ -22,12 +22,12 @@ use uuid::Uuid;
 use self::journal::start_journal;
 use self::replication::start_replication;
 pub(crate) use self::security::Waiting;
+use sq_protocol::batch::decoding::Decoding;
 use sq_util::budget::Budget;
 use sq_util::log_throttle::LogThrottle;
 use sq_util::request_memory::RequestMemory;
 
 use crate::background::{self, BackgroundTasks};
-use crate::batch::decoding::Decoding;
 use crate::cluster::membership::Membership;
 use crate::cluster::metadata::{self, Metadata, OpenError};
 use crate::cluster::producer_ids::ProducerIds;

@@ -97,7 +97,7 @@ pub(crate) async fn broker(
 
 /// A valid batch whose first record has a value of `padding` bytes.
 pub(crate) fn batch(producer: Option<(i64, i16, i32)>, records: i32, padding: usize) -> Bytes {
-    let mut batch = crate::batch::BatchBuilder::new();
+    let mut batch = sq_protocol::batch::BatchBuilder::new();
     if let Some((id, epoch, sequence)) = producer {
         batch.set_producer(id, epoch, sequence);
     }

@@ -82,10 +82,10 @@ fn fair_cap(mut sizes: Vec<usize>, mut budget: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use sq_protocol::batch::BatchHeader;
     use sq_sim::{InMemoryFileSystem, VirtualClock};
 
     use super::*;
-    use crate::batch::BatchHeader;
     use crate::partition::NewBatch;
     use crate::testing::{self, Logged, batch, block_on, disk, new_topic, pass};
     use crate::topics::NewTopic;

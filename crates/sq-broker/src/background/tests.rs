@@ -2,9 +2,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_protocol::batch::BatchHeader;
 use sq_sim::{Fault, FileSystem, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
 
-use crate::batch::BatchHeader;
 use crate::config::TopicOverrides;
 use crate::data_dir::end_offset_record;
 use crate::partition::{NewBatch, Partition};

@@ -11,6 +11,8 @@ use kafka_protocol::messages::{
     SaslAuthenticateRequest, SaslHandshakeRequest,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Message, Request, StrBytes};
+use sq_protocol::table::FIRST_PRIVATE_KEY;
+use sq_protocol::{FrameError, read_frame};
 use sq_sim::{Clock, Instant, SystemClock};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -19,8 +21,6 @@ use tokio_util::either::Either;
 
 use super::credentials::{Credentials, Login};
 use crate::config::HostPort;
-use crate::protocol::table::FIRST_PRIVATE_KEY;
-use crate::protocol::{FrameError, read_frame};
 use crate::security::SaslClient;
 use crate::security::tls::{self, ClientStream};
 

@@ -9,14 +9,12 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterStatus, TopicSegments};
 use sq_sim::{Clock, SystemClock};
 
 use super::cluster_client::{Broker, ClusterClient, Route};
 use super::finish;
 use super::output::{Cell, Format, FormatFlag, Table};
-use crate::protocol::cluster_admin::{
-    AdminCommand, ClusterAdminRequest, ClusterStatus, TopicSegments,
-};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Polls without progress before a drain prints a hint.

@@ -13,13 +13,13 @@ use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::{FetchRequest, FetchResponse};
 use serde_json::{Value, json};
+use sq_protocol::batch::{self, Record};
 use sq_sim::{Clock, SystemClock};
 
 use super::cluster_client::{
     Broker, ClusterClient, CommandError, Route, check, first, is_transient, topic_name,
 };
 use super::finish;
-use crate::batch::{self, Record};
 
 const EARLIEST: i64 = -2;
 const LATEST: i64 = -1;

@@ -15,10 +15,10 @@ use kafka_protocol::messages::{
     CreateTopicsRequest, CreateTopicsResponse, OffsetCommitRequest, OffsetCommitResponse,
     ProduceRequest, ProduceResponse,
 };
+use sq_protocol::batch::BatchBuilder;
 use sq_sim::{Clock, SystemClock};
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, text, topic_name};
-use crate::batch::BatchBuilder;
 use crate::config::HostPort;
 
 pub(super) const TOPIC: &str = "sq-demo";

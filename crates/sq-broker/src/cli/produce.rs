@@ -11,11 +11,11 @@ use clap::builder::NonEmptyStringValueParser;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{InitProducerIdRequest, ProduceRequest, ProduceResponse};
+use sq_protocol::batch::BatchBuilder;
 use sq_sim::{Clock, SystemClock};
 
 use super::cluster_client::{Broker, ClusterClient, CommandError, Route, check, topic_name};
 use super::{finish, key_value};
-use crate::batch::BatchBuilder;
 
 const BATCH_BYTES: usize = 256 << 10;
 const MAX_LINE_BYTES: usize = 96 << 20;

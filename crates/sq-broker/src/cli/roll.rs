@@ -4,11 +4,11 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use sq_protocol::rolls::{DescribeRollsRequest, MOST_ROLLS, RollEntry, TRIGGERS};
 
 use super::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, topic_name};
 use super::finish;
 use super::output::{Cell, Format, FormatFlag, Table};
-use crate::protocol::rolls::{DescribeRollsRequest, MOST_ROLLS, RollEntry, TRIGGERS};
 
 const PLAIN_HEADER: &str = "partition\tswitched ms\tend\ttrigger\tbytes\tsoft mark bytes\t\
     soft mark before\tasked before\tready before\tsealed after\toverrun\twaited\t\

@@ -7,13 +7,10 @@ use async_trait::async_trait;
 use bytes::{Buf, BytesMut};
 use kafka_protocol::messages::RequestHeader;
 use kafka_protocol::protocol::{Decodable, Encodable};
+use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse, KEY};
+use sq_protocol::read_frame;
 use sq_sim::{Listener, Network, Stream};
 use tokio::io::AsyncWriteExt;
-
-use crate::protocol::cluster_admin::{
-    AdminCommand, ClusterAdminRequest, ClusterAdminResponse, KEY,
-};
-use crate::protocol::read_frame;
 
 const MAX_RESPONSE_BYTES: usize = 4096;
 

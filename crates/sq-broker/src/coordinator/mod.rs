@@ -28,9 +28,9 @@ use tokio::sync::oneshot;
 
 pub(crate) use state_log::InlineFlush;
 
+use sq_protocol::batch::decoding::Decoding;
 use sq_util::log_throttle::LogThrottle;
 
-use crate::batch::decoding::Decoding;
 use crate::config::GroupConfig;
 use crate::security::Security;
 use crate::topics::Topics;

@@ -11,10 +11,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
+use sq_protocol::batch::{self, BatchBuilder};
 use sq_sim::Clock;
 use tokio::sync::watch;
 
-use crate::batch::{self, BatchBuilder};
 use crate::partition::local::inline_flush::InlineFlushPermit;
 use crate::partition::{Leadership, ReadError, StoredBatch};
 

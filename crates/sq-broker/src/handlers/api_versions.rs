@@ -1,8 +1,7 @@
 //! `ApiVersions`: version negotiation (KIP-35, KIP-511).
 
 use kafka_protocol::messages::{ApiVersionsRequest, ApiVersionsResponse};
-
-use crate::protocol::{ResponseError, response};
+use sq_protocol::{ResponseError, response};
 
 /// The first version with the client's software name and version.
 const SOFTWARE_NAME_SINCE: i16 = 3;

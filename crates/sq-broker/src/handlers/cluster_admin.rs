@@ -6,16 +6,16 @@ use anyhow::{Context, ensure};
 use serde::Serialize;
 use sq_meta::internal::FEATURE_LEVEL;
 use sq_meta::{BrokerId, Link, LinkState, MemberState, MetaState, Operation};
+use sq_protocol::cluster_admin::{
+    AdminCommand, BrokerStatus, ClusterAdminRequest, ClusterAdminResponse, ClusterStatus,
+    PartitionSegments, SegmentStatus, TopicSegments,
+};
 use sq_replication::membership::{Cluster, Quorum};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use crate::broker::{Broker, Waiting};
 use crate::config::HostPort;
-use crate::protocol::cluster_admin::{
-    AdminCommand, BrokerStatus, ClusterAdminRequest, ClusterAdminResponse, ClusterStatus,
-    PartitionSegments, SegmentStatus, TopicSegments,
-};
 use crate::security::{self, Resource, Session};
 
 const MAX_COMMAND_BYTES: usize = 4096;
@@ -58,10 +58,10 @@ pub(crate) fn handle_waiting(
 
 pub(super) fn parse(request: &ClusterAdminRequest) -> anyhow::Result<AdminCommand> {
     ensure!(
-        request.0.len() <= MAX_COMMAND_BYTES,
+        request.json().len() <= MAX_COMMAND_BYTES,
         "the command exceeds {MAX_COMMAND_BYTES} bytes"
     );
-    Ok(serde_json::from_slice(&request.0)?)
+    Ok(serde_json::from_slice(request.json())?)
 }
 
 async fn execute<F: FileSystem>(

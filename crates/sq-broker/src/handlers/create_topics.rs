@@ -6,6 +6,7 @@ use kafka_protocol::messages::create_topics_response::{
 };
 use kafka_protocol::messages::{CreateTopicsRequest, CreateTopicsResponse, TopicName as WireName};
 use sq_meta::MAX_REPLICAS;
+use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use uuid::Uuid;
@@ -16,7 +17,6 @@ use super::{short, text};
 use crate::broker::Broker;
 use crate::cluster::metadata::MetaError;
 use crate::config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
-use crate::protocol::ResponseError;
 use crate::topics::{Assignment, CreateTopicError, NewTopic};
 
 /// Selects the broker's default partition count or replication factor.

@@ -11,13 +11,13 @@ use kafka_protocol::messages::delete_records_response::{
 use kafka_protocol::messages::{
     DeleteRecordsRequest, DeleteRecordsResponse, TopicName as WireName,
 };
+use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use tokio::task::JoinSet;
 
 use super::{unavailable, wire_offset};
 use crate::broker::Broker;
 use crate::partition::{DeleteError, DeleteTo};
-use crate::protocol::ResponseError;
 use crate::topics::{Topic, TopicMap};
 
 /// The offset that stands for the high watermark.
@@ -158,11 +158,11 @@ fn response(outcomes: impl Iterator<Item = ((WireName, i32), Outcome)>) -> Delet
 #[cfg(test)]
 mod tests {
     use kafka_protocol::messages::delete_records_request::DeleteRecordsPartition;
+    use sq_protocol::batch::BatchHeader;
     use sq_sim::{Fault, InMemoryFileSystem, Keep, OpKind, PathPattern, VirtualClock};
 
     use super::super::text;
     use super::*;
-    use crate::batch::BatchHeader;
     use crate::config::TopicOverrides;
     use crate::partition::NewBatch;
     use crate::testing::{

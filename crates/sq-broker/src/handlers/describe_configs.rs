@@ -7,6 +7,7 @@ use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
 };
 use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
+use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
@@ -17,7 +18,6 @@ use crate::config::{
     ConfigType, FixedSetting, ListenerConfig, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, Settings,
     TopicConfig, TopicKey, TopicOverrides, kafka_names,
 };
-use crate::protocol::ResponseError;
 
 /// The source of a setting, with the protocol's numbering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,12 +7,12 @@ use kafka_protocol::messages::{
     BrokerId, DescribeQuorumRequest, DescribeQuorumResponse, TopicName,
 };
 use sq_meta::Member;
+use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 
 use super::text;
 use crate::broker::Broker;
 use crate::config::HostPort;
-use crate::protocol::ResponseError;
 
 const METADATA_TOPIC: &str = "__cluster_metadata";
 

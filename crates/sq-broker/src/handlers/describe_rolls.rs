@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use sq_protocol::ResponseError;
+use sq_protocol::rolls::{DescribeRollsRequest, DescribeRollsResponse, MOST_ROLLS, RollEntry};
 use sq_roll::{RollRecord, Trigger};
 use sq_sim::FileSystem;
 
 use super::unavailable;
 use crate::broker::Broker;
-use crate::protocol::ResponseError;
-use crate::protocol::rolls::{DescribeRollsRequest, DescribeRollsResponse, MOST_ROLLS, RollEntry};
 
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,

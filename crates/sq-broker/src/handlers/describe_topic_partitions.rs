@@ -8,12 +8,12 @@ use kafka_protocol::messages::describe_topic_partitions_response::{
 };
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use kafka_protocol::messages::{DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse};
+use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use super::{metadata, operations, text};
 use crate::broker::Broker;
-use crate::protocol::ResponseError;
 use crate::security::{Operation, Resource, Session};
 
 /// Partitions per response: Kafka's `max.request.partition.size.limit`.

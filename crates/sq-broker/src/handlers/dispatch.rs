@@ -8,6 +8,7 @@ use kafka_protocol::messages::{
     DescribeClientQuotasResponse, ListPartitionReassignmentsResponse, ProduceRequest,
 };
 use kafka_protocol::protocol::StrBytes;
+use sq_protocol::table::{AnyRequest as R, AnyResponse, ApiId};
 use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
@@ -21,7 +22,6 @@ use super::{
     offset_for_leader_epoch, produce,
 };
 use crate::broker::Broker;
-use crate::protocol::table::{AnyRequest as R, AnyResponse, ApiId};
 use crate::security::Session;
 
 /// The header fields of a request and the connection it arrived on.

@@ -6,11 +6,11 @@ use std::time::Duration;
 use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
 use kafka_protocol::messages::{ElectLeadersRequest, ElectLeadersResponse};
 use sq_meta::PartitionId;
+use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 
 use super::{RequestContext, text};
 use crate::broker::Broker;
-use crate::protocol::ResponseError;
 
 const PREFERRED: i8 = 0;
 const UNCLEAN: i8 = 1;

@@ -12,15 +12,15 @@ use kafka_protocol::messages::{
     FetchRequest, MetadataRequest, OffsetForLeaderEpochRequest, ProduceRequest,
     TopicName as WireName,
 };
+use sq_protocol::batch::BatchHeader;
+use sq_protocol::{Api, FetchedPartition, Request, RequestBody, ResponseBody, ResponseError};
 use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, Keep, OpKind, PathPattern, VirtualClock};
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
 use super::{Caller, finish, text};
-use crate::batch::BatchHeader;
 use crate::config::Config;
 use crate::partition::DeleteTo;
-use crate::protocol::{Api, FetchedPartition, Request, RequestBody, ResponseBody, ResponseError};
 use crate::testing::{TestBroker, batch, block_on, broker, disk, in_time, new_topic, pass};
 
 fn name() -> WireName {

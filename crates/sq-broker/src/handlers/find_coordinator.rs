@@ -3,11 +3,11 @@
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorRequest, FindCoordinatorResponse};
 use kafka_protocol::protocol::StrBytes;
+use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 
 use super::text;
 use crate::broker::Broker;
-use crate::protocol::ResponseError;
 
 /// The first version that asks for several keys at once (KIP-699).
 pub(super) const BATCHED: i16 = 4;

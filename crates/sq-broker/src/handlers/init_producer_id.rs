@@ -1,10 +1,10 @@
 //! `InitProducerId`: an id for an idempotent producer (KIP-98, KIP-360).
 
 use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse, ProducerId};
+use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 
 use crate::broker::Broker;
-use crate::protocol::ResponseError;
 
 /// How long a request waits for the controller before the client is asked to retry.
 const CONTROLLER_WAIT: std::time::Duration = std::time::Duration::from_secs(2);

@@ -9,13 +9,13 @@ use kafka_protocol::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
 };
 use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse, TopicName as WireName};
+use sq_protocol::ResponseError;
+use sq_protocol::batch::{LookupError, lookup_greatest, lookup_timestamp};
 use sq_sim::{FileSystem, Instant};
 
 use super::{check_leader_epoch, unavailable, wire_offset};
-use crate::batch::{LookupError, lookup_greatest, lookup_timestamp};
 use crate::broker::Broker;
 use crate::partition::{Partition, PartitionReader, ReadError, StoredBatch};
-use crate::protocol::ResponseError;
 
 /// Special timestamp values.
 const LATEST: i64 = -1;
@@ -317,10 +317,10 @@ async fn decoded<F: FileSystem>(
 
 #[cfg(test)]
 mod tests {
+    use sq_protocol::batch::BatchHeader;
     use sq_sim::VirtualClock;
 
     use super::*;
-    use crate::batch::BatchHeader;
     use crate::config::Config;
     use crate::partition::NewBatch;
     use crate::testing::{self, batch, block_on, disk, in_time, new_topic};

@@ -10,6 +10,7 @@ use kafka_protocol::messages::metadata_response::{
 use kafka_protocol::messages::{
     BrokerId, MetadataRequest, MetadataResponse, TopicName as WireName,
 };
+use sq_protocol::ResponseError;
 use sq_replication::membership::Cluster;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
@@ -21,7 +22,6 @@ use crate::cluster::coverage::CoverageCache;
 use crate::cluster::metadata::{MetaError, TopicId};
 use crate::config::TopicOverrides;
 use crate::partition::Partition;
-use crate::protocol::ResponseError;
 use crate::security::Session;
 use crate::topics::{CreateTopicError, NewTopic, Topic};
 

@@ -45,8 +45,9 @@ pub use embedded::{Answer, Begun, begin, finish, is_a_change};
 pub use fetch::{FetchCursor, ReadAhead};
 pub use produce::{ProduceFailed, Produced};
 
+use sq_protocol::ResponseError;
+
 use crate::partition::{Partition, Unavailable};
-use crate::protocol::ResponseError;
 
 /// The sender of a request.
 #[derive(Clone, Copy, Debug)]

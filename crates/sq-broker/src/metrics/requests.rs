@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
+use sq_protocol::table::ApiId;
 
 use super::{Exposition, latency_histogram};
-use crate::protocol::table::ApiId;
 
 /// A request that has been read and not yet answered.
 #[derive(Clone, Copy, Debug)]

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sq_protocol::batch::{BatchHeader, HEADER_LEN, assign, stamp_append_time};
 use sq_storage::Batch;
 use sq_storage::log::{Append, ChecksummedBytes};
 use sq_util::budget::MemoryPermit;
 
 use super::state::producers::ProducerStamp;
-use crate::batch::{BatchHeader, HEADER_LEN, assign, stamp_append_time};
 
 /// A validated record batch that has no offsets yet.
 #[derive(Clone, Debug)]

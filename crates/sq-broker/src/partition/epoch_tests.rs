@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use sq_protocol::batch::BatchHeader;
 use sq_storage::SyncPolicy;
 
 use super::DeleteTo;
 use super::tests::{Machine, TestPartition, new_batch};
-use crate::batch::BatchHeader;
 use crate::testing::{Stop, block_on, in_time, pass};
 
 const INTERVAL: Duration = Duration::from_millis(50);

@@ -206,7 +206,7 @@ impl<F: FileSystem> Partition<F> {
     #[cfg(test)]
     pub(crate) async fn append(&self, batch: bytes::Bytes) -> Result<Committed, WriteError> {
         let header =
-            crate::batch::BatchHeader::parse(&batch).filter(|header| header.record_count > 0);
+            sq_protocol::batch::BatchHeader::parse(&batch).filter(|header| header.record_count > 0);
         let batch = NewBatch::new(batch, &header.ok_or(WriteError::InvalidBatch)?);
         self.submit(batch).await?.committed().await
     }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use sq_protocol::batch::BatchHeader;
 use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, OpKind, SyncFailure};
 
 use super::PendingAppend;
 use super::tests::{Machine, TestPartition, new_batch};
-use crate::batch::BatchHeader;
 use crate::testing::{Stop, block_on, in_time};
 
 const PRODUCERS: i64 = 3;

@@ -3,6 +3,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sq_protocol::batch::{BatchHeader, validate_produced};
 use sq_roll::Node;
 use sq_sim::{
     Clock, Effect, Errno, Fault, FileSystem, InMemoryFileSystem, Keep, OpKind, SyncFailure,
@@ -19,7 +20,6 @@ use super::{
     AppendError, Appends, NewBatch, Partition, PartitionEnv, PartitionId, PartitionLimits,
     PendingAppend, Unavailable,
 };
-use crate::batch::{BatchHeader, validate_produced};
 use crate::config::RollConfig;
 use crate::partition::state::leader_epochs::LeaderEpochs;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp, ProducerTable};

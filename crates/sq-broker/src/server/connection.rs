@@ -11,6 +11,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use sq_protocol::frame::{self, FrameError, Unsent};
+use sq_protocol::message::{RequestError, RequestFrame};
+use sq_protocol::table::ApiId;
 use sq_sim::FileSystem;
 use sq_util::budget::{Budget, MemoryPermit};
 use sq_util::request_memory::SMALL_BYTES;
@@ -26,9 +29,6 @@ use crate::broker::Broker;
 use crate::handlers::authorize::{self, Authorizer, Verdict};
 use crate::handlers::{self, Caller, FetchCursor, ReadAhead, RequestContext, Started};
 use crate::metrics::{Metrics, RequestStart};
-use crate::protocol::frame::{self, FrameError, Unsent};
-use crate::protocol::message::{RequestError, RequestFrame};
-use crate::protocol::table::ApiId;
 use crate::security::{Principal, Session};
 
 /// The maximum requests in flight per connection.

@@ -10,6 +10,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
 use kafka_protocol::protocol::StrBytes;
+use sq_protocol::message::{RequestError, RequestFrame, RequestHead, UnencodableResponse};
+use sq_protocol::table::{AnyRequest, AnyResponse, ApiId};
+use sq_protocol::{FrameError, ResponseError};
 use sq_sim::{Clock, FileSystem};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
@@ -17,9 +20,6 @@ use super::lease::{Expiry, Lease};
 use crate::broker::Broker;
 use crate::config::SecuritySettings;
 use crate::handlers::api_versions;
-use crate::protocol::message::{RequestError, RequestFrame, RequestHead, UnencodableResponse};
-use crate::protocol::table::{AnyRequest, AnyResponse, ApiId};
-use crate::protocol::{self, FrameError, ResponseError};
 use crate::security::sasl::scram::{ScramHash, new_nonce};
 use crate::security::sasl::server::{ClientFirst, INVALID_CREDENTIALS, parse_plain};
 use crate::security::{Grant, Mechanism, SaslError, Security, Session};
@@ -177,7 +177,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
                 return Ok(RequestFrame::new(frame)?);
             }
             let response = answer_api_versions(frame).ok_or(LoginError::Unexpected)?;
-            protocol::write_frame(&mut self.stream, &response).await?;
+            sq_protocol::write_frame(&mut self.stream, &response).await?;
         }
         Err(LoginError::Unexpected)
     }
@@ -258,13 +258,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
     }
 
     async fn read_frame(&mut self) -> Result<Bytes, LoginError> {
-        protocol::read_frame(&mut self.stream, self.buffer, MAX_FRAME_BYTES)
+        sq_protocol::read_frame(&mut self.stream, self.buffer, MAX_FRAME_BYTES)
             .await?
             .ok_or(LoginError::Closed)
     }
 
     async fn respond(&mut self, head: RequestHead, body: AnyResponse) -> Result<(), LoginError> {
-        Ok(protocol::write_frame(&mut self.stream, &head.encode_response(body)?).await?)
+        Ok(sq_protocol::write_frame(&mut self.stream, &head.encode_response(body)?).await?)
     }
 }
 
@@ -274,7 +274,7 @@ pub(super) fn is_for(api: ApiId, frame: &[u8]) -> bool {
 }
 
 /// `None` unless the frame is an `ApiVersions` request that can be answered.
-pub(super) fn answer_api_versions(frame: Bytes) -> Option<protocol::Encoded> {
+pub(super) fn answer_api_versions(frame: Bytes) -> Option<sq_protocol::Encoded> {
     let head = RequestHead::parse(&frame)
         .ok()
         .filter(|head| head.api == ApiId::ApiVersions)?;

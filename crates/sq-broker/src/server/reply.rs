@@ -1,5 +1,8 @@
 //! Pending and encoded responses.
 
+use sq_protocol::Encoded;
+use sq_protocol::message::{RequestHead, UnencodableResponse};
+use sq_protocol::table::AnyResponse;
 use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
@@ -7,9 +10,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::handlers::authorize::ResponseFilter;
 use crate::handlers::{ProduceFailed, Produced, ResponseFuture, Started};
-use crate::protocol::Encoded;
-use crate::protocol::message::{RequestHead, UnencodableResponse};
-use crate::protocol::table::AnyResponse;
 
 /// An encoded response and the memory that it holds until it is written.
 #[derive(Debug)]

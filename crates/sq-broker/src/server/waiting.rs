@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bytes::BytesMut;
+use sq_protocol::message::RequestFrame;
+use sq_protocol::table::{AnyRequest, ApiId};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -19,9 +21,6 @@ use super::listener::{ACCEPT_PAUSE, Server};
 use super::login::{self, LoginEnv};
 use crate::broker::Waiting;
 use crate::handlers::cluster_admin;
-use crate::protocol;
-use crate::protocol::message::RequestFrame;
-use crate::protocol::table::{AnyRequest, ApiId};
 use crate::security::{Principal, Session};
 
 /// Clients of a broker that starts normally wait in the listen backlog instead.
@@ -88,7 +87,8 @@ async fn answer(
         session.principal = Principal::user(&lease.context("not authenticated")?.grant.user);
     }
     loop {
-        let frame = protocol::read_frame(&mut stream, &mut buffer, login::MAX_FRAME_BYTES).await?;
+        let frame =
+            sq_protocol::read_frame(&mut stream, &mut buffer, login::MAX_FRAME_BYTES).await?;
         let frame = frame.context("the client left")?;
         let response = if login::is_for(ApiId::ClusterAdmin, &frame) {
             let frame = RequestFrame::new(frame)?;
@@ -101,6 +101,6 @@ async fn answer(
         } else {
             login::answer_api_versions(frame).context("the broker is waiting for a quorum")?
         };
-        protocol::write_frame(&mut stream, &response).await?;
+        sq_protocol::write_frame(&mut stream, &response).await?;
     }
 }

@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
+use sq_protocol::batch::BatchHeader;
 use sq_sim::{InMemoryFileSystem, OpKind, VirtualClock};
 
 use super::Topic;
 use super::tests::new_topic;
-use crate::batch::BatchHeader;
 use crate::config::Config;
 use crate::partition::{AppendError, NewBatch};
 use crate::testing::{Stop, batch, block_on, broker, disk, pass};

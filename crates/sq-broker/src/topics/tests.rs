@@ -2,13 +2,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_protocol::batch::BatchHeader;
 use sq_sim::{
     Clock, Effect, Errno, Fault, InMemoryFileSystem, Keep, OpKind, SystemClock, VirtualClock,
 };
 use sq_storage::TopicName;
 
 use super::{CreateTopicError, DeleteTopicError, NewTopic, Topic};
-use crate::batch::BatchHeader;
 use crate::broker::StartError;
 use crate::cluster::metadata::MetaError;
 use crate::config::{Config, TopicOverrides};

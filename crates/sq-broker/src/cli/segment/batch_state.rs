@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use sq_protocol::batch::{self, BatchHeader, RecordError, checksum};
 use sq_storage::frame::{Frame, FrameKind};
 
-use crate::batch::{self, BatchHeader, RecordError, checksum};
 use crate::cluster::metadata::META_LOG_DIR;
 use crate::data_dir::layout::SEGMENTS_DIR;
 

@@ -18,11 +18,11 @@ use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::nfa::thompson::{self, WhichCaptures};
 use regex_automata::{Anchored, Input};
 use regex_syntax::hir::{Hir, Look};
+use sq_protocol::batch::decoding::Decoding;
 use uuid::Uuid;
 
 use super::group::{Catalog, MAX_ID_BYTES, Matches};
 use super::host::Host;
-use crate::batch::decoding::Decoding;
 
 /// Limit on a compiled pattern.
 const MAX_NFA_BYTES: usize = 8 << 20;

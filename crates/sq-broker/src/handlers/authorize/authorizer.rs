@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use kafka_protocol::protocol::StrBytes;
+use sq_protocol::ResponseError;
 
 use crate::handlers::operations::NOT_ASKED;
 use crate::handlers::text;
-use crate::protocol::ResponseError;
 use crate::security::acl::{Policy, ResourceType};
 use crate::security::{Operation, Resource, Security, Session};
 

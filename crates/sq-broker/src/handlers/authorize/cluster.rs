@@ -5,10 +5,10 @@ use kafka_protocol::messages::alter_user_scram_credentials_response::AlterUserSc
 use kafka_protocol::messages::create_acls_response::AclCreationResult;
 use kafka_protocol::messages::delete_acls_response::DeleteAclsFilterResult;
 use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
+use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
 
 use super::{Authorizer, Verdict, require};
 use crate::handlers::cluster_admin;
-use crate::protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
 use crate::security::Operation::{Alter, Describe};
 use crate::security::Resource::{Cluster, Topic};
 

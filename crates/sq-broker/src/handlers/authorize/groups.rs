@@ -4,10 +4,10 @@ use kafka_protocol::messages as kafka;
 use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::protocol::StrBytes;
+use sq_protocol::table::AnyResponse;
 
 use super::{Authorizer, Denied, Verdict, remove_denied, require};
 use crate::handlers::find_coordinator::{BATCHED, TRANSACTION};
-use crate::protocol::table::AnyResponse;
 use crate::security::Operation::{Delete, Describe, Read};
 use crate::security::Resource::{Cluster, Group, Topic, TransactionalId};
 

@@ -27,9 +27,9 @@ use sq_sim::FileSystem;
 
 pub(crate) use authorizer::Authorizer;
 use authorizer::Denied;
+use sq_protocol::table::{AnyRequest, AnyResponse};
 
 use crate::broker::Broker;
-use crate::protocol::table::{AnyRequest, AnyResponse};
 use crate::security::Operation::{Describe, DescribeConfigs, Read};
 use crate::security::Resource::{Cluster, Group};
 

@@ -13,10 +13,10 @@ use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopics;
 use kafka_protocol::messages::offset_fetch_response::{
     OffsetFetchResponseGroup, OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
 };
+use sq_protocol::table::AnyResponse;
 
 use super::{Authorizer, Denied, Verdict, remove_denied};
 use crate::handlers::group::offsets::{BATCHED_FETCH_VERSION, TOP_LEVEL_ERROR_VERSION, failed};
-use crate::protocol::table::AnyResponse;
 use crate::security::Operation::{Delete, Describe, Read};
 use crate::security::Resource::{Group, Topic};
 

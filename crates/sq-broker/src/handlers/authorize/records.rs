@@ -13,12 +13,12 @@ use kafka_protocol::messages::offset_for_leader_epoch_response::{
 };
 use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
 use sq_meta::TopicId;
+use sq_protocol::table::AnyResponse;
+use sq_protocol::{FetchedPartition, FetchedTopic, ResponseError};
 use sq_sim::FileSystem;
 
 use super::{Authorizer, Denied, Verdict, remove_denied, require};
 use crate::handlers::{fetch, text};
-use crate::protocol::table::AnyResponse;
-use crate::protocol::{FetchedPartition, FetchedTopic, ResponseError};
 use crate::security::Operation::{Delete, Describe, IdempotentWrite, Read, Write};
 use crate::security::Resource::{Cluster, Topic, TransactionalId};
 use crate::topics::TopicMap;

@@ -10,12 +10,12 @@ use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResult;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use sq_meta::TopicId;
+use sq_protocol::table::AnyResponse;
+use sq_protocol::{DescribeRollsRequest, DescribeRollsResponse, ResponseError};
 use sq_sim::FileSystem;
 
 use super::{Authorizer, Denied, Verdict, remove_denied, require};
 use crate::handlers::admin::{GROUP, TOPIC};
-use crate::protocol::table::AnyResponse;
-use crate::protocol::{DescribeRollsRequest, DescribeRollsResponse, ResponseError};
 use crate::security::Operation::{Alter, AlterConfigs, Create, Delete, Describe, DescribeConfigs};
 use crate::security::Resource::{self, Cluster, Group, Topic};
 use crate::topics::TopicMap;

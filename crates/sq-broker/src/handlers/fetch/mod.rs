@@ -11,6 +11,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use kafka_protocol::messages::FetchRequest;
+use sq_protocol::{FetchResponse, FetchedPartition, FetchedTopic, ResponseError};
 use sq_sim::{FileSystem, Instant};
 use sq_util::budget::MemoryPermit;
 use sq_util::request_memory::SMALL_BYTES;
@@ -19,7 +20,6 @@ use tokio::sync::Notify;
 use super::{Caller, wire_offset};
 use crate::broker::Broker;
 use crate::partition::Partition;
-use crate::protocol::{FetchResponse, FetchedPartition, FetchedTopic, ResponseError};
 
 use read::Pass;
 use request::{Fetch, FetchTarget};

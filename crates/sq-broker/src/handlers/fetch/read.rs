@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sq_protocol::ResponseError;
 use sq_sim::{FileSystem, Instant};
 use sq_util::budget::{Budget, MemoryPermit};
 
@@ -13,7 +14,6 @@ use crate::broker::Broker;
 use crate::handlers::{unavailable, wire_offset};
 use crate::partition::state::leader_epochs::EpochEnd;
 use crate::partition::{Partition, ReadError, StoredBatch, Unavailable};
-use crate::protocol::ResponseError;
 
 /// The result for one partition.
 #[derive(Debug)]
@@ -301,10 +301,10 @@ mod tests {
 
     use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
     use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
+    use sq_protocol::batch::BatchHeader;
     use sq_sim::{Clock, InMemoryFileSystem, OpKind, VirtualClock};
 
     use super::*;
-    use crate::batch::BatchHeader;
     use crate::config::Config;
     use crate::handlers::fetch::ahead::ReadPosition;
     use crate::handlers::text;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kafka_protocol::messages::fetch_request::FetchPartition;
 use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
+use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use uuid::Uuid;
 
@@ -15,7 +16,6 @@ use crate::cluster::metadata::TopicId;
 use crate::config::CompressionType;
 use crate::handlers::{check_leader_epoch, text};
 use crate::partition::Partition;
-use crate::protocol::ResponseError;
 use crate::topics::Topic;
 
 /// The first version that names topics by id (KIP-516).

@@ -15,6 +15,9 @@ use kafka_protocol::messages::produce_response::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, TopicProduceResponse,
 };
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse, TopicName as WireName};
+use sq_protocol::ResponseError;
+use sq_protocol::batch::{BatchError, BatchHeader};
+use sq_protocol::frame::READ_CHUNK;
 use sq_sim::{Clock, FileSystem, Instant};
 use sq_storage::SyncPolicy;
 use sq_util::budget::MemoryPermit;
@@ -22,15 +25,12 @@ use sq_util::quote::quote;
 use tokio::sync::watch;
 
 use super::{text, wire_offset};
-use crate::batch::{BatchError, BatchHeader};
 use crate::broker::Broker;
 use crate::config::TimestampType;
 use crate::metrics::{BatchSize, Metrics};
 use crate::partition::local::inline_flush::InlineFlushPermit;
 use crate::partition::state::producers::ProducerStamp;
 use crate::partition::{AppendError, Committed, NewBatch, Partition, PendingAppend, WriteError};
-use crate::protocol::ResponseError;
-use crate::protocol::frame::READ_CHUNK;
 use crate::topics::Topic;
 
 /// No acknowledgement: the response is left out.

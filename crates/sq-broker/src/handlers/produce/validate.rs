@@ -1,18 +1,18 @@
 //! Validates a produced batch and applies the topic's timestamp and compression settings.
 
 use bytes::Bytes;
+use sq_protocol::ResponseError;
+use sq_protocol::batch::{
+    BatchError, BatchHeader, Compression, RecordError, check_timestamp, recompress,
+    validate_produced,
+};
 use sq_sim::FileSystem;
 use sq_storage::wal::retention::MAX_TIMESTAMP_AHEAD_MS;
 
 use super::Rejection;
-use crate::batch::{
-    BatchError, BatchHeader, Compression, RecordError, check_timestamp, recompress,
-    validate_produced,
-};
 use crate::broker::Broker;
 use crate::cluster::membership::MAX_REPLICATED_BATCH_BYTES;
 use crate::config::{CompressionType, TimestampType};
-use crate::protocol::ResponseError;
 use crate::topics::Topic;
 
 /// Returns the bytes to store, and a header whose max timestamp comes from the records.

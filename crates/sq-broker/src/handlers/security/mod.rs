@@ -5,11 +5,11 @@ pub(super) mod users;
 
 use kafka_protocol::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
 use sq_meta::{AccessChange, Operation, ProposeError};
+use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 
 use super::admin::{Deadline, Refusal, invalid_request};
 use crate::broker::Broker;
-use crate::protocol::ResponseError;
 
 /// Limit on user names, principals, resource names and salts.
 const MAX_FIELD_BYTES: usize = 4_096;

@@ -9,16 +9,16 @@ use kafka_protocol::messages::describe_user_scram_credentials_response::{
     CredentialInfo, DescribeUserScramCredentialsResult,
 };
 use sq_meta::{AccessChange, AccessControl, Credential, DecoyKey};
+use sq_protocol::ResponseError::{
+    DuplicateResource, ResourceNotFound, UnacceptableCredential, UnknownServerError,
+    UnsupportedSaslMechanism,
+};
 use sq_sim::FileSystem;
 
 use super::{catch_up, check_capacity, check_length, commit};
 use crate::broker::Broker;
 use crate::handlers::admin::{Refusal, distinct, error_fields};
 use crate::handlers::text;
-use crate::protocol::ResponseError::{
-    DuplicateResource, ResourceNotFound, UnacceptableCredential, UnknownServerError,
-    UnsupportedSaslMechanism,
-};
 use crate::security::sasl::scram::{ITERATIONS, ScramHash};
 use crate::security::sasl::secure_random;
 use crate::security::{Principal, stored_credential};

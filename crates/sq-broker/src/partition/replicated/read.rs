@@ -1,8 +1,8 @@
 //! Converts replicated entries into the batches that consumers receive.
 
+use sq_protocol::batch::assign;
 use sq_replication::{Entry, LogError, ReplicaError};
 
-use crate::batch::assign;
 use crate::partition::{ReadError, StoredBatch};
 
 /// Converts the result of a read at `offset`. Stops before lost offsets, which fail the next read.
@@ -46,8 +46,9 @@ fn stored_batch(entry: &Entry) -> StoredBatch {
 
 #[cfg(test)]
 mod tests {
+    use sq_protocol::batch::{BatchHeader, verify};
+
     use super::*;
-    use crate::batch::{BatchHeader, verify};
     use crate::testing::batch;
 
     #[test]

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use sq_protocol::batch::BatchHeader;
 use sq_replication::{Entry, Role, StateMachine, Status};
 use sq_roll::internal::ExpiryClock;
 use sq_sim::Clock;
 use tokio::sync::watch;
 
-use crate::batch::BatchHeader;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp};
 use crate::partition::state::{CommittedBatch, PartitionState, Placement};
 use crate::partition::waiters::Waiters;

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use sq_protocol::batch::{BatchHeader, HEADER_LEN};
 use sq_storage::frame::FrameKind;
 use sq_storage::{RecoveryVisitor, StateSnapshot, StoredFrame};
 
 use super::leader_epochs::LeaderEpochs;
 use super::partition_state::{CommittedBatch, PartitionState};
 use super::producers::{ProducerLimits, ProducerStamp, ProducerTable};
-use crate::batch::{BatchHeader, HEADER_LEN};
 
 /// Shared by the append path and the snapshot source. The lock is held only briefly: snapshots are
 /// encoded between group commits.

@@ -109,7 +109,7 @@ fn a_restored_snapshot_and_later_batches_give_the_same_state() {
         CommittedBatch {
             offsets: n.into()..u64::from(n) + 1,
             leader_epoch: (n / 2).into(),
-            producer: ProducerStamp::of(&crate::batch::BatchHeader::parse(&bytes).unwrap()),
+            producer: ProducerStamp::of(&sq_protocol::batch::BatchHeader::parse(&bytes).unwrap()),
             active_ms: 0,
         }
     };

@@ -12,7 +12,7 @@ pub use admission::{Admission, Verdict};
 pub use snapshot::SnapshotDamage;
 pub use table::{BatchEntry, ProducerLimits, ProducerTable};
 
-use crate::batch::BatchHeader;
+use sq_protocol::batch::BatchHeader;
 
 /// The producer fields of an idempotent batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

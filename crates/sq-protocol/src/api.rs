@@ -120,7 +120,8 @@ macro_rules! conversions {
                 match request { $(AnyRequest::$name(body) => Some(Self::$name(body)),)* _ => None }
             }
 
-            pub(crate) fn into_table(self) -> AnyRequest {
+            #[doc(hidden)]
+            pub fn into_table(self) -> AnyRequest {
                 match self { $(Self::$name(body) => AnyRequest::$name(body),)* }
             }
         }
@@ -131,7 +132,8 @@ macro_rules! conversions {
                 match self { $(Self::$name(_) => Api::$name,)* }
             }
 
-            pub(crate) fn from_table(response: AnyResponse) -> Option<Self> {
+            #[doc(hidden)]
+            pub fn from_table(response: AnyResponse) -> Option<Self> {
                 match response { $(AnyResponse::$name(body) => Some(Self::$name(body)),)* _ => None }
             }
 

@@ -35,7 +35,8 @@ impl Decoding {
     }
 
     /// An executor of the same kind that runs up to `jobs` jobs, independently of this one.
-    pub(crate) fn with_own_limit(&self, jobs: usize) -> Self {
+    #[doc(hidden)]
+    pub fn with_own_limit(&self, jobs: usize) -> Self {
         Self(self.0.as_ref().map(|_| Arc::new(Semaphore::new(jobs))))
     }
 

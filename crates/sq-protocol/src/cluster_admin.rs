@@ -11,10 +11,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// The API key.
-pub(crate) const KEY: i16 = 29554;
+pub const KEY: i16 = 29554;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum AdminCommand {
+pub enum AdminCommand {
     /// Returns [`ClusterStatus`].
     Status,
     /// Returns the broker's peer address.
@@ -35,69 +35,69 @@ pub(crate) enum AdminCommand {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ClusterStatus {
-    pub(crate) cluster_id: String,
-    pub(crate) standalone: bool,
+pub struct ClusterStatus {
+    pub cluster_id: String,
+    pub standalone: bool,
     /// The broker that answered.
-    pub(crate) reported_by: u32,
-    pub(crate) controller: Option<u32>,
-    pub(crate) term: Option<u64>,
+    pub reported_by: u32,
+    pub controller: Option<u32>,
+    pub term: Option<u64>,
     /// An older broker omits it, and its cluster is at level 0.
     #[serde(default)]
-    pub(crate) feature_level: u32,
+    pub feature_level: u32,
     /// Segments without a live replica. Unknown without a controller, and to an older broker.
-    pub(crate) unavailable_segments: Option<usize>,
+    pub unavailable_segments: Option<usize>,
     /// Those whose brokers were all decommissioned.
-    pub(crate) lost_segments: Option<usize>,
-    pub(crate) brokers: Vec<BrokerStatus>,
+    pub lost_segments: Option<usize>,
+    pub brokers: Vec<BrokerStatus>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct BrokerStatus {
-    pub(crate) id: u32,
-    pub(crate) address: Option<String>,
-    pub(crate) peer_address: Option<String>,
-    pub(crate) rack: Option<String>,
+pub struct BrokerStatus {
+    pub id: u32,
+    pub address: Option<String>,
+    pub peer_address: Option<String>,
+    pub rack: Option<String>,
     /// `joining`, `active`, `draining` or `stopping`.
-    pub(crate) state: String,
+    pub state: String,
     /// Whether it reports that it cannot write or apply metadata.
     #[serde(default)]
-    pub(crate) stalled: bool,
+    pub stalled: bool,
     /// This and the next two are unknown without a controller.
-    pub(crate) alive: Option<bool>,
-    pub(crate) voter: Option<bool>,
-    pub(crate) metadata_lag: Option<u64>,
-    pub(crate) leaders: u64,
-    pub(crate) segments: u64,
+    pub alive: Option<bool>,
+    pub voter: Option<bool>,
+    pub metadata_lag: Option<u64>,
+    pub leaders: u64,
+    pub segments: u64,
     /// The highest feature level that it supports, if known.
-    pub(crate) feature_level: Option<u32>,
+    pub feature_level: Option<u32>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct TopicSegments {
-    pub(crate) topic: String,
-    pub(crate) partitions: Vec<PartitionSegments>,
+pub struct TopicSegments {
+    pub topic: String,
+    pub partitions: Vec<PartitionSegments>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct PartitionSegments {
-    pub(crate) partition: u32,
-    pub(crate) leader: Option<u32>,
-    pub(crate) epoch: u32,
-    pub(crate) log_start_offset: u64,
-    pub(crate) segments: Vec<SegmentStatus>,
+pub struct PartitionSegments {
+    pub partition: u32,
+    pub leader: Option<u32>,
+    pub epoch: u32,
+    pub log_start_offset: u64,
+    pub segments: Vec<SegmentStatus>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SegmentStatus {
-    pub(crate) id: String,
+pub struct SegmentStatus {
+    pub id: String,
     /// `sealed`, `active` or `prepared`.
-    pub(crate) state: String,
-    pub(crate) base_offset: Option<u64>,
+    pub state: String,
+    pub base_offset: Option<u64>,
     /// Exclusive.
-    pub(crate) end_offset: Option<u64>,
-    pub(crate) epoch: u32,
-    pub(crate) replicas: Vec<u32>,
+    pub end_offset: Option<u64>,
+    pub epoch: u32,
+    pub replicas: Vec<u32>,
 }
 
 /// A JSON body that follows a header of version `HEADER`.
@@ -110,14 +110,20 @@ pub type ClusterAdminRequest = JsonBody<1>;
 pub type ClusterAdminResponse = JsonBody<0>;
 
 impl<const HEADER: i16> JsonBody<HEADER> {
-    pub(crate) fn of(value: &impl Serialize) -> Self {
+    #[doc(hidden)]
+    pub fn json(&self) -> &[u8] {
+        &self.0
+    }
+
+    #[doc(hidden)]
+    pub fn of(value: &impl Serialize) -> Self {
         // Serializing plain structs cannot fail.
         Self(serde_json::to_vec(value).unwrap_or_default().into())
     }
 }
 
 impl ClusterAdminResponse {
-    pub(crate) fn result<T: DeserializeOwned>(&self) -> anyhow::Result<T> {
+    pub fn result<T: DeserializeOwned>(&self) -> anyhow::Result<T> {
         serde_json::from_slice::<Result<T, String>>(&self.0)?.map_err(anyhow::Error::msg)
     }
 }

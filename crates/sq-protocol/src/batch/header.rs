@@ -152,7 +152,7 @@ impl BatchHeader {
 }
 
 /// The CRC-32C of a whole batch's covered part.
-pub(crate) fn checksum(batch: &[u8]) -> u32 {
+pub fn checksum(batch: &[u8]) -> u32 {
     crc32c::crc32c(batch.get(CRC_FROM..).unwrap_or_default())
 }
 
@@ -173,7 +173,7 @@ pub fn assign(batch: &Bytes, base_offset: i64, leader_epoch: i32) -> [Bytes; 2] 
 }
 
 /// Returns the header that gives every record of `batch` the log append time `now_ms`.
-pub(crate) fn stamp_append_time(batch: &[u8], now_ms: i64) -> Option<Bytes> {
+pub fn stamp_append_time(batch: &[u8], now_ms: i64) -> Option<Bytes> {
     let mut header = BatchHeader::parse(batch)?;
     header.attributes.0 |= LOG_APPEND_TIME;
     header.max_timestamp = now_ms;

@@ -1,12 +1,21 @@
-//! Kafka wire protocol framing and codecs.
+//! Kafka wire protocol framing and codecs, and record [`batch`]es.
 //!
-//! [`frame`] splits the stream. `table` lists the APIs. [`schema`] checks each request's lengths,
-//! which `kafka-protocol` trusts, before `message` decodes it and encodes its response.
+//! [`frame`] splits the stream. [`table`] lists the APIs. [`schema`] checks each request's lengths,
+//! which `kafka-protocol` trusts, before [`message`] decodes it and encodes its response.
 //!
 //! [`api`], [`request`], [`response`] and [`extended`] hold the released views of the table. They
 //! convert at the edge, and no new API is added to them.
+//!
+//! This crate is internal. Only the items that `sq-broker` re-exports are stable.
+
+#![expect(
+    missing_docs,
+    clippy::missing_errors_doc,
+    reason = "most items are public only for other sq crates"
+)]
 
 pub mod api;
+pub mod batch;
 mod chunks;
 pub mod cluster_admin;
 pub mod extended;
@@ -14,14 +23,14 @@ pub mod fetch;
 mod fit;
 pub mod frame;
 mod legacy;
-pub(crate) mod message;
+pub mod message;
 pub mod request;
 pub mod response;
 pub mod rolls;
 pub mod schema;
 mod schemas;
 pub mod sensitive;
-pub(crate) mod table;
+pub mod table;
 
 pub use api::Api;
 pub use fetch::{FetchResponse, FetchedPartition, FetchedTopic};

@@ -27,7 +27,7 @@ mod validate;
 pub use builder::{BatchBuilder, recompress};
 pub use codec::Compression;
 pub use header::{Attributes, BatchHeader, HEADER_LEN, assign, split};
-pub(crate) use header::{checksum, stamp_append_time};
+pub use header::{checksum, stamp_append_time};
 pub use lookup::{LookupError, greatest_timestamp, lookup_greatest, lookup_timestamp};
 pub use record::{Record, RecordError, RecordSummary, records, validate_records, verify};
 pub use validate::{BatchError, check_timestamp, validate_produced};

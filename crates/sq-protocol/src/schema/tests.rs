@@ -5,8 +5,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::Kind;
-use crate::protocol::message::RequestFrame;
-use crate::protocol::table::{AnyRequest, ApiId};
+use crate::message::RequestFrame;
+use crate::table::{AnyRequest, ApiId};
 
 struct Generator {
     rng: StdRng,

@@ -20,26 +20,26 @@ use super::{cluster_admin, legacy, rolls, schemas};
 const NEVER: i16 = i16::MAX;
 
 /// Keys from here on are sq's own and are not advertised.
-pub(crate) const FIRST_PRIVATE_KEY: i16 = i16::from_be_bytes(*b"sq");
+pub const FIRST_PRIVATE_KEY: i16 = i16::from_be_bytes(*b"sq");
 
 macro_rules! apis {
     ($($name:ident = $key:literal, $versions:expr, $flexible:expr, $schema:ident, $request:ty => $response:ty;)*) => {
         /// An API in the table. The discriminant is its key.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(i16)]
-        pub(crate) enum ApiId {
+        pub enum ApiId {
             $($name = $key,)*
         }
 
         /// A request body. Its strings and bytes share the frame's memory.
         #[derive(Debug)]
-        pub(crate) enum AnyRequest {
+        pub enum AnyRequest {
             $($name($request),)*
         }
 
         /// A response body.
         #[derive(Debug)]
-        pub(crate) enum AnyResponse {
+        pub enum AnyResponse {
             $($name($response),)*
         }
 
@@ -51,14 +51,14 @@ macro_rules! apis {
 
         impl ApiId {
             /// Every API, in the order of their keys.
-            pub(crate) const ALL: &[Self] = &[$(Self::$name),*];
+            pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            pub(crate) const fn from_key(key: i16) -> Option<Self> {
+            pub const fn from_key(key: i16) -> Option<Self> {
                 match key { $($key => Some(Self::$name),)* _ => None }
             }
 
             /// The supported versions.
-            pub(crate) const fn versions(self) -> RangeInclusive<i16> {
+            pub const fn versions(self) -> RangeInclusive<i16> {
                 match self { $(Self::$name => $versions,)* }
             }
 
@@ -152,7 +152,7 @@ apis! {
 }
 
 impl ApiId {
-    pub(crate) const fn key(self) -> i16 {
+    pub const fn key(self) -> i16 {
         self as i16
     }
 

@@ -24,7 +24,7 @@ const RESPONSE_CAPACITY: usize = 256;
 
 /// A frame that is not a supported request.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RequestError {
+pub enum RequestError {
     #[error("a request of {length} bytes has no header")]
     NoHeader { length: usize },
     #[error(
@@ -57,7 +57,7 @@ pub(crate) enum RequestError {
 
 impl RequestError {
     /// The error response to send. `None` means that the connection must be closed.
-    pub(crate) fn answer(&self) -> Option<Encoded> {
+    pub fn answer(&self) -> Option<Encoded> {
         match self {
             Self::UnsupportedVersion { answer, .. } => answer.clone(),
             _ => None,
@@ -68,17 +68,17 @@ impl RequestError {
 /// A response that cannot be encoded. This is a broker bug and closes the connection.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot encode the response to {head}: {cause:#}")]
-pub(crate) struct UnencodableResponse {
+pub struct UnencodableResponse {
     head: RequestHead,
     pub(super) cause: anyhow::Error,
 }
 
 /// The fixed-size start of a request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RequestHead {
-    pub(crate) api: ApiId,
-    pub(crate) version: i16,
-    pub(crate) correlation_id: i32,
+pub struct RequestHead {
+    pub api: ApiId,
+    pub version: i16,
+    pub correlation_id: i32,
 }
 
 impl fmt::Display for RequestHead {
@@ -94,7 +94,7 @@ impl fmt::Display for RequestHead {
 
 impl RequestHead {
     /// Reads the start of a frame, which excludes the length prefix.
-    pub(crate) fn parse(mut frame: &[u8]) -> Result<Self, RequestError> {
+    pub fn parse(mut frame: &[u8]) -> Result<Self, RequestError> {
         if frame.len() < 8 {
             return Err(RequestError::NoHeader {
                 length: frame.len(),
@@ -116,7 +116,7 @@ impl RequestHead {
     }
 
     /// Checks every length and count in the frame. Allocates only for an `UNSUPPORTED_VERSION` response.
-    pub(crate) fn check(self, frame: Bytes) -> Result<RequestFrame, RequestError> {
+    pub fn check(self, frame: Bytes) -> Result<RequestFrame, RequestError> {
         let (head, Self { api, version, .. }) = (self, self);
         if !api.versions().contains(&version) {
             let answer = self.answer_to_unsupported(&frame);
@@ -151,7 +151,7 @@ impl RequestHead {
 
     /// Encodes the response to this request. Fields that its version lacks are left out, so a handler
     /// may set them regardless.
-    pub(crate) fn encode_response(self, body: AnyResponse) -> Result<Encoded, UnencodableResponse> {
+    pub fn encode_response(self, body: AnyResponse) -> Result<Encoded, UnencodableResponse> {
         let mut start = BytesMut::with_capacity(RESPONSE_CAPACITY);
         start.put_i32(0);
         start.put_i32(self.correlation_id);
@@ -168,7 +168,7 @@ impl RequestHead {
 
 /// A frame that passed [`RequestHead::check`].
 #[derive(Debug)]
-pub(crate) struct RequestFrame {
+pub struct RequestFrame {
     head: RequestHead,
     frame: Sensitive<Bytes>,
     items: usize,
@@ -176,17 +176,17 @@ pub(crate) struct RequestFrame {
 
 impl RequestFrame {
     /// Parses and checks a frame.
-    pub(crate) fn new(frame: Bytes) -> Result<Self, RequestError> {
+    pub fn new(frame: Bytes) -> Result<Self, RequestError> {
         RequestHead::parse(&frame)?.check(frame)
     }
 
-    pub(crate) fn head(&self) -> RequestHead {
+    pub fn head(&self) -> RequestHead {
         self.head
     }
 
     /// The estimated bytes needed to decode and answer the request, beyond its frame. A list of short
     /// names can expand fiftyfold.
-    pub(crate) fn weight(&self) -> usize {
+    pub fn weight(&self) -> usize {
         if self.items > FEW_ITEMS {
             self.items * ITEM_BYTES
         } else {
@@ -195,7 +195,7 @@ impl RequestFrame {
     }
 
     /// Decodes the request, allocating in proportion to the frame's actual size.
-    pub(crate) fn decode(self) -> Result<(kafka::RequestHeader, AnyRequest), RequestError> {
+    pub fn decode(self) -> Result<(kafka::RequestHeader, AnyRequest), RequestError> {
         let (head, mut frame) = (self.head, self.frame.0);
         let header_version = 1 + i16::from(head.api.is_flexible(head.version));
         kafka::RequestHeader::decode(&mut frame, header_version)
