@@ -12,8 +12,9 @@ use sq_storage::TopicName;
 use sq_storage::log::Executor;
 pub(crate) use sq_util::testing::{DIR, Logged, block_on, disk, in_time, pass};
 
+use sq_config::{Config, HostPort, RollConfig, TopicOverrides};
+
 use crate::broker::{Broker, BrokerEnv, StartError};
-use crate::config::{Config, HostPort, RollConfig, TopicOverrides};
 use crate::partition::Appends;
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::topics::NewTopic;

@@ -7,10 +7,10 @@ mod scrub;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use sq_config::Settings;
 use sq_sim::{Clock, FileSystem};
 use tokio::task::JoinSet;
 
-use crate::config::Settings;
 use crate::topics::Topics;
 
 /// The running tasks. Dropping this aborts them.

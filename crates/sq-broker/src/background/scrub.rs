@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use sq_config::ScrubConfig;
 use sq_sim::{Clock, FileSystem};
 use sq_storage::{Damage, Scrub, ScrubFinding, ScrubTotals};
 
-use crate::config::ScrubConfig;
 use crate::partition::PartitionId;
 use crate::topics::Topics;
 

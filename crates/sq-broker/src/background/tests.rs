@@ -2,10 +2,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_config::TopicOverrides;
 use sq_protocol::batch::BatchHeader;
 use sq_sim::{Fault, FileSystem, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
 
-use crate::config::TopicOverrides;
 use crate::data_dir::end_offset_record;
 use crate::partition::{NewBatch, Partition};
 use crate::testing::{self, DIR, TestBroker, batch, block_on, disk, in_time, new_topic, pass};

@@ -4,6 +4,7 @@ use std::any::Any;
 use std::path::Path;
 use std::sync::Arc;
 
+use sq_config::Settings;
 use sq_sim::{Clock, FileSystem};
 use sq_storage::WalConfig;
 use sq_storage::journal::{
@@ -12,7 +13,6 @@ use sq_storage::journal::{
 
 use super::{Broker, BrokerEnv};
 use crate::cluster::metadata::META_LOG_DIR;
-use crate::config::Settings;
 use crate::data_dir::DataDirError;
 use crate::data_dir::layout::SEGMENTS_DIR;
 use crate::partition::Appends;

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use sq_config::Settings;
 use sq_meta::internal::Change;
 use sq_replication::membership::{Cluster, has_replica_store, record_replica_store};
 use sq_replication::peer::MAX_FRAME_BYTES;
@@ -11,7 +12,6 @@ use sq_sim::FileSystem;
 use sq_storage::WalConfig;
 
 use crate::cluster::metadata::{Metadata, OpenError};
-use crate::config::Settings;
 use crate::data_dir::DataDir;
 use crate::data_dir::layout::SEGMENTS_DIR;
 use crate::partition::PartitionEnv;

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use sq_config::{Secret, SecuritySettings, Settings};
 use sq_meta::MetaState;
 use sq_replication::membership::Cluster;
 use sq_sim::{Clock, FileSystem};
@@ -10,7 +11,6 @@ use tokio::sync::watch;
 
 use super::Broker;
 use crate::cluster::metadata::OpenError;
-use crate::config::{Secret, SecuritySettings, Settings};
 use crate::security::sasl::server::INVALID_CREDENTIALS;
 use crate::security::{Grant, Operation, Resource, Security, Session, read_password};
 

@@ -11,6 +11,7 @@ use kafka_protocol::messages::{
     SaslAuthenticateRequest, SaslHandshakeRequest,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Message, Request, StrBytes};
+use sq_config::HostPort;
 use sq_protocol::table::FIRST_PRIVATE_KEY;
 use sq_protocol::{FrameError, read_frame};
 use sq_sim::{Clock, Instant, SystemClock};
@@ -20,7 +21,6 @@ use tokio::time;
 use tokio_util::either::Either;
 
 use super::credentials::{Credentials, Login};
-use crate::config::HostPort;
 use crate::security::SaslClient;
 use crate::security::tls::{self, ClientStream};
 

@@ -15,11 +15,11 @@ use kafka_protocol::messages::{
     MetadataResponse, TopicName,
 };
 use kafka_protocol::protocol::{Request, StrBytes};
+use sq_config::HostPort;
 use sq_sim::{Clock, SystemClock};
 
 use super::client::{Client, ClientError};
 use super::credentials::{Credentials, SecurityFlags};
-use crate::config::HostPort;
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 

@@ -5,12 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
+use sq_config::{HostPort, Loader, Settings};
 use sq_replication::Replicator;
 use sq_replication::membership::{Cluster, is_member};
 use sq_sim::{FileSystem, OsFileSystem};
 use tokio::sync::watch;
-
-use crate::config::{HostPort, Loader, Settings};
 
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Cluster")]

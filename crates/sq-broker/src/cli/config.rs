@@ -4,10 +4,10 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use sq_config::variable_name;
 
 use super::output::{Cell, Format, FormatFlag, Table};
 use super::{ServeArgs, finish, security_checks};
-use crate::config::variable_name;
 
 /// The `sq config` commands.
 #[derive(Clone, Debug, Args)]

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use clap::builder::BoolishValueParser;
+use sq_config::{HostPort, SecurityProtocol, TlsFiles};
 use sq_sim::{Clock, OsFileSystem, SystemClock};
 
 use super::properties::Properties;
-use crate::config::{HostPort, SecurityProtocol, TlsFiles};
 use crate::security::Mechanism;
 use crate::security::tls::{Connector, PemFiles};
 
@@ -103,17 +103,16 @@ impl SecurityFlags {
                 .filter(|_| protocol.is_none_or(SecurityProtocol::uses_tls));
             flag.clone().or(in_file.map(PathBuf::from))
         };
-        let mut files = TlsFiles {
-            ca_file: path(
-                &self.tls_ca,
-                &["ssl.ca.location", "ssl.truststore.location"],
-            ),
-            cert_file: path(
-                &self.tls_cert,
-                &["ssl.certificate.location", "ssl.keystore.location"],
-            ),
-            key_file: path(&self.tls_key, &["ssl.key.location"]),
-        };
+        let mut files = TlsFiles::default();
+        files.ca_file = path(
+            &self.tls_ca,
+            &["ssl.ca.location", "ssl.truststore.location"],
+        );
+        files.cert_file = path(
+            &self.tls_cert,
+            &["ssl.certificate.location", "ssl.keystore.location"],
+        );
+        files.key_file = path(&self.tls_key, &["ssl.key.location"]);
         if !(self.tls || files.is_set() || protocol.is_some_and(SecurityProtocol::uses_tls)) {
             return Ok(None);
         }

@@ -15,11 +15,11 @@ use kafka_protocol::messages::{
     CreateTopicsRequest, CreateTopicsResponse, OffsetCommitRequest, OffsetCommitResponse,
     ProduceRequest, ProduceResponse,
 };
+use sq_config::HostPort;
 use sq_protocol::batch::BatchBuilder;
 use sq_sim::{Clock, SystemClock};
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, text, topic_name};
-use crate::config::HostPort;
 
 pub(super) const TOPIC: &str = "sq-demo";
 const GROUP: &str = "sq-demo";

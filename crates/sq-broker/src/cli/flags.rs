@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::UNIX_EPOCH;
 
-use crate::config::{MAX_SYNC_INTERVAL_MS, Unit};
+use sq_config::{MAX_SYNC_INTERVAL_MS, Unit};
 
 pub(super) fn sync_interval_ms(text: &str) -> Result<u64, String> {
     millis(text, &(0..=MAX_SYNC_INTERVAL_MS.cast_signed()))

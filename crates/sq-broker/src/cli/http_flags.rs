@@ -4,12 +4,12 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use clap::Args;
+use sq_config::{ClientAuth, HostPort, Settings};
 use sq_sim::{FileSystem, OsFileSystem, SystemClock};
 use tokio::net::{TcpListener, lookup_host};
 use tokio::sync::watch;
 
 use super::ServeError;
-use crate::config::{ClientAuth, HostPort, Settings};
 use crate::http::HttpServer;
 use crate::security::tls::Acceptor;
 

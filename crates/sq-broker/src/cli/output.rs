@@ -5,9 +5,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use serde_json::Value;
+use sq_config::Unit;
 use unicode_width::UnicodeWidthStr as _;
-
-use crate::config::Unit;
 
 /// One very long id should not widen every row.
 const MAX_COLUMN_WIDTH: usize = 100;

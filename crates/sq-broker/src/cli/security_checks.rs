@@ -4,12 +4,12 @@ use std::io;
 use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
+use sq_config::{ConfigError, Settings};
 use sq_sim::{Clock, OsFileSystem, SystemClock};
 use tokio::net::lookup_host;
 
 use super::cluster_flags::waits_for_peers;
 use crate::cluster::membership::read_secret;
-use crate::config::{ConfigError, Settings};
 use crate::security::read_password;
 use crate::security::tls::PemFiles;
 

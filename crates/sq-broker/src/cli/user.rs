@@ -136,10 +136,9 @@ async fn list(broker: &Broker) -> Result<Table<3>> {
     let mut table = Table::new(["user", "mechanism", "iterations"]);
     for user in describe(&mut ClusterClient::connect(broker).await?, None).await? {
         for info in user.credential_infos {
-            let mechanism = Mechanism::ALL.iter().find(|m| {
-                m.scram_hash()
-                    .is_some_and(|hash| hash as i8 == info.mechanism)
-            });
+            let mechanism = Mechanism::ALL
+                .iter()
+                .find(|m| ScramHash::of(**m).is_some_and(|hash| hash as i8 == info.mechanism));
             let mechanism = mechanism.context("unknown SCRAM mechanism")?.name();
             table.row([
                 user.user.as_str().into(),

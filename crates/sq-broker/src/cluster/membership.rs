@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use sq_config::ClusterSettings;
 use sq_meta::MetaLogConfig;
 use sq_replication::internal::OwnProtection;
 use sq_replication::membership::{Cluster, ClusterConfig, StartError, StartMode, is_member};
@@ -15,7 +16,6 @@ use sq_util::atomic_file;
 
 use super::metadata::{self, META_LOG_DIR, Metadata, OpenError, Setup, TopicRecord};
 use super::seeds::SeedNetwork;
-use crate::config::ClusterSettings;
 use crate::data_dir::DataDir;
 use crate::security::tls::TlsNetwork;
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use bytes::Bytes;
+use sq_config::TopicOverrides;
 use sq_meta::TopicId;
 use sq_protocol::batch::BatchHeader;
 use sq_sim::FileSystem;
@@ -13,7 +14,6 @@ use uuid::Uuid;
 
 use super::group::{Catalog, TopicInfo, Viewer};
 use super::state_log::{BATCH_BYTES, LogPartition, MAX_BATCH_BYTES};
-use crate::config::TopicOverrides;
 use crate::partition::local::inline_flush::InlineFlushPermit;
 use crate::partition::{DeleteTo, Leadership, NewBatch, Partition, StoredBatch};
 use crate::security::acl::Policy;

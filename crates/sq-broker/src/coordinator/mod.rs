@@ -28,10 +28,10 @@ use tokio::sync::oneshot;
 
 pub(crate) use state_log::InlineFlush;
 
+use sq_config::GroupConfig;
 use sq_protocol::batch::decoding::Decoding;
 use sq_util::log_throttle::LogThrottle;
 
-use crate::config::GroupConfig;
 use crate::security::Security;
 use crate::topics::Topics;
 use group::{CheckedPattern, Context, Groups, MAX_ID_BYTES};

@@ -17,6 +17,7 @@ use kafka_protocol::messages::{
     SyncGroupRequest, SyncGroupResponse,
 };
 use rand::rngs::StdRng;
+use sq_config::GroupConfig;
 use sq_sim::{Clock, Instant};
 use sq_util::log_throttle::LogThrottle;
 use sq_util::quote::quote;
@@ -27,7 +28,6 @@ use super::host::Host;
 use super::host::RestrictedCatalog;
 use super::pattern::{Matcher, PatternError};
 use super::state_log::{BATCH_BYTES, InlineFlush, LogPartition, StateLog};
-use crate::config::GroupConfig;
 use crate::security::acl::Policy;
 
 /// A snapshot starts when the log has grown by this much, or by the size of the state if larger.

@@ -8,6 +8,7 @@ use kafka_protocol::messages::{
     IncrementalAlterConfigsResponse, alter_configs_response, incremental_alter_configs_response,
 };
 use kafka_protocol::protocol::StrBytes;
+use sq_config::{ConfigEdit, EditKind, TopicOverrides};
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use sq_util::quote::quote;
@@ -17,7 +18,6 @@ use super::admin::{
 };
 use crate::broker::Broker;
 use crate::cluster::metadata::TopicId;
-use crate::config::{ConfigEdit, EditKind, TopicOverrides};
 use crate::topics::{AlterError, Alteration};
 
 pub(super) async fn replace<F: FileSystem>(

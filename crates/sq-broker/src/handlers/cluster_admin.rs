@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
 use serde::Serialize;
+use sq_config::HostPort;
 use sq_meta::internal::FEATURE_LEVEL;
 use sq_meta::{BrokerId, Link, LinkState, MemberState, MetaState, Operation};
 use sq_protocol::cluster_admin::{
@@ -15,7 +16,6 @@ use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use crate::broker::{Broker, Waiting};
-use crate::config::HostPort;
 use crate::security::{self, Resource, Session};
 
 const MAX_COMMAND_BYTES: usize = 4096;

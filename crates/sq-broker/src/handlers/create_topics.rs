@@ -5,6 +5,7 @@ use kafka_protocol::messages::create_topics_response::{
     CreatableTopicConfigs, CreatableTopicResult,
 };
 use kafka_protocol::messages::{CreateTopicsRequest, CreateTopicsResponse, TopicName as WireName};
+use sq_config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
 use sq_meta::MAX_REPLICAS;
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
@@ -16,7 +17,6 @@ use super::describe_configs::{Described, describe_topic};
 use super::{short, text};
 use crate::broker::Broker;
 use crate::cluster::metadata::MetaError;
-use crate::config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
 use crate::topics::{Assignment, CreateTopicError, NewTopic};
 
 /// Selects the broker's default partition count or replication factor.

@@ -158,12 +158,12 @@ fn response(outcomes: impl Iterator<Item = ((WireName, i32), Outcome)>) -> Delet
 #[cfg(test)]
 mod tests {
     use kafka_protocol::messages::delete_records_request::DeleteRecordsPartition;
+    use sq_config::TopicOverrides;
     use sq_protocol::batch::BatchHeader;
     use sq_sim::{Fault, InMemoryFileSystem, Keep, OpKind, PathPattern, VirtualClock};
 
     use super::super::text;
     use super::*;
-    use crate::config::TopicOverrides;
     use crate::partition::NewBatch;
     use crate::testing::{
         DIR, TestBroker, batch, block_on, cut_short_anywhere, in_time, pass, try_start_with,

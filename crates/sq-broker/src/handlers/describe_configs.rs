@@ -7,6 +7,10 @@ use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
 };
 use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
+use sq_config::{
+    ConfigType, FixedSetting, ListenerConfig, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, Settings,
+    TopicConfig, TopicKey, TopicOverrides, kafka_names,
+};
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
@@ -14,10 +18,6 @@ use sq_storage::TopicName;
 use super::admin::{BROKER, GROUP, Refusal, TOPIC, find_topic};
 use super::{short, text};
 use crate::broker::{BROKER_ID, Broker, Identity};
-use crate::config::{
-    ConfigType, FixedSetting, ListenerConfig, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, Settings,
-    TopicConfig, TopicKey, TopicOverrides, kafka_names,
-};
 
 /// The source of a setting, with the protocol's numbering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,13 +6,13 @@ use kafka_protocol::messages::describe_quorum_response::{
 use kafka_protocol::messages::{
     BrokerId, DescribeQuorumRequest, DescribeQuorumResponse, TopicName,
 };
+use sq_config::HostPort;
 use sq_meta::Member;
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 
 use super::text;
 use crate::broker::Broker;
-use crate::config::HostPort;
 
 const METADATA_TOPIC: &str = "__cluster_metadata";
 

@@ -12,6 +12,7 @@ use kafka_protocol::messages::{
     FetchRequest, MetadataRequest, OffsetForLeaderEpochRequest, ProduceRequest,
     TopicName as WireName,
 };
+use sq_config::Config;
 use sq_protocol::batch::BatchHeader;
 use sq_protocol::{Api, FetchedPartition, Request, RequestBody, ResponseBody, ResponseError};
 use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, Keep, OpKind, PathPattern, VirtualClock};
@@ -19,7 +20,6 @@ use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
 use super::{Caller, finish, text};
-use crate::config::Config;
 use crate::partition::DeleteTo;
 use crate::testing::{TestBroker, batch, block_on, broker, disk, in_time, new_topic, pass};
 

@@ -317,11 +317,11 @@ async fn decoded<F: FileSystem>(
 
 #[cfg(test)]
 mod tests {
+    use sq_config::Config;
     use sq_protocol::batch::BatchHeader;
     use sq_sim::VirtualClock;
 
     use super::*;
-    use crate::config::Config;
     use crate::partition::NewBatch;
     use crate::testing::{self, batch, block_on, disk, in_time, new_topic};
 

@@ -10,6 +10,7 @@ use kafka_protocol::messages::metadata_response::{
 use kafka_protocol::messages::{
     BrokerId, MetadataRequest, MetadataResponse, TopicName as WireName,
 };
+use sq_config::TopicOverrides;
 use sq_protocol::ResponseError;
 use sq_replication::membership::Cluster;
 use sq_sim::FileSystem;
@@ -20,7 +21,6 @@ use super::{operations, text};
 use crate::broker::Broker;
 use crate::cluster::coverage::CoverageCache;
 use crate::cluster::metadata::{MetaError, TopicId};
-use crate::config::TopicOverrides;
 use crate::partition::Partition;
 use crate::security::Session;
 use crate::topics::{CreateTopicError, NewTopic, Topic};

@@ -22,9 +22,9 @@ pub(crate) use requests::RequestStart;
 pub(crate) use rolls::trigger_name;
 pub(crate) use timeline::Bucket;
 
-use crate::config::HttpSettings;
 use requests::RequestMetrics;
 use rolls::RollMetrics;
+use sq_config::HttpSettings;
 use timeline::Timelines;
 
 /// A broker's recorded metrics. They exist only while `http.listen` is set.

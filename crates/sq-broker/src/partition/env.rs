@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_config::RollConfig;
 use sq_roll::internal::{ExpiryClock, expiry_clock};
 use sq_roll::{Limits, Node, RollSettings, SlackSettings};
 use sq_sim::{Clock, FileSystem};
@@ -14,7 +15,6 @@ use tokio::sync::Semaphore;
 
 use super::state::producers::ProducerLimits;
 use crate::cluster::metadata::Metadata;
-use crate::config::RollConfig;
 
 /// Resources shared by all partitions.
 #[derive(Debug)]

@@ -3,6 +3,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sq_config::RollConfig;
 use sq_protocol::batch::{BatchHeader, validate_produced};
 use sq_roll::Node;
 use sq_sim::{
@@ -20,7 +21,6 @@ use super::{
     AppendError, Appends, NewBatch, Partition, PartitionEnv, PartitionId, PartitionLimits,
     PendingAppend, Unavailable,
 };
-use crate::config::RollConfig;
 use crate::partition::state::leader_epochs::LeaderEpochs;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp, ProducerTable};
 use crate::testing::{DIR, Logged, Stop, batch, block_on, in_time, pass};

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use sq_config::{Mechanism, Secret, SecuritySettings};
 use sq_meta::{AccessControl, MetaState};
 use sq_sim::{Clock, FileSystem};
 use sq_util::atomic_file;
@@ -19,7 +20,6 @@ use super::acl::{Operation, Policy, Resource};
 use super::sasl::{SaslError, password_from_file};
 use super::session::{Principal, Session};
 use super::users::{BootstrapUser, Grant, Users};
-use crate::config::{Mechanism, Secret, SecuritySettings};
 
 /// Slows down clients that retry a wrong password. Kafka's `connection.failed.authentication.delay.ms`.
 const FAILED_LOGIN_DELAY: Duration = Duration::from_millis(100);

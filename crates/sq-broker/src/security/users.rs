@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sq_config::{Mechanism, Secret};
 use sq_meta::{AccessControl, Credential};
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
 use super::sasl::scram::{DEFAULT_ITERATIONS, ScramHash};
-use crate::config::{Mechanism, Secret};
 
 /// Bounds the CPU time that unauthenticated clients can use.
 const CONCURRENT_HASHES: usize = 2;
@@ -168,9 +168,7 @@ pub(crate) fn stored<'a>(
 
 /// The hash of the credential that a mechanism checks.
 fn hash_of(access: &AccessControl, user: &str, mechanism: Mechanism) -> ScramHash {
-    let hash = mechanism
-        .scram_hash()
-        .or_else(|| strongest_hash(access, user));
+    let hash = ScramHash::of(mechanism).or_else(|| strongest_hash(access, user));
     hash.unwrap_or(ScramHash::Sha512)
 }
 

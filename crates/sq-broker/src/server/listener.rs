@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use sq_config::{ClientAuth, HostPort, ListenerConfig, Settings};
 use sq_sim::{Clock, FileSystem};
 use sq_util::log_throttle::LogThrottle;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
@@ -14,7 +15,6 @@ use tokio::task::JoinSet;
 
 use super::endpoint::Endpoint;
 use crate::broker::Broker;
-use crate::config::{ClientAuth, HostPort, ListenerConfig, Settings};
 use crate::security::tls::Acceptor;
 
 /// The pause after a failed accept, usually for lack of file descriptors.

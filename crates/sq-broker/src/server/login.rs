@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
 use kafka_protocol::protocol::StrBytes;
+use sq_config::SecuritySettings;
 use sq_protocol::message::{RequestError, RequestFrame, RequestHead, UnencodableResponse};
 use sq_protocol::table::{AnyRequest, AnyResponse, ApiId};
 use sq_protocol::{FrameError, ResponseError};
@@ -18,7 +19,6 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::lease::{Expiry, Lease};
 use crate::broker::Broker;
-use crate::config::SecuritySettings;
 use crate::handlers::api_versions;
 use crate::security::sasl::scram::{ScramHash, new_nonce};
 use crate::security::sasl::server::{ClientFirst, INVALID_CREDENTIALS, parse_plain};
@@ -31,7 +31,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_NEGOTIATION_REQUESTS: usize = 8;
 
 const CHANGED_IDENTITY: SaslError =
-    SaslError("re-authentication must use the same user and mechanism");
+    SaslError::new("re-authentication must use the same user and mechanism");
 
 /// A handshake that arrived during a session.
 pub(super) struct Renewal {
@@ -152,7 +152,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
             None => (self.negotiate().await?, None),
         };
         let mechanism = self.handshake(handshake).await?;
-        let (grant, last_token) = match mechanism.scram_hash() {
+        let (grant, last_token) = match ScramHash::of(mechanism) {
             Some(hash) => self.scram(mechanism, hash).await?,
             None => (self.plain().await?, String::new()),
         };
@@ -197,7 +197,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
             .with_error_code(chosen.map_or(ResponseError::UnsupportedSaslMechanism.code(), |_| 0))
             .with_mechanisms(offered.iter().map(|m| m.name().into()).collect());
         self.respond(head, response.into()).await?;
-        Ok(chosen.ok_or(SaslError(
+        Ok(chosen.ok_or(SaslError::new(
             "the client's mechanism is not in security.sasl_mechanisms",
         ))?)
     }

@@ -6,13 +6,13 @@
 use std::io;
 use std::sync::Arc;
 
+use sq_config::{ConfigEdit, TopicConfigError, TopicOverrides};
 use sq_meta::internal::Guard;
 use sq_meta::{Operation, ProposeError, Rejection};
 use sq_sim::FileSystem;
 
 use super::{Assignment, Changes, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
 use crate::cluster::metadata::{FeatureUnavailable, MetaError, TopicId};
-use crate::config::{ConfigEdit, TopicConfigError, TopicOverrides};
 
 /// Each failed attempt means that another change to the topic has committed.
 const MAX_ATTEMPTS: usize = 64;

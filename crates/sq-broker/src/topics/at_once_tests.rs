@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_config::Config;
 use sq_meta::SegmentId;
 use sq_sim::{
     Effect, Errno, Fault, FileSystem, InMemoryFileSystem, Keep, OpKind, PathPattern, VirtualClock,
@@ -12,7 +13,6 @@ use sq_storage::Retention;
 
 use super::tests::{append_on, new_topic};
 use super::{NewTopic, Topic};
-use crate::config::Config;
 use crate::partition::DeleteTo;
 use crate::testing::{DIR, TestBroker, block_on, disk, in_time, try_start_with};
 

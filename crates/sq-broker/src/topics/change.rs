@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rand::RngExt;
+use sq_config::{TopicConfigError, TopicOverrides};
 use sq_meta::{BrokerId, Command, Operation};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
@@ -13,7 +14,6 @@ use tokio::sync::MutexGuard;
 use super::placement::{Assignment, replica_count};
 use super::{Changes, INTERNAL_KEY, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
 use crate::cluster::metadata::{MetaError, TopicId};
-use crate::config::{TopicConfigError, TopicOverrides};
 use crate::partition::Partition;
 use crate::partition::local::backoff;
 

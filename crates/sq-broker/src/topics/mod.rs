@@ -22,10 +22,9 @@ pub(crate) use alter::{AlterError, Alteration};
 pub use change::{CreateTopicError, DeleteTopicError, NewTopic};
 pub(crate) use placement::Assignment;
 
+use sq_config::{CompressionType, TimestampType, TopicConfig, TopicConfigError, TopicOverrides};
+
 use crate::cluster::metadata::{Metadata, TopicId, TopicRecord};
-use crate::config::{
-    CompressionType, TimestampType, TopicConfig, TopicConfigError, TopicOverrides,
-};
 use crate::data_dir::DataDir;
 use crate::partition::{Partition, PartitionEnv};
 

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use sq_config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
 use sq_meta::placement::{Placer, ReplicaCount};
 use sq_meta::{BrokerId, MemberState, MetaState, NewPartition, ReplicaSet};
 use sq_sim::FileSystem;
 
 use super::Topics;
 use crate::cluster::metadata::{FeatureUnavailable, MetaError};
-use crate::config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
 
 const DEFAULT_FACTOR: usize = 3;
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_config::TopicConfigError;
 use sq_meta::MetaState;
 use sq_sim::FileSystem;
 
 use super::placement::replica_count;
 use super::{Changes, INTERNAL_KEY, Topic, TopicMap, Topics, overrides_of, wal_config};
 use crate::cluster::metadata::TopicRecord;
-use crate::config::TopicConfigError;
 use crate::partition::{Partition, PartitionId};
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);

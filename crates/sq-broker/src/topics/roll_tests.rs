@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_config::{Config, RollMode};
 use sq_sim::{InMemoryFileSystem, Keep, OpKind, VirtualClock};
 use sq_storage::{Retention, SyncPolicy};
 
 use super::tests::{append, append_on, append_to, new_topic};
 use super::{NewTopic, Topic};
-use crate::config::{Config, RollMode};
 use crate::testing::{TestBroker, block_on, broker, disk, in_time, pass, try_start_with};
 
 type Fs = InMemoryFileSystem;

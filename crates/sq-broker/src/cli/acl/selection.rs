@@ -3,9 +3,9 @@
 use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter as Filter;
+use sq_config::user_principal;
 
 use crate::cli::cluster_client::text;
-use crate::config::user_principal;
 use crate::security::Operation::{self, All, Create, Describe, Read, Write};
 use crate::security::acl::code::{ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED};
 use crate::security::acl::{CLUSTER_NAME, ResourceType, WILDCARD};

@@ -8,11 +8,11 @@ use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use serde_json::json;
+use sq_config::{FixedSetting, TopicKey};
 
 use super::TOPIC;
 use crate::cli::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, first, text};
 use crate::cli::output::{Cell, Format, Table};
-use crate::config::{FixedSetting, TopicKey};
 
 /// The `config_source` of a setting that the topic overrides.
 const SET_FOR_TOPIC: i8 = 1;

@@ -17,13 +17,13 @@ use kafka_protocol::messages::{
     CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest,
     IncrementalAlterConfigsRequest,
 };
+use sq_config::{REPLICATION_FACTOR, topic_input};
 
 use super::cluster_client::{
     Broker, ClusterClient, Route, TopicError, accepted, first, text, topic_name,
 };
 use super::output::{Format, FormatFlag};
 use super::{finish, key_value};
-use crate::config::{REPLICATION_FACTOR, topic_input};
 
 /// The `ConfigResource` type of a topic.
 const TOPIC: i8 = 2;

@@ -7,10 +7,10 @@ use kafka_protocol::messages::{JoinGroupResponse, SyncGroupResponse};
 use kafka_protocol::protocol::StrBytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use sq_config::GroupConfig;
 use uuid::Uuid;
 
 use super::record::{Record, Viewer};
-use crate::config::GroupConfig;
 
 /// Limit on the member metadata and assignments of one group. They must fit one log record.
 pub(super) const MAX_GROUP_BYTES: usize = 32 << 20;

@@ -15,6 +15,7 @@ use kafka_protocol::messages::offset_fetch_response::{
     OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
 };
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest};
+use sq_config::GroupConfig;
 
 use super::context::{
     Catalog, Context, ITEM_BYTES, MAX_ID_BYTES, TopicPartition, error_code, wire,
@@ -23,7 +24,6 @@ use super::embedded::CONSUMER;
 use super::record::{Committed, OffsetRecord, Record};
 use super::requests::check_group_id;
 use super::{Group, Groups, Membership, group_bytes};
-use crate::config::GroupConfig;
 
 /// Keeps a record within the log's batch size even if every offset has the largest metadata.
 const OFFSETS_PER_RECORD: usize = 1_000;

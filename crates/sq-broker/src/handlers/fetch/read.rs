@@ -301,11 +301,11 @@ mod tests {
 
     use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
     use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
+    use sq_config::Config;
     use sq_protocol::batch::BatchHeader;
     use sq_sim::{Clock, InMemoryFileSystem, OpKind, VirtualClock};
 
     use super::*;
-    use crate::config::Config;
     use crate::handlers::fetch::ahead::ReadPosition;
     use crate::handlers::text;
     use crate::partition::NewBatch;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kafka_protocol::messages::fetch_request::FetchPartition;
 use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
+use sq_config::CompressionType;
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use uuid::Uuid;
@@ -13,7 +14,6 @@ use uuid::Uuid;
 use super::ahead::ReadPosition;
 use crate::broker::Broker;
 use crate::cluster::metadata::TopicId;
-use crate::config::CompressionType;
 use crate::handlers::{check_leader_epoch, text};
 use crate::partition::Partition;
 use crate::topics::Topic;

@@ -15,6 +15,7 @@ use kafka_protocol::messages::produce_response::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, TopicProduceResponse,
 };
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse, TopicName as WireName};
+use sq_config::TimestampType;
 use sq_protocol::ResponseError;
 use sq_protocol::batch::{BatchError, BatchHeader};
 use sq_protocol::frame::READ_CHUNK;
@@ -26,7 +27,6 @@ use tokio::sync::watch;
 
 use super::{text, wire_offset};
 use crate::broker::Broker;
-use crate::config::TimestampType;
 use crate::metrics::{BatchSize, Metrics};
 use crate::partition::local::inline_flush::InlineFlushPermit;
 use crate::partition::state::producers::ProducerStamp;
@@ -407,10 +407,10 @@ fn response(index: i32, outcome: Result<(Committed, i64), Rejection>) -> Partiti
 
 #[cfg(test)]
 mod tests {
+    use sq_config::TopicOverrides;
     use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
 
     use super::*;
-    use crate::config::TopicOverrides;
     use crate::testing::{self, batch, block_on, disk, in_time, pass};
     use crate::topics::NewTopic;
 
@@ -462,7 +462,7 @@ mod tests {
     fn a_late_successor_fails_produce_with_a_retriable_error() {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
-            let small = |config: &mut crate::config::Config| config.topic.segment_bytes = 2_048;
+            let small = |config: &mut sq_config::Config| config.topic.segment_bytes = 2_048;
             let broker = testing::broker(&fs, &clock, small).await;
             let topic = NewTopic {
                 name: sq_storage::TopicName::new("t").unwrap(),
@@ -519,7 +519,7 @@ mod tests {
     fn flush_settings_apply_to_an_open_log() {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
-            let lazy = |config: &mut crate::config::Config| {
+            let lazy = |config: &mut sq_config::Config| {
                 config.sync = SyncPolicy::Every(Duration::from_hours(1));
                 config.topic.segment_bytes = 1 << 20;
             };

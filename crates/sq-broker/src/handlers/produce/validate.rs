@@ -1,6 +1,7 @@
 //! Validates a produced batch and applies the topic's timestamp and compression settings.
 
 use bytes::Bytes;
+use sq_config::{CompressionType, TimestampType};
 use sq_protocol::ResponseError;
 use sq_protocol::batch::{
     BatchError, BatchHeader, Compression, RecordError, check_timestamp, recompress,
@@ -12,7 +13,6 @@ use sq_storage::wal::retention::MAX_TIMESTAMP_AHEAD_MS;
 use super::Rejection;
 use crate::broker::Broker;
 use crate::cluster::membership::MAX_REPLICATED_BATCH_BYTES;
-use crate::config::{CompressionType, TimestampType};
 use crate::topics::Topic;
 
 /// Returns the bytes to store, and a header whose max timestamp comes from the records.
@@ -87,12 +87,13 @@ fn check_create_time<F: FileSystem>(
 
 fn codec(setting: CompressionType) -> Option<Compression> {
     match setting {
-        CompressionType::Producer => None,
         CompressionType::Uncompressed => Some(Compression::None),
         CompressionType::Gzip => Some(Compression::Gzip),
         CompressionType::Snappy => Some(Compression::Snappy),
         CompressionType::Lz4 => Some(Compression::Lz4),
         CompressionType::Zstd => Some(Compression::Zstd),
+        // `Producer` keeps the codec.
+        _ => None,
     }
 }
 

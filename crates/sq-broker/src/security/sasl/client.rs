@@ -41,7 +41,7 @@ impl SaslClient {
         user: &str,
         password: &str,
     ) -> Result<(Self, Vec<u8>), SaslError> {
-        Ok(match mechanism.scram_hash() {
+        Ok(match ScramHash::of(mechanism) {
             Some(hash) => Self::scram(hash, user, password, scram::new_nonce()?),
             None => (Self(State::Plain), format!("\0{user}\0{password}").into()),
         })
@@ -84,7 +84,7 @@ impl SaslClient {
                 let is_valid = bool::from(decode_base64(signature)?.ct_eq(server_signature));
                 is_valid
                     .then_some(None)
-                    .ok_or(SaslError("the server's SCRAM signature is wrong"))
+                    .ok_or(SaslError::new("the server's SCRAM signature is wrong"))
             }
         }
     }
@@ -95,13 +95,13 @@ impl FirstMessage {
     fn prove(&self, challenge: &str) -> Result<(String, Vec<u8>), SaslError> {
         let [nonce, salt, iterations] = attributes(challenge, ["r=", "s=", "i="])?;
         if !nonce.starts_with(&self.nonce) {
-            return Err(SaslError("the server's SCRAM nonce is wrong"));
+            return Err(SaslError::new("the server's SCRAM nonce is wrong"));
         }
         let iterations = iterations
             .parse()
             .ok()
             .filter(|count| ITERATIONS.contains(count));
-        let iterations = iterations.ok_or(SaslError(
+        let iterations = iterations.ok_or(SaslError::new(
             "the server's SCRAM iteration count is out of range",
         ))?;
         let (hash, salt) = (self.hash, decode_base64(salt)?);

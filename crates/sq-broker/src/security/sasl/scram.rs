@@ -16,7 +16,7 @@ pub(crate) const DEFAULT_ITERATIONS: u32 = 4_096;
 /// Also the length of a decoy salt.
 pub(crate) const SALT_BYTES: usize = digest::SHA256_OUTPUT_LEN;
 
-pub(super) const MALFORMED: SaslError = SaslError("malformed SCRAM message");
+pub(super) const MALFORMED: SaslError = SaslError::new("malformed SCRAM message");
 
 /// A hash function. The discriminant is Kafka's code for the mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +29,15 @@ pub(crate) enum ScramHash {
 impl ScramHash {
     /// From weakest to strongest.
     pub(crate) const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
+
+    /// The hash of a SCRAM mechanism.
+    pub(crate) fn of(mechanism: Mechanism) -> Option<Self> {
+        match mechanism {
+            Mechanism::ScramSha256 => Some(Self::Sha256),
+            Mechanism::ScramSha512 => Some(Self::Sha512),
+            _ => None,
+        }
+    }
 
     fn algorithms(self) -> (hmac::Algorithm, pbkdf2::Algorithm) {
         match self {
@@ -97,7 +106,7 @@ pub(crate) fn new_nonce() -> Result<String, SaslError> {
 }
 
 pub(super) fn utf8(message: &[u8]) -> Result<&str, SaslError> {
-    str::from_utf8(message).map_err(|_| SaslError("the SASL message is not UTF-8"))
+    str::from_utf8(message).map_err(|_| SaslError::new("the SASL message is not UTF-8"))
 }
 
 /// The values of a message's leading attributes, which must have these prefixes.

@@ -8,10 +8,10 @@ use super::SaslError;
 use super::scram::{MALFORMED, ScramHash, attributes, decode_base64, escape, utf8};
 
 /// The same for an unknown user and a wrong password.
-pub(crate) const INVALID_CREDENTIALS: SaslError = SaslError("invalid user name or password");
+pub(crate) const INVALID_CREDENTIALS: SaslError = SaslError::new("invalid user name or password");
 
 const IMPERSONATION: SaslError =
-    SaslError("the authorization id must be empty or equal the user name");
+    SaslError::new("the authorization id must be empty or equal the user name");
 
 /// Returns the user name and password of a PLAIN token.
 pub(crate) fn parse_plain(token: &[u8]) -> Result<(&str, &str), SaslError> {
@@ -19,7 +19,7 @@ pub(crate) fn parse_plain(token: &[u8]) -> Result<(&str, &str), SaslError> {
         [_, "", _] | [_, _, ""] => Err(INVALID_CREDENTIALS),
         [id, user, password] if id.is_empty() || id == user => Ok((user, password)),
         [_, _, _] => Err(IMPERSONATION),
-        _ => Err(SaslError("malformed PLAIN message")),
+        _ => Err(SaslError::new("malformed PLAIN message")),
     }
 }
 
@@ -45,7 +45,7 @@ impl<'a> ClientFirst<'a> {
         let message = utf8(token)?;
         let [binding, id, escaped, nonce] = attributes(message, ["", "", "n=", "r="])?;
         if !matches!(binding, "n" | "y") {
-            return Err(SaslError("SCRAM channel binding is not supported"));
+            return Err(SaslError::new("SCRAM channel binding is not supported"));
         }
         if !id.is_empty() && id.strip_prefix("a=") != Some(escaped) {
             return Err(IMPERSONATION);
@@ -85,9 +85,11 @@ impl<'a> ClientFirst<'a> {
 
 fn check_extension(attribute: &str) -> Result<(), SaslError> {
     match attribute.split_once('=').ok_or(MALFORMED)? {
-        ("m", _) => Err(SaslError("mandatory SCRAM extensions are not supported")),
+        ("m", _) => Err(SaslError::new(
+            "mandatory SCRAM extensions are not supported",
+        )),
         ("tokenauth", value) if value.eq_ignore_ascii_case("true") => {
-            Err(SaslError("delegation tokens are not supported"))
+            Err(SaslError::new("delegation tokens are not supported"))
         }
         _ => Ok(()),
     }
@@ -107,7 +109,7 @@ impl Challenge<'_> {
         unsigned.split(',').skip(2).try_for_each(check_extension)?;
         // Before 2.6.1, librdkafka repeats its own nonce in front of the combined one.
         if nonce != self.nonce && nonce.strip_prefix(first.nonce) != Some(self.nonce.as_str()) {
-            return Err(SaslError("the SCRAM nonce does not match"));
+            return Err(SaslError::new("the SCRAM nonce does not match"));
         }
         let proof = decode_base64(proof)?;
         if decode_base64(binding)? != first.gs2_header.as_bytes()

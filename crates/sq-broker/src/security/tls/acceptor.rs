@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_config::{ClientAuth, TlsFiles};
 use sq_sim::{Clock, FileSystem, Stream};
 use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::sync::watch;
@@ -14,7 +15,6 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use super::reload::watch_files;
 use super::trust::Trust;
 use super::{PemFiles, READ_BUFFER_BYTES, explain};
-use crate::config::{ClientAuth, TlsFiles};
 
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a rejected client has to read the alert.

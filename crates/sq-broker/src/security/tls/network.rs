@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use sq_config::{ClientAuth, HostPort, TlsFiles};
 use sq_sim::{Clock, FileSystem, Listener, Network, Stream};
 use sq_util::log_throttle::LogThrottle;
 use tokio::sync::watch;
@@ -12,7 +13,6 @@ use tokio::task::JoinSet;
 
 use super::reload::watch_files;
 use super::{Acceptor, Connector, is_disconnect};
-use crate::config::{ClientAuth, HostPort, TlsFiles};
 
 /// Further connections wait in the socket's backlog.
 const MAX_HANDSHAKES: usize = 256;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sq_config::TlsFiles;
 use sq_sim::FileSystem;
 use sq_util::atomic_file;
 use tokio_rustls::rustls::RootCertStore;
@@ -17,7 +18,6 @@ use x509_cert::der::Decode;
 use x509_cert::{Certificate, Version};
 
 use super::errors::VERSION_1;
-use crate::config::TlsFiles;
 
 pub(super) const MAX_FILE_BYTES: usize = 16 << 20;
 

@@ -4,11 +4,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_config::TlsFiles;
 use sq_sim::{Clock, FileSystem};
 use tokio::sync::watch;
 
 use super::PemFiles;
-use crate::config::TlsFiles;
 
 /// Comparing contents also catches renames and symlink swaps.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, IsCa, Issuer, KeyPair,
 };
+use sq_config::{ClientAuth, TlsFiles};
 use sq_sim::{Clock, InMemoryFileSystem, Network, TcpNetwork, VirtualClock};
 use sq_util::atomic_file;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
@@ -17,7 +18,6 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion};
 
 use super::*;
-use crate::config::{ClientAuth, TlsFiles};
 use crate::testing::{Logged, block_on, disk, in_time, pass};
 
 struct Identity {

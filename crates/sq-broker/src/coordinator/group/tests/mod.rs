@@ -24,13 +24,13 @@ use kafka_protocol::messages::{
 };
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sq_config::GroupConfig;
 use uuid::Uuid;
 
 use super::context::{TopicPartition, wire};
 use super::{
     Catalog, Client, Context, Effects, Groups, MatchJob, Matches, Record, Ticket, TopicInfo,
 };
-use crate::config::GroupConfig;
 use crate::coordinator::pattern::Pattern;
 
 const T: Uuid = Uuid::from_u128(1);

@@ -6,13 +6,13 @@ use super::topic_options::items;
 use super::{ConfigType, FixedSetting, TopicConfigError, TopicKey, TopicOverrides};
 
 #[derive(Debug)]
-pub(crate) struct ConfigEdit {
-    pub(crate) name: String,
-    pub(crate) kind: EditKind,
+pub struct ConfigEdit {
+    pub name: String,
+    pub kind: EditKind,
 }
 
 #[derive(Debug)]
-pub(crate) enum EditKind {
+pub enum EditKind {
     Set(String),
     Delete,
     /// Adds comma-separated items to a list.
@@ -23,7 +23,8 @@ pub(crate) enum EditKind {
 
 impl TopicOverrides {
     /// Applies all edits and validates the result.
-    pub(crate) fn edited(&self, edits: &[ConfigEdit]) -> Result<Self, TopicConfigError> {
+    #[doc(hidden)]
+    pub fn edited(&self, edits: &[ConfigEdit]) -> Result<Self, TopicConfigError> {
         let mut values = self.to_map();
         for edit in edits {
             let option = FixedSetting::accepted().find(|option| option.name == edit.name);

@@ -43,7 +43,8 @@ impl HostPort {
     }
 
     /// The host to bind or connect to.
-    pub(crate) fn socket_host(&self) -> &str {
+    #[doc(hidden)]
+    pub fn socket_host(&self) -> &str {
         if self.host.is_empty() {
             "0.0.0.0"
         } else {

@@ -10,7 +10,7 @@ use super::value::{Choice, Show, address, choice, list, path, text};
 use super::{ClientAuth, Config, ConfigError, HostPort, Settings, TlsFiles};
 
 /// The name of the listener that `listen` configures.
-pub(crate) const DEFAULT_LISTENER: &str = "PLAINTEXT";
+pub const DEFAULT_LISTENER: &str = "PLAINTEXT";
 
 pub(super) const KEYS: &[Key] = &[
     key!("listeners" => listeners.listen = list(named_address)),
@@ -38,16 +38,16 @@ pub struct ListenerSettings {
 
 /// One listener with its defaults applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ListenerConfig {
-    pub(crate) name: String,
-    pub(crate) protocol: SecurityProtocol,
-    pub(crate) client_auth: ClientAuth,
-    pub(crate) listen: HostPort,
-    pub(crate) advertised: HostPort,
+pub struct ListenerConfig {
+    pub name: String,
+    pub protocol: SecurityProtocol,
+    pub client_auth: ClientAuth,
+    pub listen: HostPort,
+    pub advertised: HostPort,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SecurityProtocol {
+pub enum SecurityProtocol {
     Plaintext,
     Ssl,
     SaslPlaintext,
@@ -55,15 +55,15 @@ pub(crate) enum SecurityProtocol {
 }
 
 impl SecurityProtocol {
-    pub(crate) fn parse(key: &'static str, name: &str) -> Result<Self, ConfigError> {
+    pub fn parse(key: &'static str, name: &str) -> Result<Self, ConfigError> {
         choice(key, &name.into())
     }
 
-    pub(crate) fn uses_tls(self) -> bool {
+    pub fn uses_tls(self) -> bool {
         matches!(self, Self::Ssl | Self::SaslSsl)
     }
 
-    pub(crate) fn uses_sasl(self) -> bool {
+    pub fn uses_sasl(self) -> bool {
         matches!(self, Self::SaslPlaintext | Self::SaslSsl)
     }
 }
@@ -93,24 +93,28 @@ impl Settings {
 }
 
 impl ListenerSettings {
-    pub(crate) fn is_empty(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_empty(&self) -> bool {
         self.listen.is_empty()
     }
 
     /// The named listeners. Skips any without a protocol, which validation rejects.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = ListenerConfig> {
+    #[doc(hidden)]
+    pub fn iter(&self) -> impl Iterator<Item = ListenerConfig> {
         self.listen.iter().filter_map(|entry| self.resolve(entry))
     }
 
     /// The advertised address of each listener, by name.
-    pub(crate) fn advertised(&self) -> BTreeMap<String, String> {
+    #[doc(hidden)]
+    pub fn advertised(&self) -> BTreeMap<String, String> {
         self.iter()
             .map(|l| (l.name, l.advertised.to_string()))
             .collect()
     }
 
     /// Records the port that the system chose.
-    pub(crate) fn set_port(&mut self, name: &str, port: u16) {
+    #[doc(hidden)]
+    pub fn set_port(&mut self, name: &str, port: u16) {
         for entry in self.listen.iter_mut().filter(|entry| entry.name == name) {
             entry.address.port = port;
         }

@@ -255,13 +255,15 @@ impl TopicOverrides {
     }
 
     /// A numeric option, unless it is unset or unlimited (`i64::MAX`).
-    pub(crate) fn limit(&self, name: &str) -> Option<u64> {
+    #[doc(hidden)]
+    pub fn limit(&self, name: &str) -> Option<u64> {
         let limit = self.option(name)?.parse::<i64>().ok()?;
         (limit < i64::MAX).then_some(limit.unsigned_abs())
     }
 
     /// `broker`, or a sync per write if `broker` does not satisfy `flush.ms` and `flush.messages`.
-    pub(crate) fn sync_policy(&self, broker: SyncPolicy) -> SyncPolicy {
+    #[doc(hidden)]
+    pub fn sync_policy(&self, broker: SyncPolicy) -> SyncPolicy {
         let max_delay = self
             .limit("flush.ms")
             .map_or(Duration::MAX, Duration::from_millis);
@@ -276,7 +278,8 @@ impl TopicOverrides {
     }
 
     /// The replication factor and `min.insync.replicas`.
-    pub(crate) fn replicas(&self) -> ReplicaCount {
+    #[doc(hidden)]
+    pub fn replicas(&self) -> ReplicaCount {
         let number = |name| self.option(name)?.parse::<usize>().ok();
         let wanted = number(REPLICATION_FACTOR).unwrap_or(1);
         let least = number(MIN_INSYNC_REPLICAS).unwrap_or(if wanted >= 3 { 2 } else { 1 });
@@ -287,7 +290,8 @@ impl TopicOverrides {
     }
 
     /// The first override that version 0.1.0 would refuse or misread, as `name=value`.
-    pub(crate) fn beyond_level_0(&self) -> Option<String> {
+    #[doc(hidden)]
+    pub fn beyond_level_0(&self) -> Option<String> {
         let values = self
             .iter()
             .filter(|(key, value)| key.check(*value).is_err());
@@ -301,13 +305,15 @@ impl TopicOverrides {
     }
 
     /// How far a timestamp may precede the broker's clock, in ms; `None` is unlimited.
-    pub(crate) fn timestamp_before_max_ms(&self) -> Option<u64> {
+    #[doc(hidden)]
+    pub fn timestamp_before_max_ms(&self) -> Option<u64> {
         self.limit("message.timestamp.before.max.ms")
             .or_else(|| self.limit(TIMESTAMP_DIFFERENCE))
     }
 
     /// Sets the replication factor unless one is set.
-    pub(crate) fn or_factor(mut self, factor: usize) -> Self {
+    #[doc(hidden)]
+    pub fn or_factor(mut self, factor: usize) -> Self {
         if factor > 1 {
             self.options
                 .entry(REPLICATION_FACTOR)

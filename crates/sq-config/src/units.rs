@@ -30,7 +30,7 @@ const DURATIONS: &[Suffix] = &[
 
 /// The unit of an integer setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unit {
+pub enum Unit {
     Count,
     Bytes,
     BytesPerSecond,
@@ -39,7 +39,7 @@ pub(crate) enum Unit {
 
 impl Unit {
     /// The unit that a setting's name ends in.
-    pub(crate) fn of(key: &str) -> Self {
+    pub fn of(key: &str) -> Self {
         match key.rsplit(['.', '_']).next() {
             Some("ms") => Self::Millis,
             Some("bytes") => Self::Bytes,
@@ -49,7 +49,7 @@ impl Unit {
     }
 
     /// Parses an integer with an optional unit. The error completes the sentence "… is neither".
-    pub(crate) fn parse(self, text: &str) -> Result<i64, &'static str> {
+    pub fn parse(self, text: &str) -> Result<i64, &'static str> {
         let mut rest = text.trim();
         if let Some(number) = plain_integer(rest) {
             return Ok(number);
@@ -75,7 +75,7 @@ impl Unit {
     }
 
     /// Writes `number` exactly, in the largest unit that divides it.
-    pub(crate) fn format(self, number: i64) -> String {
+    pub fn format(self, number: i64) -> String {
         let mut suffixes = self.suffixes().iter();
         match suffixes.find(|(_, scale)| number > 0 && number % scale == 0) {
             Some((names, scale)) => {

@@ -1,6 +1,14 @@
 //! Broker and topic settings, documented in `sq/docs/configuration.md`.
 //!
 //! TOML tables are flattened to dotted keys, such as `limits.max_frame_bytes`.
+//!
+//! This crate is internal. Only the items that `sq-broker` re-exports are stable.
+
+#![expect(
+    missing_docs,
+    clippy::missing_errors_doc,
+    reason = "most items are public only for other sq crates"
+)]
 
 mod address;
 mod cluster;
@@ -10,7 +18,7 @@ mod file;
 mod group;
 mod http;
 mod journal;
-pub(crate) mod kafka_names;
+pub mod kafka_names;
 mod key;
 mod keys;
 mod listeners;
@@ -19,12 +27,13 @@ mod loader;
 mod manual;
 mod nearest;
 mod properties;
+mod sasl;
 mod security;
 mod settings;
 mod tls;
 mod topic;
 mod topic_edit;
-pub(crate) mod topic_input;
+pub mod topic_input;
 mod topic_options;
 mod units;
 mod value;
@@ -39,25 +48,26 @@ pub use address::{AddressError, HostPort};
 pub use cluster::ClusterSettings;
 pub use error::ConfigError;
 pub use file::EXAMPLE;
-pub(crate) use file::decode_text;
+pub use file::decode_text;
 pub use group::GroupConfig;
 pub use http::HttpSettings;
 pub use journal::JournalSettings;
-pub(crate) use key::variable_name;
+pub use key::variable_name;
 pub use listeners::ListenerSettings;
-pub(crate) use listeners::{DEFAULT_LISTENER, ListenerConfig, SecurityProtocol};
-pub(crate) use loader::Loader;
-pub(crate) use security::user_principal;
+pub use listeners::{DEFAULT_LISTENER, ListenerConfig, SecurityProtocol};
+pub use loader::Loader;
+pub use sasl::SaslError;
+pub use security::user_principal;
 pub use security::{Mechanism, SecuritySettings};
 pub use settings::Settings;
 pub use sq_roll::{Mode as RollMode, SoftMark};
-pub(crate) use tls::ClientAuth;
+pub use tls::ClientAuth;
 pub use tls::TlsFiles;
 pub use topic::{ConfigType, TopicConfig, TopicConfigError, TopicKey, TopicOverrides};
-pub(crate) use topic_edit::{ConfigEdit, EditKind};
+pub use topic_edit::{ConfigEdit, EditKind};
 pub use topic_options::{CompressionType, FixedSetting, TimestampType};
-pub(crate) use topic_options::{MIN_INSYNC_REPLICAS, REPLICATION_FACTOR};
-pub(crate) use units::Unit;
+pub use topic_options::{MIN_INSYNC_REPLICAS, REPLICATION_FACTOR};
+pub use units::Unit;
 pub use value::Secret;
 
 /// The maximum `sync_interval_ms`: one hour.

@@ -6,7 +6,7 @@ use super::ConfigType::{self, Boolean, Int, List, Long};
 use super::Settings;
 
 /// Name, type, description and value.
-pub(crate) type Row = (
+pub type Row = (
     &'static str,
     ConfigType,
     &'static str,
@@ -16,7 +16,7 @@ pub(crate) type Row = (
 const TEXT: ConfigType = ConfigType::String;
 
 #[rustfmt::skip]
-pub(crate) const BROKER: &[Row] = &[
+pub const BROKER: &[Row] = &[
     ("auto.create.topics.enable", Boolean, "Whether topics are created on first use.", |s| s.config.auto_create_topics.to_string()),
     ("compression.type", TEXT, "Default codec of stored batches.", |_| "producer".into()),
     ("connections.max.reauth.ms", Long, "Lifetime of a SASL session; 0 for no limit.", |s| s.security.session_lifetime.as_millis().to_string()),
@@ -44,7 +44,7 @@ pub(crate) const BROKER: &[Row] = &[
 
 /// The same for every group.
 #[rustfmt::skip]
-pub(crate) const GROUP: &[Row] = &[
+pub const GROUP: &[Row] = &[
     ("consumer.heartbeat.interval.ms", Int, "Heartbeat interval of KIP-848 members.", |s| s.group.consumer_heartbeat_interval_ms.to_string()),
     ("consumer.session.timeout.ms", Int, "Session timeout of KIP-848 members.", |s| s.group.consumer_session_timeout_ms.to_string()),
 ];

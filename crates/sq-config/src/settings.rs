@@ -86,12 +86,14 @@ impl Settings {
     }
 
     /// Whether authentication or authorization is on.
-    pub(crate) fn is_secured(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_secured(&self) -> bool {
         self.authenticates_clients() || self.security.authorization
     }
 
     /// How the broker keeps anonymous clients out.
-    pub(crate) fn protection(&self) -> OwnProtection {
+    #[doc(hidden)]
+    pub fn protection(&self) -> OwnProtection {
         let authenticates =
             |l: ListenerConfig| l.protocol.uses_sasl() || l.client_auth == ClientAuth::Required;
         let protection = if self.security.authorization {
@@ -108,7 +110,8 @@ impl Settings {
     }
 
     /// Without a secret, any local process could join and serve the data to anonymous clients.
-    pub(crate) fn validate_member(&self) -> Result<(), ConfigError> {
+    #[doc(hidden)]
+    pub fn validate_member(&self) -> Result<(), ConfigError> {
         if self.is_secured() && self.cluster.secret_file.is_none() {
             return Err(ConfigError::WrongType {
                 key: "cluster.secret_file",

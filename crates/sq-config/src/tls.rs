@@ -17,14 +17,15 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
-    pub(crate) fn is_set(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_set(&self) -> bool {
         *self != Self::default()
     }
 }
 
 /// Whether a listener asks for a client certificate, as in Kafka's `ssl.client.auth`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ClientAuth {
+pub enum ClientAuth {
     #[default]
     None,
     Requested,

@@ -11,13 +11,13 @@ use super::{ConfigError, Settings, file, keys};
 
 /// Settings under construction. A later source overrides an earlier one.
 #[derive(Debug, Default)]
-pub(crate) struct Loader {
-    pub(crate) settings: Settings,
+pub struct Loader {
+    pub settings: Settings,
     sources: BTreeMap<&'static str, &'static str>,
 }
 
 impl Loader {
-    pub(crate) fn file(&mut self, text: &str) -> Result<(), ConfigError> {
+    pub fn file(&mut self, text: &str) -> Result<(), ConfigError> {
         for (key, value) in file::entries(text)? {
             (key.set)(&mut self.settings, key.name, &value)?;
             self.sources.insert(key.name, "file");
@@ -27,7 +27,7 @@ impl Loader {
 
     /// Applies an environment variable, unless it is empty or names no key. Other software sets
     /// `SQ_*` too: Kubernetes sets `SQ_PORT` for a service named sq.
-    pub(crate) fn variable(&mut self, name: &str, value: OsString) -> Result<(), ConfigError> {
+    pub fn variable(&mut self, name: &str, value: OsString) -> Result<(), ConfigError> {
         if !name.starts_with("SQ_") {
             return Ok(());
         }
@@ -47,13 +47,13 @@ impl Loader {
     }
 
     /// Applies `--set name=text`.
-    pub(crate) fn set(&mut self, name: &str, text: &str) -> Result<(), ConfigError> {
+    pub fn set(&mut self, name: &str, text: &str) -> Result<(), ConfigError> {
         let key = keys::find(name.trim()).ok_or_else(|| keys::unknown(name))?;
         self.set_text(key, text, "flag")
     }
 
     /// Applies the flag for `key`, if it was given.
-    pub(crate) fn flag<T>(
+    pub fn flag<T>(
         &mut self,
         key: &'static str,
         value: Option<T>,
@@ -67,9 +67,7 @@ impl Loader {
     }
 
     /// Every key with its value and source. Secrets are redacted.
-    pub(crate) fn describe(
-        &self,
-    ) -> impl Iterator<Item = (&'static str, Option<Value>, &'static str)> {
+    pub fn describe(&self) -> impl Iterator<Item = (&'static str, Option<Value>, &'static str)> {
         keys::all().map(|key| {
             let source = self.sources.get(key.name).unwrap_or(&"default");
             (key.name, (key.get)(&self.settings), *source)
@@ -102,6 +100,6 @@ fn warn_if_misspelt(name: &str) {
     let variable = |key: &Key| variable_name(key.name);
     let misplaced = keys::all().find(lacks_table).map(variable);
     if let Some(known) = misplaced.or_else(|| keys::all().map(variable).find(is_near)) {
-        tracing::warn!("ignoring {name:?}; did you mean {known}?");
+        tracing::warn!(target: "sq_broker::config::loader", "ignoring {name:?}; did you mean {known}?");
     }
 }

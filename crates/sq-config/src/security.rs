@@ -90,7 +90,7 @@ impl SecuritySettings {
 }
 
 /// Completes `checkout` or `user:checkout` to `User:checkout`.
-pub(crate) fn user_principal(text: &str) -> String {
+pub fn user_principal(text: &str) -> String {
     let typed = text
         .trim()
         .split_once(':')

@@ -14,11 +14,11 @@ fn find(name: &str) -> Option<(&'static str, ConfigType)> {
 }
 
 /// An unknown name is left for the broker to judge.
-pub(crate) fn name(typed: &str) -> &str {
+pub fn name(typed: &str) -> &str {
     find(typed).map_or(typed, |(name, _)| name)
 }
 
-pub(crate) fn value(name: &str, typed: &str) -> Result<String, ConfigError> {
+pub fn value(name: &str, typed: &str) -> Result<String, ConfigError> {
     let text = unquote(typed);
     Ok(match (find(name), parse_boolean(text)) {
         (Some((name, ConfigType::Int | ConfigType::Long)), _) => {

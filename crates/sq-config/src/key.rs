@@ -22,19 +22,19 @@ macro_rules! key {
         key!(@ $name, $($field).+, std::convert::identity, $parse($($argument),*))
     };
     (@ $name:literal, $($field:ident).+, $wrap:path, $parse:ident($($argument:expr),*)) => {
-        $crate::config::key::Key {
+        $crate::key::Key {
             name: $name,
             set: |settings, key, value| {
                 settings.$($field).+ = $wrap($parse(key, value $(, $argument)*)?);
                 Ok(())
             },
-            get: |settings| $crate::config::value::Show::show(&settings.$($field).+),
+            get: |settings| $crate::value::Show::show(&settings.$($field).+),
         }
     };
 }
 pub(super) use key;
 
 /// The environment variable of a key. Two spellings with the same variable name the same key.
-pub(crate) fn variable_name(key: &str) -> String {
+pub fn variable_name(key: &str) -> String {
     format!("SQ_{}", key.replace(['.', '-'], "_").to_ascii_uppercase())
 }

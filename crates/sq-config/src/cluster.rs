@@ -72,7 +72,8 @@ impl Default for ClusterSettings {
 
 impl ClusterSettings {
     /// Whether the settings rule out running standalone.
-    pub(crate) fn requires_cluster(&self) -> bool {
+    #[doc(hidden)]
+    pub fn requires_cluster(&self) -> bool {
         self.bootstrap
             || !self.join.is_empty()
             || self.peer_listen.is_some()
@@ -107,7 +108,8 @@ impl ClusterSettings {
         Ok(())
     }
 
-    pub(crate) fn refuse_test_settings(&self) -> Result<(), ConfigError> {
+    #[doc(hidden)]
+    pub fn refuse_test_settings(&self) -> Result<(), ConfigError> {
         self.peer_delay
             .is_zero()
             .then_some(())

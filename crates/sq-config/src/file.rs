@@ -11,7 +11,7 @@ use super::{ConfigError, keys, properties};
 pub const EXAMPLE: &str = include_str!("example.toml");
 
 /// Decodes UTF-8, or the UTF-16 with a byte order mark that Windows tools write.
-pub(crate) fn decode_text(bytes: &[u8]) -> io::Result<String> {
+pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let (pairs, odd) = bytes.as_chunks();
         let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
@@ -101,7 +101,7 @@ fn syntax_error(text: &str, error: &toml::de::Error) -> ConfigError {
 #[cfg(test)]
 mod tests {
     use super::{ConfigError, EXAMPLE, keys};
-    use crate::config::{Config, Settings, SoftMark, TopicKey, core_keys};
+    use crate::{Config, Settings, SoftMark, TopicKey, core_keys};
     use proptest::prelude::{prop_assert, proptest};
     use sq_storage::SyncPolicy;
     use std::time::Duration;

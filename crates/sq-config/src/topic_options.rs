@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::topic::ConfigType::{self, Boolean, Int, List, Long};
 use super::topic::TopicConfigError;
 
-pub(crate) const REPLICATION_FACTOR: &str = "replication.factor";
-pub(crate) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+pub const REPLICATION_FACTOR: &str = "replication.factor";
+pub const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
 pub(super) const TIMESTAMP_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
 
@@ -66,12 +66,14 @@ impl FixedSetting {
     };
 
     /// Every accepted setting, including those without effect.
-    pub(crate) fn accepted() -> impl Iterator<Item = Self> {
+    #[doc(hidden)]
+    pub fn accepted() -> impl Iterator<Item = Self> {
         OPTIONS.iter().map(|(setting, _)| *setting)
     }
 
     /// The type's number in `DescribeConfigs`. [`ConfigType`] lacks Kafka's DOUBLE.
-    pub(crate) fn type_code(self) -> i8 {
+    #[doc(hidden)]
+    pub fn type_code(self) -> i8 {
         match find(self.name) {
             Some((_, Ratio)) => 6,
             _ => self.config_type as i8,
