@@ -24,6 +24,7 @@ use self::replication::start_replication;
 pub(crate) use self::security::Waiting;
 use sq_config::{Config, DEFAULT_LISTENER, HostPort, Settings};
 use sq_protocol::batch::decoding::Decoding;
+use sq_security::Security;
 use sq_util::budget::Budget;
 use sq_util::log_throttle::LogThrottle;
 use sq_util::request_memory::RequestMemory;
@@ -38,7 +39,6 @@ use crate::metrics::Metrics;
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::partition::state::producers::ProducerLimits;
 use crate::partition::{Appends, PartitionEnv, PartitionLimits};
-use crate::security::Security;
 use crate::topics::{self, Topics, TopicsError};
 
 /// Former name of [`BrokerEnv`].

@@ -36,7 +36,7 @@ pub use coordinator::fuzz::{fuzz_group_parsers, fuzz_subscription_pattern};
 #[cfg(fuzzing)]
 pub use data_dir::end_offset_record::fuzz_end_offset_record;
 #[cfg(fuzzing)]
-pub use security::sasl::fuzz::fuzz_sasl_parsers;
+pub use sq_security::sasl::fuzz::fuzz_sasl_parsers;
 
 // Former paths.
 pub use crate::batch::decoding;

@@ -14,6 +14,8 @@ use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Message, Req
 use sq_config::HostPort;
 use sq_protocol::table::FIRST_PRIVATE_KEY;
 use sq_protocol::{FrameError, read_frame};
+use sq_security::SaslClient;
+use sq_security::tls::{self, ClientStream};
 use sq_sim::{Clock, Instant, SystemClock};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -21,8 +23,6 @@ use tokio::time;
 use tokio_util::either::Either;
 
 use super::credentials::{Credentials, Login};
-use crate::security::SaslClient;
-use crate::security::tls::{self, ClientStream};
 
 /// The largest response that is read, in bytes.
 const MAX_RESPONSE: usize = 1 << 30;

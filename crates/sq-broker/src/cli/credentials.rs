@@ -7,11 +7,11 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use sq_config::{HostPort, SecurityProtocol, TlsFiles};
+use sq_security::Mechanism;
+use sq_security::tls::{Connector, PemFiles};
 use sq_sim::{Clock, OsFileSystem, SystemClock};
 
 use super::properties::Properties;
-use crate::security::Mechanism;
-use crate::security::tls::{Connector, PemFiles};
 
 const PASSWORD_VARIABLE: &str = "SQ_CLIENT_SASL_PASSWORD";
 const MAX_FILE_BYTES: usize = 1 << 20;

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use clap::Args;
 use sq_config::{ClientAuth, HostPort, Settings};
+use sq_security::tls::Acceptor;
 use sq_sim::{FileSystem, OsFileSystem, SystemClock};
 use tokio::net::{TcpListener, lookup_host};
 use tokio::sync::watch;
 
 use super::ServeError;
 use crate::http::HttpServer;
-use crate::security::tls::Acceptor;
 
 /// Precedes the URL on standard output, where `sq dev` reads it.
 pub(super) const GREETING: &str = "console and metrics at ";

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
 use sq_config::{ConfigError, Settings};
+use sq_security::read_password;
+use sq_security::tls::PemFiles;
 use sq_sim::{Clock, OsFileSystem, SystemClock};
 use tokio::net::lookup_host;
 
 use super::cluster_flags::waits_for_peers;
 use crate::cluster::membership::read_secret;
-use crate::security::read_password;
-use crate::security::tls::PemFiles;
 
 /// Refuses an unsafe cluster member, and warns about settings that protect less than they seem to.
 pub(super) async fn before_start(settings: &Settings) -> Result<(), ConfigError> {

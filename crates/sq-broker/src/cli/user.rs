@@ -14,13 +14,13 @@ use kafka_protocol::messages::describe_user_scram_credentials_response::Describe
 use kafka_protocol::messages::{
     AlterUserScramCredentialsRequest, DescribeUserScramCredentialsRequest,
 };
+use sq_security::Mechanism;
+use sq_security::sasl::scram::{DEFAULT_ITERATIONS, SALT_BYTES, ScramHash};
+use sq_security::sasl::{MAX_PASSWORD_BYTES, password_from_file, secure_random};
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, first, text};
 use super::finish;
 use super::output::{FormatFlag, Table};
-use crate::security::Mechanism;
-use crate::security::sasl::scram::{DEFAULT_ITERATIONS, SALT_BYTES, ScramHash};
-use crate::security::sasl::{MAX_PASSWORD_BYTES, password_from_file, secure_random};
 
 /// The arguments of `sq user`.
 #[derive(Debug, Args)]

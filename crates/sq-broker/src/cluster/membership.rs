@@ -10,6 +10,7 @@ use sq_meta::MetaLogConfig;
 use sq_replication::internal::OwnProtection;
 use sq_replication::membership::{Cluster, ClusterConfig, StartError, StartMode, is_member};
 use sq_replication::peer::Secret;
+use sq_security::tls::TlsNetwork;
 use sq_sim::{FileSystem, Network};
 use sq_storage::WalConfig;
 use sq_util::atomic_file;
@@ -17,7 +18,6 @@ use sq_util::atomic_file;
 use super::metadata::{self, META_LOG_DIR, Metadata, OpenError, Setup, TopicRecord};
 use super::seeds::SeedNetwork;
 use crate::data_dir::DataDir;
-use crate::security::tls::TlsNetwork;
 
 /// The largest batch in a cluster. It must fit a peer message together with a read's other entries.
 pub(crate) const MAX_REPLICATED_BATCH_BYTES: usize = 100 << 20;

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use sq_config::TopicOverrides;
 use sq_meta::TopicId;
 use sq_protocol::batch::BatchHeader;
+use sq_security::acl::Policy;
+use sq_security::{Operation, Resource, Security};
 use sq_sim::FileSystem;
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -16,8 +18,6 @@ use super::group::{Catalog, TopicInfo, Viewer};
 use super::state_log::{BATCH_BYTES, LogPartition, MAX_BATCH_BYTES};
 use crate::partition::local::inline_flush::InlineFlushPermit;
 use crate::partition::{DeleteTo, Leadership, NewBatch, Partition, StoredBatch};
-use crate::security::acl::Policy;
-use crate::security::{Operation, Resource, Security};
 use crate::topics::{Topic, TopicMap, Topics};
 
 /// The kind of internal topic that holds the state log.

@@ -30,9 +30,9 @@ pub(crate) use state_log::InlineFlush;
 
 use sq_config::GroupConfig;
 use sq_protocol::batch::decoding::Decoding;
+use sq_security::Security;
 use sq_util::log_throttle::LogThrottle;
 
-use crate::security::Security;
 use crate::topics::Topics;
 use group::{CheckedPattern, Context, Groups, MAX_ID_BYTES};
 use lifecycle::ShardHandle;

@@ -18,6 +18,7 @@ use kafka_protocol::messages::{
 };
 use rand::rngs::StdRng;
 use sq_config::GroupConfig;
+use sq_security::acl::Policy;
 use sq_sim::{Clock, Instant};
 use sq_util::log_throttle::LogThrottle;
 use sq_util::quote::quote;
@@ -28,7 +29,6 @@ use super::host::Host;
 use super::host::RestrictedCatalog;
 use super::pattern::{Matcher, PatternError};
 use super::state_log::{BATCH_BYTES, InlineFlush, LogPartition, StateLog};
-use crate::security::acl::Policy;
 
 /// A snapshot starts when the log has grown by this much, or by the size of the state if larger.
 const SNAPSHOT_AFTER_BYTES: usize = 512 << 10;

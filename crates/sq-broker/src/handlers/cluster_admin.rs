@@ -12,11 +12,11 @@ use sq_protocol::cluster_admin::{
     PartitionSegments, SegmentStatus, TopicSegments,
 };
 use sq_replication::membership::{Cluster, Quorum};
+use sq_security::{Resource, Session};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use crate::broker::{Broker, Waiting};
-use crate::security::{self, Resource, Session};
 
 const MAX_COMMAND_BYTES: usize = 4096;
 
@@ -34,7 +34,7 @@ pub(crate) fn handle_waiting(
     session: &Session,
     request: &ClusterAdminRequest,
 ) -> ClusterAdminResponse {
-    let (cluster, describe) = (&this.cluster, security::Operation::Describe);
+    let (cluster, describe) = (&this.cluster, sq_security::Operation::Describe);
     let policy = this.security.policy();
     let refusal =
         if policy.is_some_and(|p| !p.allows(session.subject(), describe, Resource::Cluster)) {

@@ -307,7 +307,7 @@ mod tests {
             let broker = with_a_deletion_in_doubt().await;
             let topic = MetadataRequestTopic::default().with_name(Some(WireName(text("t"))));
             let request = MetadataRequest::default().with_topics(Some(vec![topic]));
-            let session = crate::security::Session::anonymous(([127, 0, 0, 1], 1).into());
+            let session = sq_security::Session::anonymous(([127, 0, 0, 1], 1).into());
             let response = metadata::handle(&broker, &session, 12, request).await;
             assert_eq!(response.topics[0].error_code, 0);
             let current = broker.topics.current();

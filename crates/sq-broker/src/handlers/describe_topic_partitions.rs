@@ -9,12 +9,12 @@ use kafka_protocol::messages::describe_topic_partitions_response::{
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use kafka_protocol::messages::{DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse};
 use sq_protocol::ResponseError;
+use sq_security::{Operation, Resource, Session};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use super::{metadata, operations, text};
 use crate::broker::Broker;
-use crate::security::{Operation, Resource, Session};
 
 /// Partitions per response: Kafka's `max.request.partition.size.limit`.
 const MAX_PAGE: i32 = 2_000;

@@ -9,6 +9,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use sq_protocol::table::{AnyRequest as R, AnyResponse, ApiId};
+use sq_security::Session;
 use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
@@ -22,7 +23,6 @@ use super::{
     offset_for_leader_epoch, produce,
 };
 use crate::broker::Broker;
-use crate::security::Session;
 
 /// The header fields of a request and the connection it arrived on.
 #[derive(Debug)]

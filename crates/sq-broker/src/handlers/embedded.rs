@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kafka_protocol::messages::ApiVersionsResponse;
 use sq_protocol::{Request, RequestBody, ResponseBody, ResponseError};
+use sq_security::Session;
 use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
@@ -11,7 +12,6 @@ use tokio::sync::watch;
 use super::dispatch::queue_batches;
 use super::{Caller, Produced, RequestContext, Sender, Started, dispatch};
 use crate::broker::Broker;
-use crate::security::Session;
 
 /// A response and its memory reservation.
 #[derive(Debug)]

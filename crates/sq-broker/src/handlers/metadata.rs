@@ -13,6 +13,7 @@ use kafka_protocol::messages::{
 use sq_config::TopicOverrides;
 use sq_protocol::ResponseError;
 use sq_replication::membership::Cluster;
+use sq_security::Session;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use uuid::Uuid;
@@ -22,7 +23,6 @@ use crate::broker::Broker;
 use crate::cluster::coverage::CoverageCache;
 use crate::cluster::metadata::{MetaError, TopicId};
 use crate::partition::Partition;
-use crate::security::Session;
 use crate::topics::{CreateTopicError, NewTopic, Topic};
 
 /// The leader id of a partition that has no leader.

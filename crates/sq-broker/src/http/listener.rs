@@ -8,11 +8,10 @@ use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use sq_security::tls::Acceptor;
 use sq_sim::{Clock, Stream};
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
-
-use crate::security::tls::Acceptor;
 
 /// Fits in the descriptors that `sq serve` reserves.
 const MAX_CONNECTIONS: usize = 64;

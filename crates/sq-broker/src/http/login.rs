@@ -9,12 +9,12 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use parking_lot::Mutex;
 use ring::rand::{SystemRandom, generate};
+use sq_security::{Grant, Operation, Principal, Resource, Session};
 use sq_sim::{FileSystem, Instant};
 use subtle::ConstantTimeEq;
 
 use crate::broker::Broker;
 use crate::coordinator::group::GroupSummary;
-use crate::security::{Grant, Operation, Principal, Resource, Session};
 
 const MAX_LOGINS_PER_USER: usize = 32;
 const LOGIN_LIFETIME: Duration = Duration::from_hours(12);
@@ -154,10 +154,10 @@ fn basic(headers: &HeaderMap) -> Option<(String, String)> {
 #[cfg(test)]
 mod tests {
     use sq_meta::AccessChange::SetCredential;
+    use sq_security::sasl::scram::ScramHash::Sha512;
     use sq_sim::VirtualClock;
 
     use super::*;
-    use crate::security::sasl::scram::ScramHash::Sha512;
     use crate::testing::{block_on, broker, disk};
 
     #[test]

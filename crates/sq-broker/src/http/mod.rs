@@ -22,8 +22,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use inspector::Inspector;
 
+use sq_security::tls::Acceptor;
+
 use crate::metrics::Exposition;
-use crate::security::tls::Acceptor;
 use routes::App;
 
 /// Serves until it is dropped. It starts before the broker, to answer health checks meanwhile.

@@ -14,6 +14,7 @@ use bytes::BytesMut;
 use sq_protocol::frame::{self, FrameError, Unsent};
 use sq_protocol::message::{RequestError, RequestFrame};
 use sq_protocol::table::ApiId;
+use sq_security::{Principal, Session};
 use sq_sim::FileSystem;
 use sq_util::budget::{Budget, MemoryPermit};
 use sq_util::request_memory::SMALL_BYTES;
@@ -29,7 +30,6 @@ use crate::broker::Broker;
 use crate::handlers::authorize::{self, Authorizer, Verdict};
 use crate::handlers::{self, Caller, FetchCursor, ReadAhead, RequestContext, Started};
 use crate::metrics::{Metrics, RequestStart};
-use crate::security::{Principal, Session};
 
 /// The maximum requests in flight per connection.
 const MAX_IN_FLIGHT: usize = 256;

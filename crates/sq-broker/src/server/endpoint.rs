@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_security::tls::{self, Acceptor, ServerStream};
+use sq_security::{Principal, Session};
 use sq_sim::FileSystem;
 use sq_util::log_throttle::LogThrottle;
 use tokio::io::AsyncWriteExt;
@@ -13,8 +15,6 @@ use tokio::sync::watch;
 
 use super::connection::{self, ConnectionError};
 use crate::broker::Broker;
-use crate::security::tls::{self, Acceptor, ServerStream};
-use crate::security::{Principal, Session};
 
 /// The maximum reads, of up to 16 KiB each, that discard unread input at close.
 const MAX_DISCARDS: usize = 1024;
@@ -44,11 +44,10 @@ impl FailureLog {
 
 impl Endpoint {
     pub(super) fn session(&self, peer: SocketAddr) -> Session {
-        Session {
-            listener: self.name.clone(),
-            requires_sasl: self.requires_sasl,
-            ..Session::anonymous(peer)
-        }
+        let mut session = Session::anonymous(peer);
+        session.listener.clone_from(&self.name);
+        session.requires_sasl = self.requires_sasl;
+        session
     }
 
     pub(super) async fn serve<F: FileSystem>(

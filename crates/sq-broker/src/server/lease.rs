@@ -8,9 +8,8 @@
 
 use std::time::Duration;
 
+use sq_security::Grant;
 use sq_sim::Instant;
-
-use crate::security::Grant;
 
 /// A completed login.
 #[derive(Debug)]

@@ -7,6 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use sq_config::{ClientAuth, HostPort, ListenerConfig, Settings};
+use sq_security::tls::Acceptor;
 use sq_sim::{Clock, FileSystem};
 use sq_util::log_throttle::LogThrottle;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
@@ -15,7 +16,6 @@ use tokio::task::JoinSet;
 
 use super::endpoint::Endpoint;
 use crate::broker::Broker;
-use crate::security::tls::Acceptor;
 
 /// The pause after a failed accept, usually for lack of file descriptors.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

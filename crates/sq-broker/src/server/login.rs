@@ -14,15 +14,15 @@ use sq_config::SecuritySettings;
 use sq_protocol::message::{RequestError, RequestFrame, RequestHead, UnencodableResponse};
 use sq_protocol::table::{AnyRequest, AnyResponse, ApiId};
 use sq_protocol::{FrameError, ResponseError};
+use sq_security::sasl::scram::{ScramHash, new_nonce};
+use sq_security::sasl::server::{ClientFirst, INVALID_CREDENTIALS, parse_plain};
+use sq_security::{Grant, Mechanism, SaslError, Security, Session};
 use sq_sim::{Clock, FileSystem};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::lease::{Expiry, Lease};
 use crate::broker::Broker;
 use crate::handlers::api_versions;
-use crate::security::sasl::scram::{ScramHash, new_nonce};
-use crate::security::sasl::server::{ClientFirst, INVALID_CREDENTIALS, parse_plain};
-use crate::security::{Grant, Mechanism, SaslError, Security, Session};
 
 pub(super) const MAX_FRAME_BYTES: usize = 16 << 10;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);

@@ -12,6 +12,7 @@ use anyhow::{Context, Result, bail};
 use bytes::BytesMut;
 use sq_protocol::message::RequestFrame;
 use sq_protocol::table::{AnyRequest, ApiId};
+use sq_security::{Principal, Session};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -21,7 +22,6 @@ use super::listener::{ACCEPT_PAUSE, Server};
 use super::login::{self, LoginEnv};
 use crate::broker::Waiting;
 use crate::handlers::cluster_admin;
-use crate::security::{Principal, Session};
 
 /// Clients of a broker that starts normally wait in the listen backlog instead.
 const GRACE: Duration = Duration::from_secs(3);

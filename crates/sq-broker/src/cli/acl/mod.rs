@@ -10,13 +10,13 @@ use clap::{Args, Subcommand, ValueEnum};
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest};
 use sq_meta::Acl;
+use sq_security::Operation;
+use sq_security::acl::code::{ALLOW, LITERAL, MATCH, PREFIXED};
+use sq_security::acl::{ResourceType, WILDCARD};
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, text};
 use super::finish;
 use super::output::{Cell, FormatFlag, Table};
-use crate::security::Operation;
-use crate::security::acl::code::{ALLOW, LITERAL, MATCH, PREFIXED};
-use crate::security::acl::{ResourceType, WILDCARD};
 use selection::Selection;
 
 /// The arguments of `sq acl`.

@@ -4,11 +4,11 @@ use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter as Filter;
 use sq_config::user_principal;
+use sq_security::Operation::{self, All, Create, Describe, Read, Write};
+use sq_security::acl::code::{ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED};
+use sq_security::acl::{CLUSTER_NAME, ResourceType, WILDCARD};
 
 use crate::cli::cluster_client::text;
-use crate::security::Operation::{self, All, Create, Describe, Read, Write};
-use crate::security::acl::code::{ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED};
-use crate::security::acl::{CLUSTER_NAME, ResourceType, WILDCARD};
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 #[repr(i8)]

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use kafka_protocol::protocol::StrBytes;
 use sq_protocol::ResponseError;
+use sq_security::acl::{Policy, ResourceType};
+use sq_security::{Operation, Resource, Security, Session};
 
 use crate::handlers::operations::NOT_ASKED;
 use crate::handlers::text;
-use crate::security::acl::{Policy, ResourceType};
-use crate::security::{Operation, Resource, Security, Session};
 
 /// A client and the ACLs that were in force when its request arrived.
 pub(crate) struct Authorizer {

@@ -6,11 +6,11 @@ use kafka_protocol::messages::create_acls_response::AclCreationResult;
 use kafka_protocol::messages::delete_acls_response::DeleteAclsFilterResult;
 use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
 use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
+use sq_security::Operation::{Alter, Describe};
+use sq_security::Resource::{Cluster, Topic};
 
 use super::{Authorizer, Verdict, require};
 use crate::handlers::cluster_admin;
-use crate::security::Operation::{Alter, Describe};
-use crate::security::Resource::{Cluster, Topic};
 
 pub(super) fn create_acls(auth: &Authorizer, request: &kafka::CreateAclsRequest) -> Verdict {
     require(auth.check(Alter, Cluster), |denied| {

@@ -5,11 +5,11 @@ use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::protocol::StrBytes;
 use sq_protocol::table::AnyResponse;
+use sq_security::Operation::{Delete, Describe, Read};
+use sq_security::Resource::{Cluster, Group, Topic, TransactionalId};
 
 use super::{Authorizer, Denied, Verdict, remove_denied, require};
 use crate::handlers::find_coordinator::{BATCHED, TRANSACTION};
-use crate::security::Operation::{Delete, Describe, Read};
-use crate::security::Resource::{Cluster, Group, Topic, TransactionalId};
 
 pub(super) fn find_coordinator(
     auth: &Authorizer,

@@ -28,10 +28,10 @@ use sq_sim::FileSystem;
 pub(crate) use authorizer::Authorizer;
 use authorizer::Denied;
 use sq_protocol::table::{AnyRequest, AnyResponse};
+use sq_security::Operation::{Describe, DescribeConfigs, Read};
+use sq_security::Resource::{Cluster, Group};
 
 use crate::broker::Broker;
-use crate::security::Operation::{Describe, DescribeConfigs, Read};
-use crate::security::Resource::{Cluster, Group};
 
 /// Edits a handler's response.
 pub(crate) type ResponseFilter = Box<dyn FnOnce(&mut AnyResponse) + Send>;

@@ -14,11 +14,11 @@ use kafka_protocol::messages::offset_fetch_response::{
     OffsetFetchResponseGroup, OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
 };
 use sq_protocol::table::AnyResponse;
+use sq_security::Operation::{Delete, Describe, Read};
+use sq_security::Resource::{Group, Topic};
 
 use super::{Authorizer, Denied, Verdict, remove_denied};
 use crate::handlers::group::offsets::{BATCHED_FETCH_VERSION, TOP_LEVEL_ERROR_VERSION, failed};
-use crate::security::Operation::{Delete, Describe, Read};
-use crate::security::Resource::{Group, Topic};
 
 pub(super) fn commit(auth: &Authorizer, request: &mut kafka::OffsetCommitRequest) -> Verdict {
     let group = auth.check(Read, Group(&request.group_id));

@@ -15,12 +15,12 @@ use kafka_protocol::messages::produce_response::{PartitionProduceResponse, Topic
 use sq_meta::TopicId;
 use sq_protocol::table::AnyResponse;
 use sq_protocol::{FetchedPartition, FetchedTopic, ResponseError};
+use sq_security::Operation::{Delete, Describe, IdempotentWrite, Read, Write};
+use sq_security::Resource::{Cluster, Topic, TransactionalId};
 use sq_sim::FileSystem;
 
 use super::{Authorizer, Denied, Verdict, remove_denied, require};
 use crate::handlers::{fetch, text};
-use crate::security::Operation::{Delete, Describe, IdempotentWrite, Read, Write};
-use crate::security::Resource::{Cluster, Topic, TransactionalId};
 use crate::topics::TopicMap;
 
 /// Returns a filter only if something is denied, which closes the connection under `acks=0`.

@@ -12,12 +12,12 @@ use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use sq_meta::TopicId;
 use sq_protocol::table::AnyResponse;
 use sq_protocol::{DescribeRollsRequest, DescribeRollsResponse, ResponseError};
+use sq_security::Operation::{Alter, AlterConfigs, Create, Delete, Describe, DescribeConfigs};
+use sq_security::Resource::{self, Cluster, Group, Topic};
 use sq_sim::FileSystem;
 
 use super::{Authorizer, Denied, Verdict, remove_denied, require};
 use crate::handlers::admin::{GROUP, TOPIC};
-use crate::security::Operation::{Alter, AlterConfigs, Create, Delete, Describe, DescribeConfigs};
-use crate::security::Resource::{self, Cluster, Group, Topic};
 use crate::topics::TopicMap;
 
 fn check_create(auth: &Authorizer, topic: &str) -> Result<(), Denied> {

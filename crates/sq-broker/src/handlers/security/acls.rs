@@ -13,15 +13,15 @@ use kafka_protocol::messages::delete_acls_response::{
 use kafka_protocol::messages::describe_acls_response::{AclDescription, DescribeAclsResource};
 use sq_meta::{AccessChange, AccessControl, Acl};
 use sq_protocol::ResponseError;
+use sq_security::acl::code::{ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED};
+use sq_security::acl::{CLUSTER_NAME, ResourceType, WILDCARD};
+use sq_security::{Operation, Principal};
 use sq_sim::FileSystem;
 
 use super::{catch_up, check_capacity, check_length, commit};
 use crate::broker::Broker;
 use crate::handlers::admin::{Refusal, error_fields, invalid_request};
 use crate::handlers::text;
-use crate::security::acl::code::{ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED};
-use crate::security::acl::{CLUSTER_NAME, ResourceType, WILDCARD};
-use crate::security::{Operation, Principal};
 
 fn check_enabled<F: FileSystem>(broker: &Broker<F>) -> Result<(), Refusal> {
     if broker.settings.security.authorization {

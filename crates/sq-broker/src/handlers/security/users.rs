@@ -13,15 +13,15 @@ use sq_protocol::ResponseError::{
     DuplicateResource, ResourceNotFound, UnacceptableCredential, UnknownServerError,
     UnsupportedSaslMechanism,
 };
+use sq_security::sasl::scram::{ITERATIONS, ScramHash};
+use sq_security::sasl::secure_random;
+use sq_security::{Principal, stored_credential};
 use sq_sim::FileSystem;
 
 use super::{catch_up, check_capacity, check_length, commit};
 use crate::broker::Broker;
 use crate::handlers::admin::{Refusal, distinct, error_fields};
 use crate::handlers::text;
-use crate::security::sasl::scram::{ITERATIONS, ScramHash};
-use crate::security::sasl::secure_random;
-use crate::security::{Principal, stored_credential};
 
 /// A mechanism's code and its new credential; `None` deletes it.
 type Edit<'a> = (i8, Option<&'a Upsertion>);

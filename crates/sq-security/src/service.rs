@@ -25,7 +25,7 @@ use super::users::{BootstrapUser, Grant, Users};
 const FAILED_LOGIN_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
-pub(crate) struct Security {
+pub struct Security {
     state: watch::Receiver<Arc<MetaState>>,
     /// Signals changes of users and ACLs, so that rolls do not wake every connection. Started on first use.
     access_changes: OnceLock<watch::Receiver<()>>,
@@ -51,7 +51,7 @@ impl Events {
     }
 }
 
-pub(crate) async fn read_password<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Secret> {
+pub async fn read_password<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Secret> {
     let content = atomic_file::read_whole(fs, path, 8 << 10).await?;
     let content = content.ok_or_else(|| io::Error::other("the password file does not exist"))?;
     Ok(Secret::new(
@@ -75,7 +75,7 @@ fn watch_access(mut state: watch::Receiver<Arc<MetaState>>) -> watch::Receiver<(
 }
 
 impl Security {
-    pub(crate) fn new(
+    pub fn new(
         settings: &SecuritySettings,
         bootstrap_password: Option<Secret>,
         cluster_id: &str,
@@ -93,13 +93,11 @@ impl Security {
                 .map(|user| Principal::user(&user.name).as_str().to_owned()),
         );
         if settings.authorization && super_users.is_empty() {
-            tracing::warn!(
-                "authorization is on without a super user; set security.super_users or security.bootstrap_password_file"
+            tracing::warn!(target: "sq_broker::security::service", "authorization is on without a super user; set security.super_users or security.bootstrap_password_file"
             );
         }
         if !settings.authorization && state.borrow().access().acls().next().is_some() {
-            tracing::warn!(
-                "the stored ACLs are NOT enforced: every client of this broker has full access; set security.authorization = true"
+            tracing::warn!(target: "sq_broker::security::service", "the stored ACLs are NOT enforced: every client of this broker has full access; set security.authorization = true"
             );
         }
         Arc::new(Self {
@@ -113,12 +111,12 @@ impl Security {
         })
     }
 
-    pub(crate) fn access(&self) -> Arc<AccessControl> {
+    pub fn access(&self) -> Arc<AccessControl> {
         Arc::clone(self.state.borrow().access())
     }
 
     /// `None` if authorization is off.
-    pub(crate) fn policy(&self) -> Option<Policy> {
+    pub fn policy(&self) -> Option<Policy> {
         let super_users = self.super_users.clone()?;
         Some(Policy {
             access: self.access(),
@@ -127,22 +125,22 @@ impl Security {
     }
 
     /// The grant that a SCRAM login has yet to prove.
-    pub(crate) async fn claim(&self, user: &str, mechanism: Mechanism) -> Grant {
+    pub async fn claim(&self, user: &str, mechanism: Mechanism) -> Grant {
         self.users.claim(&self.access(), user, mechanism).await
     }
 
     /// Returns a grant if the password is right.
-    pub(crate) async fn verify(&self, user: &str, password: &str) -> Option<Grant> {
+    pub async fn verify(&self, user: &str, password: &str) -> Option<Grant> {
         self.users.verify(&self.access(), user, password).await
     }
 
     /// False once the user is deleted or has a new password.
-    pub(crate) fn is_current(&self, grant: &Grant) -> bool {
+    pub fn is_current(&self, grant: &Grant) -> bool {
         self.users.is_current(&self.access(), grant)
     }
 
     /// Waits until a grant is no longer [current](Self::is_current).
-    pub(crate) async fn revoked(&self, grant: &Grant) {
+    pub async fn revoked(&self, grant: &Grant) {
         let start = || watch_access(self.state.clone());
         let mut changes = self.access_changes.get_or_init(start).clone();
         while self.is_current(grant) {
@@ -153,7 +151,7 @@ impl Security {
     }
 
     /// Counts, logs and delays a failed login.
-    pub(crate) async fn login_failed(&self, session: &Session, user: &str, error: SaslError) {
+    pub async fn login_failed(&self, session: &Session, user: &str, error: SaslError) {
         if let Some(left_out) = self.failed_logins.record(&*self.clock) {
             // An unknown name may be a password that was typed into the wrong field.
             let user = if self.users.exists(&self.access(), user) {
@@ -161,17 +159,12 @@ impl Security {
             } else {
                 "(unknown)"
             };
-            tracing::warn!(peer = %session.peer, ?user, %error, left_out, "authentication failed");
+            tracing::warn!(target: "sq_broker::security::service", peer = %session.peer, ?user, %error, left_out, "authentication failed");
         }
         self.clock.sleep(FAILED_LOGIN_DELAY).await;
     }
 
-    pub(crate) fn record_denial(
-        &self,
-        session: &Session,
-        operation: Operation,
-        resource: Resource<'_>,
-    ) {
+    pub fn record_denial(&self, session: &Session, operation: Operation, resource: Resource<'_>) {
         let (
             Session {
                 principal, peer, ..
@@ -179,17 +172,17 @@ impl Security {
             (resource, name),
         ) = (session, resource.type_and_name());
         if let Some(left_out) = self.denials.record(&*self.clock) {
-            tracing::warn!(%principal, %peer, ?operation, ?resource, name = ?quote(name), left_out, "access denied");
+            tracing::warn!(target: "sq_broker::security::service", %principal, %peer, ?operation, ?resource, name = ?quote(name), left_out, "access denied");
         } else {
-            tracing::debug!(%principal, %peer, ?operation, ?resource, name = ?quote(name), "access denied");
+            tracing::debug!(target: "sq_broker::security::service", %principal, %peer, ?operation, ?resource, name = ?quote(name), "access denied");
         }
     }
 
-    pub(crate) fn failed_logins(&self) -> u64 {
+    pub fn failed_logins(&self) -> u64 {
         self.failed_logins.count.load(Relaxed)
     }
 
-    pub(crate) fn denials(&self) -> u64 {
+    pub fn denials(&self) -> u64 {
         self.denials.count.load(Relaxed)
     }
 }

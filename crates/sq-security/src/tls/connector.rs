@@ -12,14 +12,14 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use super::trust::Trust;
 use super::{PemFiles, READ_BUFFER_BYTES, explain, is_disconnect};
 
-pub(crate) type ClientStream<S> = tokio_rustls::client::TlsStream<BufReader<S>>;
+pub type ClientStream<S> = tokio_rustls::client::TlsStream<BufReader<S>>;
 
 /// Opens TLS connections, verifying the server's certificate and host name.
 #[derive(Clone, Debug)]
-pub(crate) struct Connector(Arc<ClientConfig>);
+pub struct Connector(Arc<ClientConfig>);
 
 impl Connector {
-    pub(crate) fn new(pem: &PemFiles, now_ms: u64) -> io::Result<Self> {
+    pub fn new(pem: &PemFiles, now_ms: u64) -> io::Result<Self> {
         let builder = ClientConfig::builder_with_provider(super::provider())
             .with_safe_default_protocol_versions()
             .map_err(io::Error::other)?
@@ -32,11 +32,7 @@ impl Connector {
     }
 
     /// Runs the handshake. The caller applies a timeout.
-    pub(crate) async fn connect<S: Stream>(
-        &self,
-        host: &str,
-        stream: S,
-    ) -> io::Result<ClientStream<S>> {
+    pub async fn connect<S: Stream>(&self, host: &str, stream: S) -> io::Result<ClientStream<S>> {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         let handshake = TlsConnector::from(Arc::clone(&self.0)).connect(name, stream);

@@ -8,13 +8,13 @@ use super::SaslError;
 use super::scram::{MALFORMED, ScramHash, attributes, decode_base64, escape, utf8};
 
 /// The same for an unknown user and a wrong password.
-pub(crate) const INVALID_CREDENTIALS: SaslError = SaslError::new("invalid user name or password");
+pub const INVALID_CREDENTIALS: SaslError = SaslError::new("invalid user name or password");
 
 const IMPERSONATION: SaslError =
     SaslError::new("the authorization id must be empty or equal the user name");
 
 /// Returns the user name and password of a PLAIN token.
-pub(crate) fn parse_plain(token: &[u8]) -> Result<(&str, &str), SaslError> {
+pub fn parse_plain(token: &[u8]) -> Result<(&str, &str), SaslError> {
     match *utf8(token)?.splitn(4, '\0').collect::<Vec<_>>() {
         [_, "", _] | [_, _, ""] => Err(INVALID_CREDENTIALS),
         [id, user, password] if id.is_empty() || id == user => Ok((user, password)),
@@ -24,16 +24,16 @@ pub(crate) fn parse_plain(token: &[u8]) -> Result<(&str, &str), SaslError> {
 }
 
 /// A SCRAM client's first message.
-pub(crate) struct ClientFirst<'a> {
-    pub(crate) user: String,
+pub struct ClientFirst<'a> {
+    pub user: String,
     gs2_header: &'a str,
     bare: &'a str,
     nonce: &'a str,
 }
 
 /// The server's first message, and what is needed to verify the reply.
-pub(crate) struct Challenge<'a> {
-    pub(crate) message: String,
+pub struct Challenge<'a> {
+    pub message: String,
     first: &'a ClientFirst<'a>,
     nonce: String,
     hash: ScramHash,
@@ -41,7 +41,7 @@ pub(crate) struct Challenge<'a> {
 }
 
 impl<'a> ClientFirst<'a> {
-    pub(crate) fn parse(token: &'a [u8]) -> Result<Self, SaslError> {
+    pub fn parse(token: &'a [u8]) -> Result<Self, SaslError> {
         let message = utf8(token)?;
         let [binding, id, escaped, nonce] = attributes(message, ["", "", "n=", "r="])?;
         if !matches!(binding, "n" | "y") {
@@ -64,7 +64,7 @@ impl<'a> ClientFirst<'a> {
         })
     }
 
-    pub(crate) fn challenge(
+    pub fn challenge(
         &self,
         hash: ScramHash,
         credential: Credential,
@@ -97,7 +97,7 @@ fn check_extension(attribute: &str) -> Result<(), SaslError> {
 
 impl Challenge<'_> {
     /// Checks the client's final message and returns the server's.
-    pub(crate) fn verify(&self, token: &[u8]) -> Result<String, SaslError> {
+    pub fn verify(&self, token: &[u8]) -> Result<String, SaslError> {
         let Self {
             first,
             hash,

@@ -8,10 +8,6 @@ use super::server::{ClientFirst, parse_plain};
 ///
 /// # Panics
 /// If they log in without the password.
-#[cfg_attr(
-    not(fuzzing),
-    expect(unreachable_pub, reason = "exported only when fuzzing")
-)]
 pub fn fuzz_sasl_parsers(bytes: &[u8]) {
     let mut tokens = bytes.splitn(2, |byte| *byte == b'\n');
     let [first, last] = [tokens.next(), tokens.next()].map(Option::unwrap_or_default);

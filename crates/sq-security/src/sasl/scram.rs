@@ -7,31 +7,31 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use ring::{digest, hmac, pbkdf2};
 use sq_meta::Credential;
 
-use super::{SaslError, secure_random};
+use super::{Mechanism, SaslError, secure_random};
 
 /// The iteration counts that Kafka accepts.
-pub(crate) const ITERATIONS: RangeInclusive<u32> = 4_096..=16_384;
-pub(crate) const DEFAULT_ITERATIONS: u32 = 4_096;
+pub const ITERATIONS: RangeInclusive<u32> = 4_096..=16_384;
+pub const DEFAULT_ITERATIONS: u32 = 4_096;
 
 /// Also the length of a decoy salt.
-pub(crate) const SALT_BYTES: usize = digest::SHA256_OUTPUT_LEN;
+pub const SALT_BYTES: usize = digest::SHA256_OUTPUT_LEN;
 
 pub(super) const MALFORMED: SaslError = SaslError::new("malformed SCRAM message");
 
 /// A hash function. The discriminant is Kafka's code for the mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i8)]
-pub(crate) enum ScramHash {
+pub enum ScramHash {
     Sha256 = 1,
     Sha512 = 2,
 }
 
 impl ScramHash {
     /// From weakest to strongest.
-    pub(crate) const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
+    pub const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
 
     /// The hash of a SCRAM mechanism.
-    pub(crate) fn of(mechanism: Mechanism) -> Option<Self> {
+    pub fn of(mechanism: Mechanism) -> Option<Self> {
         match mechanism {
             Mechanism::ScramSha256 => Some(Self::Sha256),
             Mechanism::ScramSha512 => Some(Self::Sha512),
@@ -46,7 +46,7 @@ impl ScramHash {
         }
     }
 
-    pub(crate) fn output_bytes(self) -> usize {
+    pub fn output_bytes(self) -> usize {
         self.algorithms().0.digest_algorithm().output_len()
     }
 
@@ -63,7 +63,7 @@ impl ScramHash {
     }
 
     /// Runs PBKDF2, which takes milliseconds.
-    pub(crate) fn salted_password(self, password: &str, salt: &[u8], iterations: u32) -> Vec<u8> {
+    pub fn salted_password(self, password: &str, salt: &[u8], iterations: u32) -> Vec<u8> {
         let iterations = NonZeroU32::new(iterations).unwrap_or(NonZeroU32::MIN);
         let mut salted = vec![0; self.output_bytes()];
         pbkdf2::derive(
@@ -80,12 +80,7 @@ impl ScramHash {
         self.hmac(salted_password, "Client Key")
     }
 
-    pub(crate) fn credential(
-        self,
-        salted_password: &[u8],
-        salt: &[u8],
-        iterations: u32,
-    ) -> Credential {
+    pub fn credential(self, salted_password: &[u8], salt: &[u8], iterations: u32) -> Credential {
         Credential {
             iterations,
             salt: salt.to_vec(),
@@ -101,7 +96,7 @@ impl ScramHash {
     }
 }
 
-pub(crate) fn new_nonce() -> Result<String, SaslError> {
+pub fn new_nonce() -> Result<String, SaslError> {
     Ok(format!("{:032x}", u128::from_be_bytes(secure_random()?)))
 }
 

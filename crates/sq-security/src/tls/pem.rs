@@ -23,14 +23,14 @@ pub(super) const MAX_FILE_BYTES: usize = 16 << 20;
 
 /// The contents of [`TlsFiles`]. Not `Debug`, because it holds the private key.
 #[derive(PartialEq)]
-pub(crate) struct PemFiles {
+pub struct PemFiles {
     cert: Option<PemFile>,
     key: Option<PemFile>,
     ca: Option<PemFile>,
 }
 
 impl PemFiles {
-    pub(crate) async fn read<F: FileSystem>(fs: &F, files: &TlsFiles) -> io::Result<Self> {
+    pub async fn read<F: FileSystem>(fs: &F, files: &TlsFiles) -> io::Result<Self> {
         Ok(Self {
             cert: PemFile::read(fs, files.cert_file.as_deref()).await?,
             key: PemFile::read(fs, files.key_file.as_deref()).await?,
@@ -38,7 +38,7 @@ impl PemFiles {
         })
     }
 
-    pub(crate) fn check(&self, now_ms: u64) -> io::Result<()> {
+    pub fn check(&self, now_ms: u64) -> io::Result<()> {
         if self.ca.is_some() {
             self.roots()?;
         }

@@ -22,11 +22,11 @@ pub(super) struct BootstrapUser {
 
 /// A user's claim to access, and the credential that must prove it. It lapses when that credential is replaced.
 #[derive(Clone, Debug)]
-pub(crate) struct Grant {
-    pub(crate) user: String,
-    pub(crate) mechanism: Mechanism,
+pub struct Grant {
+    pub user: String,
+    pub mechanism: Mechanism,
     /// A decoy that no password matches, if the user is unknown.
-    pub(crate) credential: Credential,
+    pub credential: Credential,
 }
 
 #[derive(Debug)]
@@ -158,7 +158,7 @@ impl Users {
     }
 }
 
-pub(crate) fn stored<'a>(
+pub fn stored<'a>(
     access: &'a AccessControl,
     user: &str,
     hash: ScramHash,

@@ -8,6 +8,7 @@ use rcgen::{
 use sq_config::{ClientAuth, TlsFiles};
 use sq_sim::{Clock, InMemoryFileSystem, Network, TcpNetwork, VirtualClock};
 use sq_util::atomic_file;
+use sq_util::testing::{Logged, block_on, disk, in_time, pass};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::crypto::ring::sign::any_supported_type;
@@ -18,7 +19,6 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion};
 
 use super::*;
-use crate::testing::{Logged, block_on, disk, in_time, pass};
 
 struct Identity {
     cert: String,
@@ -82,11 +82,10 @@ impl Fixture {
                 .await
                 .unwrap();
         }
-        TlsFiles {
-            cert_file: (!pem.as_ref().is_empty()).then_some(cert_file),
-            key_file: None,
-            ca_file: Some(ca_file),
-        }
+        let mut files = TlsFiles::default();
+        files.cert_file = (!pem.as_ref().is_empty()).then_some(cert_file);
+        files.ca_file = Some(ca_file);
+        files
     }
 
     async fn server(&self, pem: impl AsRef<[u8]>, auth: ClientAuth) -> io::Result<Acceptor> {

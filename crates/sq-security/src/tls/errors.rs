@@ -8,13 +8,13 @@ pub(super) const VERSION_1: &str = "the certificate is X.509 v1, and v3 is requi
     with an extension, such as extendedKeyUsage (openssl x509 -extfile)";
 
 /// Whether the other side just left, as health checks do.
-pub(crate) fn is_disconnect(error: &io::Error) -> bool {
+pub fn is_disconnect(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
 /// Rewrites a TLS error. Other errors pass through.
-pub(crate) fn explain(error: io::Error) -> io::Error {
+pub fn explain(error: io::Error) -> io::Error {
     let Some(cause) = error.get_ref().and_then(|e| e.downcast_ref::<Error>()) else {
         return error;
     };

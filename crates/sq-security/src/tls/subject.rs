@@ -23,7 +23,7 @@ const KEYWORDS: [(&str, &str); 9] = [
 ];
 
 /// The subject of the client's verified certificate, if it sent one.
-pub(crate) fn client_subject<S>(stream: &ServerStream<S>) -> io::Result<Option<String>> {
+pub fn client_subject<S>(stream: &ServerStream<S>) -> io::Result<Option<String>> {
     let leaf = stream
         .get_ref()
         .1

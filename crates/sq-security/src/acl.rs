@@ -7,25 +7,25 @@ use std::sync::Arc;
 use sq_meta::{AccessControl, Acl};
 
 /// The name of the only cluster resource.
-pub(crate) const CLUSTER_NAME: &str = "kafka-cluster";
+pub const CLUSTER_NAME: &str = "kafka-cluster";
 /// Matches every resource name or host.
-pub(crate) const WILDCARD: &str = "*";
+pub const WILDCARD: &str = "*";
 const ANY_PRINCIPAL: &str = "User:*";
 
 /// Kafka's codes for pattern and permission types. `ANY` and `MATCH` occur only in filters.
-pub(crate) mod code {
-    pub(crate) const ANY: i8 = 1;
-    pub(crate) const MATCH: i8 = 2;
-    pub(crate) const LITERAL: i8 = 3;
-    pub(crate) const PREFIXED: i8 = 4;
-    pub(crate) const DENY: i8 = 2;
-    pub(crate) const ALLOW: i8 = 3;
+pub mod code {
+    pub const ANY: i8 = 1;
+    pub const MATCH: i8 = 2;
+    pub const LITERAL: i8 = 3;
+    pub const PREFIXED: i8 = 4;
+    pub const DENY: i8 = 2;
+    pub const ALLOW: i8 = 3;
 }
 
 /// The discriminant is Kafka's code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 #[repr(i8)]
-pub(crate) enum Operation {
+pub enum Operation {
     All = 2,
     Read,
     Write,
@@ -61,7 +61,7 @@ impl Operation {
 /// The discriminant is Kafka's code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 #[repr(i8)]
-pub(crate) enum ResourceType {
+pub enum ResourceType {
     Topic = 2,
     Group,
     Cluster,
@@ -70,7 +70,7 @@ pub(crate) enum ResourceType {
 
 impl ResourceType {
     /// The operations that apply to this kind of resource.
-    pub(crate) fn operations(self) -> &'static [Operation] {
+    pub fn operations(self) -> &'static [Operation] {
         use Operation::{
             Alter, AlterConfigs, ClusterAction, Create, Delete, Describe, DescribeConfigs,
             IdempotentWrite, Read, Write,
@@ -102,7 +102,7 @@ impl ResourceType {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Resource<'a> {
+pub enum Resource<'a> {
     Topic(&'a str),
     Group(&'a str),
     Cluster,
@@ -110,7 +110,7 @@ pub(crate) enum Resource<'a> {
 }
 
 impl<'a> Resource<'a> {
-    pub(crate) fn type_and_name(self) -> (ResourceType, &'a str) {
+    pub fn type_and_name(self) -> (ResourceType, &'a str) {
         match self {
             Self::Topic(name) => (ResourceType::Topic, name),
             Self::Group(name) => (ResourceType::Group, name),
@@ -125,18 +125,18 @@ pub(crate) type Subject<'a> = (&'a str, IpAddr);
 
 /// The ACLs and super users at one moment.
 #[derive(Clone, Debug)]
-pub(crate) struct Policy {
+pub struct Policy {
     pub(super) access: Arc<AccessControl>,
     pub(super) super_users: Arc<BTreeSet<String>>,
 }
 
 impl Policy {
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
+    pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.access, &other.access)
     }
 
     /// Super users may do anything. Others need an ACL that allows, and none that denies.
-    pub(crate) fn allows(
+    pub fn allows(
         &self,
         subject: Subject<'_>,
         operation: Operation,
@@ -149,7 +149,7 @@ impl Policy {
     }
 
     /// Whether the operation is allowed on some topic name, even one that does not exist.
-    pub(crate) fn allows_any_topic(&self, subject: Subject<'_>, operation: Operation) -> bool {
+    pub fn allows_any_topic(&self, subject: Subject<'_>, operation: Operation) -> bool {
         let acls = self
             .access
             .acls_of(subject.0)

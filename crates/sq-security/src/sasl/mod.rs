@@ -2,9 +2,9 @@
 
 mod client;
 #[cfg(any(test, fuzzing))]
-pub(crate) mod fuzz;
-pub(crate) mod scram;
-pub(crate) mod server;
+pub mod fuzz;
+pub mod scram;
+pub mod server;
 #[cfg(test)]
 mod tests;
 
@@ -13,10 +13,10 @@ use ring::rand::{SecureRandom, SystemRandom};
 pub use client::SaslClient;
 pub use sq_config::{Mechanism, SaslError};
 
-pub(crate) const MAX_PASSWORD_BYTES: usize = 4_096;
+pub const MAX_PASSWORD_BYTES: usize = 4_096;
 
 /// Nonces, salts and keys must be unpredictable, so they never come from a seeded generator.
-pub(crate) fn secure_random<const N: usize>() -> Result<[u8; N], SaslError> {
+pub fn secure_random<const N: usize>() -> Result<[u8; N], SaslError> {
     let mut bytes = [0; N];
     SystemRandom::new()
         .fill(&mut bytes)
@@ -25,7 +25,7 @@ pub(crate) fn secure_random<const N: usize>() -> Result<[u8; N], SaslError> {
 }
 
 /// The password in a file, without the byte order mark and line ending that editors add.
-pub(crate) fn password_from_file(content: &[u8]) -> Result<&str, SaslError> {
+pub fn password_from_file(content: &[u8]) -> Result<&str, SaslError> {
     let text = str::from_utf8(content).map_err(|_| SaslError::new("the password is not UTF-8"))?;
     let password = text
         .trim_start_matches('\u{feff}')

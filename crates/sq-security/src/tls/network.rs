@@ -19,7 +19,7 @@ const MAX_HANDSHAKES: usize = 256;
 
 /// Wraps every connection of another network in mutual TLS.
 #[derive(Clone, Debug)]
-pub(crate) struct TlsNetwork {
+pub struct TlsNetwork {
     inner: Arc<dyn Network>,
     acceptor: Acceptor,
     connector: watch::Receiver<Connector>,
@@ -28,7 +28,7 @@ pub(crate) struct TlsNetwork {
 }
 
 impl TlsNetwork {
-    pub(crate) async fn start<F: FileSystem>(
+    pub async fn start<F: FileSystem>(
         inner: Arc<dyn Network>,
         files: &TlsFiles,
         fs: Arc<F>,
@@ -48,7 +48,7 @@ impl TlsNetwork {
         if !is_disconnect(error)
             && let Some(left_out) = self.failures.should_log(self.clock.now())
         {
-            tracing::warn!(peer, %error, left_out, "TLS handshake with a peer failed");
+            tracing::warn!(target: "sq_broker::security::tls::network", peer, %error, left_out, "TLS handshake with a peer failed");
         }
     }
 }

@@ -35,14 +35,13 @@ pub(super) async fn watch_files<F: FileSystem, T: Send + Sync + 'static>(
                     sender.send_replace(build(&current, clock.wall_ms())?);
                     loaded = current;
                     let file = files.cert_file.as_ref().map(tracing::field::debug);
-                    tracing::info!(file, "reloaded TLS certificates");
+                    tracing::info!(target: "sq_broker::security::tls::reload", file, "reloaded TLS certificates");
                 }
                 Ok(())
             });
             let error = reloaded.err().map(|error| error.to_string());
             if error.is_some() && error != last_error {
-                tracing::warn!(
-                    error,
+                tracing::warn!(target: "sq_broker::security::tls::reload", error,
                     "TLS reload failed; keeping the previous certificates"
                 );
             }

@@ -46,7 +46,8 @@ pub struct Session {
 }
 
 impl Session {
-    pub(crate) fn subject(&self) -> super::acl::Subject<'_> {
+    #[doc(hidden)]
+    pub fn subject(&self) -> super::acl::Subject<'_> {
         (self.principal.as_str(), self.peer.ip())
     }
 

@@ -20,17 +20,17 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a rejected client has to read the alert.
 const LINGER: Duration = Duration::from_secs(1);
 
-pub(crate) type ServerStream<S> = tokio_rustls::server::TlsStream<BufReader<S>>;
+pub type ServerStream<S> = tokio_rustls::server::TlsStream<BufReader<S>>;
 
 /// Accepts TLS connections with the latest valid certificates.
 #[derive(Clone, Debug)]
-pub(crate) struct Acceptor {
+pub struct Acceptor {
     config: watch::Receiver<Arc<ServerConfig>>,
     clock: Arc<dyn Clock>,
 }
 
 impl Acceptor {
-    pub(crate) async fn start<F: FileSystem>(
+    pub async fn start<F: FileSystem>(
         files: &TlsFiles,
         client_auth: ClientAuth,
         fs: Arc<F>,
@@ -42,7 +42,7 @@ impl Acceptor {
     }
 
     /// Runs the handshake, for at most [`HANDSHAKE_TIMEOUT`].
-    pub(crate) async fn accept<S: Stream>(&self, stream: S) -> io::Result<ServerStream<S>> {
+    pub async fn accept<S: Stream>(&self, stream: S) -> io::Result<ServerStream<S>> {
         let acceptor = TlsAcceptor::from(Arc::clone(&self.config.borrow()));
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         let (error, mut stream) = tokio::select! {

@@ -15,12 +15,12 @@ use std::sync::Arc;
 
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 
-pub(crate) use acceptor::{Acceptor, ServerStream};
-pub(crate) use connector::{ClientStream, Connector};
-pub(crate) use errors::{explain, is_disconnect};
-pub(crate) use network::TlsNetwork;
-pub(crate) use pem::PemFiles;
-pub(crate) use subject::client_subject;
+pub use acceptor::{Acceptor, ServerStream};
+pub use connector::{ClientStream, Connector};
+pub use errors::{explain, is_disconnect};
+pub use network::TlsNetwork;
+pub use pem::PemFiles;
+pub use subject::client_subject;
 
 /// rustls reads 4 KiB at a time, which would take four system calls per record.
 const READ_BUFFER_BYTES: usize = 64 << 10;

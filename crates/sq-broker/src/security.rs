@@ -1,0 +1,3 @@
+//! Authentication of clients.
+
+pub use sq_security::{Mechanism, Principal, SaslClient, SaslError, Session};

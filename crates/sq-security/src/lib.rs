@@ -1,0 +1,22 @@
+//! Encryption, authentication and authorization.
+//!
+//! This crate is internal. Only the items that `sq-broker` re-exports are stable.
+
+#![expect(
+    missing_docs,
+    clippy::missing_errors_doc,
+    reason = "most items are public only for other sq crates"
+)]
+
+pub mod acl;
+pub mod sasl;
+mod service;
+mod session;
+pub mod tls;
+mod users;
+
+pub use acl::{Operation, Resource};
+pub use sasl::{Mechanism, SaslClient, SaslError};
+pub use service::{Security, read_password};
+pub use session::{Principal, Session};
+pub use users::{Grant, stored as stored_credential};
