@@ -6,6 +6,7 @@ use anyhow::{Context, Result};
 use async_trait::async_trait;
 use bytes::Bytes;
 use sq_config::TopicOverrides;
+use sq_coordinator::group::{Catalog, TopicInfo, Viewer};
 use sq_meta::TopicId;
 use sq_protocol::batch::BatchHeader;
 use sq_security::acl::Policy;
@@ -14,7 +15,6 @@ use sq_sim::FileSystem;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::group::{Catalog, TopicInfo, Viewer};
 use super::state_log::{BATCH_BYTES, LogPartition, MAX_BATCH_BYTES};
 use crate::partition::local::inline_flush::InlineFlushPermit;
 use crate::partition::{DeleteTo, Leadership, NewBatch, Partition, StoredBatch};

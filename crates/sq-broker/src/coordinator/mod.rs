@@ -1,14 +1,11 @@
 //! The group coordinator.
 //!
 //! Group ids are hashed to the partitions of an internal topic, the state log. The leader of a
-//! partition coordinates its groups in a [`Shard`], which drives the state machines in [`group`].
+//! partition coordinates its groups in a [`Shard`], which drives the state machines in [`sq_coordinator::group`].
 
-#[cfg(any(test, fuzzing))]
-pub(crate) mod fuzz;
-pub(crate) mod group;
 mod host;
 mod lifecycle;
-mod pattern;
+mod matcher;
 mod shard;
 mod state_log;
 #[cfg(test)]
@@ -22,6 +19,7 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::list_groups_response::ListedGroup;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sq_coordinator::group::{CheckedPattern, Context, Groups, MAX_ID_BYTES};
 use sq_roll::internal::ExpiryClock;
 use sq_sim::{Clock, FileSystem};
 use tokio::sync::oneshot;
@@ -34,9 +32,8 @@ use sq_security::Security;
 use sq_util::log_throttle::LogThrottle;
 
 use crate::topics::Topics;
-use group::{CheckedPattern, Context, Groups, MAX_ID_BYTES};
 use lifecycle::ShardHandle;
-use pattern::Matcher;
+use matcher::Matcher;
 use shard::{Env, Job, Shard};
 
 pub(crate) struct GroupCoordinator {

@@ -18,16 +18,19 @@ use kafka_protocol::messages::{
 };
 use rand::rngs::StdRng;
 use sq_config::GroupConfig;
+use sq_coordinator::group::{
+    Catalog, Client, Context, Effects, Groups, MatchJob, Matches, Record, Ticket,
+};
+use sq_coordinator::pattern::PatternError;
 use sq_security::acl::Policy;
 use sq_sim::{Clock, Instant};
 use sq_util::log_throttle::LogThrottle;
 use sq_util::quote::quote;
 use tokio::sync::{mpsc, oneshot};
 
-use super::group::{Catalog, Client, Context, Effects, Groups, MatchJob, Matches, Record, Ticket};
 use super::host::Host;
 use super::host::RestrictedCatalog;
-use super::pattern::{Matcher, PatternError};
+use super::matcher::Matcher;
 use super::state_log::{BATCH_BYTES, InlineFlush, LogPartition, StateLog};
 
 /// A snapshot starts when the log has grown by this much, or by the size of the state if larger.

@@ -7,11 +7,11 @@ use anyhow::{Result, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use sq_coordinator::group::testing::{all_offsets, assigned, commit, join, matching, topics};
+use sq_coordinator::group::{Catalog, Client};
 use sq_sim::{Keep, VirtualClock};
 use tokio::sync::watch;
 
-use super::group::tests::{all_offsets, assigned, commit, join, matching, topics};
-use super::group::{Catalog, Client};
 use super::state_log::LogPartition;
 use super::*;
 use crate::partition::local::inline_flush::InlineFlushPermit;

@@ -11,6 +11,7 @@ use futures_util::future::{BoxFuture, join_all};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use sq_coordinator::group::GroupSummary;
 use sq_meta::{BrokerId, PartitionId};
 use sq_replication::peer::Handler;
 use sq_roll::RollRecord;
@@ -18,7 +19,6 @@ use sq_sim::{FileSystem, Instant};
 
 use super::health::ClusterView;
 use crate::broker::Broker;
-use crate::coordinator::group::GroupSummary;
 use crate::metrics::{micros, trigger_name};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -9,12 +9,12 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use parking_lot::Mutex;
 use ring::rand::{SystemRandom, generate};
+use sq_coordinator::group::GroupSummary;
 use sq_security::{Grant, Operation, Principal, Resource, Session};
 use sq_sim::{FileSystem, Instant};
 use subtle::ConstantTimeEq;
 
 use crate::broker::Broker;
-use crate::coordinator::group::GroupSummary;
 
 const MAX_LOGINS_PER_USER: usize = 32;
 const LOGIN_LIFETIME: Duration = Duration::from_hours(12);

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use sq_coordinator::group::GroupSummary;
 use sq_replication::membership::Quorum;
 use sq_sim::FileSystem;
 
@@ -10,7 +11,6 @@ use super::health::{ClusterView, Health};
 use super::inspector::{Inspector, Offsets, Query, Usage};
 use super::login::Viewer;
 use crate::broker::Broker;
-use crate::coordinator::group::GroupSummary;
 use crate::metrics::Exposition;
 
 pub(super) async fn collect<F: FileSystem>(

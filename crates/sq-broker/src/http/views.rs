@@ -6,13 +6,13 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use sq_coordinator::group::GroupSummary;
 use sq_meta::BrokerId;
 use sq_sim::FileSystem;
 
 use super::health::{ClusterView, Health};
 use super::inspector::{Inspector, Offsets, Query, Usage};
 use super::login::Viewer;
-use crate::coordinator::group::GroupSummary;
 use crate::handlers::cluster_admin;
 use crate::topics::{Topic, TopicMap};
 

@@ -10,11 +10,11 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use serde_json::json;
+use sq_coordinator::group::embedded::{CONSUMER, assigned_partitions};
 
 use super::{ByPartition, EARLIEST, LATEST, check_group, committed_offsets};
 use crate::cli::cluster_client::{ClusterClient, Route, text};
 use crate::cli::output::{Format, Table};
-use crate::coordinator::group::embedded::{CONSUMER, assigned_partitions};
 
 /// A group of either type.
 #[derive(Default)]

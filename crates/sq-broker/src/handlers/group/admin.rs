@@ -11,9 +11,9 @@ use kafka_protocol::messages::{
     describe_groups_response,
 };
 use kafka_protocol::protocol::StrBytes;
+use sq_coordinator::group::error_code;
 
 use crate::coordinator::GroupCoordinator;
-use crate::coordinator::group::error_code;
 use crate::handlers::{RequestContext, operations};
 
 /// The first `DescribeGroups` version that reports a missing group as an error (KIP-1043).

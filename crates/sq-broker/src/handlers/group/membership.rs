@@ -8,9 +8,9 @@ use kafka_protocol::messages::{
     HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse,
     SyncGroupRequest, SyncGroupResponse,
 };
+use sq_coordinator::group::{Client, HeartbeatError, error_code, join_error, sync_error};
 use tokio::sync::watch;
 
-use crate::coordinator::group::{Client, HeartbeatError, error_code, join_error, sync_error};
 use crate::coordinator::{GroupCoordinator, Queued};
 use crate::handlers::RequestContext;
 

@@ -14,10 +14,10 @@ use kafka_protocol::messages::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchResponse,
 };
+use sq_coordinator::group::commit_response;
 use sq_sim::{Clock, FileSystem};
 
 use crate::broker::Broker;
-use crate::coordinator::group::commit_response;
 use crate::coordinator::{GroupCoordinator, InlineFlush};
 use crate::handlers::RequestContext;
 use crate::partition::local::inline_flush::{InlineFlushHandle, InlineFlushPermit};

@@ -1,0 +1,96 @@
+//! The sync phase of a classic rebalance, which distributes the leader's assignment.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::{SyncGroupRequest, SyncGroupResponse};
+use sq_util::quote::quote;
+
+use super::{ClassicGroup, State};
+use crate::group::context::{Context, Ticket, wire};
+
+pub fn sync_error(error: ResponseError) -> SyncGroupResponse {
+    SyncGroupResponse::default().with_error_code(error.code())
+}
+
+impl ClassicGroup {
+    /// Handles `SyncGroup`. Unless it fails, the ticket is answered now or when the phase ends.
+    pub(in crate::group) fn sync(
+        &mut self,
+        cx: &mut Context<'_>,
+        ticket: Ticket,
+        request: &SyncGroupRequest,
+    ) -> Result<(), ResponseError> {
+        let (id, instance_id) = (
+            request.member_id.as_str(),
+            request.group_instance_id.as_deref(),
+        );
+        self.check_in(cx.now_ms, id, instance_id, request.generation_id)?;
+        let differs = |given: Option<&str>, ours: &str| given.is_some_and(|given| given != ours);
+        // A group that was just downgraded has not selected a protocol.
+        if differs(request.protocol_type.as_deref(), &self.protocol_type)
+            || (!self.protocol.is_empty()
+                && differs(request.protocol_name.as_deref(), &self.protocol))
+        {
+            return Err(ResponseError::InconsistentGroupProtocol);
+        }
+        match self.state {
+            State::Preparing { .. } => return Err(ResponseError::RebalanceInProgress),
+            State::Completing if id == self.leader => self.assign(cx, request)?,
+            _ => {}
+        }
+        let member = self.member(id, instance_id)?;
+        member.fail_sync(cx, ResponseError::RebalanceInProgress);
+        member.sync = Some(ticket);
+        member.sync_deadline_ms = None;
+        if self.state == State::Stable {
+            self.answer_syncs(cx);
+        }
+        Ok(())
+    }
+
+    /// Stores the leader's assignment. Members that it omits get an empty one.
+    fn assign(
+        &mut self,
+        cx: &mut Context<'_>,
+        request: &SyncGroupRequest,
+    ) -> Result<(), ResponseError> {
+        let given = request.assignments.iter();
+        let given: BTreeMap<_, _> = given
+            .map(|a| (a.member_id.as_str(), &*a.assignment))
+            .collect();
+        let old: usize = self
+            .members
+            .values()
+            .map(|m| m.stored.assignment.len())
+            .sum();
+        let new: usize = given.values().map(|assignment| assignment.len()).sum();
+        if let Err(error) = cx.admit(self.bytes(), new.saturating_sub(old)) {
+            self.rebalance(cx, "assignment exceeds the group memory limit");
+            return Err(error);
+        }
+        for (id, member) in &mut self.members {
+            let assignment = given.get(id.as_str()).copied().unwrap_or_default();
+            member.stored.assignment = Bytes::copy_from_slice(assignment);
+        }
+        self.state = State::Stable;
+        cx.effects.records.push(self.to_record());
+        let (generation, members) = (self.generation, self.members.len());
+        tracing::info!(target: "sq_broker::coordinator::group::classic::sync", group = ?quote(&self.id), generation, members, "group is stable");
+        Ok(())
+    }
+
+    fn answer_syncs(&mut self, cx: &mut Context<'_>) {
+        for member in self.members.values_mut() {
+            if let Some(ticket) = member.sync.take() {
+                member.renew_session(cx.now_ms);
+                let response = SyncGroupResponse::default()
+                    .with_protocol_type(Some(wire(&self.protocol_type)))
+                    .with_protocol_name(Some(wire(&self.protocol)))
+                    .with_assignment(member.stored.assignment.clone());
+                cx.effects.syncs.push((ticket, response));
+            }
+        }
+    }
+}

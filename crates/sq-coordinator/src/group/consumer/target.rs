@@ -1,0 +1,238 @@
+//! Computes the target assignment from the subscriptions, within the memory limits.
+//!
+//! A partition is counted once, from when it enters a target until its last owner has revoked it.
+//! Moving it between members is therefore free, and a group can rebalance when memory is full.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use sq_util::quote::quote;
+use uuid::Uuid;
+
+use super::ConsumerGroup;
+use super::assignor::{Assignor, Subscriber, TopicSizes};
+use crate::group::context::{Catalog, Context, ITEM_BYTES, MatchJob, Matches, TopicPartition};
+use crate::group::record::{Subscription, Viewer};
+
+/// The topics of each distinct subscription.
+type Resolved<'a> = BTreeMap<(&'a [String], &'a str, Option<&'a Viewer>), TopicSizes>;
+
+fn key(wanted: &Subscription) -> (&[String], &str, Option<&Viewer>) {
+    (&wanted.topics, &wanted.regex, wanted.viewer.as_ref())
+}
+
+fn sizes<'a>(partitions: impl Iterator<Item = &'a TopicPartition>) -> TopicSizes {
+    let mut sizes = TopicSizes::new();
+    for (topic, _) in partitions {
+        *sizes.entry(*topic).or_default() += 1;
+    }
+    sizes
+}
+
+/// The memory for the partitions of a topic that are not `counted` yet.
+fn growth(counted: &TopicSizes, topic: &Uuid, partitions: i32) -> usize {
+    usize::try_from(partitions - counted.get(topic).unwrap_or(&0)).unwrap_or(0) * ITEM_BYTES
+}
+
+impl ConsumerGroup {
+    fn targets(&self) -> impl Iterator<Item = &TopicPartition> {
+        self.members.values().flat_map(|member| &member.target)
+    }
+
+    fn counted(&self) -> TopicSizes {
+        sizes(self.targets().chain(&self.untargeted))
+    }
+
+    pub(super) fn find_untargeted(&mut self) {
+        let mut untargeted = self.taken.clone();
+        for partition in self.targets() {
+            untargeted.remove(partition);
+        }
+        self.untargeted = untargeted;
+    }
+
+    /// The memory for the partitions that a subscription would add to the group.
+    pub(super) fn subscription_growth(
+        &self,
+        wanted: &Subscription,
+        matched: &[Uuid],
+        catalog: &dyn Catalog,
+    ) -> usize {
+        let mut members = self.members.values();
+        if members.any(|member| key(&member.profile.subscription) == key(wanted)) {
+            return 0;
+        }
+        let counted = self.counted();
+        let topics = self.patterns.resolve(wanted, matched, catalog).into_iter();
+        topics.map(|(id, count)| growth(&counted, &id, count)).sum()
+    }
+
+    fn resolve(&self, catalog: &dyn Catalog) -> Resolved<'_> {
+        let mut resolved = Resolved::new();
+        for wanted in self.members.values().map(|m| &m.profile.subscription) {
+            let entry = resolved.entry(key(wanted));
+            entry.or_insert_with(|| self.patterns.resolve(wanted, &[], catalog));
+        }
+        resolved
+    }
+
+    /// `None` until the patterns have been matched.
+    pub(in crate::group) fn subscribed_topics(
+        &self,
+        catalog: &dyn Catalog,
+    ) -> Option<BTreeSet<Uuid>> {
+        let topics = self.resolve(catalog).into_values();
+        let topics = topics.flat_map(TopicSizes::into_keys);
+        self.patterns.have_caught_up().then(|| topics.collect())
+    }
+
+    /// The assignor that most members ask for.
+    pub(super) fn assignor(&self) -> Assignor {
+        let votes = |assignor: Assignor| {
+            let names = self
+                .members
+                .values()
+                .map(|m| m.profile.subscription.assignor.as_deref());
+            names.filter(|name| *name == Some(assignor.name())).count()
+        };
+        if votes(Assignor::Range) > votes(Assignor::Uniform) {
+            Assignor::Range
+        } else {
+            Assignor::Uniform
+        }
+    }
+
+    /// Leaves out the new partitions of topics that do not fit. Returns the smallest such growth.
+    fn withhold(&self, cx: &mut Context<'_>, topics: &mut TopicSizes) -> Option<usize> {
+        let counted = self.counted();
+        let known: LazyCell<BTreeSet<_>, _> =
+            LazyCell::new(|| self.targets().chain(&self.untargeted).collect());
+        let (mut used, mut withheld) = (self.bytes(), Vec::new());
+        for (id, count) in topics {
+            let growth = growth(&counted, id, *count);
+            if cx.admit(used, growth).is_ok() {
+                used += growth;
+            } else {
+                let first_new = (0..*count).find(|index| !known.contains(&(*id, *index)));
+                *count = first_new.unwrap_or(*count);
+                withheld.push(growth);
+            }
+        }
+        withheld.into_iter().min()
+    }
+
+    /// Runs the assignor and returns the targets that differ from the current ones.
+    fn changed_targets(
+        &self,
+        resolved: &Resolved<'_>,
+        topics: &TopicSizes,
+    ) -> Vec<(String, BTreeSet<TopicPartition>)> {
+        let mut members: Vec<_> = self.members.iter().collect();
+        // Static members keep their ranges when a restart changes their member ids.
+        members.sort_by_key(|(_, member)| member.instance_id());
+        let none = TopicSizes::new();
+        let subscribers = members.iter().map(|(_, member)| Subscriber {
+            topics: resolved
+                .get(&key(&member.profile.subscription))
+                .unwrap_or(&none),
+            previous: &member.target,
+        });
+        let targets = self
+            .assignor()
+            .assign(topics, &subscribers.collect::<Vec<_>>());
+        let changed = members
+            .into_iter()
+            .zip(targets)
+            .filter(|((_, m), target)| m.target != *target);
+        changed
+            .map(|((id, _), target)| (id.clone(), target))
+            .collect()
+    }
+
+    /// Recomputes the targets if members or topics changed, and raises the epoch if needed.
+    pub(super) fn retarget(&mut self, cx: &mut Context<'_>, members_changed: bool) {
+        let is_current = self.topics_version.replace(cx.topics_version) == Some(cx.topics_version);
+        let has_room = |bytes| bytes <= cx.room(self.bytes());
+        if is_current && !members_changed && !self.withheld_bytes.is_some_and(has_room) {
+            return;
+        }
+        let subscriptions = self.members.values().map(|m| &m.profile.subscription);
+        let used = subscriptions.map(|wanted| &*wanted.regex).collect();
+        self.patterns.retain(&used, cx.topics);
+        let resolved = self.resolve(cx.topics);
+        let topics = resolved.values().flatten();
+        let mut topics = topics.map(|(id, count)| (*id, *count)).collect();
+        let withheld_bytes = self.withhold(cx, &mut topics);
+        let changed = self.changed_targets(&resolved, &topics);
+        if self.withheld_bytes.is_none() && withheld_bytes.is_some() {
+            self.warn_of_memory();
+        }
+        self.withheld_bytes = withheld_bytes;
+        let is_changed = members_changed || !changed.is_empty();
+        for (id, target) in changed {
+            if let Some(member) = self.members.get_mut(&id) {
+                member.target = target;
+            }
+            self.dirty.insert(id);
+        }
+        if is_changed {
+            self.find_untargeted();
+            self.epoch = self.epoch.checked_add(1).unwrap_or(1);
+            let (epoch, members) = (self.epoch, self.members.len());
+            tracing::info!(target: "sq_broker::coordinator::group::consumer::target", group = ?quote(&self.id), epoch, members, "computed group assignment");
+        }
+    }
+
+    fn warn_of_memory(&self) {
+        tracing::warn!(target: "sq_broker::coordinator::group::consumer::target", group = ?quote(&self.id),
+            "new partitions stay unassigned, because group.memory_bytes or the size limit of a group is reached"
+        );
+    }
+
+    /// After a load, a pattern selects the topics that it is assigned until it is matched again.
+    pub(super) fn restore_patterns(&mut self, catalog: &dyn Catalog) {
+        for member in self.members.values() {
+            let wanted = &member.profile.subscription;
+            if wanted.regex.is_empty() {
+                continue;
+            }
+            let is_named = |name| wanted.topics.binary_search_by(|n| (**n).cmp(name)).is_ok();
+            let topics = sizes(member.target.iter()).into_keys();
+            let topics =
+                topics.filter(|id| catalog.with_id(*id).is_some_and(|t| !is_named(t.name)));
+            let assigned = Matches {
+                topics: topics.collect(),
+                ..Matches::default()
+            };
+            self.patterns.add(&wanted.regex, &assigned);
+        }
+    }
+
+    pub(super) fn start_match_jobs(&mut self, cx: &mut Context<'_>) {
+        if !self.patterns.are_current(cx.topics_version) {
+            let room = cx.room(self.bytes());
+            self.patterns.start_jobs(cx, &self.id, room);
+        }
+    }
+
+    /// Takes the result of a job. The next heartbeat assigns the topics that it found.
+    pub(in crate::group) fn finish_match_job(
+        &mut self,
+        cx: &mut Context<'_>,
+        job: &MatchJob,
+        matches: &Matches,
+    ) {
+        if !self.patterns.awaits(job) {
+            return;
+        }
+        let room = cx.room(self.bytes());
+        if !self.patterns.finish_job(job, matches, room) {
+            self.warn_of_memory();
+        } else if !matches.topics.is_empty() {
+            self.topics_version = None;
+        }
+        if !matches.is_complete {
+            self.start_match_jobs(cx);
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Inputs and outputs shared by the group state machines.
+
+use std::sync::Arc;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::{JoinGroupResponse, SyncGroupResponse};
+use kafka_protocol::protocol::StrBytes;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use sq_config::GroupConfig;
+use uuid::Uuid;
+
+use super::record::{Record, Viewer};
+
+/// Limit on the member metadata and assignments of one group. They must fit one log record.
+pub(super) const MAX_GROUP_BYTES: usize = 32 << 20;
+
+/// Limit on group, member, instance and protocol names. Old protocol versions, in which other
+/// clients may ask for them, have 16-bit string lengths.
+pub const MAX_ID_BYTES: usize = 32_767;
+
+/// Estimated fixed cost of a group or a member.
+pub(super) const ENTRY_BYTES: usize = 512;
+
+/// Estimated fixed cost of an offset, an assigned partition or a name in a list.
+pub(super) const ITEM_BYTES: usize = 96;
+
+/// A topic id and a partition index.
+pub(super) type TopicPartition = (Uuid, i32);
+
+/// A topic as groups see it.
+#[derive(Clone, Copy, Debug)]
+pub struct TopicInfo<'a> {
+    pub id: Uuid,
+    pub name: &'a str,
+    pub partitions: i32,
+}
+
+/// An immutable view of the user topics.
+pub trait Catalog: Send + Sync {
+    fn named(&self, name: &str) -> Option<TopicInfo<'_>>;
+    fn with_id(&self, id: Uuid) -> Option<TopicInfo<'_>>;
+    fn all(&self) -> Vec<TopicInfo<'_>>;
+    /// Whether ACLs limit the topics that a regular expression selects.
+    fn is_restricted(&self) -> bool {
+        false
+    }
+    fn is_visible(&self, _viewer: &Viewer, _topic: &str) -> bool {
+        true
+    }
+}
+
+/// The sender of a request.
+#[derive(Clone, Debug, Default)]
+pub struct Client {
+    #[doc(hidden)]
+    pub id: String,
+    #[doc(hidden)]
+    pub host: String,
+    #[doc(hidden)]
+    pub principal: String,
+    /// The API version of the request.
+    #[doc(hidden)]
+    pub version: i16,
+}
+
+/// Identifies a `JoinGroup` or `SyncGroup` request until it is answered.
+pub type Ticket = u64;
+
+/// Asks for a pattern to be matched against the topics from number `from` on.
+#[derive(Debug)]
+pub struct MatchJob {
+    pub group_id: String,
+    pub pattern: Arc<str>,
+    pub from: u64,
+    pub(super) topics_version: u64,
+}
+
+/// The result of matching a pattern against a run of topics.
+#[derive(Debug, Default)]
+pub struct Matches {
+    pub topics: Vec<Uuid>,
+    /// The number after that of the run's last topic.
+    pub next_number: u64,
+    /// Whether the run ended with the newest topic.
+    pub is_complete: bool,
+}
+
+impl Matches {
+    pub fn none_from(next_number: u64) -> Self {
+        Self {
+            topics: Vec::new(),
+            next_number,
+            is_complete: true,
+        }
+    }
+}
+
+/// The first matches of the pattern in a request, or why it is invalid. `None` if there is none.
+pub type CheckedPattern = Option<Result<Matches, String>>;
+
+/// The effects of a transition. Responses may be sent only once the records are durable.
+#[derive(Debug, Default)]
+pub struct Effects {
+    pub records: Vec<Record>,
+    pub joins: Vec<(Ticket, JoinGroupResponse)>,
+    pub syncs: Vec<(Ticket, SyncGroupResponse)>,
+    pub matches: Vec<MatchJob>,
+}
+
+/// The environment of one transition.
+pub struct Context<'a> {
+    pub config: &'a GroupConfig,
+    /// Monotonic time, for timeouts.
+    pub now_ms: u64,
+    /// Unix time to store. If clocks disagree, the latest.
+    pub wall_ms: u64,
+    /// Unix time for offset retention. If clocks disagree, the earliest.
+    pub expiry_ms: u64,
+    pub topics: &'a dyn Catalog,
+    /// Changes whenever `topics` does.
+    pub topics_version: u64,
+    /// The unused part of the broker's group memory.
+    pub free_bytes: usize,
+    /// Fails, naming the brokers to upgrade, while an old one could become the coordinator.
+    pub require_feature: &'a dyn Fn(&str) -> Result<(), String>,
+    pub rng: &'a mut StdRng,
+    pub effects: Effects,
+}
+
+impl Context<'_> {
+    pub(super) fn new_member_id(&mut self, prefix: &str) -> String {
+        let (prefix, _) = prefix.split_at(prefix.floor_char_boundary(255));
+        let id = uuid::Builder::from_random_bytes(self.rng.random()).into_uuid();
+        format!("{prefix}-{id}")
+    }
+
+    /// The bytes by which a group whose members use `used` bytes may grow.
+    pub(super) fn room(&self, used: usize) -> usize {
+        self.free_bytes.min(MAX_GROUP_BYTES.saturating_sub(used))
+    }
+
+    /// Takes `growth` from the free memory, if it fits the group's [`room`](Self::room).
+    pub(super) fn admit(&mut self, used: usize, growth: usize) -> Result<(), ResponseError> {
+        if growth > self.room(used) {
+            return Err(ResponseError::GroupMaxSizeReached);
+        }
+        self.free_bytes -= growth;
+        Ok(())
+    }
+}
+
+/// Copies a string into a response.
+pub(super) fn wire(text: &str) -> StrBytes {
+    StrBytes::from_string(text.to_owned())
+}
+
+/// The wire error code of a result.
+pub fn error_code(result: Result<(), ResponseError>) -> i16 {
+    result.err().map_or(0, |error| error.code())
+}

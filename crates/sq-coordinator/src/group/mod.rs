@@ -1,0 +1,210 @@
+//! Consumer groups as pure state machines.
+//!
+//! [`Groups`] holds the groups of one state log partition. A transition takes time, topics and
+//! randomness from a [`Context`] and leaves its log records and delayed responses there.
+
+mod classic;
+mod consumer;
+mod context;
+pub mod embedded;
+mod membership;
+mod offsets;
+mod record;
+mod requests;
+mod summary;
+#[cfg(any(test, feature = "test-support"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+pub use classic::{join_error, sync_error};
+pub use consumer::HeartbeatError;
+pub use context::{
+    Catalog, CheckedPattern, Client, Context, Effects, MAX_ID_BYTES, MatchJob, Matches, Ticket,
+    TopicInfo, error_code,
+};
+pub use offsets::commit_response;
+pub use record::{Record, Viewer};
+pub use summary::GroupSummary;
+
+use classic::ClassicGroup;
+use consumer::ConsumerGroup;
+use context::{ENTRY_BYTES, TopicPartition};
+use membership::Membership;
+use record::Committed;
+
+#[derive(Debug)]
+struct Group {
+    membership: Membership,
+    /// Keyed by topic id, so that offsets do not carry over to a re-created topic.
+    offsets: BTreeMap<TopicPartition, Committed>,
+    /// This group's entry in [`Groups::timers`]. Heartbeats do not update it, so it may be early.
+    timer_ms: Option<u64>,
+    /// The members' share of [`Groups::bytes`].
+    member_bytes: usize,
+    /// The monotonic time of the first retention check since the last member or commit. It bounds
+    /// how long a clock that was ahead delays expiry.
+    unused_since_ms: Option<u64>,
+}
+
+/// The groups of one state log partition.
+#[derive(Debug, Default)]
+pub struct Groups {
+    by_id: BTreeMap<String, Group>,
+    timers: BTreeSet<(u64, String)>,
+    retention_check_ms: u64,
+    bytes: usize,
+}
+
+/// Estimated memory of a group without members or offsets. Its id is stored three times.
+fn group_bytes(id: &str) -> usize {
+    4 * ENTRY_BYTES + 3 * id.len()
+}
+
+impl Groups {
+    /// Estimated memory use.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Applies a record from the log. Call [`Self::resume`] after the last one.
+    pub fn replay(&mut self, record: Record) {
+        let id = &record.group_id;
+        if record.deleted {
+            self.remove(id);
+        }
+        if let Some(classic) = record.classic {
+            self.get_or_create(id).membership =
+                Membership::Classic(ClassicGroup::from_record(id, classic));
+        }
+        if let Some(consumer) = record.consumer {
+            let membership = &mut self.get_or_create(id).membership;
+            if matches!(membership, Membership::Classic(_)) {
+                *membership = Membership::Consumer(ConsumerGroup::new(id));
+            }
+            if let Membership::Consumer(group) = membership {
+                group.replay(consumer);
+            }
+        }
+        for offset in record.offsets {
+            self.apply_offset(id, offset);
+        }
+    }
+
+    /// Makes all members join again. A replay with gaps could give a partition two owners.
+    pub fn clear_members(&mut self, wall_ms: u64) {
+        for (id, group) in &mut self.by_id {
+            group.membership.clear(id, wall_ms);
+        }
+    }
+
+    /// Starts the timers of replayed groups.
+    pub fn resume(&mut self, cx: &mut Context<'_>) {
+        self.retention_check_ms = cx.now_ms + offsets::check_interval_ms(cx.config);
+        for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
+            self.get_or_create(&id).membership.resume(cx);
+            self.reindex(&id);
+        }
+    }
+
+    /// The id and whole state of the first group after `after`, for an incremental snapshot.
+    pub fn snapshot_next(&self, after: Option<&str>) -> Option<(String, Vec<Record>)> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let (id, group) = self
+            .by_id
+            .range::<str, _>((from, Bound::Unbounded))
+            .next()?;
+        let offsets = group
+            .offsets
+            .iter()
+            .map(|(key, committed)| (*key, Some(committed.clone())));
+        let mut records = vec![group.membership.to_record()];
+        records.extend(offsets::to_records(id, offsets));
+        Some((id.clone(), records))
+    }
+
+    /// When [`Self::expire`] must be called next.
+    pub fn deadline_ms(&self) -> u64 {
+        let timer_ms = self.timers.first().map_or(u64::MAX, |(at, _)| *at);
+        timer_ms.min(self.retention_check_ms)
+    }
+
+    /// Applies member timeouts and offset retention.
+    pub fn expire(&mut self, cx: &mut Context<'_>) {
+        let due = self.timers.iter().take_while(|(at, _)| *at <= cx.now_ms);
+        for id in due.map(|(_, id)| id.clone()).collect::<Vec<_>>() {
+            self.expire_members(cx, &id);
+        }
+        if self.retention_check_ms <= cx.now_ms {
+            self.retention_check_ms = cx.now_ms + offsets::check_interval_ms(cx.config);
+            for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
+                self.apply_retention(cx, &id);
+            }
+        }
+    }
+
+    fn expire_members(&mut self, cx: &mut Context<'_>, id: &str) {
+        if let Some(membership) = self.membership(id) {
+            membership.expire(cx);
+            self.reindex(id);
+        }
+    }
+
+    fn membership(&mut self, id: &str) -> Option<&mut Membership> {
+        self.by_id.get_mut(id).map(|group| &mut group.membership)
+    }
+
+    fn get_or_create(&mut self, id: &str) -> &mut Group {
+        self.by_id.entry(id.to_owned()).or_insert_with(|| {
+            self.bytes += group_bytes(id);
+            Group {
+                membership: Membership::Classic(ClassicGroup::new(id)),
+                offsets: BTreeMap::new(),
+                timer_ms: None,
+                member_bytes: 0,
+                unused_since_ms: None,
+            }
+        })
+    }
+
+    /// Updates the timer and the memory estimate after a group's members changed.
+    fn reindex(&mut self, id: &str) {
+        let Some(group) = self.by_id.get_mut(id) else {
+            return;
+        };
+        self.bytes -= group.member_bytes;
+        group.member_bytes = group.membership.bytes();
+        self.bytes += group.member_bytes;
+        if group.membership.is_in_use() {
+            group.unused_since_ms = None;
+        }
+        if let Some(at) = group.timer_ms {
+            self.timers.remove(&(at, id.to_owned()));
+        }
+        group.timer_ms = group.membership.deadline_ms();
+        self.timers
+            .extend(group.timer_ms.map(|at| (at, id.to_owned())));
+    }
+
+    fn remove(&mut self, id: &str) {
+        let Some(group) = self.by_id.remove(id) else {
+            return;
+        };
+        let offset_bytes: usize = group.offsets.values().map(Committed::bytes).sum();
+        self.bytes -= group_bytes(id) + group.member_bytes + offset_bytes;
+        if let Some(at) = group.timer_ms {
+            self.timers.remove(&(at, id.to_owned()));
+        }
+    }
+
+    fn remove_durably(&mut self, cx: &mut Context<'_>, id: &str) {
+        self.remove(id);
+        cx.effects.records.push(Record {
+            deleted: true,
+            ..Record::new(id)
+        });
+    }
+}

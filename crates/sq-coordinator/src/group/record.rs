@@ -1,0 +1,241 @@
+//! The Protocol Buffers messages stored in the group state log.
+//!
+//! Every field sets or removes state; none is relative to an earlier value. Writing the current
+//! state again therefore changes nothing, which makes a partial snapshot harmless.
+
+use prost::Message;
+use uuid::Uuid;
+
+/// The first byte of every record value.
+const FORMAT_VERSION: u8 = 1;
+
+/// An atomic change to one group.
+#[derive(Clone, PartialEq, Message)]
+pub struct Record {
+    #[prost(string, tag = "1")]
+    pub(super) group_id: String,
+    #[prost(bool, tag = "2")]
+    pub(super) deleted: bool,
+    #[prost(message, optional, tag = "3")]
+    pub(super) classic: Option<ClassicRecord>,
+    #[prost(message, optional, tag = "4")]
+    pub(super) consumer: Option<ConsumerRecord>,
+    #[prost(message, repeated, tag = "5")]
+    pub(super) offsets: Vec<OffsetRecord>,
+}
+
+/// The whole membership of a classic group.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ClassicRecord {
+    #[prost(int32, tag = "1")]
+    pub(super) generation: i32,
+    #[prost(string, tag = "2")]
+    pub(super) protocol_type: String,
+    #[prost(string, tag = "3")]
+    pub(super) protocol: String,
+    #[prost(string, tag = "4")]
+    pub(super) leader: String,
+    #[prost(bool, tag = "5")]
+    pub(super) rebalancing: bool,
+    #[prost(uint64, tag = "6")]
+    pub(super) empty_since_ms: u64,
+    #[prost(message, repeated, tag = "7")]
+    pub(super) members: Vec<ClassicMember>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ClassicMember {
+    #[prost(message, required, tag = "1")]
+    pub(super) identity: Identity,
+    #[prost(uint32, tag = "2")]
+    pub(super) session_timeout_ms: u32,
+    #[prost(uint32, tag = "3")]
+    pub(super) rebalance_timeout_ms: u32,
+    #[prost(message, repeated, tag = "4")]
+    pub(super) protocols: Vec<Protocol>,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub(super) assignment: bytes::Bytes,
+    /// From a downgrade until the next generation: the member's epoch, which it uses as generation.
+    #[prost(int32, optional, tag = "6")]
+    pub(super) epoch: Option<i32>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Identity {
+    #[prost(string, tag = "1")]
+    pub(super) member_id: String,
+    #[prost(string, optional, tag = "2")]
+    pub(super) instance_id: Option<String>,
+    #[prost(string, tag = "3")]
+    pub(super) client_id: String,
+    #[prost(string, tag = "4")]
+    pub(super) client_host: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Protocol {
+    #[prost(string, tag = "1")]
+    pub(super) name: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(super) metadata: bytes::Bytes,
+}
+
+/// The epoch of a KIP-848 group and the members that changed.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ConsumerRecord {
+    #[prost(int32, tag = "1")]
+    pub(super) epoch: i32,
+    #[prost(uint64, tag = "2")]
+    pub(super) empty_since_ms: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub(super) members: Vec<ConsumerMember>,
+    #[prost(string, repeated, tag = "4")]
+    pub(super) removed: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ConsumerMember {
+    #[prost(message, required, tag = "1")]
+    pub(super) identity: Identity,
+    #[prost(message, required, tag = "2")]
+    pub(super) subscription: Subscription,
+    #[prost(uint32, tag = "3")]
+    pub(super) rebalance_timeout_ms: u32,
+    #[prost(int32, tag = "4")]
+    pub(super) epoch: i32,
+    #[prost(int32, tag = "5")]
+    pub(super) previous_epoch: i32,
+    #[prost(message, repeated, tag = "6")]
+    pub(super) target: Vec<Partitions>,
+    #[prost(message, repeated, tag = "7")]
+    pub(super) assigned: Vec<Partitions>,
+    #[prost(message, repeated, tag = "8")]
+    pub(super) revoking: Vec<Partitions>,
+    #[prost(string, optional, tag = "9")]
+    pub(super) rack_id: Option<String>,
+    /// Set if the member uses the classic protocol.
+    #[prost(message, optional, tag = "10")]
+    pub(super) classic: Option<ClassicSettings>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ClassicSettings {
+    #[prost(uint32, tag = "1")]
+    pub(super) session_timeout_ms: u32,
+    #[prost(message, repeated, tag = "2")]
+    pub(super) protocols: Vec<Protocol>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Subscription {
+    /// Sorted, without duplicates.
+    #[prost(string, repeated, tag = "1")]
+    pub(super) topics: Vec<String>,
+    #[prost(string, tag = "2")]
+    pub(super) regex: String,
+    #[prost(string, optional, tag = "3")]
+    pub(super) assignor: Option<String>,
+    /// Set if there is a regular expression and authorization is on.
+    #[prost(message, optional, tag = "4")]
+    pub(super) viewer: Option<Viewer>,
+}
+
+/// The client whose permissions limit a regular expression.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct Viewer {
+    #[prost(string, tag = "1")]
+    pub principal: String,
+    #[prost(string, tag = "2")]
+    pub host: String,
+}
+
+/// Partitions of one topic that were assigned in the same epoch.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Partitions {
+    #[prost(message, required, tag = "1")]
+    pub(super) topic: TopicId,
+    #[prost(int32, repeated, tag = "2")]
+    pub(super) indexes: Vec<i32>,
+    #[prost(int32, tag = "3")]
+    pub(super) epoch: i32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct OffsetRecord {
+    #[prost(message, required, tag = "1")]
+    pub(super) topic: TopicId,
+    #[prost(int32, tag = "2")]
+    pub(super) partition: i32,
+    /// `None` deletes the offset.
+    #[prost(message, optional, tag = "3")]
+    pub(super) committed: Option<Committed>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Committed {
+    #[prost(sint64, tag = "1")]
+    pub(super) offset: i64,
+    #[prost(sint32, tag = "2")]
+    pub(super) leader_epoch: i32,
+    #[prost(string, tag = "3")]
+    pub(super) metadata: String,
+    #[prost(uint64, tag = "4")]
+    pub(super) timestamp_ms: u64,
+    /// Set by `OffsetCommit` v2 to v4 to override the broker's retention.
+    #[prost(uint64, optional, tag = "5")]
+    pub(super) retention_ms: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct TopicId {
+    #[prost(fixed64, tag = "1")]
+    high: u64,
+    #[prost(fixed64, tag = "2")]
+    low: u64,
+}
+
+impl From<Uuid> for TopicId {
+    fn from(id: Uuid) -> Self {
+        let (high, low) = id.as_u64_pair();
+        Self { high, low }
+    }
+}
+
+impl From<TopicId> for Uuid {
+    fn from(id: TopicId) -> Self {
+        Self::from_u64_pair(id.high, id.low)
+    }
+}
+
+/// A record value that cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+pub enum RecordError {
+    #[error("group record has format version {0}; upgrade sq to read it")]
+    Version(u8),
+    #[error("malformed group record: {0}")]
+    Malformed(#[from] prost::DecodeError),
+}
+
+impl Record {
+    pub(super) fn new(group_id: &str) -> Self {
+        Self {
+            group_id: group_id.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn to_value(&self) -> Vec<u8> {
+        [&[FORMAT_VERSION][..], &self.encode_to_vec()].concat()
+    }
+
+    /// Decodes a record value. An empty value changes nothing.
+    #[doc(hidden)]
+    pub fn from_value(value: &[u8]) -> Result<Self, RecordError> {
+        match value {
+            [] => Ok(Self::default()),
+            [FORMAT_VERSION, message @ ..] => Ok(Self::decode(message)?),
+            [version, ..] => Err(RecordError::Version(*version)),
+        }
+    }
+}
