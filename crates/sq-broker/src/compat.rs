@@ -34,8 +34,6 @@ mod partition {
     // Version 0.1.0 had these auto traits, which `parking_lot::Mutex` lacks.
     impl UnwindSafe for crate::server::Server {}
     impl RefUnwindSafe for crate::server::Server {}
-    impl UnwindSafe for crate::cli::Client {}
-    impl RefUnwindSafe for crate::cli::Client {}
     impl UnwindSafe for crate::handlers::ReadAhead {}
     impl RefUnwindSafe for crate::handlers::ReadAhead {}
     impl UnwindSafe for InlineFlushPolicy {}

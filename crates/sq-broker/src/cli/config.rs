@@ -4,10 +4,11 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use sq_cli::finish;
+use sq_cli::output::{Cell, Format, FormatFlag, Table};
 use sq_config::variable_name;
 
-use super::output::{Cell, Format, FormatFlag, Table};
-use super::{ServeArgs, finish, security_checks};
+use super::{ServeArgs, security_checks};
 
 /// The `sq config` commands.
 #[derive(Clone, Debug, Args)]

@@ -12,6 +12,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use rustix::process::{Pid, Signal, kill_process};
+use sq_cli::Client;
+use sq_cli::demo::{self, Demo};
 use sq_config::HostPort;
 use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterStatus};
 use sq_replication::membership::is_member;
@@ -21,9 +23,8 @@ use tokio::net::unix::pipe;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::demo::{self, Demo};
 use super::serve::{load_settings, may_take_hangups, stop_signal};
-use super::{Client, LogFormat, LogLines, http_flags};
+use super::{LogFormat, LogLines, http_flags};
 
 const DEFAULT_HTTP_PORT: u16 = 9080;
 /// Settings that cannot be the same for every broker.

@@ -43,13 +43,13 @@ pub struct ServeArgs {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Maximum time from acknowledgement to sync; 0 syncs before acknowledging [default: 0].
-    #[arg(long, value_name = "MS", value_parser = super::flags::sync_interval_ms)]
+    #[arg(long, value_name = "MS", value_parser = sq_cli::flags::sync_interval_ms)]
     sync_interval_ms: Option<u64>,
     /// Configuration file (TOML).
     #[arg(long, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
     /// Set any key of the configuration file (repeatable).
-    #[arg(long, value_name = "KEY=VALUE", value_parser = super::key_value)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = sq_cli::key_value)]
     set: Vec<(String, String)>,
     /// Allow settings meant only for tests and benchmarks.
     #[arg(long)]

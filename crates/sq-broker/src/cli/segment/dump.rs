@@ -5,6 +5,7 @@ use std::io::Write;
 use std::path::Path;
 
 use serde_json::{Value, json};
+use sq_cli::output::{Cell, Format};
 use sq_protocol::batch::BatchHeader;
 use sq_sim::FileSystem;
 use sq_storage::frame::{Frame, FrameHeader};
@@ -13,7 +14,6 @@ use sq_storage::wal::segment::SegmentHeader;
 use super::SegmentError;
 use super::batch_state::LogKind;
 use super::walk::{Part, Walk};
-use crate::cli::output::{Cell, Format};
 
 /// The heading in a pipe, and the heading and width on a terminal.
 const COLUMNS: [(&str, &str, usize); 9] = [

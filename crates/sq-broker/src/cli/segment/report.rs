@@ -5,8 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use serde_json::json;
-
-use crate::cli::output::{Format, Table};
+use sq_cli::output::{Format, Table};
 
 /// Prints findings at once to a pipe, and collects them for a table or JSON.
 pub(super) struct Report<'a, W> {

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use indicatif::ProgressBar;
+use sq_cli::output::Format;
 use sq_sim::{DirEntry, EntryKind, FileSystem};
 use sq_storage::TopicName;
 use sq_storage::frame::Frame;
@@ -27,7 +28,6 @@ use super::batch_state::LogKind;
 use super::journal::UsedJournal;
 use super::report::Report;
 use super::walk::{Part, Walk};
-use crate::cli::output::Format;
 use crate::cluster::metadata::META_LOG_DIR;
 use crate::data_dir::{end_offset_record, layout};
 

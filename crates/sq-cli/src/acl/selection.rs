@@ -8,7 +8,7 @@ use sq_security::Operation::{self, All, Create, Describe, Read, Write};
 use sq_security::acl::code::{ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED};
 use sq_security::acl::{CLUSTER_NAME, ResourceType, WILDCARD};
 
-use crate::cli::cluster_client::text;
+use crate::cluster_client::text;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 #[repr(i8)]

@@ -21,7 +21,7 @@ use sq_sim::{Clock, SystemClock};
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, text, topic_name};
 
-pub(super) const TOPIC: &str = "sq-demo";
+pub const TOPIC: &str = "sq-demo";
 const GROUP: &str = "sq-demo";
 const CONFIGS: [(&str, &str); 2] = [("segment.bytes", "262144"), ("retention.bytes", "8388608")];
 const RECORD_BYTES: usize = 2000;
@@ -31,11 +31,11 @@ const RECORDS_PER_COMMIT: usize = 100;
 const RETRY_BACKOFF: Duration = Duration::from_secs(5);
 
 /// One client for each partition.
-pub(super) struct Demo(Vec<ClusterClient>);
+pub struct Demo(Vec<ClusterClient>);
 
 impl Demo {
     /// Creates the topic, unless an earlier run did.
-    pub(super) async fn prepare(address: &HostPort) -> Result<Self> {
+    pub async fn prepare(address: &HostPort) -> Result<Self> {
         let command = Broker::augment_args(clap::Command::new("demo"));
         let flags = command.try_get_matches_from(["demo", "--bootstrap", &address.to_string()])?;
         let broker = Broker::from_arg_matches(&flags)?;
@@ -48,7 +48,7 @@ impl Demo {
     }
 
     /// Runs until dropped. It survives errors, so that users can kill brokers and watch.
-    pub(super) async fn run(self) {
+    pub async fn run(self) {
         let loads = self.0.into_iter().zip(PAUSES_MS).zip(0..);
         join_all(loads.map(|((client, pause_ms), partition)| load(client, partition, pause_ms)))
             .await;
@@ -65,7 +65,7 @@ async fn load(mut client: ClusterClient, partition: i32, pause_ms: u64) {
             commit_end(&mut client, partition).await
         };
         if let Err(error) = round.await {
-            tracing::warn!(partition, %error, "the demo load failed; retrying");
+            tracing::warn!(target: "sq_broker::cli::demo", partition, %error, "the demo load failed; retrying");
             SystemClock.sleep(RETRY_BACKOFF).await;
         }
     }

@@ -11,8 +11,8 @@ use serde_json::json;
 use sq_config::{FixedSetting, TopicKey};
 
 use super::TOPIC;
-use crate::cli::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, first, text};
-use crate::cli::output::{Cell, Format, Table};
+use crate::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, first, text};
+use crate::output::{Cell, Format, Table};
 
 /// The `config_source` of a setting that the topic overrides.
 const SET_FOR_TOPIC: i8 = 1;

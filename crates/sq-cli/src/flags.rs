@@ -5,11 +5,11 @@ use std::time::UNIX_EPOCH;
 
 use sq_config::{MAX_SYNC_INTERVAL_MS, Unit};
 
-pub(super) fn sync_interval_ms(text: &str) -> Result<u64, String> {
+pub fn sync_interval_ms(text: &str) -> Result<u64, String> {
     millis(text, &(0..=MAX_SYNC_INTERVAL_MS.cast_signed()))
 }
 
-pub(super) fn timeout_ms(text: &str) -> Result<u32, String> {
+pub fn timeout_ms(text: &str) -> Result<u32, String> {
     millis(text, &(1..=u32::MAX.into()))
 }
 
@@ -28,7 +28,7 @@ fn millis<T: TryFrom<i64>>(text: &str, range: &RangeInclusive<i64>) -> Result<T,
 }
 
 /// Unix milliseconds, or a UTC time as the listings print it.
-pub(super) fn time_ms(text: &str) -> Result<i64, &'static str> {
+pub fn time_ms(text: &str) -> Result<i64, &'static str> {
     let text = text.trim().to_ascii_uppercase().replace(' ', "T");
     let utc = || {
         let time = humantime::parse_rfc3339(&text).ok()?;

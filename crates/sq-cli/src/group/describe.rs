@@ -13,8 +13,8 @@ use serde_json::json;
 use sq_coordinator::group::embedded::{CONSUMER, assigned_partitions};
 
 use super::{ByPartition, EARLIEST, LATEST, check_group, committed_offsets};
-use crate::cli::cluster_client::{ClusterClient, Route, text};
-use crate::cli::output::{Format, Table};
+use crate::cluster_client::{ClusterClient, Route, text};
+use crate::output::{Format, Table};
 
 /// A group of either type.
 #[derive(Default)]
@@ -43,7 +43,7 @@ pub(super) async fn run(client: &mut ClusterClient, group: &str, format: Format)
         let range = stored_offsets(client, topic, *partition).await;
         let range = range
             .inspect_err(|error| {
-                tracing::warn!(error = error.to_string(), "cannot get the end offset");
+                tracing::warn!(target: "sq_broker::cli::group::describe", error = error.to_string(), "cannot get the end offset");
             })
             .ok();
         let (committed, end) = (offsets.get(key).copied(), range.map(|(_, end)| end));

@@ -10,8 +10,8 @@ use kafka_protocol::messages::offset_commit_request::{
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse};
 
 use super::{ByPartition, EARLIEST, LATEST, check_group, committed_offsets};
-use crate::cli::cluster_client::{Broker, ClusterClient, Route, text, topic_name};
-use crate::cli::output::{Format, Table};
+use crate::cluster_client::{Broker, ClusterClient, Route, text, topic_name};
+use crate::output::{Format, Table};
 
 /// Arguments of `sq group reset`.
 #[derive(Clone, Debug, Args)]
@@ -46,7 +46,7 @@ struct Position {
     #[arg(long, value_name = "OFFSET", value_parser = value_parser!(i64).range(0..))]
     to_offset: Option<i64>,
     /// Move to the first record at or after this time: Unix milliseconds or 2026-01-31T12:00:00Z.
-    #[arg(long, value_name = "TIME", value_parser = crate::cli::flags::time_ms)]
+    #[arg(long, value_name = "TIME", value_parser = crate::flags::time_ms)]
     to_timestamp: Option<i64>,
     /// Move by this many offsets; a negative number moves back.
     #[arg(long, value_name = "N", allow_negative_numbers = true)]

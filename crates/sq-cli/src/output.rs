@@ -13,7 +13,7 @@ const MAX_COLUMN_WIDTH: usize = 100;
 
 /// The output format of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Format {
+pub enum Format {
     /// For pipes. Scripts depend on it.
     Plain,
     Terminal,
@@ -22,7 +22,7 @@ pub(super) enum Format {
 
 impl Format {
     /// Reports a completed change: "created orders".
-    pub(super) fn done(self, verb: &str, name: &str) -> String {
+    pub fn done(self, verb: &str, name: &str) -> String {
         match self {
             Self::Json => format!("{}\n", serde_json::json!({ verb: name })),
             _ => format!("{verb} {name}\n"),
@@ -39,7 +39,8 @@ pub struct FormatFlag {
 }
 
 impl FormatFlag {
-    pub(super) fn get(self) -> Format {
+    #[doc(hidden)]
+    pub fn get(self) -> Format {
         if self.json {
             Format::Json
         } else if io::stdout().is_terminal() {
@@ -52,7 +53,7 @@ impl FormatFlag {
 
 /// A value, and its text on a terminal if that differs.
 #[derive(Clone, Debug)]
-pub(super) struct Cell {
+pub struct Cell {
     value: Value,
     readable: Option<String>,
 }
@@ -67,12 +68,12 @@ impl<T: Into<Value>> From<T> for Cell {
 }
 
 impl Cell {
-    pub(super) fn bytes(bytes: impl Into<Value>) -> Self {
+    pub fn bytes(bytes: impl Into<Value>) -> Self {
         let units = ["B", "KiB", "MiB", "GiB", "TiB"];
         Self::from(bytes).readable(|value| Some(scaled(value.as_f64()?, 1024.0, &units)))
     }
 
-    pub(super) fn micros(micros: impl Into<Value>) -> Self {
+    pub fn micros(micros: impl Into<Value>) -> Self {
         Self::from(micros).readable(|value| match value.as_u64()? / 1_000_000 {
             ..60 => Some(scaled(value.as_f64()?, 1000.0, &["µs", "ms", "s"])),
             seconds => Some(humantime::format_duration(Duration::from_secs(seconds)).to_string()),
@@ -80,7 +81,7 @@ impl Cell {
     }
 
     /// A Unix time in milliseconds.
-    pub(super) fn time_ms(time_ms: impl Into<Value>) -> Self {
+    pub fn time_ms(time_ms: impl Into<Value>) -> Self {
         const YEAR_10000_MS: u64 = 253_402_300_800_000;
         Self::from(time_ms).readable(|value| {
             let ms = value.as_u64().filter(|ms| *ms < YEAR_10000_MS)?;
@@ -92,7 +93,7 @@ impl Cell {
     }
 
     /// A setting's value, with its unit on a terminal.
-    pub(super) fn setting(key: &str, value: Value) -> Self {
+    pub fn setting(key: &str, value: Value) -> Self {
         Self::from(value).readable(|value| {
             let number = value.as_i64().or_else(|| value.as_str()?.parse().ok())?;
             Some(match Unit::of(key) {
@@ -103,12 +104,12 @@ impl Cell {
         })
     }
 
-    pub(super) fn readable(mut self, text: impl FnOnce(&Value) -> Option<String>) -> Self {
+    pub fn readable(mut self, text: impl FnOnce(&Value) -> Option<String>) -> Self {
         self.readable = text(&self.value);
         self
     }
 
-    pub(super) fn text(&self, format: Format) -> String {
+    pub fn text(&self, format: Format) -> String {
         let readable = self.readable.clone().filter(|_| format == Format::Terminal);
         let mut text = readable.unwrap_or_else(|| plain(&self.value));
         if format == Format::Terminal {
@@ -147,30 +148,30 @@ fn scaled(mut number: f64, step: f64, units: &[&str]) -> String {
 
 /// A listing whose columns are named by their JSON fields.
 #[derive(Debug)]
-pub(super) struct Table<const N: usize> {
+pub struct Table<const N: usize> {
     fields: [&'static str; N],
     rows: Vec<[Cell; N]>,
 }
 
 impl<const N: usize> Table<N> {
-    pub(super) fn new(fields: [&'static str; N]) -> Self {
+    pub fn new(fields: [&'static str; N]) -> Self {
         Self {
             fields,
             rows: Vec::new(),
         }
     }
 
-    pub(super) fn with_rows(mut self, rows: impl IntoIterator<Item = [Cell; N]>) -> Self {
+    pub(crate) fn with_rows(mut self, rows: impl IntoIterator<Item = [Cell; N]>) -> Self {
         self.rows.extend(rows);
         self
     }
 
-    pub(super) fn row(&mut self, cells: [Cell; N]) {
+    pub fn row(&mut self, cells: [Cell; N]) {
         self.rows.push(cells);
     }
 
     /// An array with one object per row.
-    pub(super) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         let object = |row: &[Cell; N]| -> Value {
             let values = row.iter().map(|cell| cell.value.clone());
             self.fields.into_iter().zip(values).collect()
@@ -179,7 +180,7 @@ impl<const N: usize> Table<N> {
     }
 
     /// The rows, without a header.
-    pub(super) fn tab_separated(&self) -> String {
+    pub(crate) fn tab_separated(&self) -> String {
         let line = |row: &[Cell; N]| {
             row.each_ref()
                 .map(|cell| cell.text(Format::Plain))
@@ -189,7 +190,7 @@ impl<const N: usize> Table<N> {
         self.rows.iter().map(line).collect()
     }
 
-    pub(super) fn render(&self, format: Format) -> String {
+    pub fn render(&self, format: Format) -> String {
         if format == Format::Json {
             return format!("{}\n", self.json());
         }

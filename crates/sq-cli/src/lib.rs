@@ -1,0 +1,73 @@
+//! The `sq` commands that act as Kafka clients, and the output formats of all commands.
+//!
+//! This crate is internal. Only the items that `sq-broker` re-exports are stable.
+
+#![expect(
+    missing_docs,
+    clippy::missing_errors_doc,
+    reason = "most items are public only for other sq crates"
+)]
+
+mod acl;
+mod client;
+mod cluster;
+mod cluster_client;
+mod compat;
+mod completions;
+mod consume;
+mod credentials;
+pub mod demo;
+pub mod flags;
+mod group;
+pub mod output;
+mod produce;
+mod properties;
+mod roll;
+mod topic;
+mod user;
+
+use std::fmt::Display;
+use std::io::{ErrorKind, Write};
+use std::process::ExitCode;
+
+pub use acl::AclArgs;
+pub use client::{Client, ClientError};
+pub use cluster::{ClusterArgs, SegmentsArgs};
+pub use cluster_client::{Broker, TopicError};
+pub use completions::CompletionsArgs;
+pub use consume::ConsumeArgs;
+pub use group::{GroupCommand, ResetArgs};
+pub use output::FormatFlag;
+pub use produce::ProduceArgs;
+#[cfg(fuzzing)]
+pub use properties::fuzz_client_properties;
+pub use roll::RollCommand;
+pub use topic::{AlterTopicArgs, TopicCommand};
+pub use user::UserArgs;
+
+/// Prints a command's output and returns its exit code.
+pub fn finish<E: Display>(output: &[u8], result: Result<(), E>) -> ExitCode {
+    let written = std::io::stdout()
+        .write_all(output)
+        .and_then(|()| std::io::stdout().flush());
+    let lost = match written {
+        // A closed pipe (`| head`) is not a failure.
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            Some(format!("can't write: {error}"))
+        }
+        _ => None,
+    };
+    let failure = result.err().map(|error| error.to_string()).or(lost);
+    let Some(failure) = failure else {
+        return ExitCode::SUCCESS;
+    };
+    let _ = writeln!(std::io::stderr(), "sq: {failure}");
+    ExitCode::FAILURE
+}
+
+pub fn key_value(argument: &str) -> Result<(String, String), String> {
+    match argument.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
+        _ => Err("expected KEY=VALUE".to_owned()),
+    }
+}
