@@ -11,6 +11,7 @@ use sq_broker::cli::{
     FormatFlag, GroupCommand, LogFormat, LogLines, ProduceArgs, RollCommand, SegmentCommand,
     SegmentsArgs, ServeArgs, TopicCommand, UserArgs,
 };
+use sq_cli::ClientCommand;
 use sq_sim::OsFileSystem;
 use tracing_subscriber::EnvFilter;
 
@@ -167,27 +168,27 @@ fn main() -> ExitCode {
 }
 
 async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
-    match command {
-        Command::Serve(args) => args.run(log).await,
-        Command::Config(args) => args.run().await,
-        Command::Dev(args) => args.run(log).await,
-        Command::Cluster(args) => args.run().await,
-        Command::Topic(args) => match args.command {
-            TopicSubcommand::Basic(command) => command.run_with(args.format).await,
-            TopicSubcommand::Alter(args) => args.run().await,
-            TopicSubcommand::Segments(args) => args.run().await,
-        },
-        Command::Produce(args) => args.run().await,
-        Command::Consume(args) => args.run().await,
-        Command::User(args) => args.run().await,
-        Command::Acl(args) => args.run().await,
-        Command::Group(args) => args.command.run(args.format).await,
-        Command::Roll(args) => args.command.run_with(args.format).await,
+    let client = match command {
+        Command::Serve(args) => return args.run(log).await,
+        Command::Config(args) => return args.run().await,
+        Command::Dev(args) => return args.run(log).await,
         Command::Segment(args) => {
-            args.command
-                .run_with(Arc::new(OsFileSystem::inline()), args.format)
-                .await
+            let fs = Arc::new(OsFileSystem::inline());
+            return args.command.run_with(fs, args.format).await;
         }
-        Command::Completions(args) => args.run(command_line()),
-    }
+        Command::Completions(args) => return args.run(command_line()),
+        Command::Cluster(args) => ClientCommand::Cluster(args),
+        Command::Topic(args) => match args.command {
+            TopicSubcommand::Basic(command) => ClientCommand::Topic(command, args.format),
+            TopicSubcommand::Alter(args) => ClientCommand::AlterTopic(args),
+            TopicSubcommand::Segments(args) => ClientCommand::Segments(args),
+        },
+        Command::Produce(args) => ClientCommand::Produce(args),
+        Command::Consume(args) => ClientCommand::Consume(args),
+        Command::User(args) => ClientCommand::User(args),
+        Command::Acl(args) => ClientCommand::Acl(args),
+        Command::Group(args) => ClientCommand::Group(args.command, args.format),
+        Command::Roll(args) => ClientCommand::Roll(args.command, args.format),
+    };
+    client.run().await
 }

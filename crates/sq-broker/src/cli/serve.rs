@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Args;
+use futures_util::future::BoxFuture;
 use rand::SeedableRng;
 use rand::rngs::{StdRng, SysRng};
 use rustix::fs::{Mode, OFlags};
@@ -121,13 +122,20 @@ const APPEND_THREADS: usize = 8;
 impl ServeArgs {
     /// Serves until SIGTERM, SIGINT or SIGHUP, then drains requests and syncs. Errors go to `log`.
     pub async fn run(self, log: &Arc<LogLines>) -> ExitCode {
-        match self.serve(log).await {
+        match self.serve_boxed(log).await {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
                 log.push(format!("sq: {error}\n").as_bytes());
                 ExitCode::FAILURE
             }
         }
+    }
+
+    /// An `async fn` is compiled in the crate that polls it. Boxing compiles the broker once, here, and
+    /// unoptimized builds of the tests and the simulation share that copy.
+    #[inline(never)]
+    fn serve_boxed(self, log: &Arc<LogLines>) -> BoxFuture<'_, Result<(), ServeError>> {
+        Box::pin(self.serve(log))
     }
 
     async fn serve(self, log: &Arc<LogLines>) -> Result<(), ServeError> {

@@ -29,12 +29,13 @@ use kafka_protocol::records::{
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sq_broker::broker::{Broker, Surroundings};
-use sq_broker::config::Config;
+use sq_broker::config::{Config, Settings};
 use sq_broker::in_place::InPlace;
 use sq_broker::partition::Appends;
 use sq_broker::protocol::{ResponseError, read_frame};
 use sq_broker::server::Server;
 use sq_sim::{Clock, OsFileSystem, SystemClock};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::{AppendThreads, Executor};
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
@@ -90,7 +91,7 @@ pub(crate) struct TestBroker {
     pub(crate) dir: Arc<TempDir>,
     /// Two threads for the appends that are not flushed inline.
     pub(crate) append_threads: AppendThreads,
-    broker: Weak<Broker<OsFileSystem>>,
+    broker: Weak<Broker<JournaledFileSystem>>,
     config: Config,
     clock: Arc<dyn Clock>,
     stop: watch::Sender<bool>,
@@ -141,7 +142,10 @@ impl TestBroker {
             rng: StdRng::seed_from_u64(address.port().into()),
         };
         let advertised = config.advertised(address.port());
-        let broker = Broker::start(config.clone(), advertised, surroundings)
+        // The file system type of `sq serve` saves compiling a second broker. Tests read segment files.
+        let mut settings = Settings::from(config.clone());
+        settings.journal.enabled = false;
+        let broker = Broker::start_with(settings, advertised, surroundings.with_journal())
             .await
             .unwrap();
         let (stop, stopped) = watch::channel(false);
@@ -162,7 +166,7 @@ impl TestBroker {
         &self.config.data_dir
     }
 
-    pub(crate) fn inner(&self) -> Arc<Broker<OsFileSystem>> {
+    pub(crate) fn inner(&self) -> Arc<Broker<JournaledFileSystem>> {
         self.broker.upgrade().unwrap()
     }
 

@@ -1,0 +1,42 @@
+//! The entry point of the client commands.
+
+use std::process::ExitCode;
+
+use futures_util::future::LocalBoxFuture;
+
+use crate::{
+    AclArgs, AlterTopicArgs, ClusterArgs, ConsumeArgs, FormatFlag, GroupCommand, ProduceArgs,
+    RollCommand, SegmentsArgs, TopicCommand, UserArgs,
+};
+
+pub enum ClientCommand {
+    Acl(AclArgs),
+    AlterTopic(AlterTopicArgs),
+    Cluster(ClusterArgs),
+    Consume(ConsumeArgs),
+    Group(GroupCommand, FormatFlag),
+    Produce(ProduceArgs),
+    Roll(RollCommand, FormatFlag),
+    Segments(SegmentsArgs),
+    Topic(TopicCommand, FormatFlag),
+    User(UserArgs),
+}
+
+impl ClientCommand {
+    /// Boxed, so that the commands are compiled in this crate, which release builds optimize for size.
+    #[inline(never)]
+    pub fn run(self) -> LocalBoxFuture<'static, ExitCode> {
+        match self {
+            Self::Acl(args) => Box::pin(args.run()),
+            Self::AlterTopic(args) => Box::pin(args.run()),
+            Self::Cluster(args) => Box::pin(args.run()),
+            Self::Consume(args) => Box::pin(args.run()),
+            Self::Group(command, format) => Box::pin(command.run(format)),
+            Self::Produce(args) => Box::pin(args.run()),
+            Self::Roll(command, format) => Box::pin(command.run_with(format)),
+            Self::Segments(args) => Box::pin(args.run()),
+            Self::Topic(command, format) => Box::pin(command.run_with(format)),
+            Self::User(args) => Box::pin(args.run()),
+        }
+    }
+}
