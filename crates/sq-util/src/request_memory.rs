@@ -129,9 +129,13 @@ mod tests {
                     }
                 });
             }
-            while let Some(arrived) = arriving.join_next().await {
-                arrived.unwrap();
+            for _ in 0..10_000 {
+                tokio::task::yield_now().await;
+                while let Some(arrived) = arriving.try_join_next() {
+                    arrived.unwrap();
+                }
             }
+            assert!(arriving.is_empty(), "the requests deadlock");
             let free: usize = memory.parts().iter().map(|part| part.free_bytes()).sum();
             assert_eq!(free, total);
             assert!(!memory.is_wanted());
@@ -155,7 +159,9 @@ mod tests {
             }
             assert!(large.len() > 4);
             let mut small = MemoryPermit::nothing();
-            memory.grow(&clock, &mut small, 1_000, 1_000).await;
+            let grown =
+                sq_sim::poll_n_then_drop(memory.grow(&clock, &mut small, 1_000, 1_000), 1).await;
+            assert!(grown.is_some(), "the small request waits");
             assert_eq!(small.bytes(), 1_000);
         });
     }
