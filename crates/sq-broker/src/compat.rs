@@ -1,9 +1,21 @@
 //! Methods and auto traits that only programs written against version 0.1.0 need.
 
+use crate::partition::{AppendError, NewBatch, PendingAppend, WriteError};
+
 impl<F: sq_sim::FileSystem> crate::partition::Partition<F> {
     /// Former name of [`should_log_read_error`](Self::should_log_read_error).
     pub fn say_unreadable(&self) -> Option<u64> {
         self.should_log_read_error()
+    }
+
+    /// Like [`enqueue`](Self::enqueue), but blocks this thread to write and sync if the log is idle.
+    ///
+    /// # Errors
+    /// See [`enqueue`](Self::enqueue).
+    pub async fn append_here(&self, batch: NewBatch) -> Result<PendingAppend<F>, AppendError> {
+        self.submit_inline(batch)
+            .await
+            .map_err(WriteError::into_public)
     }
 
     /// Former name of [`wait_for_roll`](Self::wait_for_roll).

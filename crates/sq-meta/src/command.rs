@@ -195,7 +195,8 @@ pub enum Command {
 
 impl Command {
     /// Changes nothing, since no producer id is below zero.
-    pub(crate) const NO_OP: Self = Self::SkipProducerIds { below: 0 };
+    #[doc(hidden)]
+    pub const NO_OP: Self = Self::SkipProducerIds { below: 0 };
 }
 
 /// The result of a successful command.

@@ -83,7 +83,6 @@ pub mod mutants;
 mod mutants;
 
 mod action;
-mod compat;
 mod embedded;
 mod event;
 mod expiry_clock;
@@ -105,7 +104,6 @@ pub mod internal {
 }
 
 pub use action::{Action, Refusal, Switch, Trigger};
-pub use compat::Patience;
 pub use embedded::{Entry, LogError, LogOptions, RollingLog, Tail};
 pub use event::{Event, PrepareFailure};
 pub use fence::Fence;
@@ -119,3 +117,6 @@ pub use rolling::{
 pub use schedule::Preparations;
 pub use slack::{InvalidSoftMark, Latencies, Slack, SlackSettings, SoftMark};
 pub use source::{LocalSource, Request, Seal, SourceError, SuccessorSource};
+
+/// Former name of [`RetryPolicy`].
+pub use RetryPolicy as Patience;

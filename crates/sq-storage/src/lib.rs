@@ -114,7 +114,6 @@ mod reserve;
 mod topic;
 pub mod wal;
 
-pub use compat::Sidecar;
 pub use error::{Action, DamageReason, Error, Evidence, ReadError, Result};
 pub use record::{Header, Record};
 pub use reserve::Reserve;
@@ -126,3 +125,6 @@ pub use wal::{
     SegmentInfo, Spares, StateSnapshot, StoredFrame, SyncPolicy, TailCache, WalConfig, WalWriter,
     Zeroing,
 };
+
+/// Former name of [`StateSnapshot`].
+pub use wal::Sidecar;

@@ -100,7 +100,7 @@ impl WriteError {
     }
 
     /// The closest public error.
-    pub(super) fn into_public(self) -> AppendError {
+    pub(crate) fn into_public(self) -> AppendError {
         match self {
             Self::Append(error) => error,
             Self::NotLeader => AppendError::Closed,

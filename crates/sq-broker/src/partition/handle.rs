@@ -175,16 +175,6 @@ impl<F: FileSystem> Partition<F> {
         self.submit(batch).await.map_err(WriteError::into_public)
     }
 
-    /// Like [`enqueue`](Self::enqueue), but blocks this thread to write and sync if the log is idle.
-    ///
-    /// # Errors
-    /// See [`enqueue`](Self::enqueue).
-    pub async fn append_here(&self, batch: NewBatch) -> Result<PendingAppend<F>, AppendError> {
-        self.submit_inline(batch)
-            .await
-            .map_err(WriteError::into_public)
-    }
-
     pub(crate) async fn submit(&self, batch: NewBatch) -> Result<PendingAppend<F>, WriteError> {
         Ok(PendingAppend(match &self.0 {
             Backend::Local(p) => Backend::Local(p.submit(batch, false).await?),

@@ -199,7 +199,7 @@ impl Cluster {
 
     /// Commits a no-op, after which the local state includes everything committed before the call.
     pub(crate) async fn catch_up(&self) -> Result<(), ProposeError> {
-        let no_op = Command::SkipProducerIds { below: 0 };
+        let no_op = Command::NO_OP;
         self.propose(no_op.into()).await.map(drop)
     }
 

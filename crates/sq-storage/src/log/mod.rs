@@ -81,13 +81,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sq_sim::FileSystem;
 
-pub use crate::compat::log::*;
 pub use append::{Append, ChecksummedBytes};
 pub use error::AppendError;
 pub(crate) use executor::HAS_TIME;
 pub use executor::{AppendThreads, Executor};
 pub use hook::{AppendHook, Direct, DirectEntry, Outcome, Stage};
 pub use writer::LogWriter;
+
+// Former names.
+pub use {AppendHook as Intake, ChecksummedBytes as Summed, LogWriter as Head};
 
 use self::core::{Core, Size};
 use crate::error::{Error, Result};

@@ -16,7 +16,6 @@ pub mod segment;
 mod state;
 mod writer;
 
-pub use crate::compat::Sidecar;
 pub use crate::error::Damage;
 pub use budget::Spares;
 pub use budget::Zeroing;
@@ -39,3 +38,6 @@ pub use writer::batch::{ActiveSegment, Batch, ClosedSegment};
 pub(crate) use writer::framed::{FrameContent, Framed, Summary};
 pub use writer::prepared::{Pace, Preparation, Prepared, Preparer};
 pub use writer::previous::SegmentSync;
+
+/// Former name of [`StateSnapshot`].
+pub use StateSnapshot as Sidecar;

@@ -301,8 +301,7 @@ impl<F: FileSystem> Metadata<F> {
     /// # Errors
     /// The metadata log is not running, so the outcome is unknown.
     pub async fn settle(&self) -> Result<(), MetaError> {
-        let nothing = Command::SkipProducerIds { below: 0 };
-        self.submit(nothing).await.map(drop)
+        self.submit(Command::NO_OP).await.map(drop)
     }
 
     /// Like [`propose`](Self::propose), for an idempotent command.
