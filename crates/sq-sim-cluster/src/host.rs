@@ -91,7 +91,7 @@ impl Host {
         settings.cluster.bootstrap = self.name == name(0) && !self.lost_data.get();
         settings.cluster.join.clone_from(&self.peers);
         settings.inline_decoding = true;
-        // Small enough for frequent checkpoints and some backpressure.
+        // Small enough for frequent journal checkpoints and some backpressure.
         settings.journal.max_bytes = 16_384 << self.rng.borrow_mut().random_range(0..4);
         settings.journal.always = self.rng.borrow_mut().random_ratio(2, 3);
         let fs = Arc::new(self.disk.borrow().for_this_process());

@@ -1,4 +1,4 @@
-//! Fuzzes index and checkpoint files. Offset and timestamp lookups must still return the log's records.
+//! Fuzzes index and recovery point files. Offset and timestamp lookups must still return the log's records.
 //!
 //! The first byte selects which input fields are corrected.
 #![no_main]

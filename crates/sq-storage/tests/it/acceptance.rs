@@ -293,7 +293,7 @@ async fn run(machine: &Machine, oracle: &mut Oracle) {
     let _ = log.close().await;
 }
 
-/// A machine with small segments, and optionally checkpoints.
+/// A machine with small segments, and optionally recovery points.
 fn small(has_points: bool) -> Machine {
     let mut machine = Machine::new(9).with_segment_bytes(1100);
     if has_points {

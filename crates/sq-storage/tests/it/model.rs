@@ -88,7 +88,7 @@ struct Life {
     rolls: bool,
     /// Whether segments are purged often and their files recycled.
     recycles: bool,
-    /// How often recovery began at a checkpoint.
+    /// How often recovery began at a recovery point.
     resumed: usize,
     /// Acknowledged records lost within the sync interval.
     lost: u64,
@@ -646,7 +646,7 @@ impl Life {
             if self.rng.random_range(0..10) == 0 {
                 layer.refuses = self.rng.random_range(1..3);
             }
-            // A checkpoint must work both alone and with a state snapshot.
+            // A recovery point must work both alone and with a state snapshot.
             let alone =
                 self.machine.config.recovery_point_bytes > 0 && self.steps.is_multiple_of(3);
             let opened = self.try_open(which, (!alone).then_some(&mut layer)).await;
@@ -794,7 +794,7 @@ struct Lived {
     steps: usize,
     /// The number of recycled files.
     recycled: usize,
-    /// How often recovery began at a checkpoint.
+    /// How often recovery began at a recovery point.
     resumed: usize,
     /// Acknowledged records lost within the sync interval.
     lost: u64,

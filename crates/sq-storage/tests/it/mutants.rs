@@ -310,7 +310,7 @@ fn overwriting_an_existing_file_name_is_noticed() {
 }
 
 /// Crashes the process with unsynced appends; the records that recovery shows must then survive a power loss.
-/// Optionally plants the checkpoint of another machine with similar records.
+/// Optionally plants the recovery point of another machine with similar records.
 fn keeps_what_it_showed(seed: u64, has_foreign_point: bool) -> bool {
     let machine = |id_seed: u64| {
         let mut machine = Machine::new(id_seed);
@@ -351,7 +351,7 @@ fn keeps_what_it_showed(seed: u64, has_foreign_point: bool) -> bool {
     kept.is_ok()
 }
 
-/// The checkpoint of a segment with another id and records of the same lengths.
+/// The recovery point of a segment with another id and records of the same lengths.
 async fn point_of_another(seed: u64, records: u64) -> Vec<u8> {
     let mut machine = Machine::new(seed + 1_000);
     machine.config.recovery_point_bytes = 300;
@@ -369,7 +369,7 @@ async fn point_of_another(seed: u64, records: u64) -> Vec<u8> {
 }
 
 #[test]
-fn checkpoint_covering_unsynced_data_is_noticed() {
+fn recovery_point_covering_unsynced_data_is_noticed() {
     let alike = |seed| keeps_what_it_showed(seed, false);
     assert_eq!(
         caught("nothing", 0..sq_sim::test_scale(20, SEEDS.end), alike),
@@ -381,7 +381,7 @@ fn checkpoint_covering_unsynced_data_is_noticed() {
 }
 
 #[test]
-fn trusting_another_segments_checkpoint_is_noticed() {
+fn trusting_another_segments_recovery_point_is_noticed() {
     let alike = |seed| keeps_what_it_showed(seed, true);
     assert_eq!(
         caught("nothing", 0..sq_sim::test_scale(20, SEEDS.end), alike),

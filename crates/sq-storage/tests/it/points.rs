@@ -1,4 +1,4 @@
-//! Checkpoints bound the recovery scan; missing, stale or damaged ones lose no data.
+//! Recovery points bound the recovery scan; missing, stale or damaged ones lose no data.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use crate::oracle::Oracle;
 use crate::scrub;
 use crate::support::{DIR, Machine, Reader, Stop, Writer, block_on, segment, value};
 
-/// The bytes between checkpoints.
+/// The bytes between recovery points.
 pub(crate) const INTERVAL: u64 = 4_000;
 
 pub(crate) fn machine(seed: u64) -> Machine {
@@ -57,7 +57,7 @@ fn read_of(trace: &[Op], path: &PathBuf, bytes: u64) -> (u64, usize) {
     (reads.clone().map(len).sum(), reads.count())
 }
 
-/// The checkpoint that recovery began at, if any.
+/// The recovery point that recovery began at, if any.
 fn resumed(report: &RecoveryReport) -> Option<&RecoveryPoint> {
     assert!(report.recovery_points.len() <= 1);
     report.recovery_points.first()
@@ -77,8 +77,8 @@ async fn is_whole(log: &mut Writer, oracle: &mut Oracle) {
 }
 
 #[test]
-fn recovery_scans_only_data_after_the_checkpoint() {
-    // Without a checkpoint, recovery reads the whole active segment, up to a GiB.
+fn recovery_scans_only_data_after_the_recovery_point() {
+    // Without a recovery point, recovery reads the whole active segment, up to a GiB.
     block_on(async {
         let mut most = Vec::new();
         for records in [30, 300, sq_sim::test_scale(900, 3_000)] {
@@ -156,7 +156,7 @@ fn frame_observer_without_a_snapshot_gets_a_full_scan() {
 }
 
 #[test]
-fn checkpoints_add_no_io_to_the_append_path() {
+fn recovery_points_add_no_io_to_the_append_path() {
     block_on(async {
         let mut machine = machine(4);
         machine.config.maintenance = MaintenanceMode::Handed;
@@ -169,7 +169,7 @@ fn checkpoints_add_no_io_to_the_append_path() {
         let expected = [OpKind::WriteAt, OpKind::SyncData].repeat(299);
         let kinds: Vec<_> = trace.iter().map(|op| op.kind).collect();
         assert_eq!(kinds, expected);
-        // One unsynced write covers all checkpoints that were due.
+        // One unsynced write covers all recovery points that were due.
         log.maintenance().run().await.unwrap();
         let trace = machine.fs.take_trace();
         let of_point = |op: &&Op| op.path.to_string_lossy().contains(".point");
@@ -185,7 +185,7 @@ fn checkpoints_add_no_io_to_the_append_path() {
 }
 
 #[test]
-fn no_checkpoint_is_written_if_disabled_or_the_segment_is_small() {
+fn no_recovery_point_is_written_if_disabled_or_the_segment_is_small() {
     block_on(async {
         for (bytes, segment_bytes) in [(0, 1 << 20), (u64::MAX, 1 << 20), (INTERVAL, INTERVAL)] {
             let mut machine = machine(5).with_segment_bytes(segment_bytes);
@@ -201,7 +201,7 @@ fn no_checkpoint_is_written_if_disabled_or_the_segment_is_small() {
     });
 }
 
-/// Invalid replacements for the checkpoint `good`.
+/// Invalid replacements for the recovery point `good`.
 fn wrong_points(good: &[u8], foreign: &[u8]) -> Vec<(String, Option<Vec<u8>>)> {
     let resealed = |change: &dyn Fn(&mut [u8])| {
         let mut file = good.to_vec();
@@ -241,7 +241,7 @@ fn wrong_points(good: &[u8], foreign: &[u8]) -> Vec<(String, Option<Vec<u8>>)> {
 }
 
 #[test]
-fn invalid_checkpoint_falls_back_to_a_full_scan() {
+fn invalid_recovery_point_falls_back_to_a_full_scan() {
     block_on(async {
         let of_another = machine(7);
         crashed(&of_another, 100).await;
@@ -271,7 +271,7 @@ fn invalid_checkpoint_falls_back_to_a_full_scan() {
 }
 
 #[test]
-fn wrong_index_in_a_checkpoint_hides_no_record() {
+fn wrong_index_in_a_recovery_point_hides_no_record() {
     // Its checksum is valid, and so is the frame that it names.
     block_on(async {
         for (n, by) in
@@ -310,7 +310,7 @@ fn wrong_index_in_a_checkpoint_hides_no_record() {
 }
 
 #[test]
-fn recovery_resumes_from_an_older_checkpoint() {
+fn recovery_resumes_from_an_older_recovery_point() {
     block_on(async {
         let machine = machine(9);
         let mut oracle = Oracle::default();
@@ -382,7 +382,7 @@ fn offsets_that_a_companion_file_proves_are_reported_and_not_reused() {
     }
 }
 
-/// A log of 1200 records whose checkpoint has a valid checksum but misplaces a middle frame by one byte.
+/// A log of 1200 records whose recovery point has a valid checksum but misplaces a middle frame by one byte.
 async fn with_a_lying_point(machine: &Machine) -> Oracle {
     let oracle = crashed(machine, 1_200).await;
     let mut file = machine.fs.read_file(point(0)).unwrap();
@@ -410,7 +410,7 @@ async fn each_is_there(oracle: &Oracle, log: &Writer) {
 
 #[test]
 fn index_rebuilt_during_a_seal_is_not_trusted_after_a_restart() {
-    // A reader rebuilds a wrong checkpoint's index while that is being written to the index file. If the manifest
+    // A reader rebuilds a wrong recovery point's index while that is being written to the index file. If the manifest
     // vouched for the file, an intact record would be unreadable.
     for polls in sq_sim::test_sample(13, 0..24) {
         block_on(async {
@@ -459,7 +459,7 @@ async fn is_lost(reader: &Reader, offset: u64) {
 }
 
 #[test]
-fn damage_before_a_checkpoint_is_found_on_read_and_isolated() {
+fn damage_before_a_recovery_point_is_found_on_read_and_isolated() {
     block_on(async {
         // The first indexed record, and others.
         for offset in [1, 5, 33, 150, 151, 152, 153, 154, 155, 156, 157, 158, 290] {
@@ -496,11 +496,11 @@ fn damage_before_a_checkpoint_is_found_on_read_and_isolated() {
 }
 
 #[test]
-fn recovery_handles_damage_to_the_first_or_last_checkpointed_frame() {
+fn recovery_handles_damage_to_the_first_or_last_frame_of_a_recovery_point() {
     block_on(async {
         let machine = machine(12);
         crashed(&machine, 100).await;
-        // Damage to the frame that the checkpoint names invalidates it, so recovery finds the damage.
+        // Damage to the frame that the recovery point names invalidates it, so recovery finds the damage.
         let log = machine.open().await;
         let last = resumed(log.recovery_report()).unwrap().offset - 1;
         drop(log);
@@ -523,8 +523,8 @@ fn recovery_handles_damage_to_the_first_or_last_checkpointed_frame() {
 }
 
 #[test]
-fn close_writes_a_sync_marker_even_if_the_checkpoint_is_current() {
-    // Close must write a sync marker even if a checkpoint covers everything. If the checkpoint is lost, a corrupt last
+fn close_writes_a_sync_marker_even_if_the_recovery_point_is_current() {
+    // Close must write a sync marker even if a recovery point covers everything. If that is lost, a corrupt last
     // record would otherwise look like a torn write.
     block_on(async {
         let machine = machine(13);
@@ -557,7 +557,7 @@ fn close_writes_a_sync_marker_even_if_the_checkpoint_is_current() {
 }
 
 #[test]
-fn checkpoint_excludes_acknowledged_unsynced_records() {
+fn recovery_point_excludes_acknowledged_unsynced_records() {
     block_on(async {
         let mut machine = machine(14);
         machine.config.sync = SyncPolicy::Every(Duration::from_secs(1));
@@ -583,7 +583,7 @@ fn checkpoint_excludes_acknowledged_unsynced_records() {
 }
 
 #[test]
-fn checkpoint_is_deleted_when_its_segment_is_sealed_or_purged() {
+fn recovery_point_is_deleted_when_its_segment_is_sealed_or_purged() {
     block_on(async {
         let mut machine = machine(15);
         let mut oracle = Oracle::default();
@@ -594,7 +594,7 @@ fn checkpoint_is_deleted_when_its_segment_is_sealed_or_purged() {
         assert!(!has_point(&machine, 0), "sealed, and listed as that");
         append(&mut log, &mut oracle, 100..200).await;
         assert!(has_point(&machine, 100));
-        // A checkpoint that a crash restored, or whose deletion failed.
+        // A recovery point that a crash restored, or whose deletion failed.
         machine.fs.write_file(point(0), left.clone()).unwrap();
         drop(log);
         machine.fs.process_crash();
@@ -617,7 +617,7 @@ fn checkpoint_is_deleted_when_its_segment_is_sealed_or_purged() {
 }
 
 #[test]
-fn unsealed_previous_segment_is_recovered_from_its_checkpoint() {
+fn unsealed_previous_segment_is_recovered_from_its_recovery_point() {
     block_on(async {
         let mut machine = machine(16);
         machine.config.maintenance = MaintenanceMode::Handed;
@@ -654,7 +654,7 @@ fn unsealed_previous_segment_is_recovered_from_its_checkpoint() {
 }
 
 #[test]
-fn failed_checkpoint_write_does_not_affect_appends() {
+fn failed_recovery_point_write_does_not_affect_appends() {
     block_on(async {
         for kind in [
             OpKind::CreateNew,
@@ -719,7 +719,7 @@ fn crash_at_each_operation(seed: u64, run: &impl AsyncFn(&mut Writer, &mut Oracl
 }
 
 #[test]
-fn crash_at_any_step_of_a_checkpoint_write_loses_nothing() {
+fn crash_at_any_step_of_a_recovery_point_write_loses_nothing() {
     crash_at_each_operation(18, &async |log, oracle| {
         for n in 60..120 {
             oracle.append_at(log, value(n), n).await?;
@@ -729,7 +729,7 @@ fn crash_at_any_step_of_a_checkpoint_write_loses_nothing() {
 }
 
 #[test]
-fn truncation_below_the_checkpoint_is_crash_safe() {
+fn truncation_below_the_recovery_point_is_crash_safe() {
     for offset in [0, 7, 40, 58] {
         crash_at_each_operation(19, &async |log, oracle| {
             oracle.truncate_from(log, offset).await?;
@@ -741,7 +741,7 @@ fn truncation_below_the_checkpoint_is_crash_safe() {
 }
 
 #[test]
-fn seal_and_purge_of_a_checkpointed_segment_are_crash_safe() {
+fn seal_and_purge_of_a_segment_with_a_recovery_point_are_crash_safe() {
     crash_at_each_operation(20, &async |log, oracle| {
         log.close_active_segment().await?;
         oracle.append_at(log, value(100), 100).await?;
@@ -753,8 +753,8 @@ fn seal_and_purge_of_a_checkpointed_segment_are_crash_safe() {
 }
 
 #[test]
-fn truncation_recorded_only_in_the_manifest_invalidates_the_checkpoint() {
-    // The manifest lost the segment's end but kept the truncation, so the checkpoint refers to truncated offsets.
+fn truncation_recorded_only_in_the_manifest_invalidates_the_recovery_point() {
+    // The manifest lost the segment's end but kept the truncation, so the recovery point refers to truncated offsets.
     block_on(async {
         let machine = machine(21);
         let mut oracle = crashed(&machine, 100).await;
@@ -778,7 +778,7 @@ fn truncation_recorded_only_in_the_manifest_invalidates_the_checkpoint() {
 }
 
 #[test]
-fn power_loss_with_an_unsynced_checkpoint_loses_nothing() {
+fn power_loss_with_an_unsynced_recovery_point_loses_nothing() {
     for seed in 0..sq_sim::test_scale(4, 60) {
         block_on(async {
             let machine = machine(seed);

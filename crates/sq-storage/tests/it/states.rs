@@ -1,4 +1,4 @@
-//! Checkpoints that include a state snapshot.
+//! Recovery points that include a state snapshot.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -34,14 +34,14 @@ fn stopped(machine: &Machine, case: Case) -> Oracle {
     oracle
 }
 
-/// The checkpoint and snapshot files.
+/// The recovery point and snapshot files.
 fn beside(machine: &Machine) -> Vec<PathBuf> {
     let endings = ["point", "sidecar", "point-tmp", "sidecar-tmp"];
     let is_beside = |p: &PathBuf| endings.iter().any(|e| p.extension() == Some(e.as_ref()));
     machine.fs.files().into_iter().filter(is_beside).collect()
 }
 
-/// The application state from a full scan, without checkpoints or snapshots.
+/// The application state from a full scan, without recovery points or snapshots.
 async fn full_scan(machine: &Machine) -> Vec<Known> {
     for path in beside(machine) {
         machine.fs.delete_file(path).unwrap();
@@ -61,7 +61,7 @@ fn read_of(trace: &[Op], path: &Path, bytes: u64) -> u64 {
 }
 
 #[test]
-fn state_recovery_scans_only_data_after_the_checkpoint() {
+fn state_recovery_scans_only_data_after_the_recovery_point() {
     // Recovering producer state must not read each active segment in full, up to a GiB.
     block_on(async {
         for records in [30, 300, 1_000] {
@@ -91,7 +91,7 @@ fn state_recovery_scans_only_data_after_the_checkpoint() {
 }
 
 #[test]
-fn snapshot_is_synced_in_the_background_before_the_checkpoint() {
+fn snapshot_is_synced_in_the_background_before_the_recovery_point() {
     block_on(async {
         let mut machine = machine(2);
         machine.config.maintenance = MaintenanceMode::Handed;
@@ -123,8 +123,8 @@ fn snapshot_is_synced_in_the_background_before_the_checkpoint() {
 }
 
 #[test]
-fn sync_markers_between_appends_do_not_block_checkpoints() {
-    // Sync markers are not synced themselves. They must not block checkpoints in a log that idles after each append.
+fn sync_markers_between_appends_do_not_block_recovery_points() {
+    // Sync markers are not synced, and must not block recovery points in a log that idles after each append.
     block_on(async {
         let machine = machine(3);
         let (mut case, _) = Case::open(&machine, Oracle::default()).await;
@@ -245,8 +245,8 @@ fn unusable_snapshot_falls_back_to_a_full_scan() {
     });
 }
 
-/// A log of 100 records that lost its newest checkpoint but not the snapshot. Returns the range from the older
-/// checkpoint to the snapshot.
+/// A log of 100 records that lost its newest recovery point but not the snapshot. Returns the range from the older
+/// recovery point to the snapshot.
 async fn with_a_sidecar_ahead(machine: &Machine) -> (Oracle, Range<u64>) {
     let (mut case, _) = Case::open(machine, Oracle::default()).await;
     append(&mut case, 50).await;
@@ -261,7 +261,7 @@ async fn with_a_sidecar_ahead(machine: &Machine) -> (Oracle, Range<u64>) {
 }
 
 #[test]
-fn replay_resumes_from_a_snapshot_ahead_of_its_checkpoint() {
+fn replay_resumes_from_a_snapshot_ahead_of_its_recovery_point() {
     block_on(async {
         let machine = machine(9);
         let (oracle, between) = with_a_sidecar_ahead(&machine).await;
@@ -276,7 +276,7 @@ fn replay_resumes_from_a_snapshot_ahead_of_its_checkpoint() {
 
 #[test]
 fn truncation_recorded_only_in_the_manifest_invalidates_the_snapshot() {
-    // The manifest lost the segment's end, and its checkpoint and snapshot were restored.
+    // The manifest lost the segment's end, and its recovery point and snapshot were restored.
     for behind_the_point in [false, true] {
         block_on(async {
             let machine = machine(10);
@@ -316,7 +316,7 @@ fn snapshot_is_ignored_once_the_log_start_passes_it() {
     });
 }
 
-/// Appends across several checkpoints, seals, truncates and purges, as far as disk faults allow.
+/// Appends across several recovery points, seals, truncates and purges, as far as disk faults allow.
 async fn live(case: &mut Case) {
     for _ in 0..25 {
         case.append().await;

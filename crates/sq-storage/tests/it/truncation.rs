@@ -108,7 +108,7 @@ async fn begin(machine: &Machine, oracle: &mut Oracle) -> Writer {
 
 fn machine(seed: u64) -> Machine {
     let mut machine = Machine::new(seed).with_segment_bytes(1100);
-    // Half of the logs have a checkpoint in each segment.
+    // Half of the logs have a recovery point in each segment.
     machine.config.recovery_point_bytes = [300, 0][seed as usize % 2];
     machine
 }

@@ -1,7 +1,7 @@
-//! Opens the same files with and without checkpoints, and compares the results.
+//! Opens the same files with and without recovery points, and compares the results.
 //!
-//! A checkpoint only tells recovery where to start. The files from a crash are copied to two machines, one without
-//! checkpoints. Both logs are queried, given the same operations, crashed and queried again, so any checkpoint error
+//! A recovery point only tells recovery where to start. The files from a crash are copied to two machines, one without
+//! recovery points. Both logs are queried, given the same operations, crashed and queried again, so any error
 //! about truncated, purged, unsynced or stale data shows as a difference. Half of the runs use a sync interval.
 
 use std::path::Path;
@@ -181,7 +181,7 @@ async fn live(rng: &mut StdRng, machine: &Machine) {
     machine.fs.crash_after(u64::MAX);
 }
 
-/// Compares both copies after opening, and again after more operations. Returns how many opens used a checkpoint.
+/// Compares both copies after opening, and again after more operations. Returns how many opens used a recovery point.
 async fn compare(what: &str, rng: &mut StdRng, machine: &Machine) -> usize {
     let twins = [twin(machine, true), twin(machine, false)];
     let [mut with, mut without] = [twins[0].open().await, twins[1].open().await];
@@ -216,7 +216,7 @@ async fn compare(what: &str, rng: &mut StdRng, machine: &Machine) -> usize {
     resumed
 }
 
-/// Runs the comparison for one seed. Returns how many opens used a checkpoint.
+/// Runs the comparison for one seed. Returns how many opens used a recovery point.
 pub(crate) async fn compare_lives(seed: u64) -> usize {
     let mut rng = StdRng::seed_from_u64(seed);
     let machine = machine(seed, &mut rng);
@@ -230,7 +230,7 @@ pub(crate) async fn compare_lives(seed: u64) -> usize {
 
 /// `SQ_SEED` selects one seed.
 #[test]
-fn recovery_gives_the_same_log_with_and_without_checkpoints() {
+fn recovery_gives_the_same_log_with_and_without_recovery_points() {
     let one = std::env::var("SQ_SEED").ok().and_then(|n| n.parse().ok());
     let seeds = one.map_or(0..seed_count(), |seed: u64| seed..seed + 1);
     let resumed: usize = seeds.map(|seed| block_on(compare_lives(seed))).sum();
