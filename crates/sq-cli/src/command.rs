@@ -24,7 +24,8 @@ pub enum ClientCommand {
 
 impl ClientCommand {
     /// Boxed, so that the commands are compiled in this crate, which release builds optimize for size.
-    #[inline(never)]
+    // Fuzz builds never call it, and an unused inline function is not compiled.
+    #[cfg_attr(fuzzing, inline)]
     pub fn run(self) -> LocalBoxFuture<'static, ExitCode> {
         match self {
             Self::Acl(args) => Box::pin(args.run()),

@@ -6,8 +6,17 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use sq_broker::protocol::extended::Header;
 use sq_broker::protocol::{DecodeError, decode};
+use sq_protocol::message::{RequestError, RequestFrame};
 
 fuzz_target!(|input: &[u8]| {
+    let decoded = RequestFrame::new(Bytes::copy_from_slice(input)).and_then(RequestFrame::decode);
+    if let Err(RequestError::Content { reason, .. }) = decoded {
+        assert!(
+            reason.contains("utf-8") || reason.contains("Tag "),
+            "{reason}"
+        );
+    }
+    // The released views of the table.
     if let Some(header) = Header::peek(input) {
         if let Ok(frame) = header.check(Bytes::copy_from_slice(input))
             && let Err(error) = frame.decode()

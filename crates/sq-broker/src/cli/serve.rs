@@ -133,7 +133,8 @@ impl ServeArgs {
 
     /// An `async fn` is compiled in the crate that polls it. Boxing compiles the broker once, here, and
     /// unoptimized builds of the tests and the simulation share that copy.
-    #[inline(never)]
+    // Fuzz builds never call it, and an unused inline function is not compiled.
+    #[cfg_attr(fuzzing, inline)]
     fn serve_boxed(self, log: &Arc<LogLines>) -> BoxFuture<'_, Result<(), ServeError>> {
         Box::pin(self.serve(log))
     }
