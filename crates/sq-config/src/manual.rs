@@ -1,15 +1,16 @@
 //! Checks `sq/docs/configuration.md` against the code.
 
-use sq_util::testing::MANUAL;
+use sq_util::testing::manual;
 
 use super::{ConfigError, FixedSetting, Settings, TopicKey, keys};
 
 #[test]
 fn every_key_is_documented() {
+    let manual = manual();
     let keys = keys::all().map(|key| key.name.trim_start_matches("topic."));
     for key in keys.chain(FixedSetting::accepted().map(|setting| setting.name)) {
         assert!(
-            MANUAL.contains(&format!("`{key}`")),
+            manual.contains(&format!("`{key}`")),
             "configuration.md lacks {key}"
         );
     }
@@ -17,7 +18,8 @@ fn every_key_is_documented() {
 
 #[test]
 fn documented_keys_exist_and_have_the_documented_default() {
-    let rows = MANUAL
+    let manual = manual();
+    let rows = manual
         .lines()
         .filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
     for (key, rest) in rows {

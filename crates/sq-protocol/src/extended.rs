@@ -161,7 +161,12 @@ impl Header {
     /// # Errors
     /// The body cannot be expressed in this version.
     pub fn encode_response(self, body: ExtendedResponse) -> Result<Encoded, CodecError> {
-        let encoded = self.head.encode_response(body.into_table());
+        let version = self.head.version.max(*self.api.versions().start());
+        let encoded = RequestHead {
+            version,
+            ..self.head
+        }
+        .encode_response(body.into_table());
         encoded.map_err(|error| self.error(error.cause))
     }
 

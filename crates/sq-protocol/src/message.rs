@@ -36,8 +36,8 @@ pub enum RequestError {
         correlation_id: i32,
     },
     #[error(
-        "request {} asks for {:?} in version {}, which is not supported",
-        head.correlation_id, head.api, head.version
+        "request {} asks for {:?} in version {}, which is not supported; only versions {:?} are",
+        head.correlation_id, head.api, head.version, head.api.versions()
     )]
     UnsupportedVersion {
         head: RequestHead,

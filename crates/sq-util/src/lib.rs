@@ -2,11 +2,6 @@
 //!
 //! This crate is internal. Only the items that `sq-broker` re-exports are stable.
 
-#![expect(
-    missing_docs,
-    reason = "most items are public only for other sq crates"
-)]
-
 pub mod atomic_file;
 pub mod budget;
 mod compat;

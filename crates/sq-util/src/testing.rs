@@ -4,6 +4,7 @@
     clippy::unwrap_used,
     clippy::panic,
     clippy::missing_panics_doc,
+    clippy::disallowed_methods,
     reason = "only tests use this module"
 )]
 
@@ -101,10 +102,17 @@ pub async fn in_time<T>(clock: &VirtualClock, future: impl Future<Output = T>) -
 }
 
 /// The text of `sq/docs/configuration.md`.
-pub const MANUAL: &str = include_str!("../../../sq/docs/configuration.md");
+pub fn manual() -> String {
+    // Not `include_str!`, because the file is outside the package.
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../sq/docs/configuration.md"
+    );
+    std::fs::read_to_string(path).unwrap()
+}
 
 /// Checks a row of the manual's table of limits.
 pub fn assert_limit(name: &str, value: impl Display) {
     let row = format!("| {name} | {value} |");
-    assert!(MANUAL.contains(&row), "configuration.md lacks {row}");
+    assert!(manual().contains(&row), "configuration.md lacks {row}");
 }

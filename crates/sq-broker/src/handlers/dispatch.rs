@@ -190,22 +190,51 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
 /// disconnects, which makes the client try another broker.
 pub(crate) const fn is_served_in_isolation(api: ApiId) -> bool {
     use ApiId as A;
-    !matches!(
-        api,
+    match api {
         A::Produce
-            | A::Fetch
-            | A::ListOffsets
-            | A::OffsetForLeaderEpoch
-            | A::InitProducerId
-            | A::DeleteRecords
-            | A::Metadata
-            | A::FindCoordinator
-            | A::DescribeCluster
-            | A::CreateTopics
-            | A::DeleteTopics
-            | A::DescribeConfigs
-            | A::DescribeRolls
-    )
+        | A::Fetch
+        | A::ListOffsets
+        | A::OffsetForLeaderEpoch
+        | A::InitProducerId
+        | A::DeleteRecords
+        | A::Metadata
+        | A::FindCoordinator
+        | A::DescribeCluster
+        | A::CreateTopics
+        | A::DeleteTopics
+        | A::DescribeConfigs
+        | A::DescribeRolls => false,
+        A::OffsetCommit
+        | A::OffsetFetch
+        | A::JoinGroup
+        | A::Heartbeat
+        | A::LeaveGroup
+        | A::SyncGroup
+        | A::DescribeGroups
+        | A::ListGroups
+        | A::SaslHandshake
+        | A::ApiVersions
+        | A::DescribeAcls
+        | A::CreateAcls
+        | A::DeleteAcls
+        | A::AlterConfigs
+        | A::DescribeLogDirs
+        | A::SaslAuthenticate
+        | A::CreatePartitions
+        | A::DeleteGroups
+        | A::ElectLeaders
+        | A::IncrementalAlterConfigs
+        | A::ListPartitionReassignments
+        | A::OffsetDelete
+        | A::DescribeClientQuotas
+        | A::DescribeUserScramCredentials
+        | A::AlterUserScramCredentials
+        | A::DescribeQuorum
+        | A::ConsumerGroupHeartbeat
+        | A::ConsumerGroupDescribe
+        | A::DescribeTopicPartitions
+        | A::ClusterAdmin => true,
+    }
 }
 
 /// Queues a produce request's batches. A lone batch of a closed-loop client may be flushed inline.

@@ -10,7 +10,7 @@ use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
 use super::dispatch::queue_batches;
-use super::{Caller, Produced, RequestContext, Sender, Started, dispatch};
+use super::{Caller, Produced, RequestContext, Sender, Started, dispatch, produce};
 use crate::broker::Broker;
 
 /// A response and its memory reservation.
@@ -66,15 +66,29 @@ pub async fn finish<F: FileSystem>(
         respond_now: caller.hurry.clone(),
         memory,
     };
-    let (body, stop) = (request.body.into_table(), &mut caller.hurry.clone());
-    let nothing = MemoryPermit::nothing();
-    let (response, memory) =
-        match Box::pin(dispatch(broker, context, body, || caller.clone(), stop)).await {
-            Started::Ready(response) => (response, nothing),
-            Started::Queued(produced) => (produced.finish().await.response.into(), nothing),
-            Started::Deferred(response) => (response.await, nothing),
-            Started::Concurrent(response) => response.await,
-        };
+    let (stop, nothing) = (&mut caller.hurry.clone(), MemoryPermit::nothing());
+    let started = match request.body {
+        // Without a client address, it must not affect the inline flushes of connections.
+        RequestBody::Produce(body) => Started::Queued(
+            produce::begin(broker, context.version, body, context.memory, None, stop).await,
+        ),
+        body => {
+            Box::pin(dispatch(
+                broker,
+                context,
+                body.into_table(),
+                || caller.clone(),
+                stop,
+            ))
+            .await
+        }
+    };
+    let (response, memory) = match started {
+        Started::Ready(response) => (response, nothing),
+        Started::Queued(produced) => (produced.finish().await.response.into(), nothing),
+        Started::Deferred(response) => (response.await, nothing),
+        Started::Concurrent(response) => response.await,
+    };
     // A core request always has a core response.
     let body = ResponseBody::from_table(response).unwrap_or_else(|| {
         let code = ResponseError::UnknownServerError.code();

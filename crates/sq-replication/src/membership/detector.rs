@@ -7,8 +7,8 @@
 //! - It refuses a probe's connection, which shows at once that its process has exited.
 //! - It has reported a stall for `STALL_GRACE`, unless most running brokers are stalled.
 //!
-//! Invariant: only the broker's own heartbeat ends its silence. The detector is not stored; a new
-//! controller starts from the last view that it received.
+//! Invariant: under one controller, only the broker's own heartbeat ends its silence. The detector is
+//! not stored. A new controller starts from its last view, or presumes all brokers alive if that is stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
