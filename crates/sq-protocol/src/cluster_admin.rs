@@ -123,6 +123,7 @@ impl<const HEADER: i16> JsonBody<HEADER> {
 }
 
 impl ClusterAdminResponse {
+    #[doc(hidden)]
     pub fn result<T: DeserializeOwned>(&self) -> anyhow::Result<T> {
         serde_json::from_slice::<Result<T, String>>(&self.0)?.map_err(anyhow::Error::msg)
     }

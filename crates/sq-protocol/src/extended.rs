@@ -94,9 +94,6 @@ apis! {
     ConsumerGroupDescribe = 69, kafka::ConsumerGroupDescribeRequest => kafka::ConsumerGroupDescribeResponse;
     DescribeTopicPartitions = 75, kafka::DescribeTopicPartitionsRequest => kafka::DescribeTopicPartitionsResponse;
     ClusterAdmin = 29554, cluster_admin::ClusterAdminRequest => cluster_admin::ClusterAdminResponse;
-    ListPartitionReassignments = 46, kafka::ListPartitionReassignmentsRequest =>
-        kafka::ListPartitionReassignmentsResponse;
-    DescribeClientQuotas = 48, kafka::DescribeClientQuotasRequest => kafka::DescribeClientQuotasResponse;
 }
 
 impl ExtendedApi {

@@ -7,10 +7,10 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use kafka_protocol::messages::{self as kafka, ApiKey};
 use kafka_protocol::protocol::{Decodable, Request};
+use sq_broker::protocol::DescribeRollsRequest;
 use sq_broker::protocol::cluster_admin::ClusterAdminRequest;
-use sq_broker::protocol::extended::ExtendedApi;
-use sq_broker::protocol::{Api, DescribeRollsRequest};
 use sq_broker::security::Mechanism;
+use sq_protocol::table::ApiId;
 
 use super::{Secured, group};
 use crate::support::{Batch, Client, block_on, fetch, metadata, name, new_topic, produce};
@@ -436,12 +436,7 @@ fn every_api_needs_a_login_and_its_permission() {
         let apis = advertised
             .iter()
             .map(|api| (api.api_key, api.min_version..=api.max_version))
-            .chain(Api::ALL.map(|api| (api.key(), api.served())))
-            .chain(
-                ExtendedApi::ALL
-                    .iter()
-                    .map(|api| (api.key(), api.versions())),
-            )
+            .chain(ApiId::ALL.iter().map(|api| (api.key(), api.versions())))
             .map(|(key, versions)| (key, (versions, false)))
             .collect();
         let mut walk = Walk {
