@@ -104,6 +104,7 @@ impl Cell {
         })
     }
 
+    #[must_use]
     pub fn readable(mut self, text: impl FnOnce(&Value) -> Option<String>) -> Self {
         self.readable = text(&self.value);
         self

@@ -313,6 +313,7 @@ impl TopicOverrides {
 
     /// Sets the replication factor unless one is set.
     #[doc(hidden)]
+    #[must_use]
     pub fn or_factor(mut self, factor: usize) -> Self {
         if factor > 1 {
             self.options

@@ -2,7 +2,6 @@
 
 #![expect(
     clippy::unwrap_used,
-    clippy::panic,
     clippy::missing_panics_doc,
     clippy::disallowed_methods,
     reason = "only tests use this module"
@@ -49,6 +48,7 @@ impl Write for Writer {
 }
 
 impl Logged {
+    /// Starts capturing.
     pub fn begin() -> Self {
         // With a single dispatcher, tracing lets a thread without one disable a callsite for all.
         static SECOND: OnceLock<tracing::Dispatch> = OnceLock::new();

@@ -63,6 +63,7 @@ pub(crate) enum Started<'a, F: FileSystem> {
 /// one. Long waits belong in the future that the arm returns.
 ///
 /// `caller` is called at most once, and only for a [`Started::Concurrent`] request.
+#[expect(clippy::too_many_lines, reason = "one arm for each API")]
 pub(crate) async fn dispatch<'a, F: FileSystem>(
     broker: impl Deref<Target = Broker<F>> + Send + Sync + 'a,
     context: RequestContext,

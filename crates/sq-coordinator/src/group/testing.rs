@@ -1,12 +1,9 @@
 //! Topics and requests for the tests of this crate and of the broker.
 
-#![cfg_attr(
-    not(test),
-    expect(
-        clippy::unwrap_used,
-        clippy::missing_panics_doc,
-        reason = "only tests use this module"
-    )
+#![expect(
+    clippy::unwrap_used,
+    clippy::missing_panics_doc,
+    reason = "only tests use this module"
 )]
 
 use kafka_protocol::messages::consumer_group_heartbeat_request::TopicPartitions;

@@ -36,6 +36,7 @@ impl Decoding {
 
     /// An executor of the same kind that runs up to `jobs` jobs, independently of this one.
     #[doc(hidden)]
+    #[must_use]
     pub fn with_own_limit(&self, jobs: usize) -> Self {
         Self(self.0.as_ref().map(|_| Arc::new(Semaphore::new(jobs))))
     }

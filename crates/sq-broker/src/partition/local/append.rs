@@ -253,7 +253,7 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
         }
         let (base_offset, now_ms) = (staged.base_offset, self.group.now_ms);
         if staged.bytes > 0 {
-            self.state.lock().apply(CommittedBatch {
+            self.state.lock().apply(&CommittedBatch {
                 offsets: base_offset..staged.end_offset,
                 leader_epoch: self.leader_epoch,
                 producer: staged.producer,

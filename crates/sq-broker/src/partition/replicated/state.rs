@@ -121,7 +121,7 @@ impl StateMachine for ReplicatedState {
         // The clock that stamped the entry may have been behind.
         let steady_ms = producer.map_or(0, |_| self.expiry_clock.steady_ms());
         let mut state = self.lock();
-        state.apply(CommittedBatch {
+        state.apply(&CommittedBatch {
             offsets: entry.offset..entry.end(),
             leader_epoch: entry.leader_epoch.cast_signed(),
             producer,

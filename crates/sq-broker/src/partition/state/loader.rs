@@ -22,7 +22,7 @@ fn replay(state: &mut PartitionState, frame: &StoredFrame) {
     }
     let header = (frame.kind == FrameKind::Batch)
         .then(|| BatchHeader::parse(&frame.payload.head(HEADER_LEN)));
-    state.apply(CommittedBatch {
+    state.apply(&CommittedBatch {
         offsets: frame.base_offset..frame.end_offset(),
         leader_epoch: frame.leader_epoch.cast_signed(),
         producer: header.flatten().as_ref().and_then(ProducerStamp::of),

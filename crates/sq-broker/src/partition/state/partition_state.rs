@@ -91,7 +91,7 @@ impl PartitionState {
         }
     }
 
-    pub(crate) fn apply(&mut self, batch: CommittedBatch) {
+    pub(crate) fn apply(&mut self, batch: &CommittedBatch) {
         let Range { start, end } = batch.offsets;
         self.epochs.see(batch.leader_epoch, start);
         if let Some(producer) = &batch.producer {
@@ -117,12 +117,12 @@ fn a_restored_snapshot_and_later_batches_give_the_same_state() {
     let mut snapshots = Vec::new();
     for n in 0..5 {
         snapshots.push(whole.snapshot(n.into()));
-        whole.apply(batch(n));
+        whole.apply(&batch(n));
     }
     for (from, snapshot) in (0..).zip(snapshots) {
         let mut state = PartitionState::restore(&snapshot, limits).unwrap();
         assert_eq!(state.end_offset, u64::from(from));
-        (from..5).for_each(|n| state.apply(batch(n)));
+        (from..5).for_each(|n| state.apply(&batch(n)));
         assert_eq!(state.snapshot(state.end_offset), whole.snapshot(5));
         let mut admit = |n, next_offset| state.admit(batch(n).producer.as_ref(), next_offset);
         assert_eq!(admit(3, 5), Ok(Placement::Committed(3)));
