@@ -90,7 +90,8 @@ impl ClusterArgs {
                 if let (Some(count @ 1..), Some(lost)) =
                     (status.unavailable_segments, status.lost_segments)
                 {
-                    tracing::warn!(target: "sq_broker::cli::cluster", "{count} segments have no live replica and cannot be read, of which {lost} are lost \
+                    tracing::warn!(target: "sq_broker::cli::cluster",
+                        "{count} segments have no live replica and cannot be read, of which {lost} are lost \
                          with decommissioned brokers; see `sq topic segments` and the brokers' logs"
                     );
                 }
@@ -193,7 +194,9 @@ async fn wait_until_drained(options: &Options, id: u32) -> Result<()> {
                 &format!("broker {id}: {leaders} leaders and {segments} segment replicas left"),
             )?;
         } else if unchanged == STALLED_POLLS {
-            tracing::warn!(target: "sq_broker::cli::cluster", "no progress; check that enough other brokers are alive for each topic's replication factor"
+            tracing::warn!(
+                target: "sq_broker::cli::cluster",
+                "no progress; check that enough other brokers are alive for each topic's replication factor"
             );
         }
         SystemClock.sleep(POLL_INTERVAL).await;

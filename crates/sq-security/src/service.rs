@@ -93,11 +93,15 @@ impl Security {
                 .map(|user| Principal::user(&user.name).as_str().to_owned()),
         );
         if settings.authorization && super_users.is_empty() {
-            tracing::warn!(target: "sq_broker::security::service", "authorization is on without a super user; set security.super_users or security.bootstrap_password_file"
+            tracing::warn!(
+                target: "sq_broker::security::service",
+                "authorization is on without a super user; set security.super_users or security.bootstrap_password_file"
             );
         }
         if !settings.authorization && state.borrow().access().acls().next().is_some() {
-            tracing::warn!(target: "sq_broker::security::service", "the stored ACLs are NOT enforced: every client of this broker has full access; set security.authorization = true"
+            tracing::warn!(
+                target: "sq_broker::security::service",
+                "the stored ACLs are NOT enforced: every client of this broker has full access; set security.authorization = true"
             );
         }
         Arc::new(Self {
@@ -159,7 +163,8 @@ impl Security {
             } else {
                 "(unknown)"
             };
-            tracing::warn!(target: "sq_broker::security::service", peer = %session.peer, ?user, %error, left_out, "authentication failed");
+            tracing::warn!(target: "sq_broker::security::service",
+                peer = %session.peer, ?user, %error, left_out, "authentication failed");
         }
         self.clock.sleep(FAILED_LOGIN_DELAY).await;
     }
@@ -172,9 +177,11 @@ impl Security {
             (resource, name),
         ) = (session, resource.type_and_name());
         if let Some(left_out) = self.denials.record(&*self.clock) {
-            tracing::warn!(target: "sq_broker::security::service", %principal, %peer, ?operation, ?resource, name = ?quote(name), left_out, "access denied");
+            tracing::warn!(target: "sq_broker::security::service",
+                %principal, %peer, ?operation, ?resource, name = ?quote(name), left_out, "access denied");
         } else {
-            tracing::debug!(target: "sq_broker::security::service", %principal, %peer, ?operation, ?resource, name = ?quote(name), "access denied");
+            tracing::debug!(target: "sq_broker::security::service",
+                %principal, %peer, ?operation, ?resource, name = ?quote(name), "access denied");
         }
     }
 

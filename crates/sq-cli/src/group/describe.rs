@@ -43,7 +43,8 @@ pub(super) async fn run(client: &mut ClusterClient, group: &str, format: Format)
         let range = stored_offsets(client, topic, *partition).await;
         let range = range
             .inspect_err(|error| {
-                tracing::warn!(target: "sq_broker::cli::group::describe", error = error.to_string(), "cannot get the end offset");
+                tracing::warn!(target: "sq_broker::cli::group::describe",
+                    error = error.to_string(), "cannot get the end offset");
             })
             .ok();
         let (committed, end) = (offsets.get(key).copied(), range.map(|(_, end)| end));

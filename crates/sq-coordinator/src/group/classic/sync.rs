@@ -77,7 +77,8 @@ impl ClassicGroup {
         self.state = State::Stable;
         cx.effects.records.push(self.to_record());
         let (generation, members) = (self.generation, self.members.len());
-        tracing::info!(target: "sq_broker::coordinator::group::classic::sync", group = ?quote(&self.id), generation, members, "group is stable");
+        tracing::info!(target: "sq_broker::coordinator::group::classic::sync",
+            group = ?quote(&self.id), generation, members, "group is stable");
         Ok(())
     }
 

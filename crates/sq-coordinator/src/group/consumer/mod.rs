@@ -195,7 +195,8 @@ impl ConsumerGroup {
             .filter(|(_, m)| m.deadline_ms() <= cx.now_ms);
         let ids: Vec<_> = late.map(|(id, _)| id.clone()).collect();
         for id in &ids {
-            tracing::info!(target: "sq_broker::coordinator::group::consumer", group = ?quote(&self.id), member = ?quote(id), "group member timed out");
+            tracing::info!(target: "sq_broker::coordinator::group::consumer",
+                group = ?quote(&self.id), member = ?quote(id), "group member timed out");
         }
         if !ids.is_empty() {
             self.remove(cx, ids);

@@ -179,7 +179,8 @@ impl ConsumerGroup {
             self.find_untargeted();
             self.epoch = self.epoch.checked_add(1).unwrap_or(1);
             let (epoch, members) = (self.epoch, self.members.len());
-            tracing::info!(target: "sq_broker::coordinator::group::consumer::target", group = ?quote(&self.id), epoch, members, "computed group assignment");
+            tracing::info!(target: "sq_broker::coordinator::group::consumer::target",
+                group = ?quote(&self.id), epoch, members, "computed group assignment");
         }
     }
 
