@@ -41,7 +41,7 @@ impl Acceptor {
         Ok(Self { config, clock })
     }
 
-    /// Runs the handshake, for at most [`HANDSHAKE_TIMEOUT`].
+    /// Runs the handshake, for at most `HANDSHAKE_TIMEOUT`.
     pub async fn accept<S: Stream>(&self, stream: S) -> io::Result<ServerStream<S>> {
         let acceptor = TlsAcceptor::from(Arc::clone(&self.config.borrow()));
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
