@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use sq_broker::batch::{Compression, recompress, validate_produced, validate_records};
+use sq_protocol::batch::{Compression, recompress, validate_produced, validate_records};
 
 use crate::batch::batch;
 use crate::machine::load;
