@@ -11,7 +11,7 @@ use sq_broker::cli::{
     FormatFlag, GroupCommand, LogFormat, LogLines, ProduceArgs, RollCommand, SegmentCommand,
     SegmentsArgs, ServeArgs, TopicCommand, UserArgs,
 };
-use sq_cli::ClientCommand;
+use sq_cli::{ClientCommand, TransactionCommand};
 use sq_sim::OsFileSystem;
 use tracing_subscriber::EnvFilter;
 
@@ -66,6 +66,8 @@ enum Command {
     Roll(WithFormat<RollCommand>),
     /// List, describe, reset and delete consumer groups.
     Group(WithFormat<GroupCommand>),
+    /// List, describe and abort transactions.
+    Transaction(WithFormat<TransactionCommand>),
     /// Add, list and delete SASL users.
     User(UserArgs),
     /// Add, list and remove ACLs.
@@ -188,6 +190,7 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         Command::User(args) => ClientCommand::User(args),
         Command::Acl(args) => ClientCommand::Acl(args),
         Command::Group(args) => ClientCommand::Group(args.command, args.format),
+        Command::Transaction(args) => ClientCommand::Transaction(args.command, args.format),
         Command::Roll(args) => ClientCommand::Roll(args.command, args.format),
     };
     client.run().await

@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use anyhow::Context;
-use clap::Args;
+use clap::{Args, ValueEnum};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
@@ -16,7 +16,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Request, StrBytes};
 use sq_config::HostPort;
-use sq_sim::{Clock, SystemClock};
+use sq_sim::{Clock, Instant, SystemClock};
 
 use super::client::{Client, ClientError};
 use super::credentials::{Credentials, SecurityFlags};
@@ -74,6 +74,19 @@ pub(super) enum Route<'a> {
     Broker(i32),
     Leader(&'a str, i32),
     Coordinator(&'a str),
+    TransactionCoordinator(&'a str),
+}
+
+/// Kafka's isolation levels, with their codes in the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[repr(i8)]
+pub(super) enum Isolation {
+    /// Every record, also of open and aborted transactions.
+    #[value(alias = "read_uncommitted")]
+    ReadUncommitted = 0,
+    /// Leave out aborted transactions, and stop at the first open one.
+    #[value(alias = "read_committed")]
+    ReadCommitted = 1,
 }
 
 #[derive(Debug)]
@@ -118,6 +131,11 @@ impl ClusterClient {
         i32::try_from(self.timeout.as_millis()).unwrap_or(i32::MAX)
     }
 
+    /// When an operation that starts now gives up.
+    pub(super) fn deadline(&self) -> Instant {
+        SystemClock.now() + self.timeout
+    }
+
     /// The highest version of a request that a connected broker supports.
     pub(super) fn highest<R: Request>(&self) -> Option<i16> {
         self.connections.values().next()?.highest::<R>()
@@ -132,7 +150,7 @@ impl ClusterClient {
         request: &R,
         error_code: impl Fn(&R::Response) -> i16,
     ) -> Result<R::Response, TopicError> {
-        let deadline = SystemClock.now() + self.timeout;
+        let deadline = self.deadline();
         let mut is_retry = false;
         loop {
             let result = match self.resolve(route, is_retry).await {
@@ -170,6 +188,18 @@ impl ClusterClient {
         Ok(response)
     }
 
+    /// The id of each live broker, and its route.
+    pub(super) async fn every_broker(&mut self) -> Result<Vec<(i32, Route<'static>)>, TopicError> {
+        Ok(match &self.metadata(Some(&[])).await?.brokers[..] {
+            // A single broker may be reachable only at the bootstrap address.
+            [only] => vec![(only.node_id.0, Route::Any)],
+            all => {
+                let ids = all.iter().map(|broker| broker.node_id.0);
+                ids.map(|id| (id, Route::Broker(id))).collect()
+            }
+        })
+    }
+
     /// Metadata of one topic, with its partitions in order.
     pub(super) async fn topic(
         &mut self,
@@ -193,6 +223,18 @@ impl ClusterClient {
         partition: i32,
         timestamp: i64,
     ) -> Result<i64, CommandError> {
+        self.list_offset_with(Isolation::ReadUncommitted, topic, partition, timestamp)
+            .await
+    }
+
+    /// For committed reads, a partition ends at its last stable offset.
+    pub(super) async fn list_offset_with(
+        &mut self,
+        isolation: Isolation,
+        topic: &str,
+        partition: i32,
+        timestamp: i64,
+    ) -> Result<i64, CommandError> {
         let wanted = ListOffsetsPartition::default()
             .with_partition_index(partition)
             .with_timestamp(timestamp);
@@ -201,6 +243,7 @@ impl ClusterClient {
             .with_partitions(vec![wanted]);
         let request = ListOffsetsRequest::default()
             .with_replica_id((-1).into())
+            .with_isolation_level(isolation as i8)
             .with_topics(vec![wanted]);
         let result = |r: &ListOffsetsResponse| r.topics.first()?.partitions.first().cloned();
         let code = |r: &ListOffsetsResponse| result(r).map_or(0, |p| p.error_code);
@@ -241,12 +284,14 @@ impl ClusterClient {
                 let leader = self.cached_leader(topic, partition).ok_or_else(unknown)?;
                 (subject, leader)
             }
-            Route::Coordinator(group) => {
+            Route::Coordinator(key) | Route::TransactionCoordinator(key) => {
                 self.refresh(&[]).await?;
-                let request = FindCoordinatorRequest::default().with_key(text(group));
+                let request = FindCoordinatorRequest::default()
+                    .with_key_type(matches!(route, Route::TransactionCoordinator(_)).into())
+                    .with_key(text(key));
                 let found = self.send(self.current.clone(), 3, &request).await?;
-                accepted(group, found.error_code, found.error_message.as_deref())?;
-                (group.to_owned(), found.node_id.0)
+                accepted(key, found.error_code, found.error_message.as_deref())?;
+                (key.to_owned(), found.node_id.0)
             }
         };
         // A single broker may be reachable only at the bootstrap address, as through a tunnel.

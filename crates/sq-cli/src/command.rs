@@ -6,7 +6,7 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::{
     AclArgs, AlterTopicArgs, ClusterArgs, ConsumeArgs, FormatFlag, GroupCommand, ProduceArgs,
-    RollCommand, SegmentsArgs, TopicCommand, UserArgs,
+    RollCommand, SegmentsArgs, TopicCommand, TransactionCommand, UserArgs,
 };
 
 pub enum ClientCommand {
@@ -19,6 +19,7 @@ pub enum ClientCommand {
     Roll(RollCommand, FormatFlag),
     Segments(SegmentsArgs),
     Topic(TopicCommand, FormatFlag),
+    Transaction(TransactionCommand, FormatFlag),
     User(UserArgs),
 }
 
@@ -37,6 +38,7 @@ impl ClientCommand {
             Self::Roll(command, format) => Box::pin(command.run_with(format)),
             Self::Segments(args) => Box::pin(args.run()),
             Self::Topic(command, format) => Box::pin(command.run_with(format)),
+            Self::Transaction(command, format) => Box::pin(command.run(format)),
             Self::User(args) => Box::pin(args.run()),
         }
     }

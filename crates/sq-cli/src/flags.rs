@@ -13,6 +13,10 @@ pub fn timeout_ms(text: &str) -> Result<u32, String> {
     millis(text, &(1..=u32::MAX.into()))
 }
 
+pub(crate) fn duration_ms(text: &str) -> Result<i64, String> {
+    millis(text, &(0..=i64::MAX))
+}
+
 fn millis<T: TryFrom<i64>>(text: &str, range: &RangeInclusive<i64>) -> Result<T, String> {
     let ms = Unit::Millis
         .parse(text)

@@ -25,6 +25,7 @@ mod produce;
 mod properties;
 mod roll;
 mod topic;
+mod transaction;
 mod user;
 
 use std::fmt::Display;
@@ -45,6 +46,7 @@ pub use produce::ProduceArgs;
 pub use properties::fuzz_client_properties;
 pub use roll::RollCommand;
 pub use topic::{AlterTopicArgs, TopicCommand};
+pub use transaction::TransactionCommand;
 pub use user::UserArgs;
 
 /// Prints a command's output and returns its exit code.

@@ -74,10 +74,11 @@ impl Cell {
     }
 
     pub fn micros(micros: impl Into<Value>) -> Self {
-        Self::from(micros).readable(|value| match value.as_u64()? / 1_000_000 {
-            ..60 => Some(scaled(value.as_f64()?, 1000.0, &["µs", "ms", "s"])),
-            seconds => Some(humantime::format_duration(Duration::from_secs(seconds)).to_string()),
-        })
+        Self::from(micros).readable(|value| duration(value, 1_000_000, &["µs", "ms", "s"]))
+    }
+
+    pub(crate) fn millis(millis: impl Into<Value>) -> Self {
+        Self::from(millis).readable(|value| duration(value, 1000, &["ms", "s"]))
     }
 
     /// A Unix time in milliseconds.
@@ -134,6 +135,13 @@ fn plain(value: &Value) -> String {
     }
 }
 
+fn duration(value: &Value, per_second: u64, units: &[&str]) -> Option<String> {
+    Some(match value.as_u64()? / per_second {
+        ..60 => scaled(value.as_f64()?, 1000.0, units),
+        seconds => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
+    })
+}
+
 fn scaled(mut number: f64, step: f64, units: &[&str]) -> String {
     let mut index = 0;
     while number >= step - 0.05 && index + 1 < units.len() {
@@ -178,6 +186,15 @@ impl<const N: usize> Table<N> {
             self.fields.into_iter().zip(values).collect()
         };
         self.rows.iter().map(object).collect()
+    }
+
+    /// The first row as an object, with `more` fields.
+    pub(crate) fn json_object(
+        &self,
+        more: impl IntoIterator<Item = (&'static str, Value)>,
+    ) -> Value {
+        let values = self.rows.iter().flatten().map(|cell| cell.value.clone());
+        self.fields.into_iter().zip(values).chain(more).collect()
     }
 
     /// The rows, without a header.
@@ -266,6 +283,7 @@ mod tests {
             (Cell::bytes(1023), "1023 B"),
             (Cell::bytes((1 << 20) - 1), "1.0 MiB"),
             (Cell::micros(999), "999 µs"),
+            (Cell::millis(1500), "1.5 s"),
             (Cell::micros(12_340), "12.3 ms"),
             (Cell::micros(90_000_000), "1m 30s"),
             (

@@ -1,29 +1,30 @@
 //! `sq consume`: prints a topic's records, without joining a consumer group.
 
-use std::collections::BTreeMap;
+mod visible;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, BufWriter, Write};
 use std::ops::Range;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{Args, ValueEnum};
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::{FetchRequest, FetchResponse};
 use serde_json::{Value, json};
-use sq_protocol::batch::{self, Record};
+use sq_protocol::batch::Record;
 use sq_sim::{Clock, SystemClock};
 
 use super::cluster_client::{
-    Broker, ClusterClient, CommandError, Route, check, first, is_transient, topic_name,
+    Broker, ClusterClient, CommandError, Isolation, Route, check, first, is_transient, topic_name,
 };
 use super::finish;
 
 const EARLIEST: i64 = -2;
 const LATEST: i64 = -1;
-const MAX_DECOMPRESSED_BYTES: usize = 1 << 30;
 /// How often `--follow` checks for added partitions.
 const METADATA_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -42,6 +43,14 @@ pub struct ConsumeArgs {
     /// Wait for new records instead of exiting at the end.
     #[arg(short, long)]
     follow: bool,
+    /// Which records of transactions to print.
+    #[arg(
+        long,
+        value_name = "LEVEL",
+        default_value = "read-uncommitted",
+        ignore_case = true
+    )]
+    isolation: Isolation,
     /// Exit after this many records.
     #[arg(short = 'n', long)]
     count: Option<u64>,
@@ -203,37 +212,90 @@ impl Consumer<'_> {
     }
 
     async fn add_partitions(&mut self, from: Position) -> Result<(), CommandError> {
-        let (client, topic) = (&mut self.client, &self.args.topic);
-        let count = i32::try_from(client.topic(topic, false).await?.partitions.len())?;
+        let described = self.client.topic(&self.args.topic, false).await?;
+        let count = i32::try_from(described.partitions.len())?;
         for partition in self
             .args
             .partition
             .map_or(0..=count - 1, |only| only..=only)
         {
-            if self.unread.contains_key(&partition) {
-                continue;
+            if !self.unread.contains_key(&partition) {
+                let unread = self.range(partition, from).await?;
+                self.unread.insert(partition, unread);
             }
-            let earliest = client.list_offset(topic, partition, EARLIEST).await?;
-            let latest = client.list_offset(topic, partition, LATEST).await?;
-            let start = match from {
-                Position::Earliest => earliest,
-                Position::BeforeEnd(records) => latest.saturating_sub(records).max(earliest),
-                Position::Timestamp(ms) => match client.list_offset(topic, partition, ms).await? {
-                    ..0 => latest,
-                    offset => offset,
-                },
-                Position::Offset(offset) => {
-                    ensure!(
-                        (earliest..=latest).contains(&offset),
-                        "{topic}/{partition}: offset {offset} is out of range ({earliest} to {latest})"
-                    );
-                    offset
-                }
-            };
-            let end = if self.args.follow { i64::MAX } else { latest };
-            self.unread.insert(partition, start..end);
         }
         Ok(())
+    }
+
+    /// The offsets of a partition to print.
+    async fn range(&mut self, partition: i32, from: Position) -> Result<Range<i64>, CommandError> {
+        let (client, topic) = (&mut self.client, &self.args.topic);
+        let earliest = client.list_offset(topic, partition, EARLIEST).await?;
+        let latest = client.list_offset(topic, partition, LATEST).await?;
+        let end = match self.args.isolation {
+            Isolation::ReadUncommitted => latest,
+            level @ Isolation::ReadCommitted => {
+                client
+                    .list_offset_with(level, topic, partition, LATEST)
+                    .await?
+            }
+        };
+        let start = match from {
+            Position::Earliest => earliest,
+            Position::BeforeEnd(records) => {
+                self.start_of_last(records, partition, earliest..end.max(earliest))
+                    .await?
+            }
+            Position::Timestamp(ms) => match client.list_offset(topic, partition, ms).await? {
+                ..0 => latest,
+                offset => offset,
+            },
+            Position::Offset(offset) => {
+                ensure!(
+                    (earliest..=latest).contains(&offset),
+                    "{topic}/{partition}: offset {offset} is out of range ({earliest} to {latest})"
+                );
+                offset
+            }
+        };
+        Ok(start..if self.args.follow { i64::MAX } else { end })
+    }
+
+    /// Where the last `records` records of `stored` begin. Markers, aborted transactions and
+    /// compaction leave offsets without a record, so it counts backward in growing steps.
+    async fn start_of_last(
+        &mut self,
+        records: i64,
+        partition: i32,
+        stored: Range<i64>,
+    ) -> Result<i64, CommandError> {
+        let (mut missing, mut end, mut step) = (records, stored.end, records);
+        while missing > 0 {
+            if end - stored.start <= missing {
+                return Ok(stored.start);
+            }
+            let start = end.saturating_sub(step).max(stored.start);
+            let (mut unread, mut last) = (start..end, VecDeque::new());
+            let limit = usize::try_from(missing)?;
+            while !unread.is_empty() {
+                for data in self.fetch(&[(partition, unread.start)], 500).await? {
+                    visible::read(&self.args.topic, data, &mut unread, |record| {
+                        if last.len() == limit {
+                            last.pop_front();
+                        }
+                        last.push_back(record.offset);
+                        Ok(())
+                    })?;
+                }
+            }
+            missing -= i64::try_from(last.len())?;
+            end = last
+                .front()
+                .filter(|_| missing == 0)
+                .map_or(start, |at| *at);
+            step = step.saturating_mul(2);
+        }
+        Ok(end)
     }
 
     async fn fetch(
@@ -255,6 +317,7 @@ impl Consumer<'_> {
         let request = FetchRequest::default()
             .with_max_wait_ms(wait_ms.min(self.client.timeout_ms() / 2))
             .with_min_bytes(1)
+            .with_isolation_level(self.args.isolation as i8)
             .with_max_bytes(16 << 20)
             .with_topics(vec![wanted]);
         let code = |response: &FetchResponse| {
@@ -278,22 +341,12 @@ impl Consumer<'_> {
     fn print(&mut self, data: PartitionData, out: &mut impl Write) -> Result<(), CommandError> {
         let partition = data.partition_index;
         let unread = self.unread.entry(partition).or_default();
-        let subject = format!(
-            "{}/{partition} from offset {}",
-            self.args.topic, unread.start
-        );
-        check(&subject, data.error_code, None)?;
-        let invalid = |error| anyhow!("{subject}: {error}");
-        for batch in batch::split(data.records.unwrap_or_default()) {
-            for record in batch::records(&batch, MAX_DECOMPRESSED_BYTES).map_err(invalid)? {
-                let record = record.map_err(invalid)?;
-                if self.remaining > 0 && unread.contains(&record.offset) {
-                    self.args.print(partition, &record, out)?;
-                    self.remaining -= 1;
-                }
-                unread.start = unread.start.max(record.offset.saturating_add(1));
+        visible::read(&self.args.topic, data, unread, |record| {
+            if self.remaining > 0 {
+                self.args.print(partition, record, out)?;
+                self.remaining -= 1;
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 }

@@ -81,23 +81,12 @@ impl GroupCommand {
 }
 
 async fn list(client: &mut ClusterClient, format: Format) -> Result<String> {
-    let brokers = client.metadata(Some(&[])).await?.brokers;
     let mut rows = Vec::new();
-    for broker in &brokers {
-        // A single broker may be reachable only at the bootstrap address.
-        let route = if brokers.len() == 1 {
-            Route::Any
-        } else {
-            Route::Broker(broker.node_id.0)
-        };
+    for (id, route) in client.every_broker().await? {
         let response = client
             .call(route, 5, &ListGroupsRequest::default(), |r| r.error_code)
             .await?;
-        check(
-            &format!("broker {}", broker.node_id.0),
-            response.error_code,
-            None,
-        )?;
+        check(&format!("broker {id}"), response.error_code, None)?;
         let groups = response.groups.into_iter();
         rows.extend(
             groups

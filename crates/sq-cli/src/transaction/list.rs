@@ -1,0 +1,53 @@
+//! `sq transaction list`.
+
+use anyhow::Result;
+use clap::Args;
+use kafka_protocol::messages::ListTransactionsRequest;
+
+use super::coordinator::{self, State, duration_ms};
+use crate::cluster_client::{Broker, ClusterClient};
+use crate::output::{Cell, Format, Table};
+
+/// Arguments of `sq transaction list`.
+#[derive(Clone, Debug, Args)]
+pub struct ListArgs {
+    /// List only these states, separated by commas.
+    #[arg(long, value_delimiter = ',', ignore_case = true)]
+    state: Vec<State>,
+    /// List only transactions in progress for longer than this: milliseconds, or a duration such
+    /// as 5m.
+    #[arg(long, value_name = "DURATION", value_parser = crate::flags::duration_ms)]
+    min_duration: Option<i64>,
+    #[command(flatten)]
+    pub(super) broker: Broker,
+}
+
+impl ListArgs {
+    pub(super) async fn run(&self, client: &mut ClusterClient, format: Format) -> Result<String> {
+        let states = self.state.iter().map(|state| format!("{state:?}").into());
+        let request = ListTransactionsRequest::default()
+            .with_state_filters(states.collect())
+            .with_duration_filter(self.min_duration.unwrap_or(-1));
+        let mut table = Table::new([
+            "transactional_id",
+            "state",
+            "producer_id",
+            "coordinator",
+            "duration_ms",
+        ]);
+        for (id, listed) in coordinator::list(client, &request).await? {
+            let duration = listed.description.as_ref().and_then(duration_ms);
+            // The broker's filter also passes completed transactions that began long ago.
+            if self.min_duration.is_none() || duration.is_some() {
+                table.row([
+                    id.into(),
+                    listed.state.into(),
+                    listed.producer_id.into(),
+                    listed.coordinator.into(),
+                    Cell::millis(duration),
+                ]);
+            }
+        }
+        Ok(table.render(format))
+    }
+}
