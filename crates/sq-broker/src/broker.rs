@@ -33,7 +33,8 @@ use crate::background::{self, BackgroundTasks};
 use crate::cluster::membership::Membership;
 use crate::cluster::metadata::{self, Metadata, OpenError};
 use crate::cluster::producer_ids::ProducerIds;
-use crate::coordinator::GroupCoordinator;
+use crate::compaction::{self, CompactionStatus};
+use crate::coordinator::{GroupCoordinator, TransactionCoordinator};
 use crate::data_dir::{DataDir, DataDirError};
 use crate::metrics::Metrics;
 use crate::partition::local::inline_flush::InlineFlushPolicy;
@@ -98,7 +99,9 @@ pub struct Broker<F: FileSystem> {
     background: BackgroundTasks,
     pub(crate) coverage: Arc<crate::cluster::coverage::CoverageCache>,
     journal: Option<RunningJournal>,
-    pub(crate) coordinator: GroupCoordinator,
+    pub(crate) coordinator: Arc<GroupCoordinator>,
+    pub(crate) transactions: Arc<TransactionCoordinator>,
+    pub(crate) compaction: Arc<CompactionStatus>,
 }
 
 /// A failed start. No data was deleted.
@@ -246,11 +249,11 @@ impl<F: FileSystem> Broker<F> {
             meta.close().await;
         }
         let topics = topics?;
-        let background = BackgroundTasks::start(&topics, &clock, &settings);
+        let mut background = BackgroundTasks::start(&topics, &clock, &settings);
         let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
         let security = security::start(&settings, password, &cluster_id, meta.watch(), &clock);
         let decoding = decoding(&settings);
-        let coordinator = GroupCoordinator::start(
+        let coordinator = Arc::new(GroupCoordinator::start(
             &topics,
             &security,
             meta.broker().0.cast_signed(),
@@ -258,8 +261,23 @@ impl<F: FileSystem> Broker<F> {
             Arc::clone(&clock),
             &decoding,
             rng.random(),
-        );
+        ));
+        let (compaction, rng) = (Arc::default(), StdRng::from_rng(&mut rng));
+        background.spawn(compaction::run(
+            &topics,
+            &clock,
+            &settings,
+            &decoding,
+            &compaction,
+            rng,
+        ));
         Ok(Arc::new(Self {
+            transactions: TransactionCoordinator::start(
+                &topics,
+                &coordinator,
+                settings.transaction.clone(),
+            ),
+            compaction,
             coordinator,
             security,
             background,
@@ -310,6 +328,31 @@ impl<F: FileSystem> Broker<F> {
     /// The number of damaged ranges that the scrub has found since start-up.
     pub fn damage_found(&self) -> u64 {
         self.background.damage_found()
+    }
+
+    /// The number of open transactions that this broker coordinates, and the age in milliseconds of
+    /// the oldest. One that hangs on a partition led here counts for the age too.
+    pub(crate) async fn transaction_summary(&self) -> (usize, u64) {
+        let (coordinated, current) = (
+            self.transactions.open_since_ms().await,
+            self.topics.current(),
+        );
+        let led = current
+            .iter()
+            .flat_map(|topic| topic.partitions())
+            .filter(|p| !p.is_unavailable());
+        let open =
+            led.filter_map(|p| p.with_state(|state, _| state.transactions.oldest_open_ms())?);
+        let oldest_ms = open
+            .chain(coordinated.iter().copied())
+            .min()
+            .unwrap_or(u64::MAX);
+        let age_ms = self
+            .topics
+            .expiry_clock()
+            .earliest_ms()
+            .saturating_sub(oldest_ms);
+        (coordinated.len(), age_ms)
     }
 
     /// A broker's address on a listener (`None` is the default one), if it has that listener.

@@ -14,6 +14,7 @@ pub mod batch;
 pub mod broker;
 pub mod cli;
 pub mod cluster;
+mod compaction;
 mod compat;
 pub mod config;
 mod coordinator;

@@ -39,6 +39,8 @@ pub const BROKER: &[Row] = &[
     ("producer.id.expiration.ms", Int, "How long an idle producer's state is kept.", |s| s.config.producer_id_expiry.as_millis().to_string()),
     ("queued.max.request.bytes", Long, "Request bytes in flight.", |s| s.config.limits.node_in_flight_bytes.to_string()),
     ("socket.request.max.bytes", Int, "Largest request.", |s| s.config.limits.max_frame_bytes.to_string()),
+    ("transaction.max.timeout.ms", Int, "Longest allowed transaction timeout.", |s| s.transaction.max_timeout_ms.to_string()),
+    ("transactional.id.expiration.ms", Long, "How long an unused transactional id is kept.", |s| s.transaction.id_expiry_ms.to_string()),
     ("unclean.leader.election.enable", Boolean, "Whether a lagging replica may become leader.", |_| "false".into()),
 ];
 

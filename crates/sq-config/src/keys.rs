@@ -12,6 +12,8 @@ const AREAS: &[&[Key]] = &[
     super::listeners::KEYS,
     super::cluster::KEYS,
     super::group::KEYS,
+    super::transaction::KEYS,
+    super::compaction::KEYS,
     super::journal::KEYS,
     super::security::KEYS,
     super::http::KEYS,

@@ -12,6 +12,7 @@
 
 mod address;
 mod cluster;
+mod compaction;
 mod core_keys;
 mod error;
 mod file;
@@ -35,6 +36,7 @@ mod topic;
 mod topic_edit;
 pub mod topic_input;
 mod topic_options;
+mod transaction;
 mod units;
 mod value;
 
@@ -46,6 +48,7 @@ use sq_storage::SyncPolicy;
 
 pub use address::{AddressError, HostPort};
 pub use cluster::ClusterSettings;
+pub use compaction::{CompactionPolicy, CompactionSettings};
 pub use error::ConfigError;
 pub use file::EXAMPLE;
 pub use file::decode_text;
@@ -67,6 +70,7 @@ pub use topic::{ConfigType, TopicConfig, TopicConfigError, TopicKey, TopicOverri
 pub use topic_edit::{ConfigEdit, EditKind};
 pub use topic_options::{CompressionType, FixedSetting, TimestampType};
 pub use topic_options::{MIN_INSYNC_REPLICAS, REPLICATION_FACTOR};
+pub use transaction::TransactionSettings;
 pub use units::Unit;
 pub use value::Secret;
 

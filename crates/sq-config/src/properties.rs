@@ -16,6 +16,8 @@ const EQUIVALENTS: &[(&str, &str, &str)] = &[
     ("fetch.max.bytes", "limits.max_fetch_bytes", ""),
     ("listener.security.protocol.map", "listener_protocols", ""),
     ("listeners", "listeners", ""),
+    ("log.cleaner.backoff.ms", "compaction.check_interval_ms", ""),
+    ("log.cleaner.dedupe.buffer.size", "compaction.memory_bytes", ""),
     ("log.dir", "data_dir", ""),
     ("log.dirs", "data_dir", ""),
     ("log.flush.interval.ms", "sync_interval_ms", ""),
@@ -40,6 +42,9 @@ const EQUIVALENTS: &[(&str, &str, &str)] = &[
     ("socket.request.max.bytes", "limits.max_frame_bytes", ""),
     ("ssl.client.auth", "tls.client_auth", ""),
     ("super.users", "security.super_users", ""),
+    ("transaction.max.timeout.ms", "transaction.max_timeout_ms", ""),
+    ("transaction.state.log.num.partitions", "transaction.log_partitions", ""),
+    ("transactional.id.expiration.ms", "transaction.id_expiry_ms", ""),
 ];
 
 /// Settings whose values do not carry over, and their replacements.

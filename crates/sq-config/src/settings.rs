@@ -31,6 +31,10 @@ pub struct Settings {
     pub derive_max_connections: bool,
     /// Memory for idempotent producer state across all partitions (`limits.producer_state_bytes`).
     pub producer_state_bytes: usize,
+    #[doc(hidden)]
+    pub compaction: super::CompactionSettings,
+    #[doc(hidden)]
+    pub transaction: super::TransactionSettings,
 }
 
 impl Default for Settings {
@@ -46,6 +50,8 @@ impl Default for Settings {
             inline_decoding: false,
             derive_max_connections: true,
             producer_state_bytes: 256 << 20,
+            compaction: super::CompactionSettings::default(),
+            transaction: super::TransactionSettings::default(),
         }
     }
 }

@@ -10,7 +10,7 @@ use sq_util::quote::quote;
 
 use super::nearest::{nearest, suggestion};
 use super::topic_options::{
-    self, CLEANUP_POLICY, CompressionType, FixedSetting, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR,
+    self, CompressionType, FixedSetting, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR,
     TIMESTAMP_DIFFERENCE, TimestampType,
 };
 
@@ -364,7 +364,7 @@ impl TopicOverrides {
         {
             config.timestamp_after_max_ms = difference;
         }
-        if self.option(CLEANUP_POLICY) == Some("") {
+        if !self.has_policy("delete") {
             (config.retention_bytes, config.retention_ms) = (None, None);
         }
         config

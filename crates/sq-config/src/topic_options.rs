@@ -125,7 +125,7 @@ const fn option(
 /// The topic settings of Kafka 3.9 and 4. One is ignored only if that breaks no guarantee to clients.
 #[rustfmt::skip]
 const OPTIONS: [(FixedSetting, Accepts); 35] = [
-    option(CLEANUP_POLICY, "delete", List, CleanupPolicy, "With delete, retention deletes old segments; an empty list keeps them. Compaction is unsupported."),
+    option(CLEANUP_POLICY, "delete", List, CleanupPolicy, "With delete, retention deletes old segments. With compact, the last value of each key is kept."),
     option("compression.type", "producer", TEXT, OneOf("producer or uncompressed or gzip or snappy or lz4 or zstd"), "The codec of stored batches."),
     option("message.downconversion.enable", "false", Boolean, EITHER, IGNORED),
     option("message.timestamp.before.max.ms", MAX, Long, NON_NEGATIVE, "How far a record's timestamp may precede the broker's clock, in milliseconds."),
@@ -140,7 +140,7 @@ const OPTIONS: [(FixedSetting, Accepts); 35] = [
     option("compression.gzip.level", "-1", Int, Integer(-1, 9, "an integer from -1 to 9"), IGNORED),
     option("compression.lz4.level", "9", Int, Integer(1, 17, "an integer from 1 to 17"), IGNORED),
     option("compression.zstd.level", "3", Int, Integer(-131_072, 22, "an integer from -131072 to 22"), IGNORED),
-    option("delete.retention.ms", "86400000", Long, NON_NEGATIVE, IGNORED),
+    option("delete.retention.ms", "86400000", Long, NON_NEGATIVE, "How long compaction keeps a tombstone, in milliseconds."),
     option("errors.deadletterqueue.group.enable", "false", Boolean, EITHER, IGNORED),
     option("file.delete.delay.ms", "60000", Long, NON_NEGATIVE, IGNORED),
     option("follower.replication.throttled.replicas", "", List, ThrottledReplicas, IGNORED),
@@ -149,10 +149,10 @@ const OPTIONS: [(FixedSetting, Accepts); 35] = [
     option("leader.replication.throttled.replicas", "", List, ThrottledReplicas, IGNORED),
     option("local.retention.bytes", "-2", Long, FROM_MINUS_2, IGNORED),
     option("local.retention.ms", "-2", Long, FROM_MINUS_2, IGNORED),
-    option("max.compaction.lag.ms", MAX, Long, NON_NEGATIVE, IGNORED),
+    option("max.compaction.lag.ms", MAX, Long, NON_NEGATIVE, "Time after which a record is compacted whatever the dirty ratio, in milliseconds."),
     option("message.format.version", "3.0-IV1", TEXT, KafkaVersion, IGNORED),
-    option("min.cleanable.dirty.ratio", "0.5", TEXT, Ratio, IGNORED),
-    option("min.compaction.lag.ms", "0", Long, NON_NEGATIVE, IGNORED),
+    option("min.cleanable.dirty.ratio", "0.5", TEXT, Ratio, "The share of uncompacted bytes at which compaction starts."),
+    option("min.compaction.lag.ms", "0", Long, NON_NEGATIVE, "Time for which a record is not compacted, in milliseconds."),
     option("preallocate", "false", Boolean, EITHER, IGNORED),
     option("remote.copy.lag.bytes", "0", Long, FROM_MINUS_1, IGNORED),
     option("remote.copy.lag.ms", "0", Long, FROM_MINUS_1, IGNORED),
@@ -202,7 +202,7 @@ pub(super) fn parse(
         OneOf(expected) | Integer(.., expected) => expected,
         Ratio => "a number from 0 to 1",
         KafkaVersion => "a Kafka version such as 3.0-IV1",
-        CleanupPolicy => "delete (compaction is unsupported)",
+        CleanupPolicy => "delete, compact or both",
         ThrottledReplicas => "* or a list of PARTITION:BROKER of at most 32767 bytes",
     };
     let value = value.filter(|value| value.len() <= MAX_VALUE_BYTES);
@@ -249,10 +249,12 @@ fn canonical(setting: FixedSetting, accepts: Accepts, value: &str) -> Option<Str
                 })
         }
         CleanupPolicy if value.is_empty() => Some(String::new()),
-        CleanupPolicy => value
-            .split(',')
-            .all(|policy| policy.trim().eq_ignore_ascii_case("delete"))
-            .then(|| "delete".to_owned()),
+        CleanupPolicy => {
+            let value = value.to_ascii_lowercase();
+            let is_known = |policy: &str| matches!(policy.trim(), "delete" | "compact");
+            let policies: Vec<_> = items(&value).collect();
+            value.split(',').all(is_known).then(|| policies.join(","))
+        }
         ThrottledReplicas => {
             let is_id = |id: &str| !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit());
             let is_pair = |item: &str| {

@@ -12,3 +12,4 @@
 pub mod fuzz;
 pub mod group;
 pub mod pattern;
+pub mod transaction;

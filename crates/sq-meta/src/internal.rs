@@ -3,16 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::ids::{BrokerId, TopicId};
+use crate::ids::{BrokerId, PartitionId, TopicId};
 use crate::operation::Operation;
+pub use crate::state::archive::{Archive, ArchiveChange, Archived};
 
 /// The highest feature level that this build supports.
 ///
 /// | Level | Adds |
 /// |---|---|
 /// | 0 | Nothing: version 0.1.0 |
-/// | 1 | Every [`Change`], snapshot version 4, and leader epochs that outlive their topic |
-pub const FEATURE_LEVEL: u32 = 1;
+/// | 1 | [`Change`], snapshot version 4, and leader epochs that outlive their topic |
+/// | 2 | [`Change::Archive`], snapshot version 5, compaction and transactions |
+pub const FEATURE_LEVEL: u32 = 2;
+
+/// The level that archives, compaction and transactions need.
+pub const ARCHIVE_LEVEL: u32 = 2;
 
 /// An operation that a broker at feature level 0 cannot decode. In a cluster, propose none but
 /// [`RaiseFeatureLevel`](Self::RaiseFeatureLevel) below level 1.
@@ -37,6 +42,15 @@ pub enum Change {
         protection: Protection,
         /// Lowers the requirement instead of being rejected.
         force: bool,
+    },
+    /// Changes a partition's archive. Needs [`ARCHIVE_LEVEL`].
+    Archive {
+        /// The partition.
+        partition: PartitionId,
+        /// The elected leader's epoch.
+        epoch: u32,
+        /// The change.
+        change: ArchiveChange,
     },
 }
 

@@ -134,11 +134,11 @@ macro_rules! conversions {
 
             #[doc(hidden)]
             pub fn from_table(response: AnyResponse) -> Option<Self> {
-                match response { $(AnyResponse::$name(body) => Some(Self::$name(body)),)* _ => None }
+                match response { $(AnyResponse::$name(body) => Some(Self::$name(body.into())),)* _ => None }
             }
 
             pub(super) fn into_table(self) -> AnyResponse {
-                match self { $(Self::$name(body) => AnyResponse::$name(body),)* }
+                match self { $(Self::$name(body) => AnyResponse::$name(body.into()),)* }
             }
         }
     };

@@ -3,6 +3,8 @@
 //! `kafka-protocol` wants a partition's records as one buffer and copies it into the response. Here
 //! they stay a list of buffers, as they came from the log, and become chunks of the response.
 
+use std::collections::BTreeMap;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::messages::TopicName;
 use uuid::Uuid;
@@ -54,27 +56,64 @@ pub struct FetchedPartition {
     pub records: Vec<Bytes>,
 }
 
+/// Extends [`FetchResponse`], which is public and exhaustive.
+#[derive(Debug, Default)]
+pub struct FetchAnswer {
+    pub response: FetchResponse,
+    /// By the positions of topic and partition in `response`.
+    pub aborted: BTreeMap<(usize, usize), Vec<AbortedTransaction>>,
+}
+
+impl From<FetchResponse> for FetchAnswer {
+    fn from(response: FetchResponse) -> Self {
+        let aborted = BTreeMap::new();
+        Self { response, aborted }
+    }
+}
+
+impl From<FetchAnswer> for FetchResponse {
+    /// Drops the records that a client could not filter without the list. It then fails to read
+    /// them, rather than take them for committed.
+    fn from(mut answer: FetchAnswer) -> Self {
+        for (topic, partition) in answer.aborted.into_keys() {
+            let topic = answer.response.topics.get_mut(topic);
+            if let Some(partition) = topic.and_then(|topic| topic.partitions.get_mut(partition)) {
+                partition.records.clear();
+                partition.error_code = super::ResponseError::UnsupportedVersion.code();
+            }
+        }
+        answer.response
+    }
+}
+
+/// An aborted transaction with records in a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AbortedTransaction {
+    pub first_offset: u64,
+    pub producer_id: i64,
+}
+
 /// An upper bound on the fixed fields of a response, topic or partition, in bytes.
 const MOST_FIELDS: usize = 64;
 
-impl FetchResponse {
+impl FetchAnswer {
     /// A bound on the encoded size in any version, without the batches.
     pub(super) fn own_size(&self) -> usize {
         let topic = |t: &FetchedTopic| MOST_FIELDS * (1 + t.partitions.len()) + t.name.len();
-        MOST_FIELDS + self.topics.iter().map(topic).sum::<usize>()
+        MOST_FIELDS + self.response.topics.iter().map(topic).sum::<usize>()
     }
 
     /// Appends the body in `version`, 4 to 17.
     pub(super) fn encode(self, out: &mut Chunks, version: i16) -> Result<(), EncodeError> {
-        let layout = Layout::of(version);
-        out.own().put_i32(self.throttle_time_ms);
+        let (layout, Self { response, aborted }) = (Layout::of(version), self);
+        out.own().put_i32(response.throttle_time_ms);
         if version >= 7 {
-            out.own().put_i16(self.error_code);
-            out.own().put_i32(self.session_id);
+            out.own().put_i16(response.error_code);
+            out.own().put_i32(response.session_id);
         }
-        layout.put_count(out.own(), self.topics.len())?;
-        for topic in self.topics {
-            layout.put_topic(out, topic)?;
+        layout.put_count(out.own(), response.topics.len())?;
+        for (at, topic) in response.topics.into_iter().enumerate() {
+            layout.put_topic(out, topic, |partition| aborted.get(&(at, partition)))?;
         }
         layout.put_no_tags(out.own());
         Ok(())
@@ -96,21 +135,31 @@ impl Layout {
         }
     }
 
-    fn put_topic(self, out: &mut Chunks, topic: FetchedTopic) -> Result<(), EncodeError> {
+    fn put_topic<'a>(
+        self,
+        out: &mut Chunks,
+        topic: FetchedTopic,
+        aborted: impl Fn(usize) -> Option<&'a Vec<AbortedTransaction>>,
+    ) -> Result<(), EncodeError> {
         if self.version >= 13 {
             out.own().put_slice(topic.topic_id.as_bytes());
         } else {
             self.put_name(out.own(), &topic.name)?;
         }
         self.put_count(out.own(), topic.partitions.len())?;
-        for partition in topic.partitions {
-            self.put_partition(out, partition)?;
+        for (at, partition) in topic.partitions.into_iter().enumerate() {
+            self.put_partition(out, partition, aborted(at).map_or(&[], Vec::as_slice))?;
         }
         self.put_no_tags(out.own());
         Ok(())
     }
 
-    fn put_partition(self, out: &mut Chunks, part: FetchedPartition) -> Result<(), EncodeError> {
+    fn put_partition(
+        self,
+        out: &mut Chunks,
+        part: FetchedPartition,
+        aborted: &[AbortedTransaction],
+    ) -> Result<(), EncodeError> {
         let own = out.own();
         own.put_i32(part.partition_index);
         own.put_i16(part.error_code);
@@ -119,8 +168,12 @@ impl Layout {
         if self.version >= 5 {
             own.put_i64(part.log_start_offset);
         }
-        let no_aborted_transactions = 0;
-        self.put_count(own, no_aborted_transactions)?;
+        self.put_count(own, aborted.len())?;
+        for transaction in aborted {
+            own.put_i64(transaction.producer_id);
+            own.put_u64(transaction.first_offset);
+            self.put_no_tags(own);
+        }
         if self.version >= 11 {
             let no_preferred_replica = -1;
             own.put_i32(no_preferred_replica);

@@ -21,7 +21,7 @@ impl AnyResponse {
                 Self::Produce(body)
             }
             Self::Fetch(mut body) => {
-                let topics = body.topics.iter_mut();
+                let topics = body.response.topics.iter_mut();
                 for partition in topics.flat_map(|topic| &mut topic.partitions) {
                     partition.error_code = known(partition.error_code, version >= 6);
                 }

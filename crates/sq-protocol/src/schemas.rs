@@ -524,3 +524,74 @@ pub(super) static DESCRIBE_CLIENT_QUOTAS: Struct = plain(&[
     ),
     boolean("strict"),
 ]);
+
+/// A topic name and partition indexes.
+static TOPIC_PARTITIONS: Kind =
+    Kind::Nested(&plain(&[text("name"), list("partitions", &Kind::Fixed(4))]));
+
+pub(super) static ADD_PARTITIONS_TO_TXN: Struct = plain(&[
+    text("transactional_id"),
+    i64("producer_id"),
+    i16("producer_epoch"),
+    list("topics", &TOPIC_PARTITIONS),
+]);
+
+pub(super) static ADD_OFFSETS_TO_TXN: Struct = plain(&[
+    text("transactional_id"),
+    i64("producer_id"),
+    i16("producer_epoch"),
+    text("group_id"),
+]);
+
+pub(super) static END_TXN: Struct = plain(&[
+    text("transactional_id"),
+    i64("producer_id"),
+    i16("producer_epoch"),
+    boolean("committed"),
+]);
+
+pub(super) static WRITE_TXN_MARKERS: Struct = plain(&[structs!(
+    "markers",
+    [
+        i64("producer_id"),
+        i16("producer_epoch"),
+        boolean("transaction_result"),
+        list("topics", &TOPIC_PARTITIONS),
+        i32("coordinator_epoch"),
+    ]
+)]);
+
+pub(super) static TXN_OFFSET_COMMIT: Struct = plain(&[
+    text("transactional_id"),
+    text("group_id"),
+    i64("producer_id"),
+    i16("producer_epoch"),
+    i32("generation_id").since(3),
+    text("member_id").since(3),
+    text("group_instance_id").since(3).null_since(3),
+    structs!(
+        "topics",
+        [
+            text("name"),
+            structs!(
+                "partitions",
+                [
+                    i32("partition_index"),
+                    i64("committed_offset"),
+                    i32("committed_leader_epoch").since(2),
+                    text("committed_metadata").null_since(0),
+                ]
+            ),
+        ]
+    ),
+]);
+
+pub(super) static DESCRIBE_PRODUCERS: Struct = plain(&[list("topics", &TOPIC_PARTITIONS)]);
+
+pub(super) static DESCRIBE_TRANSACTIONS: Struct = plain(&[list("transactional_ids", &Kind::Text)]);
+
+pub(super) static LIST_TRANSACTIONS: Struct = plain(&[
+    list("state_filters", &Kind::Text),
+    list("producer_id_filters", &Kind::Fixed(8)),
+    i64("duration_filter").since(1),
+]);

@@ -11,7 +11,7 @@ use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::{Decodable, Encodable, Message};
 
 use super::chunks::Chunks;
-use super::fetch::FetchResponse;
+use super::fetch::FetchAnswer;
 use super::schema::Struct;
 use super::sensitive::Sensitive;
 use super::{cluster_admin, legacy, rolls, schemas};
@@ -95,7 +95,7 @@ macro_rules! apis {
 // Name = key, versions, first flexible version, schema, request => response.
 apis! {
     Produce = 0, 3..=12, 9, PRODUCE, kafka::ProduceRequest => kafka::ProduceResponse;
-    Fetch = 1, 4..=17, 12, FETCH, kafka::FetchRequest => FetchResponse;
+    Fetch = 1, 4..=17, 12, FETCH, kafka::FetchRequest => FetchAnswer;
     ListOffsets = 2, 1..=10, 6, LIST_OFFSETS, kafka::ListOffsetsRequest => kafka::ListOffsetsResponse;
     Metadata = 3, 0..=13, 9, METADATA, kafka::MetadataRequest => kafka::MetadataResponse;
     OffsetCommit = 8, 0..=9, 8, OFFSET_COMMIT, kafka::OffsetCommitRequest => kafka::OffsetCommitResponse;
@@ -115,6 +115,12 @@ apis! {
     InitProducerId = 22, 0..=5, 2, INIT_PRODUCER_ID, kafka::InitProducerIdRequest => kafka::InitProducerIdResponse;
     OffsetForLeaderEpoch = 23, 2..=4, 4, OFFSET_FOR_LEADER_EPOCH,
         kafka::OffsetForLeaderEpochRequest => kafka::OffsetForLeaderEpochResponse;
+    AddPartitionsToTxn = 24, 0..=3, 3, ADD_PARTITIONS_TO_TXN,
+        kafka::AddPartitionsToTxnRequest => kafka::AddPartitionsToTxnResponse;
+    AddOffsetsToTxn = 25, 0..=4, 3, ADD_OFFSETS_TO_TXN, kafka::AddOffsetsToTxnRequest => kafka::AddOffsetsToTxnResponse;
+    EndTxn = 26, 0..=5, 3, END_TXN, kafka::EndTxnRequest => kafka::EndTxnResponse;
+    WriteTxnMarkers = 27, 1..=1, 1, WRITE_TXN_MARKERS, kafka::WriteTxnMarkersRequest => kafka::WriteTxnMarkersResponse;
+    TxnOffsetCommit = 28, 0..=5, 3, TXN_OFFSET_COMMIT, kafka::TxnOffsetCommitRequest => kafka::TxnOffsetCommitResponse;
     DescribeAcls = 29, 1..=3, 2, DESCRIBE_ACLS, kafka::DescribeAclsRequest => kafka::DescribeAclsResponse;
     CreateAcls = 30, 1..=3, 2, CREATE_ACLS, kafka::CreateAclsRequest => kafka::CreateAclsResponse;
     DeleteAcls = 31, 1..=3, 2, DELETE_ACLS, kafka::DeleteAclsRequest => kafka::DeleteAclsResponse;
@@ -140,6 +146,11 @@ apis! {
         Sensitive<kafka::AlterUserScramCredentialsRequest> => kafka::AlterUserScramCredentialsResponse;
     DescribeQuorum = 55, 0..=2, 0, DESCRIBE_QUORUM, kafka::DescribeQuorumRequest => kafka::DescribeQuorumResponse;
     DescribeCluster = 60, 0..=2, 0, DESCRIBE_CLUSTER, kafka::DescribeClusterRequest => kafka::DescribeClusterResponse;
+    DescribeProducers = 61, 0..=0, 0, DESCRIBE_PRODUCERS,
+        kafka::DescribeProducersRequest => kafka::DescribeProducersResponse;
+    DescribeTransactions = 65, 0..=0, 0, DESCRIBE_TRANSACTIONS,
+        kafka::DescribeTransactionsRequest => kafka::DescribeTransactionsResponse;
+    ListTransactions = 66, 0..=1, 0, LIST_TRANSACTIONS, kafka::ListTransactionsRequest => kafka::ListTransactionsResponse;
     ConsumerGroupHeartbeat = 68, 0..=1, 0, CONSUMER_GROUP_HEARTBEAT,
         kafka::ConsumerGroupHeartbeatRequest => kafka::ConsumerGroupHeartbeatResponse;
     ConsumerGroupDescribe = 69, 0..=1, 0, CONSUMER_GROUP_DESCRIBE,
@@ -202,7 +213,7 @@ impl<M: Encodable + Message> ResponseMessage for M {
 }
 
 /// Has its own encoder, which does not copy the batches.
-impl ResponseMessage for FetchResponse {
+impl ResponseMessage for FetchAnswer {
     fn append_to(self, out: &mut Chunks, _: ApiId, version: i16) -> anyhow::Result<()> {
         out.own().reserve(self.own_size());
         Ok(self.encode(out, version)?)

@@ -1,4 +1,6 @@
 //! Items that other sq crates need. They are not part of the public API and may change.
 
+pub use crate::archive::{ArchiveStore, Sweeper};
+pub use crate::log::reader::LiveSegment;
 pub use crate::membership::features::{FeatureUnavailable, OwnProtection};
 pub use crate::membership::watchdog::Stall;

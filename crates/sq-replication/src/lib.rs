@@ -4,6 +4,7 @@
 //! [`ReplicatedLog`] for each partition. Every segment of a log has its own replica set, and an
 //! append is acknowledged once all replicas of its segment have synced it.
 
+mod archive;
 mod context;
 #[doc(hidden)]
 pub mod internal;

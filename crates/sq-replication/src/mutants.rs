@@ -18,6 +18,14 @@ pub enum Mutant {
     WipedReplicaVotes,
     /// An isolated leader never resigns. This must be harmless: safety rests on the fences.
     EndlessSession,
+    /// `read_committed` consumers also get the batch at the last stable offset.
+    InclusiveStableOffset,
+    /// A new leader restores its state without the aborted transactions.
+    ForgetAbortedRanges,
+    /// A repeated marker ends the producer's next transaction.
+    StaleMarkerEnds,
+    /// Compaction drops a tombstone before the value that it deletes.
+    EarlyTombstoneDrop,
 }
 
 thread_local! {
@@ -30,7 +38,8 @@ pub fn plant(mutants: Vec<Mutant>) {
 }
 
 impl Mutant {
-    pub(crate) fn is_planted(self) -> bool {
+    #[doc(hidden)]
+    pub fn is_planted(self) -> bool {
         PLANTED.with_borrow(|planted| planted.contains(&self))
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod producers;
 mod retention;
 mod scrub;
+mod sweep;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +17,7 @@ use crate::topics::Topics;
 /// The running tasks. Dropping this aborts them.
 #[derive(Debug)]
 pub(crate) struct BackgroundTasks {
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
     damage_found: Arc<AtomicU64>,
 }
 
@@ -27,6 +28,7 @@ impl BackgroundTasks {
         settings: &Settings,
     ) -> Self {
         let retention_changed = Arc::clone(&topics.retention_changed);
+        let is_standalone = !topics.is_clustered();
         let (topics, clock) = (|| Arc::downgrade(topics), || Arc::clone(clock));
         let (config, damage_found) = (&settings.config, Arc::default());
         let mut tasks = JoinSet::new();
@@ -34,7 +36,12 @@ impl BackgroundTasks {
             topics(),
             clock(),
             settings.producer_state_bytes,
+            settings.transaction.max_timeout_ms,
         ));
+        if is_standalone {
+            let sweep = sweep::run(topics(), clock());
+            tasks.spawn(async { sweep.await.unwrap_or_default() });
+        }
         tasks.spawn(retention::run(
             topics(),
             clock(),
@@ -48,9 +55,13 @@ impl BackgroundTasks {
             Arc::clone(&damage_found),
         ));
         Self {
-            _tasks: tasks,
+            tasks,
             damage_found,
         }
+    }
+
+    pub(crate) fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(task);
     }
 
     /// The number of damaged locations that the scrub has reported.

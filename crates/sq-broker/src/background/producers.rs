@@ -1,4 +1,4 @@
-//! Expires idempotent producer state and keeps it within the node-wide memory limit.
+//! Expires producer and transaction state, and keeps it within the node-wide memory limit.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,6 +10,9 @@ use crate::partition::Partition;
 use crate::topics::Topics;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An ended transaction is remembered for at least this long, against its late requests.
+const MIN_TRANSACTION_MEMORY_MS: u64 = 900_000;
 
 /// Estimated memory of one producer on one partition, including map and allocator overhead.
 const ENTRY_BYTES: usize = 320;
@@ -26,6 +29,7 @@ pub(super) async fn run<F: FileSystem>(
     topics: Weak<Topics<F>>,
     clock: Arc<dyn Clock>,
     limit_bytes: usize,
+    max_transaction_ms: u64,
 ) {
     let (throttle, mut evicted, mut last) = (LogThrottle::default(), 0, None);
     loop {
@@ -37,7 +41,11 @@ pub(super) async fn run<F: FileSystem>(
             return;
         };
         let expire = |partition: &Partition<F>| {
-            partition.with_producers(|table| {
+            partition.with_state(|state, live_start| {
+                let (table, transactions) = (&mut state.producers, &mut state.transactions);
+                transactions.prune_below(live_start);
+                let idle_ms = max_transaction_ms.max(MIN_TRANSACTION_MEMORY_MS);
+                transactions.expire(now_ms, idle_ms, |id| table.contains(id));
                 table.expire(now_ms);
                 table.shrink();
                 table.len()
@@ -165,6 +173,7 @@ mod tests {
                 Arc::downgrade(&broker.topics),
                 Arc::new(clock.clone()),
                 100 * ENTRY_BYTES,
+                0,
             ));
             pass(&clock, Duration::from_secs(3)).await;
             let sizes = topic

@@ -58,6 +58,12 @@ pub(super) async fn run<F: FileSystem>(
                 totals.findings += checked.findings;
             }
         }
+        if let Some(metadata) = topics.upgrade().map(|topics| topics.metadata().clone())
+            && let Ok(Some(sweeper)) = metadata.sweeper().await
+        {
+            let found = Box::pin(sweeper.scrub(&scrub, || metadata.state())).await;
+            findings.reported.fetch_add(found, Ordering::Relaxed);
+        }
         findings.before = std::mem::take(&mut findings.now);
         tracing::info!(
             segments = totals.segments,

@@ -49,7 +49,7 @@ async fn open_replicator<F: FileSystem>(
     data_dir: &DataDir<F>,
     settings: &Settings,
 ) -> io::Result<Replicator<F>> {
-    if data_dir.needs_import().await? && cluster.require_feature("an import").is_ok() {
+    if data_dir.needs_import().await? && cluster.require_feature("an import", 1).is_ok() {
         // Clients may still know the standalone epoch of a topic that has been deleted.
         let raise = Change::RaiseFirstEpoch(data_dir.leader_epoch().unsigned_abs());
         let raised = cluster.propose(raise.into()).await;

@@ -1,4 +1,4 @@
-//! Connects the coordinator to the broker's topics. The only part that is generic.
+//! Connects a coordinator to the broker's topics.
 
 use std::sync::{Arc, Weak};
 
@@ -20,9 +20,6 @@ use crate::partition::local::inline_flush::InlineFlushPermit;
 use crate::partition::{DeleteTo, Leadership, NewBatch, Partition, StoredBatch};
 use crate::topics::{Topic, TopicMap, Topics};
 
-/// The kind of internal topic that holds the state log.
-const KIND: &str = "groups";
-
 #[async_trait]
 pub(super) trait Host: Send + Sync {
     /// The current topics: the same allocation until they change. `None` once the broker is gone.
@@ -43,13 +40,17 @@ pub(super) trait Host: Send + Sync {
 pub(super) struct BrokerHost<F: FileSystem> {
     /// Weak, so that shard tasks do not keep the data directory locked.
     pub(super) topics: Weak<Topics<F>>,
-    pub(super) security: Arc<Security>,
+    pub(super) security: Option<Arc<Security>>,
+    /// The kind of internal topic that holds the state log.
+    pub(super) kind: &'static str,
+    /// The feature level without which the log is not created.
+    pub(super) level: u32,
 }
 
 #[async_trait]
 impl<F: FileSystem> Host for BrokerHost<F> {
     fn policy(&self) -> Option<Policy> {
-        self.security.policy()
+        self.security.as_ref()?.policy()
     }
 
     fn catalog(&self) -> Option<Arc<dyn Catalog>> {
@@ -58,13 +59,13 @@ impl<F: FileSystem> Host for BrokerHost<F> {
 
     fn require_feature(&self, feature: &str) -> Result<(), String> {
         let topics = self.topics.upgrade().ok_or("the broker is stopping")?;
-        let available = topics.metadata().require_feature(feature);
+        let available = topics.metadata().require_feature(feature, 1);
         available.map_err(|error| error.to_string())
     }
 
     fn log(&self) -> Option<Vec<Arc<dyn LogPartition>>> {
         let topics = self.topics.upgrade()?.current();
-        let partitions = topics.internal(KIND)?.partitions().iter();
+        let partitions = topics.internal(self.kind)?.partitions().iter();
         Some(
             partitions
                 .map(|partition| Arc::new(partition.clone()) as _)
@@ -82,7 +83,10 @@ impl<F: FileSystem> Host for BrokerHost<F> {
             ("max.message.bytes", Some(max_batch_bytes.as_str())),
         ])?;
         let topics = self.topics.upgrade().context("the broker is stopping")?;
-        topics.create_internal(KIND, partitions, overrides).await?;
+        topics.metadata().require_feature(self.kind, self.level)?;
+        topics
+            .create_internal(self.kind, partitions, overrides)
+            .await?;
         Ok(())
     }
 }
@@ -121,6 +125,14 @@ impl<F: FileSystem> LogPartition for Partition<F> {
         };
         drop(inline);
         Ok(pending.committed().await?.base_offset)
+    }
+
+    async fn sync(&self) -> Result<()> {
+        Ok(Partition::sync(self).await?)
+    }
+
+    fn has_lease(&self) -> bool {
+        !self.is_unavailable()
     }
 
     async fn delete_before(&self, offset: u64) -> Result<()> {

@@ -10,7 +10,7 @@ use sq_util::log_throttle::LogThrottle;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::shard::{Env, Job, Shard};
+use super::shard::{Env, Job, Machine, Shard};
 use super::state_log::{LogPartition, is_damage};
 use crate::partition::Leadership;
 
@@ -19,23 +19,20 @@ const LOAD_WAIT: Duration = Duration::from_secs(2);
 
 const RELOAD_BACKOFF: Duration = Duration::from_millis(500);
 
-const DAMAGE_REMEDY: &str = "restore the segment, or restart with group.skip_damaged_records = true \
-    to continue without the lost commits";
-
 const QUEUED_JOBS: usize = 256;
 
 /// The shard's job queue or the reason there is none. `None` makes requests wait.
-type Status = Option<Result<mpsc::Sender<Job>, ResponseError>>;
+type Status<M> = Option<Result<mpsc::Sender<Job<M>>, ResponseError>>;
 
-pub(super) struct ShardHandle {
-    status: watch::Receiver<Status>,
+pub(super) struct ShardHandle<M: Machine> {
+    status: watch::Receiver<Status<M>>,
     leadership: watch::Receiver<Leadership>,
     _task: AbortOnDropHandle<()>,
 }
 
-impl ShardHandle {
+impl<M: Machine> ShardHandle<M> {
     pub(super) fn spawn(
-        env: Arc<Env>,
+        env: Arc<Env<M>>,
         index: usize,
         partition: Arc<dyn LogPartition>,
         rng: StdRng,
@@ -61,7 +58,7 @@ impl ShardHandle {
         self.leadership.borrow().leader
     }
 
-    pub(super) async fn send(&self, job: Job) -> Result<(), ResponseError> {
+    pub(super) async fn send(&self, job: Job<M>) -> Result<(), ResponseError> {
         let mut status = self.status.clone();
         let status = status
             .wait_for(Option::is_some)
@@ -75,16 +72,16 @@ impl ShardHandle {
     }
 }
 
-struct Lifecycle {
-    env: Arc<Env>,
+struct Lifecycle<M: Machine> {
+    env: Arc<Env<M>>,
     index: usize,
     partition: Arc<dyn LogPartition>,
     rng: StdRng,
-    status: watch::Sender<Status>,
+    status: watch::Sender<Status<M>>,
     errors: LogThrottle,
 }
 
-impl Lifecycle {
+impl<M: Machine> Lifecycle<M> {
     async fn run(mut self) {
         let mut leadership = self.partition.leadership();
         loop {
@@ -127,14 +124,17 @@ impl Lifecycle {
         self.status
             .send_replace(Some(Err(ResponseError::CoordinatorNotAvailable)));
         if let Some(suppressed) = self.errors.should_log(self.env.clock.now()) {
-            let remedy = is_damage(&error).then_some(DAMAGE_REMEDY);
+            let remedy = is_damage(&error).then(|| {
+                format!("restore the segment, or restart with {}.skip_damaged_records = true to continue without the lost commits", M::NAME)
+            });
             let (partition, error) = (self.index, format!("{error:#}"));
             tracing::error!(
                 partition,
                 error,
                 remedy,
                 suppressed,
-                "group state log failed; reloading it"
+                "{} state log failed; reloading it",
+                M::NAME
             );
         }
         self.env.clock.sleep(RELOAD_BACKOFF).await;

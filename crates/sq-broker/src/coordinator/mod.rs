@@ -1,47 +1,39 @@
-//! The group coordinator.
+//! The group and transaction coordinators.
 //!
-//! Group ids are hashed to the partitions of an internal topic, the state log. The leader of a
-//! partition coordinates its groups in a [`Shard`], which drives the state machines in [`sq_coordinator::group`].
+//! Each hashes its keys to the partitions of an internal topic, its state log. The leader of a
+//! partition coordinates that partition's keys in a [`Shard`].
 
+mod groups;
 mod host;
 mod lifecycle;
 mod matcher;
+mod participants;
 mod shard;
 mod state_log;
 #[cfg(test)]
 mod tests;
+mod transactions;
 
 use std::fmt;
-use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 
+pub(crate) use groups::GroupCoordinator;
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::list_groups_response::ListedGroup;
+use lifecycle::ShardHandle;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use sq_coordinator::group::{CheckedPattern, Context, Groups, MAX_ID_BYTES};
-use sq_roll::internal::ExpiryClock;
-use sq_sim::{Clock, FileSystem};
-use tokio::sync::oneshot;
-
-pub(crate) use state_log::InlineFlush;
-
-use sq_config::GroupConfig;
-use sq_protocol::batch::decoding::Decoding;
-use sq_security::Security;
+use shard::{Env, Job, Machine, Shard};
 use sq_util::log_throttle::LogThrottle;
+pub(crate) use state_log::InlineFlush;
+use tokio::sync::oneshot;
+pub(crate) use transactions::TransactionCoordinator;
 
-use crate::topics::Topics;
-use lifecycle::ShardHandle;
-use matcher::Matcher;
-use shard::{Env, Job, Shard};
-
-pub(crate) struct GroupCoordinator {
-    env: Arc<Env>,
+pub(crate) struct Coordinator<M: Machine> {
+    env: Arc<Env<M>>,
     /// Seeds the member ids.
     seed: u64,
     /// One for each partition, once the state log exists.
-    shards: OnceLock<Vec<ShardHandle>>,
+    shards: OnceLock<Vec<ShardHandle<M>>>,
     creation_errors: LogThrottle,
 }
 
@@ -55,61 +47,21 @@ impl<T> Queued<T> {
     }
 }
 
-impl GroupCoordinator {
-    pub(crate) fn start<F: FileSystem>(
-        topics: &Arc<Topics<F>>,
-        security: &Arc<Security>,
-        broker_id: i32,
-        config: GroupConfig,
-        clock: Arc<dyn Clock>,
-        executor: &Decoding,
-        seed: u64,
-    ) -> Self {
-        Self::on(
-            Arc::new(host::BrokerHost {
-                topics: Arc::downgrade(topics),
-                security: Arc::clone(security),
-            }),
-            broker_id,
-            config,
-            clock,
-            executor,
-            topics.expiry_clock().clone(),
-            seed,
-        )
-    }
-
-    fn on(
-        host: Arc<dyn host::Host>,
-        broker_id: i32,
-        config: GroupConfig,
-        clock: Arc<dyn Clock>,
-        executor: &Decoding,
-        expiry_clock: ExpiryClock,
-        seed: u64,
-    ) -> Self {
+impl<M: Machine> Coordinator<M> {
+    fn new(env: Env<M>, seed: u64) -> Self {
         let coordinator = Self {
-            env: Arc::new(Env {
-                broker_id,
-                config,
-                clock,
-                expiry_clock,
-                matcher: Matcher::new(Arc::clone(&host), executor),
-                host,
-                used_bytes: AtomicUsize::new(0),
-                memory_warnings: LogThrottle::default(),
-            }),
+            env: Arc::new(env),
             seed,
             shards: OnceLock::new(),
             creation_errors: LogThrottle::default(),
         };
-        // Stored sessions and offsets must expire even if no request arrives.
+        // Stored state must expire even if no request arrives.
         coordinator.shards();
         coordinator
     }
 
     /// Starts the shards if the state log exists. Empty until then.
-    fn shards(&self) -> &[ShardHandle] {
+    fn shards(&self) -> &[ShardHandle<M>] {
         if self.shards.get().is_none()
             && let Some(partitions) = self.env.host.log()
         {
@@ -132,32 +84,28 @@ impl GroupCoordinator {
     /// Creates the state log unless it exists.
     pub(crate) async fn ensure_log(&self) {
         if self.shards().is_empty()
-            && let Err(error) = self
-                .env
-                .host
-                .create_log(self.env.config.log_partitions)
-                .await
+            && let Err(error) = self.env.host.create_log(self.env.log.partitions).await
             && let Some(suppressed) = self.creation_errors.should_log(self.env.clock.now())
         {
-            tracing::error!(%error, suppressed, "cannot create the group state log; consumer groups are unavailable");
+            tracing::error!(%error, suppressed, "cannot create the {0} state log; {0}s are unavailable", M::NAME);
         }
     }
 
     /// The hash is part of the stored format.
-    fn shard(&self, group_id: &str) -> Option<&ShardHandle> {
+    fn shard(&self, key: &str) -> Option<&ShardHandle<M>> {
         let shards = self.shards();
-        shards.get((crc32c::crc32c(group_id.as_bytes()) as usize).checked_rem(shards.len())?)
+        shards.get((crc32c::crc32c(key.as_bytes()) as usize).checked_rem(shards.len())?)
     }
 
-    /// The id of the broker that coordinates a group.
-    pub(crate) fn leader(&self, group_id: &str) -> Option<i32> {
-        self.shard(group_id)?.leader()
+    /// The id of the broker that coordinates a key.
+    pub(crate) fn leader(&self, key: &str) -> Option<i32> {
+        self.shard(key)?.leader()
     }
 
-    async fn send(&self, group_id: &str, job: Job) -> Result<(), ResponseError> {
+    async fn send(&self, key: &str, job: Job<M>) -> Result<(), ResponseError> {
         self.ensure_log().await;
         let shard = self
-            .shard(group_id)
+            .shard(key)
             .ok_or(ResponseError::CoordinatorNotAvailable)?;
         shard.send(job).await
     }
@@ -165,36 +113,19 @@ impl GroupCoordinator {
     /// Queues a job that sends its own response. A shard runs jobs in the order they are queued.
     pub(crate) async fn submit_job<T: Send + 'static>(
         &self,
-        group_id: &str,
-        job: impl FnOnce(&mut Shard, oneshot::Sender<T>) + Send + 'static,
+        key: &str,
+        job: impl FnOnce(&mut Shard<M>, oneshot::Sender<T>) + Send + 'static,
     ) -> Queued<T> {
         let (reply, response) = oneshot::channel();
-        let sent = self
-            .send(group_id, Box::new(|shard| job(shard, reply)))
-            .await;
+        let sent = self.send(key, Box::new(|shard| job(shard, reply))).await;
         Queued(sent.map(|()| response))
     }
 
-    /// Queues a transition whose output is released once the state that it saw is durable.
-    pub(crate) async fn submit<T: Send + 'static>(
+    /// Runs a job on every shard that this broker leads, and joins the lists that they return.
+    async fn collect<T>(
         &self,
-        group_id: &str,
-        step: impl FnOnce(&mut Groups, &mut Context<'_>) -> T + Send + 'static,
-    ) -> Queued<T> {
-        let (job, response) = durable(step);
-        Queued(self.send(group_id, job).await.map(|()| response))
-    }
-
-    /// Validates the pattern of a heartbeat and starts to match it, away from the shards.
-    pub(crate) async fn check_pattern(&self, pattern: Option<&str>) -> CheckedPattern {
-        // The request's validation refuses a longer one.
-        let pattern = pattern.filter(|text| (1..=MAX_ID_BYTES).contains(&text.len()))?;
-        let matches = Arc::clone(&self.env.matcher).start(pattern.to_owned());
-        Some(matches.await.map_err(|error| error.to_string()))
-    }
-
-    /// The groups that this broker coordinates.
-    pub(crate) async fn list(&self) -> Result<Vec<ListedGroup>, ResponseError> {
+        job: impl Fn() -> (Job<M>, oneshot::Receiver<Vec<T>>),
+    ) -> Result<Vec<T>, ResponseError> {
         let mut listed = Vec::new();
         for shard in self.shards() {
             if shard
@@ -203,25 +134,25 @@ impl GroupCoordinator {
             {
                 continue;
             }
-            let (job, response) = durable(|groups, _| groups.list());
+            let (job, response) = job();
             match Queued(shard.send(job).await.map(|()| response))
                 .response()
                 .await
             {
-                // Clients do not retry `ListGroups` after `NOT_COORDINATOR`.
+                // Clients do not retry a listing after `NOT_COORDINATOR`.
                 Err(ResponseError::NotCoordinator) => {
                     return Err(ResponseError::CoordinatorNotAvailable);
                 }
-                groups => listed.extend(groups?),
+                items => listed.extend(items?),
             }
         }
         Ok(listed)
     }
 
     /// Reads from every shard that is loaded here, without waiting for the state log.
-    pub(crate) async fn inspect<T: Send + 'static>(
+    async fn inspect_shards<T: Send + 'static>(
         &self,
-        read: impl Fn(&Groups, &Context<'_>) -> Vec<T> + Clone + Send + 'static,
+        read: impl Fn(&mut Shard<M>) -> Vec<T> + Clone + Send + 'static,
     ) -> Vec<T> {
         let mut all = Vec::new();
         for shard in self.shards() {
@@ -229,9 +160,7 @@ impl GroupCoordinator {
                 continue;
             }
             let (read, (reply, response)) = (read.clone(), oneshot::channel());
-            let job = move |shard: &mut Shard| {
-                shard.transition(|groups, cx| drop(reply.send(read(groups, cx))));
-            };
+            let job = move |shard: &mut Shard<M>| drop(reply.send(read(shard)));
             if shard.send(Box::new(job)).await.is_ok() {
                 all.extend(response.await.unwrap_or_default());
             }
@@ -240,21 +169,9 @@ impl GroupCoordinator {
     }
 }
 
-fn durable<T: Send + 'static>(
-    step: impl FnOnce(&mut Groups, &mut Context<'_>) -> T + Send + 'static,
-) -> (Job, oneshot::Receiver<T>) {
-    let (reply, response) = oneshot::channel();
-    let job = |shard: &mut Shard| {
-        if let Some(output) = shard.transition(step) {
-            shard.respond(reply, output);
-        }
-    };
-    (Box::new(job), response)
-}
-
-impl fmt::Debug for GroupCoordinator {
+impl<M: Machine> fmt::Debug for Coordinator<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GroupCoordinator")
+        f.debug_struct("Coordinator")
             .field("used_bytes", &self.env.used_bytes)
             .finish_non_exhaustive()
     }

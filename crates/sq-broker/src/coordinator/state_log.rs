@@ -45,6 +45,10 @@ pub(super) trait LogPartition: Send + Sync {
         expected: u64,
         inline: Option<InlineFlushPermit<'_>>,
     ) -> Result<u64>;
+    /// Makes the committed batches durable, if the broker syncs by interval.
+    async fn sync(&self) -> Result<()>;
+    /// Whether no other broker can have become the leader, as far as the clocks tell.
+    fn has_lease(&self) -> bool;
     async fn delete_before(&self, offset: u64) -> Result<()>;
 }
 
@@ -63,6 +67,8 @@ pub(super) struct StateLog {
     /// The offset that the next pushed record will get.
     next_offset: u64,
     committed_offset: u64,
+    /// The records below this offset count as committed only once they are synced.
+    sync_offset: u64,
     /// Bytes read or written since the last snapshot.
     growth_bytes: usize,
     /// The load skipped damaged records, and no snapshot has replaced them yet.
@@ -110,6 +116,7 @@ impl StateLog {
             queued_bytes: 0,
             next_offset: offset,
             committed_offset: offset,
+            sync_offset: 0,
             growth_bytes,
             has_gaps,
             append: None,
@@ -131,6 +138,20 @@ impl StateLog {
         if self.append.is_none() && self.queue.len() == 1 {
             self.inline = Some(inline);
         }
+    }
+
+    /// Syncs the records pushed so far, even if the broker syncs by interval.
+    pub(super) fn require_sync(&mut self) {
+        self.sync_offset = self.next_offset;
+    }
+
+    pub(super) fn has_lease(&self) -> bool {
+        self.partition.has_lease()
+    }
+
+    /// Whether a record waits for the next append.
+    pub(super) fn has_queued(&self) -> bool {
+        !self.queue.is_empty()
     }
 
     pub(super) fn next_offset(&self) -> u64 {
@@ -193,12 +214,19 @@ impl StateLog {
         let batch = builder.finish();
         self.growth_bytes += batch.len();
         let (partition, clock) = (Arc::clone(&self.partition), Arc::clone(&self.clock));
-        let inline = self.inline.take();
+        let (inline, syncs) = (self.inline.take(), expected < self.sync_offset);
         self.append = Some(Box::pin(async move {
             let permit = inline.as_deref().and_then(InlineFlush::permit);
+            let appending = async {
+                let offset = partition.append(batch, expected, permit).await?;
+                if syncs {
+                    partition.sync().await?;
+                }
+                anyhow::Ok(offset)
+            };
             let offset = tokio::select! {
                 biased;
-                offset = partition.append(batch, expected, permit) => offset?,
+                offset = appending => offset?,
                 () = clock.sleep(APPEND_TIMEOUT) => bail!("append timed out"),
             };
             // Otherwise the log holds records that the loaded state lacks.

@@ -1,15 +1,18 @@
 //! The coordinator on a simulated broker, with faults injected between it and its partition.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use sq_config::GroupConfig;
 use sq_coordinator::group::testing::{all_offsets, assigned, commit, join, matching, topics};
 use sq_coordinator::group::{Catalog, Client};
-use sq_sim::{Keep, VirtualClock};
+use sq_protocol::batch::decoding::Decoding;
+use sq_roll::internal::ExpiryClock;
+use sq_sim::{Clock, Keep, VirtualClock};
 use tokio::sync::watch;
 
 use super::state_log::LogPartition;
@@ -97,6 +100,14 @@ impl LogPartition for Faulty {
         let breaks = is_chunk && self.chunks.fetch_add(1, Relaxed) % 2 == 1;
         ensure!(!delays && !breaks, "injected failure");
         self.inner.append(batch, expected, None).await
+    }
+
+    async fn sync(&self) -> Result<()> {
+        self.inner.sync().await
+    }
+
+    fn has_lease(&self) -> bool {
+        true
     }
 
     async fn delete_before(&self, offset: u64) -> Result<()> {
@@ -376,7 +387,7 @@ fn groups_are_served_while_a_pattern_is_matched() {
         assert_eq!(before.as_ref().unwrap().len(), 4);
 
         // The job of a request, and that of the reload, last until this is dropped.
-        let stall = coordinator.env.matcher.stall();
+        let stall = coordinator.env.shared.matcher.stall();
         let mut checking = std::pin::pin!(coordinator.check_pattern(Some("u")));
         assert!(futures_util::FutureExt::now_or_never(&mut checking).is_none());
         log.leadership.send_modify(|l| l.epoch += 1);

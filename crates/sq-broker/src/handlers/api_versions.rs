@@ -1,10 +1,15 @@
 //! `ApiVersions`: version negotiation (KIP-35, KIP-511).
 
+use kafka_protocol::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
 use kafka_protocol::messages::{ApiVersionsRequest, ApiVersionsResponse};
+use kafka_protocol::protocol::StrBytes;
+use sq_meta::internal::ARCHIVE_LEVEL;
 use sq_protocol::{ResponseError, response};
 
 /// The first version with the client's software name and version.
 const SOFTWARE_NAME_SINCE: i16 = 3;
+/// The first version whose clients accept a feature with a minimum of zero.
+const ZERO_MINIMUM_SINCE: i16 = 4;
 
 pub(crate) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsResponse {
     let named = [
@@ -15,6 +20,31 @@ pub(crate) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsR
         return response::all_api_versions(ResponseError::InvalidRequest.code());
     }
     response::all_api_versions(0)
+}
+
+/// Adds transaction version 2 (KIP-584, KIP-890), once the cluster's feature level allows it.
+pub(super) fn with_features(
+    mut response: ApiVersionsResponse,
+    version: i16,
+    level: u32,
+) -> ApiVersionsResponse {
+    let (name, newest) = (StrBytes::from_static_str("transaction.version"), 2);
+    if version >= ZERO_MINIMUM_SINCE {
+        let supported = SupportedFeatureKey::default().with_name(name.clone());
+        response
+            .supported_features
+            .push(supported.with_max_version(newest));
+    }
+    if version >= SOFTWARE_NAME_SINCE && level >= ARCHIVE_LEVEL {
+        let finalized = FinalizedFeatureKey::default().with_name(name);
+        response.finalized_features.push(
+            finalized
+                .with_min_version_level(newest)
+                .with_max_version_level(newest),
+        );
+        response.finalized_features_epoch = level.into();
+    }
+    response
 }
 
 /// Kafka's rule: letters, digits, hyphens and dots, a letter or digit at both ends.

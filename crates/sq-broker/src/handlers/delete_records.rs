@@ -112,6 +112,9 @@ fn find<F: FileSystem>(
     if INTERNAL.contains(&name.as_str()) {
         return Err(ResponseError::InvalidTopicException);
     }
+    if topic.compaction.is_some() && !topic.overrides.has_policy("delete") {
+        return Err(ResponseError::PolicyViolation);
+    }
     let to = match offset {
         HIGH_WATERMARK => DeleteTo::End,
         offset => {

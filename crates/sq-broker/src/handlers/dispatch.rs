@@ -20,7 +20,7 @@ use super::{
     create_topics, delete_records, delete_topics, describe_cluster, describe_configs,
     describe_log_dirs, describe_quorum, describe_rolls, describe_topic_partitions, elect_leaders,
     fetch, find_coordinator, group, init_producer_id, list_offsets, metadata,
-    offset_for_leader_epoch, produce,
+    offset_for_leader_epoch, produce, transaction,
 };
 use crate::broker::Broker;
 
@@ -105,7 +105,7 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         }};
     }
     let (version, by) = (context.version, &context.session.principal);
-    let groups = &broker.coordinator;
+    let groups = &*broker.coordinator;
     match request {
         // Records.
         R::Produce(r) => {
@@ -124,11 +124,27 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         }
         R::ListOffsets(r) => in_turn!(list_offsets::handle(&broker, version, r)),
         R::OffsetForLeaderEpoch(r) => in_turn!(offset_for_leader_epoch::handle(&broker, r)),
-        R::InitProducerId(r) => concurrent!(init_producer_id::handle(&broker, &r)),
+        R::InitProducerId(r) => concurrent!(init_producer_id::handle(&broker, version, &r)),
         R::DeleteRecords(r) => in_order!(delete_records::handle(&broker, r)),
 
+        // Transactions. A decision follows the connection's earlier writes.
+        R::AddPartitionsToTxn(r) => later!(transaction::add_partitions(&broker, version, r)),
+        R::AddOffsetsToTxn(r) => later!(transaction::add_offsets(&broker, version, r)),
+        R::TxnOffsetCommit(r) => later!(transaction::offsets::commit(&broker, version, r)),
+        R::EndTxn(r) => later!(transaction::end(&broker, version, r)),
+        R::WriteTxnMarkers(r) => later!(transaction::admin::abort(&broker, &context.session, r)),
+        R::DescribeProducers(r) => later!(transaction::admin::describe_producers(&broker, r)),
+        R::DescribeTransactions(r) => later!(transaction::admin::describe(&broker, r)),
+        R::ListTransactions(r) => later!(transaction::admin::list(&broker, r)),
+
         // Discovery.
-        R::ApiVersions(r) => ready(api_versions::handle(version, &r)),
+        R::ApiVersions(r) => {
+            let (response, level) = (
+                api_versions::handle(version, &r),
+                broker.meta.feature_level(),
+            );
+            ready(api_versions::with_features(response, version, level))
+        }
         R::Metadata(r) => in_turn!(metadata::handle(&broker, &context.session, version, r)),
         R::FindCoordinator(r) => concurrent!(find_coordinator::handle(
             &broker,
@@ -198,6 +214,14 @@ pub(crate) const fn is_served_in_isolation(api: ApiId) -> bool {
         | A::OffsetForLeaderEpoch
         | A::InitProducerId
         | A::DeleteRecords
+        | A::AddPartitionsToTxn
+        | A::AddOffsetsToTxn
+        | A::EndTxn
+        | A::WriteTxnMarkers
+        | A::TxnOffsetCommit
+        | A::DescribeProducers
+        | A::DescribeTransactions
+        | A::ListTransactions
         | A::Metadata
         | A::FindCoordinator
         | A::DescribeCluster

@@ -1,8 +1,9 @@
-//! `FindCoordinator`: names the leader of the state log partition that holds a group.
+//! `FindCoordinator`: names the leader of the state log partition that holds a group or a
+//! transactional id.
 
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorRequest, FindCoordinatorResponse};
-use kafka_protocol::protocol::StrBytes;
+use sq_meta::internal::ARCHIVE_LEVEL;
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 
@@ -28,27 +29,31 @@ pub(super) async fn handle<F: FileSystem>(
     } else {
         vec![request.key]
     };
-    let is_group = request.key_type == GROUP;
-    if is_group {
-        broker.coordinator.ensure_log().await;
+    match request.key_type {
+        GROUP => broker.coordinator.ensure_log().await,
+        TRANSACTION => broker.transactions.ensure_log().await,
+        _ => {}
     }
     let coordinators = keys.into_iter().map(|key| {
-        let found = is_group
-            .then(|| group_coordinator(broker, listener, &key))
-            .flatten();
+        let found = locate(broker, listener, request.key_type, &key);
         found
-            .unwrap_or_else(|| not_found(request.key_type))
+            .unwrap_or_else(|| not_found(broker, request.key_type))
             .with_key(key)
     });
     FindCoordinatorResponse::default().with_coordinators(coordinators.collect())
 }
 
-fn group_coordinator<F: FileSystem>(
+fn locate<F: FileSystem>(
     broker: &Broker<F>,
     listener: Option<&str>,
-    group_id: &str,
+    key_type: i8,
+    key: &str,
 ) -> Option<Coordinator> {
-    let leader = broker.coordinator.leader(group_id)?;
+    let leader = match key_type {
+        GROUP => broker.coordinator.leader(key)?,
+        TRANSACTION => broker.transactions.leader(key)?,
+        _ => return None,
+    };
     let address = broker.advertised_address(leader, listener)?;
     let found = Coordinator::default()
         .with_node_id(BrokerId(leader))
@@ -60,16 +65,23 @@ fn group_coordinator<F: FileSystem>(
     )
 }
 
-/// Only a group's error is retriable, so that clients of unsupported features fail at once.
-fn not_found(key_type: i8) -> Coordinator {
+/// The errors for unsupported features are not retriable, so that their clients fail at once.
+fn not_found<F: FileSystem>(broker: &Broker<F>, key_type: i8) -> Coordinator {
+    let too_old = broker
+        .meta
+        .require_feature("a transaction", ARCHIVE_LEVEL)
+        .err();
+    let too_old = too_old.map(|error| error.to_string());
     let (error, message) = match key_type {
         GROUP => (
             ResponseError::CoordinatorNotAvailable,
             "the group state log has no leader",
         ),
         TRANSACTION => (
-            ResponseError::TransactionalIdAuthorizationFailed,
-            "transactions are not supported: leave transactional.id unset",
+            ResponseError::CoordinatorNotAvailable,
+            too_old
+                .as_deref()
+                .unwrap_or("the transaction state log has no leader"),
         ),
         SHARE => (
             ResponseError::InvalidRequest,
@@ -81,5 +93,5 @@ fn not_found(key_type: i8) -> Coordinator {
         .with_node_id(BrokerId(-1))
         .with_port(-1)
         .with_error_code(error.code())
-        .with_error_message(Some(StrBytes::from_static_str(message)))
+        .with_error_message(Some(text(message)))
 }

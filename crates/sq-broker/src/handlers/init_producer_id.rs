@@ -1,9 +1,11 @@
-//! `InitProducerId`: an id for an idempotent producer (KIP-98, KIP-360).
+//! `InitProducerId`: an id for an idempotent or transactional producer (KIP-98, KIP-360).
 
 use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse, ProducerId};
+use sq_coordinator::transaction::{Init, Producer};
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 
+use super::transaction::{known_to_client, with_producer_id};
 use crate::broker::Broker;
 
 /// How long a request waits for the controller before the client is asked to retry.
@@ -12,41 +14,54 @@ const CONTROLLER_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
 const NO_ID: i64 = -1;
 const NO_EPOCH: i16 = -1;
 
+/// The first version that knows `PRODUCER_FENCED` (KIP-588).
+const FENCED_SINCE: i16 = 4;
+
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
+    version: i16,
     request: &InitProducerIdRequest,
 ) -> InitProducerIdResponse {
     let response = InitProducerIdResponse::default();
-    match next_id(broker, request).await {
-        Ok(id) => response
-            .with_producer_id(ProducerId(id))
-            .with_producer_epoch(0),
+    match next_producer(broker, request).await {
+        Ok(producer) => response
+            .with_producer_id(ProducerId(producer.id))
+            .with_producer_epoch(producer.epoch()),
         Err(error) => response
-            .with_error_code(error.code())
+            .with_error_code(known_to_client(error, version >= FENCED_SINCE).code())
             .with_producer_id(ProducerId(NO_ID))
             .with_producer_epoch(NO_EPOCH),
     }
 }
 
-async fn next_id<F: FileSystem>(
+async fn next_producer<F: FileSystem>(
     broker: &Broker<F>,
     request: &InitProducerIdRequest,
-) -> Result<i64, ResponseError> {
-    if let Some(id) = &request.transactional_id {
-        if id.is_empty() {
-            return Err(ResponseError::InvalidRequest);
-        }
-        // The response has no message field. This error fails the client at once; a coordinator
-        // error would be retried forever.
-        return Err(ResponseError::TransactionalIdAuthorizationFailed);
-    }
+) -> Result<Producer, ResponseError> {
     let has_id = request.producer_id.0 != NO_ID;
     let has_epoch = request.producer_epoch != NO_EPOCH;
     if has_id != has_epoch {
         return Err(ResponseError::InvalidRequest);
     }
-    // As in Kafka, a non-transactional client gets a new id even if it sends its old one. It bumps
-    // its own epoch locally.
+    let init = Init {
+        timeout_ms: request.transaction_timeout_ms,
+        current: has_id.then(|| Producer::new(request.producer_id.0, request.producer_epoch)),
+    };
+    match &request.transactional_id {
+        Some(id) if id.is_empty() => Err(ResponseError::InvalidRequest),
+        Some(id) => {
+            with_producer_id(broker, id, move |all, cx, id, unused| {
+                all.init(cx, id, init, unused)
+            })
+            .await
+        }
+        // As in Kafka, a non-transactional client gets a new id even if it sends its old one. It
+        // bumps its own epoch locally.
+        None => Ok(Producer::new(allocate(broker).await?, 0)),
+    }
+}
+
+pub(super) async fn allocate<F: FileSystem>(broker: &Broker<F>) -> Result<i64, ResponseError> {
     let next = tokio::select! {
         biased;
         next = broker.producer_ids.next() => next,
@@ -81,11 +96,11 @@ mod tests {
             broker.topics.create(new_topic("t")).await.unwrap();
             let request = InitProducerIdRequest::default().with_transactional_id(None);
             fs.inject(failing_metadata());
-            let response = handle(&broker, &request).await;
+            let response = handle(&broker, 4, &request).await;
             let again = ResponseError::CoordinatorLoadInProgress.code();
             assert_eq!(response.error_code, again);
             fs.clear_faults();
-            assert_eq!(handle(&broker, &request).await.error_code, 0);
+            assert_eq!(handle(&broker, 4, &request).await.error_code, 0);
             broker.close().await;
         });
     }

@@ -13,7 +13,7 @@ use sq_protocol::ResponseError;
 use sq_protocol::batch::{LookupError, lookup_greatest, lookup_timestamp};
 use sq_sim::{FileSystem, Instant};
 
-use super::{check_leader_epoch, unavailable, wire_offset};
+use super::{READ_COMMITTED, check_leader_epoch, unavailable, wire_offset};
 use crate::broker::Broker;
 use crate::partition::{Partition, PartitionReader, ReadError, StoredBatch};
 
@@ -65,6 +65,7 @@ pub(super) async fn handle<F: FileSystem>(
         .filter(|ms| *ms > 0)
         .map_or(DEFAULT_TIMEOUT, Duration::from_millis);
     let deadline = broker.clock.now() + timeout;
+    let is_committed = request.isolation_level == READ_COMMITTED;
     let twice = named_twice(&request.topics);
     let current = broker.topics.current();
     let mut topics = Vec::with_capacity(request.topics.len());
@@ -78,9 +79,11 @@ pub(super) async fn handle<F: FileSystem>(
             let index = asked.partition_index;
             let outcome = match topic.and_then(|topic| topic.partition(index)) {
                 _ if twice.contains(&(name.clone(), index)) => Err(ResponseError::InvalidRequest),
-                Some(partition) => answer_by(deadline, broker, partition, version, &asked)
-                    .await
-                    .map(|found| (found, epoch_of(partition, found))),
+                Some(partition) => {
+                    answer_by(deadline, broker, partition, (version, is_committed), &asked)
+                        .await
+                        .map(|found| (found, epoch_of(partition, found)))
+                }
                 None => Err(ResponseError::UnknownTopicOrPartition),
             };
             responses.push(response(index, outcome));
@@ -136,7 +139,7 @@ async fn answer_by<F: FileSystem>(
     deadline: Instant,
     broker: &Broker<F>,
     partition: &Partition<F>,
-    version: i16,
+    (version, is_committed): (i16, bool),
     asked: &ListOffsetsPartition,
 ) -> Result<Found, ResponseError> {
     let left = deadline.saturating_duration_since(broker.clock.now());
@@ -146,7 +149,7 @@ async fn answer_by<F: FileSystem>(
     }
     tokio::select! {
         biased;
-        found = answer(broker, partition, version, asked) => found,
+        found = answer(broker, partition, (version, is_committed), asked) => found,
         () = broker.clock.sleep(left) => Err(ResponseError::RequestTimedOut),
     }
 }
@@ -154,7 +157,7 @@ async fn answer_by<F: FileSystem>(
 async fn answer<F: FileSystem>(
     broker: &Broker<F>,
     partition: &Partition<F>,
-    version: i16,
+    (version, is_committed): (i16, bool),
     asked: &ListOffsetsPartition,
 ) -> Result<Found, ResponseError> {
     check_leader_epoch(partition, asked.current_leader_epoch)?;
@@ -163,11 +166,22 @@ async fn answer<F: FileSystem>(
     }
     let reader = partition.readable().await;
     let reader = reader.map_err(|why| unavailable(&why))?;
+    let end = || match reader.high_watermark() {
+        end if is_committed => reader.stable_offset(reader.start_offset(), end),
+        end => end,
+    };
     match asked.timestamp {
-        LATEST => Ok(Found::at(reader.high_watermark())),
+        LATEST => Ok(Found::at(end())),
         EARLIEST | EARLIEST_LOCAL => Ok(Found::at(reader.start_offset())),
         LATEST_TIERED => Ok(Found::NOTHING),
-        timestamp => by_time(broker, partition, &reader, timestamp).await,
+        timestamp => {
+            let found = by_time(broker, partition, &reader, timestamp).await?;
+            Ok(if found.offset < wire_offset(end()) {
+                found
+            } else {
+                Found::NOTHING
+            })
+        }
     }
 }
 

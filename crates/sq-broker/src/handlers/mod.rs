@@ -29,6 +29,7 @@ mod offset_for_leader_epoch;
 mod operations;
 mod produce;
 mod security;
+mod transaction;
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -48,6 +49,9 @@ pub use produce::{ProduceFailed, Produced};
 use sq_protocol::ResponseError;
 
 use crate::partition::{Partition, Unavailable};
+
+/// The isolation level that ends at the last stable offset.
+const READ_COMMITTED: i8 = 1;
 
 /// The sender of a request.
 #[derive(Clone, Copy, Debug)]

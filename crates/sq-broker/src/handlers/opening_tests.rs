@@ -162,7 +162,7 @@ impl Machine {
             .with_topics(vec![topic]);
         let (caller, memory) = (self.caller(), MemoryPermit::nothing());
         let (response, _) = super::fetch::handle(&self.broker, &caller, 12, request, memory).await;
-        response.topics[0].partitions[0].error_code
+        response.response.topics[0].partitions[0].error_code
     }
 
     fn caller(&self) -> Caller {

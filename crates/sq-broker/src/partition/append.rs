@@ -9,6 +9,7 @@ use sq_storage::log::{Append, ChecksummedBytes};
 use sq_util::budget::MemoryPermit;
 
 use super::state::producers::ProducerStamp;
+use super::state::{Origin, Role};
 
 /// A validated record batch that has no offsets yet.
 #[derive(Clone, Debug)]
@@ -18,6 +19,7 @@ pub struct NewBatch {
     /// The part that is stored unchanged, checksummed here to keep that work off the writer.
     rest: ChecksummedBytes,
     log_append_time: bool,
+    role: Role,
     /// A replicated log refuses the batch unless it ends here.
     pub(crate) expected_offset: Option<u64>,
     /// The number of records.
@@ -67,14 +69,16 @@ impl NewBatch {
             let [_, rest] = assign(&bytes, 0, 0);
             rest
         };
+        let Origin { producer, role } = Origin::with(header, &bytes);
         Self {
             bytes,
+            role,
             rest: ChecksummedBytes::new(rest),
             log_append_time,
             expected_offset: None,
             record_count: u32::try_from(header.record_count).unwrap_or(0),
             max_timestamp_ms: header.max_timestamp,
-            producer: ProducerStamp::of(header),
+            producer,
             memory: None,
         }
     }
@@ -85,6 +89,13 @@ impl NewBatch {
         Self {
             memory: Some(Arc::clone(memory)),
             ..self
+        }
+    }
+
+    pub(super) fn origin(&self) -> Origin {
+        Origin {
+            producer: self.producer,
+            role: self.role,
         }
     }
 

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
 
+use super::state::transactions::TransactionError;
+
 /// Why a partition cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailable {
@@ -77,6 +79,8 @@ pub(crate) enum WriteError {
     NotLeader,
     #[error("min.insync.replicas is {required}, but only {available} replicas are available")]
     NotEnoughReplicas { required: usize, available: usize },
+    #[error(transparent)]
+    Transaction(#[from] TransactionError),
 }
 
 impl WriteError {
@@ -84,6 +88,7 @@ impl WriteError {
     pub(crate) fn code(&self) -> ResponseError {
         use AppendError as E;
         match self {
+            Self::Transaction(error) => error.code(),
             Self::InvalidBatch => ResponseError::InvalidRecord,
             Self::TimedOut => ResponseError::RequestTimedOut,
             Self::Append(E::OutOfOrder { .. }) => ResponseError::OutOfOrderSequenceNumber,
@@ -97,6 +102,11 @@ impl WriteError {
                 ResponseError::NotLeaderOrFollower
             }
         }
+    }
+
+    /// Whether admission refused a batch that its producer will send again.
+    pub(crate) fn awaits_retry(&self) -> bool {
+        matches!(self, Self::Transaction(error) if error.is_retriable())
     }
 
     /// The closest public error.

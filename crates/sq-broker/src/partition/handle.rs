@@ -3,14 +3,18 @@
 use std::sync::Arc;
 
 use sq_meta::placement::ReplicaCount;
+use sq_protocol::batch::{BatchHeader, Marker};
 use sq_replication::Replicator;
 use sq_roll::RollRecord;
 use sq_sim::FileSystem;
 use sq_storage::{LogReader, Retention, WalConfig};
 use tokio::sync::{Notify, watch};
 
-use super::local::{LifecycleState, LocalAppend, LocalPartition};
+use super::archive::{ArchiveView, PartitionArchive};
+use super::live::LiveLog;
+use super::local::{LifecycleState, LocalAppend, LocalPartition, OpenLog};
 use super::replicated::{ReplicatedAppend, ReplicatedPartition};
+use super::state::PartitionState;
 use super::state::leader_epochs::EpochEnd;
 use super::state::producers::{ProducerStamp, ProducerTable};
 use super::{
@@ -23,7 +27,10 @@ use super::{
 /// Use [`begin_close`](Self::begin_close) for a clean shutdown. Dropping the last handle still
 /// writes queued batches, but leaves the log as a crash would, without a final sync.
 #[derive(Debug)]
-pub struct Partition<F: FileSystem>(Backend<Arc<LocalPartition<F>>, Arc<ReplicatedPartition>>);
+pub struct Partition<F: FileSystem>(
+    Backend<Arc<LocalPartition<F>>, Arc<ReplicatedPartition>>,
+    Option<Arc<PartitionArchive<F>>>,
+);
 
 #[derive(Clone, Debug)]
 enum Backend<L, R> {
@@ -33,7 +40,7 @@ enum Backend<L, R> {
 
 impl<F: FileSystem> Clone for Partition<F> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self(self.0.clone(), self.1.clone())
     }
 }
 
@@ -47,8 +54,9 @@ impl<F: FileSystem> Partition<F> {
         config: WalConfig,
         leader_epoch: i32,
     ) -> Self {
+        let archive = PartitionArchive::new(&env, ArchiveView::named(&env, &id));
         let local = LocalPartition::start(env, id, config, leader_epoch);
-        Self(Backend::Local(local))
+        Self(Backend::Local(local), archive)
     }
 
     /// Starts this broker's side of a replicated partition. Call it once per partition and replicator.
@@ -62,7 +70,9 @@ impl<F: FileSystem> Partition<F> {
     ) -> Self {
         let partition =
             ReplicatedPartition::start(env.as_ref(), replicator, id, meta_id, config, replicas);
-        Self(Backend::Replicated(Arc::new(partition)))
+        let view = ArchiveView::new(replicator.cluster().watch(), meta_id);
+        let archive = PartitionArchive::new(env.as_ref(), Some(view));
+        Self(Backend::Replicated(Arc::new(partition)), archive)
     }
 
     /// Whether the partition belongs to a cluster.
@@ -103,15 +113,22 @@ impl<F: FileSystem> Partition<F> {
 
     /// Whether the log is still being opened.
     pub fn is_opening(&self) -> bool {
-        matches!(self.try_readable(), Err(Unavailable::Opening))
+        matches!(self.availability(), Err(Unavailable::Opening))
     }
 
     /// Whether the log failed to open, is closed, or is led by another broker.
     pub fn is_unavailable(&self) -> bool {
         matches!(
-            self.try_readable(),
+            self.availability(),
             Err(Unavailable::Failed(_) | Unavailable::Closed)
         )
+    }
+
+    fn availability(&self) -> Result<(), Unavailable> {
+        match &self.0 {
+            Backend::Local(p) => p.log_now().map(drop),
+            Backend::Replicated(p) => p.leading().map(drop),
+        }
     }
 
     /// Whether the partition is closing or closed.
@@ -209,18 +226,42 @@ impl<F: FileSystem> Partition<F> {
         }
     }
 
+    /// Appends a transaction marker, and returns once it or its original is durable.
+    pub(crate) async fn write_marker(&self, marker: Marker, now_ms: u64) -> Result<(), WriteError> {
+        let batch = marker.encode(now_ms.cast_signed());
+        let header = BatchHeader::parse(&batch).ok_or(WriteError::InvalidBatch)?;
+        self.submit(NewBatch::new(batch, &header))
+            .await?
+            .committed()
+            .await?;
+        self.sync().await
+    }
+
+    /// Runs `action` on the state and the live log's start offset, if the log is open. The state
+    /// is complete only on the leader.
+    pub(crate) fn with_state<T>(
+        &self,
+        action: impl FnOnce(&mut PartitionState, u64) -> T,
+    ) -> Option<T> {
+        match &self.0 {
+            Backend::Local(p) => {
+                let open = p.log_now().ok()?;
+                let live_start = open.reader.start_offset();
+                Some(action(&mut open.state.lock(), live_start))
+            }
+            Backend::Replicated(p) => {
+                let live_start = p.log.status().log_start;
+                Some(action(&mut p.state.lock(), live_start))
+            }
+        }
+    }
+
     /// Runs `action` on the committed producer state, if the log is open.
     pub(crate) fn with_producers<T>(
         &self,
         action: impl FnOnce(&mut ProducerTable) -> T,
     ) -> Option<T> {
-        match &self.0 {
-            Backend::Local(p) => {
-                let open = p.log_now().ok()?;
-                Some(action(&mut open.state.lock().producers))
-            }
-            Backend::Replicated(p) => Some(action(&mut p.state.lock().producers)),
-        }
+        self.with_state(|state, _| action(&mut state.producers))
     }
 
     /// Records a rejected batch that will be retried, so that a new producer's later batches
@@ -241,7 +282,7 @@ impl<F: FileSystem> Partition<F> {
     /// The log is not open.
     pub async fn wait_readable(&self) -> Result<PartitionReader<F>, Unavailable> {
         match &self.0 {
-            Backend::Local(_) => self.reader().await.map(PartitionReader::local),
+            Backend::Local(p) => Ok(self.local_reader(&*p.log().await?)),
             Backend::Replicated(_) => self.readable().await,
         }
     }
@@ -253,10 +294,7 @@ impl<F: FileSystem> Partition<F> {
     /// The log is not open.
     pub async fn readable(&self) -> Result<PartitionReader<F>, Unavailable> {
         match &self.0 {
-            Backend::Local(p) => {
-                let open = p.log_after_queue().await?;
-                Ok(PartitionReader::local(open.reader.clone()))
-            }
+            Backend::Local(p) => Ok(self.local_reader(&*p.log_after_queue().await?)),
             Backend::Replicated(p) => {
                 p.log.settled().await;
                 self.try_readable()
@@ -270,11 +308,26 @@ impl<F: FileSystem> Partition<F> {
     /// The log is not open.
     pub fn try_readable(&self) -> Result<PartitionReader<F>, Unavailable> {
         match &self.0 {
-            Backend::Local(_) => self.reader_now().map(PartitionReader::local),
-            Backend::Replicated(p) => p
-                .leading()
-                .map(|_| PartitionReader::replicated(p.log.clone())),
+            Backend::Local(p) => Ok(self.local_reader(&*p.log_now()?)),
+            Backend::Replicated(p) => p.leading().map(|_| PartitionReader {
+                live: LiveLog::Replicated(p.log.clone()),
+                state: Arc::clone(&p.state.state),
+                archive: self.1.clone(),
+            }),
         }
+    }
+
+    fn local_reader(&self, open: &OpenLog<F>) -> PartitionReader<F> {
+        PartitionReader {
+            live: LiveLog::Local(open.reader.clone()),
+            state: Arc::clone(&open.state),
+            archive: self.1.clone(),
+        }
+    }
+
+    /// `None` for a log without metadata.
+    pub(crate) fn archive(&self) -> Option<&PartitionArchive<F>> {
+        self.1.as_deref()
     }
 
     /// The leader epoch in which `offset` was written, if known.
@@ -300,7 +353,10 @@ impl<F: FileSystem> Partition<F> {
     /// The log is not open.
     pub fn end_of_epoch_now(&self, epoch: i32) -> Result<Option<EpochEnd>, Unavailable> {
         match &self.0 {
-            Backend::Local(p) => Ok(p.log_now()?.end_of_epoch(epoch)),
+            Backend::Local(p) => {
+                let open = p.log_now()?;
+                Ok(open.end_of_epoch(epoch, self.local_reader(&open).start_offset()))
+            }
             Backend::Replicated(p) => p.end_of_epoch(epoch),
         }
     }
@@ -330,22 +386,20 @@ impl<F: FileSystem> Partition<F> {
     }
 }
 
-/// Deletion and retention. These run after queued appends, and may complete even if cancelled.
+/// Deletion and retention in the live log alone.
 impl<F: FileSystem> Partition<F> {
-    /// Advances the log start offset durably and returns it. It never moves backwards.
-    ///
-    /// # Errors
-    /// The target is beyond the end, the log is not open, or storage failed.
-    pub async fn delete_records(&self, to: DeleteTo) -> Result<u64, DeleteError> {
+    pub(crate) async fn delete_live(
+        &self,
+        to: DeleteTo,
+        cause: &'static str,
+    ) -> Result<u64, DeleteError> {
         match &self.0 {
-            Backend::Local(p) => p.delete_records(to).await,
+            Backend::Local(p) => p.delete_records(to, cause).await,
             Backend::Replicated(p) => Box::pin(p.delete_records(to)).await,
         }
     }
 
-    /// Applies retention if the log is open. An expired active segment is emptied and, if
-    /// `may_roll`, a roll is requested.
-    pub async fn retain(&self, retention: Retention, may_roll: bool) {
+    pub(super) async fn retain_live(&self, retention: Retention, may_roll: bool) {
         match &self.0 {
             Backend::Local(p) => p.retain(retention, may_roll).await,
             Backend::Replicated(p) => Box::pin(p.retain(retention)).await,
@@ -367,7 +421,7 @@ impl<F: FileSystem> Partition<F> {
     }
 }
 
-/// Storage details. A replicated partition has no storage reader.
+/// Storage details of the live log. A replicated partition has no storage reader.
 impl<F: FileSystem> Partition<F> {
     pub(super) fn local(&self) -> Result<&LocalPartition<F>, Unavailable> {
         match &self.0 {
@@ -433,7 +487,7 @@ impl<F: FileSystem> PendingAppend<F> {
 
     pub(crate) async fn committed(self) -> Result<Committed, WriteError> {
         match self.0 {
-            Backend::Local(pending) => Ok(pending.await?),
+            Backend::Local(pending) => pending.await,
             Backend::Replicated(pending) => pending.committed().await,
         }
     }

@@ -5,9 +5,11 @@
 //! deduplication and leader epoch logic in [`state`].
 
 mod append;
+pub(crate) mod archive;
 mod env;
 mod error;
 mod handle;
+mod live;
 pub mod local;
 mod reader;
 mod replicated;

@@ -1,93 +1,231 @@
-//! Read access to the committed batches of a partition.
+//! Read access to the committed batches of a partition: its archive, and then its live log.
 
-use sq_replication::ReplicatedLog;
+use std::sync::Arc;
+
+use sq_meta::internal::Archive;
+use sq_protocol::fetch::AbortedTransaction;
+use sq_replication::internal::LiveSegment;
 use sq_sim::FileSystem;
-use sq_storage::frame::FrameKind;
-use sq_storage::{LogReader, StoredFrame};
 
-use super::replicated::read::batches;
+use super::archive::{PartitionArchive, entry};
+use super::live::LiveLog;
+use super::state::SharedState;
+use super::state::transactions::AbortedRange;
 use super::{ReadError, StoredBatch};
 
 /// Reads between the log start offset and the high watermark. Cheap to clone.
 ///
 /// Take a new reader for each request: once leadership is lost, reads fail and offsets stop moving.
 #[derive(Debug)]
-pub struct PartitionReader<F: FileSystem>(Backend<F>);
-
-#[derive(Debug)]
-enum Backend<F: FileSystem> {
-    Local(LogReader<F>),
-    Replicated(ReplicatedLog),
+pub struct PartitionReader<F: FileSystem> {
+    pub(super) live: LiveLog<F>,
+    pub(super) state: SharedState,
+    pub(super) archive: Option<Arc<PartitionArchive<F>>>,
 }
 
 impl<F: FileSystem> Clone for PartitionReader<F> {
     fn clone(&self) -> Self {
-        match &self.0 {
-            Backend::Local(log) => Self::local(log.clone()),
-            Backend::Replicated(log) => Self::replicated(log.clone()),
+        Self {
+            live: self.live.clone(),
+            state: Arc::clone(&self.state),
+            archive: self.archive.clone(),
         }
     }
 }
 
+/// An archive and its segments at one moment.
+type Resolved<'a, F> = (&'a PartitionArchive<F>, Arc<Archive>);
+
 impl<F: FileSystem> PartitionReader<F> {
-    pub(super) fn local(log: LogReader<F>) -> Self {
-        Self(Backend::Local(log))
-    }
-
-    pub(super) fn replicated(log: ReplicatedLog) -> Self {
-        Self(Backend::Replicated(log))
-    }
-
     /// The first readable offset. It may lie inside a batch.
     pub fn start_offset(&self) -> u64 {
-        match &self.0 {
-            Backend::Local(log) => log.start_offset(),
-            Backend::Replicated(log) => log.status().log_start,
-        }
+        // The live start is read first, because it moves only after the archive has.
+        let live_start = self.live.start_offset();
+        self.resolve().map_or(live_start, |(_, current)| {
+            current.partition_start(live_start)
+        })
     }
 
     /// The offset after the last committed record.
     pub fn high_watermark(&self) -> u64 {
-        match &self.0 {
-            Backend::Local(log) => log.end_offset(),
-            Backend::Replicated(log) => log.status().high_watermark,
-        }
+        self.live.high_watermark()
+    }
+
+    /// The offset below which every transaction has ended, within the readable offsets `start..end`.
+    pub(crate) fn stable_offset(&self, start: u64, end: u64) -> u64 {
+        self.state.lock().stable_offset().max(start).min(end)
     }
 
     /// The size of the standalone log. Zero in a cluster, where `Replicator::sizes` reports replicas.
     pub fn size_bytes(&self) -> u64 {
-        match &self.0 {
-            Backend::Local(log) => {
-                let sizes = log.segments().into_iter().map(|segment| segment.bytes);
-                sizes.fold(0, u64::saturating_add)
-            }
-            Backend::Replicated(_) => 0,
-        }
+        let archive = self
+            .resolve()
+            .filter(|_| matches!(self.live, LiveLog::Local(_)));
+        let archived = archive.iter().flat_map(|(_, current)| &current.segments);
+        archived.fold(self.live.size_bytes(), |sum, segment| {
+            sum.saturating_add(segment.bytes)
+        })
     }
 
-    /// Reads whole batches up to `max_bytes`, starting with the one that contains `offset`. Returns
-    /// at least one batch unless `offset` is the high watermark.
+    pub(crate) async fn live_segments(&self) -> Result<Vec<LiveSegment>, ReadError> {
+        self.live.segments().await
+    }
+
+    pub(crate) fn live_start_offset(&self) -> u64 {
+        self.live.start_offset()
+    }
+
+    fn resolve(&self) -> Option<Resolved<'_, F>> {
+        let archive = self.archive.as_deref()?;
+        Some((archive, archive.view.current()?))
+    }
+
+    /// Whether a job or a deletion has changed the archive since an operation resolved it.
+    async fn has_moved(
+        &self,
+        before: Option<&Resolved<'_, F>>,
+        failed: Option<&ReadError>,
+    ) -> bool {
+        let differs =
+            || self.resolve().map(|now| Arc::as_ptr(&now.1)) != before.map(|b| Arc::as_ptr(&b.1));
+        if let (Some((archive, _)), Some(ReadError::Damaged(_))) = (before, failed)
+            && !differs()
+        {
+            // Another broker may have applied the change first, and deleted its replica.
+            Box::pin(archive.catch_up()).await;
+        }
+        differs()
+    }
+
+    /// Reads whole batches up to `max_bytes`, starting with the first that ends after `offset`.
+    /// Returns at least one batch unless `offset` is the high watermark.
     ///
     /// # Errors
     /// The offset is out of range or the log cannot be read.
     pub async fn read(&self, offset: u64, max_bytes: usize) -> Result<Vec<StoredBatch>, ReadError> {
-        match &self.0 {
-            Backend::Local(log) => {
-                let frames = log.read(offset, max_bytes).await?;
-                frames.into_iter().map(stored_batch).collect()
-            }
-            Backend::Replicated(log) => {
-                batches(offset, Box::pin(log.read(offset, max_bytes)).await)
+        let mut batches = self.read_segment(offset, max_bytes).await?;
+        // kafkajs stalls on a response without a new record, so the read goes on until it has one.
+        let is_spent = |batch: &StoredBatch| entry::may_lack_records_from(batch, offset);
+        while batches.iter().all(is_spent)
+            && let Some(next) = batches.last().map(|last| last.end_offset)
+        {
+            match Box::pin(self.read_segment(next, 1)).await {
+                Ok(more) if !more.is_empty() => batches.extend(more),
+                // The next read reports an error.
+                _ => break,
             }
         }
+        Ok(batches)
+    }
+
+    async fn read_segment(
+        &self,
+        offset: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        loop {
+            let resolved = self.resolve();
+            let read = match &resolved {
+                Some((archive, current)) if offset < current.end() => {
+                    Box::pin(archive.read(current, offset, max_bytes)).await
+                }
+                _ => self.live.read(offset, max_bytes).await,
+            };
+            let Err(error) = read else { return read };
+            let live_start = self.live.start_offset();
+            if self.has_moved(resolved.as_ref(), Some(&error)).await {
+                continue;
+            }
+            // An operator has accepted the loss of the records between the archive and the live log.
+            let is_lost = |(_, current): Resolved<'_, F>| {
+                !current.segments.is_empty() && (current.end()..live_start).contains(&offset)
+            };
+            return if resolved.is_some_and(is_lost) {
+                Ok(vec![entry::gap(offset..live_start, -1, 0)])
+            } else {
+                Err(error)
+            };
+        }
+    }
+
+    /// The aborted transactions that overlap the live batches among `batches`, which must lie below
+    /// the last stable offset. `None` if that is no longer known, and the read must be repeated.
+    fn aborted_ranges(&self, from: u64, batches: &[StoredBatch]) -> Option<Vec<AbortedRange>> {
+        let first = batches.iter().find(|batch| batch.archived.is_none());
+        let Some((first, last)) = first.zip(batches.last()) else {
+            return Some(Vec::new());
+        };
+        let offsets = first.base_offset.max(from)..last.end_offset;
+        #[cfg(feature = "mutants")]
+        if sq_replication::mutants::Mutant::InclusiveStableOffset.is_planted() {
+            return self
+                .state
+                .lock()
+                .aborted_in(&(offsets.start..last.base_offset));
+        }
+        self.state.lock().aborted_in(&offsets)
+    }
+
+    /// The list that a `read_committed` consumer needs for `batches`, which were read at `from`.
+    /// `None` if the read must be repeated.
+    pub(crate) fn aborted_in(
+        &self,
+        from: u64,
+        batches: &[StoredBatch],
+    ) -> Option<Vec<AbortedTransaction>> {
+        let live = self.aborted_ranges(from, batches)?.into_iter();
+        let live = live.map(|range| (range.first_offset, range.producer_id));
+        let archived = batches
+            .iter()
+            .filter_map(|batch| Some((batch.archived?.aborted_from?, batch.header()?.producer_id)));
+        let mut list: Vec<_> = archived
+            .chain(live)
+            .map(|(first_offset, producer_id)| AbortedTransaction {
+                first_offset,
+                producer_id,
+            })
+            .collect();
+        list.sort_unstable();
+        list.dedup();
+        Some(list)
+    }
+
+    /// Reads batches from `offset` up to `end`, which is stable, with their archive annotations.
+    pub(crate) async fn read_annotated(
+        &self,
+        offset: u64,
+        end: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        let mut batches = self.read_segment(offset, max_bytes).await?;
+        batches.retain(|batch| batch.base_offset < end);
+        let aborted = self
+            .aborted_ranges(offset, &batches)
+            .filter(|_| !batches.is_empty());
+        let mut aborted = aborted.ok_or(ReadError::OutOfRange(offset))?;
+        aborted.sort_unstable_by_key(|range| (range.producer_id, range.marker_offset));
+        for batch in batches.iter_mut().filter(|batch| batch.archived.is_none()) {
+            let header = batch
+                .header()
+                .filter(|header| header.attributes.is_transactional());
+            let aborted_from = header.and_then(|header| {
+                let key = (header.producer_id, batch.base_offset);
+                let next = aborted.partition_point(|r| (r.producer_id, r.marker_offset) <= key);
+                let range = aborted.get(next)?;
+                (range.producer_id == key.0 && range.first_offset <= key.1)
+                    .then_some(range.first_offset)
+            });
+            batch.archived = Some(entry::Annotations {
+                aborted_from,
+                deadline_ms: None,
+            });
+        }
+        Ok(batches)
     }
 
     /// The next offset to try after a read at `offset` found damage.
     pub(crate) async fn skip_damage(&self, offset: u64) -> Result<u64, ReadError> {
-        match &self.0 {
-            Backend::Local(log) => Ok(log.skip_damage(offset).await?),
-            Backend::Replicated(_) => Ok(offset + 1),
-        }
+        self.live.skip_damage(offset).await
     }
 
     /// Finds the first batch whose max timestamp is at least `timestamp_ms`.
@@ -98,13 +236,20 @@ impl<F: FileSystem> PartitionReader<F> {
         &self,
         timestamp_ms: i64,
     ) -> Result<Option<StoredBatch>, ReadError> {
-        match &self.0 {
-            Backend::Local(log) => {
-                let frame = log.find_by_timestamp(timestamp_ms).await?;
-                frame.map(stored_batch).transpose()
+        loop {
+            let resolved = self.resolve();
+            let mut found = Ok(None);
+            if let Some((archive, current)) = &resolved {
+                found = Box::pin(archive.find_by_timestamp(current, 0, timestamp_ms)).await;
             }
-            Backend::Replicated(log) => {
-                Ok(batches(0, Box::pin(log.find_by_timestamp(0, timestamp_ms)).await)?.pop())
+            if matches!(found, Ok(None)) {
+                found = self.live.find_by_timestamp(timestamp_ms).await;
+            }
+            if !self
+                .has_moved(resolved.as_ref(), found.as_ref().err())
+                .await
+            {
+                return found;
             }
         }
     }
@@ -114,38 +259,32 @@ impl<F: FileSystem> PartitionReader<F> {
     /// # Errors
     /// The log cannot be read.
     pub async fn find_max_timestamp(&self, from: u64) -> Result<Option<StoredBatch>, ReadError> {
-        match &self.0 {
-            Backend::Local(log) => {
-                let frame = log.find_max_timestamp_from(from).await?;
-                frame.map(stored_batch).transpose()
+        loop {
+            let resolved = self.resolve();
+            let found = async {
+                let Some((archive, current)) = &resolved else {
+                    return self.live.find_max_timestamp(from).await;
+                };
+                let old = Box::pin(archive.find_max_timestamp(current, from)).await?;
+                let new = self
+                    .live
+                    .find_max_timestamp(from.max(current.end()))
+                    .await?;
+                let newest =
+                    |batch: &Option<StoredBatch>| batch.as_ref().map(|b| b.max_timestamp_ms);
+                Ok(if newest(&new) > newest(&old) {
+                    new
+                } else {
+                    old
+                })
             }
-            Backend::Replicated(log) => {
-                Ok(batches(from, Box::pin(log.find_max_timestamp(from)).await)?.pop())
+            .await;
+            if !self
+                .has_moved(resolved.as_ref(), found.as_ref().err())
+                .await
+            {
+                return found;
             }
-        }
-    }
-}
-
-fn stored_batch(frame: StoredFrame) -> Result<StoredBatch, ReadError> {
-    let base_offset = frame.base_offset;
-    if frame.kind != FrameKind::Batch {
-        let reason = format!("the entry at offset {base_offset} is not a Kafka record batch");
-        return Err(ReadError::Storage(reason.into()));
-    }
-    Ok(StoredBatch {
-        base_offset,
-        end_offset: frame.end_offset(),
-        max_timestamp_ms: frame.max_timestamp_ms,
-        payload: frame.payload,
-    })
-}
-
-impl From<sq_storage::ReadError> for ReadError {
-    fn from(error: sq_storage::ReadError) -> Self {
-        match error {
-            sq_storage::ReadError::OutOfRange { offset, .. } => Self::OutOfRange(offset),
-            sq_storage::ReadError::Damaged(_) => Self::Damaged(error.to_string().into()),
-            _ => Self::Storage(error.to_string().into()),
         }
     }
 }

@@ -3,9 +3,11 @@
 use std::fmt;
 
 use bytes::Bytes;
+use sq_protocol::batch::{BatchHeader, HEADER_LEN};
 use sq_storage::{Payload, TopicName};
 
 use super::DeleteError;
+use super::archive::entry::Annotations;
 
 /// A topic name and partition index.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -44,6 +46,9 @@ pub struct StoredBatch {
     /// The largest record timestamp; -1 for none.
     pub max_timestamp_ms: i64,
     pub(super) payload: Payload,
+    pub(crate) append_time_ms: u64,
+    /// Set for a batch from the archive.
+    pub(crate) archived: Option<Annotations>,
 }
 
 impl StoredBatch {
@@ -55,6 +60,15 @@ impl StoredBatch {
     /// The encoded batch as one buffer.
     pub fn to_bytes(&self) -> Bytes {
         self.payload.to_bytes()
+    }
+
+    pub(crate) fn header(&self) -> Option<BatchHeader> {
+        BatchHeader::parse(&self.payload.head(HEADER_LEN))
+    }
+
+    /// Whether it only covers offsets whose records compaction has removed.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.size_bytes() == HEADER_LEN
     }
 
     /// The encoded size.

@@ -105,7 +105,7 @@ impl<F: FileSystem> Topics<F> {
     }
 
     fn has_guards(&self) -> bool {
-        self.meta.require_feature("guarded changes").is_ok()
+        self.meta.require_feature("guarded changes", 1).is_ok()
     }
 
     fn plan(&self, topic: &Topic<F>, alteration: &Alteration) -> Result<Operation, AlterError> {

@@ -52,6 +52,8 @@ pub struct Topic<F: FileSystem> {
     pub timestamp_before_max_ms: Option<u64>,
     /// `compression.type`.
     pub compression: CompressionType,
+    /// `None` unless the topic is compacted.
+    pub(crate) compaction: Option<sq_config::CompactionPolicy>,
     pub(crate) replicas: sq_meta::placement::ReplicaCount,
     partitions: Vec<Partition<F>>,
 }
@@ -228,6 +230,7 @@ impl<F: FileSystem> Topics<F> {
         defaults: TopicConfig,
         rng: StdRng,
     ) -> Result<Arc<Self>, TopicsError> {
+        meta.set_local_store(&env.fs, &env.clock, &env.wal);
         let state = meta.state();
         let (mut moved, mut stuck) = (Vec::new(), Vec::new());
         for (id, deleted) in state.deleted() {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use sq_config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
+use sq_meta::internal::ARCHIVE_LEVEL;
 use sq_meta::placement::{Placer, ReplicaCount};
 use sq_meta::{BrokerId, MemberState, MetaState, NewPartition, ReplicaSet};
 use sq_sim::FileSystem;
@@ -76,9 +77,14 @@ impl<F: FileSystem> Topics<F> {
         &self,
         overrides: &TopicOverrides,
     ) -> Result<(), FeatureUnavailable> {
+        if overrides.compaction().is_some() {
+            return self
+                .meta
+                .require_feature("cleanup.policy=compact", ARCHIVE_LEVEL);
+        }
         overrides
             .beyond_level_0()
-            .map_or(Ok(()), |setting| self.meta.require_feature(&setting))
+            .map_or(Ok(()), |setting| self.meta.require_feature(&setting, 1))
     }
 
     /// Validates a manual assignment of `factor` replicas. The first one leads.

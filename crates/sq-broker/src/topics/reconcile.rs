@@ -144,6 +144,13 @@ impl<F: FileSystem> Topics<F> {
         let config = overrides.over(&self.defaults);
         let mut wal = wal_config(&self.env.wal, &config);
         wal.sync = overrides.sync_policy(wal.sync);
+        let compaction = overrides.compaction();
+        if let Some(max_lag_ms) = compaction.and_then(|policy| policy.max_lag_ms) {
+            // Only sealed segments are compacted.
+            wal.max_segment_age = wal
+                .max_segment_age
+                .min(Duration::from_millis(max_lag_ms.max(1)));
+        }
         let is_internal = record.configs.contains_key(INTERNAL_KEY);
         let replicas = replica_count(&self.meta.state(), &overrides, is_internal);
         for partition in running {
@@ -171,6 +178,7 @@ impl<F: FileSystem> Topics<F> {
             timestamp_before_max_ms: overrides.timestamp_before_max_ms(),
             compression: overrides.compression(),
             record: Arc::new(record),
+            compaction,
             replicas,
             overrides,
             config,

@@ -16,6 +16,7 @@ mod summary;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -29,6 +30,7 @@ pub use context::{
 pub use offsets::commit_response;
 pub use record::{Record, Viewer};
 pub use summary::GroupSummary;
+pub use transactions::TransactionalCommit;
 
 use classic::ClassicGroup;
 use consumer::ConsumerGroup;
@@ -41,6 +43,8 @@ struct Group {
     membership: Membership,
     /// Keyed by topic id, so that offsets do not carry over to a re-created topic.
     offsets: BTreeMap<TopicPartition, Committed>,
+    /// By producer id.
+    transactions: BTreeMap<i64, transactions::Transaction>,
     /// This group's entry in [`Groups::timers`]. Heartbeats do not update it, so it may be early.
     timer_ms: Option<u64>,
     /// The members' share of [`Groups::bytes`].
@@ -92,6 +96,9 @@ impl Groups {
         for offset in record.offsets {
             self.apply_offset(id, offset);
         }
+        if let Some(transaction) = record.transaction {
+            self.apply_transaction(id, transaction);
+        }
     }
 
     /// Makes all members join again. A replay with gaps could give a partition two owners.
@@ -123,6 +130,9 @@ impl Groups {
             .map(|(key, committed)| (*key, Some(committed.clone())));
         let mut records = vec![group.membership.to_record()];
         records.extend(offsets::to_records(id, offsets));
+        for (producer_id, transaction) in &group.transactions {
+            records.extend(transaction.to_records(id, *producer_id));
+        }
         Some((id.clone(), records))
     }
 
@@ -141,6 +151,7 @@ impl Groups {
         if self.retention_check_ms <= cx.now_ms {
             self.retention_check_ms = cx.now_ms + offsets::check_interval_ms(cx.config);
             for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
+                self.expire_transactions(cx, &id);
                 self.apply_retention(cx, &id);
             }
         }
@@ -163,6 +174,7 @@ impl Groups {
             Group {
                 membership: Membership::Classic(ClassicGroup::new(id)),
                 offsets: BTreeMap::new(),
+                transactions: BTreeMap::new(),
                 timer_ms: None,
                 member_bytes: 0,
                 unused_since_ms: None,
@@ -194,7 +206,9 @@ impl Groups {
             return;
         };
         let offset_bytes: usize = group.offsets.values().map(Committed::bytes).sum();
-        self.bytes -= group_bytes(id) + group.member_bytes + offset_bytes;
+        let transactions = group.transactions.values();
+        let transaction_bytes: usize = transactions.map(transactions::Transaction::bytes).sum();
+        self.bytes -= group_bytes(id) + group.member_bytes + offset_bytes + transaction_bytes;
         if let Some(at) = group.timer_ms {
             self.timers.remove(&(at, id.to_owned()));
         }

@@ -23,6 +23,7 @@ use super::context::{
 use super::embedded::CONSUMER;
 use super::record::{Committed, OffsetRecord, Record};
 use super::requests::check_group_id;
+use super::transactions::Transaction;
 use super::{Group, Groups, Membership, group_bytes};
 
 /// Keeps a record within the log's batch size even if every offset has the largest metadata.
@@ -32,7 +33,7 @@ const OFFSETS_PER_RECORD: usize = 1_000;
 const GROUP_NOT_FOUND_VERSION: i16 = 9;
 
 /// A new offset for a partition, or `None` to delete it.
-type Change = (TopicPartition, Option<Committed>);
+pub(super) type Change = (TopicPartition, Option<Committed>);
 
 pub(super) fn check_interval_ms(config: &GroupConfig) -> u64 {
     config.offsets_retention_ms.clamp(100, 600_000)
@@ -126,7 +127,7 @@ impl Groups {
         self.bytes -= old.as_ref().map_or(0, Committed::bytes);
     }
 
-    fn write_offsets(
+    pub(super) fn write_offsets(
         &mut self,
         cx: &mut Context<'_>,
         id: &str,
@@ -144,6 +145,28 @@ impl Groups {
         version: i16,
         request: &OffsetCommitRequest,
     ) -> OffsetCommitResponse {
+        self.commit_with(cx, request, |groups, cx, offsets| {
+            groups.check_committer(cx, version, request, &offsets)?;
+            groups.check_memory(cx, &request.group_id, &offsets)?;
+            let keys: Vec<_> = offsets.keys().map(|key| (*key, u32::MAX)).collect();
+            let changes = offsets.into_iter().map(|(key, offset)| (key, Some(offset)));
+            groups.write_offsets(cx, &request.group_id, changes);
+            groups.supersede(cx, &request.group_id, &keys);
+            Ok(())
+        })
+    }
+
+    /// Passes the valid offsets of a request to `store`, and builds the response.
+    pub(super) fn commit_with(
+        &mut self,
+        cx: &mut Context<'_>,
+        request: &OffsetCommitRequest,
+        store: impl FnOnce(
+            &mut Self,
+            &mut Context<'_>,
+            BTreeMap<TopicPartition, Committed>,
+        ) -> Result<(), ResponseError>,
+    ) -> OffsetCommitResponse {
         let mut offsets = BTreeMap::new();
         for topic in &request.topics {
             offsets.extend(topic.partitions.iter().filter_map(|partition| {
@@ -153,6 +176,7 @@ impl Groups {
                     metadata: metadata(cx.config, partition).ok()?.to_owned(),
                     timestamp_ms: cx.wall_ms,
                     retention_ms: u64::try_from(request.retention_time_ms).ok(),
+                    pending_order: 0,
                 };
                 Some((
                     locate(cx.topics, &topic.name, partition.partition_index).ok()?,
@@ -160,22 +184,14 @@ impl Groups {
                 ))
             }));
         }
-        let allowed = self
-            .check_committer(cx, version, request, &offsets)
-            .and_then(|()| self.check_memory(cx, &request.group_id, &offsets));
-        if allowed.is_ok() {
-            let changes = offsets
-                .into_iter()
-                .map(|(key, committed)| (key, Some(committed)));
-            self.write_offsets(cx, &request.group_id, changes);
-        }
+        let allowed = store(self, cx, offsets);
         commit_response(request, |topic, partition| {
             locate(cx.topics, topic, partition.partition_index)?;
             allowed.and(metadata(cx.config, partition).map(drop))
         })
     }
 
-    fn check_committer(
+    pub(super) fn check_committer(
         &mut self,
         cx: &Context<'_>,
         version: i16,
@@ -213,7 +229,7 @@ impl Groups {
     }
 
     /// Only growth counts, so running consumers can still commit when the memory is used up.
-    fn check_memory(
+    pub(super) fn check_memory(
         &self,
         cx: &Context<'_>,
         id: &str,
@@ -318,7 +334,9 @@ impl Groups {
                 .with_partitions(partitions.collect())
         });
         let topics = topics.collect();
+        let keys: Vec<_> = changes.keys().map(|key| (*key, u32::MAX)).collect();
         self.write_offsets(cx, &request.group_id, changes);
+        self.supersede(cx, &request.group_id, &keys);
         Ok(topics)
     }
 
@@ -328,6 +346,7 @@ impl Groups {
             membership,
             offsets,
             unused_since_ms,
+            transactions,
             ..
         }) = self.by_id.get_mut(id)
         else {
@@ -340,6 +359,7 @@ impl Groups {
             let since_ms = since_ms.max(membership.empty_since_ms());
             cx.expiry_ms.saturating_sub(since_ms).max(unused_ms)
         };
+        let has_pending = transactions.values().any(Transaction::has_pending);
         let expired = offsets.iter().filter(|((topic, _), committed)| {
             let retention_ms = committed
                 .retention_ms
@@ -348,11 +368,11 @@ impl Groups {
                 .as_ref()
                 .is_some_and(|topics| !topics.contains(topic));
             cx.topics.with_id(*topic).is_none()
-                || (is_unused && idle_ms(committed.timestamp_ms) >= retention_ms)
+                || (is_unused && !has_pending && idle_ms(committed.timestamp_ms) >= retention_ms)
         });
         let changes: Vec<_> = expired.map(|(key, _)| (*key, None)).collect();
         let is_idle = !membership.is_in_use() && idle_ms(0) >= check_interval_ms(cx.config);
-        if is_idle && changes.len() == offsets.len() {
+        if is_idle && changes.len() == offsets.len() && transactions.is_empty() {
             self.remove_durably(cx, id);
         } else {
             self.write_offsets(cx, id, changes);

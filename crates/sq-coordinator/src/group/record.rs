@@ -8,6 +8,8 @@ use uuid::Uuid;
 
 /// The first byte of every record value.
 const FORMAT_VERSION: u8 = 1;
+/// Replaces it in a record with transactions, which an older broker must not skip.
+const TRANSACTIONS_VERSION: u8 = 2;
 
 /// An atomic change to one group.
 #[derive(Clone, PartialEq, Message)]
@@ -22,6 +24,32 @@ pub struct Record {
     pub(super) consumer: Option<ConsumerRecord>,
     #[prost(message, repeated, tag = "5")]
     pub(super) offsets: Vec<OffsetRecord>,
+    #[prost(message, optional, tag = "6")]
+    pub(super) transaction: Option<TransactionRecord>,
+}
+
+/// A change to what one transactional producer has in a group.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct TransactionRecord {
+    #[prost(int64, tag = "1")]
+    pub(super) producer_id: i64,
+    /// `None` removes the producer.
+    #[prost(message, optional, tag = "2")]
+    pub(super) progress: Option<Progress>,
+    #[prost(message, repeated, tag = "3")]
+    pub(super) pending: Vec<OffsetRecord>,
+}
+
+/// The newest transaction of a producer that a group has seen.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct Progress {
+    #[prost(uint32, tag = "1")]
+    pub(super) number: u32,
+    /// An ended transaction has no pending offsets.
+    #[prost(bool, tag = "2")]
+    pub(super) is_ended: bool,
+    #[prost(uint64, tag = "3")]
+    pub(super) updated_ms: u64,
 }
 
 /// The whole membership of a classic group.
@@ -184,6 +212,9 @@ pub(super) struct Committed {
     /// Set by `OffsetCommit` v2 to v4 to override the broker's retention.
     #[prost(uint64, optional, tag = "5")]
     pub(super) retention_ms: Option<u64>,
+    /// Orders the pending offsets that several producers have for one partition.
+    #[prost(uint32, tag = "6")]
+    pub(super) pending_order: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -226,7 +257,18 @@ impl Record {
 
     #[doc(hidden)]
     pub fn to_value(&self) -> Vec<u8> {
-        [&[FORMAT_VERSION][..], &self.encode_to_vec()].concat()
+        let version = if self.is_transactional() {
+            TRANSACTIONS_VERSION
+        } else {
+            FORMAT_VERSION
+        };
+        [&[version][..], &self.encode_to_vec()].concat()
+    }
+
+    /// Whether the record must be synced even if the broker syncs by interval.
+    #[doc(hidden)]
+    pub fn is_transactional(&self) -> bool {
+        self.transaction.is_some()
     }
 
     /// Decodes a record value. An empty value changes nothing.
@@ -234,7 +276,7 @@ impl Record {
     pub fn from_value(value: &[u8]) -> Result<Self, RecordError> {
         match value {
             [] => Ok(Self::default()),
-            [FORMAT_VERSION, message @ ..] => Ok(Self::decode(message)?),
+            [FORMAT_VERSION | TRANSACTIONS_VERSION, message @ ..] => Ok(Self::decode(message)?),
             [version, ..] => Err(RecordError::Version(*version)),
         }
     }

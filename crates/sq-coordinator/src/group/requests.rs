@@ -249,6 +249,7 @@ impl Groups {
             .membership(id)
             .ok_or(ResponseError::GroupIdNotFound)?
             .is_empty()
+            || self.has_pending_offsets(id)
         {
             return Err(ResponseError::NonEmptyGroup);
         }

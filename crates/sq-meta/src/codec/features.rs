@@ -6,6 +6,7 @@
 //!     2 topic configs guard   topic 16, settings, then the guarded operation
 //!     3 raise first epoch     epoch 4
 //!     4 report protection     broker 4, protection 1, force 1
+//!     5 archive (level 2)     topic 16, partition 4, epoch 4, then a change as in `archive.rs`
 //!   table      level 4, first epoch 4, required protection 1, count 4, each broker 4 and protection 1, sorted
 //! ```
 
@@ -15,7 +16,7 @@ use bytes::{BufMut, BytesMut};
 
 use super::command::{put_configs, read_configs};
 use super::snapshot::{insert, put_broker_ids, read_broker_ids};
-use super::{Damage, Reader, operation, put_bool, put_count, put_topic_id};
+use super::{Damage, Reader, archive, operation, put_bool, put_count, put_topic_id};
 use crate::ids::BrokerId;
 use crate::internal::{Change, Guard, Protection};
 use crate::state::Features;
@@ -24,6 +25,7 @@ const RAISE_FEATURE_LEVEL: u8 = 1;
 const GUARD_TOPIC_CONFIGS: u8 = 2;
 const RAISE_FIRST_EPOCH: u8 = 3;
 const REPORT_PROTECTION: u8 = 4;
+const ARCHIVE: u8 = 5;
 
 pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
     match change {
@@ -55,6 +57,16 @@ pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
             out.put_u8(*protection as u8);
             put_bool(out, *force);
         }
+        Change::Archive {
+            partition,
+            epoch,
+            change,
+        } => {
+            out.put_u8(ARCHIVE);
+            archive::put_partition_id(out, *partition);
+            out.put_u32(*epoch);
+            archive::put_change(out, change);
+        }
     }
 }
 
@@ -79,6 +91,11 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
             broker: BrokerId(reader.u32()?),
             protection: read_protection(reader)?,
             force: reader.bool()?,
+        },
+        ARCHIVE => Change::Archive {
+            partition: archive::read_partition_id(reader)?,
+            epoch: reader.u32()?,
+            change: archive::read_change(reader)?,
         },
         _ => return Err(Damage::Content("unknown kind of change")),
     })

@@ -3,6 +3,7 @@
 //! Integers are big-endian and encodings are canonical. Allocations are bounded by the input size.
 
 mod access;
+mod archive;
 pub mod command;
 mod features;
 pub mod operation;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 to 4      2
+//!   4  version = 1 to 5      2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -25,6 +25,7 @@
 //!   …  access (v3)           4   then the decoy key, credentials and ACLs, sorted, as in `access.rs`
 //!   …  listeners (v3)            for each member: count 4, each name 4 + n and address 4 + n, sorted
 //!   …  features (v4)             as in `features.rs`
+//!   …  archives (v5)             as in `archive.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -36,8 +37,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
-    Damage, Reader, access, features, put_bool, put_count, put_option, put_replicas, put_text,
-    put_topic_id,
+    Damage, Reader, access, archive, features, put_bool, put_count, put_option, put_replicas,
+    put_text, put_topic_id,
 };
 use crate::ids::{BrokerId, SegmentId};
 use crate::state::{
@@ -50,10 +51,11 @@ const STANDALONE_VERSION: u16 = 1;
 const CLUSTER_VERSION: u16 = 2;
 const SECURITY_VERSION: u16 = 3;
 const FEATURES_VERSION: u16 = 4;
+const ARCHIVE_VERSION: u16 = 5;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
-const MIN_SEGMENT_LEN: usize = 8 + 1 + 4 + 1 + 4;
+pub(super) const MIN_SEGMENT_LEN: usize = 8 + 1 + 4 + 1 + 4;
 const MIN_PARTITION_LEN: usize = 4 + 1 + 4 + 8 + 4 + 4 + MIN_SEGMENT_LEN + 8 + 1;
 
 /// Encodes a snapshot.
@@ -90,6 +92,9 @@ pub fn encode(state: &MetaState) -> Bytes {
     if version_for(state) >= FEATURES_VERSION {
         features::put_table(&mut out, &state.features);
     }
+    if version_for(state) >= ARCHIVE_VERSION {
+        archive::put_table(&mut out, &state.archives);
+    }
     let crc = crc32fast::hash(&out);
     out.put_u32(crc);
     out.freeze()
@@ -97,7 +102,9 @@ pub fn encode(state: &MetaState) -> Bytes {
 
 fn version_for(state: &MetaState) -> u16 {
     let has_listeners = state.members().any(|member| !member.listeners.is_empty());
-    if state.features != Features::default() {
+    if !state.archives.is_empty() {
+        ARCHIVE_VERSION
+    } else if state.features != Features::default() {
         FEATURES_VERSION
     } else if *state.access != AccessControl::default() || has_listeners {
         SECURITY_VERSION
@@ -167,7 +174,7 @@ fn put_partition(out: &mut BytesMut, partition: &Partition) {
     put_option(out, partition.prepared.as_ref(), put_segment);
 }
 
-fn put_segment(out: &mut BytesMut, segment: &Segment) {
+pub(super) fn put_segment(out: &mut BytesMut, segment: &Segment) {
     out.put_u64(segment.id.0);
     put_replicas(out, &segment.replicas);
     put_option(out, segment.predecessor, |out, id| out.put_u64(id.0));
@@ -187,7 +194,7 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
         return Err(Damage::Magic);
     }
     let version = reader.u16()?;
-    if !matches!(version, STANDALONE_VERSION..=FEATURES_VERSION) {
+    if !matches!(version, STANDALONE_VERSION..=ARCHIVE_VERSION) {
         return Err(Damage::Version(version));
     }
     let (stored, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(content));
@@ -209,6 +216,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= FEATURES_VERSION {
         state.features = features::read_table(&mut reader)?;
+    }
+    if version >= ARCHIVE_VERSION {
+        state.archives = archive::read_table(&mut reader)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(
@@ -324,7 +334,7 @@ fn read_partition(reader: &mut Reader<'_>) -> Result<Partition, Damage> {
     })
 }
 
-fn read_segment(reader: &mut Reader<'_>) -> Result<Segment, Damage> {
+pub(super) fn read_segment(reader: &mut Reader<'_>) -> Result<Segment, Damage> {
     Ok(Segment {
         id: SegmentId(reader.u64()?),
         replicas: reader.replicas()?,

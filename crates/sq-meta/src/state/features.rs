@@ -59,6 +59,11 @@ impl MetaState {
                 protection,
                 force,
             } => self.report_protection(*broker, *protection, *force)?,
+            Change::Archive {
+                partition,
+                epoch,
+                change,
+            } => self.change_archive(*partition, *epoch, change)?,
         }
         Ok(Outcome::Done)
     }

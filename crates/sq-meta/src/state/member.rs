@@ -70,6 +70,13 @@ impl MetaState {
                 *counts.entry(broker).or_default() += 1;
             }
         }
+        for (id, archive) in &self.archives {
+            let pending = self.partition(*id).and_then(|c| archive.pending_in(c));
+            let listed = self.archived(*id).map(|sealed| &sealed.segment);
+            for broker in listed.chain(pending).flat_map(|s| s.replicas.iter()) {
+                *counts.entry(broker).or_default() += 1;
+            }
+        }
         counts
     }
 

@@ -3,6 +3,7 @@
 //! Commands are validated first, so a refused one changes nothing.
 
 mod access;
+pub(crate) mod archive;
 mod failover;
 mod features;
 mod load;
@@ -48,6 +49,7 @@ pub struct MetaState {
     pub(crate) last_proposals: BTreeMap<BrokerId, ProposalId>,
     pub(crate) access: Arc<AccessControl>,
     pub(crate) features: Features,
+    pub(crate) archives: BTreeMap<PartitionId, Arc<archive::Archive>>,
     /// The topics by name, derived from `topics`.
     names: BTreeMap<TopicName, TopicId>,
     /// Each broker's load, derived from `topics`.

@@ -1,5 +1,7 @@
 //! Replica set changes for sealed segments.
 
+use std::sync::Arc;
+
 use super::MetaState;
 use crate::ids::{PartitionId, ReplicaSet, SegmentId};
 use crate::operation::Rejection;
@@ -12,11 +14,9 @@ impl MetaState {
         expected: &ReplicaSet,
         replicas: &ReplicaSet,
     ) -> Result<(), Rejection> {
-        let sealed = self
-            .known(id)?
-            .sealed
-            .iter()
-            .find(|s| s.segment.id == segment);
+        let mut all = self.known(id)?.sealed.iter().chain(self.archived(id));
+        let sealed = all.find(|s| s.segment.id == segment);
+        drop(all);
         let current = sealed
             .ok_or(Rejection::NotSealed(segment))?
             .segment
@@ -30,6 +30,14 @@ impl MetaState {
         }
         for added in replicas.iter().filter(|broker| !current.contains(*broker)) {
             self.check_broker(added)?;
+        }
+        if let Some(archive) = self.archives.get_mut(&id)
+            && archive.find(segment).is_some()
+        {
+            let all = Arc::make_mut(archive).segments.iter_mut();
+            for archived in all.filter(|s| s.sealed.segment.id == segment) {
+                archived.sealed.segment.replicas = replicas.clone();
+            }
         }
         self.change(id, |p| {
             if let Some(sealed) = p.sealed.iter_mut().find(|s| s.segment.id == segment) {

@@ -60,7 +60,21 @@ impl MetaState {
                     })?;
             }
         }
-        Ok(())
+        self.archives.keys().try_for_each(|id| {
+            self.check_archive(*id).map_err(|broken| Violation {
+                partition: Some(*id),
+                broken,
+            })
+        })
+    }
+
+    fn check_archive(&self, id: PartitionId) -> Result<(), &'static str> {
+        let mut replicas = self.archived(id).flat_map(|s| s.segment.replicas.iter());
+        rules! {
+            self.partition(id).is_some(), "an archive belongs to a partition";
+            replicas.all(|b| self.brokers.contains_key(&b)), "every replica is a known broker";
+        }
+        self.archive(id).map_or(Ok(()), |archive| archive.check())
     }
 
     fn check_names(&self) -> Result<(), &'static str> {

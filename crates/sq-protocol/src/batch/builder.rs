@@ -5,7 +5,7 @@ use std::io::Read;
 use bytes::Bytes;
 
 use super::codec::Compression;
-use super::header::{Attributes, BatchHeader, HEADER_LEN, LENGTH_OVERHEAD};
+use super::header::{Attributes, BatchHeader, HEADER_LEN, LENGTH_OVERHEAD, TRANSACTIONAL};
 use super::record::{RecordError, parts};
 
 /// Builds an uncompressed batch as a producer sends it. A valid batch has at least one record.
@@ -50,6 +50,16 @@ impl BatchBuilder {
         self.header.producer_id = id;
         self.header.producer_epoch = epoch;
         self.header.base_sequence = base_sequence;
+    }
+
+    /// Marks the batch as part of a transaction.
+    #[doc(hidden)]
+    pub fn set_transactional(&mut self) {
+        self.header.attributes.0 |= TRANSACTIONAL;
+    }
+
+    pub(super) fn header_mut(&mut self) -> &mut BatchHeader {
+        &mut self.header
     }
 
     /// Adds a record.
@@ -114,27 +124,36 @@ pub fn recompress(
     target: Compression,
     max_decompressed_bytes: usize,
 ) -> Result<Bytes, RecordError> {
-    let (mut header, codec, mut body) = parts(batch)?;
+    let (mut header, codec, body) = parts(batch)?;
     if codec == target {
         return Ok(batch.clone());
     }
-    if codec != Compression::None {
-        let (max, mut plain) = (max_decompressed_bytes, Vec::new());
-        let decoder = codec.decoder(body, max, usize::MAX)?;
-        if decoder
-            .take((max as u64).saturating_add(1))
-            .read_to_end(&mut plain)?
-            > max
-        {
-            return Err(RecordError::TooLarge { max });
-        }
-        body = plain.into();
-    }
+    let body = decompress(codec, body, max_decompressed_bytes)?;
     header.attributes.0 = header.attributes.0 & !Compression::BITS | target as i16;
     Ok(assemble(header, &target.compress(body)?))
 }
 
-fn assemble(mut header: BatchHeader, body: &[u8]) -> Bytes {
+pub(super) fn decompress(
+    codec: Compression,
+    body: Bytes,
+    max: usize,
+) -> Result<Bytes, RecordError> {
+    if codec == Compression::None {
+        return Ok(body);
+    }
+    let mut plain = Vec::new();
+    let decoder = codec.decoder(body, max, usize::MAX)?;
+    if decoder
+        .take((max as u64).saturating_add(1))
+        .read_to_end(&mut plain)?
+        > max
+    {
+        return Err(RecordError::TooLarge { max });
+    }
+    Ok(plain.into())
+}
+
+pub(super) fn assemble(mut header: BatchHeader, body: &[u8]) -> Bytes {
     let length = HEADER_LEN - LENGTH_OVERHEAD + body.len();
     header.batch_length = i32::try_from(length).unwrap_or(i32::MAX);
     [&header.encode(body), body].concat().into()

@@ -18,6 +18,8 @@ const CRC_FROM: usize = 21;
 
 /// The timestamp type bit of the attributes.
 const LOG_APPEND_TIME: i16 = 0x08;
+pub(super) const TRANSACTIONAL: i16 = 0x10;
+pub(super) const CONTROL: i16 = 0x20;
 
 /// The header of a record batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,12 +69,12 @@ impl Attributes {
 
     /// Whether the batch is part of a transaction.
     pub fn is_transactional(self) -> bool {
-        self.0 & 0x10 != 0
+        self.0 & TRANSACTIONAL != 0
     }
 
     /// Whether this is a control batch.
     pub fn is_control(self) -> bool {
-        self.0 & 0x20 != 0
+        self.0 & CONTROL != 0
     }
 }
 

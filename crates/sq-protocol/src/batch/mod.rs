@@ -12,7 +12,7 @@
 //!
 //! Header integers are big-endian, and the batch length counts the bytes after it. The broker
 //! assigns the base offset and leader epoch. The checksum covers neither, so the rest of a batch is
-//! stored and served byte for byte unless the topic sets a codec or log append time.
+//! stored and served byte for byte unless the topic sets a codec or log append time, or is compacted.
 //!
 //! Timestamps always come from the records: some clients send a wrong max timestamp.
 
@@ -21,7 +21,9 @@ mod codec;
 pub mod decoding;
 mod header;
 mod lookup;
+mod marker;
 mod record;
+mod thin;
 mod validate;
 
 pub use builder::{BatchBuilder, recompress};
@@ -29,5 +31,9 @@ pub use codec::Compression;
 pub use header::{Attributes, BatchHeader, HEADER_LEN, assign, split};
 pub use header::{checksum, stamp_append_time};
 pub use lookup::{LookupError, greatest_timestamp, lookup_greatest, lookup_timestamp};
-pub use record::{Record, RecordError, RecordSummary, records, validate_records, verify};
-pub use validate::{BatchError, check_timestamp, validate_produced};
+pub use marker::{MARKER_LEN, Marker};
+pub use record::{
+    RawRecord, Record, RecordError, RecordSummary, records, validate_records, verify,
+};
+pub use thin::{Thinned, Unpacked, empty_batch};
+pub use validate::{BatchError, check_timestamp, validate_in_transaction, validate_produced};

@@ -30,6 +30,16 @@ pub struct Record {
     pub headers: Vec<(Bytes, Option<Bytes>)>,
 }
 
+/// A record within the decompressed bytes of its batch.
+#[derive(Clone, Copy, Debug)]
+pub struct RawRecord<'a> {
+    pub offset: i64,
+    pub timestamp: i64,
+    pub key: Option<&'a [u8]>,
+    pub is_tombstone: bool,
+    pub(super) encoded: &'a [u8],
+}
+
 /// The timestamp range of a valid batch. Both are -1 if no record has a timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -171,6 +181,31 @@ impl Parser<Decoder> {
             codec.decoder(body, max_bytes, max_bytes)?,
             max_bytes,
         ))
+    }
+}
+
+impl<'a> Parser<&'a [u8]> {
+    pub(super) fn over(header: BatchHeader, plain: &'a [u8]) -> Self {
+        Self::new(header, plain, usize::MAX)
+    }
+
+    /// Parses the next record up to its value, without copying.
+    pub(super) fn raw(&mut self) -> Result<RawRecord<'a>, RecordError> {
+        let all = self.source;
+        let (delta, timestamp) = self.begin_record()?;
+        let (before, mut length) = (self.source, 0);
+        let has_key = self.field(|key| length = key.len())?;
+        let end = before.len() - self.source.len();
+        let has_value = self.field(|_| {})?;
+        self.read(self.remaining, |_| {})?;
+        self.end_record()?;
+        Ok(RawRecord {
+            offset: self.header.base_offset.saturating_add(delta),
+            timestamp,
+            key: before.get(end - length..end).filter(|_| has_key),
+            is_tombstone: !has_value,
+            encoded: all.get(..all.len() - self.source.len()).unwrap_or_default(),
+        })
     }
 }
 

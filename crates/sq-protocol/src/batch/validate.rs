@@ -106,8 +106,8 @@ pub enum BatchError {
     /// A control batch, which only a broker may write.
     #[error("producers must not write control batches")]
     Control,
-    /// Part of a transaction.
-    #[error("transactions are not supported; remove transactional.id from the producer")]
+    /// A transactional batch outside a transaction.
+    #[error("a transactional batch needs a producer id, and a transactional id in its request")]
     Transactional,
     /// A producer id without a sequence or an epoch.
     #[error("producer {producer_id} sent a negative sequence ({sequence}) or epoch ({epoch})")]
@@ -158,6 +158,24 @@ pub fn validate_produced(
     max_message_bytes: usize,
     produce_version: i16,
 ) -> Result<BatchHeader, BatchError> {
+    validate(records, max_message_bytes, produce_version, false)
+}
+
+/// Like [`validate_produced`], for a request that has a transactional id.
+pub fn validate_in_transaction(
+    records: &Bytes,
+    max_message_bytes: usize,
+    produce_version: i16,
+) -> Result<BatchHeader, BatchError> {
+    validate(records, max_message_bytes, produce_version, true)
+}
+
+fn validate(
+    records: &Bytes,
+    max_message_bytes: usize,
+    produce_version: i16,
+    has_transaction: bool,
+) -> Result<BatchHeader, BatchError> {
     let header = check_frame(records)?;
     let computed = checksum(records);
     if computed != header.crc {
@@ -168,6 +186,9 @@ pub fn validate_produced(
     }
     check_offsets(&header)?;
     check_attributes(&header, produce_version)?;
+    if header.attributes.is_transactional() && !(has_transaction && header.is_idempotent()) {
+        return Err(BatchError::Transactional);
+    }
     check_producer(&header)?;
     let (length, max) = (records.len(), max_message_bytes);
     if length > max {
@@ -255,9 +276,6 @@ fn check_attributes(header: &BatchHeader, produce_version: i16) -> Result<(), Ba
     }
     if attributes.is_control() {
         return Err(BatchError::Control);
-    }
-    if attributes.is_transactional() {
-        return Err(BatchError::Transactional);
     }
     Ok(())
 }

@@ -111,6 +111,7 @@ async fn attempt(
         high_watermark: base,
         segment_bytes: config.roll.limits.cap_bytes,
         entries: tail,
+        is_archive: false,
     });
     let prepared = context.write_all(&replicas, key, &prepare);
     if base < next {

@@ -3,7 +3,7 @@
 pub(crate) mod api;
 mod failover;
 mod leader;
-mod reader;
+pub(crate) mod reader;
 mod retention;
 mod shared;
 mod task;

@@ -1,5 +1,7 @@
 //! Reads committed entries from whichever brokers hold them.
 
+use std::ops::Range;
+
 use super::ReplicatedLog;
 use super::api::{LogError, Role, Status};
 use super::shared::{CachedSummary, View};
@@ -7,7 +9,37 @@ use crate::model::entry::Entry;
 use crate::model::messages::{Query, ReplicaError, Response};
 use crate::model::segment::Location;
 
+/// A segment of a live log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LiveSegment {
+    /// Its committed offsets, including any deleted ones.
+    pub offsets: Range<u64>,
+    /// Its size, or zero if no replica is intact.
+    pub bytes: u64,
+    /// Whether it takes no more records.
+    pub is_sealed: bool,
+}
+
 impl ReplicatedLog {
+    /// The segments that hold readable offsets, in order.
+    ///
+    /// # Errors
+    /// [`LogError`].
+    #[doc(hidden)]
+    pub async fn live_segments(&self) -> Result<Vec<LiveSegment>, LogError> {
+        let sealed_end = self.shared.chain().map_or(0, |chain| chain.active.base);
+        let mut segments = Vec::new();
+        for location in self.locate(0, usize::MAX)?.1 {
+            let cached = self.summary(&location, location.offsets.start).await?;
+            segments.push(LiveSegment {
+                bytes: cached.map_or(0, |cached| cached.summary.bytes),
+                is_sealed: location.offsets.end <= sealed_end,
+                offsets: location.offsets,
+            });
+        }
+        Ok(segments)
+    }
+
     /// Reads from the entry that holds `offset`: at least one entry, then up to `max_bytes`, and
     /// none at or past the high watermark.
     ///

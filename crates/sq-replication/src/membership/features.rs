@@ -21,9 +21,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A feature that some members are too old for.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{feature} needs cluster feature level {FEATURE_LEVEL}; {}", remedy(.old_brokers))]
+#[error("{feature} needs cluster feature level {level}; {}", remedy(.old_brokers))]
 pub struct FeatureUnavailable {
     feature: String,
+    level: u32,
     old_brokers: Vec<BrokerId>,
 }
 
@@ -69,19 +70,20 @@ impl Cluster {
         self.inner.supported_levels.lock().get(&id).copied()
     }
 
-    /// Checks that the cluster is at this build's feature level.
+    /// Checks that the cluster is at least at feature level `level`.
     ///
     /// # Errors
     /// Names `feature`, and the members that are older or have not answered.
     #[doc(hidden)]
-    pub fn require_feature(&self, feature: &str) -> Result<(), FeatureUnavailable> {
-        if self.is_upgraded() {
+    pub fn require_feature(&self, feature: &str, level: u32) -> Result<(), FeatureUnavailable> {
+        if self.inner.state.borrow().feature_level() >= level {
             return Ok(());
         }
         let mut old_brokers = self.current_members();
-        old_brokers.retain(|id| self.supported_level(*id) < Some(FEATURE_LEVEL));
+        old_brokers.retain(|id| self.supported_level(*id) < Some(level));
         Err(FeatureUnavailable {
             feature: feature.to_owned(),
+            level,
             old_brokers,
         })
     }
@@ -120,16 +122,28 @@ impl Cluster {
     /// # Errors
     /// The reason why this broker's protection is refused.
     pub(super) async fn negotiate(&self, own: OwnProtection) -> Result<(), String> {
-        if self.raise_level().await {
-            return self.report_protection(own).await;
+        let is_upgraded = self.raise_level().await;
+        let mut is_reported = self.state().feature_level() >= 1;
+        if is_reported {
+            self.report_protection(own).await?;
+        }
+        if is_upgraded {
+            return Ok(());
         }
         let cluster = self.clone();
         self.inner.endpoint.spawn(async move {
-            while !cluster.raise_level().await {
+            loop {
+                let is_upgraded = cluster.raise_level().await;
+                if !is_reported && cluster.state().feature_level() >= 1 {
+                    // Never refused: the requirement cannot exceed that of a registered member.
+                    let _ = cluster.report_protection(own).await;
+                    is_reported = true;
+                }
+                if is_upgraded {
+                    return;
+                }
                 cluster.clock().sleep(POLL_INTERVAL).await;
             }
-            // Never refused: the requirement cannot exceed that of a registered member.
-            let _ = cluster.report_protection(own).await;
         });
         Ok(())
     }

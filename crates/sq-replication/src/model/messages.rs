@@ -15,6 +15,9 @@ pub(crate) struct Request {
     /// In place of a call, a message for the query handler.
     #[prost(bytes = "bytes", optional, tag = "8")]
     pub(crate) query: Option<Bytes>,
+    /// Or one for the control handler. Needs feature level 2.
+    #[prost(bytes = "bytes", optional, tag = "9")]
+    pub(crate) control: Option<Bytes>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -42,7 +45,7 @@ impl Call {
         Request {
             key,
             call: Some(self),
-            query: None,
+            ..Request::default()
         }
         .encode_to_vec()
         .into()
@@ -73,6 +76,9 @@ pub(crate) struct Append {
     pub(crate) segment_bytes: u64,
     #[prost(message, repeated, tag = "4")]
     pub(crate) entries: Vec<Entry>,
+    /// The segment is written for an archive, so no consumer waits for its tail.
+    #[prost(bool, tag = "5")]
+    pub(crate) is_archive: bool,
 }
 
 /// Runs a query over the offsets `from..end` of the segment that starts at `base`.

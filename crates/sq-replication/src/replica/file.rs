@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_sim::{FileSystem, Instant};
-use sq_storage::{Batch, LogReader, MaintenanceMode, ReadError, WalWriter};
+use sq_storage::{Batch, LogReader, MaintenanceMode, ReadError, TailCache, WalWriter};
 
 use super::catalog::{Catalog, Record};
 use super::disk::{Disk, append_all};
@@ -36,6 +36,7 @@ struct Queue {
     /// Includes entries that are not synced yet.
     accepted: Extent,
     batches: Vec<Batch>,
+    is_archive: bool,
 }
 
 #[derive(Debug)]
@@ -80,7 +81,12 @@ impl<F: FileSystem> Replica<F> {
 
     /// Queues entries that continue the replica. Returns the record count to [`flush`](Self::flush).
     pub(super) fn enqueue(&self, append: Append) -> Result<u64, ReplicaError> {
-        let Queue { accepted, batches } = &mut *self.queue.lock();
+        let Queue {
+            accepted,
+            batches,
+            is_archive,
+        } = &mut *self.queue.lock();
+        *is_archive = append.is_archive;
         accepted.high_watermark = accepted.high_watermark.max(append.high_watermark);
         for entry in append.entries {
             let base = *accepted.base.get_or_insert(append.base);
@@ -154,8 +160,12 @@ impl<F: FileSystem> Replica<F> {
         catalog: &Catalog<F>,
         segment_bytes: u64,
     ) -> Result<Box<WalWriter<F>>, ReplicaError> {
-        let name = self.key.to_string();
+        let (name, is_archive) = (self.key.to_string(), self.queue.lock().is_archive);
         let wal = disk.open(&name, |config| {
+            if is_archive {
+                config.tail_cache = TailCache::off();
+                config.zero_ahead_bytes = 0;
+            }
             config.max_segment_bytes = segment_bytes;
             config.maintenance = MaintenanceMode::Handed;
         });

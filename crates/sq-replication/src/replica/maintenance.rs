@@ -195,7 +195,7 @@ impl<F: FileSystem> Store<F> {
             Err(error) => records > 0 && matches!(error, ReplicaError::Damaged(_)),
         };
         if damaged && !replica.damaged.swap(true, Ordering::Relaxed) {
-            tracing::error!(segment = %key, "scrub found damage; the replica will be repaired from a peer");
+            tracing::error!(segment = %key, "scrub found damage; the replica will be repaired from a peer, if it has one");
         }
     }
 }

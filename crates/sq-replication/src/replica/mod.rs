@@ -234,7 +234,7 @@ impl<F: FileSystem> Store<F> {
         if let Err(error @ ReplicaError::Damaged(_)) = &response
             && !replica.damaged.swap(true, Ordering::Relaxed)
         {
-            tracing::error!(segment = %key, %error, "read failed; the replica will be repaired from a peer");
+            tracing::error!(segment = %key, %error, "read failed; the replica will be repaired from a peer, if it has one");
         }
         let mut response = response?;
         if let (Some(summary), Some(at)) = (&mut response.summary, *replica.appended_at.lock()) {

@@ -15,6 +15,7 @@ const DELAY: Duration = Duration::from_millis(10);
 
 fn first_append() -> Call {
     Call::Append(Append {
+        is_archive: false,
         base: 0,
         high_watermark: 0,
         segment_bytes: 1 << 16,
@@ -169,6 +170,7 @@ async fn a_shortened_replica_does_not_answer_a_fence_as_intact() {
                 high_watermark: 0,
                 segment_bytes: 1 << 16,
                 entries: entries(offset..offset + 1),
+                is_archive: false,
             };
             store
                 .clone()

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_meta::{MetaState, Segment};
+use sq_meta::{MetaState, PartitionId, Segment};
 
 use crate::context::Context;
 use crate::model::segment::lost_offsets;
@@ -29,14 +29,17 @@ pub(super) async fn log_lost_segments(context: Arc<Context>) {
 fn log(state: &MetaState) {
     let is_lost = |segment: &Segment| segment.replicas.iter().all(|id| state.is_removed(id));
     let chains = state.topics().flat_map(|topic| {
-        let indexed = topic.partitions.iter().enumerate();
+        let indexed = (0..).zip(&topic.partitions);
         indexed.map(move |(partition, chain)| (topic, partition, chain))
     });
     let losses = chains.filter_map(|(topic, partition, chain)| {
-        let mut segments = chain
-            .sealed
-            .iter()
-            .filter(|s| s.base.max(chain.log_start) < s.end && is_lost(&s.segment));
+        let live = chain.sealed.iter();
+        let live = live.filter(|s| s.base.max(chain.log_start) < s.end);
+        let archived = state.archived(PartitionId {
+            topic: topic.id,
+            partition,
+        });
+        let mut segments = archived.chain(live).filter(|s| is_lost(&s.segment));
         let loss = if chain.open_segments().any(is_lost) {
             format!(
                 "the offsets from {} on are lost, because all their replicas were decommissioned; \

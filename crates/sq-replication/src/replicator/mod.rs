@@ -23,6 +23,7 @@ use sq_sim::{Clock, FileSystem};
 use sq_storage::{TopicName, WalConfig};
 use tokio_util::sync::CancellationToken;
 
+use crate::archive::ArchiveStore;
 use crate::context::Context;
 use crate::log::ReplicatedLog;
 use crate::log::api::{LogConfig, StateMachine};
@@ -78,6 +79,7 @@ pub struct Replicator<F: FileSystem> {
     store: Arc<Store<F>>,
     logs: Arc<Registry>,
     queries: QueryHandler,
+    control: QueryHandler,
     config: ReplicatorConfig,
     /// Partition counts at start-up. An earlier process may have led these partitions.
     inherited: BTreeMap<TopicId, usize>,
@@ -123,6 +125,7 @@ impl<F: FileSystem> Replicator<F> {
         Ok(Self {
             logs: Arc::default(),
             queries: QueryHandler::default(),
+            control: QueryHandler::default(),
             inherited: state
                 .topics()
                 .map(|topic| (topic.id, topic.partitions.len()))
@@ -186,9 +189,11 @@ impl<F: FileSystem> Replicator<F> {
     /// Starts serving peers, and the controller, repair and scrub tasks.
     pub fn start(&self) {
         let context = &self.context;
-        context
-            .cluster
-            .set_handler(self.logs.handler(context, self.queries.clone()));
+        context.cluster.set_handler(self.logs.handler(
+            context,
+            self.queries.clone(),
+            self.control.clone(),
+        ));
         self.spawn(Arc::clone(&self.logs).follow(Arc::clone(context)));
         self.spawn(reports::poll_peers(Arc::clone(context)));
         self.spawn(reports::restore_reserve(Arc::clone(context)));
@@ -258,6 +263,33 @@ impl<F: FileSystem> Replicator<F> {
         self.cluster()
             .call(to, Lane::Bulk, vec![request.encode_to_vec().into()])
             .await
+    }
+
+    /// Sets the handler for other brokers' calls of [`control`](Self::control).
+    #[doc(hidden)]
+    pub fn set_control_handler(&self, handler: Arc<dyn Handler>) {
+        let _ = self.control.0.set(handler);
+    }
+
+    /// Like [`query`](Self::query), for small messages that must not wait behind reads.
+    ///
+    /// # Errors
+    /// The broker is unreachable. The caller sets the timeout.
+    #[doc(hidden)]
+    pub async fn control(&self, to: BrokerId, message: Bytes) -> Result<Bytes, PeerError> {
+        let request = Request {
+            control: Some(message),
+            ..Request::default()
+        };
+        self.cluster()
+            .call(to, Lane::Control, vec![request.encode_to_vec().into()])
+            .await
+    }
+
+    /// Reads and writes archive segments on the cluster's brokers.
+    #[doc(hidden)]
+    pub fn archive_store(&self) -> ArchiveStore {
+        ArchiveStore::clustered(Arc::clone(&self.context))
     }
 
     /// The number of local replicas that are known to be damaged and not yet repaired.

@@ -39,10 +39,12 @@ impl Registry {
         self: &Arc<Self>,
         context: &Arc<Context>,
         queries: QueryHandler,
+        control: QueryHandler,
     ) -> Arc<dyn Handler> {
         Arc::new(Service {
             logs: Arc::downgrade(self),
             queries,
+            control,
             context: Arc::downgrade(context),
             store: Arc::clone(&context.store),
         })
@@ -89,6 +91,15 @@ impl Registry {
 #[derive(Clone, Default)]
 pub(super) struct QueryHandler(pub(super) Arc<OnceLock<Arc<dyn Handler>>>);
 
+impl QueryHandler {
+    fn handle(&self, from: BrokerId, message: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
+        match self.0.get() {
+            Some(handler) => handler.handle(from, message),
+            None => Box::pin(async { Vec::new() }),
+        }
+    }
+}
+
 impl std::fmt::Debug for QueryHandler {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("QueryHandler")
@@ -98,6 +109,7 @@ impl std::fmt::Debug for QueryHandler {
 #[derive(Debug)]
 struct Service {
     queries: QueryHandler,
+    control: QueryHandler,
     logs: Weak<Registry>,
     context: Weak<Context>,
     store: Arc<dyn Replicas>,
@@ -130,12 +142,11 @@ impl Handler for Service {
         let reply = match Request::decode(request) {
             Ok(Request {
                 query: Some(query), ..
-            }) => {
-                return match self.queries.0.get() {
-                    Some(handler) => handler.handle(from, query),
-                    None => Box::pin(async { Vec::new() }),
-                };
-            }
+            }) => return self.queries.handle(from, query),
+            Ok(Request {
+                control: Some(message),
+                ..
+            }) => return self.control.handle(from, message),
             Ok(request) => self.dispatch(from, request),
             Err(error) => Err(ReplicaError::unavailable(error)),
         };

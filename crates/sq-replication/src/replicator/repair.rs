@@ -1,7 +1,7 @@
 //! Keeps this broker's replicas in line with the metadata. There is no coordinator: **every broker**
 //! derives the same plan from the metadata and broker health, and does its own part.
 //!
-//! Repair works on sealed segments. For a damaged active one, it asks the **leader** to roll first.
+//! Repair works on sealed segments, those of archives included. For a damaged active one, it asks the **leader** to roll first.
 //!
 //! 1. Find a segment whose replica here is damaged or missing, or whose next change of replicas
 //!    falls to this broker.
@@ -26,7 +26,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_meta::{LinkState, MetaState, Operation, PartitionId, SealedSegment};
+use sq_meta::{Link, LinkState, MetaState, Operation, PartitionId, SealedSegment};
 use sq_sim::FileSystem;
 use sq_storage::Scrub;
 
@@ -82,7 +82,7 @@ impl<F: FileSystem> Repair<F> {
                         .call(chain.leader, active, &Call::Roll(()))
                         .await;
                 }
-                for sealed in &chain.sealed {
+                for sealed in state.archived(id).chain(&chain.sealed) {
                     let key = SegmentKey::of(id, &sealed.segment);
                     if failed.contains_key(&key) || !self.busy.lock().insert(key) {
                         continue;
@@ -133,11 +133,11 @@ impl<F: FileSystem> Repair<F> {
             sealed.base == sealed.end || is_listed && self.store.is_damaged(key) == Some(false);
         // `state` ages while earlier segments are copied.
         let is_current = || {
-            context
-                .cluster
-                .state()
-                .partition(id)
-                .is_some_and(|chain| chain.sealed.contains(sealed))
+            let now = context.cluster.state();
+            now.archived(id).any(|listed| listed == sealed)
+                || now
+                    .partition(id)
+                    .is_some_and(|chain| chain.sealed.contains(sealed))
         };
         let has_work = step.is_some() || is_listed && !is_intact;
         if !has_work || !health.in_session || !is_current() {
@@ -190,8 +190,10 @@ impl<F: FileSystem> Repair<F> {
     /// The segments that the metadata places on this broker.
     fn assigned(&self) -> BTreeMap<SegmentKey, LinkState> {
         let (state, me) = (self.context.cluster.state(), self.context.cluster.id());
-        let links =
-            partitions(&state).flat_map(|(id, chain)| chain.chain().map(move |link| (id, link)));
+        let links = partitions(&state).flat_map(|(id, chain)| {
+            let archived = state.archived(id).map(link);
+            archived.chain(chain.chain()).map(move |link| (id, link))
+        });
         links
             .filter(|(_, link)| link.segment.replicas.contains(me))
             .map(|(id, link)| (SegmentKey::of(id, link.segment), link.state))
@@ -258,7 +260,14 @@ impl<F: FileSystem> Repair<F> {
         let Some(chain) = state.partition(key.partition()) else {
             return true;
         };
-        let Some(link) = chain.find(sq_meta::SegmentId(key.id)) else {
+        let (id, archive) = (sq_meta::SegmentId(key.id), state.archive(key.partition()));
+        if archive
+            .and_then(|a| a.pending_in(chain))
+            .is_some_and(|pending| pending.id == id)
+        {
+            return false;
+        }
+        let Some(link) = chain.find(id).or_else(|| archive?.find(id).map(link)) else {
             // A failover writes its segment before the metadata lists it.
             return key.epoch < chain.epoch || key.epoch == chain.epoch && chain.elected;
         };
@@ -285,5 +294,15 @@ impl<F: FileSystem> Repair<F> {
             }
             clock.sleep(pause).await;
         }
+    }
+}
+
+fn link(sealed: &SealedSegment) -> Link<'_> {
+    Link {
+        segment: &sealed.segment,
+        state: LinkState::Sealed {
+            base: sealed.base,
+            end: sealed.end,
+        },
     }
 }

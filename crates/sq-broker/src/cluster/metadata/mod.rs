@@ -2,6 +2,7 @@
 //!
 //! [`Metadata`] wraps a standalone [`MetaLog`] or a [`Cluster`].
 
+mod archive;
 mod open;
 pub mod reconcile;
 mod source;
@@ -112,7 +113,7 @@ pub struct Metadata<F: FileSystem> {
 
 #[derive(Debug)]
 enum Backend<F: FileSystem> {
-    Standalone(MetaLog<F>),
+    Standalone(MetaLog<F>, Box<archive::LocalStore<F>>),
     Clustered(Cluster, OnceCell<Arc<Replicator<F>>>),
 }
 
@@ -137,7 +138,7 @@ impl<F: FileSystem> Metadata<F> {
     /// Wraps a standalone log.
     pub fn new(log: MetaLog<F>, broker: Broker, segment_ids: SegmentIds) -> Self {
         Self {
-            backend: Arc::new(Backend::Standalone(log)),
+            backend: Arc::new(Backend::Standalone(log, Box::default())),
             inner: Arc::new(Inner {
                 broker,
                 segment_ids,
@@ -164,7 +165,7 @@ impl<F: FileSystem> Metadata<F> {
     /// The cluster that replicates the metadata; `None` for a standalone broker.
     pub fn cluster(&self) -> Option<&Cluster> {
         match &*self.backend {
-            Backend::Standalone(_) => None,
+            Backend::Standalone(..) => None,
             Backend::Clustered(cluster, _) => Some(cluster),
         }
     }
@@ -172,7 +173,7 @@ impl<F: FileSystem> Metadata<F> {
     /// The replication service; `None` for a standalone broker. Set before the topics start.
     pub fn replicator(&self) -> Option<&Arc<Replicator<F>>> {
         match &*self.backend {
-            Backend::Standalone(_) => None,
+            Backend::Standalone(..) => None,
             Backend::Clustered(_, replicator) => replicator.get(),
         }
     }
@@ -186,15 +187,28 @@ impl<F: FileSystem> Metadata<F> {
     /// The Raft group as its leader sees it; `None` if there is no leader.
     pub(crate) async fn quorum(&self) -> Option<Quorum> {
         match &*self.backend {
-            Backend::Standalone(log) => Some(Quorum::new(self.broker(), &log.quorum().await.ok()?)),
+            Backend::Standalone(log, _) => {
+                Some(Quorum::new(self.broker(), &log.quorum().await.ok()?))
+            }
             Backend::Clustered(cluster, _) => cluster.quorum().await,
         }
     }
 
-    /// Checks that every member can handle what this build adds. Always true standalone.
-    pub(crate) fn require_feature(&self, feature: &str) -> Result<(), FeatureUnavailable> {
+    /// Checks that every member supports feature level `level`. Always true standalone.
+    pub(crate) fn require_feature(
+        &self,
+        feature: &str,
+        level: u32,
+    ) -> Result<(), FeatureUnavailable> {
         self.cluster()
-            .map_or(Ok(()), |cluster| cluster.require_feature(feature))
+            .map_or(Ok(()), |cluster| cluster.require_feature(feature, level))
+    }
+
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.cluster()
+            .map_or(sq_meta::internal::FEATURE_LEVEL, |cluster| {
+                cluster.state().feature_level()
+            })
     }
 
     pub(crate) fn registration(&self) -> &Broker {
@@ -322,7 +336,7 @@ impl<F: FileSystem> Metadata<F> {
     /// [`ProposeError`].
     pub async fn propose(&self, operation: Operation) -> Result<Outcome, ProposeError> {
         let log = match &*self.backend {
-            Backend::Standalone(log) => log,
+            Backend::Standalone(log, _) => log,
             Backend::Clustered(cluster, _) => return cluster.propose(operation).await,
         };
         let mut doubt = None;
@@ -341,7 +355,7 @@ impl<F: FileSystem> Metadata<F> {
     /// Subscribes to state changes.
     pub fn watch(&self) -> tokio::sync::watch::Receiver<Arc<MetaState>> {
         match &*self.backend {
-            Backend::Standalone(log) => log.watch(),
+            Backend::Standalone(log, _) => log.watch(),
             Backend::Clustered(cluster, _) => cluster.watch(),
         }
     }
@@ -349,7 +363,10 @@ impl<F: FileSystem> Metadata<F> {
     /// Closes the log, and on a cluster member its replicas and peer connections.
     pub async fn close(&self) {
         match &*self.backend {
-            Backend::Standalone(log) => log.shut_down().await,
+            Backend::Standalone(log, store) => {
+                log.shut_down().await;
+                store.close().await;
+            }
             Backend::Clustered(cluster, replicator) => {
                 if let Some(replicator) = replicator.get() {
                     replicator.close().await;

@@ -21,6 +21,7 @@ mod groups;
 mod offsets;
 mod records;
 mod topics;
+mod transactions;
 
 use kafka_protocol::messages as kafka;
 use sq_sim::FileSystem;
@@ -28,8 +29,8 @@ use sq_sim::FileSystem;
 pub(crate) use authorizer::Authorizer;
 use authorizer::Denied;
 use sq_protocol::table::{AnyRequest, AnyResponse};
-use sq_security::Operation::{Describe, DescribeConfigs, Read};
-use sq_security::Resource::{Cluster, Group};
+use sq_security::Operation::{Describe, DescribeConfigs, Read, Write};
+use sq_security::Resource::{Cluster, Group, TransactionalId};
 
 use crate::broker::Broker;
 
@@ -93,6 +94,14 @@ pub(crate) async fn check<F: FileSystem>(
         R::OffsetForLeaderEpoch(r) => records::offset_for_leader_epoch(&auth, r),
         R::DeleteRecords(r) => records::delete(&auth, r),
         R::InitProducerId(r) => records::init_producer_id(&auth, r),
+        R::AddPartitionsToTxn(r) => transactions::add_partitions(&auth, r),
+        R::AddOffsetsToTxn(r) => transactions::add_offsets(&auth, r),
+        R::TxnOffsetCommit(r) => transactions::commit_offsets(&auth, r),
+        R::EndTxn(r) => needs!(Write, TransactionalId(&r.transactional_id), EndTxnResponse),
+        R::WriteTxnMarkers(r) => transactions::abort(&auth, r),
+        R::DescribeProducers(r) => transactions::describe_producers(&auth, r),
+        R::DescribeTransactions(r) => transactions::describe(auth, r),
+        R::ListTransactions(_) => transactions::list(auth),
         R::Metadata(r) => topics::metadata(auth, broker.config.auto_create_topics, version, r),
         R::CreateTopics(r) => topics::create(auth, r),
         R::DeleteTopics(r) => {

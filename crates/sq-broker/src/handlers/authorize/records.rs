@@ -93,7 +93,7 @@ pub(super) fn fetch<F: FileSystem>(
         return Verdict::Allow;
     }
     request.max_wait_ms = 0;
-    filter!(AnyResponse::Fetch, |r| r.topics.extend(errors))
+    filter!(AnyResponse::Fetch, |r| r.response.topics.extend(errors))
 }
 
 pub(super) fn list_offsets(auth: &Authorizer, request: &mut kafka::ListOffsetsRequest) -> Verdict {

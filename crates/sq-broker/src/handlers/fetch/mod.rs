@@ -7,10 +7,12 @@ mod ahead;
 mod read;
 mod request;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use kafka_protocol::messages::FetchRequest;
+use sq_protocol::fetch::FetchAnswer;
 use sq_protocol::{FetchResponse, FetchedPartition, FetchedTopic, ResponseError};
 use sq_sim::{FileSystem, Instant};
 use sq_util::budget::MemoryPermit;
@@ -46,7 +48,7 @@ pub(super) async fn handle<F: FileSystem>(
     version: i16,
     request: FetchRequest,
     mut memory: MemoryPermit,
-) -> (FetchResponse, MemoryPermit) {
+) -> (FetchAnswer, MemoryPermit) {
     if !matches!(request.session_epoch, NEW_SESSION | NO_SESSION) {
         // The broker never opens sessions. On this error the client falls back to a full fetch.
         let error_code = ResponseError::FetchSessionIdNotFound.code();
@@ -54,7 +56,7 @@ pub(super) async fn handle<F: FileSystem>(
             error_code,
             ..FetchResponse::default()
         };
-        return (response, MemoryPermit::nothing());
+        return (response.into(), MemoryPermit::nothing());
     }
     let fetch = Fetch::new(broker, version, request);
     // The fetch may wait a long time and keeps only copies of the topic names. Names of valid
@@ -68,12 +70,7 @@ pub(super) async fn handle<F: FileSystem>(
     // hold all of the node's fetch memory.
     caller.turn().await;
     let pass = serve(broker, caller, &fetch, deadline).await;
-    let (topics, memory) = respond(fetch, pass);
-    let response = FetchResponse {
-        topics,
-        ..FetchResponse::default()
-    };
-    (response, memory)
+    respond(fetch, pass)
 }
 
 /// Reads until there is enough data, an error occurs or the deadline passes.
@@ -87,7 +84,7 @@ async fn serve<F: FileSystem>(
     if is_enough(fetch, &first) {
         return first;
     }
-    let (mut readable, mut opening, mut last) = (first.readable, first.opening, first.seen);
+    let (mut readable, mut opening, mut last) = (first.expected(fetch), first.opening, first.seen);
     drop(first.memory);
     drop(first.outcomes);
 
@@ -113,7 +110,7 @@ async fn serve<F: FileSystem>(
             if is_enough(fetch, &again) {
                 return again;
             }
-            (readable, opening, last) = (again.readable, again.opening, again.seen);
+            (readable, opening, last) = (again.expected(fetch), again.opening, again.seen);
             continue;
         }
         tokio::select! {
@@ -172,8 +169,9 @@ async fn sleep_until<F: FileSystem>(broker: &Broker<F>, deadline: Instant) {
     broker.clock.sleep(left.max(Duration::from_millis(1))).await;
 }
 
-/// The response's topics, in the request's order.
-fn respond<F: FileSystem>(fetch: Fetch<F>, pass: Pass) -> (Vec<FetchedTopic>, MemoryPermit) {
+/// The response, in the request's order.
+fn respond<F: FileSystem>(fetch: Fetch<F>, pass: Pass) -> (FetchAnswer, MemoryPermit) {
+    let mut aborted = BTreeMap::new();
     let mut topics: Vec<FetchedTopic> = fetch
         .topics
         .into_iter()
@@ -183,14 +181,18 @@ fn respond<F: FileSystem>(fetch: Fetch<F>, pass: Pass) -> (Vec<FetchedTopic>, Me
             partitions: Vec::new(),
         })
         .collect();
-    for (wanted, outcome) in fetch.wanted.iter().zip(pass.outcomes) {
+    for (wanted, mut outcome) in fetch.wanted.iter().zip(pass.outcomes) {
+        let list = outcome
+            .as_mut()
+            .map(|read| std::mem::take(&mut read.aborted))
+            .ok();
         let index = wanted.partition_index;
         let partition = match outcome {
             Ok(read) => FetchedPartition {
                 partition_index: index,
                 error_code: 0,
                 high_watermark: read.end,
-                last_stable_offset: read.end,
+                last_stable_offset: read.stable,
                 log_start_offset: read.start,
                 diverging_epoch: read
                     .diverging
@@ -208,8 +210,14 @@ fn respond<F: FileSystem>(fetch: Fetch<F>, pass: Pass) -> (Vec<FetchedTopic>, Me
             },
         };
         if let Some(topic) = topics.get_mut(wanted.topic) {
+            let at = (wanted.topic, topic.partitions.len());
+            aborted.extend(list.filter(|list| !list.is_empty()).map(|list| (at, list)));
             topic.partitions.push(partition);
         }
     }
-    (topics, pass.memory)
+    let response = FetchResponse {
+        topics,
+        ..FetchResponse::default()
+    };
+    (FetchAnswer { response, aborted }, pass.memory)
 }

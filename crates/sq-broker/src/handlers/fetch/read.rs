@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sq_protocol::ResponseError;
+use sq_protocol::fetch::AbortedTransaction;
 use sq_sim::{FileSystem, Instant};
 use sq_util::budget::{Budget, MemoryPermit};
 
@@ -13,13 +14,15 @@ use super::sleep_until;
 use crate::broker::Broker;
 use crate::handlers::{unavailable, wire_offset};
 use crate::partition::state::leader_epochs::EpochEnd;
-use crate::partition::{Partition, ReadError, StoredBatch, Unavailable};
+use crate::partition::{Partition, PartitionReader, ReadError, StoredBatch, Unavailable};
 
 /// The result for one partition.
 #[derive(Debug)]
 pub(super) struct Read {
     pub(super) start: i64,
     pub(super) end: i64,
+    pub(super) stable: i64,
+    pub(super) aborted: Vec<AbortedTransaction>,
     /// Set if the client has read records that the log no longer has.
     pub(super) diverging: Option<EpochEnd>,
     pub(super) records: Vec<Bytes>,
@@ -39,6 +42,8 @@ pub(super) struct Pass {
     pub(super) failed: bool,
     /// The number of partitions still opening. Their errors do not end the wait.
     pub(super) opening: usize,
+    /// Whether an open transaction held records back. Its small marker may then release many.
+    pub(super) is_held_back: bool,
     /// The first partition whose data did not fit.
     pub(super) no_room_at: Option<usize>,
     /// The byte limit: the requested one, or less if memory is short.
@@ -71,6 +76,7 @@ impl Pass {
             readable: 0,
             failed: false,
             opening: 0,
+            is_held_back: false,
             no_room_at: None,
             max_bytes: fetch.max_bytes.min(fair_share(&broker.fetch_memory)),
             seen,
@@ -113,80 +119,72 @@ impl Pass {
             unavailable(&why)
         })?;
         let (start, end) = (reader.start_offset(), reader.high_watermark());
-        let diverging = diverging(partition, wanted, start)?;
-        if diverging.is_some() {
-            return Ok(Read {
-                start: wire_offset(start),
-                end: wire_offset(end),
-                diverging,
-                records: Vec::new(),
-            });
+        let stable = reader.stable_offset(start, end);
+        let nothing = Read {
+            start: wire_offset(start),
+            end: wire_offset(end),
+            stable: wire_offset(stable),
+            aborted: Vec::new(),
+            diverging: diverging(partition, wanted, start)?,
+            records: Vec::new(),
+        };
+        if nothing.diverging.is_some() {
+            return Ok(nothing);
         }
         let offset = u64::try_from(wanted.offset)
             .ok()
             .filter(|offset| (start..=end).contains(offset))
             .ok_or(ResponseError::OffsetOutOfRange)?;
-        let nothing = Read {
-            start: wire_offset(start),
-            end: wire_offset(end),
-            diverging: None,
-            records: Vec::new(),
-        };
-        if offset == end {
+        let limit = if fetch.is_committed { stable } else { end };
+        self.is_held_back |= limit < end;
+        #[cfg(feature = "mutants")]
+        let limit = end.min(
+            limit + u64::from(sq_replication::mutants::Mutant::InclusiveStableOffset.is_planted()),
+        );
+        if offset >= limit {
             return Ok(nothing);
         }
-        // The first batch is always returned whole, or one that exceeds the limits could never be read.
-        let is_first = self.bytes == 0;
         let room = wanted
             .max_bytes
             .min(self.max_bytes.saturating_sub(self.bytes));
-        let place = wanted.place(offset, room);
-        let was_read = match place {
+        let was_read = match wanted.place(offset, room) {
             Some(place) => ahead.take(place).await,
             None => None,
         };
-        let (mut batches, mut held) = if let Some(ready) = was_read {
-            ready
-        } else {
-            let held = if room == 0 && !is_first {
-                None
-            } else {
-                self.find_memory(broker, room.max(1), is_first, deadline)
-                    .await
-            };
-            let Some(held) = held else {
-                self.had_no_room(wanted, at);
-                return Ok(nothing);
-            };
-            let read = reader.read(offset, room).await;
-            let batches = read.map_err(|error| error_code(partition, &error))?;
-            (batches, held)
-        };
-        let bytes: usize = batches.iter().map(StoredBatch::size_bytes).sum();
-        if bytes > room && !is_first {
+        let read = self
+            .read_batches(broker, &reader, offset, room, was_read, deadline)
+            .await;
+        let Some((mut batches, mut held)) = read.map_err(|error| error_code(partition, &error))?
+        else {
             self.had_no_room(wanted, at);
             return Ok(nothing);
+        };
+        let mut aborted = Some(Vec::new());
+        if fetch.is_committed {
+            batches.retain(|batch| batch.base_offset.max(offset) < limit);
+            aborted = reader.aborted_in(offset, &batches);
         }
-        if !top_up(&mut held, bytes, &broker.fetch_memory) {
-            // The first batch exceeds its reservation. Release it before waiting for more memory.
-            drop((batches, held));
-            let Some(found) = self.find_memory(broker, bytes, true, deadline).await else {
-                self.had_no_room(wanted, at);
-                return Ok(nothing);
-            };
-            held = found;
-            let again = reader.read(offset, room).await;
-            batches = again.map_err(|error| error_code(partition, &error))?;
-        }
+        let Some(aborted) = aborted else {
+            // The response leaves at once, and the client's next fetch reads again.
+            self.had_no_room(wanted, at);
+            return Ok(nothing);
+        };
+        let bytes: usize = batches.iter().map(StoredBatch::size_bytes).sum();
         held.shrink_to(bytes);
         self.memory.merge(held);
         self.bytes += bytes;
         let next = batches.last().map_or(end, |batch| batch.end_offset);
-        let cut_off_at = if next < end { wanted.max_bytes } else { 0 };
-        self.add_readable(bytes.max(cut_off_at));
-        // The read may include records appended after `end` was sampled.
-        let end = end.max(next);
-        if next < reader.high_watermark()
+        let cut_off_at = if next < limit { wanted.max_bytes } else { 0 };
+        // kafkajs does not move past empty batches, and would ask for them again without a pause.
+        if !batches.iter().all(StoredBatch::is_empty) {
+            self.add_readable(bytes.max(cut_off_at));
+        }
+        let readable_end = if fetch.is_committed {
+            limit
+        } else {
+            reader.high_watermark()
+        };
+        if next < readable_end
             && self.max_bytes == fetch.max_bytes
             && ReadAhead::is_worth_it(bytes, room)
             && let Some(place) = wanted.place(next, room)
@@ -199,10 +197,59 @@ impl Pass {
             records.extend_from_slice(batch.parts());
         }
         Ok(Read {
-            end: wire_offset(end),
+            // The read may include records appended after `end` was sampled.
+            end: wire_offset(end.max(next)),
+            aborted,
             records,
             ..nothing
         })
+    }
+
+    /// Reads batches unless they `were_read` ahead, and reserves their memory. `None` if they do not fit.
+    async fn read_batches<F: FileSystem>(
+        &self,
+        broker: &Broker<F>,
+        reader: &PartitionReader<F>,
+        offset: u64,
+        room: usize,
+        were_read: Option<(Vec<StoredBatch>, MemoryPermit)>,
+        deadline: Instant,
+    ) -> Result<Option<(Vec<StoredBatch>, MemoryPermit)>, ReadError> {
+        // The first batch is always returned whole, or one that exceeds the limits could never be read.
+        let is_first = self.bytes == 0;
+        let (batches, mut held) = match were_read {
+            Some(ready) => ready,
+            None if room == 0 && !is_first => return Ok(None),
+            None => match self
+                .find_memory(broker, room.max(1), is_first, deadline)
+                .await
+            {
+                Some(held) => (reader.read(offset, room).await?, held),
+                None => return Ok(None),
+            },
+        };
+        let bytes: usize = batches.iter().map(StoredBatch::size_bytes).sum();
+        if bytes > room && !is_first {
+            return Ok(None);
+        }
+        if top_up(&mut held, bytes, &broker.fetch_memory) {
+            return Ok(Some((batches, held)));
+        }
+        // The first batch exceeds its reservation. Release it before waiting for more memory.
+        drop((batches, held));
+        let Some(held) = self.find_memory(broker, bytes, true, deadline).await else {
+            return Ok(None);
+        };
+        Ok(Some((reader.read(offset, room).await?, held)))
+    }
+
+    /// The bytes that count towards `min_bytes` once anything more is appended.
+    pub(super) fn expected<F: FileSystem>(&self, fetch: &Fetch<F>) -> usize {
+        if self.is_held_back {
+            fetch.min_bytes
+        } else {
+            self.readable
+        }
     }
 
     /// Records a partition whose data did not fit.

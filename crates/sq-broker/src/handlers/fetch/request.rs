@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::ahead::ReadPosition;
 use crate::broker::Broker;
 use crate::cluster::metadata::TopicId;
-use crate::handlers::{check_leader_epoch, text};
+use crate::handlers::{READ_COMMITTED, check_leader_epoch, text};
 use crate::partition::Partition;
 use crate::topics::Topic;
 
@@ -37,6 +37,8 @@ pub(super) struct Fetch<F: FileSystem> {
     /// With fewer bytes, the fetch waits until `max_wait` expires.
     pub(super) min_bytes: usize,
     pub(super) max_wait: Duration,
+    /// Whether it reads below the last stable offset, and gets the aborted transactions.
+    pub(super) is_committed: bool,
     /// The limit on batch bytes. The first batch may exceed it.
     pub(super) max_bytes: usize,
     /// The topics in the request's order, as they are named there.
@@ -97,6 +99,7 @@ impl<F: FileSystem> Fetch<F> {
             min_bytes: size(request.min_bytes).min(max_bytes),
             max_wait: Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0))
                 .min(MAX_WAIT),
+            is_committed: request.isolation_level == READ_COMMITTED,
             max_bytes,
             topics,
             wanted,

@@ -92,7 +92,9 @@ pub(crate) async fn offset_fetch(
         let mut seen = BTreeSet::new();
         for group in request.groups {
             if seen.insert(group.group_id.clone()) {
-                response.groups.push(fetch_group(coordinator, group).await);
+                response
+                    .groups
+                    .push(fetch_group(coordinator, group, request.require_stable).await);
             }
         }
         return response;
@@ -104,7 +106,7 @@ pub(crate) async fn offset_fetch(
     let group = OffsetFetchRequestGroup::default()
         .with_group_id(request.group_id)
         .with_topics(topics);
-    let fetched = fetch_group(coordinator, group).await;
+    let fetched = fetch_group(coordinator, group, request.require_stable).await;
     response.topics = fetched.topics.into_iter().map(unbatched).collect();
     if context.version >= TOP_LEVEL_ERROR_VERSION {
         response.error_code = fetched.error_code;
@@ -120,11 +122,23 @@ pub(crate) async fn offset_fetch(
 async fn fetch_group(
     coordinator: &GroupCoordinator,
     request: OffsetFetchRequestGroup,
+    require_stable: bool,
 ) -> OffsetFetchResponseGroup {
     let id = request.group_id.clone();
-    let queued = coordinator
-        .submit(&id, move |groups, cx| groups.fetch_offsets(cx, &request))
-        .await;
+    let queued = if require_stable {
+        let queued = coordinator.submit_job(&id, move |shard, reply| {
+            shard.read_stable(
+                &request.group_id,
+                |groups, cx| groups.fetch_stable_offsets(cx, &request),
+                reply,
+            );
+        });
+        queued.await
+    } else {
+        coordinator
+            .submit(&id, move |groups, cx| groups.fetch_offsets(cx, &request))
+            .await
+    };
     let response = OffsetFetchResponseGroup::default().with_group_id(id);
     match queued.response().await.flatten() {
         Ok(topics) => response.with_topics(topics),
@@ -145,6 +159,7 @@ fn unbatched(topic: OffsetFetchResponseTopics) -> OffsetFetchResponseTopic {
             .with_committed_offset(partition.committed_offset)
             .with_committed_leader_epoch(partition.committed_leader_epoch)
             .with_metadata(partition.metadata)
+            .with_error_code(partition.error_code)
     });
     OffsetFetchResponseTopic::default()
         .with_name(topic.name)

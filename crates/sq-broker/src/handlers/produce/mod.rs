@@ -3,6 +3,7 @@
 //! [`begin`] validates and queues the batches. It runs in request order, which preserves the order
 //! of a connection's batches. [`Produced::finish`] waits for the results.
 
+mod transaction;
 mod validate;
 
 use std::fmt::Display;
@@ -17,7 +18,7 @@ use kafka_protocol::messages::produce_response::{
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse, TopicName as WireName};
 use sq_config::TimestampType;
 use sq_protocol::ResponseError;
-use sq_protocol::batch::{BatchError, BatchHeader};
+use sq_protocol::batch::BatchHeader;
 use sq_protocol::frame::READ_CHUNK;
 use sq_sim::{Clock, FileSystem, Instant};
 use sq_storage::SyncPolicy;
@@ -69,8 +70,8 @@ struct Queued<F: FileSystem> {
     size: BatchSize,
     /// The partition, if its topic uses log append time.
     stamped_by: Option<Partition<F>>,
-    /// The partition, if its topic's flush settings are stricter than the broker's sync interval.
-    /// An open log keeps the policy that it was opened with.
+    /// The partition, if a transaction or the topic's flush settings rule out the broker's sync
+    /// interval. An open log keeps the policy that it was opened with.
     synced_by: Option<Partition<F>>,
 }
 
@@ -163,6 +164,23 @@ pub(super) async fn begin<F: FileSystem>(
     let deadline =
         timeout_ms.map(|ms| broker.clock.now() + Duration::from_millis(ms).max(MIN_TIMEOUT));
     let current = broker.topics.current();
+    let id = request
+        .transactional_id
+        .as_deref()
+        .filter(|id| !id.is_empty() && rejection.is_none());
+    let refusals = match id {
+        Some(id) => {
+            Some(Box::pin(transaction::verify(broker, &current, version, id, &request)).await)
+        }
+        None => None,
+    };
+    let append = Append {
+        version,
+        memory: &memory,
+        inline: here.is_some(),
+        deadline,
+        refusals: refusals.as_ref(),
+    };
     let mut topics = Vec::with_capacity(request.topic_data.len());
     for TopicProduceData {
         name,
@@ -178,15 +196,7 @@ pub(super) async fn begin<F: FileSystem>(
                 Err(rejection.clone())
             } else {
                 let topic = topic.map(|topic| &**topic);
-                let queue = queue(
-                    broker,
-                    topic,
-                    version,
-                    data,
-                    &memory,
-                    here.is_some(),
-                    deadline,
-                );
+                let queue = queue(broker, topic, data, &append);
                 tokio::select! {
                     biased;
                     queued = queue => queued,
@@ -209,14 +219,6 @@ pub(super) async fn begin<F: FileSystem>(
 }
 
 fn check_request(request: &ProduceRequest) -> Result<(), Rejection> {
-    if request
-        .transactional_id
-        .as_ref()
-        .is_some_and(|id| !id.is_empty())
-    {
-        let code = ResponseError::TransactionalIdAuthorizationFailed;
-        return Err(Rejection::new(code, BatchError::Transactional));
-    }
     if !matches!(request.acks, -1..=1) {
         let message = format!("acks must be 0, 1 or -1 (all), found {}", request.acks);
         return Err(Rejection::new(ResponseError::InvalidRequiredAcks, message));
@@ -224,15 +226,29 @@ fn check_request(request: &ProduceRequest) -> Result<(), Rejection> {
     Ok(())
 }
 
+/// What the batches of one request share.
+struct Append<'a> {
+    version: i16,
+    memory: &'a Arc<MemoryPermit>,
+    inline: bool,
+    deadline: Option<Instant>,
+    /// `None` unless the request has a transactional id.
+    refusals: Option<&'a transaction::Refusals>,
+}
+
 async fn queue<F: FileSystem>(
     broker: &Broker<F>,
     topic: Option<&Topic<F>>,
-    version: i16,
     data: PartitionProduceData,
-    memory: &Arc<MemoryPermit>,
-    inline: bool,
-    deadline: Option<Instant>,
+    append: &Append<'_>,
 ) -> Result<Queued<F>, Rejection> {
+    let &Append {
+        version,
+        memory,
+        inline,
+        deadline,
+        refusals,
+    } = append;
     let unknown = || {
         Rejection::new(
             ResponseError::UnknownTopicOrPartition,
@@ -242,15 +258,19 @@ async fn queue<F: FileSystem>(
     let topic = topic.ok_or_else(unknown)?;
     let partition = topic.partition(data.index).ok_or_else(unknown)?;
     let records = data.records.unwrap_or_default();
-    let (records, header) = match validate::validate(broker, topic, version, &records).await {
-        Ok(valid) => valid,
-        Err(rejection) => {
-            if let Some(producer) = will_split(&rejection, &records) {
-                partition.refuse(producer).await;
+    let (records, header) =
+        match validate::validate(broker, topic, version, &records, refusals.is_some()).await {
+            Ok(valid) => valid,
+            Err(rejection) => {
+                if let Some(producer) = will_split(&rejection, &records) {
+                    partition.refuse(producer).await;
+                }
+                return Err(rejection);
             }
-            return Err(rejection);
-        }
-    };
+        };
+    if let Some(rejection) = refusals.and_then(|all| all.get(&(topic.record.id, data.index))) {
+        return Err(rejection.clone());
+    }
     let is_retained = records.len() > COPIED_BY_LOG
         || partition.is_replicated()
         || broker.config.sync != SyncPolicy::Always;
@@ -289,7 +309,8 @@ async fn queue<F: FileSystem>(
     };
     let stamped_by = log_append_time.then(|| partition.clone());
     let policy = broker.config.sync;
-    let is_stricter = policy != SyncPolicy::Always && topic.overrides.sync_policy(policy) != policy;
+    let is_stricter = policy != SyncPolicy::Always
+        && (header.attributes.is_transactional() || topic.overrides.sync_policy(policy) != policy);
     Ok(Queued {
         pending,
         size,

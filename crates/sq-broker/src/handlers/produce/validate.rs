@@ -4,8 +4,8 @@ use bytes::Bytes;
 use sq_config::{CompressionType, TimestampType};
 use sq_protocol::ResponseError;
 use sq_protocol::batch::{
-    BatchError, BatchHeader, Compression, RecordError, check_timestamp, recompress,
-    validate_produced,
+    BatchError, BatchHeader, Compression, RecordError, Unpacked, check_timestamp, recompress,
+    validate_in_transaction, validate_produced,
 };
 use sq_sim::FileSystem;
 use sq_storage::wal::retention::MAX_TIMESTAMP_AHEAD_MS;
@@ -15,12 +15,16 @@ use crate::broker::Broker;
 use crate::cluster::membership::MAX_REPLICATED_BATCH_BYTES;
 use crate::topics::Topic;
 
+/// Up to this size, checking the keys costs less than handing the batch to another thread.
+const INLINE_KEY_CHECK_BYTES: usize = 256 << 10;
+
 /// Returns the bytes to store, and a header whose max timestamp comes from the records.
 pub(super) async fn validate<F: FileSystem>(
     broker: &Broker<F>,
     topic: &Topic<F>,
     version: i16,
     batch: &Bytes,
+    has_transaction: bool,
 ) -> Result<(Bytes, BatchHeader), Rejection> {
     let mut max = topic.config.max_message_bytes as usize;
     if broker.topics.is_clustered() {
@@ -29,7 +33,11 @@ pub(super) async fn validate<F: FileSystem>(
     let max_decompressed = broker.config.limits.max_decompressed_bytes;
     let panicked = || Rejection::new(ResponseError::UnknownServerError, "batch validation failed");
 
-    let mut header = validate_produced(batch, max, version)?;
+    let mut header = if has_transaction {
+        validate_in_transaction(batch, max, version)?
+    } else {
+        validate_produced(batch, max, version)?
+    };
     let summary = broker
         .decoding
         .validate(batch, &header, max_decompressed)
@@ -41,6 +49,17 @@ pub(super) async fn validate<F: FileSystem>(
     }
 
     let mut batch = batch.clone();
+    if topic.compaction.is_some() {
+        let is_small = header.attributes.compression() == Some(Compression::None)
+            && batch.len() <= INLINE_KEY_CHECK_BYTES;
+        let batch = batch.clone();
+        let check = move || check_keys(batch, max_decompressed);
+        if is_small {
+            check()?;
+        } else {
+            broker.decoding.run(check).await.ok_or_else(panicked)??;
+        }
+    }
     if let Some(codec) = codec(topic.compression)
         && header.attributes.compression() != Some(codec)
     {
@@ -54,6 +73,20 @@ pub(super) async fn validate<F: FileSystem>(
         }
     }
     Ok((batch, header))
+}
+
+/// Also refuses a batch that is too large for compaction to decompress.
+fn check_keys(batch: Bytes, max_decompressed_bytes: usize) -> Result<(), RecordError> {
+    let mut first_null = None;
+    Unpacked::new(batch, max_decompressed_bytes)?.for_each(|record| {
+        first_null = first_null.or(record.key.is_none().then_some(record.offset));
+    })?;
+    first_null.map_or(Ok(()), |index| {
+        Err(RecordError::Record {
+            index: index.try_into().unwrap_or(0),
+            reason: "a compacted topic needs a key in every record",
+        })
+    })
 }
 
 fn check_create_time<F: FileSystem>(

@@ -16,10 +16,13 @@ use super::flush::FlushTimers;
 use super::maintenance::MaintenanceTasks;
 use super::writer::PartitionHead;
 use super::{LocalAppend, LocalPartition, OpenLog};
+use crate::partition::archive::ArchiveView;
 use crate::partition::env::roll_limits;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp, ProducerTable};
-use crate::partition::state::{CommittedBatch, Placement, SharedState};
-use crate::partition::{AppendError, Committed, NewBatch, PartitionEnv, PartitionId, Unavailable};
+use crate::partition::state::{CommittedBatch, Origin, Placement, SharedState};
+use crate::partition::{
+    AppendError, Committed, NewBatch, PartitionEnv, PartitionId, Unavailable, WriteError,
+};
 
 impl<F: FileSystem> LocalPartition<F> {
     pub(crate) async fn submit(
@@ -71,7 +74,7 @@ pub(crate) struct Staged {
     end_offset: u64,
     /// Zero for a duplicate.
     bytes: usize,
-    producer: Option<ProducerStamp>,
+    origin: Origin,
     _memory: Option<Arc<MemoryPermit>>,
 }
 
@@ -85,6 +88,7 @@ pub(crate) struct Appender<F: FileSystem> {
     env: Arc<PartitionEnv<F>>,
     partition: Weak<LocalPartition<F>>,
     state: SharedState,
+    archive: Option<ArchiveView>,
     leader_epoch: i32,
     write_errors: LogThrottle,
     group: GroupCommit,
@@ -122,6 +126,7 @@ impl<F: FileSystem> Appender<F> {
             timers: FlushTimers::default(),
             tasks: MaintenanceTasks::start(&env, &id, writer),
             partition: Arc::downgrade(partition),
+            archive: ArchiveView::named(&env, &id),
             state,
             leader_epoch,
             write_errors: LogThrottle::default(),
@@ -184,7 +189,7 @@ impl<F: FileSystem> Appender<F> {
 impl<F: FileSystem> AppendHook<F> for Appender<F> {
     type Entry = NewBatch;
     type Staged = Staged;
-    type Answer = Result<Committed, AppendError>;
+    type Answer = Result<Committed, WriteError>;
 
     fn bytes(batch: &NewBatch) -> usize {
         batch.bytes.len()
@@ -200,10 +205,12 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
         let steady_ms = self.env.expiry_clock().steady_ms();
         let expiry_ms = steady_ms.min(self.group.now_ms);
         self.group.active_ms = steady_ms.max(self.group.now_ms);
-        self.group.log_start_offset = self.reader.start_offset();
+        let live_start = self.reader.start_offset();
+        let archive = self.archive.as_ref().filter(|_| live_start > 0);
+        self.group.log_start_offset = archive.map_or(live_start, |a| a.start_offset(live_start));
         self.resume_writes(writer);
         let mut state = self.state.lock();
-        state.in_flight.begin(expiry_ms);
+        state.begin_group(expiry_ms);
         state.end_offset = writer.next_offset();
         state.producers.expire(expiry_ms);
     }
@@ -214,7 +221,8 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
         offset: u64,
         frames: &mut Vec<Append>,
     ) -> Stage<Staged, Self::Answer> {
-        let placement = self.state.lock().admit(batch.producer.as_ref(), offset);
+        let origin = batch.origin();
+        let placement = self.state.lock().admit(&origin, offset);
         match placement {
             Ok(Placement::Append) => {
                 frames.push(batch.at(offset, self.leader_epoch, self.group.now_ms));
@@ -222,7 +230,7 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
                     base_offset: offset,
                     end_offset: offset.saturating_add(u64::from(batch.record_count)),
                     bytes: batch.bytes.len(),
-                    producer: batch.producer,
+                    origin,
                     _memory: batch.memory,
                 })
             }
@@ -230,7 +238,7 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
                 base_offset,
                 end_offset: base_offset.saturating_add(1),
                 bytes: 0,
-                producer: None,
+                origin: Origin::default(),
                 _memory: None,
             }),
             Ok(Placement::Committed(base_offset)) => Stage::Answer(Ok(Committed {
@@ -238,7 +246,12 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
                 log_start_offset: self.group.log_start_offset,
                 append_time_ms: None,
             })),
-            Err(error) => Stage::Answer(Err(error)),
+            Err(error) => {
+                if let Some(producer) = origin.producer.filter(|_| error.awaits_retry()) {
+                    self.record_failure(&producer);
+                }
+                Stage::Answer(Err(error))
+            }
         }
     }
 
@@ -246,17 +259,17 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
         if let Some(failure) = outcome.failure
             && staged.end_offset > outcome.end_offset
         {
-            if let Some(producer) = &staged.producer {
+            if let Some(producer) = &staged.origin.producer {
                 self.record_failure(producer);
             }
-            return Err(self.group_error(failure));
+            return Err(self.group_error(failure).into());
         }
         let (base_offset, now_ms) = (staged.base_offset, self.group.now_ms);
         if staged.bytes > 0 {
             self.state.lock().apply(&CommittedBatch {
                 offsets: base_offset..staged.end_offset,
                 leader_epoch: self.leader_epoch,
-                producer: staged.producer,
+                origin: staged.origin,
                 active_ms: self.group.active_ms,
             });
         }
@@ -288,6 +301,6 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
     }
 
     fn closed() -> Self::Answer {
-        Err(AppendError::Closed)
+        Err(AppendError::Closed.into())
     }
 }

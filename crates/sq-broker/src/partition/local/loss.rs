@@ -37,7 +37,9 @@ impl Evidence {
     ) -> io::Result<Self> {
         let known = env.metadata.as_ref().and_then(|metadata| {
             let id = metadata.partition_id(&id.topic, id.partition)?;
-            Some((id, metadata.state().partition(id)?.active.base))
+            let state = metadata.state();
+            let archived = state.archive(id).map_or(0, |archive| archive.end());
+            Some((id, state.partition(id)?.active.base.max(archived)))
         });
         let Some((id, sealed)) = known else {
             return Ok(Self::default());

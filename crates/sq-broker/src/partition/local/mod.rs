@@ -81,8 +81,8 @@ impl<F: FileSystem> OpenLog<F> {
         self.state.lock().epochs.at(offset)
     }
 
-    pub(super) fn end_of_epoch(&self, epoch: i32) -> Option<EpochEnd> {
-        let log = self.reader.start_offset()..self.reader.end_offset();
+    pub(super) fn end_of_epoch(&self, epoch: i32, start: u64) -> Option<EpochEnd> {
+        let log = start..self.reader.end_offset();
         self.state.lock().epochs.end_of(epoch, &log)
     }
 }

@@ -15,6 +15,7 @@ use super::loss::{Evidence, REMEDY};
 use super::writer::PartitionHead;
 use crate::cluster::metadata::{MetaSource, reconcile};
 use crate::migrate::producer_snapshots;
+use crate::partition::archive::ArchiveView;
 use crate::partition::state::producers::ProducerTable;
 use crate::partition::state::{PartitionState, SharedState, StateLoader, snapshot_source};
 use crate::partition::{PartitionEnv, PartitionId};
@@ -137,8 +138,15 @@ pub(super) async fn recover<F: FileSystem>(
     report(id, writer.recovery_report());
     let mut state = loader.finish(writer.next_offset());
     state.producers.expire(env.expiry_clock().earliest_ms());
-    let log_start = writer.reader().start_offset();
-    state.epochs.forget_below(log_start);
+    if state.transactions.pruned_to() > writer.reader().start_offset() {
+        // A crash undid a deletion, but the outcomes of its transactions are gone.
+        writer.advance_start(state.transactions.pruned_to()).await?;
+    }
+    let live_start = writer.reader().start_offset();
+    let archive = ArchiveView::named(env, id);
+    state
+        .epochs
+        .forget_below(archive.map_or(live_start, |a| a.start_offset(live_start)));
     if !knows_start {
         report_start(env, id, &writer);
     }

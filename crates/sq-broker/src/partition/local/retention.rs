@@ -14,13 +14,23 @@ use super::writer::PartitionHead;
 use crate::partition::{DeleteError, DeleteTo, Unavailable};
 
 impl<F: FileSystem> LocalPartition<F> {
-    pub(crate) async fn delete_records(&self, to: DeleteTo) -> Result<u64, DeleteError> {
+    pub(crate) async fn delete_records(
+        &self,
+        to: DeleteTo,
+        cause: &'static str,
+    ) -> Result<u64, DeleteError> {
         let open = self.log().await?;
         let guard = Arc::clone(&self.deleting).lock_owned().await;
         let deleted = open.log.with_writer(move |head, appender| {
             Box::pin(async move {
                 let _guard = guard;
-                delete(head.as_mut().ok_or(Unavailable::Closed)?, appender, to).await
+                delete(
+                    head.as_mut().ok_or(Unavailable::Closed)?,
+                    appender,
+                    to,
+                    cause,
+                )
+                .await
             })
         });
         deleted.await.map_err(|_| Unavailable::Closed)?
@@ -48,6 +58,11 @@ impl<F: FileSystem> LocalPartition<F> {
         let _ = retained.await;
     }
 
+    /// Waits for a queued deletion whose caller has gone.
+    pub(crate) async fn finish_deleting(&self) {
+        drop(self.deleting.lock().await);
+    }
+
     pub(crate) fn is_emptied(&self) -> bool {
         self.log_now().is_ok_and(|open| {
             let is_empty = open.reader.start_offset() == open.reader.end_offset();
@@ -60,6 +75,7 @@ async fn delete<F: FileSystem>(
     head: &mut PartitionHead<F>,
     appender: &mut Appender<F>,
     to: DeleteTo,
+    cause: &str,
 ) -> Result<u64, DeleteError> {
     let offset = to.within(appender.reader.end_offset())?;
     let before = appender.reader.start_offset();
@@ -67,7 +83,7 @@ async fn delete<F: FileSystem>(
     // If a failed sync affects the deleted range, `advance_start` fails too.
     let _ = head.sync().await;
     let deleted = head.writer_mut().advance_start(offset).await;
-    clean_up(head, appender, before, "request");
+    clean_up(head, appender, before, cause);
     if let Err(error) = deleted {
         tracing::error!(id = %appender.id, offset, %error, "records could not be deleted");
         return Err(DeleteError::Storage(error.to_string().into()));

@@ -14,6 +14,7 @@ use sq_sim::FileSystem;
 use sq_storage::{Retention, WalConfig};
 use sq_util::log_throttle::LogThrottle;
 
+use super::archive::ArchiveView;
 use super::env::{roll_limits, roll_settings};
 use super::state::leader_epochs::EpochEnd;
 use super::{
@@ -39,11 +40,13 @@ impl ReplicatedPartition {
         config: &WalConfig,
         replicas: ReplicaCount,
     ) -> Self {
-        let state = Arc::new(ReplicatedState::new(
+        let mut state = ReplicatedState::new(
             Arc::clone(&env.clock),
             env.expiry_clock().clone(),
             env.limits.producers,
-        ));
+        );
+        state.archive = Some(ArchiveView::new(replicator.cluster().watch(), meta_id));
+        let state = Arc::new(state);
         let config = LogConfig::new(replicas, roll_settings(&env.roll, config));
         let log = replicator.log(id.topic.clone(), meta_id, config, state.clone());
         Self {
@@ -82,9 +85,10 @@ impl ReplicatedPartition {
         // Locked first: the state is complete for as long as the role is leader.
         let state = self.state.lock();
         let status = self.leading()?;
-        Ok(state
-            .epochs
-            .end_of(epoch, &(status.log_start..status.high_watermark)))
+        Ok(state.epochs.end_of(
+            epoch,
+            &(self.state.start_offset(&status)..status.high_watermark),
+        ))
     }
 
     /// Queues in any role, so that the log rejects a producer's batches in order.
@@ -142,7 +146,10 @@ impl ReplicatedAppend {
     pub(super) async fn committed(self) -> Result<Committed, WriteError> {
         Ok(Committed {
             base_offset: self.pending.committed().await.map_err(write_error)?,
-            log_start_offset: self.partition.log.status().log_start,
+            log_start_offset: self
+                .partition
+                .state
+                .start_offset(&self.partition.log.status()),
             append_time_ms: self.append_time_ms,
         })
     }
@@ -161,8 +168,8 @@ fn write_error(error: sq_replication::AppendError) -> WriteError {
         },
         E::NoSegment => AppendError::NoSegment(error.to_string().into()).into(),
         E::Rejected(why) => why
-            .downcast::<AppendError>()
-            .map_or(WriteError::InvalidBatch, |why| (*why).into()),
+            .downcast::<WriteError>()
+            .map_or(WriteError::InvalidBatch, |why| *why),
         error => AppendError::Storage(error.to_string().into()).into(),
     }
 }

@@ -10,12 +10,7 @@ pub(crate) fn batches(
     offset: u64,
     read: Result<impl IntoIterator<Item = Entry>, LogError>,
 ) -> Result<Vec<StoredBatch>, ReadError> {
-    let entries = read.map_err(|error| match error {
-        LogError::NotLeader => ReadError::NotLeader,
-        LogError::OutOfRange => ReadError::OutOfRange(offset),
-        LogError::Replica(ReplicaError::Damaged(_)) => ReadError::Damaged(error.to_string().into()),
-        error => ReadError::Storage(error.to_string().into()),
-    })?;
+    let entries = read.map_err(|error| read_error(offset, &error))?;
     let mut entries = entries.into_iter().peekable();
     if let Some(lost) = entries.next_if(|entry| entry.payload.is_empty()) {
         let reason = format!(
@@ -27,6 +22,15 @@ pub(crate) fn batches(
     }
     let intact = entries.take_while(|entry| !entry.payload.is_empty());
     Ok(intact.map(|entry| stored_batch(&entry)).collect())
+}
+
+pub(crate) fn read_error(offset: u64, error: &LogError) -> ReadError {
+    match error {
+        LogError::NotLeader => ReadError::NotLeader,
+        LogError::OutOfRange => ReadError::OutOfRange(offset),
+        LogError::Replica(ReplicaError::Damaged(_)) => ReadError::Damaged(error.to_string().into()),
+        _ => ReadError::Storage(error.to_string().into()),
+    }
 }
 
 /// Replicas store a batch as it was produced, without its base offset and leader epoch.
@@ -41,6 +45,8 @@ fn stored_batch(entry: &Entry) -> StoredBatch {
         end_offset: entry.end(),
         max_timestamp_ms: entry.max_timestamp_ms,
         payload: parts.as_slice().into(),
+        append_time_ms: entry.append_time_ms,
+        archived: None,
     }
 }
 

@@ -7,16 +7,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use sq_protocol::batch::BatchHeader;
 use sq_replication::{Entry, Role, StateMachine, Status};
 use sq_roll::internal::ExpiryClock;
 use sq_sim::Clock;
 use tokio::sync::watch;
 
+use crate::partition::archive::ArchiveView;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp};
-use crate::partition::state::{CommittedBatch, PartitionState, Placement};
+use crate::partition::state::{CommittedBatch, Origin, PartitionState, Placement, SharedState};
 use crate::partition::waiters::Waiters;
-use crate::partition::{AppendError, Leadership};
+use crate::partition::{AppendError, Leadership, WriteError};
 
 /// How many refused batches a partition remembers, and for how long.
 const MAX_REFUSALS: usize = 1024;
@@ -31,7 +31,8 @@ pub(in crate::partition) struct ReplicatedState {
     expiry_clock: ExpiryClock,
     limits: ProducerLimits,
     /// Complete only on the leader.
-    state: Mutex<PartitionState>,
+    pub(crate) state: SharedState,
+    pub(super) archive: Option<ArchiveView>,
     /// Batches refused with a retriable error, and when. Locked after `state`.
     refused: Mutex<VecDeque<(ProducerStamp, u64)>>,
     applied_bytes: AtomicU64,
@@ -56,7 +57,8 @@ impl ReplicatedState {
                 is_serving: false,
             }),
             limits,
-            state: Mutex::new(PartitionState::empty(limits)),
+            state: Arc::new(Mutex::new(PartitionState::empty(limits))),
+            archive: None,
             refused: Mutex::default(),
             applied_bytes: AtomicU64::new(0),
             appended_bytes: AtomicU64::new(0),
@@ -73,11 +75,23 @@ impl ReplicatedState {
     }
 
     pub(crate) fn record_failure(&self, producer: &ProducerStamp) {
-        let (mut state, now_ms) = (self.lock(), self.expiry_clock.earliest_ms());
+        self.record_failure_in(&mut self.lock(), producer);
+    }
+
+    fn record_failure_in(&self, state: &mut PartitionState, producer: &ProducerStamp) {
+        let now_ms = self.expiry_clock.earliest_ms();
         state.producers.record_failure(producer, now_ms);
         let mut refused = self.refused.lock();
         refused.truncate(MAX_REFUSALS - 1);
         refused.push_front((*producer, now_ms));
+    }
+
+    /// The partition's start offset, which lies in its archive if it has one.
+    pub(super) fn start_offset(&self, status: &Status) -> u64 {
+        let archive = self.archive.as_ref().filter(|_| status.log_start > 0);
+        archive.map_or(status.log_start, |archive| {
+            archive.start_offset(status.log_start)
+        })
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -101,15 +115,15 @@ impl ReplicatedState {
     }
 }
 
-fn producer(entry: &Entry) -> Option<ProducerStamp> {
-    ProducerStamp::of(&BatchHeader::parse(&entry.payload)?)
-}
-
 impl StateMachine for ReplicatedState {
     fn restore(&self, snapshot: &Bytes) -> bool {
         let decoded = PartitionState::restore(snapshot, self.limits);
         let is_valid = decoded.is_ok() || snapshot.is_empty();
         let mut restored = decoded.unwrap_or_else(|_| PartitionState::empty(self.limits));
+        #[cfg(feature = "mutants")]
+        if sq_replication::mutants::Mutant::ForgetAbortedRanges.is_planted() {
+            restored.transactions.forget_aborted();
+        }
         let mut state = self.lock();
         restored.producers.take_over_failures(&state.producers);
         *state = restored;
@@ -117,14 +131,14 @@ impl StateMachine for ReplicatedState {
     }
 
     fn apply(&self, entry: &Entry) {
-        let producer = producer(entry);
+        let origin = Origin::of(&entry.payload);
         // The clock that stamped the entry may have been behind.
-        let steady_ms = producer.map_or(0, |_| self.expiry_clock.steady_ms());
+        let steady_ms = origin.producer.map_or(0, |_| self.expiry_clock.steady_ms());
         let mut state = self.lock();
         state.apply(&CommittedBatch {
             offsets: entry.offset..entry.end(),
             leader_epoch: entry.leader_epoch.cast_signed(),
-            producer,
+            origin,
             active_ms: entry.append_time_ms.max(steady_ms),
         });
         self.applied_bytes
@@ -136,48 +150,61 @@ impl StateMachine for ReplicatedState {
     }
 
     fn admit(&self, entry: &Entry) -> Result<Option<u64>, Box<dyn Error + Send + Sync>> {
-        let Some(producer) = producer(entry) else {
+        let origin = Origin::of(&entry.payload);
+        if origin.producer.is_none() && matches!(origin.role, crate::partition::state::Role::Plain)
+        {
             return Ok(None);
-        };
+        }
         let mut state = self.lock();
         let now_ms = self.expiry_clock.earliest_ms();
         state.in_flight.set_time(now_ms);
-        let was_refused = |sequence| {
+        let was_refused = |producer: ProducerStamp, sequence| {
             self.refused.lock().iter().any(|(batch, at_ms)| {
                 (batch.producer_id, batch.epoch, batch.first_sequence)
                     == (producer.producer_id, producer.epoch, sequence)
                     && now_ms.saturating_sub(*at_ms) < REFUSAL_TTL_MS
             })
         };
-        match state.admit(Some(&producer), entry.offset) {
+        match state.admit(&origin, entry.offset) {
             Ok(Placement::Append) => Ok(None),
             Ok(Placement::Committed(offset) | Placement::InFlight(offset)) => Ok(Some(offset)),
             // This broker caused the gap. On a sequence error librdkafka bumps its epoch and
             // resends every unacknowledged batch, which duplicates those already stored.
-            Err(AppendError::OutOfOrder { expected, .. }) if was_refused(expected) => {
-                Err(AppendError::Opening.into())
+            Err(WriteError::Append(AppendError::OutOfOrder { expected, .. }))
+                if origin
+                    .producer
+                    .is_some_and(|producer| was_refused(producer, expected)) =>
+            {
+                Err(WriteError::from(AppendError::Opening).into())
             }
-            Err(error) => Err(error.into()),
+            Err(error) => {
+                if let Some(producer) = origin.producer.filter(|_| error.awaits_retry()) {
+                    self.record_failure_in(&mut state, &producer);
+                }
+                Err(error.into())
+            }
         }
     }
 
     fn refused(&self, entry: &Entry) {
-        if let Some(producer) = producer(entry) {
+        if let Some(producer) = Origin::of(&entry.payload).producer {
             self.record_failure(&producer);
         }
     }
 
     fn elected(&self, epoch: u32, end: u64) {
-        self.lock().epochs.begin(epoch.cast_signed(), end);
+        let mut state = self.lock();
+        state.epochs.begin(epoch.cast_signed(), end);
+        // The replay skips deleted and damaged entries.
+        state.end_offset = end;
     }
 
     fn changed(&self, status: &Status) {
         if status.role == Role::Leader {
+            let start = self.start_offset(status);
             let mut state = self.lock();
-            state
-                .in_flight
-                .advance(status.high_watermark, self.expiry_clock.earliest_ms());
-            state.epochs.forget_below(status.log_start);
+            state.advance(status.high_watermark, self.expiry_clock.earliest_ms());
+            state.epochs.forget_below(start);
             // Not in `apply`: a fetch that sees these bytes must be able to read them.
             self.appended_bytes.store(
                 self.applied_bytes.load(Ordering::Relaxed),

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sq_protocol::batch::{BatchHeader, HEADER_LEN};
+use sq_protocol::batch::MARKER_LEN;
 use sq_storage::frame::FrameKind;
 use sq_storage::{RecoveryVisitor, StateSnapshot, StoredFrame};
 
 use super::leader_epochs::LeaderEpochs;
-use super::partition_state::{CommittedBatch, PartitionState};
-use super::producers::{ProducerLimits, ProducerStamp, ProducerTable};
+use super::partition_state::{CommittedBatch, Origin, PartitionState};
+use super::producers::{ProducerLimits, ProducerTable};
 
 /// Shared by the append path and the snapshot source. The lock is held only briefly: snapshots are
 /// encoded between group commits.
@@ -20,12 +20,12 @@ fn replay(state: &mut PartitionState, frame: &StoredFrame) {
     if frame.base_offset < state.end_offset {
         return;
     }
-    let header = (frame.kind == FrameKind::Batch)
-        .then(|| BatchHeader::parse(&frame.payload.head(HEADER_LEN)));
+    let origin =
+        (frame.kind == FrameKind::Batch).then(|| Origin::of(&frame.payload.head(MARKER_LEN)));
     state.apply(&CommittedBatch {
         offsets: frame.base_offset..frame.end_offset(),
         leader_epoch: frame.leader_epoch.cast_signed(),
-        producer: header.flatten().as_ref().and_then(ProducerStamp::of),
+        origin: origin.unwrap_or_default(),
         active_ms: frame.append_time_ms,
     });
 }

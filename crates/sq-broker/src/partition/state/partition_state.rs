@@ -7,17 +7,20 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use sq_protocol::batch::{BatchHeader, Marker};
 
 use super::leader_epochs::LeaderEpochs;
 use super::producers::{
     Admission, ProducerLimits, ProducerStamp, ProducerTable, SnapshotDamage, Verdict,
 };
-use crate::partition::error::AppendError;
+use super::transactions::{AbortedRange, Transactions};
+use crate::partition::error::{AppendError, WriteError};
 
-/// Producers and leader epochs as of `end_offset`, and the batches in flight after it.
+/// Producers, transactions and leader epochs as of `end_offset`, and the batches in flight after it.
 #[derive(Debug)]
 pub(crate) struct PartitionState {
     pub(crate) producers: ProducerTable,
+    pub(crate) transactions: Transactions,
     pub(crate) epochs: LeaderEpochs,
     pub(crate) in_flight: Admission,
     pub(crate) end_offset: u64,
@@ -27,9 +30,53 @@ pub(crate) struct PartitionState {
 pub(crate) struct CommittedBatch {
     pub(crate) offsets: Range<u64>,
     pub(crate) leader_epoch: i32,
-    pub(crate) producer: Option<ProducerStamp>,
+    pub(crate) origin: Origin,
     /// The time from which its producer counts as idle.
     pub(crate) active_ms: u64,
+}
+
+/// Who wrote a batch.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Origin {
+    /// `None` for a marker, which has no sequence number.
+    pub(crate) producer: Option<ProducerStamp>,
+    pub(crate) role: Role,
+}
+
+/// A batch's part in a transaction.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum Role {
+    #[default]
+    Plain,
+    Data,
+    Marker(Marker),
+}
+
+impl Origin {
+    /// Reads the first [`MARKER_LEN`](sq_protocol::batch::MARKER_LEN) bytes of a batch.
+    pub(crate) fn of(batch: &[u8]) -> Self {
+        BatchHeader::parse(batch).map_or_else(Self::default, |header| Self::with(&header, batch))
+    }
+
+    pub(crate) fn with(header: &BatchHeader, batch: &[u8]) -> Self {
+        let producer = ProducerStamp::of(header);
+        let (producer, role) = if !header.attributes.is_transactional() {
+            (producer, Role::Plain)
+        } else if let Some(marker) = Marker::parse(batch) {
+            (None, Role::Marker(marker))
+        } else {
+            (producer, Role::Data)
+        };
+        Self { producer, role }
+    }
+
+    pub(super) fn transactional_producer(&self) -> Option<i64> {
+        match self.role {
+            Role::Plain => None,
+            Role::Data => Some(self.producer?.producer_id),
+            Role::Marker(marker) => Some(marker.producer_id),
+        }
+    }
 }
 
 /// Where a batch belongs in the log.
@@ -51,6 +98,7 @@ impl PartitionState {
     pub(super) fn new(producers: ProducerTable, epochs: LeaderEpochs, end_offset: u64) -> Self {
         Self {
             producers,
+            transactions: Transactions::default(),
             epochs,
             in_flight: Admission::default(),
             end_offset,
@@ -58,17 +106,64 @@ impl PartitionState {
     }
 
     pub(crate) fn restore(snapshot: &[u8], limits: ProducerLimits) -> Result<Self, SnapshotDamage> {
-        let (producers, epochs, end_offset) = ProducerTable::decode_snapshot(snapshot, limits)?;
-        Ok(Self::new(producers, epochs, end_offset))
+        let (transactions, rest) = Transactions::unwrap(snapshot)?;
+        let (producers, epochs, end_offset) = ProducerTable::decode_snapshot(rest, limits)?;
+        Ok(Self {
+            transactions,
+            ..Self::new(producers, epochs, end_offset)
+        })
     }
 
     /// Encodes the committed state as that of a log that ends at `end_offset`.
     pub(crate) fn snapshot(&self, end_offset: u64) -> Bytes {
-        self.producers.encode_snapshot(&self.epochs, end_offset)
+        self.transactions
+            .wrap(self.producers.encode_snapshot(&self.epochs, end_offset))
+    }
+
+    /// The offset below which every transaction has ended.
+    pub(crate) fn stable_offset(&self) -> u64 {
+        self.transactions
+            .first_open_offset()
+            .unwrap_or(self.end_offset)
+    }
+
+    /// The aborted transactions that overlap `offsets`. `None` unless the state knows all outcomes
+    /// there, as it may not after a deletion or a change of leader.
+    pub(crate) fn aborted_in(&self, offsets: &Range<u64>) -> Option<Vec<AbortedRange>> {
+        self.transactions
+            .aborted_in(offsets)
+            .filter(|_| offsets.end <= self.stable_offset())
+    }
+
+    /// Starts a group commit, after which no earlier batch is in flight.
+    pub(crate) fn begin_group(&mut self, now_ms: u64) {
+        self.in_flight.begin(now_ms);
+        self.transactions.unstage_below(u64::MAX);
+    }
+
+    /// Replaces [`begin_group`](Self::begin_group) for a writer with several groups in flight.
+    pub(crate) fn advance(&mut self, committed_offset: u64, now_ms: u64) {
+        self.in_flight.advance(committed_offset, now_ms);
+        self.transactions.unstage_below(committed_offset);
     }
 
     /// Deduplicates a batch against committed and in-flight batches. A new one takes `next_offset`.
     pub(crate) fn admit(
+        &mut self,
+        origin: &Origin,
+        next_offset: u64,
+    ) -> Result<Placement, WriteError> {
+        let placement = match self.transactions.check(origin)? {
+            Placement::Append => self.check_sequence(origin.producer.as_ref(), next_offset)?,
+            duplicate => duplicate,
+        };
+        if placement == Placement::Append {
+            self.transactions.stage(origin, next_offset);
+        }
+        Ok(placement)
+    }
+
+    fn check_sequence(
         &mut self,
         producer: Option<&ProducerStamp>,
         next_offset: u64,
@@ -94,9 +189,11 @@ impl PartitionState {
     pub(crate) fn apply(&mut self, batch: &CommittedBatch) {
         let Range { start, end } = batch.offsets;
         self.epochs.see(batch.leader_epoch, start);
-        if let Some(producer) = &batch.producer {
+        if let Some(producer) = &batch.origin.producer {
             self.producers.record(producer, start, batch.active_ms);
         }
+        self.transactions
+            .apply(&batch.origin, start, batch.active_ms);
         self.end_offset = end;
     }
 }
@@ -109,7 +206,7 @@ fn a_restored_snapshot_and_later_batches_give_the_same_state() {
         CommittedBatch {
             offsets: n.into()..u64::from(n) + 1,
             leader_epoch: (n / 2).into(),
-            producer: ProducerStamp::of(&sq_protocol::batch::BatchHeader::parse(&bytes).unwrap()),
+            origin: Origin::of(&bytes),
             active_ms: 0,
         }
     };
@@ -124,7 +221,7 @@ fn a_restored_snapshot_and_later_batches_give_the_same_state() {
         assert_eq!(state.end_offset, u64::from(from));
         (from..5).for_each(|n| state.apply(&batch(n)));
         assert_eq!(state.snapshot(state.end_offset), whole.snapshot(5));
-        let mut admit = |n, next_offset| state.admit(batch(n).producer.as_ref(), next_offset);
+        let mut admit = |n, next_offset| state.admit(&batch(n).origin, next_offset);
         assert_eq!(admit(3, 5), Ok(Placement::Committed(3)));
         assert_eq!(admit(5, 5), Ok(Placement::Append));
         assert_eq!(admit(5, 6), Ok(Placement::InFlight(5)));
@@ -133,7 +230,8 @@ fn a_restored_snapshot_and_later_batches_give_the_same_state() {
             Err(AppendError::OutOfOrder {
                 found: 7,
                 expected: 6
-            })
+            }
+            .into())
         );
     }
 }

@@ -214,6 +214,7 @@ impl Leader {
             high_watermark: self.announced,
             segment_bytes: self.config.roll.limits.cap_bytes,
             entries,
+            is_archive: false,
         })
     }
 

@@ -163,6 +163,23 @@ impl ProducerTable {
         self.producers.shrink_to(self.len() + self.len() / 4);
     }
 
+    pub(crate) fn contains(&self, producer_id: i64) -> bool {
+        self.producers.contains_key(&producer_id)
+    }
+
+    /// Each producer's id, epoch, last sequence number and time of last append.
+    pub(crate) fn describe(&self) -> impl Iterator<Item = (i64, i16, i32, u64)> {
+        self.iter().filter_map(|(id, producer)| {
+            let last = producer.batches.back()?;
+            Some((
+                id,
+                producer.epoch,
+                last.last_sequence,
+                producer.last_append_ms,
+            ))
+        })
+    }
+
     pub(super) fn get(&self, producer_id: i64, now_ms: u64) -> Option<&Producer> {
         self.producers
             .get(&producer_id)

@@ -1,0 +1,89 @@
+//! Access to the replicas that the metadata's archives list.
+
+use std::sync::{Arc, OnceLock};
+
+use sq_replication::ReplicaError;
+use sq_replication::internal::{ArchiveStore, Sweeper};
+use sq_sim::{Clock, FileSystem};
+use sq_storage::WalConfig;
+use tokio::sync::OnceCell;
+
+use super::{Backend, Metadata};
+use crate::data_dir::layout;
+
+/// A standalone broker's replica store. It is opened, and its directory created, on first use.
+#[derive(Debug)]
+pub(super) struct LocalStore<F: FileSystem> {
+    setup: OnceLock<(Arc<F>, Arc<dyn Clock>, WalConfig)>,
+    sweeper: OnceCell<Sweeper<F>>,
+}
+
+impl<F: FileSystem> Default for LocalStore<F> {
+    fn default() -> Self {
+        Self {
+            setup: OnceLock::new(),
+            sweeper: OnceCell::new(),
+        }
+    }
+}
+
+impl<F: FileSystem> LocalStore<F> {
+    pub(super) async fn close(&self) {
+        if let Some(sweeper) = self.sweeper.get() {
+            sweeper.close().await;
+        }
+    }
+}
+
+impl<F: FileSystem> Metadata<F> {
+    /// Says where a standalone broker keeps its archives. `wal` is the base log configuration.
+    pub(crate) fn set_local_store(&self, fs: &Arc<F>, clock: &Arc<dyn Clock>, wal: &WalConfig) {
+        if let Backend::Standalone(_, store) = &*self.backend {
+            let wal = WalConfig {
+                data_dir: wal.data_dir.join(layout::SEGMENTS_DIR),
+                // As in a cluster, whose store this one becomes.
+                max_frame_bytes: sq_replication::peer::MAX_FRAME_BYTES,
+                ..wal.clone()
+            };
+            let _ = store.setup.set((Arc::clone(fs), Arc::clone(clock), wal));
+        }
+    }
+
+    pub(crate) async fn archive_store(&self) -> Result<ArchiveStore, ReplicaError> {
+        if let Some(replicator) = self.replicator() {
+            return Ok(replicator.archive_store());
+        }
+        let sweeper = self.open_sweeper(true).await?;
+        let missing = || ReplicaError::Unavailable("the broker has no replica store".into());
+        sweeper.map(Sweeper::store).ok_or_else(missing)
+    }
+
+    /// The store of a standalone broker, if it has ever archived.
+    pub(crate) async fn sweeper(&self) -> Result<Option<&Sweeper<F>>, ReplicaError> {
+        self.open_sweeper(false).await
+    }
+
+    async fn open_sweeper(&self, creates: bool) -> Result<Option<&Sweeper<F>>, ReplicaError> {
+        let Backend::Standalone(_, store) = &*self.backend else {
+            return Ok(None);
+        };
+        let Some((fs, clock, wal)) = store.setup.get() else {
+            return Ok(None);
+        };
+        if !creates
+            && !store.sweeper.initialized()
+            && layout::list(&**fs, &wal.data_dir).await?.is_empty()
+        {
+            return Ok(None);
+        }
+        let open = || {
+            Box::pin(Sweeper::open(
+                Arc::clone(fs),
+                Arc::clone(clock),
+                wal.clone(),
+                self.broker(),
+            ))
+        };
+        store.sweeper.get_or_try_init(open).await.map(Some)
+    }
+}

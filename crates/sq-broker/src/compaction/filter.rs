@@ -1,0 +1,110 @@
+//! Decides which records a pass keeps.
+
+use anyhow::{Context, Result};
+use sq_protocol::batch::{RecordError, Unpacked};
+
+use super::key_map::KeyMap;
+use crate::partition::StoredBatch;
+use crate::partition::archive::entry;
+
+#[derive(Debug)]
+pub(super) struct Filter {
+    /// Every key from the cleaned offset up to `limit`.
+    pub(super) map: KeyMap,
+    /// The records below this offset are deleted.
+    pub(super) start: u64,
+    /// The records from this offset on are copied unchanged.
+    pub(super) limit: u64,
+    /// Deadlines up to this time have passed.
+    pub(super) now_ms: u64,
+    /// The deadline of the tombstones and markers that this pass is the first to cover.
+    pub(super) deadline_ms: u64,
+    pub(super) max_decompressed_bytes: usize,
+}
+
+impl Filter {
+    /// Adds the keys of the next dirty batch and raises the limit. Returns false once the map is full.
+    pub(super) fn map(&mut self, batch: &StoredBatch) -> Result<bool> {
+        let is_marker = batch.header().is_some_and(|h| h.attributes.is_control());
+        let mut full_at = None;
+        if !is_marker
+            && batch
+                .archived
+                .is_none_or(|known| known.aborted_from.is_none())
+        {
+            let mapped = self.unpack(batch).and_then(|records| {
+                records.for_each(|record| {
+                    let offset = record.offset.cast_unsigned();
+                    if let Some(key) = record
+                        .key
+                        .filter(|_| offset >= self.limit && full_at.is_none())
+                    {
+                        full_at = (!self.map.insert(key, offset)).then_some(offset);
+                    }
+                })
+            });
+            mapped.with_context(|| unreadable(batch))?;
+        }
+        self.limit = full_at.unwrap_or(batch.end_offset);
+        Ok(full_at.is_none())
+    }
+
+    /// What is left of a batch.
+    pub(super) fn apply(&self, mut batch: StoredBatch) -> Result<Option<StoredBatch>> {
+        let header = batch.header().with_context(|| unreadable(&batch))?;
+        let mut known = batch.archived.unwrap_or_default();
+        if header.record_count == 0 {
+            return Ok(None);
+        }
+        if batch.base_offset.max(self.start) >= self.limit {
+            return Ok(Some(batch));
+        }
+        let is_expired = known.deadline_ms.is_some_and(|ms| ms <= self.now_ms);
+        #[cfg(feature = "mutants")]
+        let is_expired =
+            is_expired || sq_replication::mutants::Mutant::EarlyTombstoneDrop.is_planted();
+        let mut needs_deadline = header.attributes.is_control();
+        if known.aborted_from.is_some() || needs_deadline && is_expired {
+            return Ok(None);
+        }
+        if !needs_deadline {
+            let thinned = self.unpack(&batch).and_then(|records| {
+                records.retain(|record| {
+                    let offset = record.offset.cast_unsigned();
+                    // Records without a key predate the topic's compaction.
+                    let Some(key) = record
+                        .key
+                        .filter(|_| (self.start..self.limit).contains(&offset))
+                    else {
+                        return offset >= self.start;
+                    };
+                    let is_dead =
+                        record.is_tombstone && is_expired || self.map.is_superseded(key, offset);
+                    needs_deadline |= record.is_tombstone && !is_dead;
+                    !is_dead
+                })
+            });
+            let Some(thinned) = thinned.with_context(|| unreadable(&batch))? else {
+                return Ok(None);
+            };
+            batch.max_timestamp_ms = thinned.max_timestamp;
+            entry::replace_bytes(&mut batch, thinned.batch);
+        }
+        // Past the limit, a tombstone has not removed its older values yet.
+        known.deadline_ms = (needs_deadline && batch.end_offset <= self.limit)
+            .then(|| known.deadline_ms.unwrap_or(self.deadline_ms));
+        batch.archived = Some(known);
+        Ok(Some(batch))
+    }
+
+    fn unpack(&self, batch: &StoredBatch) -> Result<Unpacked, RecordError> {
+        Unpacked::new(batch.to_bytes(), self.max_decompressed_bytes)
+    }
+}
+
+fn unreadable(batch: &StoredBatch) -> String {
+    format!(
+        "cannot decode the batch at offset {} within limits.max_decompressed_bytes",
+        batch.base_offset
+    )
+}

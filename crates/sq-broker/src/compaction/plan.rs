@@ -1,0 +1,155 @@
+//! Decides what a partition needs, from the sizes of its segments.
+
+use std::ops::Range;
+
+use sq_config::CompactionPolicy;
+use sq_meta::internal::Archive;
+use sq_replication::internal::LiveSegment;
+
+/// A segment, or the part of a live one that is not archived.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Input {
+    pub(super) offsets: Range<u64>,
+    pub(super) bytes: u64,
+    pub(super) deadline_ms: Option<u64>,
+    /// An output replaces an archive segment whole.
+    pub(super) is_archived: bool,
+    pub(super) is_sealed: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Work {
+    /// Compacts the offsets below `end`.
+    Clean { end: u64 },
+    /// Rewrites the archive segment with these offsets, which has a deadline that has passed.
+    Expire(Range<u64>),
+    /// Archives the offsets below `end` unchanged, so that their aborted ranges can be pruned.
+    Offload { end: u64 },
+}
+
+/// A partition's segments, in order and without gaps.
+#[derive(Debug)]
+pub(super) struct Layout {
+    pub(super) inputs: Vec<Input>,
+    pub(super) start: u64,
+    /// The first dirty offset.
+    pub(super) cleaned: u64,
+    pub(super) stable_offset: u64,
+}
+
+impl Input {
+    /// The estimated bytes of the offsets in `part`.
+    fn bytes_in(&self, part: &Range<u64>) -> u64 {
+        let count = self
+            .offsets
+            .end
+            .min(part.end)
+            .saturating_sub(self.offsets.start.max(part.start));
+        let all = u128::from(self.offsets.end - self.offsets.start).max(1);
+        u64::try_from((u128::from(self.bytes) * u128::from(count)).div_ceil(all))
+            .unwrap_or(u64::MAX)
+    }
+}
+
+impl Layout {
+    pub(super) fn new(
+        archive: &Archive,
+        live: Vec<LiveSegment>,
+        start: u64,
+        stable_offset: u64,
+    ) -> Self {
+        let archived = archive.segments.iter().map(|segment| Input {
+            offsets: segment.sealed.base..segment.sealed.end,
+            bytes: segment.bytes,
+            deadline_ms: segment.deadline_ms,
+            is_archived: true,
+            is_sealed: true,
+        });
+        let (mut inputs, mut next): (Vec<_>, _) = (archived.collect(), archive.end().max(start));
+        for segment in live {
+            let whole = Input {
+                offsets: segment.offsets,
+                bytes: segment.bytes,
+                deadline_ms: None,
+                is_archived: false,
+                is_sealed: segment.is_sealed,
+            };
+            if whole.offsets.end > next {
+                let offsets = std::mem::replace(&mut next, whole.offsets.end)..next;
+                let bytes = whole.bytes_in(&offsets);
+                inputs.push(Input {
+                    offsets,
+                    bytes,
+                    ..whole
+                });
+            }
+        }
+        Self {
+            inputs,
+            start,
+            cleaned: archive.cleaned.max(start),
+            stable_offset,
+        }
+    }
+
+    /// The offsets at which a pass may end, in order.
+    pub(super) fn boundaries(&self) -> Vec<u64> {
+        let sealed = self.inputs.iter().filter(|input| input.is_sealed);
+        let mut ends: Vec<_> = sealed
+            .map(|input| input.offsets.end.min(self.stable_offset))
+            .collect();
+        ends.retain(|end| *end > self.cleaned);
+        ends.dedup();
+        ends
+    }
+
+    pub(super) fn bytes_in(&self, offsets: &Range<u64>) -> u64 {
+        self.inputs
+            .iter()
+            .map(|input| input.bytes_in(offsets))
+            .fold(0, u64::saturating_add)
+    }
+
+    /// The work on a compacted partition whose records below `end` are old enough to clean.
+    #[expect(clippy::cast_precision_loss, reason = "a ratio needs no exact sizes")]
+    pub(super) fn work(
+        &self,
+        policy: &CompactionPolicy,
+        end: u64,
+        is_overdue: bool,
+        now_ms: u64,
+    ) -> Option<Work> {
+        let (dirty, all) = (
+            self.bytes_in(&(self.cleaned..end)),
+            self.bytes_in(&(self.start..end)),
+        );
+        if end > self.cleaned && (is_overdue || dirty as f64 >= all as f64 * policy.min_dirty_ratio)
+        {
+            return Some(Work::Clean { end });
+        }
+        let is_expired = |input: &&Input| input.deadline_ms.is_some_and(|ms| ms <= now_ms);
+        Some(Work::Expire(
+            self.inputs.iter().find(is_expired)?.offsets.clone(),
+        ))
+    }
+
+    /// The inputs that hold `offsets`. A live one is cut at their end, which is a batch's.
+    pub(super) fn inputs_in(&self, offsets: &Range<u64>) -> Vec<Input> {
+        let overlaps =
+            |input: &&Input| input.offsets.start < offsets.end && offsets.start < input.offsets.end;
+        let cut = |input: &Input| {
+            let mut input = input.clone();
+            if !input.is_archived {
+                input.offsets.end = input.offsets.end.min(offsets.end);
+            }
+            input
+        };
+        self.inputs.iter().filter(overlaps).map(cut).collect()
+    }
+}
+
+/// Whether an output is complete, rather than taking `next` too. It ends up between half a segment
+/// and one and a half, unless it is the last.
+pub(super) fn is_complete(output_bytes: u64, next: &Input, segment_bytes: u64) -> bool {
+    output_bytes >= segment_bytes / 2 && output_bytes.saturating_add(next.bytes) > segment_bytes
+}

@@ -1,0 +1,347 @@
+//! The group coordinator. Its shards drive the state machines in [`sq_coordinator::group`].
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use anyhow::Result;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::list_groups_response::ListedGroup;
+use kafka_protocol::messages::{
+    JoinGroupRequest, JoinGroupResponse, OffsetCommitRequest, OffsetCommitResponse,
+    SyncGroupRequest, SyncGroupResponse,
+};
+use rand::rngs::StdRng;
+use sq_config::GroupConfig;
+use sq_coordinator::group::{
+    Catalog, CheckedPattern, Client, Context, Effects, Groups, MAX_ID_BYTES, MatchJob, Matches,
+    Record, Ticket,
+};
+use sq_coordinator::pattern::PatternError;
+use sq_protocol::batch::decoding::Decoding;
+use sq_roll::internal::ExpiryClock;
+use sq_security::Security;
+use sq_security::acl::Policy;
+use sq_sim::{Clock, FileSystem};
+use sq_util::quote::quote;
+use tokio::sync::oneshot;
+
+use super::host::{BrokerHost, Host, RestrictedCatalog};
+use super::matcher::Matcher;
+use super::shard::{Env, Job, LogSettings, Machine, Shard};
+use super::state_log::InlineFlush;
+use super::{Coordinator, Queued};
+use crate::topics::Topics;
+
+pub(crate) type GroupCoordinator = Coordinator<GroupMachine>;
+
+pub(crate) struct Shared {
+    config: GroupConfig,
+    pub(super) matcher: Arc<Matcher>,
+}
+
+/// The groups of one shard, and the requests that wait for a rebalance.
+pub(crate) struct GroupMachine {
+    groups: Groups,
+    rng: StdRng,
+    topics: Option<Weak<dyn Catalog>>,
+    policy: Option<Policy>,
+    topics_version: u64,
+    last_ticket: Ticket,
+    joins: BTreeMap<Ticket, oneshot::Sender<JoinGroupResponse>>,
+    syncs: BTreeMap<Ticket, oneshot::Sender<SyncGroupResponse>>,
+}
+
+impl Machine for GroupMachine {
+    type Shared = Shared;
+    const NAME: &str = "group";
+
+    fn new(rng: StdRng) -> Self {
+        Self {
+            groups: Groups::default(),
+            rng,
+            topics: None,
+            policy: None,
+            topics_version: 0,
+            last_ticket: 0,
+            joins: BTreeMap::new(),
+            syncs: BTreeMap::new(),
+        }
+    }
+
+    fn replay(&mut self, value: &[u8]) -> Result<()> {
+        self.groups.replay(Record::from_value(value)?);
+        Ok(())
+    }
+
+    fn resume(shard: &mut Shard<Self>, has_gaps: bool) {
+        if has_gaps {
+            shard
+                .machine
+                .groups
+                .clear_members(shard.env.expiry_clock.latest_ms());
+        }
+        shard.transition(Groups::resume);
+    }
+
+    fn deadline_ms(&self) -> u64 {
+        self.groups.deadline_ms()
+    }
+
+    fn expire(shard: &mut Shard<Self>) {
+        shard.transition(Groups::expire);
+    }
+
+    fn bytes(&self) -> usize {
+        self.groups.bytes()
+    }
+
+    fn snapshot_next(&self, after: Option<&str>) -> Option<(String, Vec<Vec<u8>>)> {
+        let (id, records) = self.groups.snapshot_next(after)?;
+        Some((id, records.iter().map(Record::to_value).collect()))
+    }
+}
+
+impl GroupMachine {
+    fn catalog(&mut self, host: &dyn Host) -> Option<Arc<dyn Catalog>> {
+        let topics = host.catalog()?;
+        let current = Arc::downgrade(&topics);
+        if !self
+            .topics
+            .as_ref()
+            .is_some_and(|seen| seen.ptr_eq(&current))
+        {
+            self.topics = Some(current);
+            self.topics_version += 1;
+        }
+        let Some(policy) = host.policy() else {
+            return Some(topics);
+        };
+        // ACLs decide which topics a regular expression selects.
+        if self
+            .policy
+            .replace(policy.clone())
+            .is_none_or(|seen| !seen.is_same(&policy))
+        {
+            self.topics_version += 1;
+        }
+        Some(Arc::new(RestrictedCatalog(topics, policy)))
+    }
+}
+
+impl Shard<GroupMachine> {
+    /// Runs a transition and carries out its effects. `None` if the broker is gone.
+    pub(crate) fn transition<T>(
+        &mut self,
+        step: impl FnOnce(&mut Groups, &mut Context<'_>) -> T,
+    ) -> Option<T> {
+        let topics = self.machine.catalog(&*self.env.host)?;
+        let mut cx = Context {
+            config: &self.env.shared.config,
+            now_ms: self.now_ms(),
+            wall_ms: self.env.expiry_clock.latest_ms(),
+            expiry_ms: self.env.expiry_clock.earliest_ms(),
+            topics: &*topics,
+            topics_version: self.machine.topics_version,
+            free_bytes: self.free_bytes(),
+            require_feature: &|feature| self.env.host.require_feature(feature),
+            rng: &mut self.machine.rng,
+            effects: Effects::default(),
+        };
+        let output = step(&mut self.machine.groups, &mut cx);
+        let effects = cx.effects;
+        self.apply(effects);
+        Some(output)
+    }
+
+    fn apply(&mut self, effects: Effects) {
+        self.write(effects.records.iter().map(Record::to_value));
+        if effects.records.iter().any(Record::is_transactional) {
+            self.log.require_sync();
+        }
+        for job in effects.matches {
+            let result =
+                Arc::clone(&self.env.shared.matcher).resume(Arc::clone(&job.pattern), job.from);
+            self.tasks.push(Box::pin(async {
+                let result = result.await;
+                Box::new(move |shard: &mut Self| shard.finish_match_job(&job, result)) as Job<_>
+            }));
+        }
+        for (ticket, response) in effects.joins {
+            if let Some(reply) = self.machine.joins.remove(&ticket) {
+                self.respond(reply, response);
+            }
+        }
+        for (ticket, response) in effects.syncs {
+            if let Some(reply) = self.machine.syncs.remove(&ticket) {
+                self.respond(reply, response);
+            }
+        }
+    }
+
+    fn finish_match_job(&mut self, job: &MatchJob, result: Result<Matches, PatternError>) {
+        let matches = result.unwrap_or_else(|error| {
+            if error != PatternError::Stopped {
+                let (group, pattern) = (quote(&job.group_id), quote(&job.pattern));
+                tracing::warn!(target: "sq_broker::coordinator::shard", ?group, ?pattern, %error, "a stored regular expression is invalid; it keeps its topics and selects no new ones");
+            }
+            Matches::none_from(u64::MAX)
+        });
+        self.transition(|groups, cx| groups.finish_match_job(cx, job, &matches));
+    }
+
+    pub(crate) fn join(
+        &mut self,
+        client: &Client,
+        request: &JoinGroupRequest,
+        reply: oneshot::Sender<JoinGroupResponse>,
+    ) {
+        self.machine.last_ticket += 1;
+        let ticket = self.machine.last_ticket;
+        self.machine.joins.insert(ticket, reply);
+        self.transition(|groups, cx| groups.join(cx, ticket, client, request));
+    }
+
+    pub(crate) fn sync(
+        &mut self,
+        request: &SyncGroupRequest,
+        reply: oneshot::Sender<SyncGroupResponse>,
+    ) {
+        self.machine.last_ticket += 1;
+        let ticket = self.machine.last_ticket;
+        self.machine.syncs.insert(ticket, reply);
+        self.transition(|groups, cx| groups.sync(cx, ticket, request));
+    }
+
+    pub(crate) fn commit(
+        &mut self,
+        version: i16,
+        request: &OffsetCommitRequest,
+        inline: Box<dyn InlineFlush>,
+        reply: oneshot::Sender<OffsetCommitResponse>,
+    ) {
+        if let Some(response) = self.transition(|groups, cx| groups.commit(cx, version, request)) {
+            self.log.offer_inline(inline);
+            self.respond(reply, response);
+        }
+    }
+
+    /// Runs a read whose result decides what an exactly-once application processes again. It waits
+    /// for the log if a newer coordinator could have committed a transaction.
+    pub(crate) fn read_stable<T: Send + 'static>(
+        &mut self,
+        group_id: &str,
+        read: impl FnOnce(&mut Groups, &mut Context<'_>) -> T,
+        reply: oneshot::Sender<T>,
+    ) {
+        if let Some(output) = self.transition(read) {
+            if self.machine.groups.is_transactional(group_id) || !self.log.has_lease() {
+                self.confirm();
+            }
+            self.respond(reply, output);
+        }
+    }
+}
+
+impl GroupCoordinator {
+    pub(crate) fn start<F: FileSystem>(
+        topics: &Arc<Topics<F>>,
+        security: &Arc<Security>,
+        broker_id: i32,
+        config: GroupConfig,
+        clock: Arc<dyn Clock>,
+        executor: &Decoding,
+        seed: u64,
+    ) -> Self {
+        Self::on(
+            Arc::new(BrokerHost {
+                kind: "groups",
+                level: 0,
+                topics: Arc::downgrade(topics),
+                security: Some(Arc::clone(security)),
+            }),
+            broker_id,
+            config,
+            clock,
+            executor,
+            topics.expiry_clock().clone(),
+            seed,
+        )
+    }
+
+    pub(super) fn on(
+        host: Arc<dyn Host>,
+        broker_id: i32,
+        config: GroupConfig,
+        clock: Arc<dyn Clock>,
+        executor: &Decoding,
+        expiry_clock: ExpiryClock,
+        seed: u64,
+    ) -> Self {
+        let env = Env {
+            broker_id,
+            log: LogSettings {
+                partitions: config.log_partitions,
+                memory_bytes: config.memory_bytes,
+                skip_damaged_records: config.skip_damaged_records,
+            },
+            clock,
+            expiry_clock,
+            shared: Shared {
+                config,
+                matcher: Matcher::new(Arc::clone(&host), executor),
+            },
+            host,
+            used_bytes: 0.into(),
+            memory_warnings: sq_util::log_throttle::LogThrottle::default(),
+        };
+        Self::new(env, seed)
+    }
+
+    /// Queues a transition whose output is released once the state that it saw is durable.
+    pub(crate) async fn submit<T: Send + 'static>(
+        &self,
+        group_id: &str,
+        step: impl FnOnce(&mut Groups, &mut Context<'_>) -> T + Send + 'static,
+    ) -> Queued<T> {
+        let (job, response) = durable(step);
+        Queued(self.send(group_id, job).await.map(|()| response))
+    }
+
+    /// Validates the pattern of a heartbeat and starts to match it, away from the shards.
+    pub(crate) async fn check_pattern(&self, pattern: Option<&str>) -> CheckedPattern {
+        // The request's validation refuses a longer one.
+        let pattern = pattern.filter(|text| (1..=MAX_ID_BYTES).contains(&text.len()))?;
+        let matches = Arc::clone(&self.env.shared.matcher).start(pattern.to_owned());
+        Some(matches.await.map_err(|error| error.to_string()))
+    }
+
+    /// The groups that this broker coordinates.
+    pub(crate) async fn list(&self) -> Result<Vec<ListedGroup>, ResponseError> {
+        self.collect(|| durable(|groups, _| groups.list())).await
+    }
+
+    /// Reads from every shard that is loaded here, without waiting for the state log.
+    pub(crate) async fn inspect<T: Send + 'static>(
+        &self,
+        read: impl Fn(&Groups, &Context<'_>) -> Vec<T> + Clone + Send + 'static,
+    ) -> Vec<T> {
+        let read = move |shard: &mut Shard<GroupMachine>| {
+            shard
+                .transition(|groups, cx| read(groups, cx))
+                .unwrap_or_default()
+        };
+        self.inspect_shards(read).await
+    }
+}
+
+fn durable<T: Send + 'static>(
+    step: impl FnOnce(&mut Groups, &mut Context<'_>) -> T + Send + 'static,
+) -> (Job<GroupMachine>, oneshot::Receiver<T>) {
+    let (reply, response) = oneshot::channel();
+    let job = |shard: &mut Shard<GroupMachine>| {
+        if let Some(output) = shard.transition(step) {
+            shard.respond(reply, output);
+        }
+    };
+    (Box::new(job), response)
+}

@@ -1,0 +1,180 @@
+//! Delivers a decided transaction's markers: by a function call to the participants that this
+//! broker leads, and with one peer call for those of each other broker.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::join_all;
+use prost::Message;
+use sq_coordinator::transaction::{Answer, Call, Markers, Participant};
+use sq_meta::{BrokerId, TopicId};
+use sq_protocol::batch::Marker;
+use sq_sim::{Clock, FileSystem};
+
+use super::GroupCoordinator;
+use crate::partition::Partition;
+use crate::topics::Topics;
+
+/// The time limit of one attempt to reach a participant or a coordinator.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
+
+/// The brokers, partitions and groups. Hides the file system type from the coordinator.
+#[async_trait]
+pub(super) trait Participants: Send + Sync {
+    /// `None` if the broker did not answer.
+    async fn call(&self, to: i32, call: Call) -> Option<Answer>;
+    /// Writes markers on this broker. Tells for each participant whether its marker is durable.
+    async fn write(&self, markers: &Markers) -> Vec<bool>;
+    /// Returns once every participant has its marker or is deleted.
+    async fn deliver(&self, markers: Markers);
+}
+
+pub(super) struct BrokerParticipants<F: FileSystem> {
+    pub(super) topics: Weak<Topics<F>>,
+    pub(super) groups: Arc<GroupCoordinator>,
+    pub(super) clock: Arc<dyn Clock>,
+}
+
+pub(super) async fn within<T>(
+    clock: &dyn Clock,
+    limit: Duration,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        output = work => Some(output),
+        () = clock.sleep(limit) => None,
+    }
+}
+
+impl<F: FileSystem> BrokerParticipants<F> {
+    fn partition(&self, participant: &Participant) -> Option<Partition<F>> {
+        let current = self.topics.upgrade()?.current();
+        let topic = current.by_id(TopicId::from_uuid(participant.topic()))?;
+        topic.partition(participant.partition).cloned()
+    }
+
+    async fn leader(&self, participant: &Participant) -> Option<i32> {
+        let Some(group_id) = &participant.group_id else {
+            return self
+                .partition(participant)?
+                .watch_leadership()
+                .borrow()
+                .leader;
+        };
+        self.groups.ensure_log().await;
+        self.groups.leader(group_id)
+    }
+
+    async fn write_one(&self, participant: &Participant, marker: Marker) -> Option<()> {
+        let Some(group_id) = &participant.group_id else {
+            let partition = self.partition(participant)?;
+            return partition
+                .write_marker(marker, self.clock.wall_ms())
+                .await
+                .ok();
+        };
+        let id = group_id.clone();
+        let queued = self.groups.submit_job(group_id, move |shard, reply| {
+            if shard
+                .transition(|groups, cx| groups.end_transaction(cx, &id, marker))
+                .is_some()
+            {
+                // A repeat writes nothing, and its original may not be synced.
+                shard.confirm();
+                shard.respond(reply, ());
+            }
+        });
+        queued.await.response().await.ok()
+    }
+
+    /// Returns the participants that still lack their marker.
+    async fn send(&self, to: Option<i32>, markers: Markers) -> Vec<Participant> {
+        let accepted = match to {
+            None => Vec::new(),
+            Some(to) if to == self.groups.env.broker_id => self.write(&markers).await,
+            Some(to) => {
+                let call = Call {
+                    markers: Some(markers.clone()),
+                    verify: None,
+                };
+                self.call(to, call)
+                    .await
+                    .map_or_else(Vec::new, |answer| answer.accepted)
+            }
+        };
+        let (mut left, mut accepted) = (markers.participants, accepted.into_iter());
+        left.retain(|_| accepted.next() != Some(true));
+        left
+    }
+
+    async fn forget_deleted(&self, participants: &mut Vec<Participant>) {
+        let Some(metadata) = self
+            .topics
+            .upgrade()
+            .map(|topics| topics.metadata().clone())
+        else {
+            return;
+        };
+        let is_deleted = |participant: &Participant| {
+            let topic = TopicId::from_uuid(participant.topic());
+            participant.group_id.is_none() && metadata.state().topic(topic).is_none()
+        };
+        // This broker's metadata may lag behind that of the coordinator that added the topic.
+        if participants.iter().any(is_deleted) && metadata.settle().await.is_ok() {
+            participants.retain(|participant| !is_deleted(participant));
+        }
+    }
+}
+
+#[async_trait]
+impl<F: FileSystem> Participants for BrokerParticipants<F> {
+    async fn call(&self, to: i32, call: Call) -> Option<Answer> {
+        let replicator = Arc::clone(self.topics.upgrade()?.metadata().replicator()?);
+        let reply = replicator.control(BrokerId(to.cast_unsigned()), call.encode_to_vec().into());
+        // The peer has its own limit, and then still tells which participants are done.
+        let bytes = within(&*self.clock, CALL_TIMEOUT + MAX_BACKOFF, reply)
+            .await?
+            .ok()?;
+        // A broker that is still starting has no handler, and sends nothing.
+        Answer::decode_length_delimited(bytes).ok()
+    }
+
+    async fn write(&self, markers: &Markers) -> Vec<bool> {
+        let write = |participant| async move {
+            let written = self.write_one(participant, markers.marker());
+            within(&*self.clock, CALL_TIMEOUT, written)
+                .await
+                .flatten()
+                .is_some()
+        };
+        join_all(markers.participants.iter().map(write)).await
+    }
+
+    async fn deliver(&self, mut markers: Markers) {
+        let mut backoff = MIN_BACKOFF;
+        loop {
+            let mut by_leader = BTreeMap::<_, Vec<_>>::new();
+            for participant in std::mem::take(&mut markers.participants) {
+                by_leader
+                    .entry(self.leader(&participant).await)
+                    .or_default()
+                    .push(participant);
+            }
+            let sends = by_leader
+                .into_iter()
+                .map(|(to, some)| self.send(to, markers.to(some)));
+            markers.participants = join_all(sends).await.concat();
+            self.forget_deleted(&mut markers.participants).await;
+            if markers.participants.is_empty() {
+                return;
+            }
+            self.clock.sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+        }
+    }
+}

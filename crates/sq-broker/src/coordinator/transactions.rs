@@ -1,0 +1,311 @@
+//! The transaction coordinator. Its shards drive the state machine in
+//! [`sq_coordinator::transaction`], which describes the protocol.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use anyhow::Result;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use kafka_protocol::ResponseError;
+use prost::Message;
+use rand::rngs::StdRng;
+use sq_config::TransactionSettings;
+use sq_coordinator::transaction::{Answer, Call, Context, Effects, Record, Transactions, Verify};
+use sq_meta::BrokerId;
+use sq_meta::internal::ARCHIVE_LEVEL;
+use sq_replication::peer::Handler;
+use sq_sim::FileSystem;
+use sq_util::log_throttle::LogThrottle;
+use tokio::sync::oneshot;
+
+use super::host::BrokerHost;
+use super::participants::{BrokerParticipants, CALL_TIMEOUT, Participants, within};
+use super::shard::{Env, Job, LogSettings, Machine, Shard};
+use super::{Coordinator, GroupCoordinator};
+use crate::topics::Topics;
+
+/// How long a new transaction waits for the markers of the last one. That spares the producer the
+/// backoff after `CONCURRENT_TRANSACTIONS`.
+const COMPLETION_WAIT: Duration = Duration::from_secs(2);
+
+/// How often a broker looks for a state log that another one has created.
+const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) type TransactionCoordinator = Coordinator<TransactionMachine>;
+
+type Verdict = Result<Answer, ResponseError>;
+
+pub(crate) struct Shared {
+    config: TransactionSettings,
+    participants: Arc<dyn Participants>,
+}
+
+#[derive(Default)]
+pub(crate) struct TransactionMachine {
+    transactions: Transactions,
+    /// The requests that wait for an id's transaction to complete.
+    waiting: BTreeMap<String, Vec<(Verify, oneshot::Sender<Verdict>)>>,
+}
+
+impl Machine for TransactionMachine {
+    type Shared = Shared;
+    const NAME: &str = "transaction";
+
+    fn new(_: StdRng) -> Self {
+        Self::default()
+    }
+
+    fn replay(&mut self, value: &[u8]) -> Result<()> {
+        if let Some(record) = Record::from_value(value)? {
+            self.transactions.replay(record);
+        }
+        Ok(())
+    }
+
+    fn resume(shard: &mut Shard<Self>, has_gaps: bool) {
+        shard.transition(|transactions, cx| transactions.resume(cx, has_gaps));
+    }
+
+    fn deadline_ms(&self) -> u64 {
+        self.transactions.deadline_ms()
+    }
+
+    fn expire(shard: &mut Shard<Self>) {
+        shard.transition(Transactions::expire);
+    }
+
+    fn bytes(&self) -> usize {
+        self.transactions.bytes()
+    }
+
+    fn snapshot_next(&self, after: Option<&str>) -> Option<(String, Vec<Vec<u8>>)> {
+        let record = self.transactions.iter(after).next()?;
+        Some((record.id.clone(), vec![record.to_value()]))
+    }
+}
+
+impl Shard<TransactionMachine> {
+    fn transition<T>(&mut self, step: impl FnOnce(&mut Transactions, &mut Context<'_>) -> T) -> T {
+        let mut cx = Context {
+            config: &self.env.shared.config,
+            now_ms: self.now_ms(),
+            wall_ms: self.env.expiry_clock.latest_ms(),
+            expiry_ms: self.env.expiry_clock.earliest_ms(),
+            free_bytes: self.free_bytes(),
+            effects: Effects::default(),
+        };
+        let output = step(&mut self.machine.transactions, &mut cx);
+        let Effects { records, markers } = cx.effects;
+        self.write(records);
+        self.log.require_sync();
+        for (id, markers) in markers {
+            let (decided, is_decided) = oneshot::channel();
+            self.confirm();
+            self.respond(decided, ());
+            let participants = Arc::clone(&self.env.shared.participants);
+            self.tasks.push(Box::pin(async move {
+                // The sender is dropped only with the shard, and so with this task.
+                let (_, number) = (is_decided.await, markers.number);
+                participants.deliver(markers).await;
+                Box::new(move |shard: &mut Self| shard.complete(&id, number)) as Job<_>
+            }));
+        }
+        output
+    }
+
+    fn complete(&mut self, id: &str, number: u32) {
+        self.transition(|transactions, cx| transactions.complete(cx, id, number));
+        for (request, reply) in self.machine.waiting.remove(id).unwrap_or_default() {
+            self.verify(request, reply);
+        }
+    }
+
+    fn verify(&mut self, request: Verify, reply: oneshot::Sender<Verdict>) {
+        if reply.is_closed() {
+            return;
+        }
+        let verdict = self.transition(|transactions, cx| transactions.verify(cx, &request));
+        match &verdict {
+            Err(ResponseError::ConcurrentTransactions) => {
+                let waiting = self.machine.waiting.entry(request.id.clone()).or_default();
+                waiting.retain(|(_, reply)| !reply.is_closed());
+                return waiting.push((request, reply));
+            }
+            // A stale number opens nothing that its marker will not end.
+            Ok(answer) if !answer.accepted.contains(&false) && self.log.has_lease() => {}
+            // A refusal is fatal to the producer.
+            _ => self.confirm(),
+        }
+        self.respond(reply, verdict);
+    }
+}
+
+impl TransactionCoordinator {
+    pub(crate) fn start<F: FileSystem>(
+        topics: &Arc<Topics<F>>,
+        groups: &Arc<GroupCoordinator>,
+        config: TransactionSettings,
+    ) -> Arc<Self> {
+        let participants = BrokerParticipants {
+            topics: Arc::downgrade(topics),
+            groups: Arc::clone(groups),
+            clock: Arc::clone(&groups.env.clock),
+        };
+        let env = Env {
+            broker_id: groups.env.broker_id,
+            log: LogSettings {
+                partitions: config.log_partitions,
+                memory_bytes: config.memory_bytes,
+                skip_damaged_records: config.skip_damaged_records,
+            },
+            clock: Arc::clone(&groups.env.clock),
+            expiry_clock: groups.env.expiry_clock.clone(),
+            host: Arc::new(BrokerHost {
+                topics: Arc::downgrade(topics),
+                security: None,
+                kind: "transactions",
+                level: ARCHIVE_LEVEL,
+            }),
+            shared: Shared {
+                config,
+                participants: Arc::new(participants),
+            },
+            used_bytes: 0.into(),
+            memory_warnings: LogThrottle::default(),
+        };
+        let coordinator = Arc::new(Self::new(env, 0));
+        if let Some(replicator) = topics.metadata().replicator() {
+            replicator.set_control_handler(Arc::new(PeerHandler(Arc::downgrade(&coordinator))));
+            tokio::spawn(start_shards(Arc::downgrade(&coordinator)));
+        }
+        coordinator
+    }
+
+    /// Runs a transition. Its output is released once the log has confirmed the state that it saw.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        id: &str,
+        step: impl FnOnce(&mut Transactions, &mut Context<'_>) -> T + Send + 'static,
+    ) -> Result<T, ResponseError> {
+        let queued = self.submit_job(id, |shard, reply| {
+            let output = shard.transition(step);
+            shard.confirm();
+            shard.respond(reply, output);
+        });
+        queued.await.response().await
+    }
+
+    /// Verifies or adds participants, if this broker is the coordinator.
+    pub(crate) async fn verify_here(&self, request: Verify) -> Verdict {
+        let (id, clock) = (request.id.clone(), &*self.env.clock);
+        let verifying = async {
+            let queued = self.submit_job(&id, |shard, reply| shard.verify(request, reply));
+            queued.await.response().await?
+        };
+        within(clock, COMPLETION_WAIT, verifying)
+            .await
+            .unwrap_or(Err(ResponseError::ConcurrentTransactions))
+    }
+
+    /// Verifies or adds participants, wherever the coordinator is.
+    pub(crate) async fn verify(&self, request: Verify) -> Verdict {
+        match self.leader(&request.id) {
+            Some(leader) if leader != self.env.broker_id => {
+                let call = Call {
+                    verify: Some(request),
+                    markers: None,
+                };
+                let calling = self.env.shared.participants.call(leader, call);
+                let answer = within(&*self.env.clock, CALL_TIMEOUT, calling)
+                    .await
+                    .flatten();
+                answer
+                    .ok_or(ResponseError::CoordinatorNotAvailable)?
+                    .into_result()
+            }
+            _ => self.verify_here(request).await,
+        }
+    }
+
+    /// Reads an id's state, without a write to the log.
+    pub(crate) async fn describe(&self, id: &str) -> Result<Option<Record>, ResponseError> {
+        let key = id.to_owned();
+        let queued = self.submit_job(id, move |shard, reply| {
+            let record = shard.machine.transactions.get(&key).cloned();
+            shard.respond(reply, record);
+        });
+        queued.await.response().await
+    }
+
+    /// What `select` returns for the ids that this broker coordinates.
+    pub(crate) async fn list<T: Send + 'static>(
+        &self,
+        select: impl Fn(&Record) -> Option<T> + Clone + Send + 'static,
+    ) -> Result<Vec<T>, ResponseError> {
+        let job = move || {
+            let (select, (reply, response)) = (select.clone(), oneshot::channel());
+            let job = move |shard: &mut Shard<TransactionMachine>| {
+                let listed = shard
+                    .machine
+                    .transactions
+                    .iter(None)
+                    .filter_map(select)
+                    .collect();
+                shard.respond(reply, listed);
+            };
+            (Box::new(job) as Job<_>, response)
+        };
+        self.collect(job).await
+    }
+
+    /// When each open transaction that this broker coordinates began.
+    pub(crate) async fn open_since_ms(&self) -> Vec<u64> {
+        self.inspect_shards(|shard| {
+            shard
+                .machine
+                .transactions
+                .open()
+                .map(|r| r.started_ms)
+                .collect()
+        })
+        .await
+    }
+}
+
+/// A broker that inherits a shard must finish its transactions, although no request may arrive.
+async fn start_shards(coordinator: Weak<TransactionCoordinator>) {
+    let waiting = || coordinator.upgrade().filter(|c| c.shards().is_empty());
+    while let Some(clock) = waiting().map(|c| Arc::clone(&c.env.clock)) {
+        clock.sleep(LOG_CHECK_INTERVAL).await;
+    }
+}
+
+struct PeerHandler(Weak<TransactionCoordinator>);
+
+impl Handler for PeerHandler {
+    fn handle(&self, _: BrokerId, request: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
+        let both = self.0.upgrade().zip(Call::decode(request).ok());
+        Box::pin(async move {
+            let answer = match both {
+                Some((
+                    coordinator,
+                    Call {
+                        verify: Some(request),
+                        ..
+                    },
+                )) => Answer::from_result(coordinator.verify_here(request).await),
+                Some((
+                    coordinator,
+                    Call {
+                        markers: Some(markers),
+                        ..
+                    },
+                )) => Answer::new(0, coordinator.env.shared.participants.write(&markers).await),
+                _ => return Vec::new(),
+            };
+            vec![answer.encode_length_delimited_to_vec().into()]
+        })
+    }
+}

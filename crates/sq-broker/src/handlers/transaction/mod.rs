@@ -1,0 +1,218 @@
+//! The requests of transactional producers, and of the operators who watch them.
+
+pub(super) mod admin;
+pub(super) mod offsets;
+
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::add_partitions_to_txn_response::{
+    AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
+};
+use kafka_protocol::messages::{
+    AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest,
+    AddPartitionsToTxnResponse, EndTxnRequest, EndTxnResponse,
+};
+use sq_coordinator::group::{MAX_ID_BYTES, error_code};
+use sq_coordinator::transaction::{
+    Context, End, Participant, Producer, Refusal, Transactions, Verify,
+};
+use sq_protocol::ResponseError;
+use sq_sim::FileSystem;
+
+use super::init_producer_id::allocate;
+use crate::broker::Broker;
+
+/// The first version of these requests that knows `PRODUCER_FENCED` (KIP-588).
+const FENCED_SINCE: i16 = 2;
+/// The first `EndTxn` version of transaction version 2 (KIP-890).
+const BUMPS_EPOCH_SINCE: i16 = 5;
+
+/// Replaces `PRODUCER_FENCED` for a client that does not know it.
+pub(super) fn known_to_client(error: ResponseError, knows_fenced: bool) -> ResponseError {
+    match error {
+        ResponseError::ProducerFenced if !knows_fenced => ResponseError::InvalidProducerEpoch,
+        other => other,
+    }
+}
+
+/// The error for a write that the coordinator has not verified; `None` if the client should retry.
+pub(super) fn verification_error(
+    error: Option<ResponseError>,
+    knows_abortable: bool,
+) -> Option<ResponseError> {
+    match error {
+        None if knows_abortable => Some(ResponseError::TransactionAbortable),
+        None => Some(ResponseError::InvalidTxnState),
+        Some(ResponseError::ProducerFenced) => Some(ResponseError::InvalidProducerEpoch),
+        Some(ResponseError::InvalidProducerIdMapping | ResponseError::PolicyViolation) => error,
+        Some(_) => None,
+    }
+}
+
+/// Runs a transition, and again with a new producer id if it asks for one.
+pub(super) async fn with_producer_id<F: FileSystem>(
+    broker: &Broker<F>,
+    id: &str,
+    step: impl Fn(&mut Transactions, &mut Context<'_>, &str, Option<i64>) -> Result<Producer, Refusal>
+    + Copy
+    + Send
+    + 'static,
+) -> Result<Producer, ResponseError> {
+    let mut unused_id = None;
+    loop {
+        let key = id.to_owned();
+        match broker
+            .transactions
+            .run(id, move |all, cx| step(all, cx, &key, unused_id))
+            .await?
+        {
+            Ok(producer) => return Ok(producer),
+            Err(Refusal::Error(error)) => return Err(error),
+            Err(Refusal::NeedsProducerId) => unused_id = Some(allocate(broker).await?),
+        }
+    }
+}
+
+async fn add<F: FileSystem>(
+    broker: &Broker<F>,
+    version: i16,
+    id: &str,
+    producer: Producer,
+    participants: Vec<Participant>,
+) -> Result<(), ResponseError> {
+    let request = Verify {
+        id: id.to_owned(),
+        producer,
+        participants,
+        adds: true,
+    };
+    let added = broker.transactions.verify_here(request).await;
+    added
+        .map(drop)
+        .map_err(|error| known_to_client(error, version >= FENCED_SINCE))
+}
+
+/// A response with the error code that `code` gives for each partition.
+pub(super) fn partitions_response(
+    topics: &[AddPartitionsToTxnTopic],
+    code: impl Fn(&str, i32) -> i16,
+) -> AddPartitionsToTxnResponse {
+    let results = topics.iter().map(|topic| {
+        let partitions = topic.partitions.iter().map(|index| {
+            AddPartitionsToTxnPartitionResult::default()
+                .with_partition_index(*index)
+                .with_partition_error_code(code(&topic.name, *index))
+        });
+        AddPartitionsToTxnTopicResult::default()
+            .with_name(topic.name.clone())
+            .with_results_by_partition(partitions.collect())
+    });
+    AddPartitionsToTxnResponse::default().with_results_by_topic_v3_and_below(results.collect())
+}
+
+/// Adds all partitions or none.
+pub(super) async fn add_partitions<F: FileSystem>(
+    broker: &Broker<F>,
+    version: i16,
+    request: AddPartitionsToTxnRequest,
+) -> AddPartitionsToTxnResponse {
+    let topics = &request.v3_and_below_topics;
+    if broker
+        .topics
+        .lacks_any(topics.iter().map(|topic| topic.name.as_str()))
+    {
+        broker.topics.catch_up().await;
+    }
+    let current = broker.topics.current();
+    let find = |name: &str, index| {
+        let topic = current
+            .by_name(name)
+            .filter(|topic| topic.partition(index).is_some())?;
+        Some(Participant::partition(topic.record.id.uuid(), index))
+    };
+    let all = topics.iter().flat_map(|topic| {
+        topic
+            .partitions
+            .iter()
+            .map(|index| find(&topic.name, *index))
+    });
+    let producer = Producer::new(
+        request.v3_and_below_producer_id.0,
+        request.v3_and_below_producer_epoch,
+    );
+    let found: Option<Vec<_>> = all.collect();
+    let added = match found {
+        Some(all) => {
+            add(
+                broker,
+                version,
+                &request.v3_and_below_transactional_id,
+                producer,
+                all,
+            )
+            .await
+        }
+        None => Err(ResponseError::OperationNotAttempted),
+    };
+    partitions_response(topics, |name, index| {
+        error_code(
+            find(name, index)
+                .ok_or(ResponseError::UnknownTopicOrPartition)
+                .and(added),
+        )
+    })
+}
+
+pub(super) async fn add_offsets<F: FileSystem>(
+    broker: &Broker<F>,
+    version: i16,
+    request: AddOffsetsToTxnRequest,
+) -> AddOffsetsToTxnResponse {
+    let producer = Producer::new(request.producer_id.0, request.producer_epoch);
+    let added = match group(&request.group_id) {
+        Ok(group) => {
+            add(
+                broker,
+                version,
+                &request.transactional_id,
+                producer,
+                vec![group],
+            )
+            .await
+        }
+        Err(error) => Err(error),
+    };
+    AddOffsetsToTxnResponse::default().with_error_code(error_code(added))
+}
+
+fn group(id: &str) -> Result<Participant, ResponseError> {
+    let is_valid = id.len() <= MAX_ID_BYTES;
+    is_valid
+        .then(|| Participant::group(id))
+        .ok_or(ResponseError::InvalidGroupId)
+}
+
+pub(super) async fn end<F: FileSystem>(
+    broker: &Broker<F>,
+    version: i16,
+    request: EndTxnRequest,
+) -> EndTxnResponse {
+    let end = End {
+        producer: Producer::new(request.producer_id.0, request.producer_epoch),
+        is_commit: request.committed,
+        bumps_epoch: version >= BUMPS_EPOCH_SINCE,
+    };
+    let id = &request.transactional_id;
+    let response = EndTxnResponse::default();
+    match with_producer_id(broker, id, move |all, cx, id, unused| {
+        all.end(cx, id, end, unused)
+    })
+    .await
+    {
+        Ok(next) => response
+            .with_producer_id(next.id.into())
+            .with_producer_epoch(next.epoch()),
+        Err(error) => {
+            response.with_error_code(known_to_client(error, version >= FENCED_SINCE).code())
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! Deletion and retention across the archive and the live log.
+
+use std::time::Duration;
+
+use sq_meta::internal::{Archive, ArchiveChange};
+use sq_meta::{NewSegment, ProposeError};
+use sq_sim::FileSystem;
+use sq_storage::Retention;
+use sq_storage::wal::retention::{Candidate, MAX_TIMESTAMP_AHEAD_MS};
+
+use super::PartitionArchive;
+use crate::partition::{DeleteError, DeleteTo, Partition, PartitionReader, ReadError, StoredBatch};
+
+/// The most that one retention check reads of a partly expired segment.
+const SCAN_BYTES: usize = 64 << 20;
+
+impl StoredBatch {
+    /// The time from which retention counts the batch's age.
+    pub(crate) fn retention_time_ms(&self) -> u64 {
+        let latest_ms = self.append_time_ms.saturating_add(MAX_TIMESTAMP_AHEAD_MS);
+        let timestamp = u64::try_from(self.max_timestamp_ms).ok();
+        timestamp
+            .filter(|ms| *ms <= latest_ms)
+            .unwrap_or(self.append_time_ms)
+    }
+}
+
+/// Deletion and retention. These run after queued appends, and may complete even if cancelled.
+impl<F: FileSystem> Partition<F> {
+    /// Advances the log start offset durably and returns it. It never moves backwards.
+    ///
+    /// # Errors
+    /// The target is beyond the end, the log is not open, or storage failed.
+    pub async fn delete_records(&self, to: DeleteTo) -> Result<u64, DeleteError> {
+        let Some(archive) = self.archive() else {
+            return self.delete_live(to, "request").await;
+        };
+        let _guard = archive.deleting.lock().await;
+        if archive.view.current().is_none() {
+            return self.delete_live(to, "request").await;
+        }
+        let failed = |error: &dyn ToString| DeleteError::Storage(error.to_string().into());
+        let offset = to.within(self.wait_readable().await?.high_watermark())?;
+        // After a power loss the log must still reach its start.
+        Box::pin(self.sync())
+            .await
+            .map_err(|error| failed(&error))?;
+        if let Err(error) = Box::pin(archive.trim(offset)).await {
+            self.try_readable()?;
+            return Err(failed(&error));
+        }
+        let live_start = self
+            .delete_live(DeleteTo::Offset(offset), "request")
+            .await?;
+        Ok(archive.view.start_offset(live_start))
+    }
+
+    /// Applies retention if the log is open. An expired active segment is emptied and, if
+    /// `may_roll`, a roll is requested.
+    pub async fn retain(&self, mut retention: Retention, may_roll: bool) {
+        let Some(archive) = self.archive() else {
+            return self.retain_live(retention, may_roll).await;
+        };
+        let _guard = archive.deleting.lock().await;
+        if let Some(current) = archive.view.current() {
+            if let Ok(reader) = self.try_readable()
+                && retention != Retention::default()
+                && let Err(error) = Box::pin(archive.retain(&current, &reader, retention)).await
+            {
+                tracing::warn!(id = %self.id(), %error, "retention failed; the next check retries");
+            }
+            // In this order, because a commit turns the pending segment into a listed one.
+            if archive.view.has_pending()
+                || archive
+                    .view
+                    .current()
+                    .is_some_and(|a| !a.segments.is_empty())
+            {
+                retention = Retention::default();
+            }
+        }
+        self.retain_live(retention, may_roll).await;
+    }
+
+    /// Names the pending segment of the archive, or abandons it.
+    pub(crate) async fn begin_archive(
+        &self,
+        archive: &PartitionArchive<F>,
+        epoch: u32,
+        segment: Option<NewSegment>,
+    ) -> anyhow::Result<()> {
+        let _guard = archive.deleting.lock().await;
+        if let Ok(local) = self.local() {
+            local.finish_deleting().await;
+        }
+        let start = self.try_readable()?.start_offset();
+        // After a power loss the log must still hold what the job reads.
+        self.sync().await?;
+        Ok(archive
+            .change(epoch, ArchiveChange::Begin { start, segment })
+            .await?)
+    }
+}
+
+impl<F: FileSystem> PartitionArchive<F> {
+    async fn trim(&self, start: u64) -> Result<(), ProposeError> {
+        if self
+            .view
+            .current()
+            .is_none_or(|current| start <= current.start)
+        {
+            return Ok(());
+        }
+        self.change(self.view.epoch(), ArchiveChange::Trim(start))
+            .await
+    }
+
+    async fn retain(
+        &self,
+        current: &Archive,
+        reader: &PartitionReader<F>,
+        retention: Retention,
+    ) -> anyhow::Result<()> {
+        if current.segments.is_empty() {
+            return Ok(());
+        }
+        let now_ms = self.clock.earliest_ms();
+        let age = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
+        let candidate = |end_offset, bytes, age: Option<Duration>| Candidate {
+            end_offset,
+            bytes,
+            age,
+            // Keeps the live segments, which have their own check.
+            is_active: age.is_none(),
+            is_empty: false,
+        };
+        let archived = current.segments.iter();
+        let mut all: Vec<_> = archived
+            .map(|s| candidate(s.sealed.end, s.bytes, Some(age(s.newest_ms))))
+            .collect();
+        if retention.max_bytes.is_some() {
+            let live = reader.live_segments().await?.into_iter();
+            let live = live.filter(|segment| segment.offsets.end > current.end());
+            all.extend(live.map(|segment| candidate(segment.offsets.end, segment.bytes, None)));
+        }
+        let mut start = retention
+            .expiry(&all)
+            .map_or(current.start, |expiry| expiry.purge_to);
+        // A merged segment may span any time, so its batches expire one by one.
+        let scanned = match retention.max_age {
+            Some(max_age) => {
+                self.skip_expired(current, &mut start, |ms| age(ms) > max_age)
+                    .await
+            }
+            None => Ok(()),
+        };
+        self.trim(start).await?;
+        Ok(scanned?)
+    }
+
+    async fn skip_expired(
+        &self,
+        current: &Archive,
+        start: &mut u64,
+        is_expired: impl Fn(u64) -> bool,
+    ) -> Result<(), ReadError> {
+        let (mut next, mut scanned) = (*start, 0);
+        while next < current.end() && scanned < SCAN_BYTES {
+            for batch in self.read(current, next, scanned.min(1 << 20)).await? {
+                (next, scanned) = (batch.end_offset, scanned + batch.size_bytes());
+                if batch.is_empty() {
+                    continue;
+                }
+                if !is_expired(batch.retention_time_ms()) {
+                    return Ok(());
+                }
+                *start = next;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,124 @@
+//! The payload of an archive entry: annotations, then a batch as consumers receive it.
+//!
+//! ```text
+//!   0  version = 1       1
+//!   1  aborted from      8   the first offset of the batch's transaction if that aborted, or -1
+//!   9  delete deadline   8   Unix milliseconds, or -1
+//!  17  batch                 with its base offset and leader epoch
+//! ```
+//!
+//! An entry spans its batch and the gap before it, so a read inside a gap finds the next batch.
+
+use std::ops::Range;
+
+use bytes::{Buf, BufMut, Bytes};
+use sq_protocol::batch::{BatchHeader, empty_batch};
+use sq_replication::Entry;
+
+use crate::partition::StoredBatch;
+
+/// The bytes in front of the batch.
+pub(crate) const ANNOTATIONS_LEN: usize = 17;
+const VERSION: u8 = 1;
+
+/// The most offsets that one empty batch covers.
+pub(crate) const MAX_GAP: u64 = i32::MAX as u64;
+
+/// What the archive knows about a batch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Annotations {
+    /// The first offset of its transaction, if that aborted.
+    pub(crate) aborted_from: Option<u64>,
+    /// When its tombstones, or the marker that it is, may be removed.
+    pub(crate) deadline_ms: Option<u64>,
+}
+
+/// The entry for `batch` and the offsets from `from` up to it, of which there are at most [`MAX_GAP`].
+pub(crate) fn encode(from: u64, batch: &StoredBatch) -> Entry {
+    let annotations = batch.archived.unwrap_or_default();
+    let mut payload = Vec::with_capacity(ANNOTATIONS_LEN + batch.size_bytes());
+    payload.put_u8(VERSION);
+    payload.put_u64(annotations.aborted_from.unwrap_or(u64::MAX));
+    payload.put_u64(annotations.deadline_ms.unwrap_or(u64::MAX));
+    for part in batch.parts() {
+        payload.put_slice(part);
+    }
+    let count = u32::try_from(batch.end_offset - from).unwrap_or(u32::MAX);
+    let mut entry = Entry::new(payload.into(), count, batch.max_timestamp_ms);
+    entry.offset = from;
+    entry.append_time_ms = batch.append_time_ms;
+    entry.leader_epoch = batch
+        .header()
+        .map_or(0, |header| header.leader_epoch.max(0).cast_unsigned());
+    entry
+}
+
+/// The batch in an archive entry; `None` if it is not one.
+pub(crate) fn decode(entry: &Entry) -> Option<StoredBatch> {
+    let mut front = entry
+        .payload
+        .get(..ANNOTATIONS_LEN)?
+        .strip_prefix(&[VERSION])?;
+    let annotations = Annotations {
+        aborted_from: front.get_i64().try_into().ok(),
+        deadline_ms: front.get_i64().try_into().ok(),
+    };
+    let batch = entry.payload.slice(ANNOTATIONS_LEN..);
+    let header = BatchHeader::parse(&batch).filter(|header| header.size() == Some(batch.len()))?;
+    let base_offset = header.base_offset.try_into().ok();
+    Some(StoredBatch {
+        base_offset: base_offset.filter(|base| *base < entry.end())?,
+        end_offset: entry.end(),
+        max_timestamp_ms: entry.max_timestamp_ms,
+        payload: batch.into(),
+        append_time_ms: entry.append_time_ms,
+        archived: Some(annotations),
+    })
+}
+
+/// An empty batch over the start of `offsets`.
+pub(crate) fn gap(offsets: Range<u64>, leader_epoch: i32, append_time_ms: u64) -> StoredBatch {
+    let count = i32::try_from(offsets.end - offsets.start).unwrap_or(i32::MAX);
+    StoredBatch {
+        base_offset: offsets.start,
+        end_offset: offsets.start + u64::from(count.unsigned_abs()),
+        max_timestamp_ms: -1,
+        payload: empty_batch(offsets.start.cast_signed(), count, leader_epoch).into(),
+        append_time_ms,
+        archived: Some(Annotations::default()),
+    }
+}
+
+/// Replaces the bytes of `batch` with those of a thinned copy.
+pub(crate) fn replace_bytes(batch: &mut StoredBatch, bytes: Bytes) {
+    batch.payload = bytes.into();
+}
+
+/// Whether compaction may have left `batch` without a record at or after `offset`.
+pub(crate) fn may_lack_records_from(batch: &StoredBatch, offset: u64) -> bool {
+    let header = batch.archived.and_then(|_| batch.header());
+    header.is_some_and(|header| {
+        let is_thinned = header.record_count <= header.last_offset_delta;
+        header.record_count == 0 || is_thinned && batch.base_offset < offset
+    })
+}
+
+#[test]
+fn entries_round_trip_and_a_wrong_size_is_refused() {
+    let mut batch = gap(10..15, 3, 77);
+    batch.archived = Some(Annotations {
+        aborted_from: Some(0),
+        deadline_ms: Some(1 << 41),
+    });
+    let entry = encode(4, &batch);
+    assert_eq!((entry.offset, entry.end(), entry.leader_epoch), (4, 15, 3));
+    assert_eq!(
+        format!("{:?}", decode(&entry).unwrap()),
+        format!("{batch:?}")
+    );
+    for length in 0..entry.payload.len() {
+        let mut short = entry.clone();
+        short.payload.truncate(length);
+        assert!(decode(&short).is_none());
+    }
+}

@@ -1,0 +1,189 @@
+//! A partition's archive: immutable segments below its live log, listed in the metadata.
+//!
+//! The live log is never rewritten. A job copies its oldest records here, with or without a
+//! filter, and then deletes them there.
+//!
+//! Invariants:
+//! - Only synced records below the last stable offset are archived.
+//! - While the archive has segments, its start is the partition's.
+//! - Deleted records never return: a deletion trims the archive before the live log, and retention
+//!   leaves the live log alone while the archive has a segment or is about to get one.
+
+mod deletion;
+pub(crate) mod entry;
+
+use std::sync::Arc;
+
+use sq_meta::internal::{Archive, ArchiveChange, Change};
+use sq_meta::{MetaState, ProposeError};
+use sq_replication::internal::ArchiveStore;
+use sq_replication::{Entry, ReplicaError};
+use sq_roll::internal::ExpiryClock;
+use sq_sim::FileSystem;
+use tokio::sync::{Mutex, watch};
+
+use super::replicated::read::read_error;
+use super::{PartitionEnv, PartitionId, ReadError, StoredBatch};
+use crate::cluster::metadata::Metadata;
+
+/// Looks a partition's archive up in the current metadata.
+#[derive(Debug)]
+pub(crate) struct ArchiveView {
+    states: watch::Receiver<Arc<MetaState>>,
+    pub(crate) id: sq_meta::PartitionId,
+}
+
+impl ArchiveView {
+    pub(super) fn new(states: watch::Receiver<Arc<MetaState>>, id: sq_meta::PartitionId) -> Self {
+        Self { states, id }
+    }
+
+    /// `None` for a log without metadata.
+    pub(super) fn named<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId) -> Option<Self> {
+        let metadata = env.metadata.as_ref()?;
+        Some(Self::new(
+            metadata.watch(),
+            metadata.partition_id(&id.topic, id.partition)?,
+        ))
+    }
+
+    pub(crate) fn current(&self) -> Option<Arc<Archive>> {
+        self.states.borrow().archive(self.id).cloned()
+    }
+
+    pub(super) fn start_offset(&self, live_start: u64) -> u64 {
+        self.states.borrow().start_offset(self.id, live_start)
+    }
+
+    /// The epoch in which the metadata accepts changes. Standalone it is not the clients' epoch.
+    pub(crate) fn epoch(&self) -> u32 {
+        self.states
+            .borrow()
+            .partition(self.id)
+            .map_or(0, |chain| chain.epoch)
+    }
+
+    /// Whether a job has begun and can still commit.
+    pub(crate) fn has_pending(&self) -> bool {
+        let state = self.states.borrow();
+        let both = state.archive(self.id).zip(state.partition(self.id));
+        both.is_some_and(|(archive, chain)| archive.pending_in(chain).is_some())
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct PartitionArchive<F: FileSystem> {
+    pub(crate) view: ArchiveView,
+    pub(crate) metadata: Metadata<F>,
+    clock: ExpiryClock,
+    /// Orders deletions and the beginning of a job, which fixes the archive's start.
+    deleting: Mutex<()>,
+}
+
+impl<F: FileSystem> PartitionArchive<F> {
+    pub(super) fn new(env: &PartitionEnv<F>, view: Option<ArchiveView>) -> Option<Arc<Self>> {
+        Some(Arc::new(Self {
+            view: view?,
+            metadata: env.metadata.clone()?,
+            clock: env.expiry_clock().clone(),
+            deleting: Mutex::default(),
+        }))
+    }
+
+    pub(crate) async fn change(
+        &self,
+        epoch: u32,
+        change: ArchiveChange,
+    ) -> Result<(), ProposeError> {
+        let partition = self.view.id;
+        let operation = Change::Archive {
+            partition,
+            epoch,
+            change,
+        };
+        self.metadata.propose(operation.into()).await.map(drop)
+    }
+
+    pub(super) async fn catch_up(&self) {
+        if self.metadata.cluster().is_some() {
+            // After a failure the caller reports what it has seen.
+            let _ = self.metadata.settle().await;
+        }
+    }
+
+    async fn store(&self) -> Result<ArchiveStore, ReadError> {
+        self.metadata.archive_store().await.map_err(failure)
+    }
+
+    /// Reads from the segment that holds `offset`.
+    pub(super) async fn read(
+        &self,
+        archive: &Archive,
+        offset: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        let segment = archive
+            .from(offset)
+            .first()
+            .filter(|_| offset >= archive.start);
+        let sealed = &segment.ok_or(ReadError::OutOfRange(offset))?.sealed;
+        let entries = self
+            .store()
+            .await?
+            .read(self.view.id, sealed, offset, max_bytes)
+            .await;
+        entries.map_err(failure)?.iter().map(decode).collect()
+    }
+
+    pub(super) async fn find_by_timestamp(
+        &self,
+        archive: &Archive,
+        from: u64,
+        timestamp_ms: i64,
+    ) -> Result<Option<StoredBatch>, ReadError> {
+        let (id, from) = (self.view.id, from.max(archive.start));
+        for segment in archive.from(from) {
+            if segment.max_timestamp_ms >= timestamp_ms {
+                let store = self.store().await?;
+                let found = store
+                    .find_by_timestamp(id, &segment.sealed, from, timestamp_ms)
+                    .await;
+                if let Some(entry) = found.map_err(failure)? {
+                    return decode(&entry).map(Some);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) async fn find_max_timestamp(
+        &self,
+        archive: &Archive,
+        from: u64,
+    ) -> Result<Option<StoredBatch>, ReadError> {
+        let from = from.max(archive.start);
+        let Some((first, rest)) = archive.from(from).split_first() else {
+            return Ok(None);
+        };
+        // The first segment's largest timestamp may lie before `from`.
+        let own = self
+            .store()
+            .await?
+            .max_timestamp(self.view.id, &first.sealed, from)
+            .await;
+        let others = rest.iter().map(|segment| segment.max_timestamp_ms);
+        let largest = others.fold(own.map_err(failure)?, i64::max);
+        let found = self.find_by_timestamp(archive, from, largest).await?;
+        Ok(found.filter(|batch| !batch.is_empty()))
+    }
+}
+
+fn decode(entry: &Entry) -> Result<StoredBatch, ReadError> {
+    entry::decode(entry).ok_or_else(|| {
+        ReadError::Damaged(format!("invalid archive entry at offset {}", entry.offset).into())
+    })
+}
+
+fn failure(error: ReplicaError) -> ReadError {
+    read_error(0, &error.into())
+}

@@ -1,0 +1,297 @@
+//! A partition's side of transactions (KIP-98, KIP-890).
+//!
+//! 1. Before a **producer**'s first batch of a transaction, the **leader** asks the
+//!    **coordinator**, and notes the transaction's number.
+//! 2. That batch opens the transaction if the number is later than the last one ended here.
+//! 3. The coordinator's marker ends it. One whose number is not later is a duplicate.
+//!
+//! Invariant: every open transaction has a marker still to come, and no marker ends another
+//! transaction than its own.
+
+mod snapshot;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use kafka_protocol::ResponseError;
+use sq_protocol::batch::Marker;
+
+use super::partition_state::{Origin, Placement, Role};
+use crate::partition::{AppendError, WriteError};
+
+/// With this many aborted transactions, or transactional producers, a partition opens no new ones.
+const MAX_ENTRIES: usize = 1_000_000;
+
+/// How long the coordinator's answer stays valid, and how often idle producers are removed.
+const EXPIRY_INTERVAL_MS: u64 = 60_000;
+
+/// Why a transactional batch or a marker was refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TransactionError {
+    #[error("the transaction is not verified with its coordinator; retry")]
+    Unverified,
+    #[error(
+        "the partition remembers {MAX_ENTRIES} aborted transactions or transactional producers; retry later"
+    )]
+    Full,
+    #[error("a producer with an open transaction sent a batch outside it")]
+    OutsideTransaction,
+    #[error("the producer has no open transaction on this partition")]
+    NotOpen,
+}
+
+impl TransactionError {
+    pub(crate) fn is_retriable(self) -> bool {
+        matches!(self, Self::Unverified | Self::Full)
+    }
+
+    pub(crate) fn code(self) -> ResponseError {
+        if self.is_retriable() {
+            // Every client retries this code.
+            ResponseError::NotEnoughReplicas
+        } else {
+            ResponseError::InvalidTxnState
+        }
+    }
+}
+
+/// What a partition knows of one transactional producer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct TransactionalProducer {
+    pub(crate) epoch: i16,
+    /// The first offset of its open transaction, and when that was written.
+    pub(crate) open: Option<(u64, u64)>,
+    /// The number of the last transaction that it ended here.
+    pub(crate) ended: Option<u32>,
+    last_offset: u64,
+    pub(crate) active_ms: u64,
+}
+
+/// The offsets of an aborted transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AbortedRange {
+    pub(crate) producer_id: i64,
+    pub(crate) first_offset: u64,
+    pub(crate) marker_offset: u64,
+}
+
+/// The coordinator's word that a producer's transaction includes this partition.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Verified {
+    pub(crate) epoch: i16,
+    pub(crate) number: u32,
+    pub(crate) at_ms: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Transactions {
+    producers: BTreeMap<i64, TransactionalProducer>,
+    /// When each open transaction began, by first offset.
+    open: BTreeMap<u64, u64>,
+    /// By marker offset.
+    aborted: VecDeque<AbortedRange>,
+    /// `aborted` is complete from this offset on.
+    pruned_to: u64,
+    /// Producers with batches in flight, as they will be once those commit.
+    staged: BTreeMap<i64, TransactionalProducer>,
+    verified: BTreeMap<i64, Verified>,
+    expired_at_ms: u64,
+}
+
+impl TransactionalProducer {
+    fn has_ended(&self, number: u32) -> bool {
+        self.ended
+            .is_some_and(|ended| !Marker::is_later(number, ended))
+    }
+
+    fn after(mut self, origin: &Origin, offset: u64, now_ms: u64) -> Self {
+        (self.last_offset, self.active_ms) = (offset, now_ms);
+        if let Role::Marker(marker) = origin.role {
+            self.epoch = self.epoch.max(marker.producer_epoch);
+            (self.open, self.ended) = (None, marker.number.or(self.ended));
+        } else if let Some(stamp) = origin.producer {
+            self.epoch = stamp.epoch;
+            self.open.get_or_insert((offset, now_ms));
+        }
+        self
+    }
+}
+
+/// Admission.
+impl Transactions {
+    pub(crate) fn is_open(&self, producer_id: i64, epoch: i16) -> bool {
+        let producer = self.latest(producer_id);
+        producer.open.is_some() && producer.epoch == epoch
+    }
+
+    pub(crate) fn note_verified(&mut self, producer_id: i64, verified: Verified) {
+        // Answers can arrive out of order.
+        let noted = self.verified.entry(producer_id).or_insert(verified);
+        if !Marker::is_later(noted.number, verified.number) {
+            *noted = verified;
+        }
+    }
+
+    fn latest(&self, producer_id: i64) -> TransactionalProducer {
+        let known = self.staged.get(&producer_id);
+        let known = known.or_else(|| self.producers.get(&producer_id));
+        known.copied().unwrap_or_default()
+    }
+
+    /// Checks a batch against the committed state and the batches in flight.
+    pub(super) fn check(&self, origin: &Origin) -> Result<Placement, WriteError> {
+        if let Role::Marker(marker) = origin.role {
+            return self.check_marker(marker);
+        }
+        let Some(stamp) = origin.producer else {
+            return Ok(Placement::Append);
+        };
+        let known = self.latest(stamp.producer_id);
+        check_epoch(stamp.epoch, known.epoch)?;
+        let is_open = known.open.is_some() && known.epoch == stamp.epoch;
+        let is_verified = || {
+            let verified = self.verified.get(&stamp.producer_id);
+            verified.is_some_and(|v| v.epoch == stamp.epoch && !known.has_ended(v.number))
+        };
+        let error = match origin.role {
+            Role::Plain if known.open.is_some() => TransactionError::OutsideTransaction,
+            Role::Data if !is_open && !is_verified() => TransactionError::Unverified,
+            Role::Data if !is_open && self.is_full(&known) => TransactionError::Full,
+            _ => return Ok(Placement::Append),
+        };
+        Err(error.into())
+    }
+
+    fn is_full(&self, producer: &TransactionalProducer) -> bool {
+        self.aborted.len() >= MAX_ENTRIES
+            || producer.ended.is_none() && self.producers.len() >= MAX_ENTRIES
+    }
+
+    fn check_marker(&self, marker: Marker) -> Result<Placement, WriteError> {
+        let known = self.latest(marker.producer_id);
+        let Some(number) = marker.number else {
+            known.open.ok_or(TransactionError::NotOpen)?;
+            check_epoch(marker.producer_epoch, known.epoch)?;
+            return Ok(Placement::Append);
+        };
+        #[cfg(feature = "mutants")]
+        if sq_replication::mutants::Mutant::StaleMarkerEnds.is_planted() {
+            return Ok(Placement::Append);
+        }
+        Ok(if !known.has_ended(number) {
+            Placement::Append
+        } else if self.staged.contains_key(&marker.producer_id) {
+            Placement::InFlight(known.last_offset)
+        } else {
+            Placement::Committed(known.last_offset)
+        })
+    }
+
+    /// Records a batch that was admitted at `offset`.
+    pub(super) fn stage(&mut self, origin: &Origin, offset: u64) {
+        if let Some(id) = origin.transactional_producer() {
+            self.staged
+                .insert(id, self.latest(id).after(origin, offset, 0));
+        }
+    }
+
+    /// Forgets the staged batches below `offset`, which have been applied or have failed.
+    pub(super) fn unstage_below(&mut self, offset: u64) {
+        self.staged.retain(|_, staged| staged.last_offset >= offset);
+    }
+
+    pub(super) fn apply(&mut self, origin: &Origin, offset: u64, now_ms: u64) {
+        let Some(producer_id) = origin.transactional_producer() else {
+            return;
+        };
+        let producer = self.producers.entry(producer_id).or_default();
+        let was_open = producer.open;
+        *producer = producer.after(origin, offset, now_ms);
+        match (origin.role, was_open) {
+            (Role::Marker(marker), Some((first_offset, _))) => {
+                self.open.remove(&first_offset);
+                self.aborted
+                    .extend((!marker.is_commit).then_some(AbortedRange {
+                        producer_id,
+                        first_offset,
+                        marker_offset: offset,
+                    }));
+            }
+            (Role::Data, None) => drop(self.open.insert(offset, now_ms)),
+            _ => {}
+        }
+    }
+}
+
+fn check_epoch(found: i16, current: i16) -> Result<(), AppendError> {
+    if found < current {
+        return Err(AppendError::StaleEpoch { found, current });
+    }
+    Ok(())
+}
+
+/// The committed state.
+impl Transactions {
+    pub(crate) fn first_open_offset(&self) -> Option<u64> {
+        self.open.keys().next().copied()
+    }
+
+    /// When the oldest open transaction began.
+    pub(crate) fn oldest_open_ms(&self) -> Option<u64> {
+        self.open.values().next().copied()
+    }
+
+    pub(crate) fn producers(&self) -> &BTreeMap<i64, TransactionalProducer> {
+        &self.producers
+    }
+
+    pub(crate) fn aborted_count(&self) -> usize {
+        self.aborted.len()
+    }
+
+    pub(crate) fn pruned_to(&self) -> u64 {
+        self.pruned_to
+    }
+
+    /// The aborted transactions that overlap `offsets`; `None` if some may have been pruned.
+    pub(super) fn aborted_in(&self, offsets: &Range<u64>) -> Option<Vec<AbortedRange>> {
+        let first = self
+            .aborted
+            .partition_point(|range| range.marker_offset < offsets.start);
+        let overlapping = self
+            .aborted
+            .range(first..)
+            .filter(|range| range.first_offset < offsets.end);
+        (offsets.start >= self.pruned_to).then(|| overlapping.copied().collect())
+    }
+
+    /// Forgets the aborted transactions that ended before the live log's start.
+    pub(crate) fn prune_below(&mut self, live_start: u64) {
+        while let Some(range) = self.aborted.pop_front_if(|r| r.marker_offset < live_start) {
+            self.pruned_to = range.marker_offset + 1;
+        }
+    }
+
+    /// Removes the producers that have been idle for `idle_ms`, unless `is_known` keeps them.
+    pub(crate) fn expire(&mut self, now_ms: u64, idle_ms: u64, is_known: impl Fn(i64) -> bool) {
+        if now_ms.abs_diff(self.expired_at_ms) < EXPIRY_INTERVAL_MS {
+            return;
+        }
+        self.expired_at_ms = now_ms;
+        self.verified
+            .retain(|_, verified| now_ms.abs_diff(verified.at_ms) < EXPIRY_INTERVAL_MS);
+        self.producers.retain(|id, producer| {
+            producer.open.is_some()
+                || now_ms.saturating_sub(producer.active_ms) < idle_ms
+                || is_known(*id)
+        });
+        self.aborted.shrink_to(2 * self.aborted.len());
+    }
+
+    #[cfg(feature = "mutants")]
+    pub(crate) fn forget_aborted(&mut self) {
+        self.aborted.clear();
+    }
+}

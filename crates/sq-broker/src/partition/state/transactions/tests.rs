@@ -1,0 +1,215 @@
+use super::*;
+use crate::partition::state::producers::{ProducerLimits, ProducerStamp};
+use crate::partition::state::{CommittedBatch, PartitionState};
+
+const UNVERIFIED: Result<Placement, WriteError> =
+    Err(WriteError::Transaction(TransactionError::Unverified));
+
+/// A log whose batches stay in flight until `commit`.
+struct Log {
+    state: PartitionState,
+    batches: Vec<Origin>,
+    sequences: BTreeMap<(i64, i16), i32>,
+}
+
+impl Log {
+    fn new() -> Self {
+        Self {
+            state: PartitionState::empty(ProducerLimits::default()),
+            batches: Vec::new(),
+            sequences: BTreeMap::new(),
+        }
+    }
+
+    fn verify(&mut self, producer_id: i64, epoch: i16, number: u32) {
+        let verified = Verified {
+            epoch,
+            number,
+            at_ms: 0,
+        };
+        self.state.transactions.note_verified(producer_id, verified);
+    }
+
+    fn admit(&mut self, origin: Origin) -> Result<Placement, WriteError> {
+        let placement = self.state.admit(&origin, self.batches.len() as u64)?;
+        self.batches
+            .extend((placement == Placement::Append).then_some(origin));
+        Ok(placement)
+    }
+
+    fn write(&mut self, producer_id: i64, epoch: i16, role: Role) -> Result<Placement, WriteError> {
+        let first_sequence = *self.sequences.entry((producer_id, epoch)).or_default();
+        let stamp = ProducerStamp {
+            producer_id,
+            epoch,
+            first_sequence,
+            record_count: 1,
+        };
+        let placement = self.admit(Origin {
+            producer: Some(stamp),
+            role,
+        })?;
+        self.sequences
+            .insert((producer_id, epoch), first_sequence + 1);
+        Ok(placement)
+    }
+
+    fn end(
+        &mut self,
+        producer_id: i64,
+        producer_epoch: i16,
+        is_commit: bool,
+        number: Option<u32>,
+    ) -> Result<Placement, WriteError> {
+        let marker = Marker {
+            producer_id,
+            producer_epoch,
+            is_commit,
+            number,
+        };
+        self.admit(Origin::of(&marker.encode(0)))
+    }
+
+    /// Also replaces the state with its snapshot, as a failover does.
+    fn commit(&mut self) {
+        for (offset, origin) in (0..)
+            .zip(&self.batches)
+            .skip(self.state.end_offset.try_into().unwrap())
+        {
+            self.state.apply(&CommittedBatch {
+                offsets: offset..offset + 1,
+                leader_epoch: 0,
+                origin: *origin,
+                active_ms: 0,
+            });
+        }
+        let snapshot = self.state.snapshot(self.state.end_offset);
+        self.state = PartitionState::restore(&snapshot, ProducerLimits::default()).unwrap();
+    }
+
+    fn aborted(&self, offsets: Range<u64>) -> Option<Vec<(i64, u64)>> {
+        let ranges = self.state.aborted_in(&offsets)?;
+        Some(
+            ranges
+                .iter()
+                .map(|range| (range.producer_id, range.first_offset))
+                .collect(),
+        )
+    }
+}
+
+#[test]
+fn a_marker_that_overtakes_a_verified_batch_keeps_it_out() {
+    for is_committed in [false, true] {
+        let mut log = Log::new();
+        assert_eq!(log.write(1, 0, Role::Data), UNVERIFIED);
+        log.end(1, 0, false, Some(7)).unwrap();
+        if is_committed {
+            log.commit();
+        }
+        log.verify(1, 0, 7);
+        assert_eq!(log.write(1, 0, Role::Data), UNVERIFIED);
+        log.verify(1, 0, 8);
+        log.verify(1, 0, 7);
+        assert_eq!(log.write(1, 0, Role::Data), Ok(Placement::Append));
+    }
+}
+
+#[test]
+fn a_repeated_marker_does_not_end_the_next_transaction() {
+    let mut log = Log::new();
+    log.end(1, 0, true, Some(Marker::MAX_NUMBER)).unwrap();
+    assert_eq!(
+        log.end(1, 0, true, Some(Marker::MAX_NUMBER)),
+        Ok(Placement::InFlight(0))
+    );
+    log.verify(1, 0, 0);
+    log.write(1, 0, Role::Data).unwrap();
+    log.commit();
+    assert_eq!(
+        log.end(1, 0, true, Some(Marker::MAX_NUMBER)),
+        Ok(Placement::Committed(1))
+    );
+    assert_eq!(log.state.stable_offset(), 1);
+    // An open transaction needs no new verification after a failover.
+    assert_eq!(log.write(1, 0, Role::Data), Ok(Placement::Append));
+    assert_eq!(
+        log.write(1, 0, Role::Plain),
+        Err(TransactionError::OutsideTransaction.into())
+    );
+}
+
+#[test]
+fn a_marker_fences_its_producer_and_an_operator_can_abort() {
+    let mut log = Log::new();
+    log.end(1, 3, false, Some(1)).unwrap();
+    log.commit();
+    log.verify(1, 2, 2);
+    let stale = AppendError::StaleEpoch {
+        found: 2,
+        current: 3,
+    };
+    assert_eq!(log.write(1, 2, Role::Data), Err(stale.clone().into()));
+    assert_eq!(
+        log.end(1, 3, false, None),
+        Err(TransactionError::NotOpen.into())
+    );
+    log.verify(1, 3, 2);
+    log.write(1, 3, Role::Data).unwrap();
+    assert_eq!(log.end(1, 2, false, None), Err(stale.into()));
+    log.end(1, 3, false, None).unwrap();
+    log.commit();
+    assert_eq!(
+        (log.state.stable_offset(), log.aborted(0..3)),
+        (3, Some(vec![(1, 1)]))
+    );
+}
+
+#[test]
+fn aborted_ranges_are_listed_where_they_overlap_until_they_are_pruned() {
+    let mut log = Log::new();
+    for id in 1..=3 {
+        log.verify(id, 0, 1);
+        log.write(id, 0, Role::Data).unwrap();
+    }
+    log.end(2, 0, false, Some(1)).unwrap();
+    log.end(3, 0, true, Some(1)).unwrap();
+    log.commit();
+    assert_eq!((log.state.stable_offset(), log.aborted(0..1)), (0, None));
+    log.end(1, 0, false, Some(1)).unwrap();
+    log.commit();
+    assert_eq!(log.aborted(0..1), Some(vec![(1, 0)]));
+    assert_eq!(log.aborted(2..3), Some(vec![(2, 1), (1, 0)]));
+    log.state.transactions.prune_below(4);
+    log.commit();
+    assert_eq!(
+        (log.aborted(3..6), log.aborted(4..6)),
+        (None, Some(vec![(1, 0)]))
+    );
+
+    let snapshot = log.state.snapshot(6);
+    let restore = |bytes: &[u8]| PartitionState::restore(bytes, ProducerLimits::default());
+    for at in 0..snapshot.len() {
+        let mut flipped = snapshot.to_vec();
+        flipped[at] ^= 1 << (at % 8);
+        assert!(
+            restore(&flipped).is_err() && restore(&snapshot[..at]).is_err(),
+            "{at}"
+        );
+    }
+}
+
+#[test]
+fn only_idle_producers_without_an_open_transaction_expire() {
+    let mut log = Log::new();
+    log.verify(1, 0, 1);
+    log.write(1, 0, Role::Data).unwrap();
+    log.end(2, 0, true, Some(1)).unwrap();
+    log.end(3, 0, true, Some(1)).unwrap();
+    log.commit();
+    let all = &mut log.state.transactions;
+    all.expire(899_999, 900_000, |_| false);
+    assert_eq!(all.producers.len(), 3);
+    all.expire(960_000, 900_000, |id| id == 3);
+    assert_eq!(all.producers.keys().copied().collect::<Vec<_>>(), [1, 3]);
+}

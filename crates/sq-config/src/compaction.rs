@@ -1,0 +1,73 @@
+//! The `[compaction]` section of `sq.toml`, and a topic's compaction settings.
+
+use super::key::{Key, key};
+use super::topic_options::CLEANUP_POLICY;
+use super::value::{MAX_BYTES, whole};
+use super::{FixedSetting, TopicOverrides};
+
+pub(super) const KEYS: &[Key] = &[
+    key!("compaction.bytes_per_second" => compaction.bytes_per_second = whole(0, MAX_BYTES)),
+    key!("compaction.check_interval_ms" => compaction.check_interval_ms = whole(10, i32::MAX.into())),
+    key!("compaction.memory_bytes" => compaction.memory_bytes = whole(1024, 16 << 30)),
+];
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CompactionSettings {
+    /// The limit on bytes read and written; 0 for none.
+    pub bytes_per_second: u64,
+    pub check_interval_ms: u64,
+    /// The limit on the key map of a pass.
+    pub memory_bytes: usize,
+}
+
+impl Default for CompactionSettings {
+    fn default() -> Self {
+        Self {
+            bytes_per_second: 64 << 20,
+            check_interval_ms: 5_000,
+            memory_bytes: 96 << 20,
+        }
+    }
+}
+
+/// The settings of a compacted topic.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct CompactionPolicy {
+    pub min_dirty_ratio: f64,
+    pub min_lag_ms: u64,
+    pub max_lag_ms: Option<u64>,
+    pub delete_retention_ms: u64,
+}
+
+impl TopicOverrides {
+    /// Whether `cleanup.policy` lists `policy`.
+    #[doc(hidden)]
+    pub fn has_policy(&self, policy: &str) -> bool {
+        let mut policies = self.or_default(CLEANUP_POLICY).split(',');
+        policies.any(|listed| listed == policy)
+    }
+
+    /// `None` unless the topic is compacted.
+    #[doc(hidden)]
+    pub fn compaction(&self) -> Option<CompactionPolicy> {
+        let number = |name| self.or_default(name).parse().unwrap_or(0);
+        self.has_policy("compact").then(|| CompactionPolicy {
+            min_dirty_ratio: self
+                .or_default("min.cleanable.dirty.ratio")
+                .parse()
+                .unwrap_or(0.0),
+            min_lag_ms: number("min.compaction.lag.ms"),
+            max_lag_ms: self.limit("max.compaction.lag.ms"),
+            delete_retention_ms: number("delete.retention.ms"),
+        })
+    }
+
+    fn or_default(&self, name: &str) -> &str {
+        let default = || FixedSetting::accepted().find(|setting| setting.name == name);
+        self.option(name)
+            .or_else(|| Some(default()?.value))
+            .unwrap_or_default()
+    }
+}

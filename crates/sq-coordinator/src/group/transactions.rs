@@ -1,0 +1,306 @@
+//! Offsets that commit with a transaction (KIP-98, KIP-447).
+//!
+//! 1. The **producer** sends offsets. Once its coordinator has named the transaction's number, the
+//!    **group** stores them as pending, unless it has already ended that number.
+//! 2. The transaction coordinator's marker makes them the committed offsets, or drops them.
+//!
+//! A consumer that requires stable offsets waits while a partition has pending ones.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use kafka_protocol::messages::offset_fetch_response::{
+    OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
+};
+use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse};
+use sq_protocol::batch::Marker;
+
+use super::context::{ITEM_BYTES, TopicPartition, wire};
+use super::offsets::{Change, to_records};
+use super::record::{Committed, Progress, Record, TransactionRecord};
+use super::{Context, Groups};
+
+/// How long an ended transaction's number is kept. Only a request in flight needs it.
+const ENDED_RETENTION_MS: u64 = 3_600_000;
+
+/// The `OffsetCommit` version whose membership rules apply.
+const COMMIT_VERSION: i16 = 9;
+
+/// A verified `TxnOffsetCommit`.
+#[derive(Debug)]
+pub struct TransactionalCommit {
+    pub producer_id: i64,
+    pub number: u32,
+    pub request: OffsetCommitRequest,
+}
+
+/// What one producer has in a group.
+#[derive(Debug, Default)]
+pub(super) struct Transaction {
+    progress: Progress,
+    pending: BTreeMap<TopicPartition, Committed>,
+}
+
+impl Transaction {
+    pub(super) fn bytes(&self) -> usize {
+        ITEM_BYTES + self.pending.values().map(Committed::bytes).sum::<usize>()
+    }
+
+    pub(super) fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    pub(super) fn to_records(&self, id: &str, producer_id: i64) -> Vec<Record> {
+        let pending = self
+            .pending
+            .iter()
+            .map(|(key, offset)| (*key, Some(offset.clone())));
+        records(id, producer_id, Some(self.progress), pending)
+    }
+}
+
+/// At least one record.
+fn records(
+    id: &str,
+    producer_id: i64,
+    progress: Option<Progress>,
+    pending: impl IntoIterator<Item = Change>,
+) -> Vec<Record> {
+    let mut records: Vec<_> = to_records(id, pending.into_iter()).collect();
+    records.resize(records.len().max(1), Record::new(id));
+    for record in &mut records {
+        record.transaction = Some(TransactionRecord {
+            producer_id,
+            progress,
+            pending: std::mem::take(&mut record.offsets),
+        });
+    }
+    records
+}
+
+impl Groups {
+    pub(super) fn apply_transaction(&mut self, id: &str, record: TransactionRecord) {
+        let all = &mut self.get_or_create(id).transactions;
+        let old = all.remove(&record.producer_id);
+        let (before, mut after) = (old.as_ref().map_or(0, Transaction::bytes), 0);
+        if let Some(progress) = record.progress {
+            let continues =
+                |old: &Transaction| old.progress.number == progress.number && !progress.is_ended;
+            let mut pending = old.filter(continues).unwrap_or_default().pending;
+            for offset in record.pending {
+                let key = (offset.topic.into(), offset.partition);
+                match offset.committed {
+                    Some(committed) => pending.insert(key, committed),
+                    None => pending.remove(&key),
+                };
+            }
+            let transaction = Transaction { progress, pending };
+            after = transaction.bytes();
+            all.insert(record.producer_id, transaction);
+        }
+        self.bytes = self.bytes + after - before;
+    }
+
+    fn write_all(&mut self, cx: &mut Context<'_>, records: Vec<Record>) {
+        for record in records {
+            self.replay(record.clone());
+            cx.effects.records.push(record);
+        }
+    }
+
+    fn transactions(&self, id: &str) -> impl Iterator<Item = (&i64, &Transaction)> {
+        self.by_id
+            .get(id)
+            .into_iter()
+            .flat_map(|group| &group.transactions)
+    }
+
+    fn transaction(&self, id: &str, producer_id: i64) -> Option<&Transaction> {
+        self.by_id.get(id)?.transactions.get(&producer_id)
+    }
+
+    /// Whether the group has ended this transaction, or seen a later one.
+    fn is_past(&self, id: &str, producer_id: i64, number: u32) -> bool {
+        self.transaction(id, producer_id)
+            .is_some_and(|Transaction { progress, .. }| {
+                let is_open = progress.number == number && !progress.is_ended;
+                !is_open && !Marker::is_later(number, progress.number)
+            })
+    }
+
+    /// Whether a transaction has involved the group lately.
+    pub fn is_transactional(&self, id: &str) -> bool {
+        self.transactions(id).next().is_some()
+    }
+
+    pub(super) fn has_pending_offsets(&self, id: &str) -> bool {
+        self.transactions(id)
+            .any(|(_, transaction)| transaction.has_pending())
+    }
+
+    pub fn commit_in_transaction(
+        &mut self,
+        cx: &mut Context<'_>,
+        commit: &TransactionalCommit,
+    ) -> OffsetCommitResponse {
+        let (request, id) = (&commit.request, &commit.request.group_id);
+        self.commit_with(cx, request, |groups, cx, offsets| {
+            // Producers before KIP-447, and those without a consumer, name no member.
+            if request.generation_id_or_member_epoch >= 0
+                || !request.member_id.is_empty()
+                || request.group_instance_id.is_some()
+            {
+                match groups.check_committer(cx, COMMIT_VERSION, request, &offsets) {
+                    Ok(()) | Err(ResponseError::RebalanceInProgress) => {}
+                    Err(ResponseError::StaleMemberEpoch | ResponseError::GroupIdNotFound) => {
+                        return Err(ResponseError::IllegalGeneration);
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            if groups.is_past(id, commit.producer_id, commit.number) {
+                // The marker came first. The retry is verified again, and gets the final answer.
+                return Err(ResponseError::CoordinatorLoadInProgress);
+            }
+            groups.check_memory(cx, id, &offsets)?;
+            let pending: Vec<_> = offsets
+                .into_iter()
+                .map(|(key, mut offset)| {
+                    let others = groups
+                        .transactions(id)
+                        .filter_map(|(_, t)| t.pending.get(&key));
+                    let orders = others.map(|other| other.pending_order.saturating_add(1));
+                    offset.pending_order = orders.max().unwrap_or(0);
+                    (key, Some(offset))
+                })
+                .collect();
+            let progress = Progress {
+                number: commit.number,
+                is_ended: false,
+                updated_ms: cx.wall_ms,
+            };
+            groups.write_all(cx, records(id, commit.producer_id, Some(progress), pending));
+            Ok(())
+        })
+    }
+
+    /// Applies a transaction's marker, unless it is a repeat.
+    pub fn end_transaction(&mut self, cx: &mut Context<'_>, id: &str, marker: Marker) {
+        let producer_id = marker.producer_id;
+        let Some(number) = marker.number.filter(|n| !self.is_past(id, producer_id, *n)) else {
+            return;
+        };
+        let open = self.transaction(id, producer_id);
+        if let Some(open) = open.filter(|open| marker.is_commit && open.progress.number == number) {
+            // Written before the end, so that a crash in between repeats them.
+            let offsets = open.pending.clone();
+            let keys: Vec<_> = offsets
+                .iter()
+                .map(|(key, o)| (*key, o.pending_order))
+                .collect();
+            self.write_offsets(cx, id, offsets.into_iter().map(|(key, o)| (key, Some(o))));
+            self.supersede(cx, id, &keys);
+        }
+        let progress = Progress {
+            number,
+            is_ended: true,
+            updated_ms: cx.wall_ms,
+        };
+        self.write_all(cx, records(id, producer_id, Some(progress), []));
+    }
+
+    /// Drops each partition's pending offsets that come before the given order.
+    pub(super) fn supersede(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: &str,
+        keys: &[(TopicPartition, u32)],
+    ) {
+        let mut changes = Vec::new();
+        for (producer_id, open) in self.transactions(id).filter(|(_, t)| t.has_pending()) {
+            let is_older = |(key, order): &&(_, u32)| {
+                open.pending
+                    .get(key)
+                    .is_some_and(|offset| offset.pending_order < *order)
+            };
+            let older: Vec<_> = keys
+                .iter()
+                .filter(is_older)
+                .map(|(key, _)| (*key, None))
+                .collect();
+            if !older.is_empty() {
+                changes.extend(records(id, *producer_id, Some(open.progress), older));
+            }
+        }
+        self.write_all(cx, changes);
+    }
+
+    pub(super) fn expire_transactions(&mut self, cx: &mut Context<'_>, id: &str) {
+        let expired = self.transactions(id).filter(|(_, transaction)| {
+            let idle_ms = cx.expiry_ms.saturating_sub(transaction.progress.updated_ms);
+            !transaction.has_pending() && idle_ms >= ENDED_RETENTION_MS
+        });
+        let removals = expired.flat_map(|(producer_id, _)| records(id, *producer_id, None, []));
+        let removals = removals.collect();
+        self.write_all(cx, removals);
+    }
+
+    /// Like [`fetch_offsets`](Self::fetch_offsets), with an error for each pending partition.
+    pub fn fetch_stable_offsets(
+        &self,
+        cx: &Context<'_>,
+        request: &OffsetFetchRequestGroup,
+    ) -> Result<Vec<OffsetFetchResponseTopics>, ResponseError> {
+        let mut topics = self.fetch_offsets(cx, request)?;
+        let mut unstable = BTreeMap::<&str, BTreeMap<_, _>>::new();
+        for (topic, index) in self
+            .transactions(&request.group_id)
+            .flat_map(|(_, t)| t.pending.keys())
+        {
+            let error = OffsetFetchResponsePartitions::default()
+                .with_partition_index(*index)
+                .with_committed_offset(-1)
+                .with_error_code(ResponseError::UnstableOffsetCommit.code());
+            if let Some(topic) = cx.topics.with_id(*topic) {
+                unstable
+                    .entry(topic.name)
+                    .or_default()
+                    .insert(*index, error);
+            }
+        }
+        for topic in &mut topics {
+            let Some(errors) = unstable.get(topic.name.as_str()) else {
+                continue;
+            };
+            for partition in &mut topic.partitions {
+                if let Some(error) = errors.get(&partition.partition_index) {
+                    partition.clone_from(error);
+                }
+            }
+        }
+        if request.topics.is_none() {
+            add_first_commits(&mut topics, unstable);
+        }
+        Ok(topics)
+    }
+}
+
+/// Lists the unstable partitions that have no committed offset yet.
+fn add_first_commits(
+    topics: &mut Vec<OffsetFetchResponseTopics>,
+    mut unstable: BTreeMap<&str, BTreeMap<i32, OffsetFetchResponsePartitions>>,
+) {
+    for topic in topics.iter_mut() {
+        let mut errors = unstable.remove(topic.name.as_str()).unwrap_or_default();
+        for partition in &topic.partitions {
+            errors.remove(&partition.partition_index);
+        }
+        topic.partitions.extend(errors.into_values());
+    }
+    topics.extend(unstable.into_iter().map(|(name, errors)| {
+        OffsetFetchResponseTopics::default()
+            .with_name(wire(name).into())
+            .with_partitions(errors.into_values().collect())
+    }));
+}

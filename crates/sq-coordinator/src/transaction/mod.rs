@@ -1,0 +1,211 @@
+//! The transaction coordinator as a pure state machine (KIP-98, KIP-360, KIP-890).
+//!
+//! A **producer** writes to **participants**, which are partitions and consumer groups. The
+//! **coordinator** of its transactional id decides the outcome:
+//!
+//! 1. It commits each new participant to its log. A participant verifies that before it accepts the
+//!    transaction's first data, and learns the transaction's number.
+//! 2. On `EndTxn`, a timeout or a new producer, it commits the decision. Only then does it answer.
+//! 3. It sends a marker with the number to every participant, until each has committed it.
+//! 4. It commits the completion, and the next transaction may begin.
+//!
+//! Invariant: a marker only repeats a committed decision. A participant ignores one whose number it
+//! has already ended, so a deposed coordinator needs no fence.
+
+mod call;
+mod record;
+mod requests;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+pub use call::{Answer, Call, Markers, Verify};
+pub use record::{Participant, Phase, Producer, Record};
+pub use requests::{End, Init, Refusal};
+use sq_config::TransactionSettings;
+use sq_util::quote::quote;
+
+/// The environment of one transition.
+#[derive(Debug)]
+pub struct Context<'a> {
+    pub config: &'a TransactionSettings,
+    /// Monotonic time, for timeouts.
+    pub now_ms: u64,
+    /// Unix time to store. If clocks disagree, the latest.
+    pub wall_ms: u64,
+    /// Unix time to compare with stored times. If clocks disagree, the earliest.
+    pub expiry_ms: u64,
+    /// The unused part of the broker's transaction memory.
+    pub free_bytes: usize,
+    pub effects: Effects,
+}
+
+/// The effects of a transition. Markers may be sent only once the records are durable.
+#[derive(Debug, Default)]
+pub struct Effects {
+    pub records: Vec<Vec<u8>>,
+    /// By transactional id.
+    pub markers: Vec<(String, Markers)>,
+}
+
+/// The transactional ids of one state log partition.
+#[derive(Debug, Default)]
+pub struct Transactions {
+    /// Each with its entry in `timers`.
+    by_id: BTreeMap<String, (Record, u64)>,
+    /// When an ongoing transaction times out, or an idle id expires.
+    timers: BTreeSet<(u64, String)>,
+    /// The ids with an open transaction, so that metrics need no scan.
+    open: BTreeSet<String>,
+    bytes: usize,
+}
+
+impl Transactions {
+    /// Estimated memory use.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn get(&self, id: &str) -> Option<&Record> {
+        self.by_id.get(id).map(|(record, _)| record)
+    }
+
+    /// The ids after `after`, in order.
+    pub fn iter(&self, after: Option<&str>) -> impl Iterator<Item = &Record> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let all = self.by_id.range::<str, _>((from, Bound::Unbounded));
+        all.map(|(_, (record, _))| record)
+    }
+
+    /// The transactions that are not complete.
+    pub fn open(&self) -> impl Iterator<Item = &Record> {
+        self.open.iter().filter_map(|id| self.get(id))
+    }
+
+    /// Applies a record from the log. Call [`Self::resume`] after the last one.
+    pub fn replay(&mut self, record: Record) {
+        self.put(record, u64::MAX);
+    }
+
+    /// Starts the timers and repeats the markers of decided transactions. With `has_gaps`, records
+    /// were lost.
+    pub fn resume(&mut self, cx: &mut Context<'_>, has_gaps: bool) {
+        for mut record in self.iter(None).cloned().collect::<Vec<_>>() {
+            record.is_retired |= has_gaps;
+            if record.phase().is_preparing() {
+                send_markers(cx, &record);
+            }
+            let since_ms = match record.phase() {
+                Phase::Ongoing => record.started_ms,
+                _ => record.updated_ms,
+            };
+            let left_ms =
+                lifetime_ms(cx, &record).saturating_sub(cx.expiry_ms.saturating_sub(since_ms));
+            self.put(record, cx.now_ms.saturating_add(left_ms));
+        }
+    }
+
+    /// When [`Self::expire`] must be called next.
+    pub fn deadline_ms(&self) -> u64 {
+        self.timers.first().map_or(u64::MAX, |(at, _)| *at)
+    }
+
+    /// Aborts the transactions that have timed out, and removes expired ids.
+    pub fn expire(&mut self, cx: &mut Context<'_>) {
+        while let Some((_, id)) = self.timers.first().filter(|(at, _)| *at <= cx.now_ms)
+            && let Some(mut record) = self.get(id).cloned()
+        {
+            if record.phase() == Phase::Ongoing {
+                tracing::info!(id = ?quote(id), timeout_ms = record.timeout_ms, "aborting a transaction that timed out");
+                let owner = record.producer;
+                self.fence(cx, record, Some(owner));
+            } else {
+                record.set_phase(Phase::Dead);
+                self.store(cx, record);
+            }
+        }
+    }
+
+    /// Records that every participant of a transaction has its marker.
+    pub fn complete(&mut self, cx: &mut Context<'_>, id: &str, number: u32) {
+        let is_waiting =
+            |record: &&Record| record.phase().is_preparing() && record.number == number;
+        if let Some(mut record) = self.get(id).filter(is_waiting).cloned() {
+            record.participants = Vec::new();
+            record.set_phase(if record.phase().is_commit() {
+                Phase::CompleteCommit
+            } else {
+                Phase::CompleteAbort
+            });
+            self.store(cx, record);
+        }
+    }
+
+    /// Aborts an ongoing transaction under a new epoch. `owner` may still obtain that epoch.
+    fn fence(&mut self, cx: &mut Context<'_>, mut record: Record, owner: Option<Producer>) {
+        record.producer = record.producer.bumped();
+        (record.previous, record.is_bumped_by_end) = (owner, false);
+        record.ended_by = record.producer;
+        self.decide(cx, record, false);
+    }
+
+    fn decide(&mut self, cx: &mut Context<'_>, mut record: Record, is_commit: bool) {
+        record.set_phase(if is_commit {
+            Phase::PrepareCommit
+        } else {
+            Phase::PrepareAbort
+        });
+        send_markers(cx, &record);
+        self.store(cx, record);
+    }
+
+    fn store(&mut self, cx: &mut Context<'_>, mut record: Record) {
+        record.updated_ms = cx.wall_ms;
+        cx.effects.records.push(record.to_value());
+        let timer_ms = match self.by_id.get(&record.id) {
+            // A new participant does not extend the timeout.
+            Some((old, at)) if old.phase() == Phase::Ongoing && record.phase == old.phase => *at,
+            _ => cx.now_ms.saturating_add(lifetime_ms(cx, &record)),
+        };
+        self.put(record, timer_ms);
+    }
+
+    fn put(&mut self, record: Record, timer_ms: u64) {
+        if let Some((old, at)) = self.by_id.remove(&record.id) {
+            self.bytes -= old.bytes();
+            self.open.remove(&old.id);
+            self.timers.remove(&(at, old.id));
+        }
+        if record.phase() == Phase::Dead {
+            return;
+        }
+        self.bytes += record.bytes();
+        if record.phase().is_open() {
+            self.open.insert(record.id.clone());
+        }
+        // A decision waits for its participants without a limit.
+        if !record.phase().is_preparing() {
+            self.timers.insert((timer_ms, record.id.clone()));
+        }
+        self.by_id.insert(record.id.clone(), (record, timer_ms));
+    }
+}
+
+fn lifetime_ms(cx: &Context<'_>, record: &Record) -> u64 {
+    match record.phase() {
+        Phase::Ongoing => record.timeout_ms.into(),
+        _ => cx.config.id_expiry_ms,
+    }
+}
+
+fn send_markers(cx: &mut Context<'_>, record: &Record) {
+    let markers = Markers {
+        producer: record.ended_by,
+        is_commit: record.phase().is_commit(),
+        number: record.number,
+        participants: record.participants.clone(),
+    };
+    cx.effects.markers.push((record.id.clone(), markers));
+}

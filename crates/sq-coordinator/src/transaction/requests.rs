@@ -1,0 +1,228 @@
+//! The transitions that producers and participants request.
+
+use kafka_protocol::ResponseError::{
+    self, ConcurrentTransactions, InvalidProducerIdMapping, InvalidRequest,
+    InvalidTransactionTimeout, InvalidTxnState, PolicyViolation, ProducerFenced,
+};
+use sq_protocol::batch::Marker;
+
+use super::{Answer, Context, Phase, Producer, Record, Transactions, Verify};
+use crate::group::MAX_ID_BYTES;
+
+/// Keeps a record within the log's batch size. It holds about 300,000 partitions.
+const MAX_RECORD_BYTES: usize = 16 << 20;
+
+/// Why a request was not carried out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    Error(ResponseError),
+    /// Repeat the request with an unused producer id.
+    NeedsProducerId,
+}
+
+impl From<ResponseError> for Refusal {
+    fn from(error: ResponseError) -> Self {
+        Self::Error(error)
+    }
+}
+
+/// `InitProducerId`.
+#[derive(Clone, Copy, Debug)]
+pub struct Init {
+    pub timeout_ms: i32,
+    /// The producer that asks for a new epoch; `None` for a new instance.
+    pub current: Option<Producer>,
+}
+
+/// `EndTxn`.
+#[derive(Clone, Copy, Debug)]
+pub struct End {
+    pub producer: Producer,
+    pub is_commit: bool,
+    /// Transaction version 2 raises the epoch with each decision.
+    pub bumps_epoch: bool,
+}
+
+impl Record {
+    fn check_producer(&self, producer: Producer) -> Result<(), ResponseError> {
+        if producer.id != self.producer.id && self.previous.is_none_or(|p| p.id != producer.id) {
+            Err(InvalidProducerIdMapping)
+        } else if producer != self.producer || producer.is_exhausted() {
+            Err(ProducerFenced)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// `producer`, or a new id if it cannot be used.
+    fn usable(&self, producer: Producer, unused_id: Option<i64>) -> Result<Producer, Refusal> {
+        if !producer.is_exhausted() && !self.is_retired {
+            return Ok(producer);
+        }
+        Ok(Producer::new(unused_id.ok_or(Refusal::NeedsProducerId)?, 0))
+    }
+}
+
+impl Transactions {
+    /// Fences earlier producers of an id, and returns the new one.
+    pub fn init(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: &str,
+        request: Init,
+        unused_id: Option<i64>,
+    ) -> Result<Producer, Refusal> {
+        if !(1..=MAX_ID_BYTES).contains(&id.len()) {
+            return Err(InvalidRequest.into());
+        }
+        let is_allowed = |ms: &u32| (1..=cx.config.max_timeout_ms).contains(&u64::from(*ms));
+        let timeout_ms = request.timeout_ms.try_into().ok().filter(is_allowed);
+        let timeout_ms = timeout_ms.ok_or(InvalidTransactionTimeout)?;
+        let mut record = match self.get(id) {
+            Some(record) => record.clone(),
+            None => self.create(cx, id, request.current)?,
+        };
+        let is_retry = request.current.is_some() && request.current == record.previous;
+        if !is_retry
+            && request
+                .current
+                .is_some_and(|given| given != record.producer)
+        {
+            return Err(ProducerFenced.into());
+        }
+        if record.phase() == Phase::Ongoing {
+            self.fence(cx, record, request.current);
+            return Err(ConcurrentTransactions.into());
+        }
+        if record.phase().is_preparing() {
+            return Err(ConcurrentTransactions.into());
+        }
+        let next = if is_retry {
+            record.producer
+        } else {
+            record.producer.bumped()
+        };
+        let producer = record.usable(next, unused_id)?;
+        record.set_phase(Phase::Empty);
+        let record = Record {
+            producer,
+            previous: request.current,
+            timeout_ms,
+            is_bumped_by_end: false,
+            is_retired: false,
+            ..record
+        };
+        self.store(cx, record);
+        Ok(producer)
+    }
+
+    /// The state of an unknown id. A producer whose id has expired may continue under a new one.
+    fn create(
+        &self,
+        cx: &Context<'_>,
+        id: &str,
+        owner: Option<Producer>,
+    ) -> Result<Record, Refusal> {
+        let record = Record {
+            id: id.to_owned(),
+            previous: owner,
+            is_retired: true,
+            ..Record::default()
+        };
+        self.check_memory(cx, &record)
+            .map(|()| record)
+            .map_err(Refusal::from)
+    }
+
+    fn check_memory(&self, cx: &Context<'_>, record: &Record) -> Result<(), ResponseError> {
+        // Only new ids count against the limit, so that running producers can go on.
+        let is_new = self.get(&record.id).is_none();
+        let room = if is_new {
+            cx.free_bytes
+        } else {
+            MAX_RECORD_BYTES
+        };
+        if record.bytes() > room {
+            return Err(PolicyViolation);
+        }
+        Ok(())
+    }
+
+    /// Verifies or adds participants.
+    pub fn verify(
+        &mut self,
+        cx: &mut Context<'_>,
+        request: &Verify,
+    ) -> Result<Answer, ResponseError> {
+        let record = self.get(&request.id).filter(|record| !record.is_retired);
+        let record = record.ok_or(InvalidProducerIdMapping)?;
+        record.check_producer(request.producer)?;
+        let is_ongoing = record.phase() == Phase::Ongoing;
+        let has =
+            |participant| is_ongoing && record.participants.binary_search(participant).is_ok();
+        let accepted: Vec<_> = request.participants.iter().map(has).collect();
+        if !request.adds || !accepted.contains(&false) {
+            return Ok(Answer::new(record.number, accepted));
+        }
+        if record.phase().is_preparing() {
+            return Err(ConcurrentTransactions);
+        }
+        let mut record = record.clone();
+        if !is_ongoing {
+            record.set_phase(Phase::Ongoing);
+            record.number = record.number.wrapping_add(1) & Marker::MAX_NUMBER;
+            (record.started_ms, record.previous) = (cx.wall_ms, None);
+        }
+        record.participants.extend_from_slice(&request.participants);
+        record.participants.sort();
+        record.participants.dedup();
+        self.check_memory(cx, &record)?;
+        let answer = Answer::new(record.number, vec![true; accepted.len()]);
+        self.store(cx, record);
+        Ok(answer)
+    }
+
+    /// Decides a transaction. Returns the producer of the next one.
+    pub fn end(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: &str,
+        request: End,
+        unused_id: Option<i64>,
+    ) -> Result<Producer, Refusal> {
+        let record = self.get(id).ok_or(InvalidProducerIdMapping)?;
+        let phase = record.phase();
+        let is_retry = if request.bumps_epoch {
+            record.is_bumped_by_end && record.previous == Some(request.producer)
+        } else {
+            record.check_producer(request.producer)?;
+            !matches!(phase, Phase::Empty | Phase::Ongoing)
+        };
+        if is_retry {
+            return match phase {
+                _ if phase.is_commit() != request.is_commit => Err(InvalidTxnState.into()),
+                _ if phase.is_preparing() => Err(ConcurrentTransactions.into()),
+                _ => Ok(record.producer),
+            };
+        }
+        record.check_producer(request.producer)?;
+        if phase.is_preparing() {
+            return Err(ConcurrentTransactions.into());
+        }
+        // A version 2 producer aborts without knowing whether any of its writes arrived.
+        if phase != Phase::Ongoing && (request.is_commit || !request.bumps_epoch) {
+            return Err(InvalidTxnState.into());
+        }
+        let mut record = record.clone();
+        record.ended_by = record.producer;
+        if request.bumps_epoch {
+            record.ended_by = record.producer.bumped();
+            record.producer = record.usable(record.ended_by, unused_id)?;
+            (record.previous, record.is_bumped_by_end) = (Some(request.producer), true);
+            record.is_retired = false;
+        }
+        let next = record.producer;
+        self.decide(cx, record, request.is_commit);
+        Ok(next)
+    }
+}

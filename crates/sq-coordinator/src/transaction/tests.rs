@@ -1,0 +1,257 @@
+use kafka_protocol::ResponseError::{
+    self, ConcurrentTransactions, InvalidProducerIdMapping, InvalidTransactionTimeout,
+    InvalidTxnState, PolicyViolation, ProducerFenced,
+};
+use uuid::Uuid;
+
+use super::*;
+
+const TIMEOUT_MS: i32 = 1_000;
+
+/// A coordinator with its log, and the markers that it has sent but not completed.
+#[derive(Default)]
+struct Fixture {
+    config: TransactionSettings,
+    state: Transactions,
+    log: Vec<Vec<u8>>,
+    markers: Vec<Markers>,
+    now_ms: u64,
+    last_id: i64,
+}
+
+impl Fixture {
+    fn run<T>(&mut self, step: impl FnOnce(&mut Transactions, &mut Context<'_>) -> T) -> T {
+        let mut cx = Context {
+            config: &self.config,
+            now_ms: self.now_ms,
+            wall_ms: self.now_ms,
+            expiry_ms: self.now_ms,
+            free_bytes: self.config.memory_bytes - self.state.bytes(),
+            effects: Effects::default(),
+        };
+        let output = step(&mut self.state, &mut cx);
+        self.log.extend(cx.effects.records);
+        self.markers
+            .extend(cx.effects.markers.into_iter().map(|(_, markers)| markers));
+        output
+    }
+
+    fn with_id(
+        &mut self,
+        step: impl Fn(&mut Transactions, &mut Context<'_>, Option<i64>) -> Result<Producer, Refusal>,
+    ) -> Result<Producer, ResponseError> {
+        let mut unused = None;
+        loop {
+            match self.run(|state, cx| step(state, cx, unused)) {
+                Ok(producer) => return Ok(producer),
+                Err(Refusal::Error(error)) => return Err(error),
+                Err(Refusal::NeedsProducerId) => self.last_id += 1,
+            }
+            assert!(unused.replace(self.last_id).is_none());
+        }
+    }
+
+    fn init(&mut self, current: Option<Producer>) -> Result<Producer, ResponseError> {
+        let request = Init {
+            timeout_ms: TIMEOUT_MS,
+            current,
+        };
+        self.with_id(|state, cx, unused| state.init(cx, "t", request, unused))
+    }
+
+    fn verify(
+        &mut self,
+        producer: Producer,
+        partition: i32,
+        adds: bool,
+    ) -> Result<Option<u32>, ResponseError> {
+        let request = Verify {
+            id: "t".to_owned(),
+            producer,
+            participants: vec![Participant::partition(Uuid::max(), partition)],
+            adds,
+        };
+        let answer = self.run(|state, cx| state.verify(cx, &request))?;
+        Ok(answer.accepted[0].then_some(answer.number))
+    }
+
+    fn end(
+        &mut self,
+        producer: Producer,
+        is_commit: bool,
+        version: u8,
+    ) -> Result<Producer, ResponseError> {
+        let request = End {
+            producer,
+            is_commit,
+            bumps_epoch: version == 2,
+        };
+        self.with_id(|state, cx, unused| state.end(cx, "t", request, unused))
+    }
+
+    /// Completes the one outstanding decision. Returns its producer and whether it commits.
+    fn complete(&mut self) -> (Producer, bool) {
+        let [markers] = &std::mem::take(&mut self.markers)[..] else {
+            panic!("expected one decision");
+        };
+        self.run(|state, cx| state.complete(cx, "t", markers.number));
+        (markers.producer, markers.is_commit)
+    }
+
+    fn pass(&mut self, ms: u64) {
+        self.now_ms += ms;
+        self.run(Transactions::expire);
+    }
+
+    fn reload(&mut self, has_gaps: bool) {
+        (self.state, self.markers) = Default::default();
+        for value in &self.log {
+            self.state
+                .replay(Record::from_value(value).unwrap().unwrap());
+        }
+        self.run(|state, cx| state.resume(cx, has_gaps));
+    }
+
+    fn at_last_epoch() -> (Self, Producer) {
+        let mut fixture = Self::default();
+        fixture.init(None).unwrap();
+        let (mut record, producer) = (
+            fixture.state.get("t").unwrap().clone(),
+            Producer::new(1, 32_766),
+        );
+        record.producer = producer;
+        fixture.state.replay(record);
+        fixture.verify(producer, 0, true).unwrap();
+        (fixture, producer)
+    }
+}
+
+#[test]
+fn a_repeated_decision_succeeds_after_a_failover_and_the_opposite_fails() {
+    for (version, is_commit) in [(1, true), (1, false), (2, true), (2, false)] {
+        let mut f = Fixture::default();
+        let producer = f.init(None).unwrap();
+        assert_eq!(f.verify(producer, 0, true), Ok(Some(1)));
+        let next = f.end(producer, is_commit, version).unwrap();
+        assert_eq!(next.epoch(), i16::from(version) - 1);
+        f.reload(false);
+        assert_eq!(
+            f.end(producer, is_commit, version),
+            Err(ConcurrentTransactions)
+        );
+        assert_eq!(f.verify(next, 0, true), Err(ConcurrentTransactions));
+        assert_eq!(f.end(producer, !is_commit, version), Err(InvalidTxnState));
+        assert_eq!(f.complete(), (next, is_commit));
+        assert_eq!(f.end(producer, is_commit, version), Ok(next));
+        assert_eq!(f.end(producer, !is_commit, version), Err(InvalidTxnState));
+        assert_eq!(f.verify(next, 0, true), Ok(Some(2)));
+    }
+}
+
+#[test]
+fn only_participants_of_the_ongoing_transaction_are_verified() {
+    let mut f = Fixture::default();
+    let producer = f.init(None).unwrap();
+    assert_eq!(f.verify(producer, 0, false), Ok(None));
+    f.verify(producer, 0, true).unwrap();
+    assert_eq!(f.verify(producer, 0, false), Ok(Some(1)));
+    assert_eq!(f.verify(producer, 1, false), Ok(None));
+    assert_eq!(
+        f.verify(Producer::new(9, 0), 0, false),
+        Err(InvalidProducerIdMapping)
+    );
+    f.end(producer, false, 1).unwrap();
+    assert_eq!(f.verify(producer, 0, false), Ok(None));
+}
+
+#[test]
+fn a_late_version_2_request_cannot_touch_the_next_transaction() {
+    let mut f = Fixture::default();
+    let first = f.init(None).unwrap();
+    // Nothing arrived, and the abort still fences what may be on its way.
+    let second = f.end(first, false, 2).unwrap();
+    f.complete();
+    assert_eq!(f.verify(first, 0, true), Err(ProducerFenced));
+    f.verify(second, 0, true).unwrap();
+    assert_eq!(f.end(first, false, 2), Err(ProducerFenced));
+    assert_eq!(f.init(Some(first)), Err(ProducerFenced));
+    assert_eq!(f.state.get("t").unwrap().phase(), Phase::Ongoing);
+}
+
+#[test]
+fn a_new_instance_aborts_and_fences_the_old_one() {
+    let mut f = Fixture::default();
+    let old = f.init(None).unwrap();
+    f.verify(old, 0, true).unwrap();
+    assert_eq!(f.init(None), Err(ConcurrentTransactions));
+    assert_eq!(f.init(None), Err(ConcurrentTransactions));
+    assert_eq!(f.complete(), (Producer::new(1, 1), false));
+    assert_eq!(f.init(Some(old)), Err(ProducerFenced));
+    let new = f.init(None).unwrap();
+    for version in [1, 2] {
+        assert_eq!(f.end(old, true, version), Err(ProducerFenced));
+    }
+    let bumped = f.init(Some(new)).unwrap();
+    assert_eq!((bumped.epoch(), f.init(Some(new))), (3, Ok(bumped)));
+}
+
+#[test]
+fn an_exhausted_epoch_fences_once_and_gives_a_new_producer_id() {
+    let (fence, fresh) = (Producer::new(1, i16::MAX), Producer::new(2, 0));
+    let (mut f, _) = Fixture::at_last_epoch();
+    assert_eq!(f.init(None), Err(ConcurrentTransactions));
+    assert_eq!(f.complete(), (fence, false));
+    assert_eq!(f.verify(fence, 0, true), Err(ProducerFenced));
+    assert_eq!(f.init(None), Ok(fresh));
+
+    let (mut f, last) = Fixture::at_last_epoch();
+    assert_eq!(f.end(last, true, 2), Ok(fresh));
+    assert_eq!(f.complete(), (fence, true));
+    assert_eq!(f.end(last, true, 2), Ok(fresh));
+}
+
+#[test]
+fn a_timeout_counts_from_the_start_through_a_failover_and_idle_ids_expire() {
+    let mut f = Fixture::default();
+    let producer = f.init(None).unwrap();
+    f.verify(producer, 0, true).unwrap();
+    f.pass(600);
+    f.verify(producer, 1, true).unwrap();
+    f.reload(false);
+    f.pass(399);
+    assert_eq!(f.markers, []);
+    f.pass(1);
+    // A decision never expires.
+    f.pass(f.config.id_expiry_ms);
+    assert_eq!(f.markers[0].participants.len(), 2);
+    assert_eq!(f.complete(), (producer.bumped(), false));
+    assert_eq!(f.end(producer, true, 2), Err(ProducerFenced));
+    assert_eq!(f.init(Some(producer)), Ok(producer.bumped()));
+    f.pass(f.config.id_expiry_ms);
+    f.reload(false);
+    assert_eq!((f.state.bytes(), f.state.deadline_ms()), (0, u64::MAX));
+    assert_eq!(
+        f.verify(producer.bumped(), 0, true),
+        Err(InvalidProducerIdMapping)
+    );
+    assert_eq!(f.init(Some(producer.bumped())), Ok(Producer::new(2, 0)));
+}
+
+#[test]
+fn a_log_with_gaps_replaces_its_producer_ids() {
+    let mut f = Fixture::default();
+    let producer = f.init(None).unwrap();
+    f.reload(true);
+    assert_eq!(f.verify(producer, 0, true), Err(InvalidProducerIdMapping));
+    assert_eq!(f.init(Some(producer)), Ok(Producer::new(2, 0)));
+}
+
+#[test]
+fn limits_refuse_a_new_id() {
+    let mut f = Fixture::default();
+    f.config.max_timeout_ms = 999;
+    assert_eq!(f.init(None), Err(InvalidTransactionTimeout));
+    (f.config.max_timeout_ms, f.config.memory_bytes) = (1_000, 100);
+    assert_eq!(f.init(None), Err(PolicyViolation));
+    assert_eq!(f.log.len(), 0);
+}

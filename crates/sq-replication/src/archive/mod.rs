@@ -1,0 +1,138 @@
+//! Reads and writes the segments of archives. They are ordinary replicas, also on a standalone
+//! broker, so they need no conversion when it grows into a cluster.
+
+mod sweeper;
+
+use std::sync::Arc;
+
+use sq_meta::placement::ReplicaCount;
+use sq_meta::{BrokerId, PartitionId, ReplicaSet, SealedSegment, Segment, SegmentId};
+pub use sweeper::Sweeper;
+
+use crate::context::Context;
+use crate::model::entry::Entry;
+use crate::model::messages::{Append, Call, Query, Read, ReplicaError, Response};
+use crate::model::segment::{Location, SegmentKey};
+use crate::replica::Replicas;
+
+/// Reaches the replicas of archive segments. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct ArchiveStore(Backend);
+
+#[derive(Clone, Debug)]
+enum Backend {
+    Local(BrokerId, Arc<dyn Replicas>),
+    Clustered(Arc<Context>),
+}
+
+#[expect(clippy::missing_errors_doc, reason = "each fails if the replicas do")]
+impl ArchiveStore {
+    pub(crate) fn clustered(context: Arc<Context>) -> Self {
+        Self(Backend::Clustered(context))
+    }
+
+    /// Chooses the replicas of a new segment. `None` if too few brokers are healthy.
+    pub fn place(&self, id: SegmentId, count: ReplicaCount) -> Option<ReplicaSet> {
+        match &self.0 {
+            Backend::Local(me, _) => Some(ReplicaSet::of(*me)),
+            Backend::Clustered(context) => {
+                let (state, me) = (context.cluster.state(), context.cluster.id());
+                context.health().place(&state, id, me, count)
+            }
+        }
+    }
+
+    /// Appends to a pending segment that starts at `base`. Returns once every replica has synced.
+    pub async fn append(
+        &self,
+        partition: PartitionId,
+        segment: &Segment,
+        base: u64,
+        entries: Vec<Entry>,
+    ) -> Result<(), ReplicaError> {
+        let key = SegmentKey::of(partition, segment);
+        let call = Call::Append(Append {
+            base,
+            high_watermark: entries.last().map_or(base, Entry::end),
+            // Only preallocation uses the size, and an archive segment has none.
+            segment_bytes: u64::MAX,
+            entries,
+            is_archive: true,
+        });
+        match &self.0 {
+            Backend::Local(me, store) => Arc::clone(store).call(*me, key, call).await.map(drop),
+            Backend::Clustered(context) => context.write_all(&segment.replicas, key, &call).await,
+        }
+    }
+
+    /// Reads up to `max_bytes`, but at least the entry that holds `from`.
+    pub async fn read(
+        &self,
+        partition: PartitionId,
+        sealed: &SealedSegment,
+        from: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<Entry>, ReplicaError> {
+        let query = Query::Entries(max_bytes as u64);
+        let entries = self.query(partition, sealed, from, query).await?.entries;
+        if entries.first().is_none_or(|first| first.end() <= from) {
+            let id = sealed.segment.id;
+            let reason = format!("archive segment {id} returned no entry for offset {from}");
+            return Err(ReplicaError::Unavailable(reason));
+        }
+        Ok(entries)
+    }
+
+    /// The first entry at or after offset `from` with a timestamp of at least `timestamp_ms`.
+    pub async fn find_by_timestamp(
+        &self,
+        partition: PartitionId,
+        sealed: &SealedSegment,
+        from: u64,
+        timestamp_ms: i64,
+    ) -> Result<Option<Entry>, ReplicaError> {
+        let query = Query::Timestamp(timestamp_ms);
+        Ok(self
+            .query(partition, sealed, from, query)
+            .await?
+            .entries
+            .pop())
+    }
+
+    /// The largest timestamp at or after offset `from`.
+    pub async fn max_timestamp(
+        &self,
+        partition: PartitionId,
+        sealed: &SealedSegment,
+        from: u64,
+    ) -> Result<i64, ReplicaError> {
+        let response = self
+            .query(partition, sealed, from, Query::Summary(()))
+            .await?;
+        Ok(response
+            .summary
+            .map_or(-1, |summary| summary.max_timestamp_ms))
+    }
+
+    async fn query(
+        &self,
+        partition: PartitionId,
+        sealed: &SealedSegment,
+        from: u64,
+        query: Query,
+    ) -> Result<Response, ReplicaError> {
+        let (location, from) = (Location::sealed(partition, sealed), from.max(sealed.base));
+        match &self.0 {
+            Backend::Local(me, store) => {
+                let read = Call::Read(Read {
+                    base: sealed.base,
+                    from,
+                    end: sealed.end,
+                    query: Some(query),
+                });
+                Arc::clone(store).call(*me, location.key, read).await
+            }
+            Backend::Clustered(context) => context.query(&location, from, query).await,
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! A standalone broker's replica store, with the upkeep that repair does in a cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use sq_meta::{BrokerId, MetaState, PartitionId, SegmentId};
+use sq_sim::{Clock, FileSystem};
+use sq_storage::{Scrub, WalConfig};
+
+use super::{ArchiveStore, Backend};
+use crate::model::messages::ReplicaError;
+use crate::model::segment::SegmentKey;
+use crate::replica::Store;
+
+/// Closes, deletes and scrubs the archive segments of a standalone broker.
+#[derive(Debug)]
+pub struct Sweeper<F: FileSystem> {
+    broker: BrokerId,
+    store: Arc<Store<F>>,
+    /// Partitions whose unlisted segments are kept, so that each is logged once.
+    doubtful: parking_lot::Mutex<BTreeSet<PartitionId>>,
+}
+
+#[expect(clippy::missing_errors_doc, reason = "each fails if the disk does")]
+impl<F: FileSystem> Sweeper<F> {
+    /// Opens the store in `config.data_dir`.
+    pub async fn open(
+        fs: Arc<F>,
+        clock: Arc<dyn Clock>,
+        config: WalConfig,
+        broker: BrokerId,
+    ) -> Result<Self, ReplicaError> {
+        // There is no other leader to fence.
+        let store = Box::pin(Store::open(fs, clock, config, &MetaState::default(), None)).await?;
+        Ok(Self {
+            broker,
+            store: Arc::new(store),
+            doubtful: parking_lot::Mutex::default(),
+        })
+    }
+
+    /// The handle for reads and writes.
+    pub fn store(&self) -> ArchiveStore {
+        ArchiveStore(Backend::Local(self.broker, self.store.clone()))
+    }
+
+    /// Closes the listed segments and deletes the unlisted ones.
+    pub async fn sweep(&self, state: impl Fn() -> Arc<MetaState>) -> Result<(), ReplicaError> {
+        // Listed before the state is read, because a job begins before it writes.
+        let mut by_partition = BTreeMap::<_, Vec<_>>::new();
+        for key in self.store.keys() {
+            by_partition.entry(key.partition()).or_default().push(key);
+        }
+        let mut outcome = Ok(());
+        for (id, keys) in by_partition {
+            let (listed, garbage) = self.classify(&state(), id, keys);
+            for key in listed {
+                outcome = outcome.and(self.store.seal(key).await.map(drop));
+            }
+            for key in &garbage {
+                let removed = self.store.remove(*key, garbage.len()).await;
+                outcome = outcome.and(removed.map_err(Into::into));
+            }
+        }
+        outcome.and(self.store.compact_catalog().await)
+    }
+
+    /// Splits a partition's replicas into the listed ones and the garbage.
+    fn classify(
+        &self,
+        state: &MetaState,
+        id: PartitionId,
+        mut keys: Vec<SegmentKey>,
+    ) -> (BTreeSet<SegmentKey>, Vec<SegmentKey>) {
+        let listed = state.archived(id).map(|s| SegmentKey::of(id, &s.segment));
+        let (listed, archive): (BTreeSet<_>, _) = (listed.collect(), state.archive(id));
+        let pending = archive.and_then(|archive| archive.pending.as_ref());
+        keys.retain(|key| {
+            !listed.contains(key) && pending.is_none_or(|s| s.id != SegmentId(key.id))
+        });
+        // With metadata from an older copy, an unlisted segment may be the only one with its records.
+        let is_missing = |key: &SegmentKey| self.store.is_damaged(*key).is_none();
+        let is_doubtful =
+            state.partition(id).is_some() && archive.is_none() || listed.iter().any(is_missing);
+        if is_doubtful && !keys.is_empty() {
+            if self.doubtful.lock().insert(id) {
+                tracing::error!(partition = %id,
+                    "keeping archive segments that the metadata does not list; check whether the metadata is out of date");
+            }
+            keys.clear();
+        }
+        (listed, keys)
+    }
+
+    /// Verifies every listed segment. Returns how many were found damaged for the first time.
+    pub async fn scrub(&self, scrub: &Scrub, state: impl Fn() -> Arc<MetaState>) -> u64 {
+        let mut found = 0;
+        for key in self.store.keys() {
+            let records = || {
+                let state = state();
+                let sealed = state.archive(key.partition())?.find(SegmentId(key.id))?;
+                Some(sealed.end - sealed.base)
+            };
+            if let Some(count) = records().filter(|_| self.store.is_damaged(key) == Some(false)) {
+                self.store.scrub(scrub, key, count).await;
+                found += u64::from(self.store.is_damaged(key) == Some(true) && records().is_some());
+            }
+        }
+        found
+    }
+
+    /// Closes all files.
+    pub async fn close(&self) {
+        for key in self.store.keys() {
+            if let Err(error) = self.store.seal(key).await {
+                tracing::warn!(segment = %key, %error, "cannot close an archive segment; the next start will recover it");
+            }
+        }
+    }
+}
