@@ -83,6 +83,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Appends wait for rolls; see sq roll log, and raise segment.bytes
+      - alert: SqCompactionFailing
+        expr: sq_compaction_failing_partitions > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Compaction keeps failing, so partitions grow; the console and the broker's log give the error
+      # Above transaction.max_timeout_ms, by which a coordinator has aborted any transaction that it knows.
+      - alert: SqTransactionOpenTooLong
+        expr: sq_transaction_oldest_open_seconds > 20 * 60
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: An open transaction blocks read_committed consumers and compaction; see sq transaction
       - alert: SqConsumerLagGrowing
         expr: sq_group_lag_records > 10000 and deriv(sq_group_lag_records[10m]) > 0
         for: 15m

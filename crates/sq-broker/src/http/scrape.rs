@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use sq_coordinator::group::GroupSummary;
 use sq_replication::membership::Quorum;
@@ -30,10 +31,11 @@ pub(super) async fn collect<F: FileSystem>(
             .collect();
         (inspector.offsets(topics).await, groups)
     };
-    let ((offsets, groups), usage, quorum) = tokio::join!(
+    let ((offsets, groups), usage, quorum, transactions) = tokio::join!(
         groups,
         inspector.ask::<Usage>(broker.meta.broker(), &Query::Usage),
         inspector.in_time(broker.meta.quorum()),
+        inspector.in_time(broker.transaction_summary()),
     );
     let mut scrape = Scrape {
         broker,
@@ -44,6 +46,10 @@ pub(super) async fn collect<F: FileSystem>(
     scrape.broker();
     scrape.journal();
     scrape.partitions();
+    scrape.compaction();
+    if let Some((open, oldest_ms)) = transactions {
+        scrape.transactions(open, oldest_ms);
+    }
     scrape.raft(quorum.flatten());
     scrape.groups(&groups, &offsets);
     if let Some(usage) = usage {
@@ -189,8 +195,56 @@ impl<F: FileSystem> Scrape<'_, F> {
         );
         out.gauge(
             "under_replicated_segments",
-            "Sealed segments of led partitions that lack a live replica",
+            "Sealed and archive segments of led partitions that lack a live replica",
             segments,
+        );
+    }
+
+    fn compaction(&mut self) {
+        let (status, out) = (&self.broker.compaction, &mut self.out);
+        let (mut backlog_bytes, mut failing) = (0_u64, 0);
+        for backlog in status.partitions.lock().values() {
+            backlog_bytes = backlog_bytes.saturating_add(backlog.bytes);
+            failing += usize::from(backlog.error.is_some());
+        }
+        out.gauge(
+            "compaction_backlog_bytes",
+            "Sealed bytes of led partitions that await compaction",
+            backlog_bytes,
+        );
+        out.gauge(
+            "compaction_failing_partitions",
+            "Led partitions whose last compaction pass failed",
+            failing,
+        );
+        for (name, help, counter) in [
+            ("compaction_passes", "Completed passes", &status.passes),
+            ("compaction_failures", "Failed passes", &status.failures),
+            (
+                "compaction_read_bytes",
+                "Bytes that passes read",
+                &status.read_bytes,
+            ),
+            (
+                "compaction_written_bytes",
+                "Bytes that passes wrote",
+                &status.written_bytes,
+            ),
+        ] {
+            out.counter(name, help, counter.load(Relaxed));
+        }
+    }
+
+    fn transactions(&mut self, open: usize, oldest_ms: u64) {
+        self.out.gauge(
+            "transactions_open",
+            "Transactions in progress that this broker coordinates",
+            open,
+        );
+        self.out.gauge(
+            "transaction_oldest_open_seconds",
+            "Age of the oldest open transaction that this broker coordinates or has on a led partition",
+            oldest_ms / 1000,
         );
     }
 
