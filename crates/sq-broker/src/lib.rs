@@ -35,6 +35,8 @@ pub mod util;
 #[cfg(fuzzing)]
 pub use data_dir::end_offset_record::fuzz_end_offset_record;
 #[cfg(fuzzing)]
+pub use partition::fuzz::fuzz_partition_state;
+#[cfg(fuzzing)]
 pub use sq_coordinator::fuzz::{fuzz_group_parsers, fuzz_subscription_pattern};
 #[cfg(fuzzing)]
 pub use sq_security::sasl::fuzz::fuzz_sasl_parsers;

@@ -12,7 +12,7 @@ use sq_storage::TopicName;
 use sq_storage::log::Executor;
 pub(crate) use sq_util::testing::{DIR, Logged, block_on, disk, in_time, pass};
 
-use sq_config::{Config, HostPort, RollConfig, TopicOverrides};
+use sq_config::{Config, HostPort, RollConfig, Settings, TopicOverrides};
 
 use crate::broker::{Broker, BrokerEnv, StartError};
 use crate::partition::Appends;
@@ -65,6 +65,15 @@ pub(crate) async fn try_start_with(
     // Fail fast when a faulty disk cannot provide a successor.
     config.roll.longest_wait = Duration::from_millis(1);
     set(&mut config);
+    try_start_on(fs, seed, clock, config.into()).await
+}
+
+pub(crate) async fn try_start_on(
+    fs: &InMemoryFileSystem,
+    seed: u64,
+    clock: Arc<dyn Clock>,
+    settings: Settings,
+) -> Result<TestBroker, StartError> {
     let fs = Arc::new(fs.for_this_process());
     let surroundings = BrokerEnv {
         fs: Arc::clone(&fs),
@@ -76,7 +85,7 @@ pub(crate) async fn try_start_with(
         clock,
         rng: StdRng::seed_from_u64(seed),
     };
-    Broker::start(config, HostPort::new("localhost", 9092), surroundings).await
+    Broker::start_with(settings, HostPort::new("localhost", 9092), surroundings).await
 }
 
 /// Starts a broker on a simulated disk and clock, without a reserve or time-based retention.

@@ -609,8 +609,8 @@ mod tests {
             ("color", Some("red"), "unknown topic setting color"),
             (
                 "cleanup.policy",
-                Some("compact"),
-                "cleanup.policy: unsupported value; expected delete (compaction is unsupported)",
+                Some("compact,shred"),
+                "cleanup.policy: unsupported value; expected delete, compact or both",
             ),
             (
                 "min.insync.replicas",

@@ -2,6 +2,7 @@
 
 use super::group::{Groups, Record, embedded};
 use super::pattern::Pattern;
+use super::transaction;
 
 /// Runs the coordinator's parsers on arbitrary bytes.
 ///
@@ -12,6 +13,11 @@ pub fn fuzz_group_parsers(bytes: &[u8]) {
     assert!(embedded::assigned_partitions(bytes).is_none_or(|all| all.len() <= bytes.len()));
     assert!(embedded::owned_partitions(bytes).is_none_or(|all| all.len() <= bytes.len()));
     assert!(embedded::plain_assignment(bytes).is_none_or(|all| all.len() <= bytes.len()));
+    if let Ok(Some(record)) = transaction::Record::from_value(bytes) {
+        let again = transaction::Record::from_value(&record.to_value());
+        assert_eq!(again.ok().flatten().as_ref(), Some(&record));
+        transaction::Transactions::default().replay(record);
+    }
     if let Ok(record) = Record::from_value(bytes) {
         assert_eq!(
             Record::from_value(&record.to_value()).ok().as_ref(),

@@ -1,5 +1,5 @@
-//! Fuzzes batch validation, record decoding, recompression and timestamp lookups. Each input runs
-//! as it is, with its checksum fixed, and as the records behind a valid header.
+//! Fuzzes batch validation, record decoding, recompression, thinning and timestamp lookups. Each
+//! input runs as it is, with its checksum fixed, and as the records behind a valid header.
 #![no_main]
 
 use bytes::Bytes;
@@ -34,6 +34,8 @@ fuzz_target!(|input: &[u8]| {
 fn check_records(bytes: &Bytes) {
     let decode = |bytes: &Bytes| batch::records(bytes, MAX)?.collect::<Result<Vec<_>, _>>();
     let decoded = decode(bytes);
+    let unpacked = sq_protocol::batch::Unpacked::new(bytes.clone(), MAX);
+    let thinned = unpacked.and_then(|batch| batch.retain(|record| record.offset % 2 == 0));
     if matches!(decoded, Err(batch::RecordError::TooLarge { .. })) {
         return;
     }
@@ -47,6 +49,11 @@ fn check_records(bytes: &Bytes) {
     let records = decoded.expect("a valid batch decodes");
     let max = records.iter().map(|r| r.timestamp).fold(-1, i64::max);
     assert_eq!(summary.max_timestamp, max);
+    let even: Vec<_> = records.iter().filter(|r| r.offset % 2 == 0).cloned().collect();
+    let kept = thinned.expect("a valid batch can be thinned");
+    let kept = kept.map_or(Ok(Vec::new()), |kept| decode(&kept.batch));
+    // The encoder's zstd window may exceed `MAX`.
+    assert!(kept == Ok(even) || bytes[22] & 7 == 4);
     for codec in [Compression::None, Compression::Snappy, Compression::Lz4] {
         let other = batch::recompress(bytes, codec, MAX).expect("a valid batch recompresses");
         assert_eq!(batch::validate_records(&other, MAX), Ok(summary));

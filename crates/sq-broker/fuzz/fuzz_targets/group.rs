@@ -1,4 +1,4 @@
-//! Group state records, and the subscriptions and assignments of classic consumers.
+//! Group and transaction state records, and the subscriptions and assignments of classic consumers.
 
 #![no_main]
 

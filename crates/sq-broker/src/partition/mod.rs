@@ -8,6 +8,12 @@ mod append;
 pub(crate) mod archive;
 mod env;
 mod error;
+#[cfg(any(test, fuzzing))]
+#[cfg_attr(
+    not(fuzzing),
+    expect(unreachable_pub, reason = "exported only for the fuzz target")
+)]
+pub(crate) mod fuzz;
 mod handle;
 mod live;
 pub mod local;

@@ -18,7 +18,7 @@ from typing import Any
 
 import crc32c
 import lz4.frame
-from confluent_kafka import Consumer, TopicCollection, TopicPartition
+from confluent_kafka import Consumer, Producer, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
 
 from suite import wire
@@ -241,9 +241,43 @@ def write_four_brokers(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": workload.topics, "groups": workload.groups, "peers": peers}
 
 
+def write_state(binary: Path, directory: Path) -> dict[str, Any]:
+    """Leaves a compacted topic `t` with committed, aborted and open transactions, and offsets of group `g`."""
+    config = f"{CONFIG}compaction.check_interval_ms = 50\ngroup.log_partitions = 1\ntransaction.log_partitions = 1\n"
+    with Deployment(binary, directory, config=config) as sq:
+        client: dict[str, Any] = {"bootstrap.servers": sq.bootstrap, "log_level": 0}
+        admin = AdminClient(client)
+        settings = {"cleanup.policy": "compact", "segment.bytes": "2048", "min.cleanable.dirty.ratio": "0"}
+        admin.create_topics([NewTopic("t", 1, config=settings)])["t"].result()
+        group = Consumer(client | {"group.id": "g"}).consumer_group_metadata()
+        producer = Producer(client | {"transactional.id": "p", "transaction.timeout.ms": 900_000})
+        producer.init_transactions()
+
+        def send(offset: int, **records: str | None) -> None:
+            producer.begin_transaction()
+            for key, value in records.items():
+                producer.produce("t", value, key)
+            producer.flush()
+            producer.send_offsets_to_transaction([TopicPartition("t", 0, offset)], group)
+
+        send(1, a="1", b="1", c="1")
+        producer.commit_transaction()
+        send(2, a="2", b=None)
+        producer.commit_transaction()
+        send(3, seal="." * 2048)
+        producer.commit_transaction()
+        wait_until(lambda: not (sq.data_dir / "t" / "0" / f"{0:020}.wal").exists(), "the first segment is compacted")
+        send(4, a="aborted")
+        producer.abort_transaction()
+        send(5, c="open")
+    return {"topics": {}, "groups": {}}
+
+
 def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> None:
     if kind == "four-brokers":
         expected = write_four_brokers(binary, directory)
+    elif kind == "state":
+        expected = write_state(binary, directory)
     else:
         expected = write_one_broker(binary, version, kind, directory)
     expected["written_at_ms"] = time.time_ns() // 1_000_000
@@ -259,7 +293,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--sq", type=Path, required=True, help="binary that writes the fixtures")
     parser.add_argument("--version", type=int, required=True, help="directory version that the binary writes")
-    parser.add_argument("kinds", nargs="+", choices=("clean", "killed", "cluster", "four-brokers"))
+    parser.add_argument("kinds", nargs="+", choices=("clean", "killed", "cluster", "four-brokers", "state"))
     options = parser.parse_args()
     for kind in options.kinds:
         with tempfile.TemporaryDirectory() as directory:

@@ -135,7 +135,7 @@ fn config_changes_are_atomic_and_durable() {
             ((SET, "retention.ms", "x"), E::InvalidConfig),
             ((SET, "sq.internal", "groups"), E::InvalidConfig),
             ((APPEND, "retention.ms", "1"), E::InvalidConfig),
-            ((APPEND, "cleanup.policy", "compact"), E::InvalidConfig),
+            ((APPEND, "cleanup.policy", "shred"), E::InvalidConfig),
         ] {
             assert_eq!(
                 edit(&mut client, &[valid, invalid]).await,

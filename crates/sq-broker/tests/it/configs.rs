@@ -132,7 +132,7 @@ fn settings_that_match_the_brokers_behaviour_are_accepted() {
             .map(|c| (c.name.as_str(), c.value.as_deref().unwrap()))
             .collect();
         assert_eq!(told, asked);
-        for (name, value) in [("cleanup.policy", "compact"), ("min.insync.replicas", "0")] {
+        for (name, value) in [("cleanup.policy", "shred"), ("min.insync.replicas", "0")] {
             let refused = client.create("u", 1, &[(name, value)]).await;
             assert_eq!(refused, code(ResponseError::InvalidConfig), "{name}");
         }

@@ -180,36 +180,40 @@ fn no_id_is_given_out_twice() {
 }
 
 #[test]
-fn transactional_ids_are_refused() {
+fn a_transactional_id_has_a_coordinator_and_keeps_its_producer_id() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client().await;
-        for version in 0..=5 {
-            let id = TransactionalId(StrBytes::from_static_str("tx"));
-            let request = a_new_one().with_transactional_id(Some(id));
-            let response = client.call(version, &request).await;
-            assert_eq!(
-                response.error_code,
-                code(ResponseError::TransactionalIdAuthorizationFailed)
-            );
-            assert_eq!(response.producer_id.0, -1);
-        }
+        let key = StrBytes::from_static_str("tx");
         for version in 1..=6 {
-            let key = StrBytes::from_static_str("tx");
-            let request = if version < 4 {
-                FindCoordinatorRequest::default().with_key(key)
+            let request = FindCoordinatorRequest::default().with_key_type(1);
+            let node_id = if version < 4 {
+                client
+                    .call(version, &request.with_key(key.clone()))
+                    .await
+                    .node_id
             } else {
-                let second = StrBytes::from_static_str("other");
-                FindCoordinatorRequest::default().with_coordinator_keys(vec![key, second])
+                let request = request.with_coordinator_keys(vec![key.clone()]);
+                client.call(version, &request).await.coordinators[0].node_id
             };
-            let response = client.call(version, &request.with_key_type(1)).await;
-            let expected = code(ResponseError::TransactionalIdAuthorizationFailed);
-            if version < 4 {
-                assert_eq!((response.error_code, response.node_id.0), (expected, -1));
-            } else {
-                let codes: Vec<_> = response.coordinators.iter().map(|c| c.error_code).collect();
-                assert_eq!(codes, [expected, expected]);
-            }
+            assert_eq!(node_id.0, 1);
+        }
+        let request = a_new_one().with_transactional_id(Some(TransactionalId(key)));
+        let too_long = client
+            .call(0, &request.clone().with_transaction_timeout_ms(900_001))
+            .await;
+        assert_eq!(
+            too_long.error_code,
+            code(ResponseError::InvalidTransactionTimeout)
+        );
+        let request = request.with_transaction_timeout_ms(900_000);
+        let first = client.call(0, &request).await;
+        for version in 1..=5 {
+            let next = client.call(version, &request).await;
+            assert_eq!(
+                (next.producer_id, next.producer_epoch),
+                (first.producer_id, version)
+            );
         }
         broker.stop().await;
     });

@@ -5,8 +5,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kafka_protocol::messages::{ProduceRequest, TransactionalId};
-use kafka_protocol::protocol::StrBytes;
+use kafka_protocol::messages::{ProduceRequest};
 use sq_broker::config::Config;
 use sq_broker::protocol::ResponseError;
 use sq_sim::{Clock, OsFileSystem, SystemClock};
@@ -182,18 +181,13 @@ fn a_failed_acks_0_produce_closes_the_connection() {
 }
 
 #[test]
-fn transactional_produce_gets_a_fatal_error() {
+fn a_transactional_batch_without_a_transactional_id_is_refused() {
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
-        let id = TransactionalId(StrBytes::from_static_str("tx"));
-        let request = produce("t", 0, -1, Batch::of(1).bytes()).with_transactional_id(Some(id));
-        let response = client.call(PRODUCE, &request).await;
-        let partition = &response.responses[0].partition_responses[0];
-        assert_eq!(
-            partition.error_code,
-            code(ResponseError::TransactionalIdAuthorizationFailed)
-        );
+        let batch = crate::support::forged(&Batch::of(1).by(7, 0, 0).bytes(), 22, &[0x10]);
+        let refused = client.produce("t", batch).await;
+        assert_eq!(refused.error_code, code(ResponseError::InvalidTxnState));
         broker.stop().await;
     });
 }

@@ -29,6 +29,7 @@ use tempfile::TempDir;
 use crate::commands;
 use crate::process::{Process, delete_records, serve};
 use crate::support::child::RunToExit;
+use crate::support::stateful::{Producer, keyed};
 use crate::support::{
     Batch, CREATE_TOPICS, Client, FETCH, LIST_OFFSETS, block_on, fetch, name, new_topic,
 };
@@ -36,6 +37,7 @@ use crate::support::{
 const CONFIG: &str = "retention_check_interval_ms = 200
 cluster.repair_delay_ms = 500
 reserve_bytes = 0
+compaction.check_interval_ms = 50
 limits.max_frame_bytes = 120000000
 [topic]
 retention.ms = -1
@@ -430,6 +432,55 @@ fn lost_and_damaged_replicas_are_copied_from_peers() {
             is_intact()
         })
         .await;
+    });
+}
+
+#[test]
+fn a_compacted_topic_grows_into_a_cluster_and_outlives_its_first_broker() {
+    block_on(async {
+        let mut cluster = Cluster::empty();
+        let mut command = serve(&cluster.data_dir(1));
+        command
+            .arg("--config")
+            .arg(cluster.dir.path().join("sq.toml"));
+        cluster
+            .brokers
+            .insert(1, Process::run(command.stderr(Stdio::null())));
+        cluster.sq(
+            "topic create t --config cleanup.policy=compact --config min.cleanable.dirty.ratio=0",
+        );
+        let seal = || keyed(&format!("seal={}", ".".repeat(4096)), 0).finish();
+        let mut client = cluster.client(1).await;
+        let mut producer = Producer::init(&mut client, "p", 1, 600_000).await;
+        cluster.append(keyed("a=1 b=1 a=2", 0).finish()).await;
+        cluster.append(seal()).await;
+        producer.send(&mut client, "t", "a=aborted").await;
+        producer.end(&mut client, false).await;
+        client.expect_words("t", "1:b=1 2:a=2 3:seal=").await;
+        cluster.stop(1, Signal::TERM);
+
+        cluster.start_broker(1);
+        cluster.start_broker(2);
+        cluster
+            .leader()
+            .await
+            .1
+            .expect_words("t", "1:b=1 2:a=2 3:seal=")
+            .await;
+        cluster.sq("cluster drain 1");
+        eventually("broker 1 holds no replica of t", async || {
+            cluster.segments().iter().all(|segment| !is_on(segment, 1))
+                && cluster.leader().await.0 == 2
+        })
+        .await;
+        cluster.append(keyed("b=2", 0).finish()).await;
+        cluster.append(seal()).await;
+        cluster
+            .leader()
+            .await
+            .1
+            .expect_words("t", "2:a=2 3:seal= 6:b=2 7:seal=")
+            .await;
     });
 }
 

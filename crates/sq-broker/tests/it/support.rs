@@ -1,6 +1,7 @@
 //! An in-process broker and a raw protocol client.
 
 pub(crate) mod child;
+pub(crate) mod stateful;
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -145,6 +146,8 @@ impl TestBroker {
         // The file system type of `sq serve` saves compiling a second broker. Tests read segment files.
         let mut settings = Settings::from(config.clone());
         settings.journal.enabled = false;
+        settings.compaction.check_interval_ms = 10;
+        settings.transaction.max_aborted_ranges = 20;
         let broker = Broker::start_with(settings, advertised, surroundings.with_journal())
             .await
             .unwrap();

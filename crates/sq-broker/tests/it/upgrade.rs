@@ -26,6 +26,7 @@ use sq_sim::{Clock, Instant, SystemClock};
 use crate::commands;
 use crate::process::{Process, serve};
 use crate::support::child::RunToExit;
+use crate::support::stateful::Producer;
 use crate::support::{
     Batch, Client, FETCH, LIST_OFFSETS, METADATA, PRODUCE, TestBroker, batches, block_on, code,
     fetch, metadata, name, produce,
@@ -393,4 +394,28 @@ fn opens_version_3_after_a_kill() {
         .env("SQ_SECURITY_SUPER_USERS", "User:ANONYMOUS");
     let process = Process::run(&mut command);
     check_user_and_acl(process.address);
+}
+
+#[test]
+fn opens_the_archives_and_transactions_of_version_5_after_a_kill() {
+    block_on(async {
+        let (broker, _) = open("v5-state").await;
+        let mut client = broker.client().await;
+        client.expect_words("t", "2:c=1 4:a=2 5:b 7:seal=").await;
+        assert_eq!(
+            client.group_offset(true).await.0,
+            code(ResponseError::UnstableOffsetCommit)
+        );
+        let mut producer = Producer::init(&mut client, "p", 1, 60_000).await;
+        assert_eq!(
+            (producer.epoch, client.group_offset(true).await),
+            (2, (0, 3))
+        );
+        producer.send(&mut client, "t", "d=1").await;
+        producer.end(&mut client, true).await;
+        client
+            .expect_words("t", "2:c=1 4:a=2 5:b 7:seal= 13:d=1")
+            .await;
+        verify(&broker.stop().await.path().join("data"));
+    });
 }

@@ -7,6 +7,7 @@
 )]
 
 mod access;
+mod archive;
 mod bytes;
 mod election;
 mod failover;

@@ -2,6 +2,8 @@
 
 pub(super) mod admin;
 pub(super) mod offsets;
+#[cfg(test)]
+mod tests;
 
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::add_partitions_to_txn_response::{

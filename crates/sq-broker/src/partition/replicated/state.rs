@@ -285,16 +285,16 @@ mod tests {
             *state
                 .admit(&entry(sequence, 9))
                 .unwrap_err()
-                .downcast::<AppendError>()
+                .downcast::<WriteError>()
                 .unwrap()
         };
         state.apply(&entry(0, 0));
         state.refused(&entry(1, 0));
-        assert_eq!(error(2), AppendError::Opening);
+        assert_eq!(error(2), AppendError::Opening.into());
         state.apply(&entry(1, 1));
         assert!(matches!(
             error(3),
-            AppendError::OutOfOrder { expected: 2, .. }
+            WriteError::Append(AppendError::OutOfOrder { expected: 2, .. })
         ));
     }
 

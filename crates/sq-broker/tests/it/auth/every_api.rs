@@ -20,6 +20,7 @@ type Resource = (i8, &'static str, i16);
 const TOPIC: Resource = (2, "t", 29);
 const GROUP: Resource = (3, "g", 30);
 const CLUSTER: Resource = (4, "kafka-cluster", 31);
+const TRANSACTION: Resource = (5, "p", 53);
 
 const ALL: i8 = 2;
 const READ: i8 = 3;
@@ -133,7 +134,9 @@ impl Walk {
                     .contains("not authorized")
                     .then_some(expected.unwrap_or(0)),
                 35 if *version < 3 => response.contains("results: []").then_some(31),
-                _ => (29..=31).find(|code| response.contains(&format!(" error_code: {code}"))),
+                _ => [29, 30, 31, 53]
+                    .into_iter()
+                    .find(|code| response.contains(&format!("error_code: {code}"))),
             };
             assert_eq!(found, expected, "v{version}: {response}");
         }
@@ -188,6 +191,90 @@ impl Walk {
             })
         })
         .await;
+    }
+
+    async fn transactions(&mut self) {
+        let (id, owner) = (kafka::TransactionalId("p".into()), (WRITE, TRANSACTION));
+        self.check(&[owner], |_| {
+            message!(InitProducerIdRequest {
+                transactional_id: Some(id.clone()),
+                transaction_timeout_ms: 1
+            })
+        })
+        .await;
+        let topic = message!(add_partitions_to_txn_request::AddPartitionsToTxnTopic {
+            name: name("t"),
+            partitions: one()
+        });
+        self.check(&[owner, (WRITE, TOPIC)], |_| {
+            message!(AddPartitionsToTxnRequest {
+                v3_and_below_transactional_id: id.clone(),
+                v3_and_below_topics: vec![topic.clone()]
+            })
+        })
+        .await;
+        self.check(&[owner, (READ, GROUP)], |_| {
+            message!(AddOffsetsToTxnRequest {
+                transactional_id: id.clone(),
+                group_id: name("g").0.into()
+            })
+        })
+        .await;
+        let topic = message!(txn_offset_commit_request::TxnOffsetCommitRequestTopic {
+            name: name("t"),
+            partitions: one()
+        });
+        self.check(&[owner, (READ, GROUP), (READ, TOPIC)], |_| {
+            message!(TxnOffsetCommitRequest {
+                transactional_id: id.clone(),
+                group_id: name("g").0.into(),
+                topics: vec![topic.clone()]
+            })
+        })
+        .await;
+        self.check(&[owner], |_| {
+            message!(EndTxnRequest {
+                transactional_id: id.clone()
+            })
+        })
+        .await;
+        let topic = message!(write_txn_markers_request::WritableTxnMarkerTopic {
+            name: name("t"),
+            partition_indexes: one()
+        });
+        let marker = message!(write_txn_markers_request::WritableTxnMarker {
+            topics: vec![topic]
+        });
+        self.check(&[(ALTER, CLUSTER)], |_| {
+            message!(WriteTxnMarkersRequest {
+                markers: vec![marker.clone()]
+            })
+        })
+        .await;
+        let topic = message!(describe_producers_request::TopicRequest {
+            name: name("t"),
+            partition_indexes: one()
+        });
+        self.check(&[(READ, TOPIC)], |_| {
+            message!(DescribeProducersRequest {
+                topics: vec![topic.clone()]
+            })
+        })
+        .await;
+        self.check(&[(DESCRIBE, TRANSACTION)], |_| {
+            message!(DescribeTransactionsRequest {
+                transactional_ids: vec![id.clone()]
+            })
+        })
+        .await;
+
+        let list = kafka::ListTransactionsRequest::default();
+        assert_eq!(
+            self.checkout.call(1, &list).await.transaction_states.len(),
+            1
+        );
+        self.check(&[], |_| list.clone()).await;
+        assert_eq!(self.checkout.call(1, &list).await.transaction_states, []);
     }
 
     async fn topics(&mut self) {
@@ -448,6 +535,7 @@ fn every_api_needs_a_login_and_its_permission() {
         walk.records().await;
         walk.groups().await;
         walk.offsets().await;
+        walk.transactions().await;
         walk.cluster().await;
         for (kind, resource) in [(2, TOPIC), (4, CLUSTER), (32, GROUP)] {
             walk.configs(kind, resource).await;

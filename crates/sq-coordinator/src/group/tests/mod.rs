@@ -7,6 +7,7 @@ mod migration;
 mod offsets;
 mod patterns;
 mod properties;
+mod transactions;
 
 use std::collections::BTreeMap;
 

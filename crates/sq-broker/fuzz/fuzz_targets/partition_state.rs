@@ -1,0 +1,5 @@
+//! State snapshots, transaction markers and archive entries.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sq_broker::fuzz_partition_state(bytes));

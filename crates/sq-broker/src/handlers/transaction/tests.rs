@@ -1,0 +1,161 @@
+//! Transactions through crashes, on a broker that syncs by interval.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use kafka_protocol::messages::txn_offset_commit_request::{
+    TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+};
+use kafka_protocol::messages::{InitProducerIdRequest, ProduceRequest, TxnOffsetCommitRequest};
+use sq_config::Settings;
+use sq_protocol::batch::BatchBuilder;
+use sq_sim::{InMemoryFileSystem, VirtualClock};
+use sq_util::budget::MemoryPermit;
+
+use super::*;
+use crate::handlers::{init_producer_id, produce, text};
+use crate::testing::{
+    DIR, TestBroker, block_on, cut_short_anywhere, disk, in_time, new_topic, pass, try_start_on,
+};
+
+const TOPICS: [&str; 2] = ["t", "u"];
+
+async fn start(fs: &InMemoryFileSystem, clock: &VirtualClock, seed: u64) -> TestBroker {
+    let text = "reserve_bytes = 0\nsync_interval_ms = 600000\ngroup.log_partitions = 1\ntransaction.log_partitions = 1";
+    let mut settings = Settings::from_toml(text).unwrap();
+    settings.config.data_dir = DIR.into();
+    try_start_on(fs, seed, Arc::new(clock.clone()), settings)
+        .await
+        .unwrap()
+}
+
+/// Writes a record to each topic and an offset, and commits. `None` if any step fails.
+async fn transact(broker: &TestBroker, producer: Producer) -> Option<Producer> {
+    let mut batch = BatchBuilder::new();
+    batch.set_producer(producer.id, producer.epoch(), 0);
+    batch.set_transactional();
+    batch.push(0, None, None, &[]);
+    let data = PartitionProduceData::default().with_records(Some(batch.finish()));
+    let topic = |name| {
+        TopicProduceData::default()
+            .with_name(text(name).into())
+            .with_partition_data(vec![data.clone()])
+    };
+    let request = ProduceRequest::default()
+        .with_acks(-1)
+        .with_transactional_id(Some(text("p").into()))
+        .with_topic_data(TOPICS.map(topic).into());
+    let (_running, mut stop) = tokio::sync::watch::channel(false);
+    let produced = produce::begin(
+        broker,
+        12,
+        request,
+        MemoryPermit::nothing(),
+        None,
+        &mut stop,
+    )
+    .await;
+    let responses = produced.finish().await.response.responses;
+    responses
+        .iter()
+        .all(|topic| topic.partition_responses[0].error_code == 0)
+        .then_some(())?;
+
+    let offset = TxnOffsetCommitRequestPartition::default()
+        .with_committed_offset(i64::from(producer.epoch()) + 1);
+    let topic = TxnOffsetCommitRequestTopic::default()
+        .with_name(text("t").into())
+        .with_partitions(vec![offset]);
+    let request = TxnOffsetCommitRequest::default()
+        .with_transactional_id(text("p").into())
+        .with_producer_id(producer.id.into())
+        .with_producer_epoch(producer.epoch())
+        .with_group_id(text("g").into())
+        .with_topics(vec![topic]);
+    (offsets::commit(broker, 5, request).await.topics[0].partitions[0].error_code == 0)
+        .then_some(())?;
+
+    let request = EndTxnRequest::default()
+        .with_transactional_id(text("p").into())
+        .with_producer_id(producer.id.into())
+        .with_producer_epoch(producer.epoch())
+        .with_committed(true);
+    let response = end(broker, 5, request).await;
+    (response.error_code == 0)
+        .then(|| Producer::new(response.producer_id.0, response.producer_epoch))
+}
+
+/// The number of committed transactions that each topic and the group show.
+async fn committed(broker: &TestBroker) -> Vec<i64> {
+    let mut counts = Vec::new();
+    for name in TOPICS {
+        let reader = broker.topics.current().by_name(name).unwrap().partitions()[0]
+            .try_readable()
+            .unwrap();
+        let end = reader.high_watermark();
+        assert_eq!(reader.stable_offset(0, end), end, "a transaction hangs");
+        let batches = reader.read(0, 1 << 20).await.unwrap();
+        let records = batches
+            .iter()
+            .filter(|batch| !batch.header().unwrap().attributes.is_control());
+        counts.push(
+            (records.count() - reader.aborted_in(0, &batches).unwrap().len())
+                .try_into()
+                .unwrap(),
+        );
+    }
+    let request = OffsetFetchRequestGroup::default()
+        .with_group_id(text("g").into())
+        .with_topics(None);
+    let fetched = broker.coordinator.submit("g", move |groups, cx| {
+        groups.fetch_stable_offsets(cx, &request)
+    });
+    let topics = fetched.await.response().await.unwrap().unwrap();
+    counts.push(
+        topics
+            .first()
+            .map_or(0, |topic| topic.partitions[0].committed_offset),
+    );
+    counts
+}
+
+#[test]
+fn a_transaction_is_whole_or_absent_after_a_crash_at_any_step() {
+    block_on(cut_short_anywhere(async |stop, at| {
+        Box::pin(crash_at(stop, at)).await
+    }));
+}
+
+async fn crash_at(stop: sq_sim::Stop, at: u64) -> bool {
+    let (fs, clock) = (disk(at).await, VirtualClock::new());
+    let broker = start(&fs, &clock, 1).await;
+    for name in TOPICS {
+        broker.topics.create(new_topic(name)).await.unwrap();
+    }
+    let request = InitProducerIdRequest::default()
+        .with_transactional_id(Some(text("p").into()))
+        .with_transaction_timeout_ms(5_000);
+    let first = init_producer_id::handle(&broker, 5, &request).await;
+    let (mut producer, mut acknowledged) = (Producer::new(first.producer_id.0, 0), 0);
+    fs.crash_after(at);
+    while acknowledged < 8
+        && let Some(next) = in_time(&clock, transact(&broker, producer)).await
+    {
+        (producer, acknowledged) = (next, acknowledged + 1);
+    }
+    let has_crashed = fs.is_crashed();
+    assert!(has_crashed || acknowledged == 8);
+    drop(broker);
+    stop.strike(&fs);
+    let broker = start(&fs, &clock, 2).await;
+    pass(&clock, Duration::from_secs(10)).await;
+    let counts = committed(&broker).await;
+    let is_whole = counts == [acknowledged; 3] || counts == [acknowledged + 1; 3];
+    assert!(
+        is_whole,
+        "{stop:?} at {at}: {counts:?} after {acknowledged} commits"
+    );
+    has_crashed
+}

@@ -1,0 +1,118 @@
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use sq_protocol::batch::Marker;
+
+use super::*;
+use crate::group::TransactionalCommit;
+
+impl World {
+    fn send(&mut self, producer_id: i64, number: u32, request: OffsetCommitRequest) -> Option<E> {
+        let commit = TransactionalCommit {
+            producer_id,
+            number,
+            request,
+        };
+        let response = self.run(|groups, cx| groups.commit_in_transaction(cx, &commit));
+        E::try_from_code(response.topics[0].partitions[0].error_code)
+    }
+
+    fn end(&mut self, producer_id: i64, number: u32, is_commit: bool) {
+        let marker = Marker {
+            producer_id,
+            producer_epoch: 0,
+            is_commit,
+            number: Some(number),
+        };
+        self.run(|groups, cx| groups.end_transaction(cx, "g", marker));
+    }
+
+    /// The stable offsets after a reload from a snapshot; -88 for an unstable one.
+    fn stable_offsets(&mut self) -> Vec<i64> {
+        self.reload();
+        let (records, bytes) = (
+            self.groups.snapshot_next(None).unwrap().1,
+            self.groups.bytes(),
+        );
+        self.log = records.iter().map(Record::to_value).collect();
+        self.reload();
+        assert_eq!(self.groups.bytes(), bytes);
+        let request = OffsetFetchRequestGroup::default()
+            .with_group_id(wire("g").into())
+            .with_topics(None);
+        let topics = self
+            .run(|groups, cx| groups.fetch_stable_offsets(cx, &request))
+            .unwrap();
+        let partitions = topics.iter().flat_map(|topic| &topic.partitions);
+        partitions
+            .map(|p| {
+                if p.error_code == 0 {
+                    p.committed_offset
+                } else {
+                    -i64::from(p.error_code)
+                }
+            })
+            .collect()
+    }
+}
+
+#[test]
+fn late_offsets_and_repeated_markers_change_nothing() {
+    let mut w = World::new();
+    w.commit(&commit("t", 0, 1)).unwrap();
+    w.end(7, 1, false);
+    assert_eq!(
+        w.send(7, 1, commit("t", 1, 9)),
+        Some(E::CoordinatorLoadInProgress)
+    );
+    assert_eq!(w.send(7, 2, commit("t", 1, 2)), None);
+    w.end(7, 1, false);
+    assert_eq!((w.stable_offsets(), w.offsets()), (vec![1, -88], vec![1]));
+    w.end(7, 2, true);
+    assert_eq!(w.stable_offsets(), [1, 2]);
+}
+
+#[test]
+fn the_last_commit_of_a_partition_wins_whenever_its_transaction_ends() {
+    let mut w = World::new();
+    w.send(7, 1, commit("t", 0, 1));
+    w.send(8, 1, commit("t", 0, 2));
+    w.end(8, 1, true);
+    w.end(7, 1, true);
+    assert_eq!(w.stable_offsets(), [2]);
+    w.send(7, 2, commit("t", 0, 3));
+    w.commit(&commit("t", 0, 4)).unwrap();
+    assert_eq!(w.stable_offsets(), [4]);
+    w.end(7, 2, true);
+    assert_eq!(w.stable_offsets(), [4]);
+}
+
+#[test]
+fn a_former_member_is_fenced_and_pending_offsets_keep_their_group() {
+    let mut w = World::new();
+    w.config.offsets_retention_ms = 600_000;
+    let [member] = w.stable([join("")]);
+    let by = |generation| {
+        commit("t", 0, 1)
+            .with_member_id(member.member_id.clone())
+            .with_generation_id_or_member_epoch(generation)
+    };
+    assert_eq!(
+        w.send(7, 1, by(member.generation_id + 1)),
+        Some(E::IllegalGeneration)
+    );
+    assert_eq!(w.send(7, 1, by(member.generation_id)), None);
+    // A producer without a consumer needs no membership.
+    assert_eq!(w.send(7, 1, commit("t", 1, 2)), None);
+    w.pass(7_200_000);
+    assert_eq!(
+        w.send(7, 1, by(member.generation_id)),
+        Some(E::UnknownMemberId)
+    );
+    assert_eq!(
+        w.run(|groups, cx| groups.delete(cx, "g")),
+        Err(E::NonEmptyGroup)
+    );
+    w.end(7, 1, true);
+    assert_eq!(w.stable_offsets(), [1, 2]);
+    w.pass(7_200_000);
+    assert_eq!((w.state(), w.groups.bytes()), ("Dead", 0));
+}
