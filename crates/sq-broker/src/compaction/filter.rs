@@ -19,6 +19,8 @@ pub(super) struct Filter {
     pub(super) now_ms: u64,
     /// The deadline of the tombstones and markers that this pass is the first to cover.
     pub(super) deadline_ms: u64,
+    /// The batch that ends here, with the log, gets no deadline. Some readers wait for its last record.
+    pub(super) log_end: Option<u64>,
     pub(super) max_decompressed_bytes: usize,
 }
 
@@ -91,8 +93,9 @@ impl Filter {
             entry::replace_bytes(&mut batch, thinned.batch);
         }
         // Past the limit, a tombstone has not removed its older values yet.
-        known.deadline_ms = (needs_deadline && batch.end_offset <= self.limit)
-            .then(|| known.deadline_ms.unwrap_or(self.deadline_ms));
+        let is_covered = batch.end_offset <= self.limit && Some(batch.end_offset) != self.log_end;
+        known.deadline_ms =
+            (needs_deadline && is_covered).then(|| known.deadline_ms.unwrap_or(self.deadline_ms));
         batch.archived = Some(known);
         Ok(Some(batch))
     }

@@ -228,11 +228,16 @@ impl<F: FileSystem> Env<F> {
                 backlog.bytes = layout.bytes_in(&(layout.cleaned..sealed_end))
             });
             let now_ms = self.expiry_clock.earliest_ms();
-            let end = old_enough(&reader, &layout.boundaries(), policy.min_lag_ms, now_ms).await?;
-            let is_overdue = match policy.max_lag_ms.filter(|_| end.is_some()) {
+            let is_overdue = match policy.max_lag_ms.filter(|_| layout.cleaned < stable_offset) {
                 Some(max_lag_ms) => age_ms(&reader, layout.cleaned, now_ms).await? >= max_lag_ms,
                 None => false,
             };
+            let mut boundaries = layout.boundaries();
+            // Only an append rolls a segment by age, so an idle one is cleaned while it is active.
+            if is_overdue && boundaries.is_empty() {
+                boundaries.push(stable_offset);
+            }
+            let end = old_enough(&reader, &boundaries, policy.min_lag_ms, now_ms).await?;
             work = layout.work(policy, end.unwrap_or(layout.cleaned), is_overdue, now_ms);
         }
         let has_live =

@@ -167,6 +167,10 @@ impl<F: FileSystem> Pass<'_, F> {
             limit: layout.cleaned,
             now_ms: env.expiry_clock.earliest_ms(),
             deadline_ms: deadline_ms.min(i64::MAX.unsigned_abs()),
+            // A maximum lag asks for deletion in bounded time.
+            log_end: policy
+                .is_some_and(|p| p.max_lag_ms.is_none())
+                .then_some(layout.stable_offset),
             max_decompressed_bytes: env.max_decompressed_bytes,
         }
     }

@@ -186,7 +186,7 @@ fn deletion_and_retention_trim_compacted_records() {
             .expect_words("t", "5:e=1 6:x=2 7:seal= 8:seal=")
             .await;
         alter(&broker, "retention.bytes=0").await;
-        client.expect_words("t", "8:seal=").await;
+        client.expect_words("t", "").await;
         let is_archived =
             |entry: std::io::Result<std::fs::DirEntry>| entry.unwrap().file_name() != "catalog";
         #[expect(clippy::disallowed_methods, reason = "inspects a real directory")]

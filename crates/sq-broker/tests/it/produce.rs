@@ -5,7 +5,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kafka_protocol::messages::{ProduceRequest};
+use kafka_protocol::messages::ProduceRequest;
 use sq_broker::config::Config;
 use sq_broker::protocol::ResponseError;
 use sq_sim::{Clock, OsFileSystem, SystemClock};

@@ -436,7 +436,7 @@ fn lost_and_damaged_replicas_are_copied_from_peers() {
 }
 
 #[test]
-fn a_compacted_topic_grows_into_a_cluster_and_outlives_its_first_broker() {
+fn a_compacted_topic_grows_into_a_cluster_and_moves_at_a_drain() {
     block_on(async {
         let mut cluster = Cluster::empty();
         let mut command = serve(&cluster.data_dir(1));
@@ -467,7 +467,8 @@ fn a_compacted_topic_grows_into_a_cluster_and_outlives_its_first_broker() {
             .1
             .expect_words("t", "1:b=1 2:a=2 3:seal=")
             .await;
-        cluster.sq("cluster drain 1");
+        // The state log needs both brokers, so the drain does not finish.
+        cluster.sq("cluster drain 1 --no-wait");
         eventually("broker 1 holds no replica of t", async || {
             cluster.segments().iter().all(|segment| !is_on(segment, 1))
                 && cluster.leader().await.0 == 2
@@ -481,6 +482,20 @@ fn a_compacted_topic_grows_into_a_cluster_and_outlives_its_first_broker() {
             .1
             .expect_words("t", "2:a=2 3:seal= 6:b=2 7:seal=")
             .await;
+    });
+}
+
+#[test]
+fn the_last_tombstone_stays_when_a_failover_seals_it() {
+    block_on(async {
+        let mut cluster = Cluster::start().await;
+        cluster.sq("topic create t --config cleanup.policy=compact --config delete.retention.ms=0");
+        cluster.append(keyed("a=1 b=1 c=1 c", 0).finish()).await;
+        cluster.append(keyed("b", 0).finish()).await;
+        let (old, _) = cluster.leader().await;
+        cluster.stop(old, Signal::TERM);
+        let (_, mut client) = cluster.leader().await;
+        client.expect_words("t", "0:a=1 4:b").await;
     });
 }
 

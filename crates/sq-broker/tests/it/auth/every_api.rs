@@ -134,9 +134,10 @@ impl Walk {
                     .contains("not authorized")
                     .then_some(expected.unwrap_or(0)),
                 35 if *version < 3 => response.contains("results: []").then_some(31),
-                _ => [29, 30, 31, 53]
-                    .into_iter()
-                    .find(|code| response.contains(&format!("error_code: {code}"))),
+                _ => [29, 30, 31, 53].into_iter().find(|code| {
+                    let response = response.replace("partition_error_code", "error_code");
+                    response.contains(&format!(" error_code: {code}"))
+                }),
             };
             assert_eq!(found, expected, "v{version}: {response}");
         }
