@@ -7,13 +7,27 @@ use kafka_protocol::records::{
     RecordBatchEncoder, RecordEncodeOptions, TimestampType,
 };
 
+/// A timestamp in November 2023.
+pub(crate) const OLD_TIMESTAMP_MS: i64 = 1_700_000_000_000;
+
 /// One uncompressed batch of the values, without keys.
 pub(crate) fn batch(values: &[&[u8]]) -> Result<Bytes> {
+    let records = values
+        .iter()
+        .map(|value| (None, Bytes::copy_from_slice(value)));
+    keyed_batch(records, OLD_TIMESTAMP_MS)
+}
+
+/// One uncompressed batch of keys and values.
+pub(crate) fn keyed_batch(
+    records: impl Iterator<Item = (Option<Bytes>, Bytes)>,
+    timestamp_ms: i64,
+) -> Result<Bytes> {
     // The encoder puts records in one batch if their sequences rise with their offsets.
     let records: Vec<_> = (0_i64..)
         .zip(NO_SEQUENCE..)
-        .zip(values)
-        .map(|((offset, sequence), value)| Record {
+        .zip(records)
+        .map(|((offset, sequence), (key, value))| Record {
             transactional: false,
             control: false,
             partition_leader_epoch: NO_PARTITION_LEADER_EPOCH,
@@ -23,9 +37,9 @@ pub(crate) fn batch(values: &[&[u8]]) -> Result<Bytes> {
             offset,
             sequence,
             delete_horizon: false,
-            timestamp: 1_700_000_000_000,
-            key: None,
-            value: Some(Bytes::copy_from_slice(value)),
+            timestamp: timestamp_ms,
+            key,
+            value: Some(value),
             headers: [].into_iter().collect(),
         })
         .collect();

@@ -15,7 +15,7 @@ use crate::stand_in::StandIn;
 use crate::stats::{float, median};
 use crate::table::{Row, Table, Target, Unit};
 use crate::time::now;
-use crate::wire::Connection;
+use crate::wire::{Connection, Isolation};
 
 const TOPIC: &str = "fetch";
 const RECORD_BYTES: usize = 1024;
@@ -122,7 +122,12 @@ fn raw(connection: &mut Connection, records: u64) -> Result<(u64, Duration)> {
     let begun = now();
     let (mut bytes, mut next) = (0, 0);
     while next < records {
-        let fetched = connection.fetch(TOPIC, next, AT_A_TIME.cast_signed())?;
+        let fetched = connection.fetch(
+            TOPIC,
+            next,
+            AT_A_TIME.cast_signed(),
+            Isolation::ReadUncommitted,
+        )?;
         let behind = fetched.next_offset.context("nothing was fetched")?;
         ensure!(behind > next, "the same batches came again");
         bytes += fetched.bytes;

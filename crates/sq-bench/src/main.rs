@@ -11,10 +11,12 @@ mod floor;
 mod groups;
 mod librdkafka;
 mod machine;
+mod metrics;
 mod produce;
 mod roll;
 mod run;
 mod stand_in;
+mod state;
 mod stats;
 mod subprocess;
 mod table;
@@ -49,6 +51,8 @@ enum Command {
     Roll(roll::Args),
     /// Consumer groups: first record, commit cost, idle members and state log growth.
     Groups(groups::Args),
+    /// Compaction and transactions, and their cost to clients that use neither.
+    State(state::Args),
     /// Rolls, failover and load on a local cluster of four brokers.
     Cluster(cluster::Args),
     /// The storage engine compared with the raw disk and other logs.
@@ -75,6 +79,7 @@ fn main() -> Result<()> {
         Command::Fetch(args) => fetch::run(&args),
         Command::Roll(args) => roll::run(&args),
         Command::Groups(args) => groups::run(&args),
+        Command::State(args) => state::run(&args),
         Command::Cluster(args) => cluster::run(&args),
         Command::Wal(args) => wal::run(&args),
         Command::Tls(args) => tls::run(&args),

@@ -6,10 +6,11 @@ use std::net::{SocketAddr, TcpStream};
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::{Buf as _, Bytes, BytesMut};
 use kafka_protocol::messages::{
-    BrokerId, CreateTopicsRequest, FetchRequest, ListOffsetsRequest, ProduceRequest, RequestHeader,
-    ResponseHeader, TopicName,
+    BrokerId, CreateTopicsRequest, FetchRequest, IncrementalAlterConfigsRequest,
+    ListOffsetsRequest, ProduceRequest, RequestHeader, ResponseHeader, TopicName,
     create_topics_request::{CreatableTopic, CreatableTopicConfig},
     fetch_request::{FetchPartition, FetchTopic},
+    incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
     list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
     produce_request::{PartitionProduceData, TopicProduceData},
 };
@@ -19,6 +20,17 @@ use kafka_protocol::protocol::{Decodable, Encodable as _, HeaderVersion, Request
 pub(crate) const PREFIX: usize = 4;
 const PRODUCE_VERSION: i16 = 8;
 const FETCH_VERSION: i16 = 4;
+const TOPIC_RESOURCE: i8 = 2;
+const BATCH_HEADER_BYTES: usize = 61;
+/// The batch attribute of a transaction marker.
+const CONTROL: i16 = 1 << 5;
+
+/// The isolation level of a fetch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Isolation {
+    ReadUncommitted = 0,
+    ReadCommitted = 1,
+}
 
 /// A connection to a broker.
 #[derive(Debug)]
@@ -112,6 +124,23 @@ impl Connection {
         }
     }
 
+    /// Changes one setting of a topic.
+    pub(crate) fn alter_topic(&mut self, name: &str, key: &str, value: &str) -> Result<()> {
+        let text = |text: &str| StrBytes::from_string(text.to_owned());
+        let config = AlterableConfig::default()
+            .with_name(text(key))
+            .with_value(Some(text(value)));
+        let resource = AlterConfigsResource::default()
+            .with_resource_type(TOPIC_RESOURCE)
+            .with_resource_name(text(name))
+            .with_configs(vec![config]);
+        let request = IncrementalAlterConfigsRequest::default().with_resources(vec![resource]);
+        match self.call(&request, 1)?.responses.first() {
+            Some(response) if response.error_code == 0 => Ok(()),
+            other => bail!("{key} of {name} was not set: {other:?}"),
+        }
+    }
+
     /// The offset that a partition's next record will get.
     pub(crate) fn end_offset(&mut self, topic: &str, partition: i32) -> Result<u64> {
         let partition = ListOffsetsPartition::default()
@@ -157,7 +186,13 @@ impl Connection {
     }
 
     /// Fetches partition 0 from `offset`.
-    pub(crate) fn fetch(&mut self, topic: &str, offset: u64, most: i32) -> Result<Fetched> {
+    pub(crate) fn fetch(
+        &mut self,
+        topic: &str,
+        offset: u64,
+        most: i32,
+        isolation: Isolation,
+    ) -> Result<Fetched> {
         let partition = FetchPartition::default()
             .with_fetch_offset(i64::try_from(offset)?)
             .with_partition_max_bytes(most);
@@ -168,6 +203,7 @@ impl Connection {
             .with_max_wait_ms(1_000)
             .with_min_bytes(1)
             .with_max_bytes(most)
+            .with_isolation_level(isolation as i8)
             .with_topics(vec![of_topic]);
         self.correlation_id += 1;
         let frame = encode(&request, FETCH_VERSION, self.correlation_id)?;
@@ -179,6 +215,8 @@ impl Connection {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fetched {
     pub(crate) bytes: u64,
+    /// Records for the application: markers and compacted offsets are not counted.
+    pub(crate) records: u64,
     /// The last batch's end offset; `None` without batches.
     pub(crate) next_offset: Option<u64>,
 }
@@ -200,10 +238,13 @@ fn fetched(mut answer: &[u8]) -> Result<Fetched> {
     let aborted = from.try_get_i32()?;
     ensure!(aborted <= 0, "unexpected aborted transactions");
     let length = usize::try_from(from.try_get_i32()?.max(0))?;
-    let last = batches(from.get(..length).context("no batches")?)?.pop();
+    let batches = batches(from.get(..length).context("no batches")?)?;
     Ok(Fetched {
         bytes: length as u64,
-        next_offset: last.map(|batch| batch.base_offset + batch.records),
+        records: batches.iter().map(|batch| batch.data_records).sum(),
+        next_offset: batches
+            .last()
+            .map(|batch| batch.base_offset + batch.records),
     })
 }
 
@@ -212,7 +253,10 @@ fn fetched(mut answer: &[u8]) -> Result<Fetched> {
 pub(crate) struct BatchAt {
     pub(crate) position: usize,
     pub(crate) base_offset: u64,
+    /// The number of offsets that the batch spans.
     pub(crate) records: u64,
+    /// The records that it still holds; 0 for a marker.
+    data_records: u64,
 }
 
 /// The batches in a fetch response.
@@ -220,15 +264,22 @@ pub(crate) fn batches(bytes: &[u8]) -> Result<Vec<BatchAt>> {
     let mut batches = Vec::new();
     let mut position = 0;
     // The protocol allows a truncated last batch, but sq never sends one.
-    while let Some(mut header) = bytes.get(position..).filter(|rest| rest.len() >= 27) {
+    while let Some(mut header) = bytes
+        .get(position..)
+        .filter(|rest| rest.len() >= BATCH_HEADER_BYTES)
+    {
         let base_offset = u64::try_from(header.try_get_i64()?)?;
         let length = usize::try_from(header.try_get_i32()?)?;
-        header.advance(11);
+        header.advance(9);
+        let is_marker = header.try_get_i16()? & CONTROL != 0;
         let records = u64::try_from(header.try_get_i32()?)? + 1;
+        header.advance(30);
+        let count = u64::try_from(header.try_get_i32()?)?;
         batches.push(BatchAt {
             position,
             base_offset,
             records,
+            data_records: if is_marker { 0 } else { count },
         });
         position += 12 + length;
     }
@@ -279,7 +330,7 @@ pub(crate) fn topic_name(name: &str) -> TopicName {
 
 #[cfg(test)]
 mod tests {
-    use super::{Fetched, fetched};
+    use super::{Fetched, batches, fetched};
     use bytes::{BufMut as _, Bytes, BytesMut};
     use kafka_protocol::messages::FetchResponse;
     use kafka_protocol::messages::fetch_response::{FetchableTopicResponse, PartitionData};
@@ -304,8 +355,27 @@ mod tests {
         answer.put_i32(1);
         response.encode(&mut answer, super::FETCH_VERSION).unwrap();
         let next_offset = Some(12);
-        assert_eq!(fetched(&answer).unwrap(), Fetched { bytes, next_offset });
+        assert_eq!(
+            fetched(&answer).unwrap(),
+            Fetched {
+                bytes,
+                records: 5,
+                next_offset
+            }
+        );
         let cut = Bytes::copy_from_slice(&answer[..40]);
         fetched(&cut).unwrap_err();
+    }
+
+    #[test]
+    fn gaps_and_markers_are_not_counted_as_records() {
+        let mut thinned = crate::batch::batch(&[b"a", b"b"]).unwrap().to_vec();
+        // The low bytes of the last offset delta and of the attributes.
+        thinned[26] = 9;
+        let mut marker = crate::batch::batch(&[b"c"]).unwrap().to_vec();
+        marker[22] = 0x30;
+        let parsed = batches(&[thinned, marker].concat()).unwrap();
+        let counts: Vec<_> = parsed.iter().map(|b| (b.records, b.data_records)).collect();
+        assert_eq!(counts, [(10, 2), (1, 0)]);
     }
 }

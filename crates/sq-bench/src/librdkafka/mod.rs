@@ -1,6 +1,7 @@
 //! librdkafka producers and consumers.
 
 mod many;
+mod sender;
 
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,6 +25,7 @@ use sq_sim::Instant;
 use crate::stats::{Latencies, Summary};
 use crate::time::now;
 use many::Messages;
+pub(crate) use sender::Sender;
 
 /// The response timeout after which a run fails.
 pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_mins(1);
@@ -216,17 +218,24 @@ pub(crate) fn batched_with(
     })
 }
 
-/// The arrival time at a tailing consumer of each record of partition 0 below `end`, which may be lowered meanwhile.
-pub(crate) fn arrivals(bootstrap: &str, topic: &str, end: &AtomicU64) -> Result<Vec<Instant>> {
+/// A `read_committed` consumer of partition 0, from its beginning.
+pub(crate) fn tailing_consumer(bootstrap: &str, topic: &str) -> Result<BaseConsumer> {
     let consumer: BaseConsumer = config(bootstrap)
         .set("group.id", "unused")
         .set("enable.auto.commit", "false")
         .set("enable.auto.offset.store", "false")
         .set("fetch.wait.max.ms", "500")
+        .set("isolation.level", "read_committed")
         .create()?;
     let mut assignment = TopicPartitionList::new();
     assignment.add_partition_offset(topic, 0, Offset::Beginning)?;
     consumer.assign(&assignment)?;
+    Ok(consumer)
+}
+
+/// The arrival time at a tailing consumer of each record of partition 0 below `end`, which may be lowered meanwhile.
+pub(crate) fn arrivals(bootstrap: &str, topic: &str, end: &AtomicU64) -> Result<Vec<Instant>> {
+    let consumer = tailing_consumer(bootstrap, topic)?;
     let mut arrived = Vec::new();
     let mut last = now();
     while (arrived.len() as u64) < end.load(Ordering::Relaxed) {

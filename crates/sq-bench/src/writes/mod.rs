@@ -3,7 +3,7 @@
 mod crossing;
 mod journal;
 mod paired;
-mod producer;
+pub(crate) mod producer;
 mod raw_journal;
 mod wide;
 

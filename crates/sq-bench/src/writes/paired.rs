@@ -1,15 +1,15 @@
 //! Compares two brokers in alternating slices, so that both see the same disk.
 
-use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow};
 
 use super::producer::{Load, Producer};
 use super::{Bench, LocalBroker, REQUEST_RECORDS};
 use crate::broker::ANY_PORT;
+use crate::metrics::Metrics;
 use crate::stats::{Latencies, median};
 use crate::table::{Row, Target, Unit};
 
@@ -102,7 +102,7 @@ impl Pair<'_> {
             return producer.send_for(self.slice);
         };
         thread::scope(|scope| {
-            let scraper = scope.spawn(move || scrape(http));
+            let scraper = scope.spawn(move || Metrics::scrape(http));
             let latencies = producer.send_for(self.slice);
             scraper
                 .join()
@@ -110,15 +110,4 @@ impl Pair<'_> {
             latencies
         })
     }
-}
-
-fn scrape(address: SocketAddr) -> Result<()> {
-    let mut stream = TcpStream::connect(address)?;
-    let request = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes())?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    let status = response.lines().next().unwrap_or_default();
-    ensure!(status.contains(" 200 "), "the scrape failed: {status:?}");
-    Ok(())
 }

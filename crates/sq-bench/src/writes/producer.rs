@@ -18,16 +18,16 @@ use crate::wire::{Connection, produce_frame_for, topic_name};
 
 /// The topic and the requests of a [`Producer`].
 #[derive(Clone, Copy)]
-pub(super) struct Load {
+pub(crate) struct Load {
     pub(super) partitions: u32,
     pub(super) replicas: i16,
-    pub(super) batch_records: u32,
+    pub(crate) batch_records: u32,
     pub(super) segment_bytes: u64,
 }
 
 impl Load {
     /// One record per request, to one partition.
-    pub(super) const SINGLE: Self = Self {
+    pub(crate) const SINGLE: Self = Self {
         partitions: 1,
         replicas: 1,
         batch_records: 1,
@@ -35,7 +35,7 @@ impl Load {
     };
 
     /// [`REQUEST_RECORDS`] spread evenly, and at least one per partition.
-    pub(super) fn wide(partitions: u32) -> Self {
+    pub(crate) fn wide(partitions: u32) -> Self {
         Self {
             partitions,
             batch_records: REQUEST_RECORDS.div_ceil(partitions),
@@ -45,8 +45,8 @@ impl Load {
 }
 
 /// Deletes its topic when dropped.
-pub(super) struct Producer {
-    pub(super) topic: String,
+pub(crate) struct Producer {
+    pub(crate) topic: String,
     admin: Connection,
     batch: Bytes,
     load: Load,
@@ -61,7 +61,7 @@ pub(super) fn resolve(address: &str) -> Result<SocketAddr> {
 
 impl Producer {
     /// Creates a topic and returns once every partition has acknowledged a write.
-    pub(super) fn start(address: SocketAddr, load: Load) -> Result<Self> {
+    pub(crate) fn start(address: SocketAddr, load: Load) -> Result<Self> {
         let topic = format!("sq-bench-{}-{}", load.partitions, SystemClock.wall_ms());
         let settings = [
             // The batch has a fixed, old timestamp.
@@ -128,7 +128,7 @@ impl Producer {
     }
 
     /// Sends in a closed loop.
-    pub(super) fn send_for(&mut self, duration: Duration) -> Result<Latencies> {
+    pub(crate) fn send_for(&mut self, duration: Duration) -> Result<Latencies> {
         let mut latencies = Latencies::new()?;
         latencies.record_for(duration, || self.send().map(drop))?;
         Ok(latencies)
