@@ -186,7 +186,11 @@ fn deletion_and_retention_trim_compacted_records() {
             .expect_words("t", "5:e=1 6:x=2 7:seal= 8:seal=")
             .await;
         alter(&broker, "retention.bytes=0").await;
-        client.expect_words("t", "").await;
+        // Offset 7 may share the active segment, which retention by size keeps.
+        eventually("the archive is trimmed", async || {
+            client.list_offsets(9, "t", -2).await.offset >= 7
+        })
+        .await;
         let is_archived =
             |entry: std::io::Result<std::fs::DirEntry>| entry.unwrap().file_name() != "catalog";
         #[expect(clippy::disallowed_methods, reason = "inspects a real directory")]

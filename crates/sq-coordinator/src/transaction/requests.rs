@@ -193,7 +193,11 @@ impl Transactions {
         let record = self.get(id).ok_or(InvalidProducerIdMapping)?;
         let phase = record.phase();
         let is_retry = if request.bumps_epoch {
-            record.is_bumped_by_end && record.previous == Some(request.producer)
+            // After a timeout, the producer's own abort gives it the next epoch.
+            let is_timed_out = !request.is_commit
+                && matches!(phase, Phase::PrepareAbort | Phase::CompleteAbort)
+                && record.usable(record.producer, None).is_ok();
+            (record.is_bumped_by_end || is_timed_out) && record.previous == Some(request.producer)
         } else {
             record.check_producer(request.producer)?;
             !matches!(phase, Phase::Empty | Phase::Ongoing)

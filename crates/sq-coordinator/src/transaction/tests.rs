@@ -226,6 +226,7 @@ fn a_timeout_counts_from_the_start_through_a_failover_and_idle_ids_expire() {
     assert_eq!(f.markers[0].participants.len(), 2);
     assert_eq!(f.complete(), (producer.bumped(), false));
     assert_eq!(f.end(producer, true, 2), Err(ProducerFenced));
+    assert_eq!(f.end(producer, false, 2), Ok(producer.bumped()));
     assert_eq!(f.init(Some(producer)), Ok(producer.bumped()));
     f.pass(f.config.id_expiry_ms);
     f.reload(false);

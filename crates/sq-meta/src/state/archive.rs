@@ -172,11 +172,10 @@ impl MetaState {
             }
             ArchiveChange::Commit { segment, cleaned } => {
                 let written = &segment.sealed.segment;
-                if archive.find(written.id).is_some() {
-                    return Ok(());
-                }
                 if archive.pending_in(chain) != Some(written) {
-                    return Err(Rejection::Conflict);
+                    let is_done =
+                        archive.find(written.id).is_some() || segment.sealed.end <= archive.start;
+                    return is_done.then_some(()).ok_or(Rejection::Conflict);
                 }
                 archive.pending = None;
                 archive.cleaned = archive.cleaned.max(*cleaned);
