@@ -93,6 +93,26 @@ async def consume(bootstrap, topic, start, count):
     await consumer.stop()
 
 
+async def scan(bootstrap: str, topic: str, fetch_bytes: int, end: int, starts: list[int]) -> None:
+    consumer = AIOKafkaConsumer(
+        bootstrap_servers=bootstrap,
+        enable_auto_commit=False,
+        isolation_level="read_committed",
+        auto_offset_reset="none",
+        max_partition_fetch_bytes=fetch_bytes,
+        fetch_max_wait_ms=10,
+    )
+    await consumer.start()
+    partition = TopicPartition(topic, 0)
+    consumer.assign([partition])
+    for start in starts:
+        consumer.seek(partition, start)
+        while await consumer.position(partition) < end:
+            for message in (await consumer.getmany(timeout_ms=100)).get(partition, ()):
+                show(message.offset, message.timestamp, message.key, message.value, message.headers)
+    await consumer.stop()
+
+
 async def load(bootstrap, topic, partition, name, idempotent):
     """Produces until its standard input ends, with a bounded number of records unacknowledged."""
     client = producer(bootstrap, idempotent)
@@ -131,5 +151,6 @@ run(
     purge=blocking(purge),
     produce=blocking(produce),
     consume=blocking(consume),
+    scan=blocking(scan),
     load=blocking(load),
 )

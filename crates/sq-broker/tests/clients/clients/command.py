@@ -48,6 +48,9 @@ def run(**commands):
         sys.stdout.reconfigure(line_buffering=True)
         bootstrap, topic, start, count = arguments
         commands[name](bootstrap, topic, start, int(count))
+    elif name == "scan":
+        bootstrap, topic, fetch_bytes, end, *starts = arguments
+        commands[name](bootstrap, topic, int(fetch_bytes), int(end), [int(start) for start in starts])
     elif name == "purge":
         bootstrap, topic, offset = arguments
         commands[name](bootstrap, topic, int(offset))

@@ -106,6 +106,27 @@ def consume(bootstrap, topic, start, count):
     consumer.close()
 
 
+def scan(bootstrap: str, topic: str, fetch_bytes: int, end: int, starts: list[int]) -> None:
+    consumer = Consumer(
+        {
+            "bootstrap.servers": bootstrap,
+            "group.id": "unused",
+            "enable.auto.commit": False,
+            "enable.partition.eof": True,
+            "auto.offset.reset": "error",
+            "fetch.message.max.bytes": fetch_bytes,
+            "fetch.wait.max.ms": 10,
+        }
+    )
+    for start in starts:
+        consumer.assign([TopicPartition(topic, 0, start)])
+        while (message := consumer.poll(PATIENCE)) is not None and not message.error():
+            show(message.offset(), message.timestamp()[1], message.key(), message.value(), message.headers())
+        if message is None or message.error().code() != KafkaError._PARTITION_EOF or message.offset() != end:
+            sys.exit(f"from {start}: did not reach {end}: {None if message is None else message.error()}")
+    consumer.close()
+
+
 def load(bootstrap, topic, partition, name, idempotent):
     """Produces until its standard input ends, over every loss of the broker.
 
@@ -140,4 +161,4 @@ def load(bootstrap, topic, partition, name, idempotent):
         sys.exit(f"{left} records neither acknowledged nor refused after {PATIENCE} s")
 
 
-run(create=create, delete=delete, purge=purge, produce=produce, consume=consume, load=load)
+run(create=create, delete=delete, purge=purge, produce=produce, consume=consume, scan=scan, load=load)

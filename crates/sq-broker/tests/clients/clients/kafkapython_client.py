@@ -92,6 +92,25 @@ def consume(bootstrap, topic, start, count):
     consumer.close()
 
 
+def scan(bootstrap: str, topic: str, fetch_bytes: int, end: int, starts: list[int]) -> None:
+    consumer = KafkaConsumer(
+        bootstrap_servers=bootstrap,
+        enable_auto_commit=False,
+        isolation_level="read_committed",
+        auto_offset_reset="none",
+        max_partition_fetch_bytes=fetch_bytes,
+        fetch_max_wait_ms=10,
+    )
+    partition = TopicPartition(topic, 0)
+    consumer.assign([partition])
+    for start in starts:
+        consumer.seek(partition, start)
+        while consumer.position(partition) < end:
+            for message in consumer.poll(timeout_ms=100).get(partition, ()):
+                show(message.offset, message.timestamp, message.key, message.value, message.headers)
+    consumer.close()
+
+
 def load(bootstrap, topic, partition, name, idempotent):
     """Produces until its standard input ends; see the confluent-kafka adapter for what it retries."""
     client = producer(bootstrap, idempotent, **({} if idempotent else {"retries": 0}))
@@ -116,4 +135,4 @@ def load(bootstrap, topic, partition, name, idempotent):
     client.close()
 
 
-run(create=create, delete=delete, purge=purge, produce=produce, consume=consume, load=load)
+run(create=create, delete=delete, purge=purge, produce=produce, consume=consume, scan=scan, load=load)

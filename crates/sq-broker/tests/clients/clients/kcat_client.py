@@ -77,9 +77,19 @@ def _field(size, text):
 
 
 def consume(bootstrap, topic, start, count):
+    _read(bootstrap, topic, "end" if start == "end" else "beginning", ["-c", str(count)])
+
+
+def scan(bootstrap: str, topic: str, fetch_bytes: int, _end: int, starts: list[int]) -> None:
+    settings = (f"fetch.message.max.bytes={fetch_bytes}", "fetch.wait.max.ms=10", "auto.offset.reset=error")
+    for start in starts:
+        _read(bootstrap, topic, str(start), ["-e", *(f"-X{setting}" for setting in settings)])
+
+
+def _read(bootstrap: str, topic: str, start: str, flags: list[str]) -> None:
     kcat = subprocess.Popen(
-        ["kcat", "-C", "-u", "-b", bootstrap, "-t", topic, "-p", "0", "-c", str(count)]
-        + ["-o", "end" if start == "end" else "beginning", "-f", "%o %T %K %S %k %s %h" + _END],
+        ["kcat", "-C", "-u", "-b", bootstrap, "-t", topic, "-p", "0", *flags]
+        + ["-o", start, "-f", "%o %T %K %S %k %s %h" + _END],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -107,4 +117,4 @@ def _watch(kcat, start):
         sys.stderr.write(line)
 
 
-run(produce=produce, consume=consume)
+run(produce=produce, consume=consume, scan=scan)

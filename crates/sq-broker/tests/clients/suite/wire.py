@@ -17,6 +17,7 @@ from .routing import follow_leader
 
 CODECS = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
 _BATCH = struct.Struct(">qiibIhiqqqhii")
+_CONTROL = 0x20
 _XERIAL = b"\x82SNAPPY\x00"
 
 
@@ -90,6 +91,14 @@ class Connection:
     def metadata(self, topic):
         return self._call(3, 4, struct.pack(">i", 1) + _string(topic) + b"\0")
 
+    def transaction_coordinator(self, transactional_id: str) -> int:
+        """FindCoordinator 1; returns the broker's id."""
+        answer = self._call(10, 1, _string(transactional_id) + b"\1")
+        error, message_size = struct.unpack_from(">hh", answer, 4)
+        if error:
+            raise WireError(f"FindCoordinator of {transactional_id}: error {error}")
+        return struct.unpack_from(">i", answer, 8 + max(message_size, 0))[0]
+
     def reconnect(self, port):
         self.close()
         self.__init__(port, self._socket.gettimeout())
@@ -152,6 +161,27 @@ def read_all(port, topic, partition=0, start=0, decode=True):
                     raise WireError(f"{topic}-{partition}: asked for {start}, got a batch at {batch.base_offset}")
                 start = batch.last_offset + 1
                 batches.append(batch)
+    return batches
+
+
+def read_compacted(port: int, topic: str, partition: int = 0) -> list[Batch]:
+    """Like `read_all`, but offsets may have gaps, and transaction markers are left out."""
+    batches, start = [], 0
+    with Connection(port) as connection:
+        end = connection.list_offset(topic, partition, -1)
+        while start < end:
+            got = split(connection.fetch(topic, partition, start)[1], decode=False)
+            if not got:
+                raise WireError(f"{topic}-{partition}: nothing at {start}, yet the log ends at {end}")
+            for batch in got:
+                if batch.last_offset < start:
+                    raise WireError(f"{topic}-{partition}: asked for {start}, got a batch up to {batch.last_offset}")
+                start = batch.last_offset + 1
+                _, _, _, _, _, attributes, _, first_ts, *_, count = _BATCH.unpack_from(batch.raw)
+                if count and not attributes & _CONTROL:
+                    plain = _decompress(batch.codec, batch.raw[_BATCH.size :])
+                    records = _records(plain, batch.base_offset, first_ts, count)
+                    batches.append(batch._replace(plain=plain, records=records))
     return batches
 
 

@@ -54,6 +54,8 @@ public final class SqClient {
             case "purge" -> purge(rest.get(0), rest.get(1), Long.parseLong(rest.get(2)));
             case "produce" -> produce(rest.get(0), rest.get(1), rest.get(2), rest.get(3).equals("1"));
             case "consume" -> consume(rest.get(0), rest.get(1), rest.get(2), Integer.parseInt(rest.get(3)));
+            case "scan" -> scan(
+                    rest.get(0), rest.get(1), rest.get(2), Long.parseLong(rest.get(3)), rest.subList(4, rest.size()));
             case "load" -> {
                 int partition = Integer.parseInt(rest.get(2));
                 load(rest.get(0), rest.get(1), partition, rest.get(3), rest.get(4).equals("1"));
@@ -176,6 +178,26 @@ public final class SqClient {
                 }
                 OUT.flush();
                 seen += records.count();
+            }
+        }
+    }
+
+    private static void scan(String bootstrap, String topic, String fetchBytes, long end, List<String> starts) {
+        Properties properties = base(bootstrap);
+        properties.put("enable.auto.commit", "false");
+        properties.put("isolation.level", "read_committed");
+        properties.put("auto.offset.reset", "none");
+        properties.put("max.partition.fetch.bytes", fetchBytes);
+        properties.put("fetch.max.wait.ms", "10");
+        TopicPartition partition = new TopicPartition(topic, 0);
+        try (KafkaConsumer<byte[], byte[]> consumer =
+                new KafkaConsumer<>(properties, new ByteArrayDeserializer(), new ByteArrayDeserializer())) {
+            consumer.assign(List.of(partition));
+            for (String start : starts) {
+                consumer.seek(partition, Long.parseLong(start));
+                while (consumer.position(partition, PATIENCE) < end) {
+                    consumer.poll(Duration.ofMillis(100)).forEach(record -> OUT.println(line(record)));
+                }
             }
         }
     }

@@ -1,5 +1,5 @@
 // The kafkajs adapter of the client suite; ../../README.md has the protocol that it speaks.
-// kafkajs consumes through groups alone, so here it only produces.
+// kafkajs consumes through groups alone, so it has no `consume`, and `scan` joins a group.
 'use strict'
 
 const { readFileSync } = require('node:fs')
@@ -128,8 +128,42 @@ async function produce(bootstrap, topic, codec, idempotent) {
   await producer.disconnect()
 }
 
+const hex = field => (field === null ? '-' : Buffer.from(field).toString('hex'))
+
+function show({ offset, timestamp, key, value, headers }) {
+  const list = Object.entries(headers).map(([name, content]) => `${hex(name)}=${hex(content)}`)
+  process.stdout.write(['R', offset, timestamp, hex(key), hex(value), list.join(',')].join('\t') + '\n')
+}
+
+async function scan(bootstrap, topic, fetchBytes, end, ...starts) {
+  await zstd.init()
+  const read = async start => {
+    const consumer = connect(bootstrap).consumer({
+      groupId: `scan-${process.pid}-${start}`,
+      maxBytesPerPartition: Number(fetchBytes),
+      maxWaitTimeInMs: 10,
+    })
+    const messages = []
+    await consumer.connect()
+    await consumer.subscribe({ topic, fromBeginning: true })
+    await new Promise((resolve, reject) => {
+      const eachMessage = async ({ partition, message }) => {
+        if (partition !== 0) return
+        messages.push(message)
+        if (Number(message.offset) + 1 >= Number(end)) resolve()
+      }
+      consumer.on(consumer.events.CRASH, ({ payload }) => payload.restart || reject(payload.error))
+      consumer.run({ autoCommit: false, eachMessage }).catch(reject)
+      consumer.seek({ topic, partition: 0, offset: start })
+    })
+    await consumer.disconnect()
+    return messages
+  }
+  for (const messages of await Promise.all(starts.map(read))) messages.forEach(show)
+}
+
 const [command, ...words] = process.argv.slice(2)
-const commands = { create, delete: remove, purge, produce }
+const commands = { create, delete: remove, purge, produce, scan }
 commands[command](...words).catch(error => {
   console.error(error)
   // Of itself the process would not end before its connections do.

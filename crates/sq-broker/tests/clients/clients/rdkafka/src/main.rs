@@ -206,6 +206,31 @@ fn consume(bootstrap: &str, topic: &str, from: &str, count: &str) -> Outcome<()>
     Ok(())
 }
 
+fn scan(bootstrap: &str, topic: &str, fetch_bytes: &str, starts: &[&str]) -> Outcome<()> {
+    let consumer: BaseConsumer = base(bootstrap)
+        .set("group.id", "unused")
+        .set("enable.auto.commit", "false")
+        .set("enable.partition.eof", "true")
+        .set("auto.offset.reset", "error")
+        .set("fetch.message.max.bytes", fetch_bytes)
+        .set("fetch.wait.max.ms", "10")
+        .create()?;
+    for start in starts {
+        let mut assignment = TopicPartitionList::new();
+        assignment.add_partition_offset(topic, 0, Offset::Offset(start.parse()?))?;
+        consumer.assign(&assignment)?;
+        loop {
+            let message = match consumer.poll(PATIENCE) {
+                None => return Err(format!("from {start}: no record for {PATIENCE:?}").into()),
+                Some(Err(KafkaError::PartitionEOF(_))) => break,
+                Some(result) => result?,
+            };
+            println!("R\t{}\t{}", message.offset(), Record::of(&message).line());
+        }
+    }
+    Ok(())
+}
+
 fn main() -> Outcome<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
@@ -219,7 +244,12 @@ fn main() -> Outcome<()> {
             produce(bootstrap, topic, codec, idempotent)
         }
         ["consume", bootstrap, topic, from, count] => consume(bootstrap, topic, from, count),
+        ["scan", bootstrap, topic, fetch_bytes, _end, starts @ ..] => {
+            scan(bootstrap, topic, fetch_bytes, starts)
+        }
         ["member", bootstrap, topic, group, mode] => member::run(bootstrap, topic, group, mode),
-        _ => Err("usage: create|delete|purge|produce|consume|member BOOTSTRAP TOPIC ...".into()),
+        _ => {
+            Err("usage: create|delete|purge|produce|consume|scan|member BOOTSTRAP TOPIC ...".into())
+        }
     }
 }
