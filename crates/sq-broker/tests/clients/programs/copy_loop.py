@@ -63,7 +63,9 @@ def rewind(consumer: Consumer) -> None:
 
 def main(bootstrap: str) -> None:
     common = {"bootstrap.servers": bootstrap, "reconnect.backoff.max.ms": 500, "retry.backoff.ms": 20}
-    producer = Producer(common | {"transactional.id": "copy"})
+    # When librdkafka bootstraps again after losing every broker, it can keep a closed connection to the group's
+    # coordinator, and sending offsets then hangs.
+    producer = Producer(common | {"transactional.id": "copy", "metadata.recovery.strategy": "none"})
     group = {"group.id": "copy", "group.instance.id": "copy", "enable.auto.commit": False}
     consumer = Consumer(common | group | {"auto.offset.reset": "earliest", "fetch.wait.max.ms": 100})
     repeat_while_retriable(producer.init_transactions)

@@ -25,7 +25,8 @@ def main(bootstrap: str, state_dir: str) -> None:
         state_dir=state_dir,
         # A static member replaces its killed predecessor without waiting for the session timeout.
         consumer_extra_config=reconnect | {"group.instance.id": "totals"},
-        producer_extra_config=reconnect,
+        # See copy_loop.py.
+        producer_extra_config=reconnect | {"metadata.recovery.strategy": "none"},
     )
     app.dataframe(app.topic("input")).apply(add, stateful=True).to_topic(app.topic("output"))
     app.run()

@@ -16,9 +16,19 @@ const zstd = load('@bokuweb/zstd-wasm')
 const BATCH_RECORDS = 50
 const BATCH_BYTES = 16384
 
+// Raw Snappy, or the block framing that Java clients and brokers write.
+function unsnappy(buffer) {
+  if (buffer.toString('latin1', 0, 8) !== '\x82SNAPPY\0') return snappy.uncompress(buffer)
+  const blocks = []
+  for (let at = 16; at < buffer.length; at += 4 + buffer.readInt32BE(at)) {
+    blocks.push(snappy.uncompress(buffer.subarray(at + 4, at + 4 + buffer.readInt32BE(at))))
+  }
+  return Buffer.concat(blocks)
+}
+
 CompressionCodecs[CompressionTypes.Snappy] = () => ({
   compress: async encoder => snappy.compress(encoder.buffer),
-  decompress: async buffer => snappy.uncompress(buffer),
+  decompress: async buffer => unsnappy(buffer),
 })
 CompressionCodecs[CompressionTypes.LZ4] = () => ({
   compress: async encoder => lz4.compressFrame(encoder.buffer),

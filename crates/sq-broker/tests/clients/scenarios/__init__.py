@@ -1,0 +1,1 @@
+"""The scenarios of `applications.py` and `debezium.py`."""
