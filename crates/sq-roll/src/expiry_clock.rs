@@ -35,11 +35,15 @@ impl ExpiryClock {
 
     /// The time without jumps. Of an even number of brokers, the earlier median counts.
     pub fn steady_ms(&self) -> u64 {
+        self.median_ms(false)
+    }
+
+    fn median_ms(&self, is_later: bool) -> u64 {
         let mut starts: Vec<_> = self.0.peers.lock().values().copied().collect();
         let started_ms = if starts.is_empty() {
             self.0.started_ms
         } else {
-            let median = starts.len() / 2;
+            let median = (starts.len() + usize::from(is_later)) / 2;
             starts.push(self.0.started_ms);
             *starts.select_nth_unstable(median).1
         };
@@ -53,7 +57,7 @@ impl ExpiryClock {
 
     /// The latest that it can be now. Store this as the time of an event.
     pub fn latest_ms(&self) -> u64 {
-        self.steady_ms().max(self.0.clock.wall_ms())
+        self.median_ms(true).max(self.0.clock.wall_ms())
     }
 
     /// This broker's reading, for its peers.
@@ -105,5 +109,7 @@ mod tests {
             clock.set_peer(peer, now_ms);
             assert_eq!(clock.steady_ms(), steady_ms);
         }
+        // Either of two clocks may be the wrong one, and a third can move the median to the later.
+        assert_eq!(clock.latest_ms(), 6_000);
     }
 }

@@ -96,10 +96,8 @@ fn last_values_survive_unchanged_in_every_codec_and_a_reader_in_a_gap_moves_on()
             );
         }
         let refused = client.produce("t", Batch::of(2).bytes()).await;
-        assert_eq!(
-            (refused.error_code, refused.record_errors[0].batch_index),
-            (E::InvalidRecord.code(), 0)
-        );
+        assert_eq!(refused.error_code, E::InvalidRecord.code());
+        assert!(refused.record_errors.iter().map(|e| e.batch_index).eq(0..2));
         let appended = client.produce("t", keyed("a=y", 0).finish()).await;
         assert_eq!((appended.base_offset, appended.log_start_offset), (52, 0));
         assert_eq!(

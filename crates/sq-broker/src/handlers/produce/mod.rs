@@ -102,8 +102,8 @@ async fn stored_time<F: FileSystem>(partition: &Partition<F>, offset: u64) -> Op
 struct Rejection {
     code: ResponseError,
     message: String,
-    /// The index of the offending record (KIP-467).
-    record: Option<i32>,
+    /// The indexes of the offending records (KIP-467).
+    records: Vec<i32>,
 }
 
 impl Rejection {
@@ -111,7 +111,7 @@ impl Rejection {
         Self {
             code,
             message: message.to_string(),
-            record: None,
+            records: Vec::new(),
         }
     }
 }
@@ -410,15 +410,15 @@ fn response(index: i32, outcome: Result<(Committed, i64), Rejection>) -> Partiti
             .with_log_start_offset(wire_offset(committed.log_start_offset)),
         Err(rejection) => {
             let message = Some(text(rejection.message));
-            let record = rejection.record.map(|index| {
+            let records = rejection.records.into_iter().map(|index| {
                 BatchIndexAndErrorMessage::default()
                     .with_batch_index(index)
                     .with_batch_index_error_message(message.clone())
             });
             response
                 .with_error_code(rejection.code.code())
+                .with_record_errors(records.collect())
                 .with_error_message(message)
-                .with_record_errors(record.into_iter().collect())
                 .with_base_offset(NONE)
                 .with_log_append_time_ms(NONE)
                 .with_log_start_offset(NONE)

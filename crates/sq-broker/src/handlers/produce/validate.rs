@@ -17,6 +17,8 @@ use crate::topics::Topic;
 
 /// Up to this size, checking the keys costs less than handing the batch to another thread.
 const INLINE_KEY_CHECK_BYTES: usize = 256 << 10;
+/// The most records that the error of one batch lists.
+const MAX_RECORD_ERRORS: usize = 100;
 
 /// Returns the bytes to store, and a header whose max timestamp comes from the records.
 pub(super) async fn validate<F: FileSystem>(
@@ -76,16 +78,21 @@ pub(super) async fn validate<F: FileSystem>(
 }
 
 /// Also refuses a batch that is too large for compaction to decompress.
-fn check_keys(batch: Bytes, max_decompressed_bytes: usize) -> Result<(), RecordError> {
-    let mut first_null = None;
+fn check_keys(batch: Bytes, max_decompressed_bytes: usize) -> Result<(), Rejection> {
+    let (mut records, mut index) = (Vec::new(), 0);
     Unpacked::new(batch, max_decompressed_bytes)?.for_each(|record| {
-        first_null = first_null.or(record.key.is_none().then_some(record.offset));
+        if record.key.is_none() && records.len() < MAX_RECORD_ERRORS {
+            records.push(index);
+        }
+        index += 1;
     })?;
-    first_null.map_or(Ok(()), |index| {
-        Err(RecordError::Record {
-            index: index.try_into().unwrap_or(0),
-            reason: "a compacted topic needs a key in every record",
-        })
+    if records.is_empty() {
+        return Ok(());
+    }
+    let message = "a compacted topic needs a key in every record";
+    Err(Rejection {
+        records,
+        ..Rejection::new(ResponseError::InvalidRecord, message)
     })
 }
 
@@ -142,7 +149,7 @@ impl From<RecordError> for Rejection {
         match error {
             RecordError::TooLarge { .. } => Self::new(ResponseError::MessageTooLarge, error),
             RecordError::Record { index, .. } => Self {
-                record: Some(index),
+                records: vec![index],
                 ..Self::new(ResponseError::InvalidRecord, error)
             },
             _ => Self::new(ResponseError::InvalidRecord, error),

@@ -133,13 +133,13 @@ impl StateMachine for ReplicatedState {
     fn apply(&self, entry: &Entry) {
         let origin = Origin::of(&entry.payload);
         // The clock that stamped the entry may have been behind.
-        let steady_ms = origin.producer.map_or(0, |_| self.expiry_clock.steady_ms());
+        let latest_ms = origin.producer.map_or(0, |_| self.expiry_clock.latest_ms());
         let mut state = self.lock();
         state.apply(&CommittedBatch {
             offsets: entry.offset..entry.end(),
             leader_epoch: entry.leader_epoch.cast_signed(),
             origin,
-            active_ms: entry.append_time_ms.max(steady_ms),
+            active_ms: entry.append_time_ms.max(latest_ms),
         });
         self.applied_bytes
             .fetch_add(entry.payload.len() as u64, Ordering::Relaxed);
