@@ -9,6 +9,7 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 use sq_sim::{Effect, Errno, Fault, Keep, OpKind, Stop, SyncFailure};
 
+use crate::applications;
 use crate::host::{Host, SEGMENTS, empty_disk, name};
 use crate::world::World;
 
@@ -21,7 +22,7 @@ impl World {
     pub(crate) fn inject(&mut self) -> Result<()> {
         let count = self.hosts.len();
         let victim = if self.rng.random() {
-            self.host_of(self.partition(0)?.leader)?
+            self.some_leader()?
         } else {
             self.rng.random_range(0..count)
         };
@@ -58,6 +59,7 @@ impl World {
             ),
             12 => disk.inject(Fault::new(Effect::Fail(Errno::Io)).one_in(10).times(5)),
             13 => disk.set_free_space(Some(0)),
+            14 if self.has_applications => self.spawn_application(applications::delete_records),
             14 => self.spawn(|workload| workload.delete(1)),
             // Two replicas may be all there is, so only one disk per run loses data.
             15 if !self.hosts.iter().any(|host| host.lost_data.get()) => {
@@ -69,6 +71,17 @@ impl World {
             _ => self.heal(),
         }
         Ok(())
+    }
+
+    /// With applications, any partition may be chosen, also a coordinator's state log.
+    fn some_leader(&mut self) -> Result<usize> {
+        if !self.has_applications {
+            return self.host_of(self.partition(0)?.leader);
+        }
+        let chains = self.state.topics().flat_map(|topic| &topic.partitions);
+        let leaders: Vec<_> = chains.map(|chain| chain.leader).collect();
+        let leader = *leaders.choose(&mut self.rng).context("no partition")?;
+        self.host_of(leader)
     }
 
     /// Makes every operation of a disk take this long: slow, or hung for as long as anyone waits.
@@ -93,6 +106,7 @@ impl World {
         let error_ms = self.rng.random_range(-MINUTE_MS..=MINUTE_MS) * minutes;
         tracing::info!("the clock of {} is now off by {error_ms} ms", host.name);
         host.clock.error_ms.store(error_ms, Relaxed);
+        self.workload.history.borrow_mut().had_wrong_clock = true;
         Ok(())
     }
 

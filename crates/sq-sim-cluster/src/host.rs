@@ -36,6 +36,25 @@ cluster.repair_delay_ms = 2000
 scrub.pause_ms = 10000
 "#;
 
+/// The settings of a cluster's brokers. The small values make rare paths run.
+pub(crate) fn settings(seed: u64) -> String {
+    let mut rng = StdRng::seed_from_u64(!seed);
+    let mut either = |a: u32, b: u32| if rng.random() { a } else { b };
+    format!(
+        "{SETTINGS}
+compaction.check_interval_ms = {}
+compaction.memory_bytes = {}
+compaction.bytes_per_second = {}
+transaction.log_partitions = {}
+transaction.max_aborted_ranges = {}",
+        either(300, 1000),
+        either(1024, 16_384),
+        either(32_768, 1 << 30),
+        either(1, 2),
+        either(2, 65_536),
+    )
+}
+
 /// A machine: its disk outlives the broker processes that run on it.
 pub(crate) struct Host {
     pub(crate) name: String,
@@ -45,6 +64,7 @@ pub(crate) struct Host {
     pub(crate) lost_data: Cell<bool>,
     pub(crate) sigterm: Notify,
     pub(crate) clock: Arc<HostClock>,
+    settings: String,
     peers: Vec<HostPort>,
     rng: RefCell<StdRng>,
 }
@@ -58,7 +78,7 @@ pub(crate) fn empty_disk(seed: u64) -> InMemoryFileSystem {
 }
 
 impl Host {
-    pub(crate) fn new(index: usize, hosts: usize, seed: u64) -> Self {
+    pub(crate) fn new(index: usize, hosts: usize, settings: String, seed: u64) -> Self {
         Self {
             name: name(index),
             disk: RefCell::new(empty_disk(seed)),
@@ -66,6 +86,7 @@ impl Host {
             lost_data: Cell::new(false),
             sigterm: Notify::new(),
             clock: Arc::default(),
+            settings,
             peers: (0..hosts)
                 .filter(|other| *other != index)
                 .map(|other| HostPort::new(name(other), 9093))
@@ -87,7 +108,7 @@ impl Host {
     }
 
     async fn serve(&self) -> anyhow::Result<()> {
-        let mut settings = Settings::from_toml(SETTINGS)?;
+        let mut settings = Settings::from_toml(&self.settings)?;
         settings.cluster.bootstrap = self.name == name(0) && !self.lost_data.get();
         settings.cluster.join.clone_from(&self.peers);
         settings.inline_decoding = true;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use anyhow::{Context, Result, ensure};
 use bytes::{Buf, Bytes};
-use sq_meta::{MetaState, SegmentId};
+use sq_meta::{Link, LinkState, MetaState, PartitionId, SealedSegment, SegmentId};
 use sq_roll::{RollRecord, Trigger};
 use sq_storage::frame::Frame;
 use sq_storage::journal::format::decode;
@@ -33,6 +33,7 @@ impl Invariants {
             .topics()
             .flat_map(|topic| &topic.partitions)
             .flat_map(|chain| &chain.sealed)
+            .chain(archived(state))
         {
             let (id, offsets) = (sealed.segment.id, (sealed.base, sealed.end));
             if let Some(before) = self.sealed.insert(id, offsets) {
@@ -63,6 +64,19 @@ impl Invariants {
         }
         Ok(())
     }
+}
+
+/// The committed segments of all archives.
+fn archived(state: &MetaState) -> impl Iterator<Item = &SealedSegment> {
+    let partitions = state.topics().flat_map(|topic| {
+        (0..)
+            .zip(&topic.partitions)
+            .map(|(partition, _)| PartitionId {
+                topic: topic.id,
+                partition,
+            })
+    });
+    partitions.flat_map(|id| state.archived(id))
 }
 
 fn frames(mut bytes: Bytes) -> impl Iterator<Item = Frame> {
@@ -129,8 +143,15 @@ pub(crate) fn check_repaired(state: &MetaState, hosts: &[Rc<Host>], factor: usiz
         .topics()
         .flat_map(|topic| &topic.partitions)
         .flat_map(|chain| chain.chain())
+        .chain(archived(state).map(|sealed| Link {
+            segment: &sealed.segment,
+            state: LinkState::Sealed {
+                base: sealed.base,
+                end: sealed.end,
+            },
+        }))
     {
-        let records = if let sq_meta::LinkState::Sealed { base, end } = link.state {
+        let records = if let LinkState::Sealed { base, end } = link.state {
             end - base
         } else {
             0

@@ -1,10 +1,14 @@
 //! Runs whole sq clusters under deterministic simulation. Start it through `.ci/simulate`, which
 //! sets the build flag that makes a seed reproducible.
 
+mod applications;
 mod client;
+mod consumer;
 mod faults;
+mod history;
 mod host;
 mod invariants;
+mod producer;
 mod scenarios;
 mod trace;
 mod workload;
@@ -19,12 +23,16 @@ use sq_sim::{Clock, SystemClock};
 
 const FULL_LOG: &str = "info,openraft=off,turmoil=off,sq_sim_cluster=debug";
 /// Planted bugs, with the first seed and the step of the seeds that look for each.
-const BUGS: [(Mutant, u64, usize); 5] = [
-    (Mutant::ReadLocalEnd, 2, 1),
-    (Mutant::EarlyDuplicateAck, 2, 1),
-    (Mutant::SealAtSwitch, 2, 1),
+const BUGS: [(Mutant, u64, usize); 9] = [
+    (Mutant::ReadLocalEnd, 3, 4),
+    (Mutant::EarlyDuplicateAck, 3, 4),
+    (Mutant::SealAtSwitch, 3, 4),
     (Mutant::WipedReplicaVotes, 1, 50),
     (Mutant::FenceInMemory, 0, 50),
+    (Mutant::InclusiveStableOffset, 2, 2),
+    (Mutant::ForgetAbortedRanges, 2, 2),
+    (Mutant::StaleMarkerEnds, 25, 50),
+    (Mutant::EarlyTombstoneDrop, 26, 50),
 ];
 
 #[derive(Parser)]

@@ -6,8 +6,12 @@ use anyhow::{Context, Result, ensure};
 use rand::RngExt;
 use sq_sim::Stop;
 
+use crate::applications;
+use crate::client::Version;
+use crate::history::{PARTITIONS, TABLE, TRIMMED_TABLE};
 use crate::host::name;
 use crate::invariants::check_repaired;
+use crate::workload::Workload;
 use crate::world::World;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -17,13 +21,16 @@ pub(crate) fn run(seed: u64) -> Result<(usize, usize)> {
     let world = match seed % 50 {
         0 => deposed_leader_meets_restarted_replica(seed)?,
         1 => only_a_wiped_replica_answers(seed)?,
+        25 => a_marker_arrives_in_the_next_transaction(seed)?,
+        26 => a_leader_crashes_while_it_cleans_tombstones(seed)?,
         49 => a_leaders_disk_hangs(seed)?,
-        _ => random_faults(seed)?,
+        _ if seed % 4 == 3 => plain_clients(seed)?,
+        _ => transactions_and_compaction(seed)?,
     };
     Ok((world.workload.records(), world.invariants.sealed_segments()))
 }
 
-fn random_faults(seed: u64) -> Result<World> {
+fn plain_clients(seed: u64) -> Result<World> {
     let mut world = World::start(seed, 3 + (seed % 3) as usize, 2, 3)?;
     for partition in [0, 0, 1] {
         let pause = Duration::from_millis(10) + world.millis(200);
@@ -32,7 +39,41 @@ fn random_faults(seed: u64) -> Result<World> {
     for partition in [0, 1] {
         world.spawn(|workload| workload.consume(partition));
     }
-    world.spawn(crate::workload::Workload::commit);
+    world.spawn(Workload::commit);
+    random_faults(&mut world)?;
+    verify(&mut world, 2)?;
+    verify_repair(&mut world, seed).map(|()| world)
+}
+
+fn transactions_and_compaction(seed: u64) -> Result<World> {
+    let mut world = with_applications(seed, 3 + (seed % 3) as usize)?;
+    let pause = Duration::from_millis(150) + world.millis(300);
+    world.spawn(|workload| workload.produce(0, pause));
+    for version in [Version::V1, Version::V2] {
+        world.spawn_application(|workload, rng| applications::transact(workload, rng, version));
+    }
+    world.spawn_application(applications::copy);
+    for table in [TABLE, TRIMMED_TABLE] {
+        world.spawn_application(|workload, rng| applications::update(workload, rng, table));
+    }
+    for partition in PARTITIONS {
+        world.spawn_application(|workload, rng| applications::consume(workload, rng, partition));
+    }
+    world.spawn_application(applications::delete_records);
+    random_faults(&mut world)?;
+    verify(&mut world, 1)?;
+    verify_repair(&mut world, seed).map(|()| world)
+}
+
+fn with_applications(seed: u64, hosts: usize) -> Result<World> {
+    let mut world = World::start(seed, hosts, 1, 3)?;
+    world.has_applications = true;
+    world.spawn(applications::create);
+    world.join("the creation of the applications' topics")?;
+    Ok(world)
+}
+
+fn random_faults(world: &mut World) -> Result<()> {
     world.run_for(SECOND / 2)?;
     for _ in 0..8 {
         // Short gaps put the next fault into the middle of a roll or a failover.
@@ -41,19 +82,21 @@ fn random_faults(seed: u64) -> Result<World> {
         world.run_for(gap)?;
         world.inject()?;
     }
-    world.run_for(SECOND / 2)?;
-    verify(&mut world, 2)?;
-    // Full repair waits for suspicions to expire, which takes longer than the rest of a run.
-    if seed.is_multiple_of(29) {
-        for _ in 0..120 {
-            world.run_for(SECOND)?;
-            if check_repaired(&world.state, &world.hosts, 3).is_ok() {
-                break;
-            }
-        }
-        check_repaired(&world.state, &world.hosts, 3).context("liveness: repair did not finish")?;
+    world.run_for(SECOND / 2)
+}
+
+/// Full repair waits for suspicions to expire, which takes longer than the rest of a run.
+fn verify_repair(world: &mut World, seed: u64) -> Result<()> {
+    if !seed.is_multiple_of(29) {
+        return Ok(());
     }
-    Ok(world)
+    for _ in 0..120 {
+        world.run_for(SECOND)?;
+        if check_repaired(&world.state, &world.hosts, 3).is_ok() {
+            break;
+        }
+    }
+    check_repaired(&world.state, &world.hosts, 3).context("liveness: repair did not finish")
 }
 
 /// Heals the cluster, appends to every partition (I7) and reads everything back.
@@ -67,8 +110,16 @@ fn verify(world: &mut World, partitions: i32) -> Result<()> {
     for partition in 0..partitions {
         world.spawn(|workload| workload.consume(partition));
     }
-    world.spawn(crate::workload::Workload::verify);
+    world.spawn(Workload::verify);
     world.join("the final read")?;
+    if world.has_applications {
+        world.spawn(applications::verify);
+        world.join("transactions to end: no open transaction and no pending offset")?;
+        for table in [TABLE, TRIMMED_TABLE] {
+            world.spawn(|workload| applications::verify_compacted(workload, table));
+        }
+        world.join("compaction to finish")?;
+    }
     world.check_rolls()
 }
 
@@ -143,4 +194,31 @@ fn a_leaders_disk_hangs(seed: u64) -> Result<World> {
         "liveness: writes did not resume around the hung disk"
     );
     verify(&mut world, 2).map(|()| world)
+}
+
+fn a_marker_arrives_in_the_next_transaction(seed: u64) -> Result<World> {
+    let mut world = with_applications(seed, 5)?;
+    world.spawn_application(applications::delay_a_marker);
+    world.join("two transactions")?;
+    verify(&mut world, 1).map(|()| world)
+}
+
+/// The values are in old archive segments, and the pass that meets their tombstones stops halfway.
+fn a_leader_crashes_while_it_cleans_tombstones(seed: u64) -> Result<World> {
+    let mut world = with_applications(seed, 3)?;
+    let archived = |world: &World| {
+        let last = world
+            .chain(TABLE)
+            .and_then(|(id, _)| world.state.archived(id).last());
+        last.map_or(0, |last| last.end.cast_signed())
+    };
+    world.spawn(|workload| applications::set_keys(workload, 0..120, false));
+    world.join("the values")?;
+    let end = world.workload.history.borrow().end(TABLE);
+    world.wait_for("an archive", |world| archived(world) >= end)?;
+    world.spawn(|workload| applications::set_keys(workload, 0..4, true));
+    world.wait_for("a second pass", |world| archived(world) > end)?;
+    let leader = world.chain(TABLE).context("no such partition")?.1.leader;
+    world.crash(world.host_of(leader)?, Stop::Process, SECOND)?;
+    verify(&mut world, 1).map(|()| world)
 }

@@ -7,34 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kafka_protocol::ResponseError;
 use sq_broker::batch::{BatchBuilder, BatchHeader, records};
 use sq_sim::Clock;
 
-use crate::client::Client;
+use crate::client::{Client, SEGMENT_BYTES, TOPIC, events, retry};
+use crate::history::History;
 use crate::host::Turmoil;
-
-/// Repeats a request until some broker accepts it.
-macro_rules! retry {
-    ($client:ident . $($call:tt)+) => {
-        loop {
-            match $client.$($call)+.await {
-                Ok(value) => break value,
-                Err(error) => $client.recover(&retriable(error)?).await,
-            }
-        }
-    };
-}
-
-fn retriable(error: anyhow::Error) -> Result<anyhow::Error> {
-    use ResponseError::{DuplicateSequenceNumber, InvalidProducerEpoch, OutOfOrderSequenceNumber};
-    match error.downcast_ref() {
-        Some(OutOfOrderSequenceNumber | DuplicateSequenceNumber | InvalidProducerEpoch) => {
-            Err(error)
-        }
-        _ => Ok(error),
-    }
-}
 
 type Position = (i32, i64);
 
@@ -43,6 +21,8 @@ type Position = (i32, i64);
 pub(crate) struct Workload {
     pub(crate) hosts: usize,
     pub(crate) stopped: Cell<bool>,
+    /// The records and transactions of the applications' topics.
+    pub(crate) history: RefCell<History>,
     values: RefCell<BTreeMap<Position, Bytes>>,
     positions: RefCell<BTreeMap<Bytes, Position>>,
     epochs: RefCell<BTreeMap<Position, i32>>,
@@ -61,10 +41,10 @@ impl Workload {
     }
 
     pub(crate) fn records(&self) -> usize {
-        self.values.borrow().len()
+        self.values.borrow().len() + self.history.borrow().records()
     }
 
-    fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         Client::new(self.hosts, 0)
     }
 
@@ -73,7 +53,7 @@ impl Workload {
         self.deleted.borrow().get(&partition).copied().unwrap_or(0)
     }
 
-    fn end(&self, partition: i32) -> i64 {
+    pub(crate) fn end(&self, partition: i32) -> i64 {
         self.values
             .borrow()
             .range((partition, 0)..(partition + 1, 0))
@@ -98,7 +78,8 @@ impl Workload {
 
     pub(crate) async fn create(self: Rc<Self>, partitions: i32, factor: i16) -> Result<()> {
         let mut client = self.client();
-        retry!(client.create_topic(partitions, factor));
+        let configs = [("segment.bytes", SEGMENT_BYTES.to_string())];
+        retry!(client.create_topic(TOPIC, partitions, factor, &configs));
         retry!(client.find_coordinator());
         Ok(())
     }
@@ -115,7 +96,7 @@ impl Workload {
                 batch.push(Turmoil.wall_ms().cast_signed(), None, Some(value), &[]);
             }
             let batch = batch.finish();
-            let base = retry!(client.produce(partition, batch.clone()));
+            let base = retry!(client.produce(events(partition), batch.clone()));
             tracing::info!(
                 "host{} acknowledged {id}/{sequence} at {partition}:{base}",
                 client.host
@@ -141,7 +122,7 @@ impl Workload {
             &[],
         );
         let offset = Client::new(self.hosts, host)
-            .produce(0, batch.finish())
+            .produce(events(0), batch.finish())
             .await;
         tracing::info!("host{host} answered {offset:?}");
         offset.map_or(Ok(()), |offset| self.observe((0, offset), &value.into()))
@@ -151,7 +132,7 @@ impl Workload {
     pub(crate) async fn consume(self: Rc<Self>, partition: i32) -> Result<()> {
         let (mut client, mut next) = (self.client(), 0);
         while !self.stopped.get() || next < self.end(partition) {
-            let mut batches = retry!(client.fetch(partition, {
+            let mut batches = retry!(client.fetch(events(partition), {
                 next = next.max(self.start(partition));
                 next
             }));
@@ -189,7 +170,7 @@ impl Workload {
             self.start(partition).max(self.end(partition) - 1),
         );
         self.deleted.borrow_mut().insert(partition, offset);
-        retry!(client.delete_records(partition, offset));
+        retry!(client.delete_records(events(partition), offset));
         Ok(())
     }
 
@@ -217,9 +198,9 @@ impl Workload {
         }
         let deleted = self.deleted.borrow().clone();
         for (partition, start) in deleted {
-            retry!(client.fetch(partition, self.end(partition) - 1));
+            retry!(client.fetch(events(partition), self.end(partition) - 1));
             ensure!(
-                client.fetch(partition, start - 1).await.is_err(),
+                client.fetch(events(partition), start - 1).await.is_err(),
                 "safety: deleted records of partition {partition} reappeared"
             );
         }

@@ -8,12 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use sq_meta::{BrokerId, MetaState, Partition};
+use sq_meta::{BrokerId, MetaState, Partition, PartitionId};
 use sq_sim::Stop;
 use tokio::sync::mpsc;
 
-use crate::client::TOPIC;
-use crate::host::{Host, name};
+use crate::client::{TOPIC, TopicPartition, events};
+use crate::history::PARTITIONS;
+use crate::host::{Host, name, settings};
 use crate::invariants::{Invariants, check_roll};
 use crate::workload::Workload;
 
@@ -31,6 +32,8 @@ pub(crate) struct World {
     /// The newest metadata that any broker has applied.
     pub(crate) state: Arc<MetaState>,
     pub(crate) invariants: Invariants,
+    /// Whether the scenario runs transactions and compaction.
+    pub(crate) has_applications: bool,
     /// When each host starts again if its process has ended.
     restart_at: Vec<Option<Duration>>,
     jobs: mpsc::UnboundedSender<Job>,
@@ -52,7 +55,7 @@ impl World {
             .simulation_duration(Duration::MAX)
             .build();
         let hosts: Vec<_> = (0..count)
-            .map(|index| Rc::new(Host::new(index, count, rng.random())))
+            .map(|index| Rc::new(Host::new(index, count, settings(seed), rng.random())))
             .collect();
         for host in hosts.iter().cloned() {
             sim.host(host.name.clone(), move || Rc::clone(&host).run());
@@ -71,6 +74,7 @@ impl World {
             workload: Workload::new(count),
             state: Arc::default(),
             invariants: Invariants::default(),
+            has_applications: false,
             restart_at: vec![None; count],
             jobs,
             failure: Rc::default(),
@@ -94,6 +98,15 @@ impl World {
                 failure.borrow_mut().get_or_insert(error);
             }
         }));
+    }
+
+    /// Spawns a job that makes random choices of its own.
+    pub(crate) fn spawn_application<T: Future<Output = Result<()>> + 'static>(
+        &mut self,
+        job: impl FnOnce(Rc<Workload>, StdRng) -> T,
+    ) {
+        let rng = StdRng::seed_from_u64(self.rng.random());
+        self.spawn(|workload| job(workload, rng));
     }
 
     /// Runs until all jobs have finished.
@@ -148,14 +161,18 @@ impl World {
     }
 
     fn check_retention(&self) -> Result<()> {
-        let topics = self
-            .state
-            .topics()
-            .filter(|topic| topic.name.as_str() == TOPIC);
-        for (index, chain) in (0..).zip(topics.flat_map(|topic| &topic.partitions)) {
+        let history = self.workload.history.borrow();
+        let plain = [0, 1].map(|index| (events(index), self.workload.start(index)));
+        let others = PARTITIONS.map(|partition| (partition, history.start(partition)));
+        for (partition, deleted) in plain.into_iter().chain(others) {
+            let Some((id, chain)) = self.chain(partition) else {
+                continue;
+            };
+            // The live log also loses what was moved to the archive.
+            let start = self.state.start_offset(id, chain.log_start);
             ensure!(
-                chain.log_start.cast_signed() <= self.workload.start(index),
-                "safety: retention deleted records of partition {index} that had not expired"
+                start.cast_signed() <= deleted,
+                "safety: retention deleted records of {partition} that had not expired"
             );
         }
         Ok(())
@@ -178,15 +195,18 @@ impl World {
         Ok(())
     }
 
-    pub(crate) fn partition(&self, index: usize) -> Result<Arc<Partition>> {
-        let topic = self
-            .state
-            .topics()
-            .find(|topic| topic.name.as_str() == TOPIC);
-        topic
-            .and_then(|topic| topic.partitions.get(index))
-            .cloned()
-            .context("no such partition")
+    pub(crate) fn chain(&self, partition: TopicPartition) -> Option<(PartitionId, &Partition)> {
+        let mut topics = self.state.topics();
+        let topic = topics.find(|topic| topic.name.as_str() == partition.topic)?;
+        let id = PartitionId {
+            topic: topic.id,
+            partition: partition.index.cast_unsigned(),
+        };
+        Some((id, topic.partitions.get(id.partition as usize)?))
+    }
+
+    pub(crate) fn partition(&self, index: i32) -> Result<&Partition> {
+        Ok(self.chain(events(index)).context("no such partition")?.1)
     }
 
     pub(crate) fn host_of(&self, broker: BrokerId) -> Result<usize> {

@@ -1,0 +1,387 @@
+//! A minimal Kafka client. It stays with a broker until that fails it, like a client with stale
+//! metadata.
+
+mod transactions;
+
+use std::fmt;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use bytes::{Bytes, BytesMut};
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages as kafka;
+use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
+use sq_sim::Clock;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use turmoil::net::TcpStream;
+
+pub(crate) use self::transactions::{Session, Version};
+use crate::host::{self, CLIENT_PORT, Turmoil};
+
+pub(crate) const TOPIC: &str = "events";
+pub(crate) const SEGMENT_BYTES: u64 = 4096;
+/// Far longer than a run, so only a wrong clock expires anything.
+const RETENTION_MS: u64 = 86_400_000;
+/// Shorter than a follower's eviction, so that retries meet their uncommitted originals.
+const TIMEOUT: Duration = Duration::from_millis(400);
+/// How often in a row a broker may ask to wait. A deposed coordinator may do so for ever.
+const MAX_WAITS: u32 = 10;
+
+/// Repeats a request until some broker accepts it, or refuses it for good.
+macro_rules! retry {
+    ($client:ident . $($call:tt)+) => {
+        loop {
+            match $client.$($call)+.await {
+                Ok(value) => break value,
+                Err(error) => $client.recover(error).await?,
+            }
+        }
+    };
+}
+pub(crate) use retry;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TopicPartition {
+    pub(crate) topic: &'static str,
+    pub(crate) index: i32,
+}
+
+impl TopicPartition {
+    pub(crate) const fn new(topic: &'static str, index: i32) -> Self {
+        Self { topic, index }
+    }
+
+    fn name(self) -> kafka::TopicName {
+        StrBytes::from_static_str(self.topic).into()
+    }
+}
+
+impl fmt::Display for TopicPartition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.topic, self.index)
+    }
+}
+
+/// A partition of the topic that every scenario has.
+pub(crate) const fn events(index: i32) -> TopicPartition {
+    TopicPartition::new(TOPIC, index)
+}
+
+pub(crate) struct Client {
+    hosts: usize,
+    pub(crate) host: usize,
+    /// Whether a request got no answer, and so may still take effect.
+    pub(crate) has_unanswered: bool,
+    connection: Option<TcpStream>,
+    last_request: Bytes,
+    timed_out: bool,
+    waits: u32,
+}
+
+/// A request that reaches its broker late. Nobody waits for its answer.
+pub(crate) struct LateRequest {
+    client: Client,
+    frame: Bytes,
+}
+
+impl LateRequest {
+    pub(crate) async fn deliver(mut self) {
+        tracing::info!("a late request reaches host{}", self.client.host);
+        let _ = tokio::time::timeout(TIMEOUT, self.client.exchange(&self.frame)).await;
+    }
+}
+
+fn topic() -> kafka::TopicName {
+    events(0).name()
+}
+
+fn check(error_code: i16) -> Result<()> {
+    Ok(ResponseError::try_from_code(error_code).map_or(Ok(()), Err)?)
+}
+
+/// Whether the error ends a transactional producer's session.
+pub(crate) fn is_fenced(error: &anyhow::Error) -> bool {
+    matches!(
+        error.downcast_ref(),
+        Some(
+            ResponseError::InvalidProducerEpoch
+                | ResponseError::InvalidProducerIdMapping
+                | ResponseError::InvalidTxnState
+                | ResponseError::ProducerFenced
+                | ResponseError::TransactionAbortable
+        )
+    )
+}
+
+fn encode<R: Request>(version: i16, request: &R) -> Result<Bytes> {
+    let mut frame = BytesMut::new();
+    let header = kafka::RequestHeader::default()
+        .with_request_api_key(R::KEY)
+        .with_request_api_version(version);
+    header.encode(&mut frame, R::header_version(version))?;
+    request.encode(&mut frame, version)?;
+    Ok(frame.freeze())
+}
+
+fn produce_request(partition: TopicPartition, batch: Bytes) -> kafka::ProduceRequest {
+    use kafka::produce_request::{PartitionProduceData, TopicProduceData};
+    let data = PartitionProduceData::default()
+        .with_index(partition.index)
+        .with_records(Some(batch));
+    let data = TopicProduceData::default()
+        .with_name(partition.name())
+        .with_partition_data(vec![data]);
+    kafka::ProduceRequest::default()
+        .with_acks(-1)
+        .with_timeout_ms(5000)
+        .with_topic_data(vec![data])
+}
+
+impl Client {
+    pub(crate) fn new(hosts: usize, host: usize) -> Self {
+        Self {
+            hosts,
+            host,
+            has_unanswered: false,
+            connection: None,
+            last_request: Bytes::new(),
+            timed_out: false,
+            waits: 0,
+        }
+    }
+
+    /// Backs off and moves to the next broker, except after a first timeout or a request to wait.
+    /// Returns the errors that no retry can cure.
+    pub(crate) async fn recover(&mut self, error: anyhow::Error) -> Result<()> {
+        tracing::debug!("request to host{} failed: {error}", self.host);
+        match error.downcast_ref() {
+            Some(
+                ResponseError::OutOfOrderSequenceNumber
+                | ResponseError::DuplicateSequenceNumber
+                | ResponseError::PolicyViolation,
+            ) => return Err(error),
+            Some(ResponseError::ConcurrentTransactions | ResponseError::UnstableOffsetCommit)
+                if self.waits < MAX_WAITS =>
+            {
+                self.waits += 1;
+                Turmoil.sleep(Duration::from_millis(15) * self.waits).await;
+                return Ok(());
+            }
+            _ if is_fenced(&error) => return Err(error),
+            _ => {}
+        }
+        self.timed_out = !self.timed_out && error.is::<tokio::time::error::Elapsed>();
+        if !self.timed_out {
+            self.host = (self.host + 1) % self.hosts;
+            self.connection = None;
+            self.waits = 0;
+            Turmoil.sleep(Duration::from_millis(80)).await;
+        }
+        Ok(())
+    }
+
+    /// A duplicate of the last request, as a retry on another connection leaves behind.
+    pub(crate) fn duplicate(&self) -> LateRequest {
+        self.delay(self.last_request.clone())
+    }
+
+    fn delay(&self, frame: Bytes) -> LateRequest {
+        let client = Self::new(self.hosts, self.host);
+        LateRequest { client, frame }
+    }
+
+    async fn call<R: Request>(&mut self, version: i16, request: R) -> Result<R::Response> {
+        let frame = encode(version, &request)?;
+        if frame != self.last_request {
+            self.waits = 0;
+        }
+        let response = tokio::time::timeout(TIMEOUT, self.exchange(&frame)).await;
+        self.last_request = frame;
+        self.has_unanswered |= !matches!(response, Ok(Ok(_)));
+        let mut response = response??;
+        kafka::ResponseHeader::decode(&mut response, R::Response::header_version(version))?;
+        R::Response::decode(&mut response, version)
+    }
+
+    async fn exchange(&mut self, frame: &[u8]) -> Result<Bytes> {
+        let mut connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => TcpStream::connect((host::name(self.host), CLIENT_PORT)).await?,
+        };
+        connection
+            .write_all(&[&u32::try_from(frame.len())?.to_be_bytes(), frame].concat())
+            .await?;
+        let mut response = vec![0; connection.read_u32().await? as usize];
+        connection.read_exact(&mut response).await?;
+        self.connection = Some(connection);
+        Ok(response.into())
+    }
+
+    pub(crate) async fn create_topic(
+        &mut self,
+        name: &'static str,
+        partitions: i32,
+        factor: i16,
+        configs: &[(&'static str, String)],
+    ) -> Result<()> {
+        use kafka::create_topics_request::{CreatableTopic, CreatableTopicConfig};
+        let common = [
+            ("min.insync.replicas", "2".to_owned()),
+            ("retention.ms", RETENTION_MS.to_string()),
+        ];
+        let configs = configs.iter().cloned().chain(common).map(|(name, value)| {
+            CreatableTopicConfig::default()
+                .with_name(name.into())
+                .with_value(Some(value.into()))
+        });
+        let new = CreatableTopic::default()
+            .with_name(StrBytes::from_static_str(name).into())
+            .with_num_partitions(partitions)
+            .with_replication_factor(factor)
+            .with_configs(configs.collect());
+        let response = self
+            .call(
+                4,
+                kafka::CreateTopicsRequest::default().with_topics(vec![new]),
+            )
+            .await?;
+        let created = response.topics.first().context("no topic")?;
+        ensure!(matches!(created.error_code, 0 | 36), "{created:?}");
+        Ok(())
+    }
+
+    pub(crate) async fn producer_id(&mut self) -> Result<i64> {
+        let response = self
+            .call(
+                1,
+                kafka::InitProducerIdRequest::default().with_transactional_id(None),
+            )
+            .await?;
+        check(response.error_code).map(|()| response.producer_id.0)
+    }
+
+    pub(crate) async fn produce(&mut self, partition: TopicPartition, batch: Bytes) -> Result<i64> {
+        self.send_batch(7, produce_request(partition, batch)).await
+    }
+
+    async fn send_batch(&mut self, version: i16, request: kafka::ProduceRequest) -> Result<i64> {
+        let response = self.call(version, request).await?;
+        let answer = response
+            .responses
+            .first()
+            .and_then(|topic| topic.partition_responses.first())
+            .context("no partition")?;
+        check(answer.error_code).map(|()| answer.base_offset)
+    }
+
+    /// Fetches with `read_uncommitted`.
+    pub(crate) async fn fetch(&mut self, partition: TopicPartition, offset: i64) -> Result<Bytes> {
+        let answer = self.fetch_with(0, partition, offset, 8192).await?;
+        Ok(answer.records.unwrap_or_default())
+    }
+
+    async fn fetch_with(
+        &mut self,
+        isolation_level: i8,
+        partition: TopicPartition,
+        offset: i64,
+        max_bytes: i32,
+    ) -> Result<kafka::fetch_response::PartitionData> {
+        use kafka::fetch_request::{FetchPartition, FetchTopic};
+        let wanted = FetchPartition::default()
+            .with_partition(partition.index)
+            .with_fetch_offset(offset)
+            .with_partition_max_bytes(max_bytes);
+        let wanted = FetchTopic::default()
+            .with_topic(partition.name())
+            .with_partitions(vec![wanted]);
+        let request = kafka::FetchRequest::default()
+            .with_isolation_level(isolation_level)
+            .with_max_wait_ms(250)
+            .with_min_bytes(1)
+            .with_topics(vec![wanted]);
+        let mut response = self.call(11, request).await?;
+        let answer = response
+            .responses
+            .pop()
+            .and_then(|mut topic| topic.partitions.pop())
+            .context("no partition")?;
+        check(answer.error_code).map(|()| answer)
+    }
+
+    pub(crate) async fn delete_records(
+        &mut self,
+        partition: TopicPartition,
+        offset: i64,
+    ) -> Result<()> {
+        use kafka::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
+        let wanted = DeleteRecordsPartition::default()
+            .with_partition_index(partition.index)
+            .with_offset(offset);
+        let wanted = DeleteRecordsTopic::default()
+            .with_name(partition.name())
+            .with_partitions(vec![wanted]);
+        let response = self
+            .call(
+                1,
+                kafka::DeleteRecordsRequest::default()
+                    .with_timeout_ms(5000)
+                    .with_topics(vec![wanted]),
+            )
+            .await?;
+        check(
+            response
+                .topics
+                .first()
+                .and_then(|topic| topic.partitions.first())
+                .context("no partition")?
+                .error_code,
+        )
+    }
+
+    pub(crate) async fn find_coordinator(&mut self) -> Result<()> {
+        check(
+            self.call(
+                1,
+                kafka::FindCoordinatorRequest::default().with_key("group".into()),
+            )
+            .await?
+            .error_code,
+        )
+    }
+
+    pub(crate) async fn commit(&mut self, group: &str, offset: i64) -> Result<()> {
+        use kafka::offset_commit_request::{
+            OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+        };
+        let commit = OffsetCommitRequestPartition::default().with_committed_offset(offset);
+        let commit = OffsetCommitRequestTopic::default()
+            .with_name(topic())
+            .with_partitions(vec![commit]);
+        let request = kafka::OffsetCommitRequest::default()
+            .with_group_id(StrBytes::from(group.to_owned()).into())
+            .with_topics(vec![commit]);
+        let response = self.call(5, request).await?;
+        check(
+            response
+                .topics
+                .first()
+                .and_then(|topic| topic.partitions.first())
+                .context("no partition")?
+                .error_code,
+        )
+    }
+
+    pub(crate) async fn committed(&mut self, group: &str) -> Result<Option<i64>> {
+        let request = kafka::OffsetFetchRequest::default()
+            .with_group_id(StrBytes::from(group.to_owned()).into())
+            .with_topics(None);
+        let response = self.call(5, request).await?;
+        check(response.error_code)?;
+        Ok(response
+            .topics
+            .first()
+            .and_then(|topic| topic.partitions.first())
+            .map(|partition| partition.committed_offset))
+    }
+}
