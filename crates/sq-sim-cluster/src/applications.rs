@@ -1,6 +1,5 @@
 //! The clients that use transactions and compacted topics, and the checks after healing.
 
-use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use crate::producer::{Ending, Producer, compress};
 use crate::workload::Workload;
 
 const SEGMENT_BYTES: usize = 2048;
+const KEYS: i64 = 120;
 /// Shorter than some faults, so that these time transactions out too.
 const TRANSACTION_TIMEOUT_MS: i32 = 2000;
 
@@ -53,7 +53,7 @@ async fn pause(rng: &mut StdRng, most_ms: u64) {
 fn updates(rng: &mut StdRng, most: usize) -> Vec<Content> {
     let count = rng.random_range(1..=most);
     let update = |_| {
-        let keys = if rng.random_ratio(1, 3) { 4 } else { 120 };
+        let keys = if rng.random_ratio(1, 3) { 4 } else { KEYS };
         let key = rng.random_range(0..keys);
         if rng.random_ratio(1, 4) {
             Content::Tombstone { key }
@@ -167,12 +167,11 @@ impl Writer {
         })
     }
 
-    /// Returns the size of the batch.
     async fn write(
         &mut self,
         contents: &[Content],
         encode: impl FnOnce(Bytes) -> Result<Bytes>,
-    ) -> Result<usize> {
+    ) -> Result<()> {
         let (history, client) = (&self.workload.history, &mut self.client);
         let (numbers, mut batch) = history.borrow_mut().write(self.table, None, contents);
         batch.set_producer(self.producer_id, 0, self.sequence);
@@ -180,13 +179,11 @@ impl Writer {
         let batch = encode(batch.finish())?;
         let base = retry!(client.produce(self.table, batch.clone()));
         tracing::info!("wrote {}:{base}: {contents:?}", self.table);
-        history.borrow_mut().acknowledge(numbers, base)?;
-        Ok(batch.len())
+        history.borrow_mut().acknowledge(numbers, base)
     }
 }
 
-/// Updates a table outside transactions. After the faults it fills a segment, so that there is
-/// something to compact whatever the clocks say.
+/// Updates a table outside transactions.
 pub(crate) async fn update(
     workload: Rc<Workload>,
     mut rng: StdRng,
@@ -199,26 +196,6 @@ pub(crate) async fn update(
             .write(&contents, |batch| compress(&batch, &mut rng))
             .await?;
         pause(&mut rng, 700).await;
-    }
-    let mut bytes = 0;
-    while bytes < 2 * SEGMENT_BYTES {
-        bytes += writer.write(&updates(&mut rng, 40), Ok).await?;
-    }
-    Ok(())
-}
-
-/// Writes a value or a tombstone for each of the keys.
-pub(crate) async fn set_keys(workload: Rc<Workload>, keys: Range<i64>, delete: bool) -> Result<()> {
-    let content = |key| {
-        if delete {
-            Content::Tombstone { key }
-        } else {
-            Content::Value { key }
-        }
-    };
-    let mut writer = Writer::new(&workload, TABLE).await?;
-    for contents in keys.map(content).collect::<Vec<_>>().chunks(20) {
-        writer.write(contents, Ok).await?;
     }
     Ok(())
 }
@@ -317,15 +294,19 @@ pub(crate) async fn verify_compacted(workload: Rc<Workload>, table: TopicPartiti
             history.end(table),
         )
     };
-    if end == 0 {
-        return Ok(());
-    }
+    let mut writer = Writer::new(&workload, table).await?;
+    writer.write(&[Content::Value { key: 0 }; 2], Ok).await?;
+    // Only sealed segments are compacted, and only appends seal one.
+    let mut fillers = (KEYS..).map(|key| Content::Value { key });
+    let segment: Vec<_> = fillers.by_ref().take(SEGMENT_BYTES / 28).collect();
+    writer.write(&segment, Ok).await?;
     let mut consumer = Consumer::new(Rc::clone(&workload), table);
     loop {
         let counts = consumer.scan().await?;
         tracing::info!("scanned {table}: {counts:?}");
         if counts.removable > 0 && !(had_wrong_clock && counts.removed > 0) {
             Turmoil.sleep(Duration::from_millis(400)).await;
+            writer.write(fillers.next().as_slice(), Ok).await?;
         } else if consumer.has_scanned_twice() {
             break;
         }

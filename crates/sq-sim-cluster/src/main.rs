@@ -32,7 +32,7 @@ const BUGS: [(Mutant, u64, usize); 9] = [
     (Mutant::InclusiveStableOffset, 2, 2),
     (Mutant::ForgetAbortedRanges, 2, 2),
     (Mutant::StaleMarkerEnds, 25, 50),
-    (Mutant::EarlyTombstoneDrop, 26, 50),
+    (Mutant::EarlyTombstoneDrop, 2, 2),
 ];
 
 #[derive(Parser)]

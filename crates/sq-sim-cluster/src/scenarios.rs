@@ -22,7 +22,6 @@ pub(crate) fn run(seed: u64) -> Result<(usize, usize)> {
         0 => deposed_leader_meets_restarted_replica(seed)?,
         1 => only_a_wiped_replica_answers(seed)?,
         25 => a_marker_arrives_in_the_next_transaction(seed)?,
-        26 => a_leader_crashes_while_it_cleans_tombstones(seed)?,
         49 => a_leaders_disk_hangs(seed)?,
         _ if seed % 4 == 3 => plain_clients(seed)?,
         _ => transactions_and_compaction(seed)?,
@@ -200,25 +199,5 @@ fn a_marker_arrives_in_the_next_transaction(seed: u64) -> Result<World> {
     let mut world = with_applications(seed, 5)?;
     world.spawn_application(applications::delay_a_marker);
     world.join("two transactions")?;
-    verify(&mut world, 1).map(|()| world)
-}
-
-/// The values are in old archive segments, and the pass that meets their tombstones stops halfway.
-fn a_leader_crashes_while_it_cleans_tombstones(seed: u64) -> Result<World> {
-    let mut world = with_applications(seed, 3)?;
-    let archived = |world: &World| {
-        let last = world
-            .chain(TABLE)
-            .and_then(|(id, _)| world.state.archived(id).last());
-        last.map_or(0, |last| last.end.cast_signed())
-    };
-    world.spawn(|workload| applications::set_keys(workload, 0..120, false));
-    world.join("the values")?;
-    let end = world.workload.history.borrow().end(TABLE);
-    world.wait_for("an archive", |world| archived(world) >= end)?;
-    world.spawn(|workload| applications::set_keys(workload, 0..4, true));
-    world.wait_for("a second pass", |world| archived(world) > end)?;
-    let leader = world.chain(TABLE).context("no such partition")?.1.leader;
-    world.crash(world.host_of(leader)?, Stop::Process, SECOND)?;
     verify(&mut world, 1).map(|()| world)
 }
