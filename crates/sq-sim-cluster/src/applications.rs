@@ -30,12 +30,15 @@ pub(crate) async fn create(workload: Rc<Workload>) -> Result<()> {
     let mut client = workload.client();
     let segment = [("segment.bytes", SEGMENT_BYTES.to_string())];
     retry!(client.create_topic(OUTPUTS[0].topic, 2, 3, &segment));
-    for (table, policy) in [(TABLE, "compact"), (TRIMMED_TABLE, "compact,delete")] {
+    for (table, policy, max_lag_ms) in [
+        (TABLE, "compact", 1500),
+        (TRIMMED_TABLE, "compact,delete", i64::MAX),
+    ] {
         let configs = [
             ("segment.bytes", SEGMENT_BYTES.to_string()),
             ("cleanup.policy", policy.to_owned()),
-            ("min.cleanable.dirty.ratio", "0.01".to_owned()),
-            ("max.compaction.lag.ms", "1500".to_owned()),
+            ("min.cleanable.dirty.ratio", "0.001".to_owned()),
+            ("max.compaction.lag.ms", max_lag_ms.to_string()),
             ("delete.retention.ms", DELETE_RETENTION_MS.to_string()),
         ];
         retry!(client.create_topic(table.topic, 1, 3, &configs));
@@ -260,11 +263,15 @@ pub(crate) async fn delay_a_marker(workload: Rc<Workload>, mut rng: StdRng) -> R
         return producer.end(Outcome::Committed).await;
     };
     turmoil::hold(name(coordinator), name(leader));
-    producer.end(Outcome::Committed).await?;
-    Turmoil.sleep(Duration::from_millis(50)).await;
-    for other in (0..workload.hosts).filter(|other| ![coordinator, leader].contains(other)) {
-        turmoil::partition(name(coordinator), name(other));
-    }
+    // The decision may first have to move its log away from the held link.
+    let isolate = async {
+        Turmoil.sleep(Duration::from_secs(2)).await;
+        for other in (0..workload.hosts).filter(|other| ![coordinator, leader].contains(other)) {
+            turmoil::partition(name(coordinator), name(other));
+        }
+    };
+    let (answer, ()) = tokio::join!(biased; producer.end(Outcome::Committed), isolate);
+    answer?;
     write(&mut producer).await?;
     turmoil::release(name(coordinator), name(leader));
     Turmoil.sleep(Duration::from_secs(1)).await;
@@ -285,36 +292,42 @@ pub(crate) async fn verify(workload: Rc<Workload>) -> Result<()> {
 
 /// Reads a table until only the last value of each key is left. After a wrong clock, deadlines may
 /// be weeks away, and it is enough that compaction removed something.
-pub(crate) async fn verify_compacted(workload: Rc<Workload>, table: TopicPartition) -> Result<()> {
-    let (had_wrong_clock, start, end) = {
-        let history = workload.history.borrow();
-        (
-            history.had_wrong_clock,
-            history.start(table),
-            history.end(table),
-        )
-    };
+pub(crate) async fn verify_compacted(
+    workload: Rc<Workload>,
+    mut rng: StdRng,
+    table: TopicPartition,
+) -> Result<()> {
+    let had_wrong_clock = workload.history.borrow().had_wrong_clock;
     let mut writer = Writer::new(&workload, table).await?;
     writer.write(&[Content::Value { key: 0 }; 2], Ok).await?;
-    // Only sealed segments are compacted, and only appends seal one.
+    // Appends seal the active segment. With a maximum lag, compaction must also do without them.
+    let is_idle = table == TABLE && !had_wrong_clock && rng.random_ratio(1, 3);
     let mut fillers = (KEYS..).map(|key| Content::Value { key });
-    let segment: Vec<_> = fillers.by_ref().take(SEGMENT_BYTES / 28).collect();
-    writer.write(&segment, Ok).await?;
+    if !is_idle {
+        let segment: Vec<_> = fillers.by_ref().take(SEGMENT_BYTES / 28).collect();
+        writer.write(&segment, Ok).await?;
+    }
     let mut consumer = Consumer::new(Rc::clone(&workload), table);
     loop {
         let counts = consumer.scan().await?;
         tracing::info!("scanned {table}: {counts:?}");
         if counts.removable > 0 && !(had_wrong_clock && counts.removed > 0) {
             Turmoil.sleep(Duration::from_millis(400)).await;
-            writer.write(fillers.next().as_slice(), Ok).await?;
+            if !is_idle {
+                writer.write(fillers.next().as_slice(), Ok).await?;
+            }
         } else if consumer.has_scanned_twice() {
-            break;
+            return verify_deletion(&workload, table).await;
         }
     }
+}
+
+async fn verify_deletion(workload: &Workload, table: TopicPartition) -> Result<()> {
+    let start = workload.history.borrow().start(table);
     let mut client = workload.client();
     if table == TABLE {
         let answer: Result<()> = async {
-            retry!(client.delete_records(table, end));
+            retry!(client.delete_records(table, 1));
             Ok(())
         }
         .await;

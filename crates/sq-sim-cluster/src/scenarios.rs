@@ -115,7 +115,9 @@ fn verify(world: &mut World, partitions: i32) -> Result<()> {
         world.spawn(applications::verify);
         world.join("transactions to end: no open transaction and no pending offset")?;
         for table in [TABLE, TRIMMED_TABLE] {
-            world.spawn(|workload| applications::verify_compacted(workload, table));
+            world.spawn_application(|workload, rng| {
+                applications::verify_compacted(workload, rng, table)
+            });
         }
         world.join("compaction to finish")?;
     }

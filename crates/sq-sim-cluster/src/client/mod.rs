@@ -76,6 +76,7 @@ pub(crate) struct Client {
     last_request: Bytes,
     timed_out: bool,
     waits: u32,
+    moves: usize,
 }
 
 /// A request that reaches its broker late. Nobody waits for its answer.
@@ -147,6 +148,7 @@ impl Client {
             last_request: Bytes::new(),
             timed_out: false,
             waits: 0,
+            moves: 0,
         }
     }
 
@@ -175,7 +177,11 @@ impl Client {
             self.host = (self.host + 1) % self.hosts;
             self.connection = None;
             self.waits = 0;
-            Turmoil.sleep(Duration::from_millis(80)).await;
+            self.moves += 1;
+            // The first round stands in for a metadata request.
+            if self.moves >= self.hosts {
+                Turmoil.sleep(Duration::from_millis(80)).await;
+            }
         }
         Ok(())
     }
