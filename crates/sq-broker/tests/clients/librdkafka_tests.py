@@ -12,7 +12,7 @@ from pathlib import Path
 from librdkafka import selection
 from librdkafka.build import BUILD, build
 from librdkafka.selection import Case
-from suite.clients import HERE
+from suite.clients import HERE, TOOLS
 from suite.deployment import CheckFailed, Deployment
 from suite.jobs import TimingSensitive, argument_parser, run_jobs
 
@@ -34,6 +34,7 @@ def environment(case: Case, sq: Deployment) -> dict[str, str]:
         "KAFKA_PATH": str(HERE / "librdkafka"),
         "BROKERS": sq.bootstrap,
         "SQ": str(sq.sq),
+        "SQ_JAVA_LIB": str(TOOLS / "java" / "lib"),
     }
 
 
@@ -68,6 +69,7 @@ def run_case(case: Case, options: argparse.Namespace, directory: Path) -> None:
     (directory / "src").symlink_to(BUILD / "src")
     cwd = directory / "tests"
     cwd.mkdir()
+    (cwd / "java").symlink_to(BUILD / "tests" / "java")
     log = directory / "test.log"
     with Deployment(options.sq, directory, options.nodes, config) as sq, log.open("wb") as output:
         if case.test in selection.EXPECTS_DENIALS:

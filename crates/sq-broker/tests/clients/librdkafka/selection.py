@@ -9,28 +9,21 @@ from .build import BUILD
 # Entries are test numbers, optionally followed by a subtest, or whole case names.
 EXCLUDED = {
     "contacts an address other than the broker": ("0016", "0019", "0126"),
-    "needs transactions": ("0055", "0098", "0103", "0129", "0137 do_test_consume_batch_control_msgs"),
-    "needs compaction": (
-        "0077",
-        "0011 test_message_single_partition_record_fail",
-        "0081 do_test_IncrementalAlterConfigs",
-    ),
     "needs a TLS or SASL listener, which this runner does not set up": ("0097", "0135", "0142"),
     "expects a resource without ACLs to be open": ("0081 do_test_DescribeConsumerGroups_with_authorized_ops",),
-    "alters a Kerberos setting of the broker": ("0081 do_test_AlterConfigs",),
+    "alters a Kerberos setting of the broker": ("0081 do_test_AlterConfigs", "0081 do_test_IncrementalAlterConfigs"),
     "needs several brokers and fetching from followers": ("0101",),
     "expects eager rebalances, which KIP-848 does not have": ("0045 noautocreate consumer",),
-    "needs Kafka's shell scripts": ("0113 o_java_interop",),
+    "skips itself while sasl.mechanism has its default value": ("0113 o_java_interop",),
     "uses only librdkafka's mock broker": ("0139", "0150"),
     "disabled by librdkafka as a known issue": ("0028", "0047"),
     "skips itself on Kafka 4, which has no message format v1": ("0092",),
 }
 # Tests of which only the subtests that match a filter run, and why the others do not.
 PARTIAL = {
-    "0061": ("without transactions", "the other subtest needs transactions"),
     "0045 consumer": ("many_updates", "a regex subtest expects Kafka's delay in resolving a pattern"),
 }
-NEEDS_THREE_BROKERS = ("0107", "0111")
+NEEDS_THREE_BROKERS = ("0098", "0103", "0107", "0111")
 # Tests that librdkafka runs under only one group protocol.
 ONLY_PROTOCOL = {
     "0081 do_test_DescribeConsumerGroups": "classic",
@@ -53,7 +46,7 @@ SPLIT = {
 }
 # Left out by --quick: these are slow, or assert timings that a busy machine misses.
 # 0115 expects produce() to return before the broker has answered its metadata request.
-NOT_QUICK = re.compile(r"00(01|26|38|60|75|76|82|84|86|88|89|91|93|94)|01(02|14|15|23|25|27)|0113 [tu]_")
+NOT_QUICK = re.compile(r"00(01|26|38|55|60|75|76|77|82|84|86|88|89|91|93|94|98)|01(02|14|15|23|25|27)|0113 [tu]_")
 USES_GROUPS = re.compile(r"subscribe|commit|consume_msgs_easy")
 
 
