@@ -39,7 +39,7 @@ impl BackgroundTasks {
             settings.transaction.max_timeout_ms,
         ));
         if is_standalone {
-            let sweep = sweep::run(topics(), clock());
+            let sweep = sweep::run(topics(), clock(), Arc::clone(&damage_found));
             tasks.spawn(async { sweep.await.unwrap_or_default() });
         }
         tasks.spawn(retention::run(

@@ -57,8 +57,9 @@ pub(super) async fn run<F: FileSystem>(
             .unzip();
         let cap = fair_cap(sizes, limit_bytes / ENTRY_BYTES);
         for partition in partitions {
-            partition.with_producers(|table| {
-                table.evict_to(cap);
+            partition.with_state(|state, _| {
+                let table = &mut state.producers;
+                table.evict_to(cap, |id| state.transactions.has_open(id));
                 if let count @ 1.. = table.take_evicted() {
                     evicted += count;
                     last = Some(partition.id().clone());
@@ -183,6 +184,11 @@ mod tests {
             assert_eq!(sizes.collect::<Vec<_>>(), [4, 48, 48]);
             assert_eq!(send(topic.partition(2).unwrap(), 42..43).await, 42);
             assert_eq!(logged.lines_with("evicted=54").len(), 1);
+            // As for a producer with an open transaction.
+            topic.partition(0).unwrap().with_producers(|table| {
+                table.evict_to(0, |id| id == 1);
+                assert!(table.len() == 1 && table.contains(1));
+            });
         });
     }
 }

@@ -1,10 +1,13 @@
 //! Closes and deletes a standalone broker's archive segments as the metadata changes.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use sq_meta::PartitionId;
 use sq_sim::{Clock, FileSystem};
 
+use crate::cluster::metadata::Metadata;
 use crate::topics::Topics;
 
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -15,7 +18,10 @@ const FULL_INTERVAL: Duration = Duration::from_mins(1);
 pub(super) async fn run<F: FileSystem>(
     topics: Weak<Topics<F>>,
     clock: Arc<dyn Clock>,
+    damage_found: Arc<AtomicU64>,
 ) -> Option<()> {
+    let metadata = topics.upgrade()?.metadata().clone();
+    damage_found.fetch_add(report_missing(metadata).await, Ordering::Relaxed);
     let mut states = topics.upgrade()?.metadata().watch();
     states.mark_changed();
     loop {
@@ -34,4 +40,29 @@ pub(super) async fn run<F: FileSystem>(
             tracing::warn!(%error, "cannot clean up archive segments; will retry");
         }
     }
+}
+
+/// Logs and counts the listed segments that have no files.
+async fn report_missing<F: FileSystem>(metadata: Metadata<F>) -> u64 {
+    let (state, mut count) = (metadata.state(), 0);
+    let Ok(sweeper) = metadata.sweeper().await else {
+        return 0;
+    };
+    for topic in state.topics() {
+        for (partition, _) in (0..).zip(&topic.partitions) {
+            let id = PartitionId {
+                topic: topic.id,
+                partition,
+            };
+            for sealed in state.archived(id) {
+                if sweeper.is_none_or(|sweeper| !sweeper.has(id, &sealed.segment)) {
+                    count += 1;
+                    tracing::error!(topic = %topic.name, partition, segment = %sealed.segment.id,
+                        base = sealed.base, end = sealed.end,
+                        "an archive segment is missing from @segments; restore it and restart");
+                }
+            }
+        }
+    }
+    count
 }

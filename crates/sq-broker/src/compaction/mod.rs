@@ -74,6 +74,11 @@ struct Env<F: FileSystem> {
 #[error("the topic's compaction settings have changed")]
 struct Reconfigured;
 
+/// An output would have fewer replicas than the segments that it replaces.
+#[derive(Debug, thiserror::Error)]
+#[error("a broker is down")]
+struct Postponed;
+
 pub(crate) fn run<F: FileSystem>(
     topics: &Arc<Topics<F>>,
     clock: &Arc<dyn Clock>,
@@ -172,6 +177,12 @@ impl<F: FileSystem> Env<F> {
         change(self.status.partitions.lock().entry(id).or_default());
     }
 
+    fn is_any_waiting(&self, besides: PartitionId) -> bool {
+        let partitions = self.status.partitions.lock();
+        let mut others = partitions.iter().filter(|(id, _)| **id != besides);
+        others.any(|(_, backlog)| backlog.is_due && backlog.error.is_none())
+    }
+
     fn has_many_aborts(&self, partition: &Partition<F>) -> bool {
         let count = partition.with_state(|state, _| state.transactions.aborted_count());
         count > Some(self.max_aborted_ranges)
@@ -240,10 +251,8 @@ impl<F: FileSystem> Env<F> {
             let end = old_enough(&reader, &boundaries, policy.min_lag_ms, now_ms).await?;
             work = layout.work(policy, end.unwrap_or(layout.cleaned), is_overdue, now_ms);
         }
-        let has_live =
-            |input: &plan::Input| !input.is_archived && input.offsets.start < stable_offset;
-        if work.is_none() && self.has_many_aborts(partition) && layout.inputs.iter().any(has_live) {
-            work = Some(Work::Offload { end: stable_offset });
+        if work.is_none() && self.has_many_aborts(partition) {
+            work = layout.offload();
         }
         Ok((layout, work))
     }
@@ -266,6 +275,7 @@ impl<F: FileSystem> Env<F> {
         }
         let is_interrupted = |error: &anyhow::Error| {
             error.is::<Reconfigured>()
+                || error.is::<Postponed>()
                 || matches!(error.downcast_ref(), Some(ReadError::OutOfRange(_)))
                 || partition.try_readable().is_err()
                 || archive.view.epoch() != pass.epoch
@@ -298,6 +308,7 @@ impl<F: FileSystem> Env<F> {
             pass.run(&layout, &work).await?;
             (layout, next) = self.survey(pass.topic, pass.partition).await?;
             next = match (&work, next) {
+                _ if self.is_any_waiting(pass.archive.view.id) => None,
                 // The key map was too small for the range.
                 (Work::Clean { end }, _) if layout.cleaned < *end => Some(work),
                 (Work::Expire(done), Some(Work::Expire(more))) if more.start >= done.end => {

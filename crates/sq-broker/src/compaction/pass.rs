@@ -26,15 +26,12 @@ use sq_sim::{FileSystem, Instant};
 use super::Env;
 use super::filter::Filter;
 use super::key_map::KeyMap;
-use super::plan::{Input, Layout, Work, is_complete};
+use super::plan::{Input, Layout, MAX_JOB_BYTES, Work, is_complete};
 use crate::partition::archive::{PartitionArchive, entry};
 use crate::partition::{DeleteTo, Partition, ReadError, StoredBatch};
 use crate::topics::Topic;
 
 const CHUNK_BYTES: usize = 1 << 20;
-
-/// The largest size that an output aims for, and the most that is read for one.
-const MAX_JOB_BYTES: u64 = 1 << 30;
 
 pub(super) struct Pass<'a, F: FileSystem> {
     pub(super) env: &'a Env<F>,
@@ -91,6 +88,7 @@ const ENTRY_OVERHEAD_BYTES: usize =
 
 impl<F: FileSystem> Pass<'_, F> {
     pub(super) async fn run(&self, layout: &Layout, work: &Work) -> Result<()> {
+        self.check_replicas().await?;
         let (policy, start) = (self.topic.compaction.as_ref(), layout.start);
         let (filter, offsets) = match work {
             Work::Clean { end } => {
@@ -241,7 +239,14 @@ impl<F: FileSystem> Pass<'_, F> {
         Ok(output.summary)
     }
 
+    async fn check_replicas(&self) -> Result<()> {
+        let store = self.archive.metadata.archive_store().await?;
+        anyhow::ensure!(!store.is_degraded(self.topic.replicas), super::Postponed);
+        Ok(())
+    }
+
     async fn begin(&self, base: u64) -> Result<Output> {
+        self.check_replicas().await?;
         let (metadata, view) = (&self.archive.metadata, &self.archive.view);
         let id = metadata.new_segment().id;
         let replicas = metadata

@@ -6,6 +6,9 @@ use sq_config::CompactionPolicy;
 use sq_meta::internal::Archive;
 use sq_replication::internal::LiveSegment;
 
+/// The largest size that an output aims for, and the most that is read for one.
+pub(super) const MAX_JOB_BYTES: u64 = 1 << 30;
+
 /// A segment, or the part of a live one that is not archived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Input {
@@ -131,6 +134,19 @@ impl Layout {
         Some(Work::Expire(
             self.inputs.iter().find(is_expired)?.offsets.clone(),
         ))
+    }
+
+    /// The next part of the live log to archive unchanged. The limit gives other partitions a turn.
+    pub(super) fn offload(&self) -> Option<Work> {
+        let mut bytes = 0;
+        let live = self.inputs.iter().filter(|input| !input.is_archived);
+        let last = live.take_while(|input| {
+            let fits = bytes < MAX_JOB_BYTES && input.offsets.start < self.stable_offset;
+            bytes = input.bytes.saturating_add(bytes);
+            fits
+        });
+        let end = last.last()?.offsets.end.min(self.stable_offset);
+        Some(Work::Offload { end })
     }
 
     /// The inputs that hold `offsets`. A live one is cut at their end, which is a batch's.

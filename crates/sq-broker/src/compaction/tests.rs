@@ -271,6 +271,26 @@ fn the_dirty_ratio_and_the_minimum_lag_hold_a_pass_back() {
 }
 
 #[test]
+fn a_missing_archive_segment_is_reported_at_start_up() {
+    block_on(async {
+        let logged = crate::testing::Logged::begin();
+        let mut f = Fixture::new(1, &[]).await;
+        f.append([(1, false), (1, false)], 100).await;
+        f.seal().await;
+        pass(&f.clock, 5 * SECOND).await;
+        let (fs, clock, archive) = (f.fs.clone(), f.clock.clone(), f.archive());
+        drop(f);
+        fs.process_crash();
+        let (from, to) = (format!("{DIR}/@segments"), "/elsewhere");
+        fs.rename(from.as_ref(), to.as_ref()).await.unwrap();
+        let _broker = start(&fs, &clock, 2).await;
+        pass(&clock, SECOND).await;
+        let reported = logged.lines_with("an archive segment is missing");
+        assert_eq!((reported.len(), archive.segments.len()), (1, 1));
+    });
+}
+
+#[test]
 fn segments_that_shrink_are_merged() {
     block_on(async {
         let mut f = Fixture::new(1, &[]).await;

@@ -21,6 +21,7 @@ use crate::topics::Topics;
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
+const WARN_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The brokers, partitions and groups. Hides the file system type from the coordinator.
 #[async_trait]
@@ -156,7 +157,7 @@ impl<F: FileSystem> Participants for BrokerParticipants<F> {
     }
 
     async fn deliver(&self, mut markers: Markers) {
-        let mut backoff = MIN_BACKOFF;
+        let (mut backoff, mut warn_at) = (MIN_BACKOFF, self.clock.now() + WARN_INTERVAL);
         loop {
             let mut by_leader = BTreeMap::<_, Vec<_>>::new();
             for participant in std::mem::take(&mut markers.participants) {
@@ -170,8 +171,15 @@ impl<F: FileSystem> Participants for BrokerParticipants<F> {
                 .map(|(to, some)| self.send(to, markers.to(some)));
             markers.participants = join_all(sends).await.concat();
             self.forget_deleted(&mut markers.participants).await;
-            if markers.participants.is_empty() {
+            let Some(first) = markers.participants.first() else {
                 return;
+            };
+            if self.clock.now() >= warn_at {
+                warn_at = self.clock.now() + WARN_INTERVAL;
+                tracing::warn!(producer_id = markers.marker().producer_id,
+                    waiting_for = markers.participants.len(), group = ?first.group_id,
+                    topic_id = %first.topic(), partition = first.partition,
+                    "a transaction cannot complete until this partition or group stores its marker");
             }
             self.clock.sleep(backoff).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);

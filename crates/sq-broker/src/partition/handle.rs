@@ -16,7 +16,7 @@ use super::local::{LifecycleState, LocalAppend, LocalPartition, OpenLog};
 use super::replicated::{ReplicatedAppend, ReplicatedPartition};
 use super::state::PartitionState;
 use super::state::leader_epochs::EpochEnd;
-use super::state::producers::{ProducerStamp, ProducerTable};
+use super::state::producers::ProducerStamp;
 use super::{
     AppendError, Appended, Committed, DeleteError, DeleteTo, Leadership, NewBatch, PartitionEnv,
     PartitionId, PartitionReader, Unavailable, WaitGuard, WriteError,
@@ -257,9 +257,10 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Runs `action` on the committed producer state, if the log is open.
+    #[cfg(test)]
     pub(crate) fn with_producers<T>(
         &self,
-        action: impl FnOnce(&mut ProducerTable) -> T,
+        action: impl FnOnce(&mut super::state::producers::ProducerTable) -> T,
     ) -> Option<T> {
         self.with_state(|state, _| action(&mut state.producers))
     }

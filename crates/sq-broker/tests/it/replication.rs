@@ -29,7 +29,7 @@ use tempfile::TempDir;
 use crate::commands;
 use crate::process::{Process, delete_records, serve};
 use crate::support::child::RunToExit;
-use crate::support::stateful::{Producer, keyed};
+use crate::support::stateful::{Producer, keyed, words};
 use crate::support::{
     Batch, CREATE_TOPICS, Client, FETCH, LIST_OFFSETS, block_on, fetch, name, new_topic,
 };
@@ -494,8 +494,17 @@ fn the_last_tombstone_stays_when_a_failover_seals_it() {
         cluster.append(keyed("b", 0).finish()).await;
         let (old, _) = cluster.leader().await;
         cluster.stop(old, Signal::TERM);
-        let (_, mut client) = cluster.leader().await;
-        client.expect_words("t", "0:a=1 4:b").await;
+        cluster.start_broker(old);
+        eventually("the log is compacted", async || {
+            let found = cluster
+                .leader()
+                .await
+                .1
+                .consume("t", 0, true, 1 << 20)
+                .await;
+            found.is_some_and(|found| words(&found) == "0:a=1 4:b")
+        })
+        .await;
     });
 }
 

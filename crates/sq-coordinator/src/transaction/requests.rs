@@ -11,6 +11,8 @@ use crate::group::MAX_ID_BYTES;
 
 /// Keeps a record within the log's batch size. It holds about 300,000 partitions.
 const MAX_RECORD_BYTES: usize = 16 << 20;
+/// A known id may grow to this beyond the memory limit, so that running producers can go on.
+const ALLOWED_RECORD_BYTES: usize = 16 << 10;
 
 /// Why a request was not carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,13 +137,10 @@ impl Transactions {
     }
 
     fn check_memory(&self, cx: &Context<'_>, record: &Record) -> Result<(), ResponseError> {
-        // Only new ids count against the limit, so that running producers can go on.
-        let is_new = self.get(&record.id).is_none();
-        let room = if is_new {
-            cx.free_bytes
-        } else {
-            MAX_RECORD_BYTES
-        };
+        let room = self.get(&record.id).map_or(cx.free_bytes, |known| {
+            let room = known.bytes().saturating_add(cx.free_bytes);
+            room.clamp(ALLOWED_RECORD_BYTES, MAX_RECORD_BYTES)
+        });
         if record.bytes() > room {
             return Err(PolicyViolation);
         }

@@ -26,7 +26,7 @@ impl Fixture {
             now_ms: self.now_ms,
             wall_ms: self.now_ms,
             expiry_ms: self.now_ms,
-            free_bytes: self.config.memory_bytes - self.state.bytes(),
+            free_bytes: self.config.memory_bytes.saturating_sub(self.state.bytes()),
             effects: Effects::default(),
         };
         let output = step(&mut self.state, &mut cx);
@@ -255,4 +255,13 @@ fn limits_refuse_a_new_id() {
     (f.config.max_timeout_ms, f.config.memory_bytes) = (1_000, 100);
     assert_eq!(f.init(None), Err(PolicyViolation));
     assert_eq!(f.log.len(), 0);
+}
+
+#[test]
+fn a_known_id_grows_only_a_little_beyond_the_memory_limit() {
+    let mut f = Fixture::default();
+    let producer = f.init(None).unwrap();
+    f.config.memory_bytes = f.state.bytes();
+    let added = (0..1000).take_while(|n| f.verify(producer, *n, true).is_ok());
+    assert!((300..400).contains(&added.count()));
 }

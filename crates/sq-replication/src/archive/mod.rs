@@ -11,6 +11,7 @@ pub use sweeper::Sweeper;
 
 use crate::context::Context;
 use crate::model::entry::Entry;
+use crate::model::health::Condition;
 use crate::model::messages::{Append, Call, Query, Read, ReplicaError, Response};
 use crate::model::segment::{Location, SegmentKey};
 use crate::replica::Replicas;
@@ -40,6 +41,20 @@ impl ArchiveStore {
                 context.health().place(&state, id, me, count)
             }
         }
+    }
+
+    /// Whether an outage that repair still waits out would leave a new segment short of replicas.
+    pub fn is_degraded(&self, count: ReplicaCount) -> bool {
+        let Backend::Clustered(context) = &self.0 else {
+            return false;
+        };
+        let health = context.health();
+        let is_away = |condition: &Condition| {
+            (Condition::Suspect..Condition::Lost).contains(condition)
+                && *condition != Condition::Full
+        };
+        health.pool(context.cluster.id(), count).len() < count.wanted
+            && health.brokers.values().any(is_away)
     }
 
     /// Appends to a pending segment that starts at `base`. Returns once every replica has synced.

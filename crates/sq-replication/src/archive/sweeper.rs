@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sq_meta::{BrokerId, MetaState, PartitionId, SegmentId};
+use sq_meta::{BrokerId, MetaState, PartitionId, Segment, SegmentId};
 use sq_sim::{Clock, FileSystem};
 use sq_storage::{Scrub, WalConfig};
 
@@ -42,6 +42,11 @@ impl<F: FileSystem> Sweeper<F> {
     /// The handle for reads and writes.
     pub fn store(&self) -> ArchiveStore {
         ArchiveStore(Backend::Local(self.broker, self.store.clone()))
+    }
+
+    /// Whether the store has the files of a segment.
+    pub fn has(&self, id: PartitionId, segment: &Segment) -> bool {
+        self.store.is_damaged(SegmentKey::of(id, segment)).is_some()
     }
 
     /// Closes the listed segments and deletes the unlisted ones.

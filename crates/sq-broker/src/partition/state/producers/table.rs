@@ -143,10 +143,16 @@ impl ProducerTable {
         }
     }
 
-    /// Evicts the least recently active producers until at most `max` remain.
-    pub(crate) fn evict_to(&mut self, max: usize) {
-        while self.len() > max
-            && let Some((_, oldest)) = self.order.pop_first()
+    /// Evicts the least recently active producers until at most `max`, or only pinned ones, remain.
+    pub(crate) fn evict_to(&mut self, max: usize, is_pinned: impl Fn(i64) -> bool) {
+        let excess = self.len().saturating_sub(max);
+        if excess == 0 {
+            return;
+        }
+        for (_, oldest) in self
+            .order
+            .extract_if(.., |_, id| !is_pinned(*id))
+            .take(excess)
         {
             self.producers.remove(&oldest);
             self.evicted += 1;
@@ -196,7 +202,7 @@ impl ProducerTable {
 
     pub(super) fn put(&mut self, producer_id: i64, mut producer: Producer) {
         self.forget(producer_id);
-        self.evict_to(self.limits.max_producers.saturating_sub(1));
+        self.evict_to(self.limits.max_producers.saturating_sub(1), |_| false);
         producer.tick = self.next_tick;
         self.next_tick += 1;
         self.order.insert(producer.tick, producer_id);

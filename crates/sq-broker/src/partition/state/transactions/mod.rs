@@ -38,6 +38,8 @@ pub(crate) enum TransactionError {
     Full,
     #[error("a producer with an open transaction sent a batch outside it")]
     OutsideTransaction,
+    #[error("an earlier transaction of this producer has lost its marker; abort to end it")]
+    Hanging,
     #[error("the producer has no open transaction on this partition")]
     NotOpen,
 }
@@ -158,6 +160,8 @@ impl Transactions {
         let error = match origin.role {
             Role::Plain if known.open.is_some() => TransactionError::OutsideTransaction,
             Role::Data if !is_open && !is_verified() => TransactionError::Unverified,
+            // This transaction's commit would commit the older records too.
+            Role::Data if !is_open && known.open.is_some() => TransactionError::Hanging,
             Role::Data if !is_open && self.is_full(&known) => TransactionError::Full,
             _ => return Ok(Placement::Append),
         };
@@ -236,6 +240,10 @@ fn check_epoch(found: i16, current: i16) -> Result<(), AppendError> {
 impl Transactions {
     pub(crate) fn first_open_offset(&self) -> Option<u64> {
         self.open.keys().next().copied()
+    }
+
+    pub(crate) fn has_open(&self, producer_id: i64) -> bool {
+        self.latest(producer_id).open.is_some()
     }
 
     /// When the oldest open transaction began.

@@ -166,6 +166,22 @@ fn a_marker_fences_its_producer_and_an_operator_can_abort() {
 }
 
 #[test]
+fn a_transaction_that_lost_its_marker_is_not_committed_with_the_next() {
+    let mut log = Log::new();
+    log.verify(1, 0, 1);
+    log.write(1, 0, Role::Data).unwrap();
+    log.commit();
+    log.verify(1, 1, 2);
+    let hanging = Err(TransactionError::Hanging.into());
+    assert_eq!(log.write(1, 1, Role::Data), hanging);
+    log.end(1, 1, false, Some(2)).unwrap();
+    log.commit();
+    assert_eq!(log.aborted(0..2), Some(vec![(1, 0)]));
+    log.verify(1, 1, 3);
+    assert_eq!(log.write(1, 1, Role::Data), Ok(Placement::Append));
+}
+
+#[test]
 fn aborted_ranges_are_listed_where_they_overlap_until_they_are_pruned() {
     let mut log = Log::new();
     for id in 1..=3 {
