@@ -31,8 +31,6 @@ CONNECTOR = {
     "exactly.once.support": "required",
     "topic.creation.default.partitions": "1",
     "topic.creation.default.replication.factor": "-1",
-    # The segment never closes, so every event stays.
-    "topic.creation.default.cleanup.policy": "compact",
     "key.converter": "org.apache.kafka.connect.json.JsonConverter",
     "key.converter.schemas.enable": "false",
     "value.converter": "org.apache.kafka.connect.json.JsonConverter",
