@@ -6,13 +6,13 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use sq_cli::output::{Cell, Format};
-use sq_protocol::batch::BatchHeader;
+use sq_protocol::batch::{BatchHeader, Marker};
 use sq_sim::FileSystem;
 use sq_storage::frame::{Frame, FrameHeader};
 use sq_storage::wal::segment::SegmentHeader;
 
 use super::SegmentError;
-use super::batch_state::LogKind;
+use super::batch_state::{CheckedBatch, LogKind};
 use super::walk::{Part, Walk};
 
 /// The heading in a pipe, and the heading and width on a terminal.
@@ -106,7 +106,7 @@ fn write_part(
 ) -> Result<(), SegmentError> {
     match part {
         Part::Frame { position, frame } => {
-            let state = format!("ok{}", batch_words(frame, kind));
+            let state = format!("ok{}", batch_words(frame, kind, format));
             let body = Some(frame.body.len());
             write_frame(*position, &frame.header, body, &state, format, out)
         }
@@ -205,13 +205,7 @@ fn part_json(part: &Part, kind: LogKind) -> Value {
                 "epoch": header.leader_epoch,
                 "committed_before": header.committed_before,
                 "error": batch.as_ref().err().map(ToString::to_string),
-                "batch": batch.ok().flatten().map(|batch| json!({
-                    "base_offset": batch.base_offset,
-                    "compression": codec(&batch),
-                    "producer_id": batch.producer_id,
-                    "producer_epoch": batch.producer_epoch,
-                    "base_sequence": batch.base_sequence,
-                })),
+                "batch": batch.ok().flatten().as_ref().map(batch_json),
             })
         }
         Part::Hole {
@@ -235,6 +229,32 @@ fn part_json(part: &Part, kind: LogKind) -> Value {
     }
 }
 
+fn batch_json(batch: &CheckedBatch) -> Value {
+    let header = &batch.header;
+    json!({
+        "base_offset": header.base_offset,
+        "last_offset": header.last_offset(),
+        "records": header.record_count,
+        "compression": codec(header),
+        "producer_id": header.producer_id,
+        "producer_epoch": header.producer_epoch,
+        "base_sequence": header.base_sequence,
+        "transactional": header.attributes.is_transactional(),
+        "marker": batch.marker.map(|marker| json!({
+            "type": outcome(marker),
+            "transaction_number": marker.number,
+        })),
+        "archived": batch.archived.map(|archived| json!({
+            "aborted_from": archived.aborted_from,
+            "delete_after_ms": archived.deadline_ms,
+        })),
+    })
+}
+
+fn outcome(marker: Marker) -> &'static str {
+    if marker.is_commit { "commit" } else { "abort" }
+}
+
 fn codec(batch: &BatchHeader) -> String {
     batch
         .attributes
@@ -243,11 +263,12 @@ fn codec(batch: &BatchHeader) -> String {
 }
 
 /// Describes a frame's batch.
-fn batch_words(frame: &Frame, kind: LogKind) -> String {
+fn batch_words(frame: &Frame, kind: LogKind, format: Format) -> String {
     match kind.batch_in(frame) {
         None => String::new(),
         Some(Err(problem)) => format!("\tBAD: {problem}"),
-        Some(Ok(batch)) => {
+        Some(Ok(checked)) => {
+            let batch = checked.header;
             let BatchHeader {
                 producer_id,
                 producer_epoch,
@@ -264,7 +285,38 @@ fn batch_words(frame: &Frame, kind: LogKind) -> String {
                 LogKind::Replica => format!(", partition offset {}", batch.base_offset),
                 _ => String::new(),
             };
-            format!("\tbatch ok, compression {codec}{producer}{offset}")
+            let state = [transaction_words(&checked), archive_words(&checked, format)].concat();
+            format!("\tbatch ok, compression {codec}{producer}{offset}{state}")
         }
     }
+}
+
+fn transaction_words(batch: &CheckedBatch) -> String {
+    match batch.marker.map(|marker| (outcome(marker), marker.number)) {
+        Some((outcome, Some(number))) => format!(", {outcome} marker of transaction {number}"),
+        Some((outcome, None)) => format!(", {outcome} marker by an operator"),
+        None if batch.header.attributes.is_transactional() => ", transactional".to_owned(),
+        None => String::new(),
+    }
+}
+
+fn archive_words(batch: &CheckedBatch, format: Format) -> String {
+    let Some(archived) = batch.archived else {
+        return String::new();
+    };
+    let (kept, all) = (
+        batch.header.record_count,
+        i64::from(batch.header.last_offset_delta) + 1,
+    );
+    let deadline = archived
+        .deadline_ms
+        .map(|ms| Cell::time_ms(ms).text(format));
+    let words = [
+        Some(format!(", archived with {kept} of {all} records")),
+        archived
+            .aborted_from
+            .map(|from| format!(", aborted from offset {from}")),
+        deadline.map(|time| format!(", delete after {time}")),
+    ];
+    words.into_iter().flatten().collect()
 }

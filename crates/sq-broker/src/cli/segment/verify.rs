@@ -483,10 +483,15 @@ impl Segment {
             (self.base_offset, self.end_offset) = (header.base_offset, header.base_offset);
         }
         self.frames += 1;
-        self.records += u64::from(header.record_count);
         self.ordinal = header.ordinal;
         self.committed = self.committed.max(header.committed_before);
-        if let Some(Err(problem)) = self.kind.batch_in(frame) {
+        let batch = self.kind.batch_in(frame);
+        // An archive frame also counts the offsets that compaction has emptied.
+        self.records += u64::from(match &batch {
+            Some(Ok(batch)) => batch.header.record_count.cast_unsigned(),
+            _ => header.record_count,
+        });
+        if let Some(Err(problem)) = batch {
             self.problems
                 .push(format!("at position {position}: {problem}"));
         }
