@@ -49,6 +49,8 @@ pub struct ClusterStatus {
     pub unavailable_segments: Option<usize>,
     /// Those whose brokers were all decommissioned.
     pub lost_segments: Option<usize>,
+    /// Partitions of the transaction state log without a live leader. Unknown like those above.
+    pub offline_transaction_partitions: Option<usize>,
     pub brokers: Vec<BrokerStatus>,
 }
 
@@ -91,7 +93,7 @@ pub struct PartitionSegments {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SegmentStatus {
     pub id: String,
-    /// `sealed`, `active` or `prepared`.
+    /// `archived`, `sealed`, `active` or `prepared`.
     pub state: String,
     pub base_offset: Option<u64>,
     /// Exclusive.

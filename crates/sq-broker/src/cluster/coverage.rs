@@ -1,35 +1,42 @@
-//! How many live replicas the sealed segments of each partition have.
+//! How many live replicas the sealed and archive segments of each partition have.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use sq_meta::{BrokerId, MetaState, Partition, PartitionId};
+use sq_meta::internal::Archive;
+use sq_meta::{BrokerId, MetaState, Partition, PartitionId, ReplicaSet};
 use sq_replication::membership::Liveness;
 
-/// A partition's sealed segments that hold readable records.
+/// A partition's sealed and archive segments that hold readable records.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Coverage {
     /// The number of segments, by their number of live replicas.
     counts: BTreeMap<usize, usize>,
-    /// The positions in `Partition::sealed` of those without any.
-    unavailable: Vec<usize>,
+    /// The replicas of those without any.
+    unavailable: Vec<ReplicaSet>,
 }
 
 impl Coverage {
-    fn of(chain: &Partition, is_alive: impl Fn(BrokerId) -> bool) -> Self {
+    fn of(
+        chain: &Partition,
+        archive: Option<&Archive>,
+        is_alive: impl Fn(BrokerId) -> bool,
+    ) -> Self {
+        let archived = archive.iter().flat_map(|archive| &archive.segments);
+        let live_start = archive.map_or(0, Archive::end).max(chain.log_start);
+        let readable = chain
+            .sealed
+            .iter()
+            .filter(|s| s.base.max(live_start) < s.end);
         let mut coverage = Self::default();
-        for (position, sealed) in chain.sealed.iter().enumerate() {
-            if sealed.base.max(chain.log_start) < sealed.end {
-                let live = sealed
-                    .segment
-                    .replicas
-                    .iter()
-                    .filter(|id| is_alive(*id))
-                    .count();
-                *coverage.counts.entry(live).or_default() += 1;
-                coverage.unavailable.extend((live == 0).then_some(position));
-            }
+        for sealed in archived.map(|archived| &archived.sealed).chain(readable) {
+            let replicas = &sealed.segment.replicas;
+            let live = replicas.iter().filter(|id| is_alive(*id)).count();
+            *coverage.counts.entry(live).or_default() += 1;
+            coverage
+                .unavailable
+                .extend((live == 0).then(|| replicas.clone()));
         }
         coverage
     }
@@ -45,7 +52,7 @@ impl Coverage {
     }
 }
 
-/// Scans a chain again only after it or the live brokers have changed.
+/// Scans a chain again only after it, its archive or the live brokers have changed.
 #[derive(Debug, Default)]
 pub(crate) struct CoverageCache(Mutex<Entries>);
 
@@ -60,6 +67,7 @@ struct Entries {
 #[derive(Debug)]
 struct Entry {
     chain: Weak<Partition>,
+    archive: Option<Weak<Archive>>,
     liveness: Arc<Liveness>,
     coverage: Arc<Coverage>,
 }
@@ -78,27 +86,16 @@ impl CoverageCache {
         let (mut unavailable, mut lost) = (0, 0);
         for topic in state.topics() {
             for (partition, chain) in (0..).zip(&topic.partitions) {
-                let coverage = self.get(
-                    PartitionId {
-                        topic: topic.id,
-                        partition,
-                    },
-                    chain,
-                    liveness,
-                );
-                let sealed = coverage
-                    .unavailable
-                    .iter()
-                    .filter_map(|at| Some(&chain.sealed.get(*at)?.segment));
-                let active = Some(&chain.active.segment).filter(|active| {
-                    !active
-                        .replicas
-                        .iter()
-                        .any(|id| liveness.alive.contains(&id))
-                });
-                for segment in sealed.chain(active) {
+                let id = PartitionId {
+                    topic: topic.id,
+                    partition,
+                };
+                let coverage = self.get(id, chain, state.archive(id), liveness);
+                let active = Some(&chain.active.segment.replicas)
+                    .filter(|active| !active.iter().any(|id| liveness.alive.contains(&id)));
+                for replicas in coverage.unavailable.iter().chain(active) {
                     unavailable += 1;
-                    lost += usize::from(segment.replicas.iter().all(|id| state.is_removed(id)));
+                    lost += usize::from(replicas.iter().all(|id| state.is_removed(id)));
                 }
             }
         }
@@ -109,17 +106,22 @@ impl CoverageCache {
         &self,
         id: PartitionId,
         chain: &Arc<Partition>,
+        archive: Option<&Arc<Archive>>,
         liveness: &Arc<Liveness>,
     ) -> Arc<Coverage> {
         if let Some(entry) = self.0.lock().by_id.get(&id)
             && entry.chain.as_ptr() == Arc::as_ptr(chain)
+            && entry.archive.as_ref().map(Weak::as_ptr) == archive.map(Arc::as_ptr)
             && (Arc::ptr_eq(&entry.liveness, liveness) || entry.liveness.alive == liveness.alive)
         {
             return Arc::clone(&entry.coverage);
         }
-        let coverage = Arc::new(Coverage::of(chain, |id| liveness.alive.contains(&id)));
+        let coverage = Arc::new(Coverage::of(chain, archive.map(Arc::as_ref), |id| {
+            liveness.alive.contains(&id)
+        }));
         let entry = Entry {
             chain: Arc::downgrade(chain),
+            archive: archive.map(Arc::downgrade),
             liveness: Arc::clone(liveness),
             coverage: Arc::clone(&coverage),
         };
@@ -135,7 +137,8 @@ impl CoverageCache {
 
 #[cfg(test)]
 mod tests {
-    use sq_meta::{ActiveSegment, ReplicaSet, SealedSegment, Segment, SegmentId, TopicId};
+    use sq_meta::internal::Archived;
+    use sq_meta::{ActiveSegment, SealedSegment, Segment, SegmentId, TopicId};
 
     use super::*;
 
@@ -176,11 +179,24 @@ mod tests {
             partition: 0,
         };
         let (cache, two) = (CoverageCache::default(), liveness(&[1, 2]));
-        let first = cache.get(id, &chain, &two);
-        assert_eq!((first.below(2), &first.unavailable[..]), (2, &[0][..]));
-        assert!(Arc::ptr_eq(&first, &cache.get(id, &chain, &two)));
+        let first = cache.get(id, &chain, None, &two);
+        assert_eq!(first.below(2), 2);
+        assert_eq!(first.unavailable, [segment(3).replicas]);
+        assert!(Arc::ptr_eq(&first, &cache.get(id, &chain, None, &two)));
         Arc::make_mut(&mut chain).log_start = 5;
-        assert_eq!(cache.get(id, &chain, &two).fewest_replicas(), Some(1));
-        assert_eq!(cache.get(id, &chain, &liveness(&[2, 3])).below(2), 0);
+        assert_eq!(cache.get(id, &chain, None, &two).fewest_replicas(), Some(1));
+
+        let mut archive = Arc::new(Archive::default());
+        assert_eq!(cache.get(id, &chain, Some(&archive), &two).below(1), 0);
+        Arc::make_mut(&mut archive).segments.push(Archived {
+            sealed: sealed((4, 0, 5)),
+            bytes: 0,
+            max_timestamp_ms: 0,
+            newest_ms: 0,
+            deadline_ms: None,
+        });
+        let archived = cache.get(id, &chain, Some(&archive), &two);
+        assert_eq!(archived.unavailable, [segment(4).replicas]);
+        assert_eq!(cache.get(id, &chain, None, &liveness(&[2, 3])).below(2), 0);
     }
 }

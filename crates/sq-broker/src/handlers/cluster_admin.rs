@@ -1,17 +1,18 @@
 //! `ClusterAdmin`: cluster status, segment chains, draining and decommissioning.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use anyhow::{Context, ensure};
 use serde::Serialize;
 use sq_config::HostPort;
 use sq_meta::internal::FEATURE_LEVEL;
-use sq_meta::{BrokerId, Link, LinkState, MemberState, MetaState, Operation};
+use sq_meta::{BrokerId, LinkState, MemberState, MetaState, Operation, Partition, PartitionId};
 use sq_protocol::cluster_admin::{
     AdminCommand, BrokerStatus, ClusterAdminRequest, ClusterAdminResponse, ClusterStatus,
     PartitionSegments, SegmentStatus, TopicSegments,
 };
-use sq_replication::membership::{Cluster, Quorum};
+use sq_replication::membership::{Cluster, Liveness, Quorum};
 use sq_security::{Resource, Session};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
@@ -114,8 +115,25 @@ pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
     ClusterStatus {
         unavailable_segments,
         lost_segments,
+        offline_transaction_partitions: liveness.map_or(Some(0), |view| {
+            count_offline_transaction_partitions(this, &state, &view)
+        }),
         ..describe_brokers(cluster_id, own_id, cluster, &state, quorum.as_ref())
     }
+}
+
+fn count_offline_transaction_partitions<F: FileSystem>(
+    this: &Broker<F>,
+    state: &MetaState,
+    liveness: &Liveness,
+) -> Option<usize> {
+    let topics = this.topics.current();
+    let log = topics
+        .internal("transactions")
+        .and_then(|log| state.topic(log.record.id));
+    let chains = log.into_iter().flat_map(|log| &log.partitions);
+    let offline = chains.filter(|chain| !chain.elected || !liveness.alive.contains(&chain.leader));
+    liveness.in_session.then(|| offline.count())
 }
 
 fn describe_brokers(
@@ -175,6 +193,7 @@ fn describe_brokers(
     ClusterStatus {
         unavailable_segments: None,
         lost_segments: None,
+        offline_transaction_partitions: None,
         cluster_id: cluster_id.to_owned(),
         standalone: cluster.is_none(),
         reported_by: own_id.0,
@@ -200,12 +219,18 @@ fn segments(state: &MetaState, topic: String, only: Option<u32>) -> anyhow::Resu
         .zip(0..)
         .filter(|(_, index)| only.is_none_or(|only| only == *index));
     let partitions: Vec<_> = wanted
-        .map(|(chain, partition)| PartitionSegments {
-            partition,
-            leader: chain.elected.then_some(chain.leader.0),
-            epoch: chain.epoch,
-            log_start_offset: chain.log_start,
-            segments: chain.chain().map(segment).collect(),
+        .map(|(chain, partition)| {
+            let id = PartitionId {
+                topic: found.id,
+                partition,
+            };
+            PartitionSegments {
+                partition,
+                leader: chain.elected.then_some(chain.leader.0),
+                epoch: chain.epoch,
+                log_start_offset: state.start_offset(id, chain.log_start),
+                segments: describe_chain(state, id, chain, 0..usize::MAX),
+            }
         })
         .collect();
     ensure!(
@@ -216,18 +241,60 @@ fn segments(state: &MetaState, topic: String, only: Option<u32>) -> anyhow::Resu
     Ok(TopicSegments { topic, partitions })
 }
 
-pub(crate) fn segment(link: Link<'_>) -> SegmentStatus {
-    let (state, base_offset, end_offset) = match link.state {
-        LinkState::Sealed { base, end } => ("sealed", Some(base), Some(end)),
-        LinkState::Active { base } => ("active", Some(base), None),
-        LinkState::Prepared => ("prepared", None, None),
-    };
-    SegmentStatus {
-        id: link.segment.id.to_string(),
-        state: state.to_owned(),
-        base_offset,
-        end_offset,
-        epoch: link.segment.writer_epoch,
-        replicas: link.segment.replicas.iter().map(|id| id.0).collect(),
-    }
+/// The number of sealed segments that the archive has replaced. The metadata may list them until
+/// the next roll.
+fn count_replaced(state: &MetaState, id: PartitionId, chain: &Partition) -> usize {
+    let last = state
+        .archive(id)
+        .and_then(|archive| archive.segments.last());
+    last.map_or(0, |last| {
+        chain
+            .sealed
+            .partition_point(|sealed| sealed.end <= last.sealed.end)
+    })
+}
+
+/// The number of a partition's archive, sealed and active segments.
+pub(crate) fn count_segments(state: &MetaState, id: PartitionId, chain: &Partition) -> usize {
+    let archived = state
+        .archive(id)
+        .map_or(0, |archive| archive.segments.len());
+    archived + chain.sealed.len() - count_replaced(state, id, chain) + 1
+}
+
+/// The segments at `positions` among a partition's archive segments and then its live ones.
+pub(crate) fn describe_chain(
+    state: &MetaState,
+    id: PartitionId,
+    chain: &Partition,
+    positions: Range<usize>,
+) -> Vec<SegmentStatus> {
+    let archived = state.archived(id).map(|sealed| {
+        (
+            &sealed.segment,
+            "archived",
+            Some(sealed.base),
+            Some(sealed.end),
+        )
+    });
+    let live = chain.chain().skip(count_replaced(state, id, chain));
+    let live = live.map(|link| match link.state {
+        LinkState::Sealed { base, end } => (link.segment, "sealed", Some(base), Some(end)),
+        LinkState::Active { base } => (link.segment, "active", Some(base), None),
+        LinkState::Prepared => (link.segment, "prepared", None, None),
+    });
+    let wanted = archived
+        .chain(live)
+        .take(positions.end)
+        .skip(positions.start);
+    wanted
+        .map(|(segment, state, base_offset, end_offset)| SegmentStatus {
+            id: segment.id.to_string(),
+            state: state.to_owned(),
+            base_offset,
+            end_offset,
+            epoch: segment.writer_epoch,
+            replicas: segment.replicas.iter().map(|id| id.0).collect(),
+        })
+        .collect()
 }

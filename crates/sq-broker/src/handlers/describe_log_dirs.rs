@@ -73,8 +73,9 @@ pub(super) async fn handle<F: FileSystem>(
 fn is_replica<F: FileSystem>(broker: &Broker<F>, id: sq_meta::PartitionId) -> bool {
     let (state, me) = (broker.meta.state(), broker.meta.broker());
     state.partition(id).is_some_and(|chain| {
-        let sealed = chain.sealed.iter().map(|sealed| &sealed.segment);
+        let sealed = state.archived(id).chain(&chain.sealed);
         sealed
+            .map(|sealed| &sealed.segment)
             .chain([&chain.active.segment])
             .any(|segment| segment.replicas.contains(me))
     })

@@ -271,7 +271,7 @@ pub(super) fn describe_partition<F: FileSystem>(
     described.with_partition_index(index.cast_signed())
 }
 
-/// The ISR is the live replicas of the active segment, but no more than any sealed segment has.
+/// The ISR is the live replicas of the active segment, but no more than any older segment has.
 fn describe_replicas(
     cluster: &Cluster,
     coverage: &CoverageCache,
@@ -283,13 +283,14 @@ fn describe_replicas(
     let Some(chain) = state.partition(id) else {
         return described;
     };
-    let active = &chain.active.segment.replicas;
+    let (active, archive) = (&chain.active.segment.replicas, state.archive(id));
     let mut replicas = vec![chain.leader];
     replicas.extend(active.iter().filter(|id| *id != chain.leader));
     // Tools read the factor from this list, so a degraded segment is padded with displaced brokers.
     let previous = chain
         .sealed
         .back()
+        .or_else(|| Some(&archive?.segments.last()?.sealed))
         .into_iter()
         .flat_map(|sealed| sealed.segment.replicas.iter());
     for id in previous.chain(state.brokers().map(|broker| broker.id)) {
@@ -305,7 +306,10 @@ fn describe_replicas(
             described.isr_nodes.push(wire_id(id));
         }
     }
-    if let Some(fewest) = coverage.get(id, chain, &liveness).fewest_replicas() {
+    if let Some(fewest) = coverage
+        .get(id, chain, archive, &liveness)
+        .fewest_replicas()
+    {
         described.isr_nodes.truncate(fewest);
     }
     if liveness.in_session && liveness.alive.contains(&chain.leader) {

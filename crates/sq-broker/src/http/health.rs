@@ -65,13 +65,13 @@ pub(super) enum Health {
     Online,
     UnderReplicated,
     UnderMinIsr,
-    /// A sealed segment has no live replica.
+    /// A sealed or archive segment has no live replica.
     Unreadable,
     Offline,
 }
 
 pub(super) struct PartitionHealth<'a> {
-    pub(super) index: u32,
+    pub(super) id: sq_meta::PartitionId,
     pub(super) chain: &'a sq_meta::Partition,
     pub(super) health: Health,
     /// Whether the active segment has too few live replicas to accept writes.
@@ -152,7 +152,10 @@ impl ClusterView {
         };
         let chain = self.state.partition(id)?;
         let coverage = match &self.liveness {
-            Some(liveness) if liveness.in_session => self.coverage.get(id, chain, liveness),
+            Some(liveness) if liveness.in_session => {
+                self.coverage
+                    .get(id, chain, self.state.archive(id), liveness)
+            }
             _ => Arc::default(),
         };
         let partition = topic.partition(index.try_into().ok()?)?;
@@ -174,7 +177,7 @@ impl ClusterView {
             _ => Health::Online,
         };
         Some(PartitionHealth {
-            index,
+            id,
             chain,
             health,
             is_under_min_isr,

@@ -38,6 +38,19 @@ pub(super) enum Query {
     Groups(Vec<String>),
     /// The offsets, rolls and latencies of a partition that it leads.
     Timeline(String, u32),
+    /// The [`Backlogs`] of these topics' partitions that the broker leads.
+    Backlogs(BTreeSet<String>),
+}
+
+/// The compaction state, by topic and partition.
+pub(super) type Backlogs = BTreeMap<String, BTreeMap<u32, Backlog>>;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Backlog {
+    /// Unknown without a leader, and until it has checked the partition.
+    pub(super) backlog_bytes: Option<u64>,
+    /// Why the last pass failed.
+    pub(super) error: Option<String>,
 }
 
 /// Log start offsets and high watermarks, by topic and partition.
@@ -146,6 +159,7 @@ impl<F: FileSystem> Inspector<F> {
     async fn answer(self: Arc<Self>, query: Bytes) -> Option<Bytes> {
         Some(match serde_json::from_slice(&query).ok()? {
             Query::Offsets(topics) => encode(&self.local_offsets(topics)),
+            Query::Backlogs(topics) => encode(&self.local_backlogs(&topics)),
             Query::Usage => encode(&self.local_usage().await),
             Query::GroupIds => encode(
                 &self
@@ -185,6 +199,24 @@ impl<F: FileSystem> Inspector<F> {
             Some((name, led.collect()))
         });
         Offsets(offsets.collect())
+    }
+
+    fn local_backlogs(&self, names: &BTreeSet<String>) -> Backlogs {
+        let (topics, mut found) = (self.broker.topics.current(), Backlogs::new());
+        for (id, backlog) in self.broker.compaction.partitions.lock().iter() {
+            let name = topics.by_id(id.topic).map(|t| t.record.name.as_str());
+            if let Some(name) = name.filter(|name| names.contains(*name)) {
+                let backlog = Backlog {
+                    backlog_bytes: Some(backlog.bytes),
+                    error: backlog.error.clone(),
+                };
+                found
+                    .entry(name.to_owned())
+                    .or_default()
+                    .insert(id.partition, backlog);
+            }
+        }
+        found
     }
 
     async fn local_usage(&self) -> Usage {

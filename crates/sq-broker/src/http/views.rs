@@ -1,17 +1,18 @@
 //! The JSON behind each console page. It is private to the console and may change in any release.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use sq_coordinator::group::GroupSummary;
-use sq_meta::BrokerId;
+use sq_meta::{BrokerId, PartitionId};
 use sq_sim::FileSystem;
 
 use super::health::{ClusterView, Health};
-use super::inspector::{Inspector, Offsets, Query, Usage};
+use super::inspector::{Backlog, Backlogs, Inspector, Offsets, Query, Usage};
 use super::login::Viewer;
 use crate::handlers::cluster_admin;
 use crate::topics::{Topic, TopicMap};
@@ -111,6 +112,7 @@ impl<'a, F: FileSystem> View<'a, F> {
             .map(|topic| topic.record.name.to_string())
             .collect();
         let offsets = self.inspector.offsets(names).await;
+        let backlogs = self.backlogs(&topics).await;
         let rows = topics.iter().map(|topic| {
             let (name, partitions) = (topic.record.name.as_str(), topic.record.partitions);
             let records = (0..partitions).map(|index| {
@@ -128,6 +130,7 @@ impl<'a, F: FileSystem> View<'a, F> {
                 "health": self.cluster.partitions(topic).iter().map(|p| p.health).max(),
                 "records": records.sum::<Option<u64>>(),
                 "bytes": sizes.reduce(u64::saturating_add),
+                "compaction": compaction(&backlogs, topic, 0..partitions),
             })
         });
         rows.collect()
@@ -139,10 +142,24 @@ impl<'a, F: FileSystem> View<'a, F> {
             .inspector
             .offsets([self.params.name.clone()].into())
             .await;
+        let backlogs = self.backlogs(std::slice::from_ref(&topic)).await;
+        let compaction = |index: u32| compaction(&backlogs, &topic, index..index + 1);
         let mut partitions = self.cluster.partitions(&topic);
-        partitions.retain(|partition| partition.index.to_string().starts_with(&self.params.filter));
-        partitions.sort_by_key(|partition| std::cmp::Reverse(partition.health));
-        let indexes = partitions.iter().map(|partition| partition.index).collect();
+        partitions.retain(|partition| {
+            partition
+                .id
+                .partition
+                .to_string()
+                .starts_with(&self.params.filter)
+        });
+        partitions.sort_by_cached_key(|partition| {
+            let is_failing = compaction(partition.id.partition).is_some_and(|c| c.error.is_some());
+            std::cmp::Reverse((partition.health, is_failing))
+        });
+        let indexes = partitions
+            .iter()
+            .map(|partition| partition.id.partition)
+            .collect();
         let rows = self.page(indexes).into_iter().filter_map(|index| {
             let partition = self.cluster.partition(&topic, index)?;
             Some(json!({
@@ -150,8 +167,9 @@ impl<'a, F: FileSystem> View<'a, F> {
                 "health": partition.health,
                 "leader": partition.chain.leader.0,
                 "replicas": partition.chain.active.segment.replicas.iter().map(|id| id.0).collect::<Value>(),
-                "segments": partition.chain.sealed.len() + 1,
+                "segments": cluster_admin::count_segments(&self.cluster.state, partition.id, partition.chain),
                 "offsets": offsets.get(&self.params.name, index),
+                "compaction": compaction(index),
             }))
         });
         let rows: Value = rows.collect();
@@ -160,21 +178,23 @@ impl<'a, F: FileSystem> View<'a, F> {
         )
     }
 
-    async fn partition(&self) -> Option<Value> {
-        let partition = self
-            .cluster
-            .partition(&*self.named_topic()?, self.params.partition)?;
+    async fn partition(&mut self) -> Option<Value> {
+        let (topic, index) = (self.named_topic()?, self.params.partition);
+        let backlogs = self.backlogs(std::slice::from_ref(&topic)).await;
+        let partition = self.cluster.partition(&topic, index)?;
+        let archive = self.cluster.state.archive(partition.id);
         let (chain, query) = (
             partition.chain,
-            Query::Timeline(self.params.name.clone(), partition.index),
+            Query::Timeline(self.params.name.clone(), partition.id.partition),
         );
         let timeline: Option<Value> = match partition.health {
             Health::Offline => None,
             _ => self.inspector.ask(chain.leader, &query).await,
         };
-        let total = chain.chain().count();
+        let total = cluster_admin::count_segments(&self.cluster.state, partition.id, chain)
+            + usize::from(chain.prepared.is_some());
         let end = total.saturating_sub(self.params.skip).max(1);
-        let links = chain.chain().take(end).skip(end.saturating_sub(PAGE_ROWS));
+        let positions = end.saturating_sub(PAGE_ROWS)..end;
         let alive: BTreeMap<_, _> = self
             .cluster
             .brokers()
@@ -186,8 +206,10 @@ impl<'a, F: FileSystem> View<'a, F> {
             "epoch": chain.epoch,
             "alive": alive,
             "segment_count": total,
-            "segments": links.map(cluster_admin::segment).collect::<Vec<_>>(),
+            "segments": cluster_admin::describe_chain(&self.cluster.state, partition.id, chain, positions),
             "timeline": timeline,
+            "compaction": compaction(&backlogs, &topic, index..index + 1),
+            "cleaned_offset": archive.map_or(0, |archive| archive.cleaned),
         }))
     }
 
@@ -263,6 +285,30 @@ impl<'a, F: FileSystem> View<'a, F> {
         })
     }
 
+    /// Only topics that can have a backlog are asked for, so an older broker never gets the query.
+    async fn backlogs(&mut self, topics: &[Arc<Topic<F>>]) -> Backlogs {
+        let has_archive = |topic: &Topic<F>| {
+            let mut ids = (0..topic.record.partitions).map(|partition| PartitionId {
+                topic: topic.record.id,
+                partition,
+            });
+            ids.any(|id| self.cluster.state.archive(id).is_some())
+        };
+        let names: BTreeSet<_> = topics
+            .iter()
+            .filter(|topic| topic.compaction.is_some() || has_archive(topic))
+            .map(|topic| topic.record.name.to_string())
+            .collect();
+        let mut all = Backlogs::new();
+        if !names.is_empty() {
+            let answers = self.ask_all::<Backlogs>(&Query::Backlogs(names)).await;
+            for (topic, partitions) in answers.into_values().flatten() {
+                all.entry(topic).or_default().extend(partitions);
+            }
+        }
+        all
+    }
+
     /// Sizes require Describe on the cluster, as `DescribeLogDirs` does.
     async fn usage(&mut self) -> BTreeMap<BrokerId, Usage> {
         if self.viewer.sees_cluster() {
@@ -330,4 +376,20 @@ impl<'a, F: FileSystem> View<'a, F> {
             .take(PAGE_ROWS)
             .collect()
     }
+}
+
+/// The total backlog of some partitions, and their first failure. `None` if the topic is not
+/// compacted and none has failed.
+fn compaction<F: FileSystem>(
+    backlogs: &Backlogs,
+    topic: &Topic<F>,
+    partitions: Range<u32>,
+) -> Option<Backlog> {
+    let known = backlogs.get(topic.record.name.as_str());
+    let all = partitions.map(|index| known?.get(&index));
+    let total = Backlog {
+        backlog_bytes: all.clone().map(|backlog| backlog?.backlog_bytes).sum(),
+        error: all.flatten().find_map(|backlog| backlog.error.clone()),
+    };
+    (topic.compaction.is_some() || total.error.is_some()).then_some(total)
 }

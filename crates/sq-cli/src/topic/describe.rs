@@ -17,6 +17,13 @@ use crate::output::{Cell, Format, Table};
 /// The `config_source` of a setting that the topic overrides.
 const SET_FOR_TOPIC: i8 = 1;
 const FACTOR: &str = "replication.factor";
+/// Settings whose defaults matter to a compacted topic.
+const COMPACTION: [&str; 4] = [
+    "delete.retention.ms",
+    "max.compaction.lag.ms",
+    "min.cleanable.dirty.ratio",
+    "min.compaction.lag.ms",
+];
 
 pub(super) async fn list(broker: &Broker, format: Format) -> Result<String, TopicError> {
     let mut client = ClusterClient::connect(broker).await?;
@@ -48,14 +55,20 @@ pub(super) async fn describe(
     );
     let partitions = partition_table(&topic.partitions, &mut plain);
     let mut table = Table::new(["key", "value", "source"]);
-    for setting in settings(name, &mut client).await? {
+    let settings = settings(name, &mut client).await?;
+    let is_compacted = settings.iter().any(|setting| {
+        let value = setting.value.as_deref().unwrap_or("");
+        setting.name.as_str() == "cleanup.policy" && value.contains("compact")
+    });
+    for setting in settings {
         let (key, value) = (
             setting.name.as_str(),
             setting.value.as_deref().unwrap_or(""),
         );
         // The broker calls the factor a default, so that mirroring tools do not copy it.
         let is_set = setting.config_source == SET_FOR_TOPIC || key == FACTOR && value != "1";
-        let (source, phrase) = match (is_set, is_always_listed(key)) {
+        let is_listed = is_always_listed(key) || is_compacted && COMPACTION.contains(&key);
+        let (source, phrase) = match (is_set, is_listed) {
             (true, _) => ("topic", "set for this topic"),
             (false, true) => ("default", "default"),
             (false, false) => continue,

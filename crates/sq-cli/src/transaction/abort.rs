@@ -26,6 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Arguments of `sq transaction abort`.
 #[derive(Clone, Debug, Args)]
+#[command(override_usage = "sq transaction abort [OPTIONS] <ID>
+       sq transaction abort [OPTIONS] --topic <TOPIC> --partition <PARTITION> \
+<--producer-id <N>|--start-offset <OFFSET>>")]
 #[command(group(ArgGroup::new("subject").required(true)))]
 #[command(group(ArgGroup::new("hanging").conflicts_with("id")))]
 pub struct AbortArgs {
@@ -102,8 +105,8 @@ impl AbortArgs {
         }
         let id = producer.transactional_id.with_context(missing)?;
         bail!(
-            "the transaction {wanted} on {topic}/{partition} is still in progress on its \
-             coordinator; abort it on all its partitions with `sq transaction abort {id:?}`"
+            "the transaction {wanted} on {topic}/{partition} is still in progress under the \
+             transactional id {id:?}; abort it on all its partitions with `sq transaction abort ID`"
         )
     }
 }

@@ -9,13 +9,10 @@ use kafka_protocol::messages::describe_transactions_response::TransactionState a
 use kafka_protocol::messages::{
     DescribeTransactionsRequest, DescribeTransactionsResponse, ListTransactionsRequest,
 };
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, TopicSegments};
+use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterStatus};
 use sq_sim::{Clock, SystemClock};
 
 use crate::cluster_client::{ClusterClient, Route, check, text};
-
-/// The internal topic whose leaders are the coordinators.
-const STATE_TOPIC: &str = "__sq_transactions";
 
 /// Keeps a `DescribeTransactions` request well within the broker's limits.
 const IDS_PER_REQUEST: usize = 500;
@@ -79,7 +76,7 @@ pub(super) async fn list(
     let mut all = BTreeMap::new();
     for (coordinator, route) in client.every_broker().await? {
         let response = client.call(route, 1, request, |r| r.error_code).await?;
-        check(&format!("broker {coordinator}"), response.error_code, None)?;
+        check_coordinator(&format!("broker {coordinator}"), response.error_code)?;
         let mut in_progress = Vec::new();
         for found in response.transaction_states {
             let listed = Listed {
@@ -115,23 +112,16 @@ pub(super) async fn list(
 
 /// Fails while a coordinator is down, because [`list`] then lacks its transactions.
 pub(super) async fn check_all_online(client: &mut ClusterClient) -> Result<()> {
-    let request = ClusterAdminRequest::of(&AdminCommand::Segments {
-        topic: STATE_TOPIC.to_owned(),
-        partition: None,
-    });
+    let request = ClusterAdminRequest::of(&AdminCommand::Status);
     let response = client.call(Route::Any, 0, &request, |_| 0).await?;
-    let state_log: TopicSegments = response
+    let status: ClusterStatus = response
         .result()
-        .map_err(|error| anyhow!("cannot check that every coordinator is online: {error}"))?;
-    let live = client.every_broker().await?;
-    for partition in state_log.partitions {
-        let leader = partition.leader.map(u32::cast_signed);
-        ensure!(
-            live.iter().any(|(id, _)| Some(*id) == leader),
-            "a transaction coordinator is offline, so an open transaction may still be in \
-             progress; check `sq cluster status` and try again"
-        );
-    }
+        .map_err(|error| anyhow!("cannot tell whether a transaction is hanging: {error}"))?;
+    ensure!(
+        status.offline_transaction_partitions == Some(0),
+        "cannot tell whether a transaction is hanging while a coordinator is offline; \
+         check `sq cluster status` and try again"
+    );
     Ok(())
 }
 
@@ -160,6 +150,19 @@ pub(super) fn check_id(id: &str, code: i16, operation: &str) -> Result<()> {
         Some(ResponseError::TransactionalIdAuthorizationFailed) => {
             bail!("not authorized: requires {operation} on transactional id {id:?}")
         }
-        _ => check(&format!("transactional id {id:?}"), code, None),
+        _ => check_coordinator(&format!("transactional id {id:?}"), code),
     }
+}
+
+fn check_coordinator(subject: &str, code: i16) -> Result<()> {
+    let detail = match ResponseError::try_from_code(code) {
+        Some(ResponseError::CoordinatorNotAvailable | ResponseError::NotCoordinator) => Some(
+            "a transaction coordinator is offline; check `sq cluster status` and the brokers' logs",
+        ),
+        Some(ResponseError::CoordinatorLoadInProgress) => {
+            Some("the coordinator is still loading its transactions; try again")
+        }
+        _ => None,
+    };
+    check(subject, code, detail)
 }

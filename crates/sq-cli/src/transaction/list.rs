@@ -37,7 +37,7 @@ impl ListArgs {
         ]);
         for (id, listed) in coordinator::list(client, &request).await? {
             let duration = listed.description.as_ref().and_then(duration_ms);
-            // The broker's filter also passes completed transactions that began long ago.
+            // It may have completed since it was listed.
             if self.min_duration.is_none() || duration.is_some() {
                 table.row([
                     id.into(),

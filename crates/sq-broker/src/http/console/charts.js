@@ -27,7 +27,7 @@ export function visibleSegments(segments, width) {
 
 function describeSegment({ id, state, base_offset, end_offset, replicas }) {
   const range = base_offset == null ? '' : `\nOffsets from ${count(base_offset)}`
-  const size = end_offset == null ? '' : `, ${count(end_offset - base_offset)} records`
+  const size = end_offset == null ? '' : `, ${count(end_offset - base_offset)} offsets`
   return `Segment ${id} (${state})${range}${size}\nBrokers ${replicas.join(', ')}`
 }
 

@@ -23,6 +23,11 @@ const brokerName = (id) => (id == null ? UNKNOWN : `Broker ${id}`)
 const leaderName = ({ health, leader }) => brokerName(health === 'offline' ? null : leader)
 const flagged = (value, tone, format = count) => html('span', { class: value > 0 && tone }, format(value))
 
+const compactionBadge = ({ compaction }) => compaction?.error != null && [' ', badge('Compaction failing', 'bad')]
+const stateBadges = (row) => [healthBadge(row), compactionBadge(row)]
+const backlog = ({ compaction }) => bytes(compaction?.backlog_bytes)
+const isCompacted = (row) => row.compaction != null
+
 const healthTiles = (health) => ({
   'Partitions': count(sum(Object.values(health))),
   'Under-replicated': flagged((health['under-replicated'] ?? 0) + (health['under-min-isr'] ?? 0), 'warn'),
@@ -39,7 +44,7 @@ function brokerBadge({ alive, state }) {
 function brokersCard({ status, disks }) {
   if (!status) return card({ name: 'Brokers' }, empty('Broker details require Describe on the cluster.'))
   const role = ({ id, voter }) => (id === status.controller ? 'Controller' : { true: 'Voter', false: 'Observer' }[voter])
-  const hint = `Cluster ${status.cluster_id}. Counts include the internal partitions that store groups.`
+  const hint = `Cluster ${status.cluster_id}. Counts include the internal partitions that store groups and transactions.`
   return card({ name: 'Brokers', hint }, table(status.brokers, {
     'Broker': (broker) => brokerName(broker.id),
     'State': brokerBadge,
@@ -56,10 +61,11 @@ function topicsTable(rows, user, filter) {
   const hint = ['No topics yet. Try ', html('code', {}, 'echo hello | sq produce demo')]
   return table(rows, {
     'Topic': ({ name }) => link(name, 'topic', { name }),
-    'State': healthBadge,
+    'State': stateBadges,
     '#Partitions': (row) => count(row.partitions),
     '#Replicas': (row) => row.replicas,
-    '#Records': (row) => count(row.records),
+    '#Records': (row) => `${isCompacted(row) && row.records ? 'up to ' : ''}${count(row.records)}`,
+    ...(rows.some(isCompacted) && { '#Compaction backlog': backlog }),
     '#Size of all replicas': (row) => bytes(row.bytes),
   }, filter ? NO_MATCH : user ? 'There are no topics that you may describe.' : hint)
 }
@@ -90,12 +96,17 @@ export function topic({ data, paging }, { name }) {
     tiles({ ...healthTiles(data.health), 'Replication factor': data.replicas }),
     card({ name: 'Partitions', hint, controls: filterBox('Partition number') }, table(data.partitions, {
       'Partition': (row) => link(`Partition ${row.partition}`, 'partition', { name, partition: row.partition }),
-      'State': healthBadge,
+      'State': stateBadges,
       'Leader': leaderName,
       'Active replicas': (row) => row.replicas.join(', '),
       '#Segments': (row) => count(row.segments),
       '#Start offset': (row) => count(row.offsets?.[0]),
       '#End offset': (row) => count(row.offsets?.[1]),
+      ...(data.partitions.some(isCompacted) && {
+        '#Compaction backlog': backlog,
+        'Last failure': ({ compaction }) =>
+          compaction?.error && html('span', { class: 'bad', title: compaction.error }, compaction.error),
+      }),
     }, NO_MATCH), pager(paging)),
   ]
 }
@@ -104,6 +115,7 @@ function chainCard(data, skip, width) {
   const segments = visibleSegments(data.segments, width)
   const hint = 'Each column is a segment, drawn on the brokers that store it. ★ marks the leader.'
   const controls = [
+    segments[0].state === 'archived' && html('span', { class: 'key archived' }, 'Archived'),
     ['Sealed', 'Active', 'Prepared'].map((state) => html('span', { class: `key ${state.toLowerCase()}` }, state)),
     Object.values(data.alive).includes(false) && html('span', { class: 'key down' }, 'Broker down'),
     html('div', { class: 'controls' },
@@ -111,6 +123,15 @@ function chainCard(data, skip, width) {
       button('Newest', skip > 0 && { skip: null })),
   ]
   return card({ name: 'Segment chain', hint, controls }, chainChart(segments, data, width))
+}
+
+function compactionCard({ compaction, cleaned_offset }) {
+  const hint = 'The backlog is the size of the sealed records that no pass has covered yet.'
+  return card({ name: 'Compaction', hint }, table([compaction], {
+    'Backlog': (row) => bytes(row.backlog_bytes),
+    'Compacted below offset': () => count(cleaned_offset),
+    'Last failure': ({ error }) => error && html('span', { class: 'bad wrapped' }, error),
+  }))
 }
 
 function rollSpan({ soft_mark_us, switch_us, seal_us }) {
@@ -153,7 +174,7 @@ export function partition({ data }, params, width) {
   const total = (field) => sum(latency?.buckets.map((bucket) => bucket[field]) ?? [])
   const topicLink = link(params.name, 'topic', { name: params.name })
   return [
-    title(link('Topics', 'topics'), topicLink, [`Partition ${params.partition ?? 0} `, healthBadge(data)]),
+    title(link('Topics', 'topics'), topicLink, [`Partition ${params.partition ?? 0} `, stateBadges(data)]),
     tiles({
       'Leader': leaderName(data),
       'Start offset': count(offsets?.[0]),
@@ -163,6 +184,7 @@ export function partition({ data }, params, width) {
       'Rolls that stalled': rolls?.length ? `${rolls.filter((roll) => roll.stall_us).length} of ${rolls.length}` : UNKNOWN,
     }),
     chainCard(data, Number(params.skip ?? 0), width),
+    isCompacted(data) && compactionCard(data),
     timelineCard(data, params, width),
     data.timeline && rollsCard(data.timeline),
   ]
