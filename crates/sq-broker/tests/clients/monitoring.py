@@ -43,6 +43,10 @@ def commit(settings: dict[str, str], group: str, **offsets: int) -> None:
         consumer.commit(offsets=[TopicPartition(topic, 0, at) for topic, at in offsets.items()], asynchronous=False)
 
 
+def is_positive(http: Http, metric: str) -> bool:
+    return http.metrics()[metric] > 0
+
+
 def tile(page: Page, name: str) -> Locator:
     return page.locator(f"dt:text-is('{name}') + dd")
 
@@ -123,6 +127,63 @@ def test_damage(sq: Path, directory: Path) -> None:
 
     check("sq_scrub_damage_total")
     check("sq_damaged_replicas", "--bootstrap-cluster")
+
+
+def test_compaction(sq: Path, directory: Path) -> None:
+    config = "compaction.check_interval_ms = 50\n" + SMALL_SEGMENTS
+    with Deployment(sq, directory, config=config, flags=(HTTP,)) as broker:
+        for topic in ("prices", "damaged"):
+            for price in range(40):
+                line = f"key:{topic} at {price};".ljust(1000).encode()
+                subprocess.run([sq, "produce", topic, "-K:", "--bootstrap", broker.bootstrap], input=line, check=True)
+        broker.stop()
+        value = b"damaged at 3;"
+        [path] = (path for path in (broker.data_dir / "damaged").rglob("*.wal") if value in path.read_bytes())
+        path.write_bytes(path.read_bytes().replace(value, value.upper()))
+        broker.start()
+        [http] = consoles(directory / "sq.out")
+        for topic in ("prices", "damaged"):
+            run(sq, "topic", "alter", topic, "--config=cleanup.policy=compact", "--bootstrap", broker.bootstrap)
+        for name in ("passes_total", "failures_total", "read_bytes_total", "written_bytes_total", "backlog_bytes"):
+            wait_until(partial(is_positive, http, f"sq_compaction_{name}"), f"{name} is positive")
+        assert http.metrics()["sq_compaction_failing_partitions"] == 1
+        with browser(http.url) as page:
+            expect(page.get_by_role("row", name="damaged")).to_contain_text("Compaction failing")
+            follow(page, "damaged")
+            follow(page, "Partition 0")
+            expect(page.locator("section:has(h2:text-is('Compaction')) .bad")).to_contain_text("damage")
+            follow(page, "Topics")
+            follow(page, "prices")
+            follow(page, "Partition 0")
+            expect(page.locator(".segment.archived")).to_have_count(1)
+            expect(tile(page, "Start offset")).to_have_text("0")
+
+
+def test_open_transaction(sq: Path, directory: Path) -> None:
+    with Deployment(sq, directory, nodes=3, flags=(HTTP,)) as cluster:
+        ports = consoles(directory / "sq.out")
+        transaction, bootstrap = (sq, "transaction"), f"--bootstrap={cluster.bootstrap}"
+
+        def total(name: str) -> float:
+            return sum(http.metrics()[name] for http in ports)
+
+        run(sq, "topic", "create", "prices", "--config=cleanup.policy=compact", bootstrap)
+        producer = Producer({"bootstrap.servers": cluster.bootstrap, "transactional.id": MARKUP, "log_level": 0})
+        producer.init_transactions(TIMEOUT)
+        producer.begin_transaction()
+        producer.produce("prices", key="key", value="value")
+        assert producer.flush(TIMEOUT) == 0
+        wait_until(lambda: total("sq_transaction_oldest_open_seconds") > 0, "the transaction ages")
+        assert total("sq_transactions_open") == 1
+        [row] = json.loads(run(*transaction, "describe", "--topic=prices", "--json", bootstrap))
+        assert (row["transaction"], row["transactional_id"]) == ("open", MARKUP)
+        run(*transaction, "abort", MARKUP, bootstrap)
+        assert total("sq_transactions_open") == total("sq_transaction_oldest_open_seconds") == 0
+        wait_until(
+            lambda: all(http.api("topics")[0]["compaction"]["backlog_bytes"] == 0 for http in ports),
+            "every broker shows the leader's backlog",
+        )
+        cluster.stop()
 
 
 def test_console(sq: Path, directory: Path) -> None:

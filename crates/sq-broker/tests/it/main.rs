@@ -33,6 +33,7 @@ mod public_paths;
 mod replication;
 mod retention;
 mod settings;
+mod state_commands;
 mod state_files;
 mod support;
 mod topics;
