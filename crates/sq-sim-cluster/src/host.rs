@@ -51,7 +51,7 @@ transaction.max_aborted_ranges = {}",
         either(1024, 16_384),
         either(32_768, 1 << 30),
         either(1, 2),
-        either(2, 65_536),
+        either(1, 65_536),
     )
 }
 

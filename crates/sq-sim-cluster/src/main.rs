@@ -24,15 +24,15 @@ use sq_sim::{Clock, SystemClock};
 const FULL_LOG: &str = "info,openraft=off,turmoil=off,sq_sim_cluster=debug";
 /// Planted bugs, with the first seed and the step of the seeds that look for each.
 const BUGS: [(Mutant, u64, usize); 9] = [
-    (Mutant::ReadLocalEnd, 3, 4),
-    (Mutant::EarlyDuplicateAck, 3, 4),
-    (Mutant::SealAtSwitch, 3, 4),
+    (Mutant::ReadLocalEnd, 3, 7),
+    (Mutant::EarlyDuplicateAck, 3, 7),
+    (Mutant::SealAtSwitch, 3, 7),
     (Mutant::WipedReplicaVotes, 1, 50),
     (Mutant::FenceInMemory, 0, 50),
-    (Mutant::InclusiveStableOffset, 2, 2),
-    (Mutant::ForgetAbortedRanges, 2, 2),
+    (Mutant::InclusiveStableOffset, 4, 7),
+    (Mutant::ForgetAbortedRanges, 4, 7),
     (Mutant::StaleMarkerEnds, 25, 50),
-    (Mutant::EarlyTombstoneDrop, 2, 2),
+    (Mutant::EarlyTombstoneDrop, 4, 7),
 ];
 
 #[derive(Parser)]

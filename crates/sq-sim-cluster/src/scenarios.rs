@@ -23,7 +23,8 @@ pub(crate) fn run(seed: u64) -> Result<(usize, usize)> {
         1 => only_a_wiped_replica_answers(seed)?,
         25 => a_marker_arrives_in_the_next_transaction(seed)?,
         49 => a_leaders_disk_hangs(seed)?,
-        _ if seed % 4 == 3 => plain_clients(seed)?,
+        // These take half as long as the others.
+        _ if seed % 7 % 2 == 1 => plain_clients(seed)?,
         _ => transactions_and_compaction(seed)?,
     };
     Ok((world.workload.records(), world.invariants.sealed_segments()))
@@ -45,7 +46,7 @@ fn plain_clients(seed: u64) -> Result<World> {
 }
 
 fn transactions_and_compaction(seed: u64) -> Result<World> {
-    let mut world = with_applications(seed, 3 + (seed % 3) as usize)?;
+    let mut world = with_applications(seed, 3 + (seed % 2) as usize)?;
     let pause = Duration::from_millis(150) + world.millis(300);
     world.spawn(|workload| workload.produce(0, pause));
     for version in [Version::V1, Version::V2] {
@@ -120,6 +121,11 @@ fn verify(world: &mut World, partitions: i32) -> Result<()> {
             });
         }
         world.join("compaction to finish")?;
+        for partition in PARTITIONS {
+            let (id, _) = world.chain(partition).context("no such partition")?;
+            let segments = world.state.archived(id).count();
+            tracing::info!("the archive of {partition} has {segments} segments");
+        }
     }
     world.check_rolls()
 }
