@@ -8,6 +8,9 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Message,
 
 ABORT_EVERY = 4
 PARTITIONS = 3
+# Sending offsets hangs while librdkafka's cached group coordinator is down, or was dropped by a new bootstrap. It
+# looks for another only when some connection opens or closes.
+AVOID_COORDINATOR_HANG = {"connections.max.idle.ms": 3000, "metadata.recovery.strategy": "none"}
 
 
 def repeat_while_retriable(call: Callable[[], None]) -> None:
@@ -63,9 +66,7 @@ def rewind(consumer: Consumer) -> None:
 
 def main(bootstrap: str) -> None:
     common = {"bootstrap.servers": bootstrap, "reconnect.backoff.max.ms": 500, "retry.backoff.ms": 20}
-    # When librdkafka bootstraps again after losing every broker, it can keep a closed connection to the group's
-    # coordinator, and sending offsets then hangs.
-    producer = Producer(common | {"transactional.id": "copy", "metadata.recovery.strategy": "none"})
+    producer = Producer(common | AVOID_COORDINATOR_HANG | {"transactional.id": "copy"})
     group = {"group.id": "copy", "group.instance.id": "copy", "enable.auto.commit": False}
     consumer = Consumer(common | group | {"auto.offset.reset": "earliest", "fetch.wait.max.ms": 100})
     repeat_while_retriable(producer.init_transactions)

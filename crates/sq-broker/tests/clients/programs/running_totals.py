@@ -5,6 +5,7 @@ For each number in `input` it writes the total of that key's numbers to `output`
 
 import sys
 
+from copy_loop import AVOID_COORDINATOR_HANG
 from quixstreams import Application, State
 
 
@@ -25,8 +26,7 @@ def main(bootstrap: str, state_dir: str) -> None:
         state_dir=state_dir,
         # A static member replaces its killed predecessor without waiting for the session timeout.
         consumer_extra_config=reconnect | {"group.instance.id": "totals"},
-        # See copy_loop.py.
-        producer_extra_config=reconnect | {"metadata.recovery.strategy": "none"},
+        producer_extra_config=reconnect | AVOID_COORDINATOR_HANG,
     )
     app.dataframe(app.topic("input")).apply(add, stateful=True).to_topic(app.topic("output"))
     app.run()
