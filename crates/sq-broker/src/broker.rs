@@ -253,30 +253,16 @@ impl<F: FileSystem> Broker<F> {
         let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
         let security = security::start(&settings, password, &cluster_id, meta.watch(), &clock);
         let decoding = decoding(&settings);
-        let coordinator = Arc::new(GroupCoordinator::start(
-            &topics,
-            &security,
-            meta.broker().0.cast_signed(),
-            settings.group.clone(),
-            Arc::clone(&clock),
-            &decoding,
-            rng.random(),
-        ));
+        let (id, group) = (meta.broker().0.cast_signed(), settings.group.clone());
+        let (timer, seed) = (Arc::clone(&clock), rng.random());
+        let groups = GroupCoordinator::start(&topics, &security, id, group, timer, &decoding, seed);
+        let (coordinator, limits) = (Arc::new(groups), &config.limits);
         let (compaction, rng) = (Arc::default(), StdRng::from_rng(&mut rng));
-        background.spawn(compaction::run(
-            &topics,
-            &clock,
-            &settings,
-            &decoding,
-            &compaction,
-            rng,
-        ));
+        let compactor = compaction::run(&topics, &clock, &settings, &decoding, &compaction, rng);
+        background.spawn(compactor);
+        let transaction = settings.transaction.clone();
         Ok(Arc::new(Self {
-            transactions: TransactionCoordinator::start(
-                &topics,
-                &coordinator,
-                settings.transaction.clone(),
-            ),
+            transactions: TransactionCoordinator::start(&topics, &coordinator, transaction),
             compaction,
             coordinator,
             security,
@@ -285,7 +271,7 @@ impl<F: FileSystem> Broker<F> {
             journal,
             identity: Identity {
                 cluster_id,
-                broker_id: meta.broker().0.cast_signed(),
+                broker_id: id,
                 advertised,
             },
             producer_ids: ProducerIds::new(meta.clone()).starting_at(clock.wall_ms()),
@@ -293,11 +279,8 @@ impl<F: FileSystem> Broker<F> {
             topics,
             meta,
             metrics,
-            request_memory: RequestMemory::new(
-                config.limits.node_in_flight_bytes,
-                config.limits.max_frame_bytes,
-            ),
-            fetch_memory: Budget::new(config.limits.fetch_memory_bytes),
+            request_memory: RequestMemory::new(limits.node_in_flight_bytes, limits.max_frame_bytes),
+            fetch_memory: Budget::new(limits.fetch_memory_bytes),
             decoding,
             future_timestamps: LogThrottle::default(),
             in_place,

@@ -43,7 +43,7 @@ impl ExpiryClock {
         let started_ms = if starts.is_empty() {
             self.0.started_ms
         } else {
-            let median = (starts.len() + usize::from(is_later)) / 2;
+            let median = starts.len().midpoint(is_later.into());
             starts.push(self.0.started_ms);
             *starts.select_nth_unstable(median).1
         };

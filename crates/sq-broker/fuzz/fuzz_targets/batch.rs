@@ -49,7 +49,11 @@ fn check_records(bytes: &Bytes) {
     let records = decoded.expect("a valid batch decodes");
     let max = records.iter().map(|r| r.timestamp).fold(-1, i64::max);
     assert_eq!(summary.max_timestamp, max);
-    let even: Vec<_> = records.iter().filter(|r| r.offset % 2 == 0).cloned().collect();
+    let even: Vec<_> = records
+        .iter()
+        .filter(|r| r.offset % 2 == 0)
+        .cloned()
+        .collect();
     let kept = thinned.expect("a valid batch can be thinned");
     let kept = kept.map_or(Ok(Vec::new()), |kept| decode(&kept.batch));
     // The encoder's zstd window may exceed `MAX`.

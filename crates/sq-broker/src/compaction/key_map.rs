@@ -86,7 +86,7 @@ fn a_full_map_refuses_new_keys_and_still_updates_known_ones() {
     let mut map = KeyMap::new(1_000, u64::MAX, 1_600, [7; 16]);
     let key = |n: u64| n.to_be_bytes();
     assert_eq!(
-        (0..)
+        (0..200)
             .take_while(|n| map.insert(&key(*n), 1_000 + n))
             .count(),
         80

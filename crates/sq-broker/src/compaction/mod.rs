@@ -125,14 +125,14 @@ impl<F: FileSystem> Env<F> {
                         continue;
                     };
                     let is_concerned = topic.compaction.is_some()
-                        || self.needs_tidying(partition)
+                        || Self::needs_tidying(partition)
                         || self.has_many_aborts(partition);
                     if is_concerned && partition.try_readable().is_ok() {
                         seen.push(archive.view.id);
                         // The worker meets an error again, and reports it.
                         let work = self.survey(topic, partition).await;
                         let is_due =
-                            !matches!(work, Ok((_, None))) || self.needs_tidying(partition);
+                            !matches!(work, Ok((_, None))) || Self::needs_tidying(partition);
                         self.update(archive.view.id, |backlog| backlog.is_due = is_due);
                     }
                 }
@@ -189,7 +189,7 @@ impl<F: FileSystem> Env<F> {
     }
 
     /// Whether an interrupted job has left a pending segment, or archived records in the live log.
-    fn needs_tidying(&self, partition: &Partition<F>) -> bool {
+    fn needs_tidying(partition: &Partition<F>) -> bool {
         let Some(view) = partition.archive().map(|archive| &archive.view) else {
             return false;
         };
@@ -236,7 +236,7 @@ impl<F: FileSystem> Env<F> {
                 .rfind(|input| input.is_sealed)
                 .map_or(0, |last| last.offsets.end);
             self.update(view.id, |backlog| {
-                backlog.bytes = layout.bytes_in(&(layout.cleaned..sealed_end))
+                backlog.bytes = layout.bytes_in(&(layout.cleaned..sealed_end));
             });
             let now_ms = self.expiry_clock.earliest_ms();
             let is_overdue = match policy.max_lag_ms.filter(|_| layout.cleaned < stable_offset) {

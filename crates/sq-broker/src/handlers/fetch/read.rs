@@ -456,7 +456,7 @@ mod tests {
                 drop(held);
             };
             let both = async { tokio::join!(reading, deleting) };
-            let (pass, ()) = in_time(&clock, both).await;
+            let (pass, ()) = Box::pin(in_time(&clock, both)).await;
             let told = pass.outcomes[0].as_ref().unwrap_err();
             assert_eq!(*told, ResponseError::NotLeaderOrFollower);
         });

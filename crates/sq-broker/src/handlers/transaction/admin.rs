@@ -46,7 +46,7 @@ pub(crate) async fn list<F: FileSystem>(
     let states: BTreeSet<_> = request
         .state_filters
         .iter()
-        .map(|state| state.as_str())
+        .map(kafka_protocol::protocol::StrBytes::as_str)
         .collect();
     let wanted: Vec<_> = phases()
         .filter(|phase| states.is_empty() || states.contains(&*name(*phase)))

@@ -48,7 +48,7 @@ async fn transact(broker: &TestBroker, producer: Producer) -> Option<Producer> {
         .with_transactional_id(Some(text("p").into()))
         .with_topic_data(TOPICS.map(topic).into());
     let (_running, mut stop) = tokio::sync::watch::channel(false);
-    let produced = produce::begin(
+    let pending = produce::begin(
         broker,
         12,
         request,
@@ -57,7 +57,7 @@ async fn transact(broker: &TestBroker, producer: Producer) -> Option<Producer> {
         &mut stop,
     )
     .await;
-    let responses = produced.finish().await.response.responses;
+    let responses = pending.finish().await.response.responses;
     responses
         .iter()
         .all(|topic| topic.partition_responses[0].error_code == 0)
