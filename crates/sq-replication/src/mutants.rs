@@ -19,12 +19,16 @@ pub enum Mutant {
     /// An isolated leader never resigns. This must be harmless: safety rests on the fences.
     EndlessSession,
     /// `read_committed` consumers also get the batch at the last stable offset.
+    #[doc(hidden)]
     InclusiveStableOffset,
     /// A new leader restores its state without the aborted transactions.
+    #[doc(hidden)]
     ForgetAbortedRanges,
     /// A repeated marker ends the producer's next transaction.
+    #[doc(hidden)]
     StaleMarkerEnds,
     /// Compaction drops a tombstone before the value that it deletes.
+    #[doc(hidden)]
     EarlyTombstoneDrop,
 }
 
