@@ -46,7 +46,7 @@ pub(super) struct Pass<'a, F: FileSystem> {
 struct Output {
     summary: Archived,
     unwritten: Vec<Entry>,
-    /// The leader epoch and append time of the last input batch, for a trailing gap.
+    /// The leader epoch and latest time of the last input batch, for a trailing gap.
     last: (i32, u64),
 }
 
@@ -208,7 +208,8 @@ impl<F: FileSystem> Pass<'_, F> {
                     let batches = self.read(next..input.offsets.end).await?;
                     let last = batches.last().ok_or(ReadError::OutOfRange(next))?;
                     let epoch = last.header().map_or(-1, |header| header.leader_epoch);
-                    let (end, last) = (last.end_offset, (epoch, last.append_time_ms));
+                    let time_ms = last.append_time_ms.max(last.retention_time_ms());
+                    let (end, last) = (last.end_offset, (epoch, time_ms));
                     let filter = Arc::clone(filter);
                     let kept = batches.into_iter().map(move |batch| filter.apply(batch));
                     Ok((

@@ -74,10 +74,9 @@ impl<F: FileSystem> BrokerParticipants<F> {
     async fn write_one(&self, participant: &Participant, marker: Marker) -> Option<()> {
         let Some(group_id) = &participant.group_id else {
             let partition = self.partition(participant)?;
-            return partition
-                .write_marker(marker, self.clock.wall_ms())
-                .await
-                .ok();
+            // Retention goes by this time, and this broker's clock may be behind.
+            let now_ms = self.topics.upgrade()?.expiry_clock().latest_ms();
+            return partition.write_marker(marker, now_ms).await.ok();
         };
         let id = group_id.clone();
         let queued = self.groups.submit_job(group_id, move |shard, reply| {

@@ -252,7 +252,8 @@ pub(crate) async fn abort<F: FileSystem>(
             for index in &topic.partition_indexes {
                 codes.push(error_code(match led(&current, &topic.name, *index) {
                     Ok(partition) => {
-                        abort_on(partition, marker, session, broker.clock.wall_ms()).await
+                        let now_ms = broker.topics.expiry_clock().latest_ms();
+                        abort_on(partition, marker, session, now_ms).await
                     }
                     Err(error) => Err(error),
                 }));
