@@ -6,6 +6,7 @@ use std::fmt;
 use crate::ids::{BrokerId, PartitionId, TopicId};
 use crate::operation::Operation;
 pub use crate::state::archive::{Archive, ArchiveChange, Archived};
+pub use crate::state::placement::Assignment;
 
 /// The highest feature level that this build supports.
 ///
@@ -14,10 +15,14 @@ pub use crate::state::archive::{Archive, ArchiveChange, Archived};
 /// | 0 | Nothing: version 0.1.0 |
 /// | 1 | [`Change`], snapshot version 4, and leader epochs that outlive their topic |
 /// | 2 | [`Change::Archive`], snapshot version 5, compaction and transactions |
-pub const FEATURE_LEVEL: u32 = 2;
+/// | 3 | Manual assignments, balancing, snapshot version 6, and chains without empty segments |
+pub const FEATURE_LEVEL: u32 = 3;
 
 /// The level that archives, compaction and transactions need.
 pub const ARCHIVE_LEVEL: u32 = 2;
+
+/// The level that balancing and manual assignments need.
+pub const PLACEMENT_LEVEL: u32 = 3;
 
 /// An operation that a broker at feature level 0 cannot decode. In a cluster, propose none but
 /// [`RaiseFeatureLevel`](Self::RaiseFeatureLevel) below level 1.
@@ -52,6 +57,11 @@ pub enum Change {
         /// The change.
         change: ArchiveChange,
     },
+    /// Applies the operation, and keeps the leader and replicas of each partition that it creates
+    /// as that partition's [`Assignment`]. Needs [`PLACEMENT_LEVEL`].
+    Assigned(Box<Operation>),
+    /// Pauses or resumes balancing. Needs [`PLACEMENT_LEVEL`].
+    PauseBalancing(bool),
 }
 
 impl From<Change> for Operation {

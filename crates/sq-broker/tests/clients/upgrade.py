@@ -53,7 +53,7 @@ def check_mixed(cluster: Cluster, upgraded: int, old: set[int]) -> None:
 
 
 def check_upgraded(cluster: Cluster, released: Path) -> None:
-    wait_until(lambda: all(feature_level(cluster, broker) == 2 for broker in cluster.live), "the feature level is 2")
+    wait_until(lambda: all(feature_level(cluster, broker) == 3 for broker in cluster.live), "the feature level is 3")
     with Connection(cluster.port) as connection:
         if error := connection.create_with_new_setting():
             raise CheckFailed(f"after the upgrade, {NEW_SETTING[0]} got: {error}")

@@ -7,6 +7,8 @@
 //!     3 raise first epoch     epoch 4
 //!     4 report protection     broker 4, protection 1, force 1
 //!     5 archive (level 2)     topic 16, partition 4, epoch 4, then a change as in `archive.rs`
+//!     6 assigned (level 3)    the operation
+//!     7 pause balancing       paused 1 (level 3)
 //!   table      level 4, first epoch 4, required protection 1, count 4, each broker 4 and protection 1, sorted
 //! ```
 
@@ -26,6 +28,8 @@ const GUARD_TOPIC_CONFIGS: u8 = 2;
 const RAISE_FIRST_EPOCH: u8 = 3;
 const REPORT_PROTECTION: u8 = 4;
 const ARCHIVE: u8 = 5;
+const ASSIGNED: u8 = 6;
+const PAUSE_BALANCING: u8 = 7;
 
 pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
     match change {
@@ -67,6 +71,14 @@ pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
             out.put_u32(*epoch);
             archive::put_change(out, change);
         }
+        Change::Assigned(assigned) => {
+            out.put_u8(ASSIGNED);
+            operation::put(out, assigned);
+        }
+        Change::PauseBalancing(paused) => {
+            out.put_u8(PAUSE_BALANCING);
+            put_bool(out, *paused);
+        }
     }
 }
 
@@ -76,7 +88,7 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
             level: reader.u32()?,
             supported_by: read_broker_ids(reader)?,
         },
-        GUARD_TOPIC_CONFIGS if depth == 0 => {
+        GUARD_TOPIC_CONFIGS | ASSIGNED if depth == 0 => {
             return Err(Damage::Content("guards are nested too deeply"));
         }
         GUARD_TOPIC_CONFIGS => {
@@ -97,6 +109,8 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
             epoch: reader.u32()?,
             change: archive::read_change(reader)?,
         },
+        ASSIGNED => Change::Assigned(Box::new(operation::read(reader, depth - 1)?)),
+        PAUSE_BALANCING => Change::PauseBalancing(reader.bool()?),
         _ => return Err(Damage::Content("unknown kind of change")),
     })
 }

@@ -7,6 +7,7 @@ mod archive;
 pub mod command;
 mod features;
 pub mod operation;
+mod placement;
 pub mod snapshot;
 
 use bytes::{Buf, BufMut, BytesMut};

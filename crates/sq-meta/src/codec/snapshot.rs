@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 to 5      2
+//!   4  version = 1 to 6      2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -26,6 +26,7 @@
 //!   …  listeners (v3)            for each member: count 4, each name 4 + n and address 4 + n, sorted
 //!   …  features (v4)             as in `features.rs`
 //!   …  archives (v5)             as in `archive.rs`
+//!   …  placement (v6)            as in `placement.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -37,10 +38,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
-    Damage, Reader, access, archive, features, put_bool, put_count, put_option, put_replicas,
-    put_text, put_topic_id,
+    Damage, Reader, access, archive, features, placement, put_bool, put_count, put_option,
+    put_replicas, put_text, put_topic_id,
 };
 use crate::ids::{BrokerId, SegmentId};
+use crate::internal::PLACEMENT_LEVEL;
+use crate::state::placement::Placement;
 use crate::state::{
     AccessControl, ActiveSegment, Broker, Deleted, Features, Member, MetaState, Partition,
     SealedSegment, Segment, Topic,
@@ -52,6 +55,7 @@ const CLUSTER_VERSION: u16 = 2;
 const SECURITY_VERSION: u16 = 3;
 const FEATURES_VERSION: u16 = 4;
 const ARCHIVE_VERSION: u16 = 5;
+const PLACEMENT_VERSION: u16 = 6;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -95,6 +99,9 @@ pub fn encode(state: &MetaState) -> Bytes {
     if version_for(state) >= ARCHIVE_VERSION {
         archive::put_table(&mut out, &state.archives);
     }
+    if version_for(state) >= PLACEMENT_VERSION {
+        placement::put_table(&mut out, &state.placement);
+    }
     let crc = crc32fast::hash(&out);
     out.put_u32(crc);
     out.freeze()
@@ -102,7 +109,9 @@ pub fn encode(state: &MetaState) -> Bytes {
 
 fn version_for(state: &MetaState) -> u16 {
     let has_listeners = state.members().any(|member| !member.listeners.is_empty());
-    if !state.archives.is_empty() {
+    if state.features.level >= PLACEMENT_LEVEL || state.placement != Placement::default() {
+        PLACEMENT_VERSION
+    } else if !state.archives.is_empty() {
         ARCHIVE_VERSION
     } else if state.features != Features::default() {
         FEATURES_VERSION
@@ -194,7 +203,7 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
         return Err(Damage::Magic);
     }
     let version = reader.u16()?;
-    if !matches!(version, STANDALONE_VERSION..=ARCHIVE_VERSION) {
+    if !matches!(version, STANDALONE_VERSION..=PLACEMENT_VERSION) {
         return Err(Damage::Version(version));
     }
     let (stored, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(content));
@@ -219,6 +228,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= ARCHIVE_VERSION {
         state.archives = archive::read_table(&mut reader)?;
+    }
+    if version >= PLACEMENT_VERSION {
+        state.placement = placement::read_table(&mut reader)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

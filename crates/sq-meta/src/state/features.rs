@@ -64,6 +64,8 @@ impl MetaState {
                 epoch,
                 change,
             } => self.change_archive(*partition, *epoch, change)?,
+            Change::Assigned(operation) => return self.execute_assigned(operation),
+            Change::PauseBalancing(paused) => self.pause_balancing(*paused),
         }
         Ok(Outcome::Done)
     }
@@ -81,6 +83,9 @@ impl MetaState {
             return Err(Rejection::Conflict);
         }
         self.features.level = level;
+        if self.drops_empty_segments() {
+            self.drop_empty_segments();
+        }
         self.revision += 1;
         Ok(())
     }

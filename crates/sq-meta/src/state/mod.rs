@@ -9,6 +9,7 @@ mod features;
 mod load;
 mod member;
 mod partition;
+pub(crate) mod placement;
 mod repair;
 mod retention;
 mod roll;
@@ -50,6 +51,7 @@ pub struct MetaState {
     pub(crate) access: Arc<AccessControl>,
     pub(crate) features: Features,
     pub(crate) archives: BTreeMap<PartitionId, Arc<archive::Archive>>,
+    pub(crate) placement: placement::Placement,
     /// The topics by name, derived from `topics`.
     names: BTreeMap<TopicName, TopicId>,
     /// Each broker's load, derived from `topics`.

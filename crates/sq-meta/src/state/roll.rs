@@ -1,8 +1,11 @@
 //! Preparing, sealing and abandoning segments.
 
+use std::sync::Arc;
+
 use super::{ActiveSegment, LinkState, MetaState, Partition, SealedSegment, Segment};
 use crate::command::{Applied, NewSegment, Refusal};
 use crate::ids::{PartitionId, SegmentId};
+use crate::internal::PLACEMENT_LEVEL;
 
 impl MetaState {
     pub(super) fn prepare_segment(
@@ -48,7 +51,11 @@ impl MetaState {
         successor: SegmentId,
     ) -> Result<Applied, Refusal> {
         let partition = self.led(id, epoch)?;
-        if partition.is_repeated_seal(segment, end, successor)? {
+        let drops_empty = self.drops_empty_segments();
+        let was_dropped = drops_empty
+            && (partition.active.segment.id, partition.active.base) == (successor, end)
+            && partition.find(segment).is_none();
+        if was_dropped || partition.is_repeated_seal(segment, end, successor)? {
             return Ok(Applied::Sealed { repeated: true });
         }
         partition.check_active(segment)?;
@@ -57,8 +64,27 @@ impl MetaState {
         if end < base || end > i64::MAX.unsigned_abs() {
             return Err(Refusal::Offsets { base, end });
         }
-        self.change(id, |p| p.seal(end));
+        self.change(id, |p| {
+            p.seal(end);
+            if drops_empty && end == base {
+                p.drop_empty_segments();
+            }
+        });
         Ok(Applied::Sealed { repeated: false })
+    }
+
+    /// Below this level, older members apply the same entries and must reach the same state.
+    pub(super) fn drops_empty_segments(&self) -> bool {
+        self.features.level >= PLACEMENT_LEVEL
+    }
+
+    pub(super) fn drop_empty_segments(&mut self) {
+        let topics = self.topics.values_mut().map(Arc::make_mut);
+        for partition in topics.flat_map(|topic| &mut topic.partitions) {
+            if partition.sealed.iter().any(|s| s.base == s.end) {
+                Arc::make_mut(partition).drop_empty_segments();
+            }
+        }
     }
 
     pub(super) fn abandon_segment(
@@ -122,6 +148,16 @@ impl Partition {
             let sealed = self.begin(successor, end);
             self.sealed.push_back(sealed);
         }
+    }
+
+    /// Removes the sealed segments without offsets, and links their neighbours.
+    fn drop_empty_segments(&mut self) {
+        let mut last = self.chain().next().and_then(|s| s.segment.predecessor);
+        self.sealed.retain(|sealed| sealed.base < sealed.end);
+        for sealed in &mut self.sealed {
+            sealed.segment.predecessor = last.replace(sealed.segment.id);
+        }
+        self.active.segment.predecessor = last;
     }
 
     /// Activates `next` at `base` and returns the previous segment, sealed there.

@@ -228,6 +228,7 @@ impl MetaState {
         let topic = self.topics.remove(&id).ok_or(Refusal::UnknownTopic(id))?;
         self.names.remove(&topic.name);
         self.retire_epochs(&topic);
+        self.forget_assignments(id);
         self.archives.retain(|partition, _| partition.topic != id);
         for partition in &topic.partitions {
             self.loads.remove(partition);

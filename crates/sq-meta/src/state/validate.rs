@@ -99,6 +99,9 @@ impl MetaState {
                 "every pending deletion has a holder";
             self.loads == Loads::of_topics(self.topics.values().map(AsRef::as_ref)),
                 "load counters match the chains";
+            self.placement.assignments.iter().all(|(id, assignment)| {
+                self.partition(*id).is_some() && assignment.replicas.contains(assignment.leader)
+            }), "an assignment belongs to a partition and includes its leader";
         }
         Ok(())
     }

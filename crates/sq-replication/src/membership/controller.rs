@@ -95,8 +95,8 @@ impl Cluster {
                     version,
                     alive,
                     stopping,
-                    revision: 0,
                     stalled,
+                    ..View::default()
                 });
             }
             changed
@@ -117,6 +117,7 @@ impl Cluster {
         let view = self.inner.view.borrow().clone()?;
         Some(View {
             revision: self.state().revision(),
+            usage: self.inner.usage.lock().last.clone(),
             ..view
         })
     }

@@ -1,12 +1,13 @@
 //! Control-plane messages, encoded as protobuf.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::{Message, Oneof};
 use sq_meta::{BrokerId, QuorumStatus};
 
+use crate::model::usage::Usage;
 use crate::peer::{Channel, Endpoint, PeerError};
 
 #[derive(Message)]
@@ -54,6 +55,8 @@ pub(super) struct Heartbeat {
     pub(super) stopping: bool,
     #[prost(bool, tag = "3")]
     pub(super) stalled: bool,
+    #[prost(message, optional, tag = "4")]
+    pub(super) usage: Option<Usage>,
 }
 
 #[derive(Clone, Message)]
@@ -113,6 +116,9 @@ pub(super) struct View {
     pub(super) revision: u64,
     #[prost(uint32, repeated, tag = "5")]
     pub(super) stalled: Vec<u32>,
+    /// By broker. A change here does not raise the version.
+    #[prost(btree_map = "uint32, message", tag = "6")]
+    pub(super) usage: BTreeMap<u32, Usage>,
 }
 
 #[derive(Message)]

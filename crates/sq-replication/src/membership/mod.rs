@@ -24,6 +24,7 @@ pub(crate) mod stall;
 mod start;
 #[cfg(test)]
 pub(crate) mod tests;
+mod usage;
 mod voters;
 pub(crate) mod watchdog;
 
@@ -99,6 +100,7 @@ struct Inner {
     view: watch::Sender<Option<View>>,
     /// What the other members answered while the cluster was below this build's feature level.
     supported_levels: Mutex<BTreeMap<BrokerId, u32>>,
+    usage: Mutex<usage::Reports>,
     proposals: mpsc::Sender<proposer::Pending>,
     commit_delay: Duration,
     stopping: CancellationToken,

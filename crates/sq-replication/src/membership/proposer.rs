@@ -132,7 +132,7 @@ impl<F: FileSystem> Service<F> {
                         false
                     }
                     Operation::SetTopicConfigs { .. }
-                    | Operation::Internal(Change::Guarded(..)) => false,
+                    | Operation::Internal(Change::Guarded(..) | Change::PauseBalancing(_)) => false,
                     _ => true,
                 });
             }

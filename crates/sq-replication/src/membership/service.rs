@@ -67,6 +67,8 @@ impl<F: FileSystem> Handler for Service<F> {
         if let Some(Request::Heartbeat(heartbeat)) = &request {
             self.cluster
                 .detect(|detector| detector.heartbeat(from, heartbeat.stopping, heartbeat.stalled));
+            let usage = heartbeat.usage.map(|usage| (from.0, usage));
+            self.cluster.inner.usage.lock().last.extend(usage);
         }
         let this = self.clone();
         Box::pin(async move {

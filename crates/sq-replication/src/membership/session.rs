@@ -56,7 +56,7 @@ impl<F: FileSystem> Service<F> {
         };
         let (mut known_version, mut failures) = (0, 0);
         loop {
-            let sent = cluster.clock().now();
+            let (sent, usage) = (cluster.clock().now(), cluster.inner.usage.lock().own);
             match cluster
                 .ask(
                     controller,
@@ -64,6 +64,7 @@ impl<F: FileSystem> Service<F> {
                         known_version,
                         stopping,
                         stalled: cluster.stall().is_some(),
+                        usage,
                     }),
                 )
                 .await
@@ -128,6 +129,7 @@ impl Cluster {
                 .lease_revision
                 .store(view.revision, Ordering::Release);
         }
+        self.inner.usage.lock().last.extend(&view.usage);
         let committed = &self.inner.committed_revision;
         committed.fetch_max(view.revision, Ordering::Relaxed);
         // Its metadata may never show that it was replaced, so it acts as if it were cut off.

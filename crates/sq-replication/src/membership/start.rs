@@ -240,6 +240,7 @@ impl Cluster {
             detector: Mutex::default(),
             view: watch::Sender::default(),
             supported_levels: Mutex::default(),
+            usage: Mutex::default(),
             proposals,
             commit_delay: config.log.commit_delay,
             stopping: CancellationToken::new(),

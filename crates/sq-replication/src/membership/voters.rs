@@ -24,7 +24,8 @@ pub(super) struct Candidate<'a> {
     pub(super) rack: Option<&'a str>,
 }
 
-/// Picks the best odd number of candidates up to `target`, preferring unused racks among equals.
+/// Picks the best odd number of candidates up to `target`. A voter gives way to a ready learner only
+/// if that spreads the voters over more racks, or more evenly.
 /// The leader always stays; if it should go, it resigns and its successor removes it.
 pub(super) fn choose(
     mut candidates: Vec<Candidate<'_>>,
@@ -33,15 +34,17 @@ pub(super) fn choose(
 ) -> BTreeSet<BrokerId> {
     // An even count tolerates no more failures than the odd count below it.
     let count = target.min(candidates.len()).saturating_sub(1) | 1;
-    let (mut chosen, mut racks) = (BTreeSet::from([leader]), BTreeSet::new());
+    let (mut chosen, mut racks) = (BTreeSet::from([leader]), Vec::new());
     for _ in 0..count {
-        let best = candidates
-            .iter()
-            .min_by_key(|c| (c.standing, c.id != leader, racks.contains(&c.rack), c.id));
+        let best = candidates.iter().min_by_key(|c| {
+            let in_rack = racks.iter().filter(|rack| c.rack == Some(**rack)).count();
+            let leaves = c.standing.max(Standing::ReadyLearner);
+            (leaves, in_rack, c.standing, c.id != leader, c.id)
+        });
         let Some(&best) = best else { break };
         candidates.retain(|other| other.id != best.id);
         chosen.insert(best.id);
-        racks.insert(best.rack);
+        racks.extend(best.rack);
     }
     chosen
 }

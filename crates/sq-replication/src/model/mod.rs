@@ -8,3 +8,4 @@ pub(crate) mod messages;
 pub(crate) mod segment;
 #[cfg(test)]
 mod tests;
+pub(crate) mod usage;

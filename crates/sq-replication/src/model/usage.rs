@@ -1,0 +1,94 @@
+//! What a broker reports about its disk and its load, in every heartbeat.
+
+use std::fmt;
+
+use prost::Message;
+use sq_meta::{BrokerId, PartitionId, SegmentId};
+
+use super::segment::SegmentKey;
+
+/// A broker's disk use and load.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Usage {
+    /// The size of the volume. Zero if it is unknown.
+    #[prost(uint64, tag = "1")]
+    pub total_bytes: u64,
+    /// The free space on the volume.
+    #[prost(uint64, tag = "2")]
+    pub free_bytes: u64,
+    /// The size of the broker's replicas.
+    #[prost(uint64, tag = "3")]
+    pub stored_bytes: u64,
+    /// The recent rate of appends to its replicas, without copies.
+    #[prost(uint64, tag = "4")]
+    pub write_bytes_per_second: u64,
+    /// The replica that it is copying from other brokers.
+    #[prost(message, optional, tag = "5")]
+    pub copying: Option<Copying>,
+}
+
+impl Usage {
+    /// The space that replicas can take: other files on the volume do not count.
+    pub fn capacity_bytes(&self) -> u64 {
+        self.stored_bytes.saturating_add(self.free_bytes)
+    }
+}
+
+/// A replica on its way to a broker.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Copying {
+    #[prost(message, required, tag = "1")]
+    pub(crate) key: SegmentKey,
+    #[prost(uint32, optional, tag = "2")]
+    pub(crate) from: Option<u32>,
+    #[prost(enumeration = "Reason", tag = "3")]
+    pub(crate) reason: i32,
+    /// The bytes copied so far.
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+}
+
+impl Copying {
+    /// The segment's partition.
+    pub fn partition(&self) -> PartitionId {
+        self.key.partition()
+    }
+
+    /// The segment.
+    pub fn segment(&self) -> SegmentId {
+        SegmentId(self.key.id)
+    }
+
+    /// The broker whose replica the copy replaces, if any.
+    pub fn replaces(&self) -> Option<BrokerId> {
+        self.from.map(BrokerId)
+    }
+}
+
+/// Why a replica is copied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum Reason {
+    /// A replica is lost or damaged, or the replication factor was raised.
+    Repair = 0,
+    /// A broker is being drained.
+    Drain = 1,
+    /// The segment is in fewer racks than it could be.
+    Rack = 2,
+    /// The segment is not on the brokers of its manual assignment.
+    Assignment = 3,
+    /// The other broker's disk is fuller.
+    Balance = 4,
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Repair => "repair",
+            Self::Drain => "drain",
+            Self::Rack => "rack",
+            Self::Assignment => "assignment",
+            Self::Balance => "balance",
+        })
+    }
+}
