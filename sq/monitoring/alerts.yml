@@ -50,6 +50,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Repair has not restored the replication factor
+      - alert: SqRackSpread
+        expr: sq_rack_violating_segments > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Segments are in fewer racks than they could be
       - alert: SqDamagedData
         expr: sq_scrub_damage_total > 0 or sq_damaged_replicas > 0
         for: 5m

@@ -40,7 +40,7 @@ use crate::metrics::Metrics;
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::partition::state::producers::ProducerLimits;
 use crate::partition::{Appends, PartitionEnv, PartitionLimits};
-use crate::topics::{self, Topics, TopicsError};
+use crate::topics::{self, ReplicaDefaults, Topics, TopicsError};
 
 /// Former name of [`BrokerEnv`].
 pub use BrokerEnv as Surroundings;
@@ -243,8 +243,9 @@ impl<F: FileSystem> Broker<F> {
         start_replication(&meta, &env, &data_dir, &settings).await?;
         time_a_commit(&meta, &env);
         let metrics = Metrics::start(&settings.http, &env.node);
-        let (defaults, topic_rng) = (config.topic.clone(), StdRng::from_rng(&mut rng));
-        let topics = Topics::start(env, meta.clone(), data_dir, defaults, topic_rng).await;
+        let defaults = (config.topic.clone(), ReplicaDefaults::of(&settings.cluster));
+        let topic_rng = StdRng::from_rng(&mut rng);
+        let topics = Topics::start_with(env, meta.clone(), data_dir, defaults, topic_rng).await;
         if topics.is_err() {
             meta.close().await;
         }

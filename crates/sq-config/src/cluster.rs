@@ -20,6 +20,9 @@ pub(super) const KEYS: &[Key] = &[
     key!("cluster.voters" => cluster.voters = voters()),
     key!("cluster.repair_delay_ms" => cluster.repair_delay = millis()),
     key!("cluster.repair_bytes_per_second" => cluster.repair_bytes_per_second = whole(1024, MAX_BYTES)),
+    key!("cluster.balance_bytes_per_second" => cluster.balance_bytes_per_second = whole(1024, MAX_BYTES)),
+    key!("cluster.default_replication_factor" => cluster.default_replication_factor = whole(1, 15)),
+    key!("cluster.min_insync_replicas" => cluster.min_insync_replicas = Some(whole(1, 15))),
     key!("cluster.peer_delay_ms" => cluster.peer_delay = delay(200)),
 ];
 
@@ -48,6 +51,12 @@ pub struct ClusterSettings {
     pub repair_delay: Duration,
     /// The rate at which a broker copies replicas (`cluster.repair_bytes_per_second`).
     pub repair_bytes_per_second: u64,
+    #[doc(hidden)]
+    pub balance_bytes_per_second: u64,
+    #[doc(hidden)]
+    pub default_replication_factor: usize,
+    #[doc(hidden)]
+    pub min_insync_replicas: Option<usize>,
     /// An artificial one-way delay for tests and benchmarks (`cluster.peer_delay_ms`).
     pub peer_delay: Duration,
 }
@@ -65,6 +74,9 @@ impl Default for ClusterSettings {
             voters: 3,
             repair_delay: Duration::from_secs(30),
             repair_bytes_per_second: 64 << 20,
+            balance_bytes_per_second: 32 << 20,
+            default_replication_factor: 3,
+            min_insync_replicas: None,
             peer_delay: Duration::ZERO,
         }
     }

@@ -7,6 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
+use sq_meta::internal::PLACEMENT_LEVEL;
+use sq_meta::placement::ReplicaCount;
 use sq_meta::{BrokerId, MemberState, ReplicaSet};
 use sq_roll::Node;
 use sq_roll::internal::expiry_clock;
@@ -15,10 +17,12 @@ use sq_storage::{Reserve, SegmentIds, WalConfig};
 use tokio::sync::{Semaphore, watch};
 
 use crate::membership::Cluster;
-use crate::model::entry::Entry;
+use crate::model::disks::Disks;
 use crate::model::health::{Condition, Health};
-use crate::model::messages::{Call, Query, Read, ReplicaError, Report, Response};
-use crate::model::segment::{Location, SegmentKey, lost_offsets};
+use crate::model::messages::{Call, ReplicaError, Report, Response};
+use crate::model::placement::Planned;
+use crate::model::racks::Racks;
+use crate::model::segment::SegmentKey;
 use crate::peer::Lane;
 use crate::replica::{Replicas, Reply};
 
@@ -46,6 +50,9 @@ pub(crate) struct Context {
     pub(crate) health: watch::Sender<Arc<Health>>,
     pub(crate) uncommitted_bytes: Arc<Semaphore>,
     pub(crate) tail_copies: Semaphore,
+    /// When a read from each broker last failed or was slow.
+    pub(crate) failed_reads: Mutex<BTreeMap<BrokerId, Duration>>,
+    disks: Mutex<Arc<Disks>>,
     repair_delay: Duration,
     peers: Mutex<BTreeMap<BrokerId, Peer>>,
 }
@@ -82,6 +89,8 @@ impl Context {
             uncommitted_bytes: Arc::new(Semaphore::new(UNCOMMITTED_BYTES)),
             tail_copies: Semaphore::new(CONCURRENT_TAIL_COPIES),
             repair_delay,
+            failed_reads: Mutex::default(),
+            disks: Mutex::default(),
             peers: Mutex::default(),
         };
         context.refresh_health();
@@ -92,6 +101,17 @@ impl Context {
         Arc::clone(&self.health.borrow())
     }
 
+    pub(crate) fn disks(&self) -> Arc<Disks> {
+        Arc::clone(&self.disks.lock())
+    }
+
+    /// Chooses the replicas of a segment that this broker will write.
+    pub(crate) fn place(&self, segment: Planned, count: ReplicaCount) -> Option<ReplicaSet> {
+        let (state, me) = (self.cluster.state(), self.cluster.id());
+        self.health()
+            .place(&state, &self.disks(), segment, me, count)
+    }
+
     /// Combines the controller's view with this broker's own observations.
     pub(crate) fn refresh_health(&self) {
         let mut peers = self.peers.lock();
@@ -99,6 +119,7 @@ impl Context {
         let liveness = Arc::clone(&self.cluster.liveness().borrow());
         let mut health = Health {
             in_session: liveness.in_session,
+            racks: Racks::of(&state),
             ..Health::default()
         };
         #[cfg(feature = "mutants")]
@@ -136,6 +157,12 @@ impl Context {
                 _ => Condition::Healthy,
             };
             health.brokers.insert(broker.id, condition);
+        }
+        // Older members ignore disk use, and all must derive the same repairs.
+        if state.feature_level() >= PLACEMENT_LEVEL {
+            let disks = Disks::new(self.cluster.usage());
+            health.nearly_full = disks.nearly_full(health.with(Condition::Healthy));
+            *self.disks.lock() = Arc::new(disks);
         }
         if **self.health.borrow() != health {
             self.health.send_replace(Arc::new(health));
@@ -205,12 +232,10 @@ impl Context {
     ) -> Reply {
         let lane = match call {
             Call::Append(_) => Lane::Append,
-            Call::Read(_) => Lane::Bulk,
+            Call::Read(_) | Call::Sizes(()) | Call::Rates(()) => Lane::Bulk,
             _ => Lane::Control,
         };
-        let reply: Reply = if to == self.cluster.id()
-            && !matches!(call, Call::Transfer(_) | Call::Roll(()))
-        {
+        let reply: Reply = if to == self.cluster.id() && call.is_for_store() {
             Arc::clone(&self.store).call(self.cluster.id(), key, call.clone())
         } else {
             let request = encoded.get_or_insert_with(|| call.clone().encode_for(key));
@@ -228,8 +253,8 @@ impl Context {
         if matches!(call, Call::Append(_)) {
             return reply;
         }
-        // `write_all` has the time limit of a write.
-        let is_write = matches!(call, Call::Prepare(_));
+        // `write_all` has the time limit of a write, and a copy has none.
+        let is_write = matches!(call, Call::Prepare(_) | Call::Replace(_));
         let (clock, mut health) = (Arc::clone(&self.clock), self.health.subscribe());
         Box::pin(async move {
             // A broker that is reported down still gets a moment: the report may be stale.
@@ -304,63 +329,6 @@ impl Context {
                 return result;
             }
         }
-    }
-
-    /// Runs a query on the nearest intact replica. Reports damage only if all replicas do.
-    pub(crate) async fn query(
-        self: &Arc<Self>,
-        location: &Location,
-        from: u64,
-        query: Query,
-    ) -> Result<Response, ReplicaError> {
-        let (me, health) = (self.cluster.id(), self.health());
-        let mut replicas: Vec<_> = location.replicas.iter().collect();
-        let is_removed = |broker| {
-            health.of(broker) == Condition::Lost && self.cluster.state().is_removed(broker)
-        };
-        replicas.retain(|broker| !is_removed(*broker));
-        if replicas.is_empty() {
-            return Err(ReplicaError::Damaged(lost_offsets(&location.offsets)));
-        }
-        replicas.sort_by_key(|broker| (*broker != me, health.of(*broker)));
-        let call = Call::Read(Read {
-            base: location.offsets.start,
-            from,
-            end: location.offsets.end,
-            query: Some(query),
-        });
-        let mut failure = ReplicaError::Damaged(String::new());
-        for broker in replicas {
-            match self.call(broker, location.key, &call).await {
-                Ok(response) => return Ok(response),
-                Err(error) if matches!(failure, ReplicaError::Damaged(_)) => failure = error,
-                Err(_) => {}
-            }
-        }
-        Err(failure)
-    }
-
-    /// Reads at least one entry, starting with the one that holds `from`.
-    pub(crate) async fn read(
-        self: &Arc<Self>,
-        location: &Location,
-        from: u64,
-        max_bytes: u64,
-    ) -> Result<Vec<Entry>, ReplicaError> {
-        let entries = self
-            .query(location, from, Query::Entries(max_bytes))
-            .await?
-            .entries;
-        if entries
-            .first()
-            .is_some_and(|first| (first.offset..first.end()).contains(&from))
-        {
-            return Ok(entries);
-        }
-        Err(ReplicaError::Unavailable(format!(
-            "segment {} returned no entry for offset {from}",
-            location.key
-        )))
     }
 
     /// The future's output, or `None` once `limit` has passed.

@@ -4,4 +4,5 @@ pub use crate::archive::{ArchiveStore, Sweeper};
 pub use crate::log::reader::LiveSegment;
 pub use crate::membership::features::{FeatureUnavailable, OwnProtection};
 pub use crate::membership::watchdog::Stall;
+pub use crate::model::racks::Racks;
 pub use crate::model::usage::{Copying, Reason, Usage};

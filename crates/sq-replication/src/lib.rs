@@ -14,6 +14,7 @@ mod model;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 pub mod peer;
+mod reads;
 mod replica;
 mod replicator;
 

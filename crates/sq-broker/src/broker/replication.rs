@@ -65,6 +65,7 @@ async fn open_replicator<F: FileSystem>(
     let mut config = ReplicatorConfig::new(wal, !has_replica_store(&**fs, dir).await?);
     config.repair_delay = settings.cluster.repair_delay;
     config.repair_bytes_per_second = settings.cluster.repair_bytes_per_second;
+    config.balance_bytes_per_second = settings.cluster.balance_bytes_per_second;
     config.scrub = scrub.bytes_per_second.map(|rate| (rate, scrub.pause));
     let opening = Replicator::open(
         Arc::clone(fs),

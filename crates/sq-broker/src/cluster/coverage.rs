@@ -1,4 +1,4 @@
-//! How many live replicas the sealed and archive segments of each partition have.
+//! How many live replicas and racks the sealed and archive segments of each partition have.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use sq_meta::internal::Archive;
 use sq_meta::{BrokerId, MetaState, Partition, PartitionId, ReplicaSet};
+use sq_replication::internal::Racks;
 use sq_replication::membership::Liveness;
 
 /// A partition's sealed and archive segments that hold readable records.
@@ -15,6 +16,8 @@ pub(crate) struct Coverage {
     counts: BTreeMap<usize, usize>,
     /// The replicas of those without any.
     unavailable: Vec<ReplicaSet>,
+    /// The number of segments on each set of brokers.
+    placements: BTreeMap<ReplicaSet, usize>,
 }
 
 impl Coverage {
@@ -34,6 +37,7 @@ impl Coverage {
             let replicas = &sealed.segment.replicas;
             let live = replicas.iter().filter(|id| is_alive(*id)).count();
             *coverage.counts.entry(live).or_default() += 1;
+            *coverage.placements.entry(replicas.clone()).or_default() += 1;
             coverage
                 .unavailable
                 .extend((live == 0).then(|| replicas.clone()));
@@ -44,6 +48,20 @@ impl Coverage {
     /// The live replicas of the worst segment, if there is a segment.
     pub(crate) fn fewest_replicas(&self) -> Option<usize> {
         self.counts.keys().next().copied()
+    }
+
+    /// The number of these segments and the `active` one that share a rack although the cluster's
+    /// `rack_count` racks would allow a wider spread.
+    pub(crate) fn rack_violations(
+        &self,
+        active: &ReplicaSet,
+        racks: &Racks,
+        rack_count: usize,
+    ) -> usize {
+        let all = self.placements.iter().chain([(active, &1)]);
+        let narrow = all
+            .filter(|(replicas, _)| racks.count(replicas.iter()) < replicas.len().min(rack_count));
+        narrow.map(|(_, count)| count).sum()
     }
 
     /// The number of segments with fewer live replicas than `factor`.

@@ -253,7 +253,7 @@ impl<F: FileSystem> Pass<'_, F> {
         let replicas = metadata
             .archive_store()
             .await?
-            .place(id, self.topic.replicas);
+            .place(view.id, id, self.topic.replicas);
         let replicas = replicas.context("too few brokers are healthy for min.insync.replicas")?;
         let new = Some(NewSegment { id, replicas });
         self.partition

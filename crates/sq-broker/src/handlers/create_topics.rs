@@ -96,13 +96,18 @@ async fn create<F: FileSystem>(
         .map(|c| (c.name.as_str(), c.value.as_deref()));
     let overrides = TopicOverrides::from_pairs(pairs)
         .map_err(|e| (ResponseError::InvalidConfig, e.to_string()))?;
+    let is_default = assigned.is_empty() && i32::from(topic.replication_factor) == DEFAULT;
+    let max_factor = broker
+        .topics
+        .factor_to_reach(&overrides)
+        .filter(|_| is_default);
     let overrides = with_factor(broker, &topic, overrides)?;
     broker
         .topics
         .check_features(&overrides)
         .map_err(|e| (ResponseError::InvalidConfig, e.to_string()))?;
     let factor = i16::try_from(overrides.replicas().wanted).unwrap_or(i16::MAX);
-    let configs = describe_topic(&overrides, broker.topics.defaults());
+    let configs = describe_topic(&broker.topics, &overrides, overrides.replicas().wanted);
     let configs = configs.into_iter().map(config).collect();
 
     let new = NewTopic {
@@ -116,7 +121,7 @@ async fn create<F: FileSystem>(
     } else {
         broker
             .topics
-            .create_assigned(new, assigned)
+            .create_assigned(new, assigned, max_factor)
             .await
             .map_err(|e| refusal(&e))?
             .record

@@ -18,6 +18,7 @@ use sq_storage::TopicName;
 use super::admin::{BROKER, GROUP, Refusal, TOPIC, find_topic};
 use super::{short, text};
 use crate::broker::{BROKER_ID, Broker, Identity};
+use crate::topics::Topics;
 
 /// The source of a setting, with the protocol's numbering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,7 +118,11 @@ fn describe<F: FileSystem>(
             let name = TopicName::new(name)
                 .map_err(|e| (ResponseError::InvalidTopicException, e.to_string()))?;
             let topic = find_topic(broker, name.as_str())?;
-            Ok(describe_topic(&topic.overrides, broker.topics.defaults()))
+            Ok(describe_topic(
+                &broker.topics,
+                &topic.overrides,
+                topic.replicas.wanted,
+            ))
         }
         // The empty name means cluster-wide settings, and there are none.
         BROKER if name.is_empty() => Ok(Vec::new()),
@@ -136,19 +141,23 @@ fn describe<F: FileSystem>(
 }
 
 /// The settings of a topic, by name.
-pub(super) fn describe_topic(overrides: &TopicOverrides, defaults: &TopicConfig) -> Vec<Described> {
+pub(super) fn describe_topic<F: FileSystem>(
+    topics: &Topics<F>,
+    overrides: &TopicOverrides,
+    factor: usize,
+) -> Vec<Described> {
+    let defaults = topics.defaults();
     let own = TopicKey::ALL.into_iter();
     let own = own.map(|key| {
         broker_key(key, defaults).for_topic(key.name(), overrides.get(key).map(|v| v.to_string()))
     });
-    let factor = overrides.replicas().wanted;
     let options = FixedSetting::accepted().map(|option| {
         let set = overrides.option(option.name);
         let (default, set) = match option.name {
             // Tools copy a topic's own settings to Kafka, which refuses this one.
             REPLICATION_FACTOR => (factor.to_string(), None),
             MIN_INSYNC_REPLICAS => {
-                let replicas = TopicOverrides::default().or_factor(factor).replicas();
+                let replicas = topics.replica_defaults.with_factor(factor);
                 (replicas.least.to_string(), set)
             }
             _ => (option.value.to_owned(), set),
@@ -211,10 +220,11 @@ fn describe_broker<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
             BROKER_ID.to_string(),
         )
     }));
+    let new_topic = broker.topics.with_default_factor(TopicOverrides::default());
     let replicas = broker
         .topics
-        .with_default_factor(TopicOverrides::default())
-        .replicas();
+        .replica_defaults
+        .with_factor(new_topic.replicas().wanted);
     for (name, value) in [
         ("default.replication.factor", replicas.wanted),
         (MIN_INSYNC_REPLICAS, replicas.least),

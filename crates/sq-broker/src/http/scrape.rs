@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use sq_coordinator::group::GroupSummary;
+use sq_meta::MemberState;
+use sq_replication::internal::Racks;
 use sq_replication::membership::Quorum;
 use sq_sim::FileSystem;
 
@@ -46,6 +48,7 @@ pub(super) async fn collect<F: FileSystem>(
     scrape.broker();
     scrape.journal();
     scrape.partitions();
+    scrape.balancing();
     scrape.compaction();
     if let Some((open, oldest_ms)) = transactions {
         scrape.transactions(open, oldest_ms);
@@ -150,6 +153,12 @@ impl<F: FileSystem> Scrape<'_, F> {
         let (cluster, out, topics) = (&self.cluster, &mut self.out, self.broker.topics.current());
         let (mut led, mut offline, mut segments) = (Vec::new(), 0, 0);
         let (mut under_min_isr, (unavailable, lost)) = (0, cluster.unavailable_segments());
+        let (state, mut rack_violations) = (&cluster.state, 0);
+        let racks = Racks::of(state);
+        let active = state
+            .members()
+            .filter(|member| member.state == MemberState::Active);
+        let rack_count = racks.count(active.filter_map(|member| Some(state.broker(member.id)?.id)));
         for topic in topics.all() {
             for partition in cluster.partitions(topic) {
                 if partition.health == Health::Offline {
@@ -158,6 +167,12 @@ impl<F: FileSystem> Scrape<'_, F> {
                     led.push(partition.health);
                     under_min_isr += usize::from(partition.is_under_min_isr);
                     segments += partition.coverage.below(cluster.factor(topic));
+                    if state.assignment(partition.id).is_none() {
+                        let active = &partition.chain.active.segment.replicas;
+                        rack_violations += partition
+                            .coverage
+                            .rack_violations(active, &racks, rack_count);
+                    }
                 }
             }
         }
@@ -198,6 +213,36 @@ impl<F: FileSystem> Scrape<'_, F> {
             "Sealed and archive segments of led partitions that lack a live replica",
             segments,
         );
+        out.gauge(
+            "rack_violating_segments",
+            "Segments of led partitions that are in fewer racks than they could be",
+            rack_violations,
+        );
+    }
+
+    fn balancing(&mut self) {
+        let Some(cluster) = self.broker.cluster() else {
+            return;
+        };
+        let (usage, out) = (cluster.usage().remove(&cluster.id()), &mut self.out);
+        let is_paused = self.cluster.state.is_balancing_paused();
+        out.gauge(
+            "balancing_paused",
+            "Whether balancing is paused",
+            u8::from(is_paused),
+        );
+        if let Some(usage) = usage {
+            out.gauge(
+                "replica_bytes",
+                "Size of this broker's replicas",
+                usage.stored_bytes,
+            );
+            out.gauge(
+                "copying_replicas",
+                "Replicas that this broker is copying",
+                u8::from(usage.copying.is_some()),
+            );
+        }
     }
 
     fn compaction(&mut self) {

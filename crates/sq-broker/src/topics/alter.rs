@@ -6,11 +6,12 @@
 use std::io;
 use std::sync::Arc;
 
-use sq_config::{ConfigEdit, TopicConfigError, TopicOverrides};
-use sq_meta::internal::Guard;
+use sq_config::{ConfigEdit, REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
+use sq_meta::internal::{Change, Guard};
 use sq_meta::{Operation, ProposeError, Rejection};
 use sq_sim::FileSystem;
 
+use super::factor::with_max_factor;
 use super::{Assignment, Changes, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
 use crate::cluster::metadata::{FeatureUnavailable, MetaError, TopicId};
 
@@ -113,9 +114,13 @@ impl<F: FileSystem> Topics<F> {
             Alteration::PartitionCount(count, assigned) => {
                 self.add_partitions(topic, *count, assigned)
             }
-            Alteration::ReplaceConfigs(overrides) => self.set_configs(topic, overrides),
+            Alteration::ReplaceConfigs(overrides) => {
+                let sets_factor = overrides.option(REPLICATION_FACTOR).is_some();
+                self.set_configs(topic, overrides.clone(), sets_factor)
+            }
             Alteration::EditConfigs(edits) => {
-                self.set_configs(topic, &topic.overrides.edited(edits)?)
+                let sets_factor = edits.iter().any(|edit| edit.name == REPLICATION_FACTOR);
+                self.set_configs(topic, topic.overrides.edited(edits)?, sets_factor)
             }
         }
     }
@@ -139,21 +144,38 @@ impl<F: FileSystem> Topics<F> {
         if self.current().partitions() + u64::from(count - current) > MAX_PARTITIONS {
             return Err(AlterError::BrokerFull);
         }
-        Ok(Operation::AddPartitions {
+        let add = Operation::AddPartitions {
             topic: topic.record.id,
             first_index: current,
             partitions: self.place(count - current, topic.replicas, assigned)?,
+        };
+        Ok(if self.keeps_assignment(assigned) {
+            Change::Assigned(Box::new(add)).into()
+        } else {
+            add
         })
     }
 
-    fn set_configs(&self, topic: &Topic<F>, new: &TopicOverrides) -> Result<Operation, AlterError> {
+    fn set_configs(
+        &self,
+        topic: &Topic<F>,
+        new: TopicOverrides,
+        sets_factor: bool,
+    ) -> Result<Operation, AlterError> {
         // Omitting the factor must not drop replicas.
-        let new = new.clone().or_factor(topic.replicas.wanted);
+        let (new, max_factor) = if sets_factor {
+            (new.or_factor(topic.replicas.wanted), None)
+        } else {
+            (
+                new.or_factor(topic.overrides.replicas().wanted),
+                topic.max_factor,
+            )
+        };
         self.check_replication(&new, topic.replicas.wanted)?;
         self.check_features(&new)?;
         let operation = Operation::SetTopicConfigs {
             topic: topic.record.id,
-            configs: new.to_map(),
+            configs: with_max_factor(new.to_map(), max_factor),
         };
         // Standalone, the change lock excludes other writers.
         if !self.is_clustered() || !self.has_guards() {
@@ -161,7 +183,7 @@ impl<F: FileSystem> Topics<F> {
         }
         let guard = Guard::TopicConfigs {
             topic: topic.record.id,
-            expected: topic.record.configs.clone(),
+            expected: with_max_factor(topic.record.configs.clone(), topic.max_factor),
         };
         Ok(guard.around(operation))
     }

@@ -1,17 +1,20 @@
 //! Creating and deleting topics.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use rand::RngExt;
 use sq_config::{TopicConfigError, TopicOverrides};
+use sq_meta::internal::Change;
 use sq_meta::{BrokerId, Command, Operation};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use tokio::sync::MutexGuard;
 
-use super::placement::{Assignment, replica_count};
+use super::factor::with_max_factor;
+use super::placement::Assignment;
 use super::{Changes, INTERNAL_KEY, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
 use crate::cluster::metadata::{MetaError, TopicId};
 use crate::partition::Partition;
@@ -96,19 +99,25 @@ impl<F: FileSystem> Topics<F> {
         self: &Arc<Self>,
         topic: NewTopic,
     ) -> Result<Arc<Topic<F>>, CreateTopicError> {
+        let max_factor = self.factor_to_reach(&topic.overrides);
         let overrides = self.with_default_factor(topic.overrides);
-        self.create_assigned(NewTopic { overrides, ..topic }, Vec::new())
+        self.create_assigned(NewTopic { overrides, ..topic }, Vec::new(), max_factor)
             .await
     }
 
-    /// Creates a topic with exactly these overrides, on the `assigned` brokers if any.
+    /// Creates a topic with exactly these overrides, on the `assigned` brokers if any. With
+    /// `max_factor`, its factor follows the cluster up to that.
     pub(crate) async fn create_assigned(
         self: &Arc<Self>,
         topic: NewTopic,
         assigned: Vec<Assignment>,
+        max_factor: Option<usize>,
     ) -> Result<Arc<Topic<F>>, CreateTopicError> {
-        let topics = Arc::clone(self);
-        tokio::spawn(async move { topics.create_now(topic, None, &assigned).await })
+        let (topics, own) = (
+            Arc::clone(self),
+            with_max_factor(BTreeMap::new(), max_factor),
+        );
+        tokio::spawn(async move { topics.create_now(topic, own, &assigned).await })
             .await
             .unwrap_or(Err(CreateTopicError::Stopping))
     }
@@ -133,7 +142,8 @@ impl<F: FileSystem> Topics<F> {
         if let Some(existing) = self.current().internal(kind) {
             return Ok(Arc::clone(existing));
         }
-        let (topics, marker) = (Arc::clone(self), Some(kind.to_owned()));
+        let topics = Arc::clone(self);
+        let marker = BTreeMap::from([(INTERNAL_KEY.to_owned(), kind.to_owned())]);
         let created =
             tokio::spawn(async move { topics.create_now(topic, marker, &[]).await }).await;
         // Another task or broker may have created it first.
@@ -142,29 +152,30 @@ impl<F: FileSystem> Topics<F> {
             .or_else(|error| self.current().internal(kind).cloned().ok_or(error))
     }
 
+    /// `configs` holds sq's own keys, which are stored beside the overrides.
     async fn create_now(
         self: &Arc<Self>,
         topic: NewTopic,
-        internal_kind: Option<String>,
+        mut configs: BTreeMap<String, String>,
         assigned: &[Assignment],
     ) -> Result<Arc<Topic<F>>, CreateTopicError> {
         let mut changing = self
             .begin_change()
             .await
             .ok_or(CreateTopicError::Stopping)?;
-        if internal_kind
-            .as_ref()
+        if configs
+            .get(INTERNAL_KEY)
             .is_some_and(|kind| self.current().internal(kind).is_some())
         {
             return Err(MetaError::TopicExists(topic.name).into());
         }
-        let is_internal = internal_kind.is_some();
         self.check(&topic)?;
         self.free_name(&topic.name).await?;
-        let mut configs = topic.overrides.to_map();
-        configs.extend(internal_kind.map(|kind| (INTERNAL_KEY.to_owned(), kind)));
+        configs.extend(topic.overrides.to_map());
         let id = TopicId::from_random(self.rng.lock().random());
-        let replicas = replica_count(&self.meta.state(), &topic.overrides, is_internal);
+        let replicas = self
+            .replica_defaults
+            .count(&self.meta.state(), &configs, &topic.overrides);
         let command = Command::CreateTopic(sq_meta::NewTopic {
             id,
             name: topic.name.clone(),
@@ -173,7 +184,16 @@ impl<F: FileSystem> Topics<F> {
         });
         self.meta.register().await?;
         let asked_at = self.env.clock.now();
-        let created = self.meta.submit(command).await;
+        let created = if self.keeps_assignment(assigned) {
+            let assigned = Change::Assigned(Box::new(command.into()));
+            self.meta
+                .propose(assigned.into())
+                .await
+                .map(drop)
+                .map_err(MetaError::from)
+        } else {
+            self.meta.submit(command).await.map(drop)
+        };
         let took = self.env.clock.now() - asked_at;
         self.end_change(&mut changing, created).await?;
         self.env.node.committed_in(took);

@@ -5,6 +5,7 @@
 
 mod alter;
 mod change;
+mod factor;
 mod placement;
 mod reconcile;
 
@@ -20,6 +21,7 @@ use sq_storage::{MaintenanceMode, TopicName, WalConfig};
 
 pub(crate) use alter::{AlterError, Alteration};
 pub use change::{CreateTopicError, DeleteTopicError, NewTopic};
+pub(crate) use factor::ReplicaDefaults;
 pub(crate) use placement::Assignment;
 
 use sq_config::{CompressionType, TimestampType, TopicConfig, TopicConfigError, TopicOverrides};
@@ -55,6 +57,8 @@ pub struct Topic<F: FileSystem> {
     /// `None` unless the topic is compacted.
     pub(crate) compaction: Option<sq_config::CompactionPolicy>,
     pub(crate) replicas: sq_meta::placement::ReplicaCount,
+    /// The factor up to which the topic follows the cluster, if it does.
+    max_factor: Option<usize>,
     partitions: Vec<Partition<F>>,
 }
 
@@ -180,6 +184,7 @@ pub struct Topics<F: FileSystem> {
     meta: Metadata<F>,
     data_dir: DataDir<F>,
     defaults: TopicConfig,
+    pub(crate) replica_defaults: ReplicaDefaults,
     rng: Mutex<StdRng>,
     current: RwLock<Arc<TopicMap<F>>>,
     /// Serializes changes.
@@ -230,6 +235,17 @@ impl<F: FileSystem> Topics<F> {
         defaults: TopicConfig,
         rng: StdRng,
     ) -> Result<Arc<Self>, TopicsError> {
+        let replicas = ReplicaDefaults::of(&sq_config::ClusterSettings::default());
+        Self::start_with(env, meta, data_dir, (defaults, replicas), rng).await
+    }
+
+    pub(crate) async fn start_with(
+        env: Arc<PartitionEnv<F>>,
+        meta: Metadata<F>,
+        data_dir: DataDir<F>,
+        (defaults, replica_defaults): (TopicConfig, ReplicaDefaults),
+        rng: StdRng,
+    ) -> Result<Arc<Self>, TopicsError> {
         meta.set_local_store(&env.fs, &env.clock, &env.wal);
         let state = meta.state();
         let (mut moved, mut stuck) = (Vec::new(), Vec::new());
@@ -262,6 +278,7 @@ impl<F: FileSystem> Topics<F> {
             meta,
             data_dir,
             defaults,
+            replica_defaults,
             rng: Mutex::new(rng),
             current: RwLock::default(),
             changing: tokio::sync::Mutex::new(Changes::Accepted),
@@ -271,7 +288,7 @@ impl<F: FileSystem> Topics<F> {
         });
         let mut map = TopicMap::default();
         for topic in state.topics() {
-            let opened = topics.open(TopicRecord::of(topic), &[]);
+            let opened = topics.open(topic, &[]);
             let topic = opened.map_err(|error| TopicsError::Config {
                 topic: topic.name.clone(),
                 error,

@@ -1,48 +1,19 @@
-//! Replication factors and the placement of new partitions.
+//! Checks the replication settings of new and altered topics, and places new partitions.
 
 use std::collections::BTreeSet;
 
 use sq_config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
-use sq_meta::internal::ARCHIVE_LEVEL;
+use sq_meta::internal::{ARCHIVE_LEVEL, PLACEMENT_LEVEL};
 use sq_meta::placement::{Placer, ReplicaCount};
-use sq_meta::{BrokerId, MemberState, MetaState, NewPartition, ReplicaSet};
+use sq_meta::{BrokerId, NewPartition, ReplicaSet};
 use sq_sim::FileSystem;
 
 use super::Topics;
+use super::factor::active_members;
 use crate::cluster::metadata::{FeatureUnavailable, MetaError};
-
-const DEFAULT_FACTOR: usize = 3;
 
 /// A partition's leader and replicas, chosen by the client.
 pub(crate) type Assignment = (BrokerId, ReplicaSet);
-
-/// The brokers that may receive replicas, running or not. Empty for a standalone broker.
-fn active_members(state: &MetaState) -> BTreeSet<BrokerId> {
-    let active = state
-        .members()
-        .filter(|m| m.state == MemberState::Active && state.broker(m.id).is_some());
-    active.map(|member| member.id).collect()
-}
-
-/// Internal topics always want the default factor, so that they follow a growing cluster.
-pub(super) fn replica_count(
-    state: &MetaState,
-    overrides: &TopicOverrides,
-    is_internal: bool,
-) -> ReplicaCount {
-    if !is_internal {
-        return overrides.replicas();
-    }
-    let least = if active_members(state).len() >= DEFAULT_FACTOR {
-        2
-    } else {
-        1
-    };
-    ReplicaCount {
-        wanted: DEFAULT_FACTOR,
-        least,
-    }
-}
 
 impl<F: FileSystem> Topics<F> {
     fn eligible_brokers(&self) -> BTreeSet<BrokerId> {
@@ -54,7 +25,31 @@ impl<F: FileSystem> Topics<F> {
 
     /// The overrides of a new topic, with the default replication factor unless they set one.
     pub(crate) fn with_default_factor(&self, overrides: TopicOverrides) -> TopicOverrides {
-        overrides.or_factor(self.eligible_brokers().len().min(DEFAULT_FACTOR))
+        overrides.or_factor(
+            self.eligible_brokers()
+                .len()
+                .min(self.replica_defaults.factor),
+        )
+    }
+
+    /// The default factor, if a new topic with these overrides takes it and must grow to reach it.
+    pub(crate) fn factor_to_reach(&self, overrides: &TopicOverrides) -> Option<usize> {
+        let factor = self.replica_defaults.factor;
+        let follows = overrides.option(REPLICATION_FACTOR).is_none()
+            && self.eligible_brokers().len() < factor
+            && self.has_placement();
+        follows.then_some(factor)
+    }
+
+    fn has_placement(&self) -> bool {
+        self.meta
+            .require_feature("placement", PLACEMENT_LEVEL)
+            .is_ok()
+    }
+
+    /// Whether new partitions that were `assigned` keep those brokers.
+    pub(super) fn keeps_assignment(&self, assigned: &[Assignment]) -> bool {
+        !assigned.is_empty() && self.is_clustered() && self.has_placement()
     }
 
     /// Checks the replication factor. A topic may keep its `current` factor in a shrunk cluster.
@@ -122,7 +117,13 @@ impl<F: FileSystem> Topics<F> {
         if !liveness.in_session {
             return Err(MetaError::Unavailable("no controller is reachable".into()));
         }
-        let healthy = &(&active_members(&state) & &liveness.alive) - &liveness.stopping;
+        let mut healthy = &(&active_members(&state) & &liveness.alive) - &liveness.stopping;
+        if let Some(replicator) = self.meta.replicator()
+            && let with_room = &healthy - &replicator.nearly_full()
+            && with_room.len() >= replicas.wanted
+        {
+            healthy = with_room;
+        }
         let excluded = state
             .brokers()
             .map(|broker| broker.id)

@@ -7,8 +7,8 @@ use sq_config::TopicConfigError;
 use sq_meta::MetaState;
 use sq_sim::FileSystem;
 
-use super::placement::replica_count;
-use super::{Changes, INTERNAL_KEY, Topic, TopicMap, Topics, overrides_of, wal_config};
+use super::factor::{ReplicaDefaults, max_factor};
+use super::{Changes, Topic, TopicMap, Topics, overrides_of, wal_config};
 use crate::cluster::metadata::TopicRecord;
 use crate::partition::{Partition, PartitionId};
 
@@ -48,7 +48,7 @@ impl<F: FileSystem> Topics<F> {
             }
         }
         let current = self.current();
-        let (deleted, outdated) = current.diff(&self.meta.state());
+        let (deleted, outdated) = current.diff(&self.meta.state(), self.replica_defaults);
         for topic in deleted {
             self.finish_deletion(topic).await;
         }
@@ -62,7 +62,7 @@ impl<F: FileSystem> Topics<F> {
                 tracing::warn!(%name, %error, "cannot raise the leader epoch; the topic stays offline");
                 continue;
             }
-            self.publish(record, served);
+            self.publish(&record, served);
         }
     }
 
@@ -86,7 +86,7 @@ impl<F: FileSystem> Topics<F> {
             return;
         }
         let current = self.current();
-        let (deleted, outdated) = current.diff(&self.meta.state());
+        let (deleted, outdated) = current.diff(&self.meta.state(), self.replica_defaults);
         for topic in deleted {
             self.replace(self.current().without(&topic.record));
             tracing::info!(name = %topic.record.name, id = %topic.record.id, "topic deleted");
@@ -95,7 +95,7 @@ impl<F: FileSystem> Topics<F> {
         }
         for record in outdated {
             let served = current.by_id.get(&record.id);
-            self.publish(record, served);
+            self.publish(&record, served);
         }
     }
 
@@ -120,7 +120,7 @@ impl<F: FileSystem> Topics<F> {
         names.any(|name| current.by_name(name).is_none())
     }
 
-    fn publish(&self, record: TopicRecord, served: Option<&Arc<Topic<F>>>) {
+    fn publish(&self, record: &sq_meta::Topic, served: Option<&Arc<Topic<F>>>) {
         let name = record.name.clone();
         match self.open(record, served.map_or(&[], |topic| topic.partitions())) {
             Ok(topic) => {
@@ -137,9 +137,10 @@ impl<F: FileSystem> Topics<F> {
     /// Builds a topic from its `running` partitions, reconfiguring them and starting the rest.
     pub(super) fn open(
         &self,
-        record: TopicRecord,
+        stored: &sq_meta::Topic,
         running: &[Partition<F>],
     ) -> Result<Arc<Topic<F>>, TopicConfigError> {
+        let record = TopicRecord::of(stored);
         let overrides = overrides_of(&record)?;
         let config = overrides.over(&self.defaults);
         let mut wal = wal_config(&self.env.wal, &config);
@@ -151,8 +152,9 @@ impl<F: FileSystem> Topics<F> {
                 .max_segment_age
                 .min(Duration::from_millis(max_lag_ms.max(1)));
         }
-        let is_internal = record.configs.contains_key(INTERNAL_KEY);
-        let replicas = replica_count(&self.meta.state(), &overrides, is_internal);
+        let replicas = self
+            .replica_defaults
+            .count(&self.meta.state(), &stored.configs, &overrides);
         for partition in running {
             partition.set_replicas(replicas);
             partition.reconfigure(&wal);
@@ -178,6 +180,7 @@ impl<F: FileSystem> Topics<F> {
             timestamp_before_max_ms: overrides.timestamp_before_max_ms(),
             compression: overrides.compression(),
             record: Arc::new(record),
+            max_factor: max_factor(&stored.configs),
             compaction,
             replicas,
             overrides,
@@ -188,16 +191,20 @@ impl<F: FileSystem> Topics<F> {
 
 impl<F: FileSystem> TopicMap<F> {
     /// The topics that `state` has deleted, and those that it has added or changed.
-    fn diff(&self, state: &MetaState) -> (Vec<&Arc<Topic<F>>>, Vec<TopicRecord>) {
+    fn diff(
+        &self,
+        state: &MetaState,
+        defaults: ReplicaDefaults,
+    ) -> (Vec<&Arc<Topic<F>>>, Vec<Arc<sq_meta::Topic>>) {
         let outdated: Vec<_> = state
             .topics()
             .filter(|topic| {
                 !self
                     .by_id
                     .get(&topic.id)
-                    .is_some_and(|served| served.serves(state, topic))
+                    .is_some_and(|served| served.serves(state, topic, defaults))
             })
-            .map(|topic| TopicRecord::of(topic))
+            .cloned()
             .collect();
         let deleted: Vec<_> = self
             .all()
@@ -208,11 +215,16 @@ impl<F: FileSystem> TopicMap<F> {
 }
 
 impl<F: FileSystem> Topic<F> {
-    fn serves(&self, state: &MetaState, wanted: &sq_meta::Topic) -> bool {
+    fn serves(
+        &self,
+        state: &MetaState,
+        wanted: &sq_meta::Topic,
+        defaults: ReplicaDefaults,
+    ) -> bool {
         self.partitions.len() == wanted.partitions.len()
-            && self.record.configs == wanted.configs
-            && self.replicas
-                == replica_count(state, &self.overrides, self.internal_kind().is_some())
+            && TopicRecord::configs_of(wanted).eq(&self.record.configs)
+            && self.max_factor == max_factor(&wanted.configs)
+            && self.replicas == defaults.count(state, &wanted.configs, &self.overrides)
             && !self.is_closed()
     }
 }

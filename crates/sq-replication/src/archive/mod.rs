@@ -13,6 +13,7 @@ use crate::context::Context;
 use crate::model::entry::Entry;
 use crate::model::health::Condition;
 use crate::model::messages::{Append, Call, Query, Read, ReplicaError, Response};
+use crate::model::placement::Planned;
 use crate::model::segment::{Location, SegmentKey};
 use crate::replica::Replicas;
 
@@ -33,12 +34,24 @@ impl ArchiveStore {
     }
 
     /// Chooses the replicas of a new segment. `None` if too few brokers are healthy.
-    pub fn place(&self, id: SegmentId, count: ReplicaCount) -> Option<ReplicaSet> {
+    pub fn place(
+        &self,
+        partition: PartitionId,
+        id: SegmentId,
+        count: ReplicaCount,
+    ) -> Option<ReplicaSet> {
         match &self.0 {
             Backend::Local(me, _) => Some(ReplicaSet::of(*me)),
             Backend::Clustered(context) => {
-                let (state, me) = (context.cluster.state(), context.cluster.id());
-                context.health().place(&state, id, me, count)
+                let bytes = 0;
+                context.place(
+                    Planned {
+                        partition,
+                        id,
+                        bytes,
+                    },
+                    count,
+                )
             }
         }
     }

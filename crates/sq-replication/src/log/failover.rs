@@ -91,15 +91,9 @@ async fn attempt(
 
     let (me, id) = (context.cluster.id(), SegmentId(context.segment_ids.draw()));
     let config = *log.config.lock();
-    let health = context.health();
 
-    let replicas = health
-        .place(
-            &context.cluster.state(),
-            id,
-            me,
-            election_count(config.replicas),
-        )
+    let replicas = log
+        .place(id, election_count(config.replicas))
         .ok_or_else(|| ReplicaError::unavailable("too few healthy brokers for a new segment"))?;
     let key = SegmentKey::new(log.id, chain.epoch, id);
     let prepare = Call::Prepare(Prepare {

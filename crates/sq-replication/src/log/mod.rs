@@ -85,6 +85,7 @@ impl ReplicatedLog {
             }),
             wake: Notify::new(),
             history: Mutex::new(history),
+            written: Mutex::default(),
             summaries: Mutex::default(),
         });
         task::publish_role(&shared, Role::Candidate);
@@ -168,6 +169,17 @@ impl ReplicatedLog {
     /// The latest rolls that this broker made as the leader, oldest first.
     pub fn rolls(&self) -> Vec<Arc<RollRecord>> {
         self.shared.history.lock().records()
+    }
+
+    /// The recent rate of appends, if this broker leads.
+    pub(crate) fn bytes_per_second(&self) -> Option<u64> {
+        let rate = || {
+            self.shared
+                .written
+                .lock()
+                .bytes_per_second(self.shared.context.node.now())
+        };
+        (self.shared.status().role == Role::Leader).then(rate)
     }
 
     pub(crate) fn wake(&self) {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sq_meta::{BrokerId, Partition, PartitionId};
+use sq_meta::placement::ReplicaCount;
+use sq_meta::{BrokerId, Partition, PartitionId, ReplicaSet, SegmentId};
 use sq_roll::RollHistory;
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -14,6 +15,8 @@ use super::api::{AppendError, LogConfig, LogError, StateMachine, Status};
 use crate::context::Context;
 use crate::model::entry::Entry;
 use crate::model::messages::Summary;
+use crate::model::meter::Meter;
+use crate::model::placement::Planned;
 use crate::model::segment::Location;
 
 #[derive(Debug)]
@@ -26,6 +29,8 @@ pub(super) struct Shared {
     /// Wakes the task after a change of metadata, health or settings.
     pub(super) wake: Notify,
     pub(super) history: Mutex<RollHistory>,
+    /// The bytes committed since this broker became the leader.
+    pub(super) written: Mutex<Meter>,
     /// By first offset. Committed ranges never change.
     pub(super) summaries: Mutex<BTreeMap<u64, CachedSummary>>,
 }
@@ -68,6 +73,16 @@ pub(super) enum Command {
 impl Shared {
     pub(super) fn chain(&self) -> Option<Arc<Partition>> {
         self.context.cluster.state().partition(self.id).cloned()
+    }
+
+    /// Chooses the replicas of a new segment. `None` if too few brokers qualify.
+    pub(super) fn place(&self, id: SegmentId, count: ReplicaCount) -> Option<ReplicaSet> {
+        let segment = Planned {
+            partition: self.id,
+            id,
+            bytes: self.config.lock().roll.limits.cap_bytes,
+        };
+        self.context.place(segment, count)
     }
 
     pub(super) fn status(&self) -> Status {

@@ -67,6 +67,18 @@ mod tests {
     }
 
     #[test]
+    fn voters_spread_over_racks_whatever_the_order_of_joining() {
+        let joined = [Voter, Voter, Voter, ReadyLearner];
+        assert_eq!(chosen(&joined, &["a", "a", "b", "c"], 3), [0, 2, 3]);
+        assert_eq!(chosen(&joined, &["a", "a", "b", "b"], 3), [0, 1, 2]);
+        let absent = [Voter, Voter, AbsentVoter, ReadyLearner];
+        assert_eq!(chosen(&absent, &["a", "b", "c", "c"], 3), [0, 1, 2]);
+        let five = [Voter, Voter, Voter, Voter, Voter, ReadyLearner];
+        let racks = ["a", "a", "a", "b", "c", "b"];
+        assert_eq!(chosen(&five, &racks, 5), [0, 1, 3, 4, 5]);
+    }
+
+    #[test]
     fn chooses_an_odd_number_of_the_best_candidates() {
         assert_eq!(chosen(&[Voter, ReadyLearner], &[], 3), [0]);
         assert_eq!(

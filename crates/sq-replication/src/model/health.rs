@@ -1,9 +1,11 @@
-//! Chooses brokers for replicas and leadership from their health.
+//! The brokers' health, and what it allows each of them to do.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sq_meta::placement::{Placer, ReplicaCount};
-use sq_meta::{BrokerId, MetaState, ReplicaSet, Segment, SegmentId};
+use sq_meta::placement::ReplicaCount;
+use sq_meta::{BrokerId, ReplicaSet};
+
+use super::racks::Racks;
 
 /// A broker's condition as this broker sees it, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,6 +30,9 @@ pub(crate) struct Health {
     pub(crate) brokers: BTreeMap<BrokerId, Condition>,
     /// Whether this broker is in contact with the controller.
     pub(crate) in_session: bool,
+    pub(crate) racks: Racks,
+    /// Brokers that get a replica only if the replication factor needs them.
+    pub(crate) nearly_full: BTreeSet<BrokerId>,
 }
 
 impl Health {
@@ -73,41 +78,13 @@ impl Health {
             && self.pool(leader, count).into_iter().any(is_full)
     }
 
-    /// Places a segment by load and rack. `None` if fewer than `count.least` brokers qualify.
-    pub(crate) fn place(
-        &self,
-        state: &MetaState,
-        segment: SegmentId,
-        leader: BrokerId,
-        count: ReplicaCount,
-    ) -> Option<ReplicaSet> {
-        let pool = self.pool(leader, count);
-        let excluded = state
-            .brokers()
-            .map(|broker| broker.id)
-            .filter(|id| !pool.contains(id));
-        let replicas = Placer::new(state, &excluded.collect())
-            .place(segment, leader, count)
-            .ok()?;
-        (replicas.len() >= count.least).then_some(replicas)
+    /// The healthy brokers that are not nearly full.
+    pub(crate) fn with_room(&self) -> impl Iterator<Item = BrokerId> {
+        self.with(Condition::Healthy)
+            .filter(|broker| !self.nearly_full.contains(broker))
     }
 
-    /// Whether a roll would improve on `replicas`. An idle partition waits out a short outage.
-    pub(crate) fn is_misplaced(
-        &self,
-        replicas: &ReplicaSet,
-        leader: BrokerId,
-        count: ReplicaCount,
-        busy: bool,
-    ) -> bool {
-        let pool = self.pool(leader, count);
-        let must_leave = |b| !pool.contains(&b) && (busy || self.is_leaving(b));
-        let sizes = pool.len().min(count.wanted)..=count.wanted;
-        pool.len() >= count.least
-            && (!sizes.contains(&replicas.len()) || replicas.iter().any(must_leave))
-    }
-
-    fn is_leaving(&self, broker: BrokerId) -> bool {
+    pub(super) fn is_leaving(&self, broker: BrokerId) -> bool {
         matches!(self.of(broker), Condition::Draining | Condition::Lost)
     }
 
@@ -119,7 +96,8 @@ impl Health {
             Condition::Draining => true,
             Condition::Full => count.wanted > 1 && self.with(Condition::Healthy).any(has_space),
             Condition::Failing | Condition::Stopping => count.wanted > 1,
-            _ => false,
+            // A leader holds every segment that it writes.
+            _ => self.nearly_full.contains(&leader) && self.with_room().count() >= count.wanted,
         };
         is_unfit
             && self
@@ -138,50 +116,10 @@ impl Health {
         let others = self
             .with(Condition::Healthy)
             .filter(|broker| *broker != leader);
-        others.max_by_key(|broker| (replicas.contains(*broker), rank(segment, *broker)))
-    }
-
-    /// The next step towards `factor` replicas of a sealed segment: who takes it, and the new set.
-    ///
-    /// Every broker computes the same step, so repair needs no coordinator. A lost or draining
-    /// replica stays listed until the others make up the factor without it.
-    pub(crate) fn repair_step(
-        &self,
-        state: &MetaState,
-        leader: BrokerId,
-        segment: &Segment,
-        factor: usize,
-    ) -> Option<(BrokerId, ReplicaSet)> {
-        let mut staying: Vec<_> = segment
-            .replicas
-            .iter()
-            .filter(|b| !self.is_leaving(*b))
-            .collect();
-        if staying.len() >= factor {
-            if segment.replicas.len() <= factor {
-                return None;
-            }
-            staying.sort_by_key(|broker| {
-                (
-                    !self.is_alive(*broker),
-                    *broker != leader,
-                    rank(segment.id.0, *broker),
-                )
-            });
-            staying.truncate(factor);
-            return Some((*staying.first()?, ReplicaSet::new(staying).ok()?));
-        }
-        let rack = |broker| state.broker(broker).map(|broker| &broker.rack);
-        let is_new_rack = |broker| staying.iter().all(|held| rack(*held) != rack(broker));
-        let targets = self
-            .with(Condition::Healthy)
-            .filter(|b| !segment.replicas.contains(*b));
-        let target =
-            targets.max_by_key(|broker| (is_new_rack(*broker), rank(segment.id.0, *broker)))?;
-        let mut replicas: Vec<_> = segment.replicas.iter().chain([target]).collect();
-        replicas.sort_by_key(|broker| (self.is_leaving(*broker), self.of(*broker)));
-        replicas.truncate(factor);
-        Some((target, ReplicaSet::new(replicas).ok()?))
+        others.max_by_key(|broker| {
+            let has_room = !self.nearly_full.contains(broker);
+            (has_room, replicas.contains(*broker), rank(segment, *broker))
+        })
     }
 }
 
@@ -195,7 +133,7 @@ pub(crate) fn election_count(count: ReplicaCount) -> ReplicaCount {
 }
 
 /// Rendezvous hash. Segment ids are random, so one multiplication spreads them well enough.
-fn rank(segment: u64, broker: BrokerId) -> u64 {
+pub(crate) fn rank(segment: u64, broker: BrokerId) -> u64 {
     const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
     (segment ^ u64::from(broker.0).wrapping_mul(ODD)).wrapping_mul(ODD)
 }

@@ -10,7 +10,7 @@ use super::segment::SegmentKey;
 pub(crate) struct Request {
     #[prost(message, required, tag = "1")]
     pub(crate) key: SegmentKey,
-    #[prost(oneof = "Call", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "Call", tags = "2, 3, 4, 5, 6, 7, 12, 13, 14")]
     pub(crate) call: Option<Call>,
     /// In place of a call, a message for the query handler.
     #[prost(bytes = "bytes", optional, tag = "8")]
@@ -38,9 +38,26 @@ pub(crate) enum Call {
     /// For an unknown segment it does nothing.
     #[prost(message, tag = "7")]
     Roll(()),
+    /// Asks for the size of every replica. This and the next two need feature level 3.
+    #[prost(message, tag = "12")]
+    Sizes(()),
+    /// Asks for the bytes per second of every busy partition that the broker leads.
+    #[prost(message, tag = "13")]
+    Rates(()),
+    /// Asks the broker to copy a sealed segment, and to take this broker's place as its replica.
+    #[prost(uint32, tag = "14")]
+    Replace(u32),
 }
 
 impl Call {
+    /// Whether the replica store answers it, and not the broker's replication service.
+    pub(crate) fn is_for_store(&self) -> bool {
+        matches!(
+            self,
+            Self::Prepare(_) | Self::Append(_) | Self::Fence(_) | Self::Read(_)
+        )
+    }
+
     pub(crate) fn encode_for(self, key: SegmentKey) -> Bytes {
         Request {
             key,
@@ -121,6 +138,17 @@ pub(crate) struct Response {
     /// Absent from brokers of version 0.1.0.
     #[prost(message, optional, tag = "9")]
     pub(crate) report: Option<Report>,
+    #[prost(message, repeated, tag = "12")]
+    pub(crate) amounts: Vec<Amount>,
+}
+
+/// The size of a replica, or the rate of a partition.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Amount {
+    #[prost(message, required, tag = "1")]
+    pub(crate) key: SegmentKey,
+    #[prost(uint64, tag = "2")]
+    pub(crate) value: u64,
 }
 
 /// What a broker says about itself in every response.

@@ -1,10 +1,16 @@
 //! Data types and pure decisions of replication. Nothing here does I/O.
 
+pub(crate) mod balance;
+pub(crate) mod disks;
 pub(crate) mod election;
 pub(crate) mod entry;
 pub(crate) mod health;
 pub(crate) mod leadership;
 pub(crate) mod messages;
+pub(crate) mod meter;
+pub(crate) mod placement;
+pub(crate) mod racks;
+pub(crate) mod repair;
 pub(crate) mod segment;
 #[cfg(test)]
 mod tests;

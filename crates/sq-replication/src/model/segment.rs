@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use sq_meta::{PartitionId, ReplicaSet, SealedSegment, Segment, SegmentId, TopicId};
+use sq_meta::{MetaState, PartitionId, ReplicaSet, SealedSegment, Segment, SegmentId, TopicId};
 use uuid::Uuid;
 
 /// A segment's identity on the wire. Its text form names the replica's directory.
@@ -44,6 +44,13 @@ impl SegmentKey {
             topic,
             partition: self.partition,
         }
+    }
+
+    /// The segment, if it is sealed or archived.
+    pub(crate) fn find_sealed(self, state: &MetaState) -> Option<&SealedSegment> {
+        let live = state.partition(self.partition())?.sealed.iter().rev();
+        let mut all = live.chain(state.archived(self.partition()));
+        all.find(|sealed| sealed.segment.id.0 == self.id)
     }
 
     /// Parses a directory name. Accepts only the exact text that `Display` writes.

@@ -1,3 +1,7 @@
+mod balance;
+mod leaders;
+mod placement;
+
 use std::collections::BTreeMap;
 
 use sq_meta::placement::ReplicaCount;
@@ -7,11 +11,14 @@ use sq_meta::{
 };
 use sq_storage::TopicName;
 
+use super::disks::Disks;
 use super::election::Ballot;
 use super::health::Condition::{self, Down, Draining, Healthy, Lost, Suspect};
 use super::health::Health;
-use super::leadership::{failovers, partitions, rebalance};
+use super::leadership::{Rates, failovers, partitions, rebalance};
 use super::messages::{Extent, Response};
+use super::placement::{Demand, Planned};
+use super::racks::Racks;
 use super::segment::SegmentKey;
 
 const THREE: ReplicaCount = ReplicaCount {
@@ -27,7 +34,43 @@ fn health(conditions: [Condition; 4]) -> Health {
     Health {
         brokers: (1..).map(BrokerId).zip(conditions).collect(),
         in_session: true,
+        ..Health::default()
     }
+}
+
+/// Brokers from 1 on, each in the rack that its letter names.
+fn racks(names: &str) -> Racks {
+    let first = |name| BrokerId(u32::try_from(names.find(name).unwrap()).unwrap() + 1);
+    Racks((1..).map(BrokerId).zip(names.chars().map(first)).collect())
+}
+
+fn demand(wanted: usize) -> Demand<'static> {
+    Demand {
+        leader: BrokerId(1),
+        count: ReplicaCount { wanted, ..THREE },
+        assignment: None,
+    }
+}
+
+fn planned(id: u64) -> Planned {
+    Planned {
+        partition: PartitionId {
+            topic: TopicId::from_random(1),
+            partition: 0,
+        },
+        id: SegmentId(id),
+        bytes: 1000,
+    }
+}
+
+fn place(health: &Health) -> Option<ReplicaSet> {
+    health.place(
+        &state(&[]),
+        &Disks::default(),
+        planned(9),
+        BrokerId(1),
+        THREE,
+    )
 }
 
 /// Four brokers; every partition is led by broker 1 and placed on 1, 2 and 3.
@@ -64,10 +107,25 @@ fn state(topics: &[u64]) -> MetaState {
     state
 }
 
+/// Creates the first topic, with one partition that is assigned to `brokers` and led by the first.
+fn assign(state: &mut MetaState, brokers: &[u32]) {
+    let segment = NewSegment {
+        id: SegmentId(1),
+        replicas: set(brokers),
+    };
+    let create = Command::CreateTopic(NewTopic {
+        id: TopicId::from_random(1),
+        name: TopicName::new("assigned").unwrap(),
+        configs: BTreeMap::new(),
+        partitions: vec![NewPartition::empty(BrokerId(brokers[0]), segment)],
+    });
+    let assigned = sq_meta::internal::Change::Assigned(Box::new(create.into()));
+    state.execute(&assigned.into()).unwrap();
+}
+
 #[test]
 fn placement_uses_suspects_only_to_reach_the_minimum() {
-    let place =
-        |conditions| health(conditions).place(&state(&[]), SegmentId(9), BrokerId(1), THREE);
+    let place = |conditions| place(&health(conditions));
     assert_eq!(place([Healthy, Suspect, Healthy, Down]), Some(set(&[1, 3])));
     assert_eq!(place([Healthy, Suspect, Down, Down]), Some(set(&[1, 2])));
     assert_eq!(
@@ -82,28 +140,9 @@ fn placement_uses_suspects_only_to_reach_the_minimum() {
 }
 
 #[test]
-fn a_fresh_placement_is_never_misplaced() {
-    let all = [Healthy, Draining, Suspect, Down, Lost];
-    for n in 0..125 {
-        let health = health([Healthy, all[n % 5], all[n / 5 % 5], all[n / 25]]);
-        let placed = health.place(&state(&[]), SegmentId(9), BrokerId(1), THREE);
-        let replicas = placed.unwrap_or_else(|| set(&[1, 2, 3]));
-        assert!(
-            !health.is_misplaced(&replicas, BrokerId(1), THREE, true),
-            "{health:?}"
-        );
-    }
-}
-
-#[test]
 fn an_idle_partition_waits_out_a_short_outage() {
     let misplaced = |second, busy| {
-        health([Healthy, second, Healthy, Healthy]).is_misplaced(
-            &set(&[1, 2, 3]),
-            BrokerId(1),
-            THREE,
-            busy,
-        )
+        health([Healthy, second, Healthy, Healthy]).is_misplaced(&set(&[1, 2, 3]), demand(3), busy)
     };
     assert!(misplaced(Down, true));
     assert!(!misplaced(Down, false));
@@ -114,8 +153,10 @@ fn an_idle_partition_waits_out_a_short_outage() {
 fn repair_drops_a_replica_only_for_a_replacement() {
     let state = state(&[1]);
     let segment = &partitions(&state).next().unwrap().1.active.segment;
-    let step =
-        |conditions, factor| health(conditions).repair_step(&state, BrokerId(1), segment, factor);
+    let step = |conditions, factor| {
+        let step = health(conditions).repair_step(&Disks::default(), segment, demand(factor));
+        step.map(|step| (step.broker, step.replicas))
+    };
     assert_eq!(step([Healthy, Down, Healthy, Healthy], 3), None);
     assert_eq!(step([Healthy, Lost, Healthy, Down], 3), None);
     assert_eq!(
@@ -149,11 +190,18 @@ fn failover_spreads_over_surviving_replicas() {
 #[test]
 fn rebalancing_evens_out_large_and_single_partition_topics() {
     for topics in [&[8][..], &[1; 8]] {
-        let transfers = rebalance(&state(topics), &health([Healthy; 4]));
+        let transfers = rebalance(&state(topics), &health([Healthy; 4]), &Rates::new(), |_| {
+            false
+        });
         let count = |id| transfers.iter().filter(|(_, to)| to.0 == id).count();
         assert_eq!([1, 2, 3, 4].map(count), [0, 2, 2, 2]);
     }
-    assert_eq!(rebalance(&state(&[1]), &health([Healthy; 4])), []);
+    assert_eq!(
+        rebalance(&state(&[1]), &health([Healthy; 4]), &Rates::new(), |_| {
+            false
+        }),
+        []
+    );
 }
 
 #[test]

@@ -25,12 +25,27 @@ pub struct Usage {
     /// The replica that it is copying from other brokers.
     #[prost(message, optional, tag = "5")]
     pub copying: Option<Copying>,
+    /// Whether the volume is nearly full.
+    #[prost(bool, tag = "6")]
+    pub is_nearly_full: bool,
 }
 
 impl Usage {
     /// The space that replicas can take: other files on the volume do not count.
     pub fn capacity_bytes(&self) -> u64 {
         self.stored_bytes.saturating_add(self.free_bytes)
+    }
+
+    /// Whether at least 15% of the volume is free.
+    pub(crate) fn has_room(&self) -> bool {
+        self.total_bytes > 0 && self.free_bytes >= self.total_bytes / 20 * 3
+    }
+
+    /// Records the volume's space. It is nearly full from under 10% free until it has room again.
+    pub(crate) fn set_space(&mut self, total_bytes: u64, free_bytes: u64) {
+        (self.total_bytes, self.free_bytes) = (total_bytes, free_bytes);
+        self.is_nearly_full =
+            free_bytes < total_bytes / 10 || self.is_nearly_full && !self.has_room();
     }
 }
 

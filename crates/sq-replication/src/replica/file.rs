@@ -1,16 +1,19 @@
 //! This broker's copy of one segment: ordered appends with group commit, and lazy recovery.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_sim::{FileSystem, Instant};
+use sq_storage::frame::FRAME_HEADER_LEN;
 use sq_storage::{Batch, LogReader, MaintenanceMode, ReadError, TailCache, WalWriter};
 
 use super::catalog::{Catalog, Record};
 use super::disk::{Disk, append_all};
 use super::envelope;
+use super::size::{Size, Totals};
 use crate::model::messages::{Append, Extent, ReplicaError};
 use crate::model::segment::SegmentKey;
 
@@ -29,6 +32,7 @@ pub(super) struct Replica<F: FileSystem> {
     pub(super) appended_at: Mutex<Option<Instant>>,
     /// Set by a failed read or scrub; repair then replaces the replica.
     pub(super) damaged: AtomicBool,
+    pub(super) size: Size,
 }
 
 #[derive(Debug, Default)]
@@ -58,7 +62,7 @@ enum WriterState {
 }
 
 impl<F: FileSystem> Replica<F> {
-    pub(super) fn new(key: SegmentKey, recovered: bool) -> Self {
+    pub(super) fn new(key: SegmentKey, recovered: bool, totals: &Arc<Totals>) -> Self {
         Self {
             key,
             recovered,
@@ -76,6 +80,7 @@ impl<F: FileSystem> Replica<F> {
             reader: OnceLock::new(),
             appended_at: Mutex::default(),
             damaged: AtomicBool::new(false),
+            size: Size::new(totals),
         }
     }
 
@@ -132,6 +137,9 @@ impl<F: FileSystem> Replica<F> {
         };
         *self.appended_at.lock() = Some(disk.clock.now());
         append_all(wal, &batches).await?;
+        let parts = batches.iter().flat_map(|batch| &batch.payload);
+        let bytes = parts.map(Bytes::len).sum::<usize>() + batches.len() * FRAME_HEADER_LEN;
+        self.size.appended(bytes as u64);
         (writer.state, writer.idle_checks) = (WriterState::Open, 0);
         Ok(())
     }

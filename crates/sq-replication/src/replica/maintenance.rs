@@ -14,7 +14,7 @@ use super::disk::append_all;
 use super::file::{Replica, missing};
 use super::{Store, envelope};
 use crate::model::entry::Entry;
-use crate::model::messages::ReplicaError;
+use crate::model::messages::{Amount, ReplicaError};
 use crate::model::segment::SegmentKey;
 
 /// Holds a copy until it is complete.
@@ -28,14 +28,16 @@ impl<F: FileSystem> Store<F> {
         self.replicas.lock().keys().copied().collect()
     }
 
-    /// Finishes an interrupted install, and marks the replicas whose files were lost while the broker was down.
+    /// Finishes an interrupted install, measures the replicas, and marks those whose files were lost
+    /// while the broker was down.
     pub(crate) async fn find_missing(&self) -> io::Result<()> {
         self.finish_install().await?;
         for key in self.keys() {
-            if let Some(replica) = self.get(key).filter(|replica| replica.recovered)
-                && self.size_on_disk(key).await? < SEGMENT_HEADER_LEN as u64
-            {
-                replica.damaged.store(true, Ordering::Relaxed);
+            if let Some(replica) = self.get(key).filter(|replica| replica.recovered) {
+                replica.size.set(self.size_on_disk(key).await?);
+                if replica.size.get() < SEGMENT_HEADER_LEN as u64 {
+                    replica.damaged.store(true, Ordering::Relaxed);
+                }
             }
         }
         Ok(())
@@ -45,6 +47,22 @@ impl<F: FileSystem> Store<F> {
     pub(crate) fn is_damaged(&self, key: SegmentKey) -> Option<bool> {
         self.get(key)
             .map(|replica| replica.damaged.load(Ordering::Relaxed))
+    }
+
+    /// The counted size of every replica.
+    pub(crate) fn sizes(&self) -> Vec<Amount> {
+        let replicas = self.replicas.lock();
+        let sizes = replicas.iter().map(|(key, replica)| Amount {
+            key: *key,
+            value: replica.size.get(),
+        });
+        sizes.collect()
+    }
+
+    /// The total and the free bytes of the volume, if they are known.
+    pub(crate) async fn space(&self) -> Option<(u64, u64)> {
+        let space = self.disk.fs.disk_space(&self.disk.config.data_dir);
+        space.await.ok().flatten()
     }
 
     pub(crate) async fn size(&self, key: SegmentKey) -> u64 {
@@ -78,6 +96,7 @@ impl<F: FileSystem> Store<F> {
         };
         wal.close_active_segment().await?;
         wal.close().await?;
+        replica.size.set(replica.bytes().unwrap_or(0));
         Ok(true)
     }
 
@@ -169,11 +188,11 @@ impl<F: FileSystem> Store<F> {
             self.remove(key, usize::MAX).await?;
             let path = disk.path(&key.to_string());
             disk.fs.rename(&complete.join(entry.name), &path).await?;
-            self.replicas
-                .lock()
-                .insert(key, Arc::new(Replica::new(key, true)));
+            let replica = Arc::new(Replica::new(key, true, &self.totals));
+            self.replicas.lock().insert(key, Arc::clone(&replica));
             disk.fs.sync_dir(&disk.config.data_dir).await?;
             disk.fs.sync_dir(&complete).await?;
+            replica.size.set(self.size_on_disk(key).await?);
         }
         disk.remove_tree(&complete, usize::MAX).await
     }

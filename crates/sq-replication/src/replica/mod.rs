@@ -20,6 +20,7 @@ pub(crate) mod envelope;
 mod file;
 mod maintenance;
 mod query;
+mod size;
 #[cfg(test)]
 mod tests;
 mod throttle;
@@ -62,6 +63,7 @@ pub(crate) struct Store<F: FileSystem> {
     /// The lowest epoch that may still write, per partition.
     fences: Mutex<BTreeMap<PartitionId, u32>>,
     recoveries: Semaphore,
+    pub(crate) totals: Arc<size::Totals>,
 }
 
 impl<F: FileSystem> Store<F> {
@@ -92,8 +94,9 @@ impl<F: FileSystem> Store<F> {
         let open = || Box::pin(Catalog::open(&disk, assigned.clone()));
         let catalog = with_reserve(&disk.config, open).await?;
         let keys = keys.chain(catalog.contents.lock().created.clone());
+        let totals = Arc::default();
         let replicas = keys
-            .map(|key| (key, Arc::new(Replica::new(key, true))))
+            .map(|key| (key, Arc::new(Replica::new(key, true, &totals))))
             .collect();
         let fences = partitions(state).map(|(id, chain)| (id, chain.epoch));
         #[cfg(feature = "mutants")]
@@ -104,6 +107,7 @@ impl<F: FileSystem> Store<F> {
             replicas: Mutex::new(replicas),
             fences: Mutex::new(fences.collect()),
             recoveries: Semaphore::new(CONCURRENT_RECOVERIES),
+            totals,
         };
         // Before a failover can ask for the replica.
         if let Err(error) = store.finish_install().await {
@@ -136,7 +140,7 @@ impl<F: FileSystem> Store<F> {
     }
 
     fn get_or_add(&self, key: SegmentKey) -> Arc<Replica<F>> {
-        let new = || Arc::new(Replica::new(key, false));
+        let new = || Arc::new(Replica::new(key, false, &self.totals));
         Arc::clone(self.replicas.lock().entry(key).or_insert_with(new))
     }
 
@@ -274,7 +278,7 @@ impl<F: FileSystem> Replicas for Store<F> {
             Call::Append(append) => self.append(from, key, append),
             Call::Fence(epoch) => Box::pin(self.report_extent(key, epoch)),
             Call::Read(read) => Box::pin(self.read(key, read)),
-            Call::Transfer(_) | Call::Roll(()) => Box::pin(async { Ok(Response::default()) }),
+            _ => Box::pin(async { Ok(Response::default()) }),
         }
     }
 }

@@ -1,19 +1,23 @@
 //! Tasks that act only on the metadata leader: nominating and balancing partition leaders.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
+use sq_meta::internal::PLACEMENT_LEVEL;
 use sq_meta::{BrokerId, PartitionId};
 
 use crate::context::Context;
-use crate::model::leadership::{failovers, rebalance};
-use crate::model::messages::Call;
+use crate::model::leadership::{Rates, failovers, rebalance};
+use crate::model::messages::{Call, ReplicaError};
 use crate::model::segment::SegmentKey;
 
 const FAILOVER_INTERVAL: Duration = Duration::from_millis(250);
 /// Leaders move only after every broker's health has been stable for this long.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a partition that has moved stays where it is, whatever its rate.
+const REST: Duration = Duration::from_mins(5);
 const CONCURRENT_TRANSFERS: usize = 64;
 
 pub(super) async fn replace_dead_leaders(context: Arc<Context>) {
@@ -46,16 +50,29 @@ pub(super) async fn replace_dead_leaders(context: Arc<Context>) {
 
 pub(super) async fn balance_leaders(context: Arc<Context>) {
     let mut changes = context.health.subscribe();
+    let mut moved_at = BTreeMap::new();
     loop {
-        if context
-            .within(BALANCE_INTERVAL, changes.changed())
-            .await
-            .is_some()
-            || !context.cluster.is_controller()
-        {
+        let changed = context.within(BALANCE_INTERVAL, changes.changed()).await;
+        if changed.is_some() || !context.cluster.is_controller() {
+            moved_at.clear();
             continue;
         }
-        let transfers = rebalance(&context.cluster.state(), &context.health());
+        if context.cluster.state().is_balancing_paused() {
+            continue;
+        }
+        let Ok(rates) = rates(&context).await else {
+            continue;
+        };
+        let now = context.node.now();
+        moved_at.retain(|_, at| now < *at + REST);
+        let is_resting = |id| moved_at.contains_key(&id);
+        let transfers = rebalance(
+            &context.cluster.state(),
+            &context.health(),
+            &rates,
+            is_resting,
+        );
+        moved_at.extend(transfers.iter().map(|(id, _)| (*id, now)));
         for group in transfers.chunks(CONCURRENT_TRANSFERS) {
             if changes.has_changed().unwrap_or(true) {
                 break;
@@ -69,6 +86,20 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
             .await;
         }
     }
+}
+
+/// Asks the leaders how busy their partitions are. Older brokers cannot tell.
+async fn rates(context: &Arc<Context>) -> Result<Rates, ReplicaError> {
+    if context.cluster.state().feature_level() < PLACEMENT_LEVEL {
+        return Ok(Rates::new());
+    }
+    let health = context.health();
+    let ask = |broker| context.call(broker, SegmentKey::default(), &Call::Rates(()));
+    let answers = try_join_all(health.with_room().map(ask)).await?;
+    let rates = answers.into_iter().flat_map(|answer| answer.amounts);
+    Ok(rates
+        .map(|rate| (rate.key.partition(), rate.value))
+        .collect())
 }
 
 /// Asks the leader to drain and hand over. Returns whether `to` leads within `timeout`.

@@ -1,5 +1,6 @@
 //! The replication service of one broker: owns the replica store, the logs and background tasks.
 
+mod balance;
 mod controller;
 mod lost;
 mod registry;
@@ -8,7 +9,7 @@ mod reports;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ use crate::log::api::{LogConfig, StateMachine};
 use crate::membership::Cluster;
 use crate::model::entry::{Entry, StateSnapshot};
 use crate::model::health::Condition;
-use crate::model::leadership::{partitions, rebalance};
+use crate::model::leadership::{Rates, partitions, rebalance};
 use crate::model::messages::{Call, Prepare, ReplicaError, Request};
 use crate::model::segment::SegmentKey;
 use crate::peer::{Handler, Lane, PeerError};
@@ -55,6 +56,8 @@ pub struct ReplicatorConfig {
     pub repair_delay: Duration,
     /// The rate at which this broker copies replicas from its peers.
     pub repair_bytes_per_second: u64,
+    #[doc(hidden)]
+    pub balance_bytes_per_second: u64,
     /// The scrub rate and the pause between passes; `None` disables the scrub.
     pub scrub: Option<(NonZeroU64, Duration)>,
 }
@@ -67,6 +70,7 @@ impl ReplicatorConfig {
             first_start,
             repair_delay: Duration::from_secs(30),
             repair_bytes_per_second: 64 << 20,
+            balance_bytes_per_second: 32 << 20,
             scrub: None,
         }
     }
@@ -189,10 +193,17 @@ impl<F: FileSystem> Replicator<F> {
     /// Starts serving peers, and the controller, repair and scrub tasks.
     pub fn start(&self) {
         let context = &self.context;
+        let repair = Arc::new(Repair::new(
+            Arc::clone(context),
+            Arc::clone(&self.store),
+            Arc::clone(&self.logs),
+            &self.config,
+        ));
         context.cluster.set_handler(self.logs.handler(
             context,
             self.queries.clone(),
             self.control.clone(),
+            balance::serve(&repair, self.stop.clone()),
         ));
         self.spawn(Arc::clone(&self.logs).follow(Arc::clone(context)));
         self.spawn(reports::poll_peers(Arc::clone(context)));
@@ -200,12 +211,12 @@ impl<F: FileSystem> Replicator<F> {
         self.spawn(lost::log_lost_segments(Arc::clone(context)));
         self.spawn(controller::replace_dead_leaders(Arc::clone(context)));
         self.spawn(controller::balance_leaders(Arc::clone(context)));
-        let repair = Arc::new(Repair::new(
+        self.spawn(balance::balance_disks(Arc::clone(context)));
+        self.spawn(reports::measure_usage(
             Arc::clone(context),
-            Arc::clone(&self.store),
-            Arc::clone(&self.logs),
+            Arc::clone(&repair),
         ));
-        self.spawn(Arc::clone(&repair).copy_replicas(self.config.repair_bytes_per_second));
+        self.spawn(Arc::clone(&repair).copy_replicas());
         self.spawn(Arc::clone(&repair).collect_garbage());
         if let Some((rate, pause)) = self.config.scrub {
             self.spawn(repair.scrub(rate, pause));
@@ -310,9 +321,16 @@ impl<F: FileSystem> Replicator<F> {
         sizes
     }
 
-    /// The transfers that would balance leadership now.
+    /// The transfers that would even out the brokers' numbers of leaders now.
     pub fn preferred_leaders(&self) -> Vec<(PartitionId, BrokerId)> {
-        rebalance(&self.context.cluster.state(), &self.context.health())
+        let (state, health) = (self.context.cluster.state(), self.context.health());
+        rebalance(&state, &health, &Rates::new(), |_| false)
+    }
+
+    /// The brokers that new replicas should avoid, because their disks are nearly full.
+    #[doc(hidden)]
+    pub fn nearly_full(&self) -> BTreeSet<BrokerId> {
+        self.context.health().nearly_full.clone()
     }
 
     /// Moves a partition's leadership. Returns whether `to` leads it within `timeout`.

@@ -8,16 +8,20 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use prost::Message;
-use sq_meta::{BrokerId, MetaState, PartitionId};
+use sq_meta::{BrokerId, MetaState, PartitionId, SegmentId};
 
 use crate::context::Context;
 use crate::log::ReplicatedLog;
-use crate::model::messages::{Call, ReplicaError, Request, Response};
+use crate::model::messages::{Amount, Call, ReplicaError, Request, Response};
+use crate::model::segment::SegmentKey;
 use crate::peer::Handler;
 use crate::replica::{Replicas, Reply};
 
 /// How often timed conditions, such as a suspicion, are re-evaluated.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Bytes per second below which a partition counts as idle.
+const BUSY_RATE: u64 = 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct Registry(Mutex<BTreeMap<PartitionId, ReplicatedLog>>);
@@ -40,14 +44,28 @@ impl Registry {
         context: &Arc<Context>,
         queries: QueryHandler,
         control: QueryHandler,
+        balancing: Balancing,
     ) -> Arc<dyn Handler> {
         Arc::new(Service {
+            balancing,
             logs: Arc::downgrade(self),
             queries,
             control,
             context: Arc::downgrade(context),
             store: Arc::clone(&context.store),
         })
+    }
+
+    /// The rates of the busy partitions that this broker leads.
+    pub(super) fn rates(&self) -> Vec<Amount> {
+        let logs = self.0.lock();
+        let rates = logs.iter().filter_map(|(id, log)| {
+            Some(Amount {
+                key: SegmentKey::new(*id, 0, SegmentId(0)),
+                value: log.bytes_per_second().filter(|rate| *rate >= BUSY_RATE)?,
+            })
+        });
+        rates.collect()
     }
 
     /// Wakes a log when its metadata changes, and all logs when a broker's health does.
@@ -106,8 +124,11 @@ impl std::fmt::Debug for QueryHandler {
     }
 }
 
-#[derive(Debug)]
+/// Answers the balancer's calls, without the store's file system type.
+pub(super) type Balancing = Box<dyn Fn(SegmentKey, &Call) -> Option<Reply> + Send + Sync>;
+
 struct Service {
+    balancing: Balancing,
     queries: QueryHandler,
     control: QueryHandler,
     logs: Weak<Registry>,
@@ -122,6 +143,9 @@ impl Service {
         Request { key, call, .. }: Request,
     ) -> Result<Reply, ReplicaError> {
         let call = call.ok_or_else(|| ReplicaError::unavailable("unknown replication request"))?;
+        if let Some(reply) = (self.balancing)(key, &call) {
+            return Ok(reply);
+        }
         let log = || {
             self.logs
                 .upgrade()?

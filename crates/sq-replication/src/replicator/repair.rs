@@ -10,6 +10,8 @@
 //! 3. If the replica set changes, commit `SetReplicas`. It is a compare-and-set, so a broker with a
 //!    stale plan is rejected.
 //!
+//! A move that the controller's balancer asks for takes steps 2 and 3 too, between two repairs.
+//!
 //! Garbage collection closes sealed replicas and deletes unlisted ones:
 //!
 //! 1. Find the replicas that the local metadata does not place on this broker.
@@ -24,19 +26,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use sq_meta::{Link, LinkState, MetaState, Operation, PartitionId, SealedSegment};
+use sq_meta::{BrokerId, Link, LinkState, MetaState, Operation, PartitionId, SealedSegment};
 use sq_sim::FileSystem;
 use sq_storage::Scrub;
 
+use super::ReplicatorConfig;
 use super::registry::Registry;
 use crate::context::Context;
 use crate::membership::ProposeError;
+use crate::model::balance::moved;
 use crate::model::health::Condition;
 use crate::model::leadership::partitions;
 use crate::model::messages::{Call, ReplicaError};
+use crate::model::placement::Demand;
+use crate::model::repair::Step;
 use crate::model::segment::{Location, SegmentKey};
+use crate::model::usage::{Copying, Reason};
 use crate::replica::Store;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -48,30 +56,52 @@ const COPY_BYTES: u64 = 1 << 20;
 /// The longest wait for the first scrub, so that a broker restarted daily still runs one.
 const FIRST_SCRUB_WITHIN: Duration = Duration::from_mins(10);
 
+#[derive(Debug)]
 pub(super) struct Repair<F: FileSystem> {
     context: Arc<Context>,
-    store: Arc<Store<F>>,
-    logs: Arc<Registry>,
+    pub(super) store: Arc<Store<F>>,
+    pub(super) logs: Arc<Registry>,
     /// Replicas being copied or deleted. A new copy is unlisted until its update commits.
     busy: parking_lot::Mutex<BTreeSet<SegmentKey>>,
+    /// The store takes one copy at a time.
+    turn: tokio::sync::Mutex<()>,
+    pub(super) copying: parking_lot::Mutex<Option<Copying>>,
+    /// Set once the sizes of the replicas that were found at start-up are known.
+    pub(super) is_measured: AtomicBool,
+    repair_bytes_per_second: u64,
+    balance_bytes_per_second: u64,
 }
 
 impl<F: FileSystem> Repair<F> {
-    pub(super) fn new(context: Arc<Context>, store: Arc<Store<F>>, logs: Arc<Registry>) -> Self {
+    pub(super) fn new(
+        context: Arc<Context>,
+        store: Arc<Store<F>>,
+        logs: Arc<Registry>,
+        config: &ReplicatorConfig,
+    ) -> Self {
         Self {
             context,
             store,
             logs,
             busy: parking_lot::Mutex::default(),
+            turn: tokio::sync::Mutex::default(),
+            copying: parking_lot::Mutex::default(),
+            is_measured: AtomicBool::new(false),
+            repair_bytes_per_second: config.repair_bytes_per_second,
+            balance_bytes_per_second: config.balance_bytes_per_second,
         }
     }
 
     /// Restores damaged replicas here, and adds the missing ones that fall to this broker.
-    pub(super) async fn copy_replicas(self: Arc<Self>, bytes_per_second: u64) {
-        let (mut failed, mut is_checked) = (BTreeMap::new(), false);
+    pub(super) async fn copy_replicas(self: Arc<Self>) {
+        let mut failed = BTreeMap::new();
         loop {
+            if !self.is_measured.load(Ordering::Relaxed) {
+                let _turn = self.turn.lock().await;
+                let is_checked = self.store.find_missing().await.is_ok();
+                self.is_measured.store(is_checked, Ordering::Relaxed);
+            }
             self.context.clock.sleep(INTERVAL).await;
-            is_checked = is_checked || self.store.find_missing().await.is_ok();
             failed.retain(|_, retry_at| *retry_at > self.context.node.now());
             let state = self.context.cluster.state();
             for (id, chain) in partitions(&state).collect::<Vec<_>>() {
@@ -87,7 +117,7 @@ impl<F: FileSystem> Repair<F> {
                     if failed.contains_key(&key) || !self.busy.lock().insert(key) {
                         continue;
                     }
-                    if let Err(error) = self.repair(&state, id, sealed, bytes_per_second).await {
+                    if let Err(error) = self.repair(&state, id, sealed).await {
                         tracing::warn!(segment = %key, %error, "cannot repair segment; will retry");
                         let is_damaged = matches!(error, ReplicaError::Damaged(_));
                         failed.insert(
@@ -111,80 +141,140 @@ impl<F: FileSystem> Repair<F> {
         state: &MetaState,
         id: PartitionId,
         sealed: &SealedSegment,
-        rate: u64,
     ) -> Result<(), ReplicaError> {
         let (context, segment) = (&self.context, &sealed.segment);
-        let (me, health, key) = (
-            context.cluster.id(),
-            context.health(),
-            SegmentKey::of(id, segment),
-        );
+        let (me, health) = (context.cluster.id(), context.health());
+        let key = SegmentKey::of(id, segment);
         let step = self.logs.get(id).and_then(|log| {
-            health.repair_step(
-                state,
-                state.partition(id)?.leader,
-                segment,
-                log.config().replicas.wanted,
-            )
+            let demand = Demand {
+                leader: state.partition(id)?.leader,
+                count: log.config().replicas,
+                assignment: state.assignment(id),
+            };
+            health.repair_step(&context.disks(), segment, demand)
         });
-        let step = step.filter(|(broker, _)| *broker == me);
+        let step = step.filter(|step| step.broker == me);
         let is_listed = segment.replicas.contains(me);
         let is_intact =
             sealed.base == sealed.end || is_listed && self.store.is_damaged(key) == Some(false);
-        // `state` ages while earlier segments are copied.
-        let is_current = || {
-            let now = context.cluster.state();
-            now.archived(id).any(|listed| listed == sealed)
-                || now
-                    .partition(id)
-                    .is_some_and(|chain| chain.sealed.contains(sealed))
-        };
         let has_work = step.is_some() || is_listed && !is_intact;
+        // `state` ages while earlier segments are copied.
+        let is_current = || key.find_sealed(&context.cluster.state()) == Some(sealed);
         if !has_work || !health.in_session || !is_current() {
             return Ok(());
         }
         if !is_intact {
-            if !segment
-                .replicas
-                .iter()
-                .any(|b| b != me && health.is_alive(b))
-            {
+            let is_source = |broker| broker != me && health.is_alive(broker);
+            if !segment.replicas.iter().any(is_source) {
                 return Ok(());
             }
-            let location = &Location::sealed(id, sealed);
-            let source = |offset| async move {
-                let entries = context.read(location, offset, COPY_BYTES).await?;
-                let bytes: u64 = entries.iter().map(|entry| entry.payload.len() as u64).sum();
-                context
-                    .clock
-                    .sleep(Duration::from_micros(bytes * 1_000_000 / rate.max(1)))
-                    .await;
-                Ok(entries)
-            };
-            let copied = Box::pin(self.store.install(key, location.offsets.clone(), source)).await;
-            if copied.is_err() {
-                // The copy may be what filled the disk, and a full broker starts no other.
-                let _ = self.store.discard_partial_copy().await;
-            }
-            copied?;
-            tracing::info!(segment = %key, "copied replica from a peer");
+            self.copy(id, sealed, step.as_ref()).await?;
         }
-        if let Some((_, replicas)) = step {
-            let update = Operation::SetReplicas {
-                partition: id,
-                segment: segment.id,
-                expected: segment.replicas.clone(),
-                replicas,
-            };
-            // The copy must stay until the outcome is known: the update may drop the only other one.
-            while !matches!(
-                context.cluster.propose(update.clone()).await,
-                Ok(_) | Err(ProposeError::Rejected(_))
-            ) {
-                context.clock.sleep(INTERVAL).await;
-            }
+        if let Some(step) = step {
+            self.commit(id, sealed, step).await;
         }
         Ok(())
+    }
+
+    /// Takes the place of the replica on `from`, unless that would cost a replica or a rack.
+    pub(super) async fn replace(
+        &self,
+        key: SegmentKey,
+        from: BrokerId,
+    ) -> Result<(), ReplicaError> {
+        let (me, health, id) = (
+            self.context.cluster.id(),
+            self.context.health(),
+            key.partition(),
+        );
+        let sealed = key.find_sealed(&self.context.cluster.state()).cloned();
+        let outdated = || ReplicaError::unavailable("the move no longer applies");
+        let sealed = sealed.ok_or_else(outdated)?;
+        let step = Step {
+            broker: me,
+            replicas: moved(&health.racks, &sealed.segment.replicas, from, me)
+                .ok_or_else(outdated)?,
+            reason: Reason::Balance,
+        };
+        let key = SegmentKey::of(id, &sealed.segment);
+        if !health.with_room().any(|broker| broker == me) || !self.busy.lock().insert(key) {
+            return Err(outdated());
+        }
+        let copied = self.copy(id, &sealed, Some(&step)).await;
+        if copied.is_ok() {
+            self.commit(id, &sealed, step).await;
+        }
+        self.busy.lock().remove(&key);
+        copied
+    }
+
+    /// Copies a segment from its replicas, within the rate limit.
+    async fn copy(
+        &self,
+        id: PartitionId,
+        sealed: &SealedSegment,
+        step: Option<&Step>,
+    ) -> Result<(), ReplicaError> {
+        let (context, location) = (&self.context, &Location::sealed(id, sealed));
+        let reason = step.map_or(Reason::Repair, |step| step.reason);
+        let is_move = reason == Reason::Balance;
+        let rate = if is_move {
+            self.balance_bytes_per_second
+        } else {
+            self.repair_bytes_per_second
+        };
+        let from = step.and_then(|step| {
+            location
+                .replicas
+                .iter()
+                .find(|b| !step.replicas.contains(*b))
+        });
+        let _turn = self.turn.lock().await;
+        *self.copying.lock() = Some(Copying {
+            key: location.key,
+            from: from.map(|broker| broker.0),
+            reason: reason.into(),
+            bytes: 0,
+        });
+        let source = |offset| async move {
+            if is_move && context.cluster.state().is_balancing_paused() {
+                return Err(ReplicaError::unavailable("balancing is paused"));
+            }
+            let entries = context.read(location, offset, COPY_BYTES.min(rate)).await?;
+            let bytes: u64 = entries.iter().map(|entry| entry.payload.len() as u64).sum();
+            if let Some(copying) = &mut *self.copying.lock() {
+                copying.bytes += bytes;
+            }
+            let pause = Duration::from_micros(bytes * 1_000_000 / rate.max(1));
+            context.clock.sleep(pause).await;
+            Ok(entries)
+        };
+        let offsets = location.offsets.clone();
+        let copied = Box::pin(self.store.install(location.key, offsets, source)).await;
+        *self.copying.lock() = None;
+        if copied.is_ok() {
+            tracing::info!(segment = %location.key, %reason, "copied replica from a peer");
+        } else {
+            // The copy may be what filled the disk, and a full broker starts no other.
+            let _ = self.store.discard_partial_copy().await;
+        }
+        copied
+    }
+
+    async fn commit(&self, id: PartitionId, sealed: &SealedSegment, step: Step) {
+        let update = Operation::SetReplicas {
+            partition: id,
+            segment: sealed.segment.id,
+            expected: sealed.segment.replicas.clone(),
+            replicas: step.replicas,
+        };
+        // The copy must stay until the outcome is known: the update may drop the only other one.
+        while !matches!(
+            self.context.cluster.propose(update.clone()).await,
+            Ok(_) | Err(ProposeError::Rejected(_))
+        ) {
+            self.context.clock.sleep(INTERVAL).await;
+        }
     }
 
     /// The segments that the metadata places on this broker.
@@ -276,7 +366,7 @@ impl<F: FileSystem> Repair<F> {
         link.segment
             .replicas
             .iter()
-            .all(|broker| broker != me && health.of(broker) == Condition::Healthy)
+            .all(|b| b != me && matches!(health.of(b), Condition::Healthy | Condition::Full))
     }
 
     pub(super) async fn scrub(self: Arc<Self>, rate: NonZeroU64, pause: Duration) {

@@ -264,6 +264,13 @@ impl FileSystem for InMemoryFileSystem {
         self.shared.run(request, self.generation(), effect).await
     }
 
+    /// Known only with a limit on the free space. It counts as no operation, and no fault hits it.
+    async fn disk_space(&self, _path: &Path) -> io::Result<Option<(u64, u64)>> {
+        let state = self.shared.lock();
+        let with_total = |free: u64| (free.saturating_add(state.used_space()), free);
+        Ok(state.free_space.map(with_total))
+    }
+
     async fn lock(&self, path: &Path) -> io::Result<Box<dyn FileLock>> {
         let request = Request::on(OpKind::Lock, path);
         let generation = self.generation();

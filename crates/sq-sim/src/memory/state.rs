@@ -323,7 +323,7 @@ impl State {
         self.next_process();
     }
 
-    fn used_space(&self) -> u64 {
+    pub(super) fn used_space(&self) -> u64 {
         self.files
             .values()
             .map(|file| file.content.allocated.count())

@@ -27,6 +27,10 @@ pub use open::{META_LOG_DIR, OpenError, Setup, open};
 pub use source::MetaSource;
 pub use sq_meta::TopicId;
 
+/// The stored config key of the factor up to which a topic follows the cluster. It is no setting,
+/// and needs feature level 3.
+pub(crate) const MAX_FACTOR_KEY: &str = "sq.max.replication.factor";
+
 /// Attempts for an operation whose outcome is unknown. The log is reopened between them.
 const TRIES: u32 = 3;
 
@@ -50,8 +54,17 @@ impl TopicRecord {
             name: topic.name.clone(),
             id: topic.id,
             partitions: u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX),
-            configs: topic.configs.clone(),
+            configs: Self::configs_of(topic)
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect(),
         }
+    }
+
+    pub(crate) fn configs_of(topic: &sq_meta::Topic) -> impl Iterator<Item = (&String, &String)> {
+        topic
+            .configs
+            .iter()
+            .filter(|(key, _)| *key != MAX_FACTOR_KEY)
     }
 }
 

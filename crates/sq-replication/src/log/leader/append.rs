@@ -244,12 +244,13 @@ impl Leader {
         let count = self
             .uncommitted
             .partition_point(|proposal| proposal.entry.end() <= end);
+        let mut bytes = 0;
         for proposal in self.uncommitted.range(..count) {
             self.log.machine.apply(&proposal.entry);
-            self.until_snapshot_bytes = self
-                .until_snapshot_bytes
-                .saturating_sub(stored_bytes(&proposal.entry));
+            bytes += stored_bytes(&proposal.entry);
         }
+        self.until_snapshot_bytes = self.until_snapshot_bytes.saturating_sub(bytes);
+        self.log.written.lock().add(self.committed_at, bytes);
         self.log.publish(|view| view.status.high_watermark = end);
         let originals = self
             .uncommitted

@@ -28,6 +28,7 @@ use super::shared::{Acknowledger, Command, Proposal, Shared};
 use crate::context::{BACKLOG_TIMEOUT, Context, RECENT_PROGRESS};
 use crate::model::health::Condition;
 use crate::model::messages::ReplicaError;
+use crate::model::meter::Meter;
 use crate::model::segment::Location;
 pub(super) use append::stored_bytes;
 
@@ -132,6 +133,7 @@ impl Leader {
         };
         let location = Location::new(log.id, &chain.active.segment, start.base..u64::MAX);
         log.history.lock().abandoned();
+        *log.written.lock() = Meter::new(context.node.now());
         log.machine.elected(chain.epoch, start.next);
         log.publish(|view| {
             view.open = vec![location.clone()];

@@ -24,6 +24,7 @@ use sq_roll::{
 
 use super::{Completion, Leader, Stream, stored_bytes};
 use crate::model::messages::{Call, Prepare};
+use crate::model::placement::Demand;
 use crate::model::segment::{Location, SegmentKey};
 
 fn meta_id(id: SegmentId) -> sq_meta::SegmentId {
@@ -99,10 +100,21 @@ impl Leader {
             self.context.health(),
             self.config.replicas,
         );
+        let assignment = self
+            .context
+            .cluster
+            .state()
+            .assignment(self.log.id)
+            .cloned();
+        let demand = Demand {
+            leader: me,
+            count,
+            assignment: assignment.as_ref(),
+        };
         let busy = self.is_busy();
         self.needs_review = !busy;
         if let Some((ticket, replicas)) = &self.successor
-            && (replicas.len() < count.least || health.is_misplaced(replicas, me, count, true))
+            && (replicas.len() < count.least || health.is_misplaced(replicas, demand, true))
         {
             self.fail(ticket.segment);
         }
@@ -112,7 +124,7 @@ impl Leader {
                 || replicas.iter().any(|b| b != me && !health.is_alive(b)))
         {
             self.fail(self.active.id());
-        } else if health.is_misplaced(replicas, me, count, busy) {
+        } else if health.is_misplaced(replicas, demand, busy) {
             self.roll_now();
         }
     }
@@ -168,12 +180,7 @@ impl Leader {
     fn place(&mut self, ticket: Ticket, predecessor: SegmentId, trigger: Trigger) {
         let (state, id) = (self.context.cluster.state(), meta_id(ticket.segment));
         let placed = Some(Completion::Placed(ticket, trigger, self.now()));
-        let replicas = self.context.health().place(
-            &state,
-            id,
-            self.context.cluster.id(),
-            self.config.replicas,
-        );
+        let replicas = self.log.place(id, self.config.replicas);
         let Some((replicas, chain)) = replicas.zip(state.partition(self.log.id)) else {
             return self.calls.push(Box::pin(async { placed }));
         };

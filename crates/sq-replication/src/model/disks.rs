@@ -1,0 +1,75 @@
+//! Turns the brokers' usage reports into capacities and placement weights.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sq_meta::BrokerId;
+
+use super::usage::Usage;
+
+/// Write rates well below this count as equal.
+const QUIET_BYTES_PER_SECOND: u64 = 1 << 20;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Disks {
+    usage: BTreeMap<BrokerId, Usage>,
+    /// Stands in for a capacity that is unknown.
+    mean_capacity: u64,
+}
+
+#[expect(clippy::cast_precision_loss, reason = "weights are estimates")]
+impl Disks {
+    pub(crate) fn new(usage: BTreeMap<BrokerId, Usage>) -> Self {
+        let known = || usage.values().filter(|usage| usage.total_bytes > 0);
+        let count = known().count() as u64;
+        let mean_capacity = known().map(|usage| usage.capacity_bytes() / count).sum();
+        Self {
+            usage,
+            mean_capacity,
+        }
+    }
+
+    pub(crate) fn of(&self, broker: BrokerId) -> Usage {
+        self.usage.get(&broker).copied().unwrap_or_default()
+    }
+
+    /// The space that the broker's replicas can take. Never zero.
+    pub(crate) fn capacity(&self, broker: BrokerId) -> f64 {
+        let usage = Some(self.of(broker)).filter(|usage| usage.total_bytes > 0);
+        let bytes = usage.map_or(self.mean_capacity, |usage| usage.capacity_bytes());
+        bytes.max(1) as f64
+    }
+
+    /// The brokers to keep new replicas off: none, unless one of the `healthy` ones has room.
+    pub(crate) fn nearly_full(
+        &self,
+        mut healthy: impl Iterator<Item = BrokerId>,
+    ) -> BTreeSet<BrokerId> {
+        let has_room = healthy.any(|broker| self.of(broker).has_room());
+        let all = self.usage.iter();
+        let full = all.filter(|(_, usage)| usage.is_nearly_full && has_room);
+        full.map(|(broker, _)| *broker).collect()
+    }
+
+    /// Each broker's claim on a new segment: its capacity, from halved if it is fuller or busier
+    /// than the others to doubled if it is emptier or quieter.
+    ///
+    /// The bounds keep stale reports from sending every segment to one broker.
+    pub(crate) fn weights(
+        &self,
+        brokers: &BTreeSet<BrokerId>,
+        segment_bytes: u64,
+    ) -> BTreeMap<BrokerId, f64> {
+        // A difference of a segment or two is chance.
+        let stored = |b| self.of(b).stored_bytes as f64 + 2.0 * segment_bytes as f64 + 1.0;
+        let rate = |b| self.of(b).write_bytes_per_second as f64 + QUIET_BYTES_PER_SECOND as f64;
+        let sum = |of: &dyn Fn(BrokerId) -> f64| brokers.iter().map(|b| of(*b)).sum::<f64>();
+        let totals = (sum(&|b| self.capacity(b)), sum(&stored), sum(&rate));
+        let weight = |broker| {
+            let share = self.capacity(broker) / totals.0;
+            let emptiness = share * totals.1 / stored(broker);
+            let quietness = share * totals.2 / rate(broker);
+            share * (emptiness * quietness).clamp(0.5, 2.0)
+        };
+        brokers.iter().map(|b| (*b, weight(*b))).collect()
+    }
+}

@@ -1,0 +1,128 @@
+//! Chooses the replicas of a new segment.
+//!
+//! The leader is always one. The others are ranked by their condition, then by having room, by the
+//! manual assignment and by rack. Among equals a weighted draw decides. Unlike taking the least
+//! loaded broker, it spreads the segments that many leaders place from the same reports.
+
+use std::cmp::Reverse;
+
+use sq_meta::internal::Assignment;
+use sq_meta::placement::ReplicaCount;
+use sq_meta::{BrokerId, MetaState, PartitionId, ReplicaSet, SegmentId};
+
+use super::disks::Disks;
+use super::health::{Health, rank};
+
+/// Scales the weight of the active segment's followers, so that a partition rotates.
+const REPEAT_WEIGHT: f64 = 0.25;
+/// Scales that of a broker that holds next to nothing, so that it takes the next segment.
+const NEWCOMER_WEIGHT: f64 = 1e6;
+
+/// What a partition needs of the replicas of its segments.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Demand<'a> {
+    pub(crate) leader: BrokerId,
+    pub(crate) count: ReplicaCount,
+    pub(crate) assignment: Option<&'a Assignment>,
+}
+
+impl Demand<'_> {
+    pub(crate) fn is_assigned(&self, broker: BrokerId) -> bool {
+        self.assignment
+            .is_some_and(|assignment| assignment.replicas.contains(broker))
+    }
+}
+
+/// A segment to place.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Planned {
+    pub(crate) partition: PartitionId,
+    pub(crate) id: SegmentId,
+    pub(crate) bytes: u64,
+}
+
+impl Health {
+    /// `None` if fewer than `count.least` brokers qualify.
+    pub(crate) fn place(
+        &self,
+        state: &MetaState,
+        disks: &Disks,
+        segment: Planned,
+        leader: BrokerId,
+        count: ReplicaCount,
+    ) -> Option<ReplicaSet> {
+        let mut weights = disks.weights(&self.pool(leader, count), segment.bytes);
+        let chain = state.partition(segment.partition);
+        for (broker, weight) in &mut weights {
+            if chain.is_some_and(|chain| chain.active.segment.replicas.contains(*broker)) {
+                *weight *= REPEAT_WEIGHT;
+            } else if state.load(*broker).open_segments == 0 && disks.of(*broker).stored_bytes == 0
+            {
+                *weight *= NEWCOMER_WEIGHT;
+            }
+        }
+        let demand = Demand {
+            leader,
+            count,
+            assignment: state.assignment(segment.partition),
+        };
+        let replicas = self.choose(demand, |broker| {
+            let weight = weights.get(&broker).copied().unwrap_or_default();
+            draw(segment.id, broker, weight)
+        });
+        ReplicaSet::new(replicas)
+            .ok()
+            .filter(|replicas| replicas.len() >= count.least)
+    }
+
+    fn choose<T: Ord>(&self, demand: Demand<'_>, tie: impl Fn(BrokerId) -> T) -> Vec<BrokerId> {
+        let pool = self.pool(demand.leader, demand.count);
+        let key = |broker| {
+            let is_nearly_full = self.nearly_full.contains(&broker);
+            let tier = (self.of(broker), is_nearly_full, !demand.is_assigned(broker));
+            (tier, tie(broker))
+        };
+        self.racks
+            .fill(vec![demand.leader], demand.count.wanted, pool, key)
+    }
+
+    /// Whether a roll would improve on `replicas`. An idle partition waits out a short outage, and
+    /// may stay on a nearly full disk.
+    pub(crate) fn is_misplaced(
+        &self,
+        replicas: &ReplicaSet,
+        demand: Demand<'_>,
+        busy: bool,
+    ) -> bool {
+        let count = demand.count;
+        let pool = self.pool(demand.leader, count);
+        let must_leave = |b| !pool.contains(&b) && (busy || self.is_leaving(b));
+        let sizes = pool.len().min(count.wanted)..=count.wanted;
+        // No draw changes the merit of a choice, so a fresh placement is never misplaced.
+        let merit = |brokers: Vec<BrokerId>| {
+            let full = brokers
+                .iter()
+                .filter(|b| busy && self.nearly_full.contains(b));
+            let assigned = brokers.iter().filter(|b| demand.is_assigned(**b));
+            let counts = (Reverse(full.count()), assigned.count());
+            (counts, self.racks.count(brokers))
+        };
+        let can_improve = || {
+            let best = self.choose(demand, |_| ());
+            best.len() >= replicas.len() && merit(best) > merit(replicas.iter().collect())
+        };
+        pool.len() >= count.least
+            && (!sizes.contains(&replicas.len())
+                || replicas.iter().any(must_leave)
+                || can_improve())
+    }
+}
+
+/// Weighted rendezvous hashing: a broker has the lowest result in proportion to its weight. With
+/// equal weights that is the broker with the highest [`rank`].
+#[expect(clippy::cast_precision_loss, reason = "53 bits are exact")]
+pub(super) fn draw(segment: SegmentId, broker: BrokerId, weight: f64) -> u64 {
+    let uniform = ((rank(segment.0, broker) >> 12) as f64 + 0.5) / (1_u64 << 52) as f64;
+    // Positive floats are ordered like their bits.
+    (-uniform.ln() / weight).to_bits()
+}

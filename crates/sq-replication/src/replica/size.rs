@@ -1,0 +1,52 @@
+//! Counts the bytes of replicas as they change, so that reporting disk use scans nothing.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+#[derive(Debug, Default)]
+pub(crate) struct Totals {
+    /// Of all replicas.
+    pub(crate) stored: AtomicU64,
+    /// Appended since this was last reset.
+    pub(crate) appended: AtomicU64,
+}
+
+/// One replica's part of the totals, until it is dropped.
+#[derive(Debug)]
+pub(super) struct Size {
+    bytes: AtomicU64,
+    totals: Arc<Totals>,
+}
+
+impl Size {
+    pub(super) fn new(totals: &Arc<Totals>) -> Self {
+        Self {
+            bytes: 0.into(),
+            totals: Arc::clone(totals),
+        }
+    }
+
+    pub(super) fn get(&self) -> u64 {
+        self.bytes.load(Relaxed)
+    }
+
+    pub(super) fn set(&self, bytes: u64) {
+        let before = self.bytes.swap(bytes, Relaxed);
+        self.totals
+            .stored
+            .fetch_add(bytes.wrapping_sub(before), Relaxed);
+    }
+
+    pub(super) fn appended(&self, bytes: u64) {
+        self.totals.stored.fetch_add(bytes, Relaxed);
+        self.totals.appended.fetch_add(bytes, Relaxed);
+        self.bytes.fetch_add(bytes, Relaxed);
+    }
+}
+
+impl Drop for Size {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}

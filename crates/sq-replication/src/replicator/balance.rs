@@ -1,0 +1,218 @@
+//! Evens out disk use. The **controller** plans, and each **target** broker copies.
+//!
+//! 1. The controller sees from the heartbeats that two disks are too far apart, while no broker is
+//!    restarting or repairing.
+//! 2. It asks every broker for the sizes of its replicas, and plans moves from them and the metadata.
+//! 3. It sends each target its moves, one at a time.
+//! 4. The target checks the move, copies the segment and commits `SetReplicas`. Garbage collection
+//!    then deletes the replaced replica.
+//!
+//! Invariant: a plan is only advice. The target checks it against its own metadata, and
+//! `SetReplicas` is a compare-and-set, so a stale plan or a second controller costs one copy at most.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use sq_meta::internal::PLACEMENT_LEVEL;
+use sq_meta::{BrokerId, MetaState};
+use sq_sim::FileSystem;
+use tokio_util::sync::CancellationToken;
+
+use super::registry::Balancing;
+use super::repair::Repair;
+use crate::context::Context;
+use crate::model::balance::{Disk, Movable, plan, uneven_pairs};
+use crate::model::health::Condition;
+use crate::model::leadership::partitions;
+use crate::model::messages::{Call, ReplicaError, Response};
+use crate::model::segment::SegmentKey;
+use crate::model::usage::Reason;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after a round in which nothing moved.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// A round that moves nothing takes at most one part in this many of the time.
+const IDLE_SHARE: u32 = 100;
+
+type Sizes = BTreeMap<BrokerId, BTreeMap<SegmentKey, u64>>;
+
+pub(super) async fn balance_disks(context: Arc<Context>) {
+    // What the last plan without moves was made from.
+    let mut settled = None;
+    loop {
+        context.clock.sleep(INTERVAL).await;
+        while let Some(disks) = uneven_disks(&context) {
+            let stored: Vec<_> = disks.iter().map(|disk| disk.stored).collect();
+            let inputs = Some((context.cluster.state().revision(), context.health(), stored));
+            if settled == inputs {
+                break;
+            }
+            let started = context.node.now();
+            match Box::pin(round(&context, disks)).await {
+                Ok(true) => continue,
+                Ok(false) => settled = inputs,
+                Err(error) => tracing::warn!(%error, "cannot balance disks; will retry"),
+            }
+            let took = context.node.now().saturating_sub(started).min(INTERVAL);
+            context
+                .clock
+                .sleep(RETRY_AFTER.max(took * IDLE_SHARE))
+                .await;
+        }
+    }
+}
+
+/// Whether this broker may move segments now.
+fn is_allowed(context: &Context) -> bool {
+    let (state, health) = (context.cluster.state(), context.health());
+    let is_returning = |c: &Condition| matches!(c, Condition::Stopping | Condition::Down);
+    context.cluster.is_controller()
+        && health.in_session
+        && state.feature_level() >= PLACEMENT_LEVEL
+        && !state.is_balancing_paused()
+        && !health.brokers.values().any(is_returning)
+}
+
+/// The disks that take part, as the heartbeats describe them, if it is time for a round.
+fn uneven_disks(context: &Context) -> Option<Vec<Disk>> {
+    if !is_allowed(context) {
+        return None;
+    }
+    let (health, reports) = (context.health(), context.disks());
+    let brokers = health
+        .with(Condition::Healthy)
+        .chain(health.with(Condition::Full));
+    let disks = brokers.map(|broker| {
+        let usage = reports.of(broker);
+        let is_repairing = usage.copying.is_some_and(|c| c.reason() != Reason::Balance);
+        (!is_repairing).then(|| Disk {
+            broker,
+            capacity: reports.capacity(broker),
+            stored: usage.stored_bytes,
+            has_room: health.with_room().any(|other| other == broker),
+        })
+    });
+    let disks: Vec<_> = disks.collect::<Option<_>>()?;
+    uneven_pairs(&disks).next().map(|_| disks)
+}
+
+/// Makes one plan and carries it out. Returns whether it had moves.
+///
+/// # Errors
+/// A broker did not answer, or no move succeeded.
+async fn round(context: &Arc<Context>, mut disks: Vec<Disk>) -> Result<bool, ReplicaError> {
+    // The last round's moves were committed by other brokers.
+    let caught_up = context.cluster.catch_up().await;
+    caught_up.map_err(ReplicaError::unavailable)?;
+    let (state, health) = (context.cluster.state(), context.health());
+    let sizes = disks.iter().map(|disk| async {
+        let sizes = context.call(disk.broker, SegmentKey::default(), &Call::Sizes(()));
+        let sizes = sizes.await?.amounts.into_iter();
+        Ok::<_, ReplicaError>((
+            disk.broker,
+            sizes.map(|size| (size.key, size.value)).collect(),
+        ))
+    });
+    let sizes: Sizes = try_join_all(sizes).await?.into_iter().collect();
+    let (keys, segments) = take_stock(&state, &sizes, &mut disks);
+    drop((state, sizes));
+
+    let mut by_target = BTreeMap::<_, Vec<_>>::new();
+    for step in plan(&health.racks, disks, &segments) {
+        let moves = by_target.entry(step.to).or_default();
+        moves.extend(keys.get(step.segment).map(|key| (*key, step.from)));
+    }
+    let targets = by_target.into_iter().map(|(to, moves)| async move {
+        let mut outcome = Err(ReplicaError::unavailable("the cluster has changed"));
+        for (key, from) in moves.into_iter().take_while(|_| is_allowed(context)) {
+            outcome = outcome.or(context.call(to, key, &Call::Replace(from.0)).await);
+        }
+        outcome
+    });
+    let outcome = join_all(targets).await.into_iter().reduce(Result::or);
+    Ok(outcome.transpose()?.is_some())
+}
+
+/// Sets what each disk stores by the metadata, and lists the segments that may move.
+///
+/// The newest come first, because retention keeps them longest. A partition's last one, which
+/// consumers may still be reading, and those with a single replica come last.
+fn take_stock(
+    state: &MetaState,
+    sizes: &Sizes,
+    disks: &mut [Disk],
+) -> (Vec<SegmentKey>, Vec<Movable>) {
+    let (mut stored, mut movable) = (BTreeMap::<_, u64>::new(), Vec::new());
+    for (id, chain) in partitions(state) {
+        let open = chain.open_segments().map(|segment| (segment, None));
+        let archived: Vec<_> = state.archived(id).collect();
+        let sealed = chain.sealed.iter().rev().chain(archived.into_iter().rev());
+        let sealed = sealed
+            .zip(0_usize..)
+            .map(|(s, age)| (&s.segment, Some(age)));
+        for (segment, age) in open.chain(sealed) {
+            let (key, replicas) = (SegmentKey::of(id, segment), &segment.replicas);
+            let size = |broker| sizes.get(&broker)?.get(&key).copied();
+            for broker in replicas.iter() {
+                let stored = stored.entry(broker).or_default();
+                *stored = stored.saturating_add(size(broker).unwrap_or(0));
+            }
+            // Without a size from every replica, the segment is left to repair.
+            let bytes = replicas.iter().map(size).min().flatten();
+            let is_free = state.assignment(id).is_none();
+            if let Some((age, bytes)) = age.zip(bytes).filter(|_| is_free) {
+                let replicas = replicas.clone();
+                let order = (replicas.len() == 1, age == 0, age);
+                movable.push((order, key, Movable { replicas, bytes }));
+            }
+        }
+    }
+    for disk in disks {
+        disk.stored = stored.get(&disk.broker).copied().unwrap_or(0);
+    }
+    movable.sort_by_key(|(order, ..)| *order);
+    movable
+        .into_iter()
+        .map(|(_, key, segment)| (key, segment))
+        .unzip()
+}
+
+/// This broker's side of the balancer's calls.
+pub(super) fn serve<F: FileSystem>(repair: &Arc<Repair<F>>, stop: CancellationToken) -> Balancing {
+    let repair = Arc::downgrade(repair);
+    let answer = |amounts| Response {
+        amounts,
+        ..Response::default()
+    };
+    Box::new(move |key, call| {
+        if !matches!(call, Call::Sizes(()) | Call::Rates(()) | Call::Replace(_)) {
+            return None;
+        }
+        let (repair, stop, call) = (repair.upgrade(), stop.clone(), call.clone());
+        let reply = async move {
+            let repair = repair?;
+            let is_measured = repair.is_measured.load(Ordering::Relaxed);
+            Some(match call {
+                Call::Rates(()) => Ok(answer(repair.logs.rates())),
+                Call::Sizes(()) if is_measured => Ok(answer(repair.store.sizes())),
+                Call::Replace(from) => {
+                    let replacing = Box::pin(repair.replace(key, BrokerId(from)));
+                    let replaced = stop.run_until_cancelled(replacing).await?;
+                    replaced.map(|()| Response::default())
+                }
+                _ => return None,
+            })
+        };
+        let unavailable = || {
+            Err(ReplicaError::unavailable(
+                "the broker is starting or stopping",
+            ))
+        };
+        Some(Box::pin(
+            async move { reply.await.unwrap_or_else(unavailable) },
+        ))
+    })
+}
