@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom;
 use sq_sim::{Effect, Errno, Fault, Keep, OpKind, Stop, SyncFailure};
 
 use crate::applications;
-use crate::host::{Host, SEGMENTS, empty_disk, name};
+use crate::host::{Host, SEGMENTS, name};
 use crate::world::World;
 
 impl World {
@@ -34,7 +34,7 @@ impl World {
             self.millis(2500),
         );
         let syncs = [OpKind::SyncData, OpKind::SyncAll];
-        let kind = self.rng.random_range(0..22);
+        let kind = self.rng.random_range(0..26);
         tracing::info!("fault {kind} on {a}, with {b}");
         match kind {
             0..=2 => self.crash(victim, stop, down_for)?,
@@ -58,7 +58,7 @@ impl World {
                 .times(2),
             ),
             12 => disk.inject(Fault::new(Effect::Fail(Errno::Io)).one_in(10).times(5)),
-            13 => disk.set_free_space(Some(0)),
+            13 => host.fill_disk(0),
             14 if self.has_applications => self.spawn_application(applications::delete_records),
             14 => self.spawn(|workload| workload.delete(1)),
             // Two replicas may be all there is, so only one disk per run loses data.
@@ -68,7 +68,31 @@ impl World {
             18 => self.delay_disk(victim, Duration::from_secs(3) + down_for * 4)?,
             19 => self.delay_disk(victim, down_for / 20)?,
             20 | 21 => self.step_clock(victim)?,
+            22 => self.lose_rack(victim, down_for * 3)?,
+            23 => self.change_addresses(victim, down_for)?,
+            24 => host.fill_disk(self.rng.random_range(0..200_000)),
             _ => self.heal(),
+        }
+        Ok(())
+    }
+
+    /// Cuts the power of a host and of all others in its rack.
+    pub(crate) fn lose_rack(&mut self, victim: usize, down_for: Duration) -> Result<()> {
+        let rack = self.host(victim)?.rack();
+        for index in 0..self.hosts.len() {
+            if index == victim || rack.is_some() && self.host(index)?.rack() == rack {
+                self.crash(index, Stop::Power(Keep::Mixed), down_for)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Restarts a host at a new peer address, and each of the others with it half of the time.
+    fn change_addresses(&mut self, victim: usize, down_for: Duration) -> Result<()> {
+        let moves_all = self.rng.random();
+        for index in (0..self.hosts.len()).filter(|index| moves_all || *index == victim) {
+            self.host(index)?.change_address();
+            self.crash(index, Stop::Process, down_for / 4)?;
         }
         Ok(())
     }
@@ -131,7 +155,7 @@ impl World {
             _ => {
                 self.crash(victim, Stop::Process, down_for)?;
                 tracing::info!("replacing the disk of {}", host.name);
-                host.disk.replace(empty_disk(self.rng.random()));
+                host.replace_disk(self.rng.random());
                 Ok(())
             }
         }
@@ -166,7 +190,7 @@ impl World {
         tracing::info!("healing");
         for (a, host) in self.hosts.iter().enumerate() {
             host.disk.borrow().clear_faults();
-            host.disk.borrow().set_free_space(None);
+            host.free_disk();
             for b in 0..a {
                 self.sim.release(name(a), name(b));
                 self.sim.repair(name(a), name(b));

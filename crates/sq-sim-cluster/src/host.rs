@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use sq_broker::broker::{Broker, BrokerEnv};
 use sq_broker::config::{HostPort, Settings};
@@ -21,6 +22,7 @@ use sq_storage::log::Executor;
 use tokio::sync::{Notify, watch};
 
 pub(crate) const CLIENT_PORT: u16 = 9092;
+const FIRST_PEER_PORT: u16 = 9093;
 pub(crate) const SEGMENTS: &str = "/data/@segments";
 
 const SETTINGS: &str = r#"
@@ -30,7 +32,6 @@ auto_create_topics = false
 retention_check_interval_ms = 2000
 topic.retention.ms = -1
 group.log_partitions = 1
-cluster.peer_listen = "0.0.0.0:9093"
 cluster.secret_file = "/secret"
 cluster.repair_delay_ms = 2000
 scrub.pause_ms = 10000
@@ -46,13 +47,46 @@ compaction.check_interval_ms = {}
 compaction.memory_bytes = {}
 compaction.bytes_per_second = {}
 transaction.log_partitions = {}
-transaction.max_aborted_ranges = {}",
+transaction.max_aborted_ranges = {}
+cluster.balance_bytes_per_second = {}",
         either(300, 1000),
         either(1024, 16_384),
         either(32_768, 1 << 30),
         either(1, 2),
         either(1, 65_536),
+        either(8192, 1 << 30),
     )
+}
+
+/// Where the hosts stand and how they are reached.
+pub(crate) struct Layout {
+    /// One letter for each host, or nothing.
+    racks: &'static str,
+    disk_bytes: Vec<u64>,
+    peer_ports: RefCell<Vec<u16>>,
+}
+
+impl Layout {
+    /// Three clusters in four have racks, and one in two has unequal disks.
+    pub(crate) fn new(seed: u64, hosts: usize) -> Rc<Self> {
+        let mut rng = StdRng::seed_from_u64(seed.rotate_left(32));
+        let racks = ["", "abcab", "aabcb", "abbac"].choose(&mut rng).copied();
+        let most = if rng.random() { 0 } else { 2 };
+        let disk_bytes = (0..hosts).map(|_| 64 << 20 << rng.random_range(0..=most));
+        Self::with(racks.unwrap_or_default(), disk_bytes.collect())
+    }
+
+    pub(crate) fn with(racks: &'static str, disk_bytes: Vec<u64>) -> Rc<Self> {
+        Rc::new(Self {
+            racks,
+            peer_ports: RefCell::new(vec![FIRST_PEER_PORT; disk_bytes.len()]),
+            disk_bytes,
+        })
+    }
+
+    pub(crate) fn hosts(&self) -> usize {
+        self.disk_bytes.len()
+    }
 }
 
 /// A machine: its disk outlives the broker processes that run on it.
@@ -65,7 +99,10 @@ pub(crate) struct Host {
     pub(crate) sigterm: Notify,
     pub(crate) clock: Arc<HostClock>,
     settings: String,
-    peers: Vec<HostPort>,
+    index: usize,
+    layout: Rc<Layout>,
+    /// The free space that a fault has taken away.
+    withheld_bytes: Cell<u64>,
     rng: RefCell<StdRng>,
 }
 
@@ -73,25 +110,60 @@ pub(crate) fn name(index: usize) -> String {
     format!("host{index}")
 }
 
-pub(crate) fn empty_disk(seed: u64) -> InMemoryFileSystem {
-    InMemoryFileSystem::with_clock(seed, Arc::new(Turmoil))
+fn empty_disk(seed: u64, bytes: Option<u64>) -> InMemoryFileSystem {
+    let disk = InMemoryFileSystem::with_clock(seed, Arc::new(Turmoil));
+    disk.set_free_space(bytes);
+    disk
 }
 
 impl Host {
-    pub(crate) fn new(index: usize, hosts: usize, settings: String, seed: u64) -> Self {
+    pub(crate) fn new(index: usize, layout: Rc<Layout>, settings: String, seed: u64) -> Self {
         Self {
             name: name(index),
-            disk: RefCell::new(empty_disk(seed)),
+            disk: RefCell::new(empty_disk(seed, layout.disk_bytes.get(index).copied())),
             broker: RefCell::default(),
             lost_data: Cell::new(false),
             sigterm: Notify::new(),
             clock: Arc::default(),
             settings,
-            peers: (0..hosts)
-                .filter(|other| *other != index)
-                .map(|other| HostPort::new(name(other), 9093))
-                .collect(),
+            index,
+            layout,
+            withheld_bytes: Cell::new(0),
             rng: RefCell::new(StdRng::seed_from_u64(seed)),
+        }
+    }
+
+    pub(crate) fn rack(&self) -> Option<&'static str> {
+        self.layout.racks.get(self.index..=self.index)
+    }
+
+    pub(crate) fn replace_disk(&self, seed: u64) {
+        let bytes = self.layout.disk_bytes.get(self.index).copied();
+        self.disk.replace(empty_disk(seed, bytes));
+        self.withheld_bytes.set(0);
+    }
+
+    /// Fills the disk with other files, up to `free_bytes`.
+    pub(crate) fn fill_disk(&self, free_bytes: u64) {
+        let disk = self.disk.borrow();
+        let before = disk.free_space().unwrap_or(0);
+        disk.set_free_space(Some(free_bytes.min(before)));
+        self.withheld_bytes
+            .update(|bytes| bytes + before.saturating_sub(free_bytes));
+    }
+
+    pub(crate) fn free_disk(&self) {
+        let disk = self.disk.borrow();
+        disk.set_free_space(
+            disk.free_space()
+                .map(|free| free + self.withheld_bytes.take()),
+        );
+    }
+
+    /// The next process listens for peers elsewhere, and only later ones get that as a seed.
+    pub(crate) fn change_address(&self) {
+        if let Some(port) = self.layout.peer_ports.borrow_mut().get_mut(self.index) {
+            *port += 1;
         }
     }
 
@@ -110,7 +182,17 @@ impl Host {
     async fn serve(&self) -> anyhow::Result<()> {
         let mut settings = Settings::from_toml(&self.settings)?;
         settings.cluster.bootstrap = self.name == name(0) && !self.lost_data.get();
-        settings.cluster.join.clone_from(&self.peers);
+        settings.cluster.rack = self.rack().map(str::to_owned);
+        for (index, port) in self.layout.peer_ports.borrow().iter().enumerate() {
+            if index == self.index {
+                settings.cluster.peer_listen = Some(HostPort::new("0.0.0.0", *port));
+            } else {
+                settings
+                    .cluster
+                    .join
+                    .push(HostPort::new(name(index), *port));
+            }
+        }
         settings.inline_decoding = true;
         // Small enough for frequent journal checkpoints and some backpressure.
         settings.journal.max_bytes = 16_384 << self.rng.borrow_mut().random_range(0..4);

@@ -16,7 +16,9 @@ use crate::host::{Host, SEGMENTS};
 
 #[derive(Default)]
 pub(crate) struct Invariants {
-    sealed: BTreeMap<SegmentId, (u64, u64)>,
+    sealed: BTreeMap<SegmentId, SealedSegment>,
+    /// Replicas that have taken the place of another.
+    pub(crate) moves: usize,
 }
 
 impl Invariants {
@@ -35,18 +37,28 @@ impl Invariants {
             .flat_map(|chain| &chain.sealed)
             .chain(archived(state))
         {
-            let (id, offsets) = (sealed.segment.id, (sealed.base, sealed.end));
-            if let Some(before) = self.sealed.insert(id, offsets) {
+            let (id, replicas) = (sealed.segment.id, &sealed.segment.replicas);
+            let before = self.sealed.insert(id, sealed.clone());
+            if let Some(before) = &before {
                 ensure!(
-                    before == offsets,
+                    (before.base, before.end) == (sealed.base, sealed.end),
                     "safety: sealed segment {id} changed its offsets (I4)"
                 );
-                continue;
+                let old = &before.segment.replicas;
+                ensure!(
+                    old.len() <= replicas.len(),
+                    "safety: segment {id} has lost a replica"
+                );
+                self.moves += old.iter().filter(|id| !replicas.contains(*id)).count();
             }
-            for broker in sealed
-                .segment
-                .replicas
+            let is_new = |id: &_| {
+                before
+                    .as_ref()
+                    .is_none_or(|s| !s.segment.replicas.contains(*id))
+            };
+            for broker in replicas
                 .iter()
+                .filter(is_new)
                 .filter_map(|id| state.broker(id))
             {
                 let host = hosts
@@ -67,7 +79,7 @@ impl Invariants {
 }
 
 /// The committed segments of all archives.
-fn archived(state: &MetaState) -> impl Iterator<Item = &SealedSegment> {
+pub(crate) fn archived(state: &MetaState) -> impl Iterator<Item = &SealedSegment> {
     let partitions = state.topics().flat_map(|topic| {
         (0..)
             .zip(&topic.partitions)

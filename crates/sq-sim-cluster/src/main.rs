@@ -10,6 +10,7 @@ mod host;
 mod invariants;
 mod producer;
 mod scenarios;
+mod spread;
 mod trace;
 mod workload;
 mod world;
@@ -75,8 +76,8 @@ fn main() -> Result<()> {
                 .map(|bug| bug.0);
             let endless_session = seed.is_multiple_of(5).then_some(Mutant::EndlessSession);
             mutants::plant(bug.into_iter().chain(endless_session).collect());
-            let (records, segments) = scenarios::run(seed)?;
-            println!("checked {records} records and {segments} sealed segments");
+            let (records, segments, moves) = scenarios::run(seed)?;
+            println!("checked {records} records, {segments} sealed segments and {moves} moves");
             Ok(())
         }
         Command::SelfTest => self_test(),

@@ -9,25 +9,28 @@ use sq_sim::Stop;
 use crate::applications;
 use crate::client::Version;
 use crate::history::{PARTITIONS, TABLE, TRIMMED_TABLE};
-use crate::host::name;
+use crate::host::{Layout, name};
 use crate::invariants::check_repaired;
+use crate::spread::{check_balance, check_racks};
 use crate::workload::Workload;
 use crate::world::World;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns the numbers of records and of sealed segments.
-pub(crate) fn run(seed: u64) -> Result<(usize, usize)> {
+/// Returns the numbers of records, of sealed segments and of moved replicas.
+pub(crate) fn run(seed: u64) -> Result<(usize, usize, usize)> {
     let world = match seed % 50 {
         0 => deposed_leader_meets_restarted_replica(seed)?,
         1 => only_a_wiped_replica_answers(seed)?,
+        12 => a_rack_is_lost_and_returns(seed)?,
         25 => a_marker_arrives_in_the_next_transaction(seed)?,
         49 => a_leaders_disk_hangs(seed)?,
         // These take half as long as the others.
         _ if seed % 7 % 2 == 1 => plain_clients(seed)?,
         _ => transactions_and_compaction(seed)?,
     };
-    Ok((world.workload.records(), world.invariants.sealed_segments()))
+    let (records, invariants) = (world.workload.records(), &world.invariants);
+    Ok((records, invariants.sealed_segments(), invariants.moves))
 }
 
 fn plain_clients(seed: u64) -> Result<World> {
@@ -87,16 +90,26 @@ fn random_faults(world: &mut World) -> Result<()> {
 
 /// Full repair waits for suspicions to expire, which takes longer than the rest of a run.
 fn verify_repair(world: &mut World, seed: u64) -> Result<()> {
-    if !seed.is_multiple_of(29) {
-        return Ok(());
+    if seed.is_multiple_of(13) {
+        wait_until_repaired(world)?;
     }
-    for _ in 0..120 {
-        world.run_for(SECOND)?;
-        if check_repaired(&world.state, &world.hosts, 3).is_ok() {
+    Ok(())
+}
+
+/// Waits for every segment to have its replicas and racks, and for the disks to be balanced.
+fn wait_until_repaired(world: &mut World) -> Result<()> {
+    let check = |world: &World| {
+        check_racks(world).context("liveness: the rack spread was not restored")?;
+        check_balance(world).context("liveness: the disks were not balanced")?;
+        check_repaired(&world.state, &world.hosts, 3).context("liveness: repair did not finish")
+    };
+    for _ in 0..60 {
+        world.run_for(2 * SECOND)?;
+        if check(world).is_ok() {
             break;
         }
     }
-    check_repaired(&world.state, &world.hosts, 3).context("liveness: repair did not finish")
+    check(world)
 }
 
 /// Heals the cluster, appends to every partition (I7) and reads everything back.
@@ -208,4 +221,30 @@ fn a_marker_arrives_in_the_next_transaction(seed: u64) -> Result<World> {
     world.spawn_application(applications::delay_a_marker);
     world.join("two transactions")?;
     verify(&mut world, 1).map(|()| world)
+}
+
+/// The first brokers to join, and so the first voters, share the rack that is lost.
+fn a_rack_is_lost_and_returns(seed: u64) -> Result<World> {
+    let layout = Layout::with("aabcb", vec![64 << 20; 5]);
+    let mut world = World::start_on(seed, &layout, 2, 3)?;
+    for partition in [0, 1] {
+        world.spawn(|workload| workload.produce(partition, SECOND / 20));
+    }
+    world.run_for(3 * SECOND)?;
+    let victim = world.rng.random_range(0..5);
+    world.lose_rack(victim, 12 * SECOND)?;
+    world.run_for(7 * SECOND)?;
+    let before = world.workload.records();
+    world.run_for(4 * SECOND)?;
+    ensure!(
+        world.workload.records() > before + 50,
+        "liveness: writes did not go on without a rack"
+    );
+    world.wait_for("the rack to return", |world| {
+        world.hosts.iter().all(|host| host.broker().is_some())
+    })?;
+    verify(&mut world, 2)?;
+    wait_until_repaired(&mut world)?;
+    // Through the replicas that have moved.
+    verify(&mut world, 2).map(|()| world)
 }

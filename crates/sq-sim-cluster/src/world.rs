@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use crate::client::{TOPIC, TopicPartition, events};
 use crate::history::PARTITIONS;
-use crate::host::{Host, name, settings};
+use crate::host::{Host, Layout, name, settings};
 use crate::invariants::{Invariants, check_roll};
 use crate::workload::Workload;
 
@@ -44,6 +44,16 @@ pub(crate) struct World {
 impl World {
     /// Starts a cluster and creates the topic.
     pub(crate) fn start(seed: u64, count: usize, partitions: i32, factor: i16) -> Result<Self> {
+        Self::start_on(seed, &Layout::new(seed, count), partitions, factor)
+    }
+
+    pub(crate) fn start_on(
+        seed: u64,
+        layout: &Rc<Layout>,
+        partitions: i32,
+        factor: i16,
+    ) -> Result<Self> {
+        let count = layout.hosts();
         let mut rng = StdRng::seed_from_u64(seed);
         sq_meta::simulation::set_seed(Some(rng.random()));
         let mut sim = turmoil::Builder::new()
@@ -55,7 +65,14 @@ impl World {
             .simulation_duration(Duration::MAX)
             .build();
         let hosts: Vec<_> = (0..count)
-            .map(|index| Rc::new(Host::new(index, count, settings(seed), rng.random())))
+            .map(|index| {
+                Rc::new(Host::new(
+                    index,
+                    Rc::clone(layout),
+                    settings(seed),
+                    rng.random(),
+                ))
+            })
             .collect();
         for host in hosts.iter().cloned() {
             sim.host(host.name.clone(), move || Rc::clone(&host).run());

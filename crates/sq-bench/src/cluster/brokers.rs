@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tempfile::TempDir;
 
 use super::{Bench, TOPIC};
@@ -54,6 +54,9 @@ pub(super) struct Partition {
 
 #[derive(Deserialize)]
 pub(super) struct Segment {
+    pub(super) id: String,
+    pub(super) base_offset: Option<u64>,
+    pub(super) end_offset: Option<u64>,
     pub(super) state: String,
     pub(super) replicas: std::collections::BTreeSet<u32>,
 }
@@ -79,19 +82,31 @@ impl Cluster {
             brokers: BTreeMap::new(),
             dir: tempfile::tempdir_in(parent)?,
         };
-        for n in 0..BROKERS {
-            let flag = if n == 0 {
-                "--bootstrap-cluster".to_owned()
-            } else {
-                format!("--join={}", cluster.any_address()?)
-            };
-            let dir = cluster.dir.path().join(n.to_string());
-            let broker = Broker::start_on(sq, &dir, settings, ANY_PORT, &[&flag])?;
-            let status: Status = retry(|| cluster.query(broker.address(), &["cluster", "status"]))?;
-            cluster.brokers.insert(status.reported_by, (broker, dir));
+        for _ in 0..BROKERS {
+            cluster.add()?;
         }
         cluster.wait_until_healthy()?;
         Ok(cluster)
+    }
+
+    /// Starts one more broker, and returns its id.
+    pub(super) fn add(&mut self) -> Result<u32> {
+        let flag = if self.brokers.is_empty() {
+            "--bootstrap-cluster".to_owned()
+        } else {
+            format!("--join={}", self.any_address()?)
+        };
+        let dir = self.dir.path().join(self.brokers.len().to_string());
+        let broker = Broker::start_on(&self.sq, &dir, &self.settings, ANY_PORT, &[&flag])?;
+        let status: Status = retry(|| self.query(broker.address(), &["cluster", "status"]))?;
+        self.brokers.insert(status.reported_by, (broker, dir));
+        Ok(status.reported_by)
+    }
+
+    pub(super) fn set_balancing(&self, is_on: bool) -> Result<()> {
+        let command = ["cluster", "balance", if is_on { "resume" } else { "pause" }];
+        self.query::<IgnoredAny>(self.any_address()?, &command)
+            .map(drop)
     }
 
     pub(super) fn brokers(&self) -> impl Iterator<Item = (u32, &Broker)> {

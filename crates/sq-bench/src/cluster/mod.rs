@@ -1,5 +1,6 @@
-//! `cluster`: rolls, failover and steady load on four local brokers with replication factor 3.
+//! `cluster`: rolls, failover, balancing and steady load on local brokers with replication factor 3.
 
+mod balance;
 pub(crate) mod brokers;
 mod failover;
 mod rolls;
@@ -49,6 +50,9 @@ pub(crate) struct Args {
     /// Seconds per latency, idle and single-node measurement.
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
+    /// Mebibytes that the balance jobs write.
+    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u32).range(64..))]
+    balance_mib: u32,
     /// Output path of the roll plot.
     #[arg(long, value_name = "FILE", default_value = "roll.svg")]
     svg: PathBuf,
@@ -74,6 +78,10 @@ enum Job {
     Latency,
     /// Memory and CPU of idle brokers.
     Idle,
+    /// Balancing five and then six brokers, with one busy partition.
+    BalanceOne,
+    /// The same with a skewed mix of 100 partitions.
+    BalanceMix,
 }
 
 struct Bench<'a> {
@@ -90,7 +98,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     };
     let (sq, run) = args.broker.begin(jobs.len() as u64)?;
     let bench = Bench { args, sq, run };
-    let mut table = Table::new("cluster: 4 brokers on one disk, replication factor 3");
+    let mut table = Table::new("cluster: brokers on one disk, replication factor 3");
     let mut failures = Vec::new();
     for &job in jobs {
         bench.run.step(format!("{job:?}"));
@@ -117,6 +125,8 @@ impl Bench<'_> {
             Job::Saturate => steady::saturate(self),
             Job::Latency => steady::latency(self),
             Job::Idle => steady::idle(self),
+            Job::BalanceOne => balance::run(self, 1),
+            Job::BalanceMix => balance::run(self, 100),
         }
     }
 }

@@ -161,3 +161,55 @@ fn the_cluster_requires_the_protection_that_all_members_have_had() {
     assert_eq!(report(&mut cluster, 0, None, true), Ok(None));
     assert_eq!(report(&mut cluster, 1, None, false), Ok(None));
 }
+
+#[test]
+fn level_3_drops_empty_segments_old_and_new() {
+    let mut cluster = members();
+    let roll = |cluster: &mut Cluster, end, successor| {
+        cluster.must(&cluster.prepare(successor, &[0, 1]));
+        let seal = cluster.seal(end, successor);
+        run(cluster, &seal.into()).unwrap();
+    };
+    for (end, successor) in [(0, 2), (5, 3), (5, 4), (9, 5)] {
+        roll(&mut cluster, end, successor);
+    }
+    assert_eq!(cluster.chain().len(), 5);
+    raise(&mut cluster, 3, &[0, 1, 2, 3]).unwrap();
+    roll(&mut cluster, 9, 6);
+    assert_eq!(
+        cluster.chain(),
+        [(2, 0, Some(5)), (4, 5, Some(9)), (6, 9, None)]
+    );
+    assert_eq!(snapshot::encode(&cluster.meta)[4..6], [0, 6]);
+}
+
+#[test]
+fn an_assignment_is_kept_only_with_its_partition() {
+    let mut cluster = members();
+    let topic = cluster.partition.topic;
+    let add = |id, on: &[u32]| {
+        let add = Operation::AddPartitions {
+            topic,
+            first_index: 1,
+            partitions: vec![NewPartition::empty(BrokerId(2), segment(id, on))],
+        };
+        Operation::from(Change::Assigned(Box::new(add)))
+    };
+    run(&mut cluster, &add(7, &[2, 3])).unwrap();
+    run(&mut cluster, &add(8, &[1, 2])).unwrap_err();
+    run(&mut cluster, &Change::PauseBalancing(true).into()).unwrap();
+    assert!(cluster.meta.is_balancing_paused());
+    let assigned = |cluster: &Cluster, partition| {
+        let assignment = cluster
+            .meta
+            .assignment(sq_meta::PartitionId { topic, partition });
+        assignment.map(|a| (a.leader, a.replicas.clone()))
+    };
+    let expected = Some((BrokerId(2), segment(0, &[2, 3]).replicas));
+    assert_eq!(
+        (assigned(&cluster, 0), assigned(&cluster, 1)),
+        (None, expected)
+    );
+    recreate(&mut cluster, 2);
+    assert_eq!(assigned(&cluster, 1), None);
+}
