@@ -13,7 +13,6 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kafka_protocol::messages::create_topics_request::CreatableReplicaAssignment;
 use kafka_protocol::messages::offset_for_leader_epoch_request::{
     OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
@@ -359,20 +358,13 @@ fn a_new_broker_takes_new_segments_and_deletion_frees_every_disk() {
 #[test]
 fn elect_leaders_spreads_leadership() {
     block_on(async {
-        let cluster = Cluster::start().await;
-        let led_by_one = |index| {
-            CreatableReplicaAssignment::default()
-                .with_partition_index(index)
-                .with_broker_ids([1, 2, 3].map(BrokerId).into())
-        };
-        let topic = new_topic("t", -1, &[]).with_assignments((0..3).map(led_by_one).collect());
-        let create = CreateTopicsRequest::default().with_topics(vec![topic]);
-        let mut client = cluster.client(1).await;
-        assert_eq!(
-            client.call(CREATE_TOPICS, &create).await.topics[0].error_code,
-            0
-        );
+        let mut cluster = Cluster::start().await;
+        cluster.sq("topic create t --partitions 3");
+        cluster.sq("cluster balance pause");
         cluster.write(0..2).await;
+        cluster.stop(2, Signal::TERM);
+        cluster.start_broker(2);
+        let mut client = cluster.client(1).await;
         let elect = ElectLeadersRequest::default()
             .with_topic_partitions(None)
             .with_timeout_ms(5000);

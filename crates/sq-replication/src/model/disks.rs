@@ -59,15 +59,19 @@ impl Disks {
         brokers: &BTreeSet<BrokerId>,
         segment_bytes: u64,
     ) -> BTreeMap<BrokerId, f64> {
-        // A difference of a segment or two is chance.
-        let stored = |b| self.of(b).stored_bytes as f64 + 2.0 * segment_bytes as f64 + 1.0;
-        let rate = |b| self.of(b).write_bytes_per_second as f64 + QUIET_BYTES_PER_SECOND as f64;
         let sum = |of: &dyn Fn(BrokerId) -> f64| brokers.iter().map(|b| of(*b)).sum::<f64>();
+        let stored = |broker| self.of(broker).stored_bytes as f64;
+        let rate = |broker| self.of(broker).write_bytes_per_second as f64;
         let totals = (sum(&|b| self.capacity(b)), sum(&stored), sum(&rate));
+        // A difference of a segment or two is chance.
+        let (few_bytes, low_rate) = (
+            2.0 * segment_bytes as f64 + 1.0,
+            QUIET_BYTES_PER_SECOND as f64,
+        );
         let weight = |broker| {
             let share = self.capacity(broker) / totals.0;
-            let emptiness = share * totals.1 / stored(broker);
-            let quietness = share * totals.2 / rate(broker);
+            let emptiness = (share * totals.1 + few_bytes) / (stored(broker) + few_bytes);
+            let quietness = (share * totals.2 + low_rate) / (rate(broker) + low_rate);
             share * (emptiness * quietness).clamp(0.5, 2.0)
         };
         brokers.iter().map(|b| (*b, weight(*b))).collect()

@@ -65,7 +65,7 @@ fn sealed(id: u64, replicas: &[u32]) -> Segment {
 fn shares_follow_capacity_fullness_and_load() {
     let empty = state(&[]);
     let unequal = disks(&[(100, 10), (100, 10), (200, 20), (700, 70)]);
-    assert_near(shares(&empty, &unequal), [5, 15, 80]);
+    assert_near(shares(&empty, &unequal), [10, 20, 70]);
     let one_fuller = disks(&[(100, 10), (100, 10), (100, 10), (100, 70)]);
     assert_near(shares(&empty, &one_fuller), [44, 44, 11]);
 
