@@ -8,6 +8,7 @@ use super::usage::Usage;
 
 /// Write rates well below this count as equal.
 const QUIET_BYTES_PER_SECOND: u64 = 1 << 20;
+const IDLE_WEIGHT: f64 = 1e6;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Disks {
@@ -53,11 +54,13 @@ impl Disks {
     /// Each broker's claim on a new segment: its capacity, from halved if it is fuller or busier
     /// than the others to doubled if it is emptier or quieter.
     ///
-    /// The bounds keep stale reports from sending every segment to one broker.
+    /// The bounds keep stale reports from sending every segment to one broker. Only one that
+    /// `has_no_open_segment`, writes nothing and stores no more than its share gets the next for sure.
     pub(crate) fn weights(
         &self,
         brokers: &BTreeSet<BrokerId>,
         segment_bytes: u64,
+        has_no_open_segment: impl Fn(BrokerId) -> bool,
     ) -> BTreeMap<BrokerId, f64> {
         let sum = |of: &dyn Fn(BrokerId) -> f64| brokers.iter().map(|b| of(*b)).sum::<f64>();
         let stored = |broker| self.of(broker).stored_bytes as f64;
@@ -72,7 +75,13 @@ impl Disks {
             let share = self.capacity(broker) / totals.0;
             let emptiness = (share * totals.1 + few_bytes) / (stored(broker) + few_bytes);
             let quietness = (share * totals.2 + low_rate) / (rate(broker) + low_rate);
-            share * (emptiness * quietness).clamp(0.5, 2.0)
+            let is_idle =
+                self.of(broker).write_bytes_per_second == 0 && has_no_open_segment(broker);
+            if is_idle && emptiness >= 1.0 {
+                share * IDLE_WEIGHT
+            } else {
+                share * (emptiness * quietness).clamp(0.5, 2.0)
+            }
         };
         brokers.iter().map(|b| (*b, weight(*b))).collect()
     }

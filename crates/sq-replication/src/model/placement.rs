@@ -15,8 +15,6 @@ use super::health::{Health, rank};
 
 /// Scales the weight of the active segment's followers, so that a partition rotates.
 const REPEAT_WEIGHT: f64 = 0.25;
-/// Scales that of a broker that holds next to nothing, so that it takes the next segment.
-const NEWCOMER_WEIGHT: f64 = 1e6;
 
 /// What a partition needs of the replicas of its segments.
 #[derive(Clone, Copy, Debug)]
@@ -51,16 +49,11 @@ impl Health {
         leader: BrokerId,
         count: ReplicaCount,
     ) -> Option<ReplicaSet> {
-        let mut weights = disks.weights(&self.pool(leader, count), segment.bytes);
-        let chain = state.partition(segment.partition);
-        for (broker, weight) in &mut weights {
-            if chain.is_some_and(|chain| chain.active.segment.replicas.contains(*broker)) {
-                *weight *= REPEAT_WEIGHT;
-            } else if state.load(*broker).open_segments == 0 && disks.of(*broker).stored_bytes == 0
-            {
-                *weight *= NEWCOMER_WEIGHT;
-            }
-        }
+        let is_unused = |broker| state.load(broker).open_segments == 0;
+        let weights = disks.weights(&self.pool(leader, count), segment.bytes, is_unused);
+        let active = state
+            .partition(segment.partition)
+            .map(|chain| &chain.active.segment);
         let demand = Demand {
             leader,
             count,
@@ -68,7 +61,16 @@ impl Health {
         };
         let replicas = self.choose(demand, |broker| {
             let weight = weights.get(&broker).copied().unwrap_or_default();
-            draw(segment.id, broker, weight)
+            let is_repeat = active.is_some_and(|active| active.replicas.contains(broker));
+            draw(
+                segment.id,
+                broker,
+                if is_repeat {
+                    weight * REPEAT_WEIGHT
+                } else {
+                    weight
+                },
+            )
         });
         ReplicaSet::new(replicas)
             .ok()

@@ -16,7 +16,7 @@ use crate::model::segment::SegmentKey;
 const FAILOVER_INTERVAL: Duration = Duration::from_millis(250);
 /// Leaders move only after every broker's health has been stable for this long.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a partition that has moved stays where it is, whatever its rate.
+/// How long a busy partition that has moved stays where it is, whatever its rate.
 const REST: Duration = Duration::from_mins(5);
 const CONCURRENT_TRANSFERS: usize = 64;
 
@@ -72,7 +72,8 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
             &rates,
             is_resting,
         );
-        moved_at.extend(transfers.iter().map(|(id, _)| (*id, now)));
+        let busy = transfers.iter().filter(|(id, _)| rates.contains_key(id));
+        moved_at.extend(busy.map(|(id, _)| (*id, now)));
         for group in transfers.chunks(CONCURRENT_TRANSFERS) {
             if changes.has_changed().unwrap_or(true) {
                 break;

@@ -22,6 +22,7 @@ fn disks(sizes: &[(u64, u64)]) -> Disks {
     let usage = sizes.iter().map(|(total, stored)| {
         let mut usage = Usage {
             stored_bytes: stored << 20,
+            write_bytes_per_second: *stored,
             ..Usage::default()
         };
         usage.set_space(total << 20, (total - stored) << 20);
@@ -70,8 +71,7 @@ fn shares_follow_capacity_fullness_and_load() {
     assert_near(shares(&empty, &one_fuller), [44, 44, 11]);
 
     let usage = |id| Usage {
-        stored_bytes: 1,
-        write_bytes_per_second: if id == 2 { 100 << 20 } else { 0 },
+        write_bytes_per_second: if id == 2 { 100 << 20 } else { 1 },
         ..Usage::default()
     };
     let one_busy = Disks::new((1..=4).map(|id| (BrokerId(id), usage(id))).collect());
