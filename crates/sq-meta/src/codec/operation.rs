@@ -206,7 +206,7 @@ pub(super) fn read(reader: &mut Reader<'_>, depth: usize) -> Result<Operation, D
         INTERNAL => Operation::Internal(features::read_change(reader, depth)?),
         BATCH if depth == 0 => return Err(Damage::Content("batches are nested too deeply")),
         BATCH => {
-            let operations = (0..reader.count(5)?).map(|_| read(reader, depth - 1));
+            let operations = (0..reader.count(3)?).map(|_| read(reader, depth - 1));
             Operation::Batch(operations.collect::<Result<_, _>>()?)
         }
         kind => Operation::Command(read_command(kind, reader)?),
