@@ -71,6 +71,11 @@ impl<F: FileSystem> PartitionReader<F> {
         self.live.segments().await
     }
 
+    /// Whether a read at `offset` needs another broker.
+    pub(crate) fn is_remote(&self, offset: u64) -> bool {
+        matches!(&self.live, LiveLog::Replicated(log) if log.is_remote(offset))
+    }
+
     pub(crate) fn live_start_offset(&self) -> u64 {
         self.live.start_offset()
     }

@@ -53,8 +53,12 @@ impl ReplicatedLog {
             return Err(LogError::OutOfRange);
         }
         let (mut found, mut next, mut room) = (Vec::new(), offset, max_bytes);
+        let me = self.shared.context.cluster.id();
+        let is_local = |location: &Location| location.replicas.contains(me);
+        let starts_local = locations.first().is_some_and(is_local);
         for location in locations {
-            if !location.offsets.contains(&next) {
+            // Local entries do not wait for another broker.
+            if !location.offsets.contains(&next) || starts_local && !is_local(&location) {
                 break;
             }
             let entries = match self.shared.context.read(&location, next, room as u64).await {
@@ -71,6 +75,19 @@ impl ReplicatedLog {
             }
         }
         Ok(found)
+    }
+
+    /// Whether a read at `offset`, in the live log or the archive, needs another broker.
+    #[doc(hidden)]
+    pub fn is_remote(&self, offset: u64) -> bool {
+        let (id, cluster) = (self.shared.id, &self.shared.context.cluster);
+        let state = cluster.state();
+        let archived = state.archive(id).and_then(|a| a.from(offset).first());
+        let sealed = archived
+            .map(|archived| &archived.sealed)
+            .or_else(|| state.partition(id)?.sealed_with(offset));
+        // The leader holds the open segments.
+        sealed.is_some_and(|sealed| !sealed.segment.replicas.contains(cluster.id()))
     }
 
     /// The first entry at or after offset `from` with a timestamp of at least `timestamp_ms`.

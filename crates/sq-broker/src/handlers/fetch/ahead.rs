@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_sim::{Clock, FileSystem};
-use sq_util::budget::{Budget, MemoryPermit};
+use sq_util::budget::Budget;
 use tokio::sync::oneshot;
 
-use crate::cluster::metadata::TopicId;
-use crate::partition::{PartitionReader, StoredBatch};
+use super::background::{BackgroundReads, Ready};
+use super::request::ReadPosition;
+use crate::partition::PartitionReader;
 
 /// How long memory is held while the response is sent, and again while waiting for the next fetch.
 const HOLD_TIME: Duration = Duration::from_secs(1);
@@ -20,22 +21,12 @@ const HOLD_TIME: Duration = Duration::from_secs(1);
 /// Smaller responses do not trigger a read-ahead.
 const MIN_BYTES: usize = 128 << 10;
 
-/// The position and size of a read. The topic id tells a recreated topic from the deleted one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ReadPosition {
-    pub(super) topic: TopicId,
-    pub(super) partition: i32,
-    pub(super) offset: u64,
-    /// The fetch's byte limit.
-    pub(super) room: usize,
-}
-
-/// Batches and the fetch memory that they hold.
-type Ready = (Vec<StoredBatch>, MemoryPermit);
-
-/// A connection's read-ahead, for at most one position.
+/// A connection's read-ahead, for at most one position, and its reads from other brokers.
 #[derive(Debug, Default)]
-pub struct ReadAhead(Mutex<Option<Planned>>);
+pub struct ReadAhead {
+    planned: Mutex<Option<Planned>>,
+    pub(super) background: BackgroundReads,
+}
 
 /// Dropping this cancels the read or discards its result.
 #[derive(Debug)]
@@ -69,7 +60,7 @@ impl ReadAhead {
         };
         let (call, called) = oneshot::channel();
         let (go, begins) = oneshot::channel();
-        *self.0.lock() = Some(Planned {
+        *self.planned.lock() = Some(Planned {
             place,
             go: Some(go),
             call,
@@ -113,7 +104,12 @@ impl ReadAhead {
 
     /// Starts the planned read. Call once the response is sent.
     pub fn go(&self) {
-        if let Some(go) = self.0.lock().as_mut().and_then(|planned| planned.go.take()) {
+        if let Some(go) = self
+            .planned
+            .lock()
+            .as_mut()
+            .and_then(|planned| planned.go.take())
+        {
             // An error means that the runtime is shutting down.
             let _ = go.send(());
         }
@@ -121,18 +117,26 @@ impl ReadAhead {
 
     /// Takes the batches read ahead at `place`, if any.
     pub(super) async fn take(&self, place: ReadPosition) -> Option<Ready> {
+        self.claim(place)?.await.ok()
+    }
+
+    /// Asks for the batches read ahead at `place`, if any. The read may still fail.
+    pub(super) fn claim(&self, place: ReadPosition) -> Option<oneshot::Receiver<Ready>> {
         // A pipelined fetch can arrive before the read has started.
         self.go();
-        let planned = self.0.lock().take_if(|planned| planned.place == place)?;
+        let planned = self
+            .planned
+            .lock()
+            .take_if(|planned| planned.place == place)?;
         let call = planned.call;
         let (answer, answered) = oneshot::channel();
         call.send(answer).ok()?;
-        answered.await.ok()
+        Some(answered)
     }
 
     /// Discards the read-ahead unless its position is `wanted`.
     pub(super) fn forget_unless(&self, wanted: impl FnOnce(&ReadPosition) -> bool) {
-        let mut ahead = self.0.lock();
+        let mut ahead = self.planned.lock();
         if ahead
             .as_ref()
             .is_some_and(|planned| !wanted(&planned.place))

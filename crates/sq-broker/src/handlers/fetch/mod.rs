@@ -1,9 +1,11 @@
 //! `Fetch`: returns stored batches unchanged.
 //!
 //! A fetch that finds less than `min_bytes` releases its memory, waits for appends or its deadline,
-//! and reads again. A partition that is still opening counts as empty while it waits.
+//! and reads again. A partition that is still opening counts as empty while it waits, and so does
+//! one that is being read from another broker.
 
 mod ahead;
+mod background;
 mod read;
 mod request;
 
@@ -34,8 +36,8 @@ pub use request::FetchCursor;
 const NEW_SESSION: i32 = 0;
 const NO_SESSION: i32 = -1;
 
-/// How long a fetch without a `max_wait` gives opening partitions, if it has nothing else to return.
-/// It is a single read rather than a poll, and opening the log is part of that read.
+/// How long a fetch without a `max_wait` gives opening partitions and remote reads, if it has
+/// nothing else to return. It is a single read rather than a poll, and they are part of that read.
 const OPEN_WAIT: Duration = Duration::from_secs(1);
 
 /// How often a waiting fetch checks whether request memory is short.
@@ -69,7 +71,10 @@ pub(super) async fn handle<F: FileSystem>(
     // Read only once the response can be sent. Otherwise fetches queued after a waiting one could
     // hold all of the node's fetch memory.
     caller.turn().await;
-    let pass = serve(broker, caller, &fetch, deadline).await;
+    let mut pass = serve(broker, caller, &fetch, deadline).await;
+    for sent in std::mem::take(&mut pass.background) {
+        pass.memory.merge(caller.ahead.background.remove(&sent));
+    }
     respond(fetch, pass)
 }
 
@@ -85,17 +90,18 @@ async fn serve<F: FileSystem>(
         return first;
     }
     let (mut readable, mut opening, mut last) = (first.expected(fetch), first.opening, first.seen);
-    drop(first.memory);
-    drop(first.outcomes);
+    let (background, mut finished_reads) = (&caller.ahead.background, first.finished_reads);
+    let deadline = if fetch.max_wait.is_zero() {
+        broker.clock.now() + OPEN_WAIT
+    } else {
+        deadline
+    };
+    drop(first);
 
     let waiter = Arc::new(Notify::new());
     let partitions = || fetch.wanted.iter().filter_map(FetchTarget::partition);
     let _guards: Vec<_> = partitions().map(|p| p.wake_on_append(&waiter)).collect();
     let mut hurry = caller.hurry.clone();
-    let deadline = match (opening, first.bytes) {
-        (1.., 0) if fetch.max_wait.is_zero() => broker.clock.now() + OPEN_WAIT,
-        _ => deadline,
-    };
     let mut timer = std::pin::pin!(wait_out(broker, deadline));
     loop {
         // Catches appends made between the previous pass and the waiter's registration.
@@ -105,17 +111,20 @@ async fn serve<F: FileSystem>(
         let closed = partitions().any(Partition::is_unavailable);
         let opened = opening > 0 && !partitions().any(Partition::is_opening);
         let new = usize::try_from(appended.wrapping_sub(last)).unwrap_or(usize::MAX);
-        if closed || opened || (new > 0 && readable.saturating_add(new) >= fetch.min_bytes) {
+        let fills = fetch.max_wait.is_zero() || readable.saturating_add(new) >= fetch.min_bytes;
+        if closed || opened || (new > 0 && fills) || background.finished() != finished_reads {
             let again = pass(broker, caller, fetch, deadline).await;
             if is_enough(fetch, &again) {
                 return again;
             }
             (readable, opening, last) = (again.expected(fetch), again.opening, again.seen);
+            finished_reads = again.finished_reads;
             continue;
         }
         tokio::select! {
             biased;
             () = waiter.notified() => {}
+            () = background.changed() => {}
             () = &mut timer => break,
             // An error means that the connection is closed.
             _ = hurry.wait_for(|hurry| *hurry) => break,
@@ -125,7 +134,7 @@ async fn serve<F: FileSystem>(
 }
 
 fn is_enough<F: FileSystem>(fetch: &Fetch<F>, pass: &Pass) -> bool {
-    let is_waited_for = pass.opening > 0 && pass.bytes == 0;
+    let is_waited_for = (pass.opening > 0 || pass.is_reading) && pass.bytes == 0;
     pass.failed
         || fetch.wanted.is_empty()
         || (!is_waited_for

@@ -1,6 +1,7 @@
 //! One pass over the partitions of a fetch.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use sq_protocol::ResponseError;
@@ -9,12 +10,25 @@ use sq_sim::{FileSystem, Instant};
 use sq_util::budget::{Budget, MemoryPermit};
 
 use super::ahead::ReadAhead;
-use super::request::{Fetch, FetchTarget};
+use super::background::{Finished, Ready, State, size_bytes, top_up};
+use super::request::{Fetch, FetchTarget, ReadPosition};
 use super::sleep_until;
 use crate::broker::Broker;
 use crate::handlers::{unavailable, wire_offset};
 use crate::partition::state::leader_epochs::EpochEnd;
 use crate::partition::{Partition, PartitionReader, ReadError, StoredBatch, Unavailable};
+
+/// The least time that a read of a local replica gets before it moves to the background. It turns
+/// to another broker if it finds damage.
+const LOCAL_WAIT: Duration = Duration::from_millis(100);
+
+/// What a read at an offset with data gives.
+enum Found {
+    Batches(Ready),
+    NoRoom,
+    /// A background read has yet to finish.
+    Later,
+}
 
 /// The result for one partition.
 #[derive(Debug)]
@@ -42,6 +56,12 @@ pub(super) struct Pass {
     pub(super) failed: bool,
     /// The number of partitions still opening. Their errors do not end the wait.
     pub(super) opening: usize,
+    /// Whether a partition waits for a background read.
+    pub(super) is_reading: bool,
+    /// The number of background reads that had finished before the pass began.
+    pub(super) finished_reads: u64,
+    /// The background reads whose results it has. They still hold their memory.
+    pub(super) background: Vec<Arc<Finished>>,
     /// Whether an open transaction held records back. Its small marker may then release many.
     pub(super) is_held_back: bool,
     /// The first partition whose data did not fit.
@@ -76,12 +96,17 @@ impl Pass {
             readable: 0,
             failed: false,
             opening: 0,
+            is_reading: false,
+            finished_reads: ahead.background.finished(),
+            background: Vec::new(),
             is_held_back: false,
             no_room_at: None,
             max_bytes: fetch.max_bytes.min(fair_share(&broker.fetch_memory)),
             seen,
             memory: MemoryPermit::nothing(),
         };
+        let remote_bytes = pass.remote_bytes(broker);
+        ahead.background.retain_for(fetch, remote_bytes);
         for step in 0..fetch.wanted.len() {
             let at = (start + step) % fetch.wanted.len();
             let Some(wanted) = fetch.wanted.get(at) else {
@@ -147,17 +172,30 @@ impl Pass {
         let room = wanted
             .max_bytes
             .min(self.max_bytes.saturating_sub(self.bytes));
-        let was_read = match wanted.place(offset, room) {
-            Some(place) => ahead.take(place).await,
-            None => None,
+        let mut place = wanted
+            .place(offset, room)
+            .ok_or_else(|| wanted.error_code())?;
+        let found = if partition.is_replicated() {
+            self.read_replicated(broker, ahead, &reader, &mut place, deadline)
+                .await
+        } else {
+            let was_read = ahead.take(place).await;
+            self.read_batches(broker, &reader, place, was_read, deadline)
+                .await
         };
-        let read = self
-            .read_batches(broker, &reader, offset, room, was_read, deadline)
-            .await;
-        let Some((mut batches, mut held)) = read.map_err(|error| error_code(partition, &error))?
-        else {
-            self.had_no_room(wanted, at);
-            return Ok(nothing);
+        let (mut batches, mut held) = match found.map_err(|error| error_code(partition, &error))? {
+            Found::Batches(ready) => ready,
+            Found::NoRoom => {
+                self.had_no_room(wanted, at);
+                return Ok(nothing);
+            }
+            Found::Later => {
+                self.is_reading = true;
+                if matches!(ahead.background.state(&place), State::Absent) {
+                    self.no_room_at.get_or_insert(at);
+                }
+                return Ok(nothing);
+            }
         };
         let mut aborted = Some(Vec::new());
         if fetch.is_committed {
@@ -169,7 +207,7 @@ impl Pass {
             self.had_no_room(wanted, at);
             return Ok(nothing);
         };
-        let bytes: usize = batches.iter().map(StoredBatch::size_bytes).sum();
+        let bytes = size_bytes(&batches);
         held.shrink_to(bytes);
         self.memory.merge(held);
         self.bytes += bytes;
@@ -186,9 +224,9 @@ impl Pass {
         };
         if next < readable_end
             && self.max_bytes == fetch.max_bytes
-            && ReadAhead::is_worth_it(bytes, room)
-            && let Some(place) = wanted.place(next, room)
+            && ReadAhead::is_worth_it(bytes, place.room)
         {
+            place.offset = next;
             let clock = Arc::clone(&broker.clock);
             ahead.plan(place, reader, &broker.fetch_memory, clock);
         }
@@ -205,42 +243,124 @@ impl Pass {
         })
     }
 
-    /// Reads batches unless they `were_read` ahead, and reserves their memory. `None` if they do not fit.
+    /// The limit of one remote read, and of those in flight before another starts. A slow one must
+    /// leave memory for the other partitions.
+    fn remote_bytes<F: FileSystem>(&self, broker: &Broker<F>) -> usize {
+        self.max_bytes.min(broker.fetch_memory.total_bytes() / 4)
+    }
+
+    /// Reads a local replica, or leaves the read to the background. May lower the room of `place`.
+    async fn read_replicated<F: FileSystem>(
+        &mut self,
+        broker: &Broker<F>,
+        ahead: &ReadAhead,
+        reader: &PartitionReader<F>,
+        place: &mut ReadPosition,
+        deadline: Instant,
+    ) -> Result<Found, ReadError> {
+        let (background, is_first) = (&ahead.background, self.bytes == 0);
+        let (is_remote, room) = (reader.is_remote(place.offset), place.room);
+        if is_remote {
+            place.room = room.min(self.remote_bytes(broker));
+        }
+        match background.state(place) {
+            State::Finished(finished) => return self.use_finished(finished, room),
+            State::Running => return Ok(Found::Later),
+            State::Absent if room == 0 && !is_first => return Ok(Found::NoRoom),
+            State::Absent if is_remote && background.is_full(self.remote_bytes(broker)) => {
+                return Ok(Found::Later);
+            }
+            State::Absent => {}
+        }
+        let (place, planned) = (*place, ahead.claim(*place));
+        let mut held = None;
+        if planned.is_none() {
+            // The memory may be held by this connection's own reads, which only a response frees.
+            let has_others = is_remote && !background.is_empty();
+            let (bytes, waits) = (place.room.max(1), is_first && !has_others);
+            held = self.find_memory(broker, bytes, waits, deadline).await;
+            if held.is_none() {
+                return Ok(if has_others {
+                    Found::Later
+                } else {
+                    Found::NoRoom
+                });
+            }
+        }
+        let (source, memory) = (reader.clone(), broker.fetch_memory.clone());
+        let mut read = Box::pin(async move {
+            if let Some(planned) = planned
+                && let Ok(ready) = planned.await
+            {
+                return Ok(ready);
+            }
+            let held = match held {
+                Some(held) => held,
+                None => memory.take(place.room).await,
+            };
+            Ok((source.read(place.offset, place.room).await?, held))
+        });
+        if !is_remote {
+            let too_long = async {
+                sleep_until(broker, deadline.max(broker.clock.now() + LOCAL_WAIT)).await;
+            };
+            tokio::select! {
+                biased;
+                ready = &mut read => {
+                    return self.read_batches(broker, reader, place, Some(ready?), deadline).await;
+                }
+                () = too_long => {}
+            }
+        }
+        let (memory, clock) = (broker.fetch_memory.clone(), Arc::clone(&broker.clock));
+        background.start(place, read, reader.clone(), memory, clock);
+        Ok(Found::Later)
+    }
+
+    fn use_finished(&mut self, finished: Arc<Finished>, room: usize) -> Result<Found, ReadError> {
+        let batches = finished.batches.clone();
+        if self.bytes > 0 && batches.as_ref().is_ok_and(|all| size_bytes(all) > room) {
+            return Ok(Found::NoRoom);
+        }
+        self.background.push(finished);
+        Ok(Found::Batches((batches?, MemoryPermit::nothing())))
+    }
+
+    /// Reads batches unless they `were_read` already, and reserves their memory.
     async fn read_batches<F: FileSystem>(
         &self,
         broker: &Broker<F>,
         reader: &PartitionReader<F>,
-        offset: u64,
-        room: usize,
-        were_read: Option<(Vec<StoredBatch>, MemoryPermit)>,
+        ReadPosition { offset, room, .. }: ReadPosition,
+        were_read: Option<Ready>,
         deadline: Instant,
-    ) -> Result<Option<(Vec<StoredBatch>, MemoryPermit)>, ReadError> {
+    ) -> Result<Found, ReadError> {
         // The first batch is always returned whole, or one that exceeds the limits could never be read.
         let is_first = self.bytes == 0;
         let (batches, mut held) = match were_read {
             Some(ready) => ready,
-            None if room == 0 && !is_first => return Ok(None),
+            None if room == 0 && !is_first => return Ok(Found::NoRoom),
             None => match self
                 .find_memory(broker, room.max(1), is_first, deadline)
                 .await
             {
                 Some(held) => (reader.read(offset, room).await?, held),
-                None => return Ok(None),
+                None => return Ok(Found::NoRoom),
             },
         };
-        let bytes: usize = batches.iter().map(StoredBatch::size_bytes).sum();
+        let bytes = size_bytes(&batches);
         if bytes > room && !is_first {
-            return Ok(None);
+            return Ok(Found::NoRoom);
         }
         if top_up(&mut held, bytes, &broker.fetch_memory) {
-            return Ok(Some((batches, held)));
+            return Ok(Found::Batches((batches, held)));
         }
         // The first batch exceeds its reservation. Release it before waiting for more memory.
         drop((batches, held));
         let Some(held) = self.find_memory(broker, bytes, true, deadline).await else {
-            return Ok(None);
+            return Ok(Found::NoRoom);
         };
-        Ok(Some((reader.read(offset, room).await?, held)))
+        Ok(Found::Batches((reader.read(offset, room).await?, held)))
     }
 
     /// The bytes that count towards `min_bytes` once anything more is appended.
@@ -311,18 +431,6 @@ fn fair_share(memory: &Budget) -> usize {
     }
 }
 
-/// Grows `held` to `bytes` if they are free.
-fn top_up(held: &mut MemoryPermit, bytes: usize, memory: &Budget) -> bool {
-    let missing = bytes.saturating_sub(held.bytes());
-    if missing > 0 {
-        let Some(more) = memory.try_take(missing) else {
-            return false;
-        };
-        held.merge(more);
-    }
-    true
-}
-
 fn error_code<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> ResponseError {
     // Missing files are not damage if the topic was deleted during the read.
     if let Err(why) = partition.try_readable() {
@@ -344,8 +452,6 @@ fn error_code<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> Res
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
     use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
     use sq_config::Config;
@@ -353,7 +459,6 @@ mod tests {
     use sq_sim::{Clock, InMemoryFileSystem, OpKind, VirtualClock};
 
     use super::*;
-    use crate::handlers::fetch::ahead::ReadPosition;
     use crate::handlers::text;
     use crate::partition::NewBatch;
     use crate::testing::{self, TestBroker, batch, block_on, disk, in_time, new_topic, pass};

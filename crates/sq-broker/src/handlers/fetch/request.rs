@@ -11,7 +11,6 @@ use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use uuid::Uuid;
 
-use super::ahead::ReadPosition;
 use crate::broker::Broker;
 use crate::cluster::metadata::TopicId;
 use crate::handlers::{READ_COMMITTED, check_leader_epoch, text};
@@ -28,6 +27,22 @@ const ZSTD_SINCE: i16 = 10;
 /// response. This keeps partitions at the end of a long list from starving.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FetchCursor(Option<(Uuid, String, i32)>);
+
+/// The position and size of a read. The topic id tells a recreated topic from the deleted one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ReadPosition {
+    pub(super) topic: TopicId,
+    pub(super) partition: i32,
+    pub(super) offset: u64,
+    /// The fetch's byte limit.
+    pub(super) room: usize,
+}
+
+impl ReadPosition {
+    pub(super) fn is_same_partition(&self, other: &Self) -> bool {
+        (self.topic, self.partition) == (other.topic, other.partition)
+    }
+}
 
 /// Caps `max_wait_ms`, which bounds how long a vanished client holds resources.
 const MAX_WAIT: Duration = Duration::from_mins(5);
@@ -181,9 +196,12 @@ impl<F: FileSystem> FetchTarget<F> {
 
     /// Whether this target reads from `place`, ignoring the byte limit.
     pub(super) fn is_at(&self, place: &ReadPosition) -> bool {
-        self.partition_index == place.partition
-            && u64::try_from(self.offset) == Ok(place.offset)
-            && self.topic_id() == Some(place.topic)
+        self.is_for(place) && u64::try_from(self.offset) == Ok(place.offset)
+    }
+
+    /// Whether this target reads the partition of `place`.
+    pub(super) fn is_for(&self, place: &ReadPosition) -> bool {
+        self.partition_index == place.partition && self.topic_id() == Some(place.topic)
     }
 
     /// Why the partition could not be resolved.
