@@ -2,6 +2,7 @@
 
 pub use crate::archive::{ArchiveStore, Sweeper};
 pub use crate::log::reader::LiveSegment;
+pub use crate::log::recovery::{Recovery, RecoveryError};
 pub use crate::membership::features::{FeatureUnavailable, OwnProtection};
 pub use crate::membership::watchdog::Stall;
 pub use crate::model::racks::Racks;

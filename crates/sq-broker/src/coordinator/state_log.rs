@@ -71,7 +71,7 @@ pub(super) struct StateLog {
     sync_offset: u64,
     /// Bytes read or written since the last snapshot.
     growth_bytes: usize,
-    /// The load skipped damaged records, and no snapshot has replaced them yet.
+    /// The load skipped damaged or lost records, and no snapshot has replaced them yet.
     has_gaps: bool,
     /// Resolves to the new committed offset.
     append: Operation<u64>,
@@ -102,6 +102,8 @@ impl StateLog {
                 batches => batches?,
             };
             for stored in batches {
+                // An empty batch stands for the records that a recovery gave up.
+                has_gaps |= stored.is_empty();
                 let bytes = stored.to_bytes();
                 replay_batch(&bytes, replay)
                     .with_context(|| format!("batch at offset {offset}"))?;

@@ -114,7 +114,8 @@ impl<F: FileSystem> LiveLog<F> {
                 frame.map(stored_batch).transpose()
             }
             Self::Replicated(log) => {
-                Ok(batches(from, Box::pin(log.find_max_timestamp(from)).await)?.pop())
+                let found = batches(from, Box::pin(log.find_max_timestamp(from)).await)?.pop();
+                Ok(found.filter(|batch| !batch.is_empty()))
             }
         }
     }

@@ -66,7 +66,7 @@ impl StoredBatch {
         BatchHeader::parse(&self.payload.head(HEADER_LEN))
     }
 
-    /// Whether it only covers offsets whose records compaction has removed.
+    /// Whether it only covers offsets whose records are compacted or lost.
     pub(crate) fn is_empty(&self) -> bool {
         self.size_bytes() == HEADER_LEN
     }

@@ -56,6 +56,12 @@ pub trait StateMachine: Debug + Send + Sync {
 
     /// Reports that the log's role, leader, start or high watermark has changed.
     fn changed(&self, status: &Status);
+
+    /// The payload of an entry that stands for `count` lost offsets.
+    #[doc(hidden)]
+    fn gap(&self, _count: u32) -> Bytes {
+        Bytes::new()
+    }
 }
 
 /// This broker's role for a log.

@@ -24,7 +24,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use sq_meta::failover::Decision;
-use sq_meta::{BrokerId, Command, NewSegment, Partition, ReplicaSet, SegmentId};
+use sq_meta::{BrokerId, Command, Ends, NewSegment, Partition, ReplicaSet, SegmentId};
 use sq_roll::{Epoch, Start};
 
 use super::shared::Shared;
@@ -36,10 +36,10 @@ use crate::model::segment::{Location, SegmentKey};
 
 /// How long to wait for more live replicas once the answers suffice for a decision.
 const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
-const READ_BYTES: u64 = 1 << 20;
+pub(super) const READ_BYTES: u64 = 1 << 20;
 
 /// Replicas, by segment id and broker, whose tail cannot be read.
-type Unreadable = BTreeSet<(u64, BrokerId)>;
+pub(super) type Unreadable = BTreeSet<(u64, BrokerId)>;
 
 /// Runs the failover that `chain` nominates this broker for. Safe to repeat after any failure.
 pub(super) async fn run(log: &Shared, chain: &Partition) -> Result<Start, ReplicaError> {
@@ -89,13 +89,8 @@ async fn attempt(
     tail.retain(|entry| entry.offset >= base);
     let bytes = tail.iter().map(super::leader::stored_bytes).sum();
 
-    let (me, id) = (context.cluster.id(), SegmentId(context.segment_ids.draw()));
-    let config = *log.config.lock();
-
-    let replicas = log
-        .place(id, election_count(config.replicas))
-        .ok_or_else(|| ReplicaError::unavailable("too few healthy brokers for a new segment"))?;
-    let key = SegmentKey::new(log.id, chain.epoch, id);
+    let (segment, config) = (place(log)?, *log.config.lock());
+    let key = SegmentKey::new(log.id, chain.epoch, segment.id);
     let prepare = Call::Prepare(Prepare {
         snapshot,
         ..Prepare::default()
@@ -107,19 +102,47 @@ async fn attempt(
         entries: tail,
         is_archive: false,
     });
-    let prepared = context.write_all(&replicas, key, &prepare);
+    let prepared = context.write_all(&segment.replicas, key, &prepare);
     if base < next {
-        context.write_all(&replicas, key, &append).await?;
+        context.write_all(&segment.replicas, key, &append).await?;
     }
     drop(permit);
     prepared.await?;
 
-    let segment = NewSegment { id, replicas };
+    let start = elect(log, chain, decision.ends, segment).await?;
+    if committed < base {
+        expose_short_replicas(log, chain, &decision);
+    }
+    Ok(Start {
+        bytes,
+        next,
+        ..start
+    })
+}
+
+/// Chooses the replicas of the segment with which this broker would begin to lead.
+pub(super) fn place(log: &Shared) -> Result<NewSegment, ReplicaError> {
+    let id = SegmentId(log.context.segment_ids.draw());
+    let count = election_count(log.config.lock().replicas);
+    let replicas = log
+        .place(id, count)
+        .ok_or_else(|| ReplicaError::unavailable("too few healthy brokers for a new segment"))?;
+    Ok(NewSegment { id, replicas })
+}
+
+/// Commits `ElectLeader`. Returns the start of `segment`, as if that were empty.
+pub(super) async fn elect(
+    log: &Shared,
+    chain: &Partition,
+    ends: Ends,
+    segment: NewSegment,
+) -> Result<Start, ReplicaError> {
+    let (context, id) = (&log.context, segment.id);
     let elect = Command::ElectLeader {
         partition: log.id,
         epoch: chain.epoch,
-        leader: me,
-        ends: decision.ends,
+        leader: context.cluster.id(),
+        ends,
         segment,
     };
     let proposed = context.cluster.propose(elect.into()).await;
@@ -128,14 +151,8 @@ async fn attempt(
         .chain()
         .is_some_and(|chain| chain.active.segment.id == id)
     {
-        if committed < base {
-            expose_short_replicas(log, chain, &decision);
-        }
-        return Ok(Start {
-            bytes,
-            next,
-            ..Start::empty(Epoch(chain.epoch), sq_roll::SegmentId(id.0), base)
-        });
+        let id = sq_roll::SegmentId(id.0);
+        return Ok(Start::empty(Epoch(chain.epoch), id, ends.end()));
     }
     Err(proposed.map_or_else(ReplicaError::unavailable, |_| {
         ReplicaError::unavailable("a newer election has completed")
@@ -243,7 +260,7 @@ fn open_segments<'a>(
 }
 
 /// Brings the state machine to the last offset known to be committed.
-async fn replay(
+pub(super) async fn replay(
     log: &Shared,
     chain: &Partition,
     decision: &Decision,
@@ -284,7 +301,7 @@ async fn replay(
 }
 
 /// Reads the entries that the old leader may or may not have acknowledged.
-async fn read_tail(
+pub(super) async fn read_tail(
     log: &Shared,
     chain: &Partition,
     decision: &Decision,

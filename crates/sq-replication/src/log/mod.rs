@@ -4,6 +4,7 @@ pub(crate) mod api;
 mod failover;
 mod leader;
 pub(crate) mod reader;
+pub(crate) mod recovery;
 mod retention;
 mod shared;
 mod task;
@@ -87,6 +88,7 @@ impl ReplicatedLog {
             history: Mutex::new(history),
             written: Mutex::default(),
             summaries: Mutex::default(),
+            recovery: Mutex::default(),
         });
         task::publish_role(&shared, Role::Candidate);
         let (commands, inbox) = mpsc::unbounded_channel();

@@ -33,6 +33,7 @@ pub(super) struct Shared {
     pub(super) written: Mutex<Meter>,
     /// By first offset. Committed ranges never change.
     pub(super) summaries: Mutex<BTreeMap<u64, CachedSummary>>,
+    pub(super) recovery: Mutex<Option<super::recovery::Request>>,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -4,6 +4,7 @@
 //!   store, not by this task.
 //! - A **candidate** is named in the metadata but not elected yet. It runs the failover, and
 //!   retries with a backoff. Appends stay queued for a short while, and are then refused.
+//!   If an operator asked for it, the candidate runs a recovery instead.
 //! - The **leader** serves until it is deposed, resigns or hands over.
 //!
 //! Invariant: a broker leads at most once per epoch, so a segment has one writer.
@@ -19,9 +20,9 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio_util::sync::CancellationToken;
 
 use super::api::{AppendError, Role};
-use super::failover;
 use super::leader::Leader;
 use super::shared::{Command, Shared};
+use super::{failover, recovery};
 
 /// How long requests wait for an election before they are refused.
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
@@ -84,7 +85,16 @@ impl Task {
                 Role::Follower
             },
         ) {
-            if log.status().leader != Some(me) {
+            // A request that is not for this candidacy is dropped, which tells the operator.
+            let request = log.recovery.lock().take_if(|r| r.epoch <= chain.epoch);
+            let is_nominated = log.status().leader == Some(me) && !chain.elected;
+            if let Some(request) = request.filter(|r| is_nominated && r.epoch == chain.epoch) {
+                let recovering = Box::pin(recovery::run(&log, &chain, request));
+                is_new = false;
+                if let Some(start) = self.holding(recovering).await {
+                    self.lead(start).await;
+                }
+            } else if log.status().leader != Some(me) {
                 self.failures = 0;
                 self.refusing(log.wake.notified()).await;
             } else if std::mem::take(&mut is_new) && chain.elected {
@@ -112,7 +122,7 @@ impl Task {
             Err(error) => error,
         };
         if self.failures >= 4 && self.failures.is_power_of_two() {
-            tracing::warn!(partition = %log.id, %error, "leader election failed; retrying until a replica of each open segment is readable");
+            tracing::warn!(partition = %log.id, %error, "leader election failed; retrying until a replica of each open segment is readable. If none can be, see `sq topic recover`");
         }
         let (me, health) = (log.context.cluster.id(), log.context.health());
         let active = &chain.active.segment;

@@ -10,6 +10,7 @@ pub(crate) mod messages;
 pub(crate) mod meter;
 pub(crate) mod placement;
 pub(crate) mod racks;
+pub(crate) mod recovery;
 pub(crate) mod repair;
 pub(crate) mod segment;
 #[cfg(test)]

@@ -42,9 +42,9 @@ fn log(state: &MetaState) {
         let mut segments = archived.chain(live).filter(|s| is_lost(&s.segment));
         let loss = if chain.open_segments().any(is_lost) {
             format!(
-                "the offsets from {} on are lost, because all their replicas were decommissioned; \
-                 the partition stays offline until the topic is deleted",
-                chain.active.base
+                "an open segment is lost, because all its replicas were decommissioned; the \
+                 partition stays offline until you run `sq topic recover {} --partition {partition}`",
+                topic.name
             )
         } else {
             let first = segments.next()?;

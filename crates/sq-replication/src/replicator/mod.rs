@@ -252,6 +252,12 @@ impl<F: FileSystem> Replicator<F> {
         })
     }
 
+    /// The log of a partition, if it has been started.
+    #[doc(hidden)]
+    pub fn find_log(&self, id: PartitionId) -> Option<ReplicatedLog> {
+        self.logs.get(id)
+    }
+
     /// The cluster that this broker belongs to.
     pub fn cluster(&self) -> &Cluster {
         &self.context.cluster

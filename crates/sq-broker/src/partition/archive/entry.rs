@@ -94,13 +94,11 @@ pub(crate) fn replace_bytes(batch: &mut StoredBatch, bytes: Bytes) {
     batch.payload = bytes.into();
 }
 
-/// Whether compaction may have left `batch` without a record at or after `offset`.
+/// Whether compaction or a recovery may have left `batch` without a record at or after `offset`.
 pub(crate) fn may_lack_records_from(batch: &StoredBatch, offset: u64) -> bool {
     let header = batch.archived.and_then(|_| batch.header());
-    header.is_some_and(|header| {
-        let is_thinned = header.record_count <= header.last_offset_delta;
-        header.record_count == 0 || is_thinned && batch.base_offset < offset
-    })
+    let is_thinned = header.is_some_and(|header| header.record_count <= header.last_offset_delta);
+    batch.is_empty() || is_thinned && batch.base_offset < offset
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use sq_protocol::batch::{HEADER_LEN, empty_batch};
 use sq_replication::{Entry, Role, StateMachine, Status};
 use sq_roll::internal::ExpiryClock;
 use sq_sim::Clock;
@@ -135,6 +136,10 @@ impl StateMachine for ReplicatedState {
         // The clock that stamped the entry may have been behind.
         let latest_ms = origin.producer.map_or(0, |_| self.expiry_clock.latest_ms());
         let mut state = self.lock();
+        // Only the gaps of a recovery have no records.
+        if entry.payload.len() == HEADER_LEN {
+            state.forget_sequences();
+        }
         state.apply(&CommittedBatch {
             offsets: entry.offset..entry.end(),
             leader_epoch: entry.leader_epoch.cast_signed(),
@@ -194,9 +199,16 @@ impl StateMachine for ReplicatedState {
 
     fn elected(&self, epoch: u32, end: u64) {
         let mut state = self.lock();
-        state.epochs.begin(epoch.cast_signed(), end);
+        // After a recovery, the epoch has begun with the gap.
+        if state.epochs.at(end) != Some(epoch.cast_signed()) {
+            state.epochs.begin(epoch.cast_signed(), end);
+        }
         // The replay skips deleted and damaged entries.
         state.end_offset = end;
+    }
+
+    fn gap(&self, count: u32) -> Bytes {
+        empty_batch(0, count.cast_signed(), -1)
     }
 
     fn changed(&self, status: &Status) {

@@ -136,6 +136,10 @@ impl TestCluster {
         self.world.kill(host).await;
     }
 
+    pub(super) fn replicator(&self, host: usize) -> &Replicator<InMemoryFileSystem> {
+        &self.running[&host].0
+    }
+
     pub(super) fn set_skew_ms(&self, host: usize, skew_ms: i64) {
         self.clocks[host].skew_ms.store(skew_ms, Ordering::Relaxed);
     }

@@ -1,0 +1,88 @@
+//! Decides what a recovery keeps of a partition's open segments, and where the log continues.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use sq_meta::{BrokerId, Partition, Segment};
+
+use super::entry::StateSnapshot;
+use super::messages::{Extent, ReplicaError, Response};
+
+/// The offsets left unused after the last known one. That is more than a lost segment held, so no
+/// offset gets a second record.
+pub(crate) const SKIPPED_OFFSETS: u64 = 2_000_000_000;
+
+/// A broker's answer to a fence.
+#[derive(Debug)]
+pub(crate) struct Answer {
+    pub(crate) segment: u64,
+    pub(crate) broker: BrokerId,
+    pub(crate) reply: Result<Response, ReplicaError>,
+}
+
+/// The brokers that may still have an intact replica.
+pub(crate) fn silent_brokers(answers: &[Answer]) -> BTreeSet<BrokerId> {
+    let is_silent =
+        |answer: &&Answer| !matches!(answer.reply, Ok(_) | Err(ReplicaError::Damaged(_)));
+    answers.iter().filter(is_silent).map(|a| a.broker).collect()
+}
+
+#[derive(Debug)]
+pub(crate) struct Plan<'a> {
+    /// The active segment is sealed here, and the new one starts.
+    pub(crate) start: u64,
+    /// The newest state snapshot that describes no lost record.
+    pub(crate) snapshot: StateSnapshot,
+    /// The offsets that some replica of each open segment claims to hold, from the segment's base.
+    pub(crate) remains: Vec<(&'a Segment, Range<u64>)>,
+    /// The offset of the next append.
+    pub(crate) next: u64,
+}
+
+impl<'a> Plan<'a> {
+    pub(crate) fn new(chain: &'a Partition, archive_end: u64, answers: &[Answer]) -> Self {
+        let responses = || answers.iter().flat_map(|answer| &answer.reply);
+        let extents = |segment: &Segment| -> Vec<Extent> {
+            let own = answers.iter().filter(|a| a.segment == segment.id.0);
+            own.filter_map(|a| a.reply.as_ref().ok()?.extent).collect()
+        };
+        let held = |extents: &[Extent], base: u64| {
+            let ends = extents
+                .iter()
+                .map(|e| e.end.saturating_add(if e.damaged { base } else { 0 }));
+            base..ends.fold(base, u64::max)
+        };
+        let active = extents(&chain.active.segment);
+        let mut first = held(&active, chain.active.base);
+        let second = chain.prepared.as_ref().map(|segment| {
+            let extents = extents(segment);
+            // A damaged replica does not know its base. After a wrong guess, nothing of it is read.
+            let base = extents.iter().find_map(|e| e.base).unwrap_or(first.end);
+            let base = base.max(first.start);
+            first.end = first.end.min(base);
+            (segment, held(&extents, base))
+        });
+        let committed = active.iter().map(|e| e.high_watermark.min(e.end));
+        let start = committed.fold(first.start, u64::max).min(first.end);
+        let remains: Vec<_> = [(&chain.active.segment, first)]
+            .into_iter()
+            .chain(second)
+            .collect();
+
+        let snapshots = || responses().flat_map(|response| &response.snapshot);
+        let known = snapshots()
+            .map(|snapshot| snapshot.offset)
+            .chain(responses().filter_map(|r| Some(r.extent?.high_watermark)))
+            .chain(remains.iter().map(|(_, offsets)| offsets.end))
+            .fold(chain.log_start.max(archive_end), u64::max);
+        let snapshot = snapshots()
+            .filter(|snapshot| snapshot.offset <= start)
+            .max_by_key(|snapshot| snapshot.offset);
+        Self {
+            start,
+            snapshot: snapshot.cloned().unwrap_or_default(),
+            remains,
+            next: known.saturating_add(SKIPPED_OFFSETS),
+        }
+    }
+}
