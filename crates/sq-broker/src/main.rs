@@ -11,7 +11,7 @@ use sq_broker::cli::{
     FormatFlag, GroupCommand, LogFormat, LogLines, ProduceArgs, RollCommand, SegmentCommand,
     SegmentsArgs, ServeArgs, TopicCommand, UserArgs,
 };
-use sq_cli::{ClientCommand, TransactionCommand};
+use sq_cli::{ClientCommand, RecoverArgs, TransactionCommand};
 use sq_sim::OsFileSystem;
 use tracing_subscriber::EnvFilter;
 
@@ -95,6 +95,8 @@ enum TopicSubcommand {
     Alter(AlterTopicArgs),
     /// Show each partition's segments with their offsets and replicas.
     Segments(SegmentsArgs),
+    /// List offline partitions, or bring back one that lost all replicas of an open segment.
+    Recover(RecoverArgs),
 }
 
 const FACTOR_FLAG: &str = "replication-factor";
@@ -184,6 +186,7 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
             TopicSubcommand::Basic(command) => ClientCommand::Topic(command, args.format),
             TopicSubcommand::Alter(args) => ClientCommand::AlterTopic(args),
             TopicSubcommand::Segments(args) => ClientCommand::Segments(args),
+            TopicSubcommand::Recover(args) => ClientCommand::Recover(args),
         },
         Command::Produce(args) => ClientCommand::Produce(args),
         Command::Consume(args) => ClientCommand::Consume(args),

@@ -6,7 +6,7 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::{
     AclArgs, AlterTopicArgs, ClusterArgs, ConsumeArgs, FormatFlag, GroupCommand, ProduceArgs,
-    RollCommand, SegmentsArgs, TopicCommand, TransactionCommand, UserArgs,
+    RecoverArgs, RollCommand, SegmentsArgs, TopicCommand, TransactionCommand, UserArgs,
 };
 
 pub enum ClientCommand {
@@ -16,6 +16,7 @@ pub enum ClientCommand {
     Consume(ConsumeArgs),
     Group(GroupCommand, FormatFlag),
     Produce(ProduceArgs),
+    Recover(RecoverArgs),
     Roll(RollCommand, FormatFlag),
     Segments(SegmentsArgs),
     Topic(TopicCommand, FormatFlag),
@@ -35,6 +36,7 @@ impl ClientCommand {
             Self::Consume(args) => Box::pin(args.run()),
             Self::Group(command, format) => Box::pin(command.run(format)),
             Self::Produce(args) => Box::pin(args.run()),
+            Self::Recover(args) => Box::pin(args.run()),
             Self::Roll(command, format) => Box::pin(command.run_with(format)),
             Self::Segments(args) => Box::pin(args.run()),
             Self::Topic(command, format) => Box::pin(command.run_with(format)),

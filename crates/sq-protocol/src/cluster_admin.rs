@@ -1,6 +1,9 @@
-//! `ClusterAdmin`: sq's own API behind `sq cluster`, `sq topic segments` and `--join`.
+//! `ClusterAdmin`: sq's own API behind `sq cluster`, `sq topic segments`, `sq topic recover` and
+//! `--join`.
 //!
 //! Both bodies are JSON with a 4-byte length. A response is `{"Ok": …}` or `{"Err": "message"}`.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 use kafka_protocol::protocol::buf::{ByteBuf, ByteBufMut};
@@ -32,6 +35,17 @@ pub enum AdminCommand {
         broker: u32,
         force: bool,
     },
+    PauseBalancing {
+        paused: bool,
+    },
+    /// Returns a list of [`OfflinePartition`].
+    OfflinePartitions,
+    /// Returns [`RecoveredPartition`].
+    Recover {
+        topic: String,
+        partition: u32,
+        dry_run: bool,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,6 +66,36 @@ pub struct ClusterStatus {
     /// Partitions of the transaction state log without a live leader. Unknown like those above.
     pub offline_transaction_partitions: Option<usize>,
     pub brokers: Vec<BrokerStatus>,
+    /// Unknown where there is no balancing: standalone, and below its feature level.
+    pub balancing_paused: Option<bool>,
+    #[serde(default)]
+    pub moves: Vec<SegmentMove>,
+}
+
+impl ClusterStatus {
+    /// Removes the names of the topics that a user may not describe.
+    pub fn hide_topics(&mut self, is_visible: impl Fn(&str) -> bool) {
+        for copy in &mut self.moves {
+            if !copy.topic.as_deref().is_some_and(&is_visible) {
+                (copy.topic, copy.partition) = (None, None);
+            }
+        }
+    }
+}
+
+/// A replica that a broker is copying.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SegmentMove {
+    /// This and the partition are unknown if ACLs hide the topic.
+    pub topic: Option<String>,
+    pub partition: Option<u32>,
+    pub segment: String,
+    pub copied_bytes: u64,
+    /// The broker whose replica the copy replaces, if any.
+    pub from: Option<u32>,
+    pub to: u32,
+    /// `repair`, `drain`, `rack`, `assignment` or `balance`.
+    pub reason: String,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -73,6 +117,13 @@ pub struct BrokerStatus {
     pub segments: u64,
     /// The highest feature level that it supports, if known.
     pub feature_level: Option<u32>,
+    /// This and the rest are as it last reported them. An older broker reports none.
+    pub disk_total_bytes: Option<u64>,
+    pub disk_free_bytes: Option<u64>,
+    /// The size of its replicas.
+    pub stored_bytes: Option<u64>,
+    /// The rate of appends to its replicas.
+    pub write_bytes_per_second: Option<u64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -100,6 +151,32 @@ pub struct SegmentStatus {
     pub end_offset: Option<u64>,
     pub epoch: u32,
     pub replicas: Vec<u32>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OfflinePartition {
+    pub topic: String,
+    pub partition: u32,
+    /// `lost` if it needs a recovery, `waiting` for brokers, `electing` a leader, or `unknown`.
+    pub state: String,
+    /// The brokers on which a replica may still return.
+    pub waiting_for: Vec<u32>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RecoveredPartition {
+    pub topic: String,
+    pub partition: u32,
+    pub dry_run: bool,
+    pub leader_epoch: u32,
+    /// The offsets that the recovery gives up. The last range includes unused ones.
+    pub lost: Vec<Range<u64>>,
+    /// The offset of the next record.
+    pub next_offset: u64,
+    /// Sealed offsets whose replicas were all decommissioned. The recovery leaves them as they are.
+    pub lost_sealed: Vec<Range<u64>>,
+    /// `group` or `transaction`, for the state log of that coordinator.
+    pub state_log: Option<String>,
 }
 
 /// A JSON body that follows a header of version `HEADER`.

@@ -134,6 +134,8 @@ fn check_leader_epoch<F: FileSystem>(
 }
 
 #[cfg(test)]
+mod cluster_tests;
+#[cfg(test)]
 mod epoch_tests;
 #[cfg(test)]
 mod opening_tests;

@@ -85,7 +85,9 @@ impl<'a, F: FileSystem> View<'a, F> {
 
     async fn overview(&mut self) -> Value {
         let status = if self.viewer.sees_cluster() {
-            Some(cluster_admin::status(&self.inspector.broker).await)
+            let mut status = cluster_admin::status(&self.inspector.broker).await;
+            status.hide_topics(|name| self.viewer.sees_topic(name));
+            Some(status)
         } else {
             None
         };

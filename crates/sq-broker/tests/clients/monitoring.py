@@ -232,6 +232,28 @@ def test_demo(sq: Path, directory: Path) -> None:
         cluster.stop()
 
 
+def test_balancing(sq: Path, directory: Path) -> None:
+    config = 'http.listen = "127.0.0.1:0"\ncluster.repair_bytes_per_second = 16384\n'
+    with closing(Cluster(sq, directory, config)) as cluster:
+        ports = {node: consoles(directory / f"broker-{cluster.add()}.out")[0] for node in (1, 2, 3)}
+        cluster.wait_healthy()
+        bootstrap = f"--bootstrap={cluster.bootstrap}"
+        run(sq, "topic", "create", "orders", "--replication-factor=1", bootstrap)
+        produce(cluster.bootstrap, "orders", 4, size=900_000)
+        holder = ports[1].api("partition", name="orders")["leader"]
+        with browser(ports[1].url) as page:
+            moves = page.locator("section:has(h2:text-is('Moving segments'))")
+            expect(page.get_by_role("row", name=f"Broker {holder}").first).to_contain_text(re.compile(r"MiB.*B/s"))
+            expect(moves).to_contain_text("Balancing on")
+            assert run(sq, "cluster", "balance", "pause", bootstrap) == "balancing is paused\n"
+            expect(moves).to_contain_text("Balancing paused")
+            # The copy is slow enough to outlast the test.
+            run(sq, "cluster", "drain", holder, "--no-wait", bootstrap)
+            expect(moves.get_by_role("row", name="orders / 0")).to_contain_text(re.compile(f"Broker {holder}.*Drain"))
+        [move] = json.loads(run(sq, "cluster", "balance", "--json", bootstrap))["moves"]
+        assert (move["topic"], move["from"], move["reason"]) == ("orders", holder, "drain")
+
+
 def test_cluster(sq: Path, directory: Path) -> None:
     with closing(Cluster(sq, directory, 'http.listen = "127.0.0.1:0"\n' + SMALL_SEGMENTS)) as cluster:
         ports = {node: consoles(directory / f"broker-{cluster.add()}.out")[0] for node in (1, 2, 3)}

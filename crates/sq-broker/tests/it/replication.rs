@@ -565,6 +565,45 @@ fn health_covers_sealed_segments() {
 }
 
 #[test]
+fn a_lost_partition_is_listed_and_recovered() {
+    block_on(async {
+        let mut cluster = Cluster::start().await;
+        cluster.sq("topic create t --replication-factor 1");
+        cluster.write(0..2).await;
+        let (old, _) = cluster.leader().await;
+        cluster.stop(old, Signal::KILL);
+        let wait_for_state = async |state: &str, waiting_for: Value| {
+            let row =
+                json!({ "topic": "t", "partition": 0, "state": state, "waiting_for": waiting_for });
+            let address = cluster.brokers.values().next().unwrap().address;
+            eventually("the listing", async || {
+                // It fails while the controller changes.
+                let listed = commands::sq(address, "topic recover --json", "");
+                listed
+                    .is_ok_and(|text| serde_json::from_str::<Value>(&text).unwrap() == json!([row]))
+            })
+            .await;
+        };
+        wait_for_state("waiting", json!([old])).await;
+        cluster.sq(&format!("cluster decommission {old} --force"));
+        wait_for_state("lost", json!([])).await;
+        let planned = cluster.sq("topic recover t --partition 0");
+        assert!(
+            planned.contains("would give up offsets 0..2000000000\n"),
+            "{planned}"
+        );
+        wait_for_state("lost", json!([])).await;
+        let done = cluster.json("topic recover t --partition 0 --yes");
+        assert_eq!(done["lost"], json!([{ "start": 0, "end": 2_000_000_000 }]));
+        assert_eq!(
+            cluster.append(keyed("a=new", 0).finish()).await,
+            2_000_000_000
+        );
+        assert_eq!(cluster.sq("consume t --from 1"), "new\n");
+    });
+}
+
+#[test]
 fn a_large_batch_is_stored_or_refused_as_too_large() {
     block_on(async {
         let mut cluster = Cluster::empty();

@@ -5,7 +5,10 @@ use kafka_protocol::messages::alter_user_scram_credentials_response::AlterUserSc
 use kafka_protocol::messages::create_acls_response::AclCreationResult;
 use kafka_protocol::messages::delete_acls_response::DeleteAclsFilterResult;
 use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
+use sq_protocol::cluster_admin::{
+    AdminCommand, ClusterAdminRequest, ClusterAdminResponse, ClusterStatus,
+};
+use sq_protocol::table::AnyResponse;
 use sq_security::Operation::{Alter, Describe};
 use sq_security::Resource::{Cluster, Topic};
 
@@ -71,13 +74,26 @@ pub(super) fn elect_leaders(
     })
 }
 
-pub(super) fn admin(auth: &Authorizer, request: &ClusterAdminRequest) -> Verdict {
+pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict {
     let check = match cluster_admin::parse(request) {
+        Ok(AdminCommand::Status) if auth.allows(Describe, Cluster) => {
+            return filter!(AnyResponse::ClusterAdmin, |response| {
+                if let Ok(mut status) = response.result::<ClusterStatus>() {
+                    status.hide_topics(|name| auth.allows(Describe, Topic(name)));
+                    *response = ClusterAdminResponse::of(&Ok::<_, ()>(status));
+                }
+            });
+        }
         Ok(AdminCommand::Status | AdminCommand::PeerAddress) => auth.check(Describe, Cluster),
         Ok(AdminCommand::Segments { topic, .. }) => auth.check(Describe, Topic(&topic)),
-        Ok(AdminCommand::Drain { .. } | AdminCommand::Decommission { .. }) | Err(_) => {
-            auth.check(Alter, Cluster)
-        }
+        Ok(
+            AdminCommand::Drain { .. }
+            | AdminCommand::Decommission { .. }
+            | AdminCommand::PauseBalancing { .. }
+            | AdminCommand::OfflinePartitions
+            | AdminCommand::Recover { .. },
+        )
+        | Err(_) => auth.check(Alter, Cluster),
     };
     require(check, |denied| {
         ClusterAdminResponse::of(&Err::<(), _>(denied.to_string()))

@@ -148,6 +148,6 @@ pub(crate) async fn check<F: FileSystem>(
         R::DeleteAcls(r) => cluster::delete_acls(&auth, r),
         R::AlterUserScramCredentials(r) => cluster::alter_credentials(&auth, &r.0),
         R::ElectLeaders(r) => cluster::elect_leaders(&auth, version, r),
-        R::ClusterAdmin(r) => cluster::admin(&auth, r),
+        R::ClusterAdmin(r) => cluster::admin(auth, r),
     }
 }

@@ -15,6 +15,13 @@ const HEALTH = {
   'unreadable': ['Segments unavailable', 'bad'],
   'offline': ['Offline', 'bad'],
 }
+const REASONS = {
+  repair: 'Repair',
+  drain: 'Drain',
+  rack: 'Rack spread',
+  assignment: 'Manual assignment',
+  balance: 'Disk balance',
+}
 const NO_MATCH = 'Nothing matches the filter.'
 
 const healthBadge = ({ health }) => health && badge(...HEALTH[health])
@@ -53,8 +60,32 @@ function brokersCard({ status, disks }) {
     'Rack': (broker) => broker.rack,
     '#Partitions led': (broker) => count(broker.leaders),
     '#Segments': (broker) => count(broker.segments),
+    ...(!status.standalone && {
+      '#Stored': (broker) => bytes(broker.stored_bytes),
+      '#Writes': ({ write_bytes_per_second: rate }) => (rate == null ? UNKNOWN : `${bytes(rate)}/s`),
+    }),
     '#Disk free': ({ id }) => disks[id] && `${bytes(disks[id][1])} of ${bytes(disks[id][0])}`,
   }))
+}
+
+function movePartition({ topic, partition }) {
+  if (topic == null) return 'Hidden by ACLs'
+  // The state logs have no page.
+  const name = `${topic} / ${partition}`
+  return topic.startsWith('__sq_') ? name : link(name, 'partition', { name: topic, partition })
+}
+
+function movesCard({ status }) {
+  if (status?.balancing_paused == null) return null
+  const controls = status.balancing_paused ? badge('Balancing paused', 'warn') : badge('Balancing on', 'good')
+  return card({ name: 'Moving segments', hint: 'Each broker copies one segment at a time.', controls }, table(status.moves, {
+    'Partition': movePartition,
+    'Segment': (move) => move.segment,
+    'From': (move) => brokerName(move.from),
+    'To': (move) => brokerName(move.to),
+    'Reason': (move) => REASONS[move.reason] ?? move.reason,
+    '#Copied': (move) => bytes(move.copied_bytes),
+  }, 'No segment is moving.'))
 }
 
 function topicsTable(rows, user, filter) {
@@ -80,6 +111,7 @@ export function overview({ data, paging, user }) {
       ...healthTiles(data.health),
     }),
     brokersCard(data),
+    movesCard(data),
     card({ name: 'Topics' }, topicsTable(data.topics, user), pager(paging)),
   ]
 }

@@ -500,6 +500,12 @@ impl Walk {
             (&[(DESCRIBE, TOPIC)], r#"{"Segments":{"topic":"t"}}"#),
             (alter, r#"{"Drain":{"broker":1,"cancel":false}}"#),
             (alter, r#"{"Decommission":{"broker":1,"force":true}}"#),
+            (alter, r#"{"PauseBalancing":{"paused":true}}"#),
+            (alter, r#""OfflinePartitions""#),
+            (
+                alter,
+                r#"{"Recover":{"topic":"t","partition":0,"dry_run":true}}"#,
+            ),
         ] {
             let length = u32::try_from(command.len()).unwrap().to_be_bytes();
             let body = Bytes::from([&length, command.as_bytes()].concat());

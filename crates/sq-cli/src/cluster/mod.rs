@@ -1,10 +1,14 @@
-//! `sq cluster` and `sq topic segments`.
+//! `sq cluster`, and the `sq topic` commands that use sq's own admin API.
+
+mod balance;
+mod recover;
+mod status;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -15,6 +19,9 @@ use sq_sim::{Clock, SystemClock};
 use super::cluster_client::{Broker, ClusterClient, Route};
 use super::finish;
 use super::output::{Cell, Format, FormatFlag, Table};
+use balance::BalanceCommand;
+pub use recover::RecoverArgs;
+use status::status_table;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Polls without progress before a drain prints a hint.
@@ -31,6 +38,14 @@ pub struct ClusterArgs {
 enum ClusterCommand {
     /// Show the brokers and the metadata quorum.
     Status(Options),
+    /// Show disk use and the segments that are moving; pause or resume balancing.
+    #[command(args_conflicts_with_subcommands = true)]
+    Balance {
+        #[command(subcommand)]
+        command: Option<BalanceCommand>,
+        #[command(flatten)]
+        options: Options,
+    },
     /// Move all leaders and segment replicas off a broker.
     Drain {
         /// Broker id.
@@ -97,6 +112,10 @@ impl ClusterArgs {
                 }
                 Ok(())
             }
+            ClusterCommand::Balance { command, options } => match command {
+                Some(command) => command.run().await,
+                None => balance::show(&options).await,
+            },
             ClusterCommand::Drain {
                 id,
                 no_wait,
@@ -145,10 +164,15 @@ impl SegmentsArgs {
 impl Options {
     async fn call<T: DeserializeOwned>(&self, command: &AdminCommand) -> Result<T> {
         let mut client = ClusterClient::connect(&self.broker).await?;
-        client
-            .call(Route::Any, 0, &ClusterAdminRequest::of(command), |_| 0)
-            .await?
-            .result()
+        let request = ClusterAdminRequest::of(command);
+        let response = client.call(Route::Any, 0, &request, |_| 0).await?;
+        response.result().map_err(|error| {
+            if error.to_string().starts_with("unknown variant") {
+                anyhow!("the broker is too old for this command; upgrade it")
+            } else {
+                error
+            }
+        })
     }
 
     fn print(&self, value: &impl Serialize, text: &str) -> Result<()> {
@@ -200,66 +224,6 @@ async fn wait_until_drained(options: &Options, id: u32) -> Result<()> {
             );
         }
         SystemClock.sleep(POLL_INTERVAL).await;
-    }
-}
-
-fn status_table(status: &ClusterStatus, format: Format) -> String {
-    let summary = match status.controller {
-        _ if status.standalone => "standalone".to_owned(),
-        Some(id) => format!(
-            "controller {id}, term {}",
-            Cell::from(status.term).text(format)
-        ),
-        None => format!("broker {} cannot reach a controller", status.reported_by),
-    };
-    // Scripts parse the plain output, so it gains nothing.
-    let level = match format {
-        Format::Terminal => format!(", {}", feature_level(status)),
-        _ => String::new(),
-    };
-    let rows = status.brokers.iter().map(|broker| {
-        let role = broker.voter.map(|is_voter| match is_voter {
-            _ if status.controller == Some(broker.id) => "controller",
-            true => "voter",
-            false => "learner",
-        });
-        [
-            broker.id.into(),
-            Cell::from(broker.address.as_deref()),
-            Cell::from(broker.peer_address.as_deref()),
-            Cell::from(broker.rack.as_deref()),
-            broker.state.as_str().into(),
-            Cell::from(broker.alive.map(|alive| if alive { "yes" } else { "no" }))
-                .readable(|_| broker.stalled.then(|| "stalled".to_owned())),
-            Cell::from(role),
-            Cell::from(broker.metadata_lag),
-            broker.leaders.into(),
-            broker.segments.into(),
-        ]
-    });
-    let header = [
-        "id", "address", "peer", "rack", "state", "alive", "role", "lag", "leaders", "segments",
-    ];
-    format!(
-        "cluster {}: {summary}{level}\n{}",
-        status.cluster_id,
-        Table::new(header).with_rows(rows).render(format)
-    )
-}
-
-/// The cluster's level, and the brokers that hold it back.
-fn feature_level(status: &ClusterStatus) -> String {
-    let newest = status.brokers.iter().map(|b| b.feature_level).max();
-    let old = status
-        .brokers
-        .iter()
-        .filter(|b| Some(b.feature_level) < newest);
-    let old: Vec<_> = old.map(|broker| broker.id.to_string()).collect();
-    let level = status.feature_level;
-    if old.is_empty() {
-        format!("feature level {level}")
-    } else {
-        format!("feature level {level} (not upgraded: {})", old.join(", "))
     }
 }
 

@@ -1,0 +1,157 @@
+//! `ClusterAdmin`: the commands behind `sq cluster`, `sq topic segments` and `sq topic recover`.
+
+mod recovery;
+mod segments;
+mod status;
+
+use anyhow::{Context, ensure};
+use serde::Serialize;
+use sq_meta::internal::{Change, PLACEMENT_LEVEL};
+use sq_meta::{BrokerId, MemberState, Operation};
+use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
+use sq_security::{Resource, Session};
+use sq_sim::FileSystem;
+
+use crate::broker::{Broker, Waiting};
+use segments::segments;
+pub(crate) use segments::{count_segments, describe_chain};
+use status::describe_brokers;
+pub(crate) use status::status;
+
+const STANDALONE: &str =
+    "the broker is standalone; restart it with --bootstrap-cluster to form a cluster";
+/// How many topics the refusal of a drain names.
+const NAMED_TOPICS: usize = 3;
+const MAX_COMMAND_BYTES: usize = 4096;
+
+pub(super) async fn handle<F: FileSystem>(
+    broker: &Broker<F>,
+    request: &ClusterAdminRequest,
+) -> ClusterAdminResponse {
+    let response = execute(broker, request).await;
+    response.unwrap_or_else(|error| ClusterAdminResponse::of(&Err::<(), _>(error.to_string())))
+}
+
+/// Answers for a member that waits for a quorum. It can only report its status.
+pub(crate) fn handle_waiting(
+    this: &Waiting,
+    session: &Session,
+    request: &ClusterAdminRequest,
+) -> ClusterAdminResponse {
+    let (cluster, describe) = (&this.cluster, sq_security::Operation::Describe);
+    let policy = this.security.policy();
+    let refusal =
+        if policy.is_some_and(|p| !p.allows(session.subject(), describe, Resource::Cluster)) {
+            this.security
+                .record_denial(session, describe, Resource::Cluster);
+            "not authorized: requires Describe on the Cluster resource"
+        } else if matches!(parse(request), Ok(AdminCommand::Status)) {
+            let (id, state) = (cluster.id(), cluster.state());
+            let status = describe_brokers(cluster.cluster_id(), id, Some(cluster), &state, None);
+            return success(status);
+        } else {
+            "the broker is waiting for a majority of the voters"
+        };
+    ClusterAdminResponse::of(&Err::<(), _>(refusal))
+}
+
+pub(super) fn parse(request: &ClusterAdminRequest) -> anyhow::Result<AdminCommand> {
+    ensure!(
+        request.json().len() <= MAX_COMMAND_BYTES,
+        "the command exceeds {MAX_COMMAND_BYTES} bytes"
+    );
+    Ok(serde_json::from_slice(request.json())?)
+}
+
+async fn execute<F: FileSystem>(
+    this: &Broker<F>,
+    request: &ClusterAdminRequest,
+) -> anyhow::Result<ClusterAdminResponse> {
+    let cluster = || this.cluster().context(STANDALONE);
+    let replicator = || this.replicator().context(STANDALONE);
+    let (broker, state, force) = match parse(request)? {
+        AdminCommand::Status => return Ok(success(status(this).await)),
+        AdminCommand::PeerAddress => return Ok(success(cluster()?.peer_address())),
+        AdminCommand::Segments { topic, partition } => {
+            return segments(&this.meta.state(), topic, partition).map(success);
+        }
+        AdminCommand::PauseBalancing { paused } => {
+            cluster()?.require_feature("balancing", PLACEMENT_LEVEL)?;
+            cluster()?
+                .propose(Change::PauseBalancing(paused).into())
+                .await?;
+            tracing::info!(paused, "changed the state of balancing");
+            return Ok(success(()));
+        }
+        AdminCommand::OfflinePartitions => {
+            return recovery::list(this, replicator()?).await.map(success);
+        }
+        AdminCommand::Recover {
+            topic,
+            partition,
+            dry_run,
+        } => {
+            let recovered = recovery::recover(this, replicator()?, topic, partition, dry_run);
+            return Box::pin(recovered).await.map(success);
+        }
+        AdminCommand::Drain {
+            broker,
+            cancel: true,
+        } => (broker, MemberState::Active, false),
+        AdminCommand::Drain { broker, .. } => {
+            check_drain(this, BrokerId(broker)).await?;
+            (broker, MemberState::Draining, false)
+        }
+        AdminCommand::Decommission { broker, force } => (broker, MemberState::Removed, force),
+    };
+    let broker = BrokerId(broker);
+    cluster()?
+        .propose(Operation::SetMemberState {
+            broker,
+            state,
+            force,
+        })
+        .await?;
+    tracing::info!(%broker, ?state, force, "changed a broker's state");
+    Ok(success(()))
+}
+
+/// Refuses to start a drain that would leave too few brokers for a topic's replication factor.
+async fn check_drain<F: FileSystem>(this: &Broker<F>, broker: BrokerId) -> anyhow::Result<()> {
+    this.topics.catch_up().await;
+    let (state, topics) = (this.meta.state(), this.topics.current());
+    let is_active = |id| {
+        state
+            .member(id)
+            .is_some_and(|m| m.state == MemberState::Active)
+    };
+    let others = state
+        .brokers()
+        .filter(|b| b.id != broker && is_active(b.id));
+    let left = others.count();
+    // The metadata accepts a repeated drain, and refuses an unknown or the last broker.
+    if left == 0 || !is_active(broker) {
+        return Ok(());
+    }
+    let mut blocking = topics.iter().filter_map(|topic| {
+        let factor = topic.overrides.replicas().wanted;
+        (factor > left).then(|| format!("{} (factor {factor})", topic.record.name))
+    });
+    let named: Vec<_> = blocking.by_ref().take(NAMED_TOPICS).collect();
+    let more = match blocking.count() {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    ensure!(
+        named.is_empty(),
+        "cannot drain broker {broker}: the number of active brokers would fall to {left}, below the \
+         replication factor of topic {}{more}; add a broker, or lower each factor with \
+         `sq topic alter TOPIC --replication-factor {left}`",
+        named.join(", ")
+    );
+    Ok(())
+}
+
+fn success(value: impl Serialize) -> ClusterAdminResponse {
+    ClusterAdminResponse::of(&Ok::<_, ()>(value))
+}

@@ -1,0 +1,96 @@
+//! Lists offline partitions, and recovers one that lost an open segment.
+
+use anyhow::Context;
+use futures_util::StreamExt;
+use sq_meta::PartitionId;
+use sq_protocol::cluster_admin::{OfflinePartition, RecoveredPartition};
+use sq_replication::Replicator;
+use sq_replication::internal::RecoveryError;
+use sq_sim::FileSystem;
+
+use super::segments::find_topic;
+use crate::broker::Broker;
+
+const CONCURRENT_CHECKS: usize = 32;
+
+/// The partitions without a live leader, those of internal topics included.
+pub(super) async fn list<F: FileSystem>(
+    this: &Broker<F>,
+    replicator: &Replicator<F>,
+) -> anyhow::Result<Vec<OfflinePartition>> {
+    this.topics.catch_up().await;
+    let liveness = replicator.cluster().liveness().borrow().clone();
+    anyhow::ensure!(liveness.in_session, "the broker cannot reach a controller");
+    let mut checks = Vec::new();
+    for topic in this.meta.state().topics() {
+        for (partition, chain) in (0..).zip(&topic.partitions) {
+            if !chain.elected || !liveness.alive.contains(&chain.leader) {
+                let (name, topic) = (topic.name.to_string(), topic.id);
+                checks.push(check(replicator, name, PartitionId { topic, partition }));
+            }
+        }
+    }
+    let checks = futures_util::stream::iter(checks).buffered(CONCURRENT_CHECKS);
+    let mut offline: Vec<_> = checks.collect().await;
+    offline.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+    Ok(offline)
+}
+
+async fn check<F: FileSystem>(
+    replicator: &Replicator<F>,
+    topic: String,
+    id: PartitionId,
+) -> OfflinePartition {
+    let outcome = match replicator.find_log(id) {
+        Some(log) => Some(Box::pin(log.check_lost()).await),
+        None => None,
+    };
+    let (state, waiting_for) = match outcome {
+        Some(Ok(())) => ("lost", Vec::new()),
+        Some(Err(RecoveryError::MayReturn(ids))) => ("waiting", ids.iter().map(|b| b.0).collect()),
+        Some(Err(RecoveryError::NotNeeded)) => ("electing", Vec::new()),
+        Some(Err(RecoveryError::Failed(_))) | None => ("unknown", Vec::new()),
+    };
+    OfflinePartition {
+        topic,
+        partition: id.partition,
+        state: state.to_owned(),
+        waiting_for,
+    }
+}
+
+pub(super) async fn recover<F: FileSystem>(
+    this: &Broker<F>,
+    replicator: &Replicator<F>,
+    topic: String,
+    partition: u32,
+    dry_run: bool,
+) -> anyhow::Result<RecoveredPartition> {
+    this.topics.catch_up().await;
+    let (state, topics) = (this.meta.state(), this.topics.current());
+    let id = PartitionId {
+        topic: find_topic(&state, &topic)?.id,
+        partition,
+    };
+    let (chain, log) = (state.partition(id).zip(replicator.find_log(id)))
+        .with_context(|| format!("topic {topic} has no partition {partition}"))?;
+    let recovery = (log.recover(dry_run).await)
+        .map_err(|error| anyhow::anyhow!("cannot recover {topic}/{partition}: {error}"))?;
+
+    let live = chain.sealed.iter().filter(|s| s.end > chain.log_start);
+    let lost_sealed = (state.archived(id).chain(live))
+        .filter(|s| s.base < s.end && s.segment.replicas.iter().all(|b| state.is_removed(b)));
+    let state_log = [("groups", "group"), ("transactions", "transaction")]
+        .into_iter()
+        .find(|(kind, _)| topics.internal(kind).map(|log| log.record.id) == Some(id.topic));
+    Ok(RecoveredPartition {
+        topic,
+        partition,
+        dry_run,
+        leader_epoch: recovery.epoch,
+        next_offset: recovery.lost.last().map_or(0, |lost| lost.end),
+        lost: recovery.lost,
+        lost_sealed: lost_sealed.map(|s| s.base..s.end).collect(),
+        state_log: state_log.map(|(_, name)| name.to_owned()),
+    })
+}

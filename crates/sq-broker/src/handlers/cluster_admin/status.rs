@@ -1,0 +1,148 @@
+//! The status of the brokers, the quorum and balancing.
+
+use std::collections::BTreeSet;
+
+use sq_config::HostPort;
+use sq_meta::internal::{FEATURE_LEVEL, PLACEMENT_LEVEL};
+use sq_meta::{BrokerId, MemberState, MetaState};
+use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus, SegmentMove};
+use sq_replication::membership::{Cluster, Liveness, Quorum};
+use sq_sim::FileSystem;
+
+use crate::broker::Broker;
+
+pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
+    let quorum = this.meta.quorum().await;
+    let (state, cluster) = (this.meta.state(), this.cluster());
+    let liveness = cluster.map(|cluster| cluster.liveness().borrow().clone());
+    let counts = liveness.as_ref().map_or(Some((0, 0)), |view| {
+        this.coverage.count_unavailable(&state, view)
+    });
+    let (unavailable_segments, lost_segments) = counts.unzip();
+    let (cluster_id, own_id) = (&this.identity.cluster_id, this.meta.broker());
+    let mut status = ClusterStatus {
+        moves: cluster.map_or_else(Vec::new, |cluster| moves(cluster, &state)),
+        unavailable_segments,
+        lost_segments,
+        offline_transaction_partitions: liveness.map_or(Some(0), |view| {
+            count_offline_transaction_partitions(this, &state, &view)
+        }),
+        ..describe_brokers(cluster_id, own_id, cluster, &state, quorum.as_ref())
+    };
+    if let (None, [own]) = (cluster, &mut status.brokers[..]) {
+        (own.disk_total_bytes, own.disk_free_bytes) = this.topics.disk_space().await.unzip();
+    }
+    status
+}
+
+fn moves(cluster: &Cluster, state: &MetaState) -> Vec<SegmentMove> {
+    let moves = cluster.usage().into_iter().filter_map(|(to, usage)| {
+        let copy = usage.copying?;
+        Some(SegmentMove {
+            topic: Some(state.topic(copy.partition().topic)?.name.to_string()),
+            partition: Some(copy.partition().partition),
+            segment: copy.segment().to_string(),
+            copied_bytes: copy.bytes,
+            from: copy.replaces().map(|id| id.0),
+            to: to.0,
+            reason: copy.reason().to_string(),
+        })
+    });
+    moves.collect()
+}
+
+fn count_offline_transaction_partitions<F: FileSystem>(
+    this: &Broker<F>,
+    state: &MetaState,
+    liveness: &Liveness,
+) -> Option<usize> {
+    let topics = this.topics.current();
+    let log = topics
+        .internal("transactions")
+        .and_then(|log| state.topic(log.record.id));
+    let chains = log.into_iter().flat_map(|log| &log.partitions);
+    let offline = chains.filter(|chain| !chain.elected || !liveness.alive.contains(&chain.leader));
+    liveness.in_session.then(|| offline.count())
+}
+
+pub(super) fn describe_brokers(
+    cluster_id: &str,
+    own_id: BrokerId,
+    cluster: Option<&Cluster>,
+    state: &MetaState,
+    quorum: Option<&Quorum>,
+) -> ClusterStatus {
+    let liveness = cluster.map(|cluster| cluster.liveness().borrow().clone());
+    let replicas = state.replica_counts();
+    let usage = cluster.map(Cluster::usage).unwrap_or_default();
+    let ids: BTreeSet<_> = state
+        .members()
+        .map(|member| member.id)
+        .chain([own_id])
+        .collect();
+    let describe = |id: BrokerId| {
+        let (member, broker) = (state.member(id), state.broker(id));
+        let node = quorum
+            .iter()
+            .flat_map(|quorum| &quorum.nodes)
+            .find(|node| node.id == id.0);
+        let name = match member {
+            Some(member) if member.state == MemberState::Draining => "draining",
+            Some(_) if broker.is_none() => "joining",
+            _ if liveness
+                .as_ref()
+                .is_some_and(|view| view.stopping.contains(&id)) =>
+            {
+                "stopping"
+            }
+            _ => "active",
+        };
+        let usage = usage.get(&id);
+        let disk = usage.filter(|usage| usage.total_bytes > 0);
+        BrokerStatus {
+            id: id.0,
+            address: broker.map(|broker| HostPort::new(&broker.host, broker.port).to_string()),
+            peer_address: member.map(|member| member.peer_address.clone()),
+            rack: broker.and_then(|broker| broker.rack.clone()),
+            state: name.to_owned(),
+            stalled: liveness
+                .as_ref()
+                .is_some_and(|view| view.stalled.contains(&id)),
+            alive: quorum.map(|_| {
+                liveness
+                    .as_ref()
+                    .is_none_or(|view| view.alive.contains(&id))
+            }),
+            voter: node.map(|node| node.is_voter),
+            metadata_lag: quorum
+                .and_then(|quorum| Some(quorum.high_watermark.saturating_sub(node?.log_end?))),
+            leaders: state.load(id).leaderships,
+            segments: replicas.get(&id).copied().unwrap_or(0),
+            feature_level: cluster
+                .map_or(Some(FEATURE_LEVEL), |cluster| cluster.supported_level(id)),
+            disk_total_bytes: disk.map(|disk| disk.total_bytes),
+            disk_free_bytes: disk.map(|disk| disk.free_bytes),
+            stored_bytes: usage.map(|usage| usage.stored_bytes),
+            write_bytes_per_second: usage.map(|usage| usage.write_bytes_per_second),
+        }
+    };
+    ClusterStatus {
+        unavailable_segments: None,
+        lost_segments: None,
+        offline_transaction_partitions: None,
+        cluster_id: cluster_id.to_owned(),
+        standalone: cluster.is_none(),
+        reported_by: own_id.0,
+        controller: quorum.map(|quorum| quorum.leader),
+        term: quorum.map(|quorum| quorum.term),
+        feature_level: cluster.map_or(FEATURE_LEVEL, |_| state.feature_level()),
+        balancing_paused: (cluster.is_some() && state.feature_level() >= PLACEMENT_LEVEL)
+            .then(|| state.is_balancing_paused()),
+        moves: Vec::new(),
+        brokers: ids
+            .into_iter()
+            .filter(|id| !state.is_removed(*id))
+            .map(describe)
+            .collect(),
+    }
+}

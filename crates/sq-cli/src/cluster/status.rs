@@ -1,0 +1,143 @@
+//! The output of `sq cluster status`.
+
+use sq_protocol::cluster_admin::ClusterStatus;
+
+use super::balance;
+use crate::output::{Cell, Format, Table};
+
+pub(super) fn status_table(status: &ClusterStatus, format: Format) -> String {
+    let summary = match status.controller {
+        _ if status.standalone => "standalone".to_owned(),
+        Some(id) => format!(
+            "controller {id}, term {}",
+            Cell::from(status.term).text(format)
+        ),
+        None => format!("broker {} cannot reach a controller", status.reported_by),
+    };
+    // Scripts parse the plain output, so it gains nothing.
+    let (level, balancing) = match format {
+        Format::Terminal => (
+            format!(", {}", feature_level(status)),
+            format!("\n{}", balance::tables(status, format)),
+        ),
+        _ => Default::default(),
+    };
+    let rows = status.brokers.iter().map(|broker| {
+        let role = broker.voter.map(|is_voter| match is_voter {
+            _ if status.controller == Some(broker.id) => "controller",
+            true => "voter",
+            false => "learner",
+        });
+        [
+            broker.id.into(),
+            Cell::from(broker.address.as_deref()),
+            Cell::from(broker.peer_address.as_deref()),
+            Cell::from(broker.rack.as_deref()),
+            broker.state.as_str().into(),
+            Cell::from(broker.alive.map(|alive| if alive { "yes" } else { "no" }))
+                .readable(|_| broker.stalled.then(|| "stalled".to_owned())),
+            Cell::from(role),
+            Cell::from(broker.metadata_lag),
+            broker.leaders.into(),
+            broker.segments.into(),
+        ]
+    });
+    let header = [
+        "id", "address", "peer", "rack", "state", "alive", "role", "lag", "leaders", "segments",
+    ];
+    format!(
+        "cluster {}: {summary}{level}\n{}{balancing}",
+        status.cluster_id,
+        Table::new(header).with_rows(rows).render(format)
+    )
+}
+
+/// The cluster's level, and the brokers that hold it back.
+fn feature_level(status: &ClusterStatus) -> String {
+    let newest = status.brokers.iter().map(|b| b.feature_level).max();
+    let old = status
+        .brokers
+        .iter()
+        .filter(|b| Some(b.feature_level) < newest);
+    let old: Vec<_> = old.map(|broker| broker.id.to_string()).collect();
+    let level = status.feature_level;
+    if old.is_empty() {
+        format!("feature level {level}")
+    } else {
+        format!("feature level {level} (not upgraded: {})", old.join(", "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// What a broker of version 0.1.0 answers.
+    fn old_answer() -> serde_json::Value {
+        json!({
+            "cluster_id": "c", "standalone": false, "reported_by": 1, "controller": 1, "term": 2,
+            "brokers": [{
+                "id": 1, "address": "a:1", "peer_address": "a:2", "rack": null, "state": "active",
+                "alive": true, "voter": true, "metadata_lag": 0, "leaders": 3, "segments": 4,
+            }],
+        })
+    }
+
+    fn new_answer() -> ClusterStatus {
+        let mut answer = old_answer();
+        answer["balancing_paused"] = true.into();
+        answer["moves"] = json!([{
+            "topic": "t", "partition": 0, "segment": "ab", "copied_bytes": 2048, "from": 2,
+            "to": 1, "reason": "drain",
+        }]);
+        for (field, bytes) in [
+            ("stored_bytes", 1024),
+            ("disk_free_bytes", 3072),
+            ("disk_total_bytes", 8192),
+            ("write_bytes_per_second", 100),
+        ] {
+            answer["brokers"][0][field] = bytes.into();
+        }
+        serde_json::from_value(answer).unwrap()
+    }
+
+    fn words(text: &str) -> Vec<String> {
+        let line = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+        text.lines().map(line).collect()
+    }
+
+    #[test]
+    fn only_a_terminal_shows_disks_and_moves() {
+        let old = serde_json::from_value(old_answer()).unwrap();
+        assert_eq!(
+            status_table(&new_answer(), Format::Plain),
+            status_table(&old, Format::Plain)
+        );
+        assert_eq!(status_table(&old, Format::Plain).lines().count(), 3);
+        let shown = words(&status_table(&new_answer(), Format::Terminal));
+        assert_eq!(shown[4], "balancing is paused");
+        assert_eq!(shown[6], "1 1.0 KiB 3.0 KiB 8.0 KiB 25 100 B");
+        assert_eq!(shown[9], "t 0 ab 2.0 KiB 2 1 drain");
+    }
+
+    #[test]
+    fn balance_tables_have_one_word_in_each_column() {
+        assert_eq!(
+            words(&balance::tables(&new_answer(), Format::Plain)),
+            [
+                "balancing is paused",
+                "ID STORED DISK-FREE DISK-TOTAL USED-PERCENT WRITE-BYTES-PER-SECOND",
+                "1 1024 3072 8192 25 100",
+                "",
+                "TOPIC PARTITION SEGMENT COPIED FROM TO REASON",
+                "t 0 ab 2048 2 1 drain",
+            ]
+        );
+        let old = serde_json::from_value(old_answer()).unwrap();
+        let shown = words(&balance::tables(&old, Format::Plain));
+        assert_eq!(shown[0], "balancing is unavailable");
+        assert_eq!(shown[2], "1 - - - - -");
+    }
+}
