@@ -416,9 +416,14 @@ fn lost_and_damaged_replicas_are_copied_from_peers() {
             verify.run_to_exit().status.success() && file.exists()
         };
         assert!(!is_intact());
-        // Draining the others makes broker 4 the leader, which reads its own copy first.
-        cluster.sq("cluster drain 1 --no-wait");
-        cluster.sq("cluster drain 2 --no-wait");
+        // Short drains move the leadership on to broker 4, which reads its own copy first.
+        while let (old, _) = cluster.leader().await
+            && old != 4
+        {
+            cluster.sq(&format!("cluster drain {old} --no-wait"));
+            eventually("another leader", async || cluster.leader().await.0 != old).await;
+            cluster.sq(&format!("cluster drain {old} --cancel"));
+        }
         eventually("an intact copy", async || {
             cluster.assert_reads(0..16).await;
             is_intact()
