@@ -1,7 +1,8 @@
-//! Handlers on three brokers in one process, in virtual time.
+//! Several brokers in one process, in virtual time.
 
 mod admin;
 mod network;
+mod placement;
 mod recovery;
 mod slow_reads;
 
@@ -49,6 +50,9 @@ struct Cluster {
     disks: BTreeMap<u32, InMemoryFileSystem>,
     brokers: BTreeMap<u32, TestBroker>,
     starts: u64,
+    /// A letter for each broker, or nothing.
+    racks: &'static str,
+    settings: &'static str,
 }
 
 impl Cluster {
@@ -68,7 +72,9 @@ impl Cluster {
             let new = || InMemoryFileSystem::with_clock(id.into(), Arc::new(SystemClock));
             let fs = Arc::new(self.disks.entry(id).or_insert_with(new).for_this_process());
             let peer = |id| HostPort::new("127.0.0.1", u16::try_from(9100 + id).unwrap());
-            let mut settings = Settings::from_toml(SETTINGS).unwrap();
+            let mut settings =
+                Settings::from_toml(&format!("{SETTINGS}\n{}", self.settings)).unwrap();
+            settings.cluster.rack = self.racks.chars().nth(id as usize - 1).map(String::from);
             settings.config.data_dir = DIR.into();
             settings.inline_decoding = true;
             settings.cluster.peer_listen = Some(peer(id));
