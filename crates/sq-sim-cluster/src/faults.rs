@@ -128,6 +128,11 @@ impl World {
             30 * 24 * 60
         };
         let error_ms = self.rng.random_range(-MINUTE_MS..=MINUTE_MS) * minutes;
+        self.set_clock(victim, error_ms)
+    }
+
+    pub(crate) fn set_clock(&self, victim: usize, error_ms: i64) -> Result<()> {
+        let host = self.host(victim)?;
         tracing::info!("the clock of {} is now off by {error_ms} ms", host.name);
         host.clock.error_ms.store(error_ms, Relaxed);
         self.workload.history.borrow_mut().had_wrong_clock = true;

@@ -24,6 +24,7 @@ pub(crate) fn run(seed: u64) -> Result<(usize, usize, usize)> {
         1 => only_a_wiped_replica_answers(seed)?,
         12 => a_rack_is_lost_and_returns(seed)?,
         25 => a_marker_arrives_in_the_next_transaction(seed)?,
+        37 => transactions_and_compaction(seed)?,
         49 => a_leaders_disk_hangs(seed)?,
         // These take half as long as the others.
         _ if seed % 7 % 2 == 1 => plain_clients(seed)?,
@@ -50,6 +51,11 @@ fn plain_clients(seed: u64) -> Result<World> {
 
 fn transactions_and_compaction(seed: u64) -> Result<World> {
     let mut world = with_applications(seed, 3 + (seed % 2) as usize)?;
+    if seed % 50 == 37 {
+        // Retention once took the markers and gaps that such a leader stamped for expired.
+        let (_, chain) = world.chain(TRIMMED_TABLE).context("no such partition")?;
+        world.set_clock(world.host_of(chain.leader)?, -7 * 86_400_000)?;
+    }
     let pause = Duration::from_millis(150) + world.millis(300);
     world.spawn(|workload| workload.produce(0, pause));
     for version in [Version::V1, Version::V2] {
