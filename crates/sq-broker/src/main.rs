@@ -8,8 +8,8 @@ use std::time::Duration;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use sq_broker::cli::{
     AclArgs, AlterTopicArgs, ClusterArgs, CompletionsArgs, ConfigArgs, ConsumeArgs, DevArgs,
-    FormatFlag, GroupCommand, LogFormat, LogLines, ProduceArgs, RollCommand, SegmentCommand,
-    SegmentsArgs, ServeArgs, TopicCommand, UserArgs,
+    FormatFlag, GroupCommand, LogFormat, LogLines, ProduceArgs, RecoverQuorumArgs, RollCommand,
+    SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand, UserArgs,
 };
 use sq_cli::{ClientCommand, RecoverArgs, TransactionCommand};
 use sq_sim::OsFileSystem;
@@ -56,6 +56,8 @@ enum Command {
     Dev(DevArgs),
     /// Show the cluster; drain and decommission brokers.
     Cluster(ClusterArgs),
+    #[command(skip)]
+    RecoverQuorum(RecoverQuorumArgs),
     /// Create, list, describe, alter and delete topics.
     Topic(WithFormat<TopicSubcommand>),
     /// Write each line of standard input to a topic.
@@ -100,15 +102,20 @@ enum TopicSubcommand {
 }
 
 const FACTOR_FLAG: &str = "replication-factor";
+const RECOVER_QUORUM: &str = "recover-quorum";
 
-/// Adds `topic create --replication-factor`, for which the public `TopicCommand` has no field.
+/// Adds `topic create --replication-factor`, for which the public `TopicCommand` has no field, and
+/// `cluster recover-quorum`, which is no client command.
 fn command_line() -> clap::Command {
     let flag = clap::Arg::new(FACTOR_FLAG)
         .long(FACTOR_FLAG)
         .value_name("N")
         .value_parser(clap::value_parser!(u8))
         .help("Replicas of each partition [default: 3, or the number of brokers if fewer]");
+    let recover = RecoverQuorumArgs::augment_args(clap::Command::new(RECOVER_QUORUM))
+        .about("Rebuild the metadata quorum from a stopped survivor, after most voters were lost");
     let command = Cli::command().long_version(&*sq_broker::cli::long_version().leak());
+    let command = command.mut_subcommand("cluster", |cluster| cluster.subcommand(recover));
     command.mut_subcommand("topic", |topic| {
         topic.mut_subcommand("create", |create| create.arg(flag))
     })
@@ -116,6 +123,18 @@ fn command_line() -> clap::Command {
 
 fn parse_arguments() -> Cli {
     let matches = command_line().get_matches();
+    if let Some(cluster) = matches.subcommand_matches("cluster")
+        && let Some(recover) = cluster.subcommand_matches(RECOVER_QUORUM)
+    {
+        let args = RecoverQuorumArgs::from_arg_matches(recover);
+        return Cli {
+            log_format: matches
+                .get_one("log_format")
+                .copied()
+                .unwrap_or(LogFormat::Text),
+            command: Command::RecoverQuorum(args.unwrap_or_else(|error| error.exit())),
+        };
+    }
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if let Command::Topic(topic) = &mut cli.command
         && let TopicSubcommand::Basic(TopicCommand::Create { config, .. }) = &mut topic.command
@@ -180,6 +199,7 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
             let fs = Arc::new(OsFileSystem::inline());
             return args.command.run_with(fs, args.format).await;
         }
+        Command::RecoverQuorum(args) => return args.run().await,
         Command::Completions(args) => return args.run(command_line()),
         Command::Cluster(args) => ClientCommand::Cluster(args),
         Command::Topic(args) => match args.command {

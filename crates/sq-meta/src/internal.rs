@@ -5,7 +5,9 @@ use std::fmt;
 
 use crate::ids::{BrokerId, PartitionId, TopicId};
 use crate::operation::Operation;
+pub use crate::raft::StoredLog;
 pub use crate::state::archive::{Archive, ArchiveChange, Archived};
+pub use crate::state::lineage::{Lineage, Recovery};
 pub use crate::state::placement::Assignment;
 
 /// The highest feature level that this build supports.
@@ -15,7 +17,7 @@ pub use crate::state::placement::Assignment;
 /// | 0 | Nothing: version 0.1.0 |
 /// | 1 | [`Change`], snapshot version 4, and leader epochs that outlive their topic |
 /// | 2 | [`Change::Archive`], snapshot version 5, compaction and transactions |
-/// | 3 | Manual assignments, balancing, snapshot version 6, and chains without empty segments |
+/// | 3 | Manual assignments, balancing, snapshot version 6, chains without empty segments, and the [`Lineage`] |
 pub const FEATURE_LEVEL: u32 = 3;
 
 /// The level that archives, compaction and transactions need.
@@ -23,6 +25,9 @@ pub const ARCHIVE_LEVEL: u32 = 2;
 
 /// The level that balancing and manual assignments need.
 pub const PLACEMENT_LEVEL: u32 = 3;
+
+/// The level that progress marks need, and that a quorum recovery sets.
+pub const LINEAGE_LEVEL: u32 = 3;
 
 /// An operation that a broker at feature level 0 cannot decode. In a cluster, propose none but
 /// [`RaiseFeatureLevel`](Self::RaiseFeatureLevel) below level 1.
@@ -62,6 +67,13 @@ pub enum Change {
     Assigned(Box<Operation>),
     /// Pauses or resumes balancing. Needs [`PLACEMENT_LEVEL`].
     PauseBalancing(bool),
+    /// Adds a progress mark to the [`Lineage`]. Needs [`LINEAGE_LEVEL`].
+    MarkProgress {
+        /// The member.
+        broker: BrokerId,
+        /// How many of its marks it has stored. A no-op unless those are all.
+        stored: u64,
+    },
 }
 
 impl From<Change> for Operation {

@@ -3,7 +3,10 @@
 pub use crate::archive::{ArchiveStore, Sweeper};
 pub use crate::log::reader::LiveSegment;
 pub use crate::log::recovery::{Recovery, RecoveryError};
+pub use crate::membership::admission::Exclusion;
 pub use crate::membership::features::{FeatureUnavailable, OwnProtection};
+pub use crate::membership::recovery::{QuorumRecoveryError, RecoveryPlan};
 pub use crate::membership::watchdog::Stall;
 pub use crate::model::racks::Racks;
 pub use crate::model::usage::{Copying, Reason, Usage};
+pub use crate::replica::unlisted::unlisted_replicas;

@@ -17,7 +17,7 @@ pub(super) struct ClusterFlags {
     /// Create a cluster with this broker, and any data it has, as the first member.
     #[arg(long, conflicts_with = "join")]
     bootstrap_cluster: bool,
-    /// Join a cluster through a member's client or peer address. May be repeated.
+    /// A member's client or peer address, to join its cluster or find it after a move. May be repeated.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     join: Vec<HostPort>,
     /// Address to listen on for other brokers [default: a free port on 127.0.0.1].
@@ -106,7 +106,9 @@ pub(super) fn stop_after_handover(
         tokio::select! {
             biased;
             _ = signal.wait_for(|stop| *stop) => {}
-            () = replicator.cluster().removed() => tracing::info!("this broker was decommissioned; stopping"),
+            () = replicator.cluster().removed() => if replicator.cluster().exclusion().is_none() {
+                tracing::info!("this broker was decommissioned; stopping");
+            },
         }
         replicator.hand_over().await;
         stop.send_replace(true);

@@ -6,6 +6,7 @@ mod dev;
 mod http_flags;
 mod log_lines;
 mod open_files;
+mod recover_quorum;
 mod security_checks;
 mod segment;
 mod serve;
@@ -21,6 +22,8 @@ pub use sq_cli::{
 pub use config::ConfigArgs;
 pub use dev::DevArgs;
 pub use log_lines::{LogFormat, LogLines};
+#[doc(hidden)]
+pub use recover_quorum::RecoverQuorumArgs;
 pub use segment::{SegmentCommand, SegmentError};
 pub use serve::{ServeArgs, ServeError};
 

@@ -22,6 +22,7 @@ use super::http_flags::{self, HttpFlags};
 use super::open_files::{self, DescriptorBudget};
 use super::{LogLines, security_checks};
 use crate::broker::{Broker, BrokerEnv, StartError};
+use crate::data_dir::DataDirError;
 use crate::http::Inspector;
 use crate::metrics::{DiskMetrics, MeteredFileSystem};
 use crate::partition::Appends;
@@ -209,7 +210,12 @@ impl ServeArgs {
             http.attach(Arc::clone(&inspector), move |out| disk_metrics.export(out));
             http_flags::greet(http.url());
         }
+        let (cluster, path) = (broker.cluster().cloned(), broker.config.data_dir.clone());
         match server.run(broker, stop).await {
+            0 if let Some(exclusion) = cluster.and_then(|cluster| cluster.exclusion()) => {
+                let error = io::Error::other(exclusion);
+                Err(StartError::from(DataDirError::Io { path, error }).into())
+            }
             0 => {
                 tracing::info!("stopped");
                 Ok(())

@@ -114,10 +114,11 @@ impl Membership<'_> {
         log.commit_delay = setup.commit_delay;
         let mut config = ClusterConfig::new(dir, log, setup.broker.clone(), Arc::clone(&network));
         config.seed_network = Arc::new(SeedNetwork(network));
+        config.seeds = settings.join.iter().map(ToString::to_string).collect();
         if settings.bootstrap {
             config.mode = StartMode::Bootstrap(cluster_id);
         } else if !settings.join.is_empty() {
-            config.mode = StartMode::Join(settings.join.iter().map(ToString::to_string).collect());
+            config.mode = StartMode::Join(config.seeds.clone());
         }
         if let Some(listen) = &settings.peer_listen {
             config.listen = listen.to_string();

@@ -1,4 +1,4 @@
-//! Lets a broker join through another broker's client address.
+//! Lets a broker join or find its cluster through another broker's client address.
 
 use std::io;
 use std::sync::Arc;

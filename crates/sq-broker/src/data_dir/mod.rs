@@ -24,6 +24,7 @@ mod epoch;
 pub(crate) mod identity;
 mod import;
 pub(crate) mod layout;
+pub(crate) mod offline;
 mod remove;
 
 use std::io;

@@ -1,4 +1,5 @@
-//! Answers `sq cluster status` while a starting member waits for a quorum.
+//! Answers `sq cluster status`, and requests for the peer address, while a starting member waits
+//! for a quorum.
 //!
 //! Logins and ACLs use the metadata that the member has stored. Any other request closes the
 //! connection, so that its client tries another broker.

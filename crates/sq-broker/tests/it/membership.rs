@@ -205,3 +205,33 @@ fn an_isolated_broker_asks_producers_to_retry_and_then_disconnects_them() {
         assert_eq!(query(address, "cluster status")["controller"], Value::Null);
     });
 }
+
+#[test]
+fn a_quorum_is_recovered_from_one_survivor() {
+    const RECOVER: &str = "cluster recover-quorum --json --data-dir sq-dev-data/broker-2";
+    block_on(async {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let mut dev = Running::start(dir, "dev --nodes 2 --base-port 0", 3);
+        let mut client = Client::connect(dev.1[1][4].parse().unwrap()).await;
+        assert_eq!(client.create("t", 1, &[]).await, 0);
+        fails(dir, RECOVER, "is in use");
+        dev.stop();
+        fails(dir, "cluster recover-quorum --data-dir none", "not a data");
+        fails(dir, &format!("{RECOVER} --yes"), "--lost");
+        let [shown, applied] = ["", " --yes"].map(|yes| {
+            let output = sq(dir, &format!("{RECOVER} --lost 1{yes}")).run_to_exit();
+            serde_json::from_slice::<Value>(&output.stdout).unwrap()
+        });
+        assert!(shown["applied"] == false && applied["applied"] == true);
+        assert!(shown["index"].is_u64() && shown["index"] == applied["index"]);
+        assert!(shown["brokers"][0]["lost"] == true && shown["keeps_majority"] == false);
+
+        let survivor = Running::start(dir, &format!("{SERVE} sq-dev-data/broker-2"), 1);
+        let address = &survivor.1[0][3];
+        assert_eq!(column(address, "id"), json!([2]));
+        assert!(query(address, "topic segments t")["partitions"][0].is_object());
+        let lost = format!("{SERVE} sq-dev-data/broker-1 --join {address}");
+        fails(dir, &lost, "recovered without this broker");
+    });
+}

@@ -9,6 +9,7 @@
 //!     5 archive (level 2)     topic 16, partition 4, epoch 4, then a change as in `archive.rs`
 //!     6 assigned (level 3)    the operation
 //!     7 pause balancing       paused 1 (level 3)
+//!    16 mark progress         broker 4, stored marks 8 (level 3)
 //!   table      level 4, first epoch 4, required protection 1, count 4, each broker 4 and protection 1, sorted
 //! ```
 
@@ -30,6 +31,7 @@ const REPORT_PROTECTION: u8 = 4;
 const ARCHIVE: u8 = 5;
 const ASSIGNED: u8 = 6;
 const PAUSE_BALANCING: u8 = 7;
+const MARK_PROGRESS: u8 = 16;
 
 pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
     match change {
@@ -75,6 +77,11 @@ pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
             out.put_u8(ASSIGNED);
             operation::put(out, assigned);
         }
+        Change::MarkProgress { broker, stored } => {
+            out.put_u8(MARK_PROGRESS);
+            out.put_u32(broker.0);
+            out.put_u64(*stored);
+        }
         Change::PauseBalancing(paused) => {
             out.put_u8(PAUSE_BALANCING);
             put_bool(out, *paused);
@@ -110,6 +117,10 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
             change: archive::read_change(reader)?,
         },
         ASSIGNED => Change::Assigned(Box::new(operation::read(reader, depth - 1)?)),
+        MARK_PROGRESS => Change::MarkProgress {
+            broker: BrokerId(reader.u32()?),
+            stored: reader.u64()?,
+        },
         PAUSE_BALANCING => Change::PauseBalancing(reader.bool()?),
         _ => return Err(Damage::Content("unknown kind of change")),
     })

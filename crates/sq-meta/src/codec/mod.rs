@@ -6,6 +6,7 @@ mod access;
 mod archive;
 pub mod command;
 mod features;
+mod lineage;
 pub mod operation;
 mod placement;
 pub mod snapshot;

@@ -27,6 +27,7 @@
 //!   …  features (v4)             as in `features.rs`
 //!   …  archives (v5)             as in `archive.rs`
 //!   …  placement (v6)            as in `placement.rs`
+//!   …  lineage (v6)              as in `lineage.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -38,11 +39,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
-    Damage, Reader, access, archive, features, placement, put_bool, put_count, put_option,
+    Damage, Reader, access, archive, features, lineage, placement, put_bool, put_count, put_option,
     put_replicas, put_text, put_topic_id,
 };
 use crate::ids::{BrokerId, SegmentId};
-use crate::internal::PLACEMENT_LEVEL;
+use crate::internal::{Lineage, PLACEMENT_LEVEL};
 use crate::state::placement::Placement;
 use crate::state::{
     AccessControl, ActiveSegment, Broker, Deleted, Features, Member, MetaState, Partition,
@@ -101,6 +102,7 @@ pub fn encode(state: &MetaState) -> Bytes {
     }
     if version_for(state) >= PLACEMENT_VERSION {
         placement::put_table(&mut out, &state.placement);
+        lineage::put_table(&mut out, &state.lineage);
     }
     let crc = crc32fast::hash(&out);
     out.put_u32(crc);
@@ -109,7 +111,10 @@ pub fn encode(state: &MetaState) -> Bytes {
 
 fn version_for(state: &MetaState) -> u16 {
     let has_listeners = state.members().any(|member| !member.listeners.is_empty());
-    if state.features.level >= PLACEMENT_LEVEL || state.placement != Placement::default() {
+    if state.features.level >= PLACEMENT_LEVEL
+        || state.placement != Placement::default()
+        || state.lineage != Lineage::default()
+    {
         PLACEMENT_VERSION
     } else if !state.archives.is_empty() {
         ARCHIVE_VERSION
@@ -231,6 +236,7 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= PLACEMENT_VERSION {
         state.placement = placement::read_table(&mut reader)?;
+        state.lineage = lineage::read_table(&mut reader)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

@@ -55,6 +55,12 @@ impl Machine {
         self.inner.position.lock()
     }
 
+    /// The last entry that was applied, and the membership then.
+    pub(super) fn applied(&self) -> (Option<LogId>, StoredMembership) {
+        let position = self.position();
+        (position.applied, position.membership.clone())
+    }
+
     /// The number of voters and learners in the applied membership.
     pub(crate) fn node_count(&self) -> usize {
         self.position().membership.nodes().count()
@@ -182,8 +188,7 @@ impl<F: FileSystem> RaftStateMachine<Types> for Store<F> {
     type SnapshotBuilder = SnapshotBuilder<F>;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
-        let position = self.machine.position();
-        Ok((position.applied, position.membership.clone()))
+        Ok(self.machine.applied())
     }
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<Response>, StorageError>

@@ -20,6 +20,7 @@ mod log_store;
 mod machine;
 mod network;
 mod node;
+mod offline;
 mod record;
 mod rpc;
 mod runtime;
@@ -37,6 +38,7 @@ use sq_storage::{Reserve, SegmentIds};
 
 pub use journal::JournalError;
 pub use network::Transport;
+pub use offline::StoredLog;
 pub use vote_file::VoteFileError;
 
 pub(crate) use leadership::Signals;

@@ -65,6 +65,7 @@ impl MetaState {
                 change,
             } => self.change_archive(*partition, *epoch, change)?,
             Change::Assigned(operation) => return self.execute_assigned(operation),
+            Change::MarkProgress { broker, stored } => self.mark_progress(*broker, *stored),
             Change::PauseBalancing(paused) => self.pause_balancing(*paused),
         }
         Ok(Outcome::Done)

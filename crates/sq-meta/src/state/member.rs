@@ -87,16 +87,22 @@ impl MetaState {
     ) -> Result<BrokerId, Rejection> {
         check_address(address)?;
         let known = self.members().find(|member| member.directory == directory);
-        let last = self.members.keys().chain(self.brokers.keys()).max();
         let id = match known {
             Some(member) => self.current_member(member.id)?.id,
-            None => BrokerId(last.map_or(0, |id| id.0.saturating_add(1))),
+            None => self.next_broker_id(),
         };
         if id.0 > MAX_BROKER_ID {
             return Err(Refusal::BrokerId(id.0).into());
         }
         self.set_address(id, directory, address);
         Ok(id)
+    }
+
+    pub(super) fn next_broker_id(&self) -> BrokerId {
+        let last = self.members.keys().chain(self.brokers.keys()).max();
+        let next = BrokerId(last.map_or(0, |id| id.0.saturating_add(1)));
+        let recovery = self.lineage.recovery.as_ref();
+        recovery.map_or(next, |recovery| next.max(recovery.first_broker_id))
     }
 
     pub(super) fn register_member(

@@ -6,10 +6,12 @@ mod access;
 pub(crate) mod archive;
 mod failover;
 mod features;
+pub(crate) mod lineage;
 mod load;
 mod member;
 mod partition;
 pub(crate) mod placement;
+mod recovery;
 mod repair;
 mod retention;
 mod roll;
@@ -52,6 +54,7 @@ pub struct MetaState {
     pub(crate) features: Features,
     pub(crate) archives: BTreeMap<PartitionId, Arc<archive::Archive>>,
     pub(crate) placement: placement::Placement,
+    pub(crate) lineage: lineage::Lineage,
     /// The topics by name, derived from `topics`.
     names: BTreeMap<TopicName, TopicId>,
     /// Each broker's load, derived from `topics`.

@@ -213,3 +213,53 @@ fn an_assignment_is_kept_only_with_its_partition() {
     recreate(&mut cluster, 2);
     assert_eq!(assigned(&cluster, 1), None);
 }
+
+#[test]
+fn a_progress_mark_counts_once_and_keeps_the_revision() {
+    let (mut state, broker) = (members().meta, BrokerId(2));
+    let revision = state.revision();
+    for stored in [0, 0, 1, 7] {
+        let mark = Change::MarkProgress { broker, stored }.into();
+        assert_eq!(operation::decode(&operation::encode(&mark)).unwrap(), mark);
+        state.execute(&mark).unwrap();
+    }
+    assert_eq!(
+        (state.lineage().marks_of(broker), state.revision()),
+        (2, revision)
+    );
+    assert_eq!(snapshot::decode(&snapshot::encode(&state)).unwrap(), state);
+}
+
+#[test]
+fn a_recovery_skips_every_counter_and_nominates_a_survivor() {
+    let mut cluster = members();
+    let (source, lost) = (BrokerId(3), [0, 2].map(BrokerId).into());
+    let once = cluster.meta.recovered(source, &lost, 5).unwrap();
+    let twice = once.recovered(source, &lost, 5).unwrap();
+    assert_eq!(snapshot::decode(&snapshot::encode(&twice)).unwrap(), twice);
+    assert_eq!(once.next_producer_id(), 5000);
+    assert!(twice.next_producer_id() > 1 << 40);
+    let is_lost = [0, 1, 2, 3, 4, 203, 204].map(|id| twice.lineage().is_lost(BrokerId(id)));
+    assert_eq!(is_lost, [true, false, true, false, true, true, false]);
+
+    cluster.meta = twice;
+    let chain = cluster.state();
+    assert_eq!(
+        (chain.epoch, chain.elected, chain.leader),
+        (2 << 20, false, BrokerId(1))
+    );
+    let add = Operation::AddMember {
+        directory: Uuid::from_u128(9),
+        peer_address: "peer:9".into(),
+    };
+    assert_eq!(
+        run(&mut cluster, &add),
+        Ok(Outcome::MemberAdded(BrokerId(204)))
+    );
+    run(
+        &mut cluster,
+        &Change::RaiseFirstEpoch(i32::MAX.unsigned_abs()).into(),
+    )
+    .unwrap();
+    assert!(cluster.meta.recovered(source, &lost, 5).is_err());
+}

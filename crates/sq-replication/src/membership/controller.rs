@@ -211,10 +211,15 @@ impl Cluster {
         let detector = self.inner.detector.lock();
         let detector = detector.as_ref()?;
         let alive: BTreeMap<_, _> = detector.alive().collect();
+        // A broker that joins at a voter's address replaces its disk. One that moves there does not.
+        let moved = self.inner.moved.lock();
         let is_lost = |member: &Member| {
             detector.silence(member.id) >= VOTER_GRACE
-                || members()
-                    .any(|other| other.id > member.id && other.peer_address == member.peer_address)
+                || members().any(|other| {
+                    other.id > member.id
+                        && other.peer_address == member.peer_address
+                        && !moved.contains(&other.id)
+                })
         };
         let has_caught_up = |id| matches!(status.nodes.get(&id), Some(Some(end)) if end + MAX_PROMOTION_LAG >= status.applied);
         let candidates = members().filter_map(|member| {

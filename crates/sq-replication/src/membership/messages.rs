@@ -12,7 +12,7 @@ use crate::peer::{Channel, Endpoint, PeerError};
 
 #[derive(Message)]
 pub(super) struct RequestEnvelope {
-    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub(super) request: Option<Request>,
 }
 
@@ -34,6 +34,9 @@ pub(super) enum Request {
     /// Asks for the highest feature level that the receiver supports.
     #[prost(message, tag = "7")]
     FeatureLevel(()),
+    /// Gives the sender's peer address, and asks for those of the other members.
+    #[prost(string, tag = "8")]
+    Addresses(String),
 }
 
 #[derive(Clone, Message)]
@@ -75,7 +78,7 @@ pub(super) struct Join {
 
 #[derive(Message)]
 pub(super) struct ResponseEnvelope {
-    #[prost(oneof = "Response", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "Response", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub(super) response: Option<Response>,
 }
 
@@ -101,6 +104,14 @@ pub(super) enum Response {
     Removed(()),
     #[prost(uint32, tag = "9")]
     FeatureLevel(u32),
+    #[prost(message, tag = "10")]
+    Addresses(Addresses),
+}
+
+#[derive(Message)]
+pub(super) struct Addresses {
+    #[prost(btree_map = "uint32, string", tag = "1")]
+    pub(super) by_broker: BTreeMap<u32, String>,
 }
 
 #[derive(Clone, Message)]
@@ -189,7 +200,10 @@ pub(super) async fn ask(
     request: Request,
 ) -> Result<Response, PeerError> {
     let channel = match request {
-        Request::Heartbeat(_) | Request::Probe(_) | Request::FeatureLevel(()) => Channel::Heartbeat,
+        Request::Heartbeat(_)
+        | Request::Probe(_)
+        | Request::FeatureLevel(())
+        | Request::Addresses(_) => Channel::Heartbeat,
         _ => Channel::Raft,
     };
     let request = RequestEnvelope {

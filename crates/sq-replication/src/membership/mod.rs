@@ -12,12 +12,15 @@
 //! A broker that hears from no controller for [`SESSION_TIMEOUT`] is out of session and leads no
 //! partition. Failure detection may be wrong without losing data: fences keep appends safe.
 
+pub(crate) mod admission;
 mod controller;
 mod detector;
+mod discovery;
 pub(crate) mod features;
 mod identity;
 mod messages;
 mod proposer;
+pub(crate) mod recovery;
 mod service;
 mod session;
 pub(crate) mod stall;
@@ -84,6 +87,9 @@ pub struct Cluster {
 
 struct Inner {
     endpoint: Arc<Endpoint>,
+    admission: Arc<admission::Admission>,
+    /// The members whose peer address has changed while this process ran.
+    moved: Mutex<BTreeSet<BrokerId>>,
     state: watch::Receiver<Arc<MetaState>>,
     leader: watch::Receiver<Option<BrokerId>>,
     liveness: watch::Sender<Arc<Liveness>>,
@@ -239,7 +245,8 @@ impl Cluster {
         self.inner.stopping.cancel();
     }
 
-    /// Completes once this broker has been decommissioned and has left the Raft group.
+    /// Completes once this broker has been decommissioned and has left the Raft group, or a peer has
+    /// shown that its data directory is out of date.
     pub async fn removed(&self) {
         self.inner.removed.cancelled().await;
     }

@@ -113,6 +113,9 @@ impl<F: FileSystem> Service<F> {
                 }
                 Response::Done(())
             }
+            Request::Addresses(address) => {
+                Response::Addresses(self.cluster.exchange_addresses(from, &address))
+            }
             Request::DescribeQuorum(()) => Response::Quorum(self.describe_quorum().await?),
         })
     }

@@ -16,20 +16,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sq_meta::{BrokerId, Member, MemberState};
+use sq_meta::{BrokerId, Member, MemberState, MetaState};
 use sq_sim::{FileSystem, Instant};
 
 use super::controller::{HEARTBEAT_INTERVAL, backoff};
+use super::discovery::SEARCH_AFTER;
 use super::messages::{Heartbeat, Request, Response, View, broker_ids};
 use super::service::Service;
 use super::{Cluster, Liveness, PeerError, SESSION_TIMEOUT, TICK};
-use crate::peer::timeout;
 
-/// A broker that has not heard from a controller for this long contacts all members in turn.
-const SEARCH_AFTER: Duration = Duration::from_secs(1);
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-
-pub(super) type KnownMembers = BTreeMap<BrokerId, Arc<Member>>;
+type KnownMembers = BTreeMap<BrokerId, Arc<Member>>;
 
 impl<F: FileSystem> Service<F> {
     pub(super) async fn run_heartbeats(self) {
@@ -86,11 +82,18 @@ impl<F: FileSystem> Service<F> {
     }
 
     /// Tracks peer addresses, and gives up Raft leadership while stopping, draining or stalled.
-    pub(super) async fn follow_members(self, mut known: KnownMembers) {
+    pub(super) async fn follow_members(self, stored: Option<Arc<MetaState>>) {
         let cluster = &self.cluster;
+        let members = stored.iter().flat_map(|state| state.members());
+        let mut known: KnownMembers = members.map(|one| (one.id, Arc::clone(one))).collect();
+        let stored_revision = stored.map_or(0, |state| state.revision());
         let (mut state, mut liveness) = (cluster.watch(), cluster.liveness());
         loop {
-            cluster.update_addresses(&mut known);
+            // The addresses in the stored log are already set, and replaying it passes older ones.
+            let is_replayed = state.borrow().revision() >= stored_revision;
+            if is_replayed || liveness.borrow().in_session {
+                cluster.update_addresses(&mut known);
+            }
             let stopping = cluster.inner.stopping.is_cancelled();
             let is_leaving = known
                 .get(&cluster.id())
@@ -109,10 +112,14 @@ impl<F: FileSystem> Service<F> {
 
 impl Cluster {
     /// Applies only changes, because an address from a handshake may be newer than the metadata.
-    pub(super) fn update_addresses(&self, known: &mut KnownMembers) {
-        for member in self.inner.state.borrow().members() {
+    fn update_addresses(&self, known: &mut KnownMembers) {
+        for member in self.state().members() {
             let old = known.insert(member.id, Arc::clone(member));
-            if old.is_none_or(|old| old.peer_address != member.peer_address) {
+            let has_moved = old.map(|old| old.peer_address != member.peer_address);
+            if has_moved == Some(true) {
+                self.inner.moved.lock().insert(member.id);
+            }
+            if has_moved != Some(false) {
                 self.inner
                     .endpoint
                     .set_address(member.id, &member.peer_address);
@@ -172,36 +179,6 @@ impl Cluster {
                 remaining
             };
             self.clock().sleep(remaining.max(TICK)).await;
-        }
-    }
-
-    /// Contacts the members while no controller answers. The handshake gives them this broker's
-    /// address in case it moved, and the response says whether it was decommissioned meanwhile.
-    pub(super) async fn search_for_controller(self) {
-        let mut next_warning = self.clock().now();
-        loop {
-            if self.time_without_controller() >= SEARCH_AFTER {
-                let members: Vec<_> = self.state().members().map(|member| member.id).collect();
-                for id in members {
-                    match timeout(
-                        self.clock(),
-                        SEARCH_AFTER,
-                        self.ask(id, Request::Probe(false)),
-                    )
-                    .await
-                    {
-                        Some(Ok(Response::Removed(()))) => self.inner.removed.cancel(),
-                        Some(Err(error @ PeerError::Handshake(_)))
-                            if self.clock().now() >= next_warning =>
-                        {
-                            next_warning = self.clock().now() + WARNING_INTERVAL;
-                            tracing::warn!(broker = %id, %error, "cannot connect to a peer");
-                        }
-                        _ => {}
-                    }
-                }
-            }
-            self.clock().sleep(SEARCH_AFTER / 2).await;
         }
     }
 }

@@ -35,6 +35,10 @@ pub(crate) struct Writes {
 pub(crate) struct PendingWrite(Arc<Writes>);
 
 impl Writes {
+    pub(super) fn completed(&self) -> u64 {
+        self.completed.load(Relaxed)
+    }
+
     pub(crate) fn begin(self: &Arc<Self>) -> PendingWrite {
         self.pending.fetch_add(1, Relaxed);
         PendingWrite(Arc::clone(self))
@@ -72,7 +76,7 @@ impl Cluster {
             probe.take_if(|probe| probe.is_finished());
             let stall = watchdog.check(Observation {
                 pending_writes: self.inner.writes.pending.load(Relaxed),
-                completed_writes: self.inner.writes.completed.load(Relaxed),
+                completed_writes: self.inner.writes.completed(),
                 is_probing: probe.is_some(),
                 applied_revision: self.inner.state.borrow().revision(),
                 committed_revision: self.inner.committed_revision.load(Relaxed),

@@ -3,10 +3,12 @@
 //! 1. Enroll, if the directory has no broker id. A **founder** takes the configured id. A **joiner**
 //!    stores a random directory id and sends it to a **seed**, which checks its feature level and
 //!    protection, commits `AddMember` and returns the broker id.
-//! 2. Open the metadata log. A founder starts as the only voter, and the **controller** adds a
+//! 2. Shake hands with the seeds and the stored members. Any of them may show that the directory is
+//!    out of date, now or later.
+//! 3. Open the metadata log. A founder starts as the only voter, and the **controller** adds a
 //!    joiner as a learner.
-//! 3. Commit `RegisterMember` for this incarnation, and wait to be counted as alive.
-//! 4. Negotiate the feature level, and advertise the listeners.
+//! 4. Commit `RegisterMember` for this incarnation, and wait to be counted as alive.
+//! 5. Negotiate the feature level, advertise the listeners, and commit progress marks.
 //!
 //! Invariant: once started, the broker has applied everything that was committed before its process
 //! began. The replica store restores its fences from that state. A member that lost its metadata
@@ -17,23 +19,26 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_meta::internal::FEATURE_LEVEL;
 use sq_meta::{
-    Broker, BrokerId, MetaLog, MetaLogConfig, MetaLogPeers, Operation, ProposeError, Rejection,
+    Broker, BrokerId, MetaLog, MetaLogConfig, MetaLogPeers, MetaState, Operation, ProposeError,
+    Rejection,
 };
 use sq_sim::{FileSystem, Listener, Network};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use super::admission::{Admission, Exclusion};
+use super::discovery::{SEARCH_AFTER, Seeds};
 use super::features::OwnProtection;
 use super::identity::Identity;
 use super::messages::{self, Join, Joined, Request, Response};
 use super::service::{RaftTransport, Service};
-use super::session::KnownMembers;
 use super::{Cluster, Inner, PROPOSE_TIMEOUT, TICK, proposer};
 use crate::peer::{Endpoint, Local, PeerError, Secret, UNASSIGNED, timeout};
 
@@ -41,8 +46,7 @@ use crate::peer::{Endpoint, Local, PeerError, Secret, UNASSIGNED, timeout};
 const RAFT_HEARTBEAT: Duration = Duration::from_millis(150);
 const JOIN_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// How a data directory becomes a member. Ignored once it is one, so a broker can always be
-/// restarted with the same arguments.
+/// How a data directory becomes a member. A member can always be restarted with the same arguments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StartMode {
@@ -51,7 +55,8 @@ pub enum StartMode {
     Resume,
     /// Creates a cluster with this id from the directory's metadata, which may be empty.
     Bootstrap(String),
-    /// Joins through any of these peer addresses. The directory must hold no metadata.
+    /// Joins through any of these peer addresses. The directory must hold no metadata. A member
+    /// uses them to find brokers that have moved.
     Join(Vec<String>),
 }
 
@@ -70,7 +75,7 @@ pub struct ClusterConfig {
     pub listeners: BTreeMap<String, String>,
     /// The network.
     pub network: Arc<dyn Network>,
-    /// The network for the join request, which may redirect seed addresses. Defaults to `network`.
+    /// The network for connections to seeds, which may redirect seed addresses. Defaults to `network`.
     pub seed_network: Arc<dyn Network>,
     /// How to become a member.
     pub mode: StartMode,
@@ -87,6 +92,9 @@ pub struct ClusterConfig {
     pub link_delay: Duration,
     #[doc(hidden)]
     pub protection: OwnProtection,
+    /// Addresses at which to look for the other members, in any mode.
+    #[doc(hidden)]
+    pub seeds: Vec<String>,
 }
 
 impl ClusterConfig {
@@ -111,6 +119,18 @@ impl ClusterConfig {
             voters: 3,
             link_delay: Duration::ZERO,
             protection: OwnProtection::default(),
+            seeds: Vec::new(),
+        }
+    }
+
+    fn seeds(&self) -> Seeds {
+        let joined = match &self.mode {
+            StartMode::Join(seeds) => seeds.as_slice(),
+            _ => &[],
+        };
+        Seeds {
+            addresses: self.seeds.iter().chain(joined).cloned().collect(),
+            network: Arc::clone(&self.seed_network),
         }
     }
 }
@@ -151,6 +171,9 @@ pub enum StartError {
     #[doc(hidden)]
     #[error("{0}")]
     Unprotected(String),
+    #[doc(hidden)]
+    #[error(transparent)]
+    Excluded(#[from] Exclusion),
 }
 
 impl Cluster {
@@ -178,23 +201,31 @@ impl Cluster {
         config: ClusterConfig,
         on_waiting: impl FnOnce(&Self),
     ) -> Result<Self, StartError> {
-        let stored = Identity::read(&*fs, &config.data_dir).await?;
-        let mut identity = stored.unwrap_or_else(|| {
-            let random = || u128::from(config.log.store.segment_ids.draw());
-            let uuid = uuid::Builder::from_random_bytes((random() << 64 | random()).to_be_bytes());
-            Identity {
-                directory: uuid.into_uuid().as_bytes().to_vec(),
-                ..Identity::default()
-            }
-        });
+        let identity = Identity::read(&*fs, &config.data_dir).await?;
+        let mut identity = identity.unwrap_or_else(|| new_identity(&config));
         let (listener, mut local) = bind(&config, &mut identity).await?;
         local.id = enroll(&fs, &config, &local, &mut identity).await?;
         local.cluster_id.clone_from(&identity.cluster_id);
+        // Includes uncommitted entries: a voter may need a new peer's address to commit anything.
+        let stored = MetaLog::inspect(Arc::clone(&fs), &config.log.store).await?;
+        if stored.is_none() && identity.has_registered {
+            return Err(StartError::StateLost);
+        }
+        let admission = Arc::new(Admission::new(local.id, stored.as_deref()));
+        local.gate = Some(admission.clone());
         let endpoint = Endpoint::new(local);
         let stop_on_drop = endpoint.stop.clone().drop_guard();
+        // Requests wait until the log is open.
+        endpoint.listen(listener);
+        if let Some(stored) = &stored {
+            Box::pin(meet_members(&endpoint, &config, stored)).await;
+        }
+        if let Some(exclusion) = admission.exclusion() {
+            endpoint.shut_down().await;
+            return Err(exclusion.into());
+        }
         let log = open_log(&fs, &config, &endpoint, &identity).await?;
-        let cluster = Self::spawn(endpoint, log, &config);
-        cluster.inner.endpoint.listen(listener);
+        let cluster = Self::spawn(endpoint, admission, log, stored, &config);
         let watchdog = cluster
             .clone()
             .watch_for_stalls(fs.clone(), config.data_dir.clone());
@@ -206,16 +237,22 @@ impl Cluster {
             let negotiated = cluster.negotiate(config.protection).await;
             negotiated.map_err(StartError::Unprotected)?;
             cluster.advertise(&config.listeners).await?;
+            cluster.start_marking().await;
             identity.has_registered = true;
             Ok(identity.store(&*fs, &config.data_dir).await?)
         };
         let registered: Result<(), StartError> = tokio::select! {
             biased;
+            exclusion = cluster.inner.admission.excluded() => Err(exclusion.into()),
             () = cluster.removed() => Err(Rejection::MemberRemoved(cluster.id()).into()),
             registered = registering => registered,
         };
         if registered.is_err() {
             cluster.shut_down().await;
+        } else {
+            let inner = &cluster.inner;
+            inner.admission.is_started.store(true, Ordering::Release);
+            inner.endpoint.spawn(cluster.clone().stop_when_excluded());
         }
         stop_on_drop.disarm();
         registered.map(|()| cluster)
@@ -223,12 +260,17 @@ impl Cluster {
 
     fn spawn<F: FileSystem>(
         endpoint: Arc<Endpoint>,
+        admission: Arc<Admission>,
         log: MetaLog<F>,
+        stored: Option<Arc<MetaState>>,
         config: &ClusterConfig,
     ) -> Self {
         let (proposals, queue) = mpsc::channel(proposer::MAX_QUEUED);
+        admission.applied.get_or_init(|| log.watch());
         let inner = Arc::new(Inner {
             endpoint,
+            admission,
+            moved: Mutex::default(),
             state: log.watch(),
             leader: log.watch_leader(),
             liveness: watch::Sender::default(),
@@ -252,13 +294,11 @@ impl Cluster {
             cluster: cluster.clone(),
             log,
         };
-        let mut known = KnownMembers::new();
-        cluster.update_addresses(&mut known);
         let endpoint = &cluster.inner.endpoint;
         endpoint
             .control_handler
             .send_replace(Some(Arc::new(service.clone())));
-        endpoint.spawn(service.clone().follow_members(known));
+        endpoint.spawn(service.clone().follow_members(stored));
         endpoint.spawn(service.clone().run_controller(config.voters));
         endpoint.spawn(service.clone().run_heartbeats());
         endpoint.spawn(
@@ -267,7 +307,7 @@ impl Cluster {
                 .run_proposer(config.broker.incarnation, queue),
         );
         endpoint.spawn(cluster.clone().expire_sessions());
-        endpoint.spawn(cluster.clone().search_for_controller());
+        endpoint.spawn(cluster.clone().search_for_members(config.seeds()));
         let closer = Closer(service);
         tokio::spawn(async move { closer.close_on_stop().await });
         cluster
@@ -351,12 +391,21 @@ impl<F: FileSystem> Drop for Closer<F> {
     }
 }
 
+fn new_identity(config: &ClusterConfig) -> Identity {
+    let random = || u128::from(config.log.store.segment_ids.draw());
+    let uuid = uuid::Builder::from_random_bytes((random() << 64 | random()).to_be_bytes());
+    Identity {
+        directory: uuid.into_uuid().as_bytes().to_vec(),
+        ..Identity::default()
+    }
+}
+
 async fn bind(
     config: &ClusterConfig,
     identity: &mut Identity,
 ) -> Result<(Box<dyn Listener>, Local), StartError> {
     let failed = |error| StartError::Listen(config.listen.clone(), error);
-    // If every broker came back on a new port, none could find the others.
+    // If every broker came back on a new port, none could find the others without seeds.
     let previous = match config.listen.strip_suffix(":0") {
         Some(host) => config
             .network
@@ -389,6 +438,7 @@ async fn bind(
         cluster_id: String::new(),
         address,
         secret: config.secret.clone(),
+        gate: None,
         link_delay: config.link_delay,
         network: Arc::clone(&config.network),
         clock: Arc::clone(&config.log.store.clock),
@@ -494,6 +544,19 @@ async fn join(
     }
 }
 
+/// Hears the claims of the members that are up. A sole voter would otherwise elect itself at once.
+async fn meet_members(endpoint: &Endpoint, config: &ClusterConfig, stored: &MetaState) {
+    for member in stored.members() {
+        endpoint.set_address(member.id, &member.peer_address);
+    }
+    let others = stored
+        .members()
+        .filter(|member| member.id != endpoint.local.id && !stored.is_removed(member.id));
+    let addresses = others.map(|member| member.peer_address.clone()).collect();
+    let (seeds, clock) = (config.seeds(), &*endpoint.local.clock);
+    timeout(clock, SEARCH_AFTER, seeds.identify(endpoint, &addresses)).await;
+}
+
 async fn open_log<F: FileSystem>(
     fs: &Arc<F>,
     config: &ClusterConfig,
@@ -501,14 +564,6 @@ async fn open_log<F: FileSystem>(
     identity: &Identity,
 ) -> Result<MetaLog<F>, StartError> {
     let id = endpoint.local.id;
-    // Includes uncommitted entries: a voter may need a new peer's address to commit anything.
-    let stored = MetaLog::inspect(Arc::clone(fs), &config.log.store).await?;
-    if stored.is_none() && identity.has_registered {
-        return Err(StartError::StateLost);
-    }
-    for member in stored.iter().flat_map(|state| state.members()) {
-        endpoint.set_address(member.id, &member.peer_address);
-    }
     let peers = MetaLogPeers {
         voters: identity.is_founder.then_some(id).into_iter().collect(),
         transport: Arc::new(RaftTransport(Arc::clone(endpoint))),

@@ -1,21 +1,30 @@
 //! Whole control planes on simulated disks and an in-memory network, in virtual time.
 
+mod copies;
 mod features;
+mod moves;
+mod recovery;
 mod stalls;
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
-use sq_meta::{Applied, Broker, Command, MemberState, MetaLog, MetaLogConfig, Rejection};
+use sq_meta::{
+    Applied, Broker, Command, MemberState, MetaLog, MetaLogConfig, Rejection, StoreConfig,
+};
 use sq_sim::{InMemoryFileSystem, Keep, SystemClock};
 use sq_storage::SegmentIds;
 
+use super::admission::Exclusion;
+use super::recovery::{QuorumRecoveryError, RecoveryPlan};
 use super::*;
 use crate::peer::Secret;
 use crate::peer::test_network::TestNetwork;
 
 const ONE_ID: Command = Command::AllocateProducerIds { count: 1 };
+
+type Files = BTreeMap<PathBuf, Vec<u8>>;
 
 #[derive(Default)]
 pub(crate) struct World {
@@ -116,6 +125,61 @@ impl World {
     pub(crate) async fn kill(&mut self, host: usize) {
         self.disks[&host].power_loss(Keep::None);
         self.nodes.remove(&host).unwrap().shut_down().await;
+    }
+
+    /// Starts hosts together, as a quorum needs.
+    async fn start_all(
+        &mut self,
+        hosts: &[usize],
+        change: impl Fn(usize, &mut ClusterConfig),
+    ) -> Vec<Result<(), StartError>> {
+        let mut starting = Vec::new();
+        for host in hosts {
+            let (fs, mut config) = self.prepare(*host).await;
+            change(*host, &mut config);
+            starting.push(Cluster::start(fs, config));
+        }
+        let started = timeout(&SystemClock, PROPOSE_TIMEOUT, join_all(starting)).await;
+        let started = started.unwrap().into_iter().zip(hosts);
+        started
+            .map(|(node, host)| node.map(|node| drop(self.nodes.insert(*host, node))))
+            .collect()
+    }
+
+    async fn kill_all(&mut self) {
+        while let Some(host) = self.nodes.keys().next().copied() {
+            self.kill(host).await;
+        }
+    }
+
+    /// A snapshot of the host's disk.
+    pub(crate) fn copy(&self, host: usize) -> Files {
+        let disk = &self.disks[&host];
+        let read = |file: PathBuf| (file.clone(), disk.read_file(file).unwrap());
+        disk.files().into_iter().map(read).collect()
+    }
+
+    pub(crate) fn restore(&mut self, host: usize, files: &Files) {
+        let disk = InMemoryFileSystem::with_clock(self.starts, Arc::new(SystemClock));
+        for (file, content) in files {
+            disk.write_file(file, content.clone()).unwrap();
+        }
+        self.disks.insert(host, disk);
+    }
+
+    /// Recovers the quorum from a stopped host.
+    pub(crate) async fn recover(
+        &mut self,
+        host: usize,
+        lost: &[u32],
+    ) -> Result<RecoveryPlan, QuorumRecoveryError> {
+        self.starts += 1;
+        let fs = Arc::new(self.disks[&host].for_this_process());
+        let mut store = StoreConfig::new("/data/@raft");
+        store.segment_ids = SegmentIds::seeded(self.starts);
+        let lost = messages::broker_ids(lost);
+        let plan = RecoveryPlan::read(Arc::clone(&fs), Path::new("/data"), &store, &lost).await?;
+        plan.apply(fs, &store).await.map(|()| plan)
     }
 
     pub(crate) fn node(&self, host: usize) -> &Cluster {

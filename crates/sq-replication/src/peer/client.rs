@@ -7,11 +7,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_meta::BrokerId;
-use sq_sim::Stream;
+use sq_sim::{Network, Stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::frame::{self, Frame, FrameReader, Keepalive};
-use super::{Channel, Endpoint, MAX_FRAME_BYTES, MAX_QUEUED_BYTES, PeerError, handshake, timeout};
+use super::{
+    Channel, Claim, Endpoint, MAX_FRAME_BYTES, MAX_QUEUED_BYTES, PeerError, UNASSIGNED, handshake,
+    timeout,
+};
 
 type Reply = oneshot::Sender<Result<Bytes, PeerError>>;
 
@@ -41,7 +44,7 @@ impl Endpoint {
             Err(PeerError::ShutDown)
         } else if frame::total_len(&request) > MAX_FRAME_BYTES {
             Err(PeerError::TooLarge)
-        } else if to == self.local.id && to != super::UNASSIGNED {
+        } else if to == self.local.id && to != UNASSIGNED {
             self.call_self(channel, &request, reply)
         } else {
             self.enqueue(to, channel, request, reply)
@@ -118,15 +121,52 @@ impl Endpoint {
         let address = self.addresses.lock().get(&to).cloned();
         let address = address
             .ok_or_else(|| PeerError::Unreachable(format!("broker {to} has no known address")))?;
+        if let Some(gate) = &self.local.gate {
+            gate.admit(Claim::empty(to)).map_err(PeerError::Refused)?;
+        }
+        self.dial(&*self.local.network, &address, to, channel.is_data())
+            .await
+    }
+
+    /// Learns which member listens at an address, and where it wants to be reached. Like any
+    /// handshake, this shows that member's claim to the gate.
+    pub(crate) async fn identify(
+        &self,
+        network: &dyn Network,
+        address: &str,
+    ) -> Result<(), PeerError> {
+        let Err(error) = self.dial(network, address, UNASSIGNED, false).await else {
+            return Ok(());
+        };
+        let occupant = match &error {
+            PeerError::Refused(refusal) => handshake::parse_occupant(refusal),
+            _ => None,
+        };
+        let Some((id, address)) = occupant else {
+            return Err(error);
+        };
+        if id != self.local.id {
+            self.set_address(id, address);
+        }
+        Ok(())
+    }
+
+    async fn dial(
+        &self,
+        network: &dyn Network,
+        address: &str,
+        to: BrokerId,
+        is_data: bool,
+    ) -> Result<Box<dyn Stream>, PeerError> {
         let shown = address.escape_debug().to_string();
         let connecting = async {
-            let connected = self.local.network.connect(&address).await;
+            let connected = network.connect(address).await;
             let mut stream = connected.map_err(|error| match error.kind() {
                 io::ErrorKind::ConnectionRefused => PeerError::Refused(shown.clone()),
                 io::ErrorKind::Unsupported => PeerError::Handshake(error.to_string()),
                 _ => PeerError::Unreachable(format!("{shown}: {error}")),
             })?;
-            handshake::initiate(&self.local, &mut stream, to, channel.is_data()).await?;
+            handshake::initiate(&self.local, &mut stream, to, is_data).await?;
             Ok(stream)
         };
         let connected = timeout(&*self.local.clock, handshake::TIMEOUT, connecting).await;

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost::Message;
 use sq_meta::BrokerId;
 use sq_sim::{SystemClock, TcpNetwork};
 use sq_storage::SegmentIds;
 use tokio::io::{join, sink};
 
 use super::frame::{FrameReader, Keepalive};
-use super::{Local, Secret, handshake};
+use super::{Claim, Local, Secret, handshake};
 
 pub(super) fn local(id: u32) -> Local {
     Local {
@@ -17,6 +18,7 @@ pub(super) fn local(id: u32) -> Local {
         cluster_id: "cluster".to_owned(),
         address: format!("127.0.0.1:{}", id + 1),
         secret: Some(Secret::new("secret")),
+        gate: None,
         link_delay: Duration::ZERO,
         network: Arc::new(TcpNetwork),
         clock: Arc::new(SystemClock),
@@ -40,6 +42,11 @@ pub async fn check_any_bytes(input: &[u8]) {
             .await
             .is_err()
     );
+    // These are read only after authentication.
+    let _ = Claim::decode_length_delimited(input);
+    if let Some((_, address)) = handshake::parse_occupant(&String::from_utf8_lossy(input)) {
+        assert!(!address.is_empty());
+    }
     let keepalive = Keepalive::default();
     let (mut reader, mut total) = (FrameReader::new(input, &keepalive), 0);
     while let Ok((_, payload)) = reader.next().await {

@@ -1,14 +1,17 @@
 //! The connection handshake.
 //!
 //! ```text
-//!   client → Hello       cluster id, both broker ids, its address, a nonce
+//!   client → Hello       cluster id, both broker ids, its address, a nonce, a claim
 //!   server → nonce
 //!   client → proof       HMAC-SHA256 of "client", the hello and the server's nonce
-//!   server → Verdict     a refusal if any, and the HMAC of "server", the same, and the refusal
+//!   server → Verdict     a refusal if any, a claim, and the HMAC of "server", the same, and those two
 //! ```
 //!
 //! Each message is `SQPR`, a 2-byte protocol version, a 2-byte length and a protobuf body. Without
 //! a secret the key is empty. Encryption is left to the network.
+//!
+//! An older broker drops unknown fields before it checks a proof. So the client's [`Claim`] is
+//! appended to its nonce, and the server answers with its own only if it got one.
 
 use std::io;
 use std::time::Duration;
@@ -20,7 +23,7 @@ use sha2::Sha256;
 use sq_meta::BrokerId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::{Local, PeerError, UNASSIGNED};
+use super::{Claim, Local, PeerError, UNASSIGNED};
 
 /// The limit for connecting and completing the handshake.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,6 +32,7 @@ const MAGIC: u32 = u32::from_be_bytes(*b"SQPR");
 /// Never raised, so that versions can be mixed. New calls wait for the cluster's feature level.
 const VERSION: u16 = 1;
 const MAX_MESSAGE_BYTES: u16 = 2048;
+const NONCE_LEN: usize = 32;
 
 #[derive(Message)]
 pub(super) struct Hello {
@@ -52,6 +56,21 @@ struct Verdict {
     refusal: String,
     #[prost(bytes, tag = "2")]
     proof: Vec<u8>,
+    #[prost(bytes, tag = "3")]
+    claim: Vec<u8>,
+}
+
+impl Verdict {
+    /// Adds the fields that the proof covers.
+    fn cover(&self, mac: Hmac<Sha256>) -> Hmac<Sha256> {
+        let mac = mac.chain_update(&self.refusal);
+        match self.claim.len() as u64 {
+            0 => mac,
+            len => mac
+                .chain_update(&self.claim)
+                .chain_update(len.to_be_bytes()),
+        }
+    }
 }
 
 /// Runs the client side.
@@ -61,23 +80,27 @@ pub(super) async fn initiate(
     to: BrokerId,
     is_data: bool,
 ) -> Result<(), PeerError> {
+    let claim = local.gate.as_ref().map(|gate| gate.claim(to));
     let hello = Hello {
         cluster_id: local.cluster_id.clone(),
         from: local.id.0,
         to: to.0,
         is_data,
         address: local.address.clone(),
-        nonce: nonce(local),
+        nonce: [nonce(local), encode_claim(claim)].concat(),
     };
     write(stream, &hello).await?;
     let challenge: Vec<u8> = read(stream).await?;
     let proof = mac(local, "client", &hello, &challenge)?;
     write(stream, &proof.finalize().into_bytes().to_vec()).await?;
     let verdict: Verdict = read(stream).await?;
-    let expected = mac(local, "server", &hello, &challenge)?.chain_update(&verdict.refusal);
-    expected
+    verdict
+        .cover(mac(local, "server", &hello, &challenge)?)
         .verify_slice(&verdict.proof)
         .map_err(|_| wrong_secret())?;
+    if let (Some(gate), Some(claim)) = (&local.gate, decode_claim(&verdict.claim)) {
+        gate.admit(claim).map_err(PeerError::Refused)?;
+    }
     if verdict.refusal.is_empty() {
         Ok(())
     } else {
@@ -105,12 +128,16 @@ pub(super) async fn accept(
         write(stream, &Verdict::default()).await?;
         return Err(wrong_secret());
     }
-    let refusal = refusal(local, &hello).unwrap_or_default();
-    let proof = mac(local, "server", &hello, &challenge)?.chain_update(&refusal);
-    let verdict = Verdict {
-        refusal,
-        proof: proof.finalize().into_bytes().to_vec(),
+    let claim = decode_claim(hello.nonce.get(NONCE_LEN..).unwrap_or_default());
+    let answers = claim.is_some() && hello.cluster_id == local.cluster_id;
+    let gate = local.gate.as_ref().filter(|_| answers);
+    let mut verdict = Verdict {
+        refusal: refusal(local, &hello, claim).unwrap_or_default(),
+        claim: encode_claim(gate.map(|gate| gate.claim(BrokerId(hello.from)))),
+        proof: Vec::new(),
     };
+    let proof = verdict.cover(mac(local, "server", &hello, &challenge)?);
+    verdict.proof = proof.finalize().into_bytes().to_vec();
     write(stream, &verdict).await?;
     if verdict.refusal.is_empty() {
         Ok(hello)
@@ -119,7 +146,7 @@ pub(super) async fn accept(
     }
 }
 
-fn refusal(local: &Local, hello: &Hello) -> Option<String> {
+fn refusal(local: &Local, hello: &Hello, claim: Option<Claim>) -> Option<String> {
     let Local {
         address,
         cluster_id,
@@ -135,9 +162,37 @@ fn refusal(local: &Local, hello: &Hello) -> Option<String> {
         Some(format!(
             "{address} belongs to cluster {cluster_id}, not {wanted}"
         ))
+    } else if hello.to != id.0 {
+        // Part of the protocol: see `parse_occupant`.
+        Some(format!("{address} is broker {id}, not broker {}", hello.to))
     } else {
-        (hello.to != id.0).then(|| format!("{address} is broker {id}, not broker {}", hello.to))
+        let claim = claim.unwrap_or(Claim::empty(BrokerId(hello.from)));
+        local.gate.as_ref()?.admit(claim).err()
     }
+}
+
+/// The id and address of a member that refused a connection meant for another broker. Every
+/// version names both in the same words.
+pub(super) fn parse_occupant(refusal: &str) -> Option<(BrokerId, &str)> {
+    let (address, ids) = refusal.split_once(" is broker ")?;
+    let (id, _) = ids.split_once(", not broker ")?;
+    let id = BrokerId(id.parse().ok()?);
+    (!address.is_empty() && id != UNASSIGNED).then_some((id, address))
+}
+
+/// Whether a refused hello only asked who listens here.
+pub(super) fn is_inquiry(error: &PeerError) -> bool {
+    let suffix = format!(", not broker {UNASSIGNED}");
+    matches!(error, PeerError::Refused(refusal) if refusal.ends_with(&suffix))
+}
+
+/// The length prefix tells a claim of default values from none.
+fn encode_claim(claim: Option<Claim>) -> Vec<u8> {
+    claim.map_or_else(Vec::new, |claim| claim.encode_length_delimited_to_vec())
+}
+
+fn decode_claim(bytes: &[u8]) -> Option<Claim> {
+    Claim::decode_length_delimited(bytes).ok()
 }
 
 pub(super) fn other_protocol() -> PeerError {
@@ -151,7 +206,7 @@ fn wrong_secret() -> PeerError {
 }
 
 fn nonce(local: &Local) -> Vec<u8> {
-    (0..4)
+    (0..NONCE_LEN / size_of::<u64>())
         .flat_map(|_| local.random.draw().to_be_bytes())
         .collect()
 }

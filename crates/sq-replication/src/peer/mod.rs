@@ -7,6 +7,7 @@ mod client;
 mod frame;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod gate;
 mod handshake;
 mod server;
 #[cfg(test)]
@@ -29,13 +30,15 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub(crate) use gate::{Claim, Gate};
+
 /// The maximum size of a request or response.
 pub const MAX_FRAME_BYTES: usize = 128 << 20;
 
 /// The maximum size of all unanswered requests to one peer on one lane.
 pub const MAX_QUEUED_BYTES: usize = 256 << 20;
 
-/// Stands for a broker whose id is not known: the sender and the receiver of a join request.
+/// Stands for a broker whose id is not known: one that is joining, or a seed.
 pub(crate) const UNASSIGNED: BrokerId = BrokerId(u32::MAX);
 
 /// A class of data-plane traffic with its own connection and queue.
@@ -126,6 +129,8 @@ pub(crate) struct Local {
     pub(crate) cluster_id: String,
     pub(crate) address: String,
     pub(crate) secret: Option<Secret>,
+    /// `None` until the broker has an id.
+    pub(crate) gate: Option<Arc<dyn Gate>>,
     pub(crate) link_delay: Duration,
     pub(crate) network: Arc<dyn Network>,
     pub(crate) clock: Arc<dyn Clock>,
@@ -167,6 +172,11 @@ impl Endpoint {
     /// Sets the address for new connections to a broker.
     pub(crate) fn set_address(&self, id: BrokerId, address: &str) {
         self.addresses.lock().insert(id, address.to_owned());
+    }
+
+    /// The address of every broker that has one, whether or not it is still there.
+    pub(crate) fn addresses(&self) -> BTreeMap<BrokerId, String> {
+        self.addresses.lock().clone()
     }
 
     /// Runs a task until it ends or the endpoint shuts down.

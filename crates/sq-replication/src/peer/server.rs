@@ -48,7 +48,8 @@ impl Endpoint {
                         tracing::debug!(%remote, ?ended, "peer connection closed");
                     }
                     None | Some(Err(PeerError::Unreachable(_))) => {}
-                    // A joining broker first checks whether this is a client listener.
+                    Some(Err(error)) if handshake::is_inquiry(&error) => {}
+                    // A seed is first asked whether it is a client listener.
                     Some(Err(error)) if error == handshake::other_protocol() => {}
                     Some(Err(error)) => this.warn(&last_warning, Some(remote), &error),
                 }
@@ -72,10 +73,7 @@ impl Endpoint {
 
     async fn serve(&self, stream: Box<dyn Stream>, hello: &Hello) -> io::Result<()> {
         let from = BrokerId(hello.from);
-        if from != UNASSIGNED {
-            // A broker that moved must be reachable before its new address can be committed.
-            self.set_address(from, &hello.address);
-        }
+        let mut address = (from != UNASSIGNED).then_some(&hello.address);
         let (reader, writer) = tokio::io::split(stream);
         let (out, frames) = mpsc::unbounded_channel();
         let keepalive = Keepalive::default();
@@ -86,6 +84,11 @@ impl Endpoint {
             loop {
                 let (id, request) = reader.next().await?;
                 let request = request.ok_or(io::ErrorKind::InvalidData)?;
+                // A broker that moved must be reachable before its new address can be committed.
+                // An old copy of it hangs up after the handshake, and must not take its place.
+                if let Some(address) = address.take() {
+                    self.set_address(from, address);
+                }
                 let permit = Arc::clone(&capacity)
                     .acquire_many_owned(frame::cost(request.len()))
                     .await;

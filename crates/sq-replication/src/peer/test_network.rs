@@ -28,6 +28,13 @@ impl TestNetwork {
         })
     }
 
+    /// Makes a host name lead to the current listener at `address`.
+    pub(crate) fn alias(&self, name: &str, address: &str) {
+        let mut listeners = self.listeners.lock();
+        let listener = listeners[address].clone();
+        listeners.insert(name.to_owned(), listener);
+    }
+
     /// Cuts off exactly these hosts. Their existing connections go silent for good.
     pub(crate) fn isolate(&self, hosts: &[usize]) {
         self.isolated.send_replace(hosts.iter().copied().collect());

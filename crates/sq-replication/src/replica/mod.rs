@@ -24,6 +24,7 @@ mod size;
 #[cfg(test)]
 mod tests;
 mod throttle;
+pub(crate) mod unlisted;
 pub(crate) mod watched;
 
 use std::collections::BTreeMap;
@@ -79,6 +80,8 @@ impl<F: FileSystem> Store<F> {
         returning: Option<BrokerId>,
     ) -> Result<Self, ReplicaError> {
         create_dir_durably(&*fs, &config.data_dir).await?;
+        let set_aside = || async { Ok(unlisted::set_aside(&*fs, &config.data_dir, state).await?) };
+        Box::pin(with_reserve(&config, set_aside)).await?;
         let entries = fs.list_dir(&config.data_dir).await?;
         let keys = entries
             .iter()

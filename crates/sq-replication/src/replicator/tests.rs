@@ -4,6 +4,7 @@ mod clocks;
 mod cluster;
 mod full_disks;
 mod lost;
+mod quorum;
 mod recovery;
 
 use std::error::Error;

@@ -45,6 +45,8 @@ pub(crate) fn handle_waiting(
             this.security
                 .record_denial(session, describe, Resource::Cluster);
             "not authorized: requires Describe on the Cluster resource"
+        } else if matches!(parse(request), Ok(AdminCommand::PeerAddress)) {
+            return success(cluster.peer_address());
         } else if matches!(parse(request), Ok(AdminCommand::Status)) {
             let (id, state) = (cluster.id(), cluster.state());
             let status = describe_brokers(cluster.cluster_id(), id, Some(cluster), &state, None);

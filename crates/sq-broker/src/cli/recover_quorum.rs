@@ -1,0 +1,173 @@
+//! `sq cluster recover-quorum`: rebuilds the metadata quorum from a stopped survivor.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, anyhow};
+use clap::Args;
+use serde_json::json;
+use sq_cli::finish;
+use sq_cli::output::{Cell, Format, FormatFlag, Table};
+use sq_meta::{BrokerId, PartitionId, StoreConfig};
+use sq_replication::internal::{RecoveryPlan, unlisted_replicas};
+use sq_sim::OsFileSystem;
+
+use crate::cluster::metadata::META_LOG_DIR;
+use crate::data_dir::layout::SEGMENTS_DIR;
+use crate::data_dir::offline::OfflineDir;
+
+/// Arguments of `sq cluster recover-quorum`.
+#[derive(Clone, Debug, Args)]
+pub struct RecoverQuorumArgs {
+    /// Data directory of a stopped survivor. Choose the one with the newest metadata.
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// Brokers to give up for good, separated by commas. Without ids, all are kept.
+    #[arg(long, value_name = "ID", value_delimiter = ',', num_args = 0..)]
+    lost: Option<Vec<u32>>,
+    /// Rewrite the metadata. Without this, only show what may be lost.
+    #[arg(long, requires = "lost")]
+    yes: bool,
+    #[command(flatten)]
+    format: FormatFlag,
+}
+
+impl RecoverQuorumArgs {
+    /// Runs the command.
+    pub async fn run(self) -> ExitCode {
+        let mut output = String::new();
+        let result = Box::pin(self.execute(&mut output)).await;
+        finish(output.as_bytes(), result)
+    }
+
+    async fn execute(&self, output: &mut String) -> Result<()> {
+        let (fs, path) = (Arc::new(OsFileSystem::inline()), &self.data_dir);
+        let failed = |error: &dyn std::error::Error| anyhow!("{}: {error}", path.display());
+        let dir = OfflineDir::lock(&*fs, path).await?;
+        let store = StoreConfig::new(path.join(META_LOG_DIR));
+        let lost = self.lost.iter().flatten().copied().map(BrokerId).collect();
+        let plan = RecoveryPlan::read(Arc::clone(&fs), path, &store, &lost).await;
+        let plan = plan.map_err(|error| failed(&error))?;
+        let unlisted = unlisted_replicas(&*fs, &path.join(SEGMENTS_DIR), &plan.recovered).await;
+        let report = Report::new(&plan, &unlisted.map_err(|error| failed(&error))?);
+        let text = report.render(self.format.get(), self.yes)?;
+        if self.yes {
+            dir.upgrade().await.map_err(|error| failed(&error))?;
+            let applied = plan.apply(Arc::clone(&fs), &store).await;
+            applied.map_err(|error| failed(&error))?;
+        }
+        *output = text;
+        Ok(())
+    }
+}
+
+struct Report<'a> {
+    plan: &'a RecoveryPlan,
+    brokers: Table<4>,
+    lost_segments: Table<4>,
+    offline_partitions: Table<3>,
+    unlisted_replicas: Table<3>,
+}
+
+impl<'a> Report<'a> {
+    fn new(plan: &'a RecoveryPlan, unlisted: &[(String, PartitionId)]) -> Self {
+        let mut report = Self {
+            plan,
+            brokers: Table::new(["id", "peer_address", "voter", "lost"]),
+            lost_segments: Table::new(["topic", "partition", "start_offset", "end_offset"]),
+            offline_partitions: Table::new(["topic", "partition", "start_offset"]),
+            unlisted_replicas: Table::new(["topic", "partition", "directory"]),
+        };
+        let before = &plan.log.state;
+        let topic = |id: PartitionId| Cell::from(before.topic(id.topic).map(|t| t.name.as_str()));
+        for member in before.members().filter(|m| !before.is_removed(m.id)) {
+            report.brokers.row([
+                member.id.0.into(),
+                member.peer_address.as_str().into(),
+                plan.log.voters.contains(&member.id).into(),
+                plan.recovered.is_removed(member.id).into(),
+            ]);
+        }
+        for (id, offsets) in plan.lost_segments() {
+            let (start, end) = (offsets.start.into(), offsets.end.into());
+            let row = [topic(id), id.partition.into(), start, end];
+            report.lost_segments.row(row);
+        }
+        for (id, start) in plan.offline_partitions() {
+            let row = [topic(id), id.partition.into(), start.into()];
+            report.offline_partitions.row(row);
+        }
+        for (name, id) in unlisted {
+            let row = [topic(*id), id.partition.into(), name.as_str().into()];
+            report.unlisted_replicas.row(row);
+        }
+        report
+    }
+
+    fn render(&self, format: Format, is_applied: bool) -> Result<String> {
+        let plan = self.plan;
+        let recovery = plan.recovered.lineage().recovery.as_ref();
+        let recovery = recovery.context("the plan has no recovery")?;
+        let (source, term, index) = (plan.source, plan.log.term, plan.log.index);
+        if format == Format::Json {
+            let report = json!({
+                "applied": is_applied,
+                "cluster_id": plan.cluster_id,
+                "broker": source.0,
+                "term": term,
+                "index": index,
+                "keeps_majority": plan.keeps_majority(),
+                "brokers": self.brokers.json(),
+                "lost_segments": self.lost_segments.json(),
+                "offline_partitions": self.offline_partitions.json(),
+                "unlisted_replicas": self.unlisted_replicas.json(),
+                "first_epoch": recovery.first_epoch,
+                "first_broker_id": recovery.first_broker_id.0,
+                "first_producer_id": plan.recovered.next_producer_id(),
+            });
+            return Ok(format!("{report}\n"));
+        }
+        let position = format!(
+            "Broker {source} of cluster {}: its metadata ends at term {term}, index {index}.\n\
+             The survivor with the highest term, and then index, has the newest. Later changes are lost.\n",
+            plan.cluster_id.escape_debug()
+        );
+        let majority = "The brokers that are kept include a majority of the voters. Unless more are lost, \
+                        start them instead.\n";
+        let outcome = if is_applied {
+            format!(
+                "Recovered. Start broker {source}, then the other survivors. Do not run this on them.\n\
+                 Join new brokers if fewer remain than min.insync.replicas requires.\n"
+            )
+        } else {
+            "Nothing was changed. To recover from this broker, run again with --lost and --yes.\n"
+                .to_owned()
+        };
+        let lost = "Sealed segments without a surviving replica";
+        let offline =
+            "Partitions that stay offline, because an open segment has no surviving replica";
+        let unlisted =
+            "Replicas here that the metadata does not list, and that the next start sets aside";
+        let mut parts = vec![
+            position,
+            section("Brokers", &self.brokers, format),
+            section(lost, &self.lost_segments, format),
+            section(offline, &self.offline_partitions, format),
+            section(unlisted, &self.unlisted_replicas, format),
+        ];
+        if plan.keeps_majority() && !is_applied {
+            parts.push(majority.to_owned());
+        }
+        parts.push(outcome);
+        Ok(parts.join("\n"))
+    }
+}
+
+fn section<const N: usize>(title: &str, table: &Table<N>, format: Format) -> String {
+    if table.json() == json!([]) {
+        format!("{title}: none\n")
+    } else {
+        format!("{title}:\n{}", table.render(format))
+    }
+}

@@ -1,0 +1,220 @@
+//! Keeps out a member whose directory contradicts what its peers know: an old copy of it, or one
+//! that a quorum recovery gave up.
+//!
+//! 1. A **member** commits numbered *progress marks*: two at each start, and more while its
+//!    replicas or the metadata change. It proposes one only after it has stored the one before.
+//! 2. In every handshake, each **peer** tells the other how many of its marks it has seen, and
+//!    about the last quorum recovery.
+//! 3. A member that lacks a mark which it must have stored refuses all connections and stops.
+//!
+//! A starting member shakes hands with every member that it can reach before it runs Raft. A
+//! controller has all committed marks, so an old copy cannot catch up from one and hide its age.
+//!
+//! Invariant: a peer that has seen mark `n` proves that the member's log once held mark `n - 1`.
+//! A committed entry never leaves that log, so no crash causes a refusal.
+
+use std::sync::Arc;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use sq_meta::internal::{Change, LINEAGE_LEVEL, Lineage};
+use sq_meta::{BrokerId, MetaState, ProposeError};
+use tokio::sync::watch;
+
+use super::{Cluster, TICK};
+use crate::peer::{Claim, Gate, timeout};
+
+/// The time between marks while there are changes. It takes two to cover a change.
+const MARK_INTERVAL: Duration = Duration::from_secs(2);
+/// The same for a broker that is about to stop.
+const STOPPING_MARK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Why a broker must not take part in its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Exclusion {
+    /// A peer has seen progress that the directory lacks.
+    #[error(
+        "the data directory is an old copy: broker {0} has seen this broker store later changes, so \
+         it has forgotten votes or records that it acknowledged. Start it on its current directory, \
+         or join with an empty one and decommission this broker id. To go back to a backup, stop all \
+         brokers and restore them all"
+    )]
+    OldCopy(BrokerId),
+    /// A quorum recovery counted it as lost.
+    #[error(
+        "broker {0} reports that the quorum was recovered without this broker; it can rejoin only \
+         with an empty data directory"
+    )]
+    Lost(BrokerId),
+    /// It was running during a recovery, so its leaders and fences are void.
+    #[error("broker {0} reports that the quorum was recovered while this broker ran; restart it")]
+    Recovered(BrokerId),
+    /// Two survivors were recovered, each from its own metadata.
+    #[error(
+        "the quorum was recovered twice, from broker {0} and from broker {1}; stop all brokers, and \
+         run `sq cluster recover-quorum` again on the one whose metadata is to be kept"
+    )]
+    RivalRecovery(BrokerId, BrokerId),
+}
+
+/// What a peer's claim proves about broker `me`.
+fn judge(me: BrokerId, own: &Lineage, is_started: bool, claim: Claim) -> Option<Exclusion> {
+    let (peer, rival) = (BrokerId(claim.from), BrokerId(claim.recovered_from));
+    // A recovery restarts the count of marks.
+    let proven = (claim.marks > 1).then(|| (claim.recoveries, claim.marks - 1));
+    match &own.recovery {
+        _ if claim.recoveries < own.recoveries() => None,
+        Some(own) if claim.recoveries == own.number && rival != own.source => {
+            Some(Exclusion::RivalRecovery(own.source, rival))
+        }
+        _ if claim.is_lost => Some(Exclusion::Lost(peer)),
+        _ if proven > Some((own.recoveries(), own.marks_of(me))) => Some(Exclusion::OldCopy(peer)),
+        _ if is_started && claim.recoveries > own.recoveries() => Some(Exclusion::Recovered(peer)),
+        _ => None,
+    }
+}
+
+/// A broker's [`Gate`].
+#[derive(Debug)]
+pub(super) struct Admission {
+    me: BrokerId,
+    /// From the whole log at start-up. The applied state takes a while to reach it.
+    stored: Lineage,
+    pub(super) applied: OnceLock<watch::Receiver<Arc<MetaState>>>,
+    pub(super) is_started: AtomicBool,
+    exclusion: watch::Sender<Option<Exclusion>>,
+}
+
+impl Admission {
+    pub(super) fn new(me: BrokerId, stored: Option<&MetaState>) -> Self {
+        Self {
+            me,
+            stored: stored.map(MetaState::lineage).cloned().unwrap_or_default(),
+            applied: OnceLock::new(),
+            is_started: AtomicBool::new(false),
+            exclusion: watch::Sender::default(),
+        }
+    }
+
+    /// The stored or the applied lineage, whichever knows more about a broker.
+    fn lineage(&self, about: BrokerId) -> Lineage {
+        let position = |lineage: &Lineage| (lineage.recoveries(), lineage.marks_of(about));
+        match self.applied.get().map(watch::Receiver::borrow) {
+            Some(state) if position(state.lineage()) > position(&self.stored) => {
+                state.lineage().clone()
+            }
+            _ => self.stored.clone(),
+        }
+    }
+
+    pub(super) fn exclusion(&self) -> Option<Exclusion> {
+        *self.exclusion.borrow()
+    }
+
+    pub(super) async fn excluded(&self) -> Exclusion {
+        let mut changes = self.exclusion.subscribe();
+        loop {
+            if let Some(exclusion) = *changes.borrow_and_update() {
+                return exclusion;
+            }
+            let _ = changes.changed().await;
+        }
+    }
+}
+
+impl Gate for Admission {
+    fn claim(&self, about: BrokerId) -> Claim {
+        let lineage = self.lineage(about);
+        Claim {
+            from: self.me.0,
+            recoveries: lineage.recoveries(),
+            recovered_from: lineage.recovery.as_ref().map_or(0, |last| last.source.0),
+            marks: lineage.marks_of(about),
+            is_lost: lineage.is_lost(about),
+        }
+    }
+
+    fn admit(&self, claim: Claim) -> Result<(), String> {
+        let (me, own, peer) = (self.me, self.lineage(self.me), BrokerId(claim.from));
+        if own.is_lost(peer) {
+            return Err(format!(
+                "the quorum was recovered without broker {peer}, which can rejoin only with an empty data directory"
+            ));
+        }
+        let is_started = self.is_started.load(Ordering::Acquire);
+        let Some(exclusion) = self.exclusion().or(judge(me, &own, is_started, claim)) else {
+            return Ok(());
+        };
+        // Of two rivals, the one that already serves clients stays.
+        if !(is_started && matches!(exclusion, Exclusion::RivalRecovery(..))) {
+            self.exclusion.send_replace(Some(exclusion));
+        }
+        Err(format!("broker {me}: {exclusion}"))
+    }
+}
+
+impl Cluster {
+    /// Why this broker has left the cluster, unless it was decommissioned.
+    #[doc(hidden)]
+    pub fn exclusion(&self) -> Option<Exclusion> {
+        self.inner.admission.exclusion()
+    }
+
+    /// Closes the connections and the metadata log as soon as a peer excludes this broker.
+    pub(super) async fn stop_when_excluded(self) {
+        let exclusion = self.inner.admission.excluded().await;
+        tracing::error!(%exclusion, "leaving the cluster");
+        self.end_session();
+        self.inner.removed.cancel();
+        self.inner.endpoint.stop.cancel();
+    }
+
+    /// Makes every earlier copy of the directory detectable, and keeps doing so in the background.
+    pub(super) async fn start_marking(&self) {
+        let covered = self.activity();
+        for _ in 0..2 {
+            while self.can_mark() && self.mark().await.is_err() {
+                self.clock().sleep(TICK).await;
+            }
+        }
+        self.inner
+            .endpoint
+            .spawn(self.clone().keep_marking(covered));
+    }
+
+    async fn keep_marking(self, mut covered: (u64, u64)) {
+        let (stopping, mut owed) = (&self.inner.stopping, 0);
+        loop {
+            if stopping.is_cancelled() {
+                self.clock().sleep(STOPPING_MARK_INTERVAL).await;
+            } else {
+                timeout(self.clock(), MARK_INTERVAL, stopping.cancelled()).await;
+            }
+            let activity = self.activity();
+            if std::mem::replace(&mut covered, activity) != activity {
+                owed = 2;
+            }
+            if owed > 0 && self.can_mark() && self.mark().await.is_ok() {
+                owed -= 1;
+            }
+        }
+    }
+
+    /// Changes with everything that this broker acknowledges, except for marks.
+    fn activity(&self) -> (u64, u64) {
+        let revision = self.inner.state.borrow().revision();
+        (revision, self.inner.writes.completed())
+    }
+
+    fn can_mark(&self) -> bool {
+        self.inner.state.borrow().feature_level() >= LINEAGE_LEVEL
+    }
+
+    async fn mark(&self) -> Result<(), ProposeError> {
+        let broker = self.id();
+        let stored = self.inner.state.borrow().lineage().marks_of(broker);
+        let mark = Change::MarkProgress { broker, stored };
+        self.propose(mark.into()).await.map(drop)
+    }
+}
