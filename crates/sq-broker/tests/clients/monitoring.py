@@ -237,7 +237,7 @@ def test_balancing(sq: Path, directory: Path) -> None:
     with closing(Cluster(sq, directory, config)) as cluster:
         ports = {node: consoles(directory / f"broker-{cluster.add()}.out")[0] for node in (1, 2, 3)}
         cluster.wait_healthy()
-        bootstrap = f"--bootstrap={cluster.bootstrap}"
+        bootstrap = f"--bootstrap=127.0.0.1:{cluster.ports[1]}"
         run(sq, "topic", "create", "orders", "--replication-factor=1", bootstrap)
         produce(cluster.bootstrap, "orders", 4, size=900_000)
         holder = ports[1].api("partition", name="orders")["leader"]

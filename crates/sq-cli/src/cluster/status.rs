@@ -123,6 +123,18 @@ mod tests {
     }
 
     #[test]
+    fn a_move_of_a_hidden_topic_is_shown_without_its_partition() {
+        let mut status = new_answer();
+        for (visible, line) in [
+            ("t", "t 0 ab 2048 2 1 drain"),
+            ("u", "- - ab 2048 2 1 drain"),
+        ] {
+            status.hide_topics(|name| name == visible);
+            assert_eq!(words(&balance::tables(&status, Format::Plain))[5], line);
+        }
+    }
+
+    #[test]
     fn balance_tables_have_one_word_in_each_column() {
         assert_eq!(
             words(&balance::tables(&new_answer(), Format::Plain)),

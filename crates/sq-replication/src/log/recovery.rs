@@ -283,7 +283,7 @@ async fn salvage<W: Future<Output = Result<(), ReplicaError>>>(
         let location = Location::new(log.id, segment, offsets.clone());
         loop {
             let entries = read_past_damage(log, &location, next.max(offsets.start)).await?;
-            let Some((first, last)) = entries.first().zip(entries.last()) else {
+            let Some((first, newest)) = entries.first().zip(entries.last()) else {
                 break;
             };
             if first.offset > next {
@@ -291,7 +291,7 @@ async fn salvage<W: Future<Output = Result<(), ReplicaError>>>(
                 write(gap(log, next..first.offset, first.leader_epoch)).await?;
                 lost.push(next..first.offset);
             }
-            next = last.end();
+            next = newest.end();
             write(entries).await?;
         }
     }

@@ -7,6 +7,7 @@
 mod ahead;
 mod background;
 mod read;
+mod replicated;
 mod request;
 
 use std::collections::BTreeMap;

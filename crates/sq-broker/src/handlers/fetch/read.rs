@@ -1,7 +1,6 @@
 //! One pass over the partitions of a fetch.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use sq_protocol::ResponseError;
@@ -18,12 +17,8 @@ use crate::handlers::{unavailable, wire_offset};
 use crate::partition::state::leader_epochs::EpochEnd;
 use crate::partition::{Partition, PartitionReader, ReadError, StoredBatch, Unavailable};
 
-/// The least time that a read of a local replica gets before it moves to the background. It turns
-/// to another broker if it finds damage.
-const LOCAL_WAIT: Duration = Duration::from_millis(100);
-
 /// What a read at an offset with data gives.
-enum Found {
+pub(super) enum Found {
     Batches(Ready),
     NoRoom,
     /// A background read has yet to finish.
@@ -231,9 +226,7 @@ impl Pass {
             ahead.plan(place, reader, &broker.fetch_memory, clock);
         }
         let mut records = Vec::with_capacity(batches.len());
-        for batch in &batches {
-            records.extend_from_slice(batch.parts());
-        }
+        records.extend(batches.iter().flat_map(StoredBatch::parts).cloned());
         Ok(Read {
             // The read may include records appended after `end` was sampled.
             end: wire_offset(end.max(next)),
@@ -243,91 +236,8 @@ impl Pass {
         })
     }
 
-    /// The limit of one remote read, and of those in flight before another starts. A slow one must
-    /// leave memory for the other partitions.
-    fn remote_bytes<F: FileSystem>(&self, broker: &Broker<F>) -> usize {
-        self.max_bytes.min(broker.fetch_memory.total_bytes() / 4)
-    }
-
-    /// Reads a local replica, or leaves the read to the background. May lower the room of `place`.
-    async fn read_replicated<F: FileSystem>(
-        &mut self,
-        broker: &Broker<F>,
-        ahead: &ReadAhead,
-        reader: &PartitionReader<F>,
-        place: &mut ReadPosition,
-        deadline: Instant,
-    ) -> Result<Found, ReadError> {
-        let (background, is_first) = (&ahead.background, self.bytes == 0);
-        let (is_remote, room) = (reader.is_remote(place.offset), place.room);
-        if is_remote {
-            place.room = room.min(self.remote_bytes(broker));
-        }
-        match background.state(place) {
-            State::Finished(finished) => return self.use_finished(finished, room),
-            State::Running => return Ok(Found::Later),
-            State::Absent if room == 0 && !is_first => return Ok(Found::NoRoom),
-            State::Absent if is_remote && background.is_full(self.remote_bytes(broker)) => {
-                return Ok(Found::Later);
-            }
-            State::Absent => {}
-        }
-        let (place, planned) = (*place, ahead.claim(*place));
-        let mut held = None;
-        if planned.is_none() {
-            // The memory may be held by this connection's own reads, which only a response frees.
-            let has_others = is_remote && !background.is_empty();
-            let (bytes, waits) = (place.room.max(1), is_first && !has_others);
-            held = self.find_memory(broker, bytes, waits, deadline).await;
-            if held.is_none() {
-                return Ok(if has_others {
-                    Found::Later
-                } else {
-                    Found::NoRoom
-                });
-            }
-        }
-        let (source, memory) = (reader.clone(), broker.fetch_memory.clone());
-        let mut read = Box::pin(async move {
-            if let Some(planned) = planned
-                && let Ok(ready) = planned.await
-            {
-                return Ok(ready);
-            }
-            let held = match held {
-                Some(held) => held,
-                None => memory.take(place.room).await,
-            };
-            Ok((source.read(place.offset, place.room).await?, held))
-        });
-        if !is_remote {
-            let too_long = async {
-                sleep_until(broker, deadline.max(broker.clock.now() + LOCAL_WAIT)).await;
-            };
-            tokio::select! {
-                biased;
-                ready = &mut read => {
-                    return self.read_batches(broker, reader, place, Some(ready?), deadline).await;
-                }
-                () = too_long => {}
-            }
-        }
-        let (memory, clock) = (broker.fetch_memory.clone(), Arc::clone(&broker.clock));
-        background.start(place, read, reader.clone(), memory, clock);
-        Ok(Found::Later)
-    }
-
-    fn use_finished(&mut self, finished: Arc<Finished>, room: usize) -> Result<Found, ReadError> {
-        let batches = finished.batches.clone();
-        if self.bytes > 0 && batches.as_ref().is_ok_and(|all| size_bytes(all) > room) {
-            return Ok(Found::NoRoom);
-        }
-        self.background.push(finished);
-        Ok(Found::Batches((batches?, MemoryPermit::nothing())))
-    }
-
     /// Reads batches unless they `were_read` already, and reserves their memory.
-    async fn read_batches<F: FileSystem>(
+    pub(super) async fn read_batches<F: FileSystem>(
         &self,
         broker: &Broker<F>,
         reader: &PartitionReader<F>,
@@ -383,7 +293,7 @@ impl Pass {
     }
 
     /// Reserves memory for a read. Waits only while holding none, so that two fetches cannot deadlock.
-    async fn find_memory<F: FileSystem>(
+    pub(super) async fn find_memory<F: FileSystem>(
         &self,
         broker: &Broker<F>,
         bytes: usize,
@@ -452,6 +362,8 @@ fn error_code<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> Res
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
     use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
     use sq_config::Config;
