@@ -131,10 +131,10 @@ fn settle(cluster: &Cluster, writer: &mut Writer, name: &str) -> Result<Vec<Row>
     let (mut records, mut quiet) = (0, 0);
     while quiet < QUIET_SLICES {
         let (latencies, next) = (writer.sample(cluster)?, layout(cluster)?);
-        let moved = next.iter().filter_map(|(id, (replicas, records))| {
+        let gained = next.iter().filter_map(|(id, (replicas, records))| {
             Some(replicas.difference(&last.get(id)?.0).count() as u64 * records)
         });
-        let moved: u64 = moved.sum();
+        let moved: u64 = gained.sum();
         quiet = if moved > 0 { 0 } else { quiet + 1 };
         if moved > 0 {
             moving.extend(latencies);
@@ -151,22 +151,22 @@ fn settle(cluster: &Cluster, writer: &mut Writer, name: &str) -> Result<Vec<Row>
     let distance = at_most(job, farthest(&excess(cluster)?), Unit::Percent, 10.0);
     let mut rows = vec![distance.note(format!("{:.0}% before", farthest(&before)))];
     if records > 0 {
-        let least: f64 = before.1.iter().map(|excess| excess.max(0.0)).sum();
-        let [moved, least] =
-            [float(records * RECORD_BYTES as u64), least].map(|bytes| bytes / f64::from(1 << 20));
-        let (moving, resting) = (Summary::of(moving).p99, Summary::of(resting).p99);
+        let minimum: f64 = before.1.iter().map(|excess| excess.max(0.0)).sum();
+        let [moved_mib, minimum_mib] =
+            [float(records * RECORD_BYTES as u64), minimum].map(|bytes| bytes / f64::from(1 << 20));
+        let (busy_p99, idle_p99) = (Summary::of(moving).p99, Summary::of(resting).p99);
         for (job, value, baseline, unit, limit) in [
             (
                 "moved vs the excess over the mean",
-                moved,
-                least,
+                moved_mib,
+                minimum_mib,
                 Unit::Mebibytes,
                 1.3,
             ),
             (
                 "p99 while balancing vs at rest",
-                moving,
-                resting,
+                busy_p99,
+                idle_p99,
                 Unit::Microseconds,
                 1.5,
             ),

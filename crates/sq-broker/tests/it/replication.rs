@@ -16,9 +16,7 @@ use bytes::Bytes;
 use kafka_protocol::messages::offset_for_leader_epoch_request::{
     OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
-use kafka_protocol::messages::{
-    BrokerId, CreateTopicsRequest, ElectLeadersRequest, FetchRequest, OffsetForLeaderEpochRequest,
-};
+use kafka_protocol::messages::{ElectLeadersRequest, FetchRequest, OffsetForLeaderEpochRequest};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use sq_broker::protocol::ResponseError;
@@ -29,9 +27,7 @@ use crate::commands;
 use crate::process::{Process, delete_records, serve};
 use crate::support::child::RunToExit;
 use crate::support::stateful::{Producer, keyed, words};
-use crate::support::{
-    Batch, CREATE_TOPICS, Client, FETCH, LIST_OFFSETS, block_on, fetch, name, new_topic,
-};
+use crate::support::{Batch, Client, FETCH, LIST_OFFSETS, block_on, fetch, name};
 
 const CONFIG: &str = "retention_check_interval_ms = 200
 cluster.repair_delay_ms = 500

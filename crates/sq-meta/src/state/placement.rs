@@ -24,10 +24,15 @@ pub(crate) struct Placement {
 }
 
 impl MetaState {
-    /// A partition's manual assignment, if it was created with one.
+    /// A partition's manual assignment, if it was created with one and any of those brokers is left.
     #[doc(hidden)]
     pub fn assignment(&self, id: PartitionId) -> Option<&Assignment> {
-        self.placement.assignments.get(&id)
+        let assignment = self.placement.assignments.get(&id)?;
+        let is_left = assignment
+            .replicas
+            .iter()
+            .any(|broker| !self.is_removed(broker));
+        is_left.then_some(assignment)
     }
 
     /// Whether an operator has paused balancing.

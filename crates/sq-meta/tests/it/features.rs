@@ -210,8 +210,13 @@ fn an_assignment_is_kept_only_with_its_partition() {
         (assigned(&cluster, 0), assigned(&cluster, 1)),
         (None, expected)
     );
-    recreate(&mut cluster, 2);
+    remove(&mut cluster, 2);
+    assert!(assigned(&cluster, 1).is_some());
+    remove(&mut cluster, 3);
     assert_eq!(assigned(&cluster, 1), None);
+    // The state is valid only if the deletion took the assignment with it.
+    recreate(&mut cluster, 2);
+    cluster.meta.validate().unwrap();
 }
 
 #[test]

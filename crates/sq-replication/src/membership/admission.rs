@@ -13,6 +13,7 @@
 //! Invariant: a peer that has seen mark `n` proves that the member's log once held mark `n - 1`.
 //! A committed entry never leaves that log, so no crash causes a refusal.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,8 +21,10 @@ use std::time::Duration;
 
 use sq_meta::internal::{Change, LINEAGE_LEVEL, Lineage};
 use sq_meta::{BrokerId, MetaState, ProposeError};
+use sq_sim::FileSystem;
 use tokio::sync::watch;
 
+use super::stall::write_probe;
 use super::{Cluster, TICK};
 use crate::peer::{Claim, Gate, timeout};
 
@@ -171,7 +174,7 @@ impl Cluster {
     }
 
     /// Makes every earlier copy of the directory detectable, and keeps doing so in the background.
-    pub(super) async fn start_marking(&self) {
+    pub(super) async fn start_marking(&self, fs: Arc<dyn FileSystem>, data_dir: PathBuf) {
         let covered = self.activity();
         for _ in 0..2 {
             while self.can_mark() && self.mark().await.is_err() {
@@ -180,10 +183,15 @@ impl Cluster {
         }
         self.inner
             .endpoint
-            .spawn(self.clone().keep_marking(covered));
+            .spawn(self.clone().keep_marking(covered, fs, data_dir));
     }
 
-    async fn keep_marking(self, mut covered: (u64, u64)) {
+    async fn keep_marking(
+        self,
+        mut covered: (u64, u64),
+        fs: Arc<dyn FileSystem>,
+        data_dir: PathBuf,
+    ) {
         let (stopping, mut owed) = (&self.inner.stopping, 0);
         loop {
             if stopping.is_cancelled() {
@@ -195,8 +203,10 @@ impl Cluster {
             if std::mem::replace(&mut covered, activity) != activity {
                 owed = 2;
             }
-            if owed > 0 && self.can_mark() && self.mark().await.is_ok() {
-                owed -= 1;
+            if owed > 0 && self.can_mark() {
+                // While storage that the brokers share hangs, an entry would block Raft too.
+                let _ = write_probe(&*fs, &data_dir).await;
+                owed -= u32::from(self.mark().await.is_ok());
             }
         }
     }

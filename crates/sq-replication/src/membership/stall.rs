@@ -90,7 +90,7 @@ impl Cluster {
                 _ => {}
             }
             if watchdog.wants_probe() {
-                let (fs, path) = (Arc::clone(&fs), data_dir.join(PROBE_FILE));
+                let (fs, path) = (Arc::clone(&fs), data_dir.clone());
                 // An error is an answer too: a full disk still serves reads.
                 let probing = tokio::spawn(async move { write_probe(&*fs, &path).await });
                 probe = Some(AbortOnDropHandle::new(probing));
@@ -99,7 +99,9 @@ impl Cluster {
     }
 }
 
-async fn write_probe(fs: &dyn FileSystem, path: &Path) -> io::Result<()> {
+/// Returns once the disk has answered a write.
+pub(super) async fn write_probe(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<()> {
+    let path = &data_dir.join(PROBE_FILE);
     let file = match fs.open(path).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create_new(path).await?,
         opened => opened?,

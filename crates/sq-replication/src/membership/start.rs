@@ -237,7 +237,9 @@ impl Cluster {
             let negotiated = cluster.negotiate(config.protection).await;
             negotiated.map_err(StartError::Unprotected)?;
             cluster.advertise(&config.listeners).await?;
-            cluster.start_marking().await;
+            cluster
+                .start_marking(fs.clone(), config.data_dir.clone())
+                .await;
             identity.has_registered = true;
             Ok(identity.store(&*fs, &config.data_dir).await?)
         };

@@ -14,7 +14,8 @@ use super::racks::Racks;
 
 /// How far a disk's use may be from the mean, as a share of the mean.
 const TOLERANCE: f64 = 0.07;
-/// One plan gives a broker no more segments once it has this many, or this many bytes.
+/// One plan gives a broker no more segments once it has this many bytes, or this many segments and
+/// a hundredth of all.
 const PLAN_SEGMENTS: usize = 64;
 const PLAN_BYTES: u64 = 256 << 20;
 
@@ -108,7 +109,7 @@ pub(crate) fn plan(racks: &Racks, mut disks: Vec<Disk>, segments: &[Movable]) ->
         };
         let (count, total) = received.entry(to).or_default();
         // Going on with the other targets could fill them beyond the mean.
-        if *count >= PLAN_SEGMENTS || *total >= PLAN_BYTES {
+        if *count >= PLAN_SEGMENTS.max(segments.len() / 100) || *total >= PLAN_BYTES {
             return moves;
         }
         (*count, *total) = (*count + 1, total.saturating_add(*bytes));

@@ -23,7 +23,7 @@ use sha2::Sha256;
 use sq_meta::BrokerId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::{Claim, Local, PeerError, UNASSIGNED};
+use super::{Claim, Gate, Local, PeerError, UNASSIGNED};
 
 /// The limit for connecting and completing the handshake.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
@@ -98,8 +98,12 @@ pub(super) async fn initiate(
         .cover(mac(local, "server", &hello, &challenge)?)
         .verify_slice(&verdict.proof)
         .map_err(|_| wrong_secret())?;
-    if let (Some(gate), Some(claim)) = (&local.gate, decode_claim(&verdict.claim)) {
-        gate.admit(claim).map_err(PeerError::Refused)?;
+    let claim = decode_claim(&verdict.claim);
+    // A peer that refuses may be another broker, and then claims nothing.
+    if let Some(gate) = &local.gate
+        && (claim.is_some() || verdict.refusal.is_empty())
+    {
+        admit(&**gate, to, claim).map_err(PeerError::Refused)?;
     }
     if verdict.refusal.is_empty() {
         Ok(())
@@ -166,9 +170,19 @@ fn refusal(local: &Local, hello: &Hello, claim: Option<Claim>) -> Option<String>
         // Part of the protocol: see `parse_occupant`.
         Some(format!("{address} is broker {id}, not broker {}", hello.to))
     } else {
-        let claim = claim.unwrap_or(Claim::empty(BrokerId(hello.from)));
-        local.gate.as_ref()?.admit(claim).err()
+        admit(&**local.gate.as_ref()?, BrokerId(hello.from), claim).err()
     }
+}
+
+/// A version that makes no claim cannot judge its own directory, so this side does.
+fn admit(gate: &dyn Gate, peer: BrokerId, claim: Option<Claim>) -> Result<(), String> {
+    if claim.is_none() && gate.claim(peer).marks > 0 {
+        return Err(format!(
+            "broker {peer} runs an older version than before, so its data directory is an old copy; \
+             start the current version on the current directory, or join with an empty one"
+        ));
+    }
+    gate.admit(claim.unwrap_or(Claim::empty(peer)))
 }
 
 /// The id and address of a member that refused a connection meant for another broker. Every

@@ -49,10 +49,13 @@ impl<F: FileSystem> Store<F> {
             .map(|replica| replica.damaged.load(Ordering::Relaxed))
     }
 
-    /// The counted size of every replica.
+    /// The counted size of every replica that is not known to be damaged.
     pub(crate) fn sizes(&self) -> Vec<Amount> {
         let replicas = self.replicas.lock();
-        let sizes = replicas.iter().map(|(key, replica)| Amount {
+        let intact = replicas
+            .iter()
+            .filter(|(_, r)| !r.damaged.load(Ordering::Relaxed));
+        let sizes = intact.map(|(key, replica)| Amount {
             key: *key,
             value: replica.size.get(),
         });

@@ -82,6 +82,8 @@ fn uneven_disks(context: &Context) -> Option<Vec<Disk>> {
         return None;
     }
     let (health, reports) = (context.health(), context.disks());
+    // Stops well before a target is nearly full, which would cost it its leaderships.
+    let any_has_room = health.with_room().any(|b| reports.of(b).has_room());
     let brokers = health
         .with(Condition::Healthy)
         .chain(health.with(Condition::Full));
@@ -92,7 +94,8 @@ fn uneven_disks(context: &Context) -> Option<Vec<Disk>> {
             broker,
             capacity: reports.capacity(broker),
             stored: usage.stored_bytes,
-            has_room: health.with_room().any(|other| other == broker),
+            has_room: health.with_room().any(|other| other == broker)
+                && (usage.has_room() || !any_has_room),
         })
     });
     let disks: Vec<_> = disks.collect::<Option<_>>()?;

@@ -52,8 +52,8 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
     let mut changes = context.health.subscribe();
     let mut moved_at = BTreeMap::new();
     loop {
-        let changed = context.within(BALANCE_INTERVAL, changes.changed()).await;
-        if changed.is_some() || !context.cluster.is_controller() {
+        let news = context.within(BALANCE_INTERVAL, changes.changed()).await;
+        if news.is_some() || !context.cluster.is_controller() {
             moved_at.clear();
             continue;
         }

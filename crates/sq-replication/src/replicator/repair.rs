@@ -10,7 +10,7 @@
 //! 3. If the replica set changes, commit `SetReplicas`. It is a compare-and-set, so a broker with a
 //!    stale plan is rejected.
 //!
-//! A move that the controller's balancer asks for takes steps 2 and 3 too, between two repairs.
+//! A move that the controller's balancer asks for takes steps 2 and 3 too, and gives way to a repair.
 //!
 //! Garbage collection closes sealed replicas and deletes unlisted ones:
 //!
@@ -52,6 +52,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// The same when every replica is damaged in one place.
 const RETRY_DAMAGED_AFTER: Duration = Duration::from_hours(1);
+/// After this long, a pass leaves copies that only move a replica to the next pass, so that hours of
+/// them do not hold up the repair of a lost one.
+const MOVES_PER_PASS: Duration = Duration::from_secs(10);
 const COPY_BYTES: u64 = 1 << 20;
 /// The longest wait for the first scrub, so that a broker restarted daily still runs one.
 const FIRST_SCRUB_WITHIN: Duration = Duration::from_mins(10);
@@ -65,10 +68,12 @@ pub(super) struct Repair<F: FileSystem> {
     busy: parking_lot::Mutex<BTreeSet<SegmentKey>>,
     /// The store takes one copy at a time.
     turn: tokio::sync::Mutex<()>,
+    /// Makes a balancing copy give up its turn.
+    is_repair_waiting: AtomicBool,
     pub(super) copying: parking_lot::Mutex<Option<Copying>>,
     /// Set once the sizes of the replicas that were found at start-up are known.
     pub(super) is_measured: AtomicBool,
-    repair_bytes_per_second: u64,
+    bytes_per_second: u64,
     balance_bytes_per_second: u64,
 }
 
@@ -85,9 +90,10 @@ impl<F: FileSystem> Repair<F> {
             logs,
             busy: parking_lot::Mutex::default(),
             turn: tokio::sync::Mutex::default(),
+            is_repair_waiting: AtomicBool::new(false),
             copying: parking_lot::Mutex::default(),
             is_measured: AtomicBool::new(false),
-            repair_bytes_per_second: config.repair_bytes_per_second,
+            bytes_per_second: config.repair_bytes_per_second,
             balance_bytes_per_second: config.balance_bytes_per_second,
         }
     }
@@ -104,6 +110,7 @@ impl<F: FileSystem> Repair<F> {
             self.context.clock.sleep(INTERVAL).await;
             failed.retain(|_, retry_at| *retry_at > self.context.node.now());
             let state = self.context.cluster.state();
+            let moves_until = self.context.node.now() + MOVES_PER_PASS;
             for (id, chain) in partitions(&state).collect::<Vec<_>>() {
                 let active = SegmentKey::of(id, &chain.active.segment);
                 if self.store.is_damaged(active) == Some(true) {
@@ -117,7 +124,7 @@ impl<F: FileSystem> Repair<F> {
                     if failed.contains_key(&key) || !self.busy.lock().insert(key) {
                         continue;
                     }
-                    if let Err(error) = self.repair(&state, id, sealed).await {
+                    if let Err(error) = self.repair(&state, id, sealed, moves_until).await {
                         tracing::warn!(segment = %key, %error, "cannot repair segment; will retry");
                         let is_damaged = matches!(error, ReplicaError::Damaged(_));
                         failed.insert(
@@ -141,6 +148,7 @@ impl<F: FileSystem> Repair<F> {
         state: &MetaState,
         id: PartitionId,
         sealed: &SealedSegment,
+        moves_until: Duration,
     ) -> Result<(), ReplicaError> {
         let (context, segment) = (&self.context, &sealed.segment);
         let (me, health) = (context.cluster.id(), context.health());
@@ -153,7 +161,9 @@ impl<F: FileSystem> Repair<F> {
             };
             health.repair_step(&context.disks(), segment, demand)
         });
-        let step = step.filter(|step| step.broker == me);
+        let is_due =
+            |step: &Step| step.reason == Reason::Repair || context.node.now() < moves_until;
+        let step = step.filter(|step| step.broker == me && is_due(step));
         let is_listed = segment.replicas.contains(me);
         let is_intact =
             sealed.base == sealed.end || is_listed && self.store.is_damaged(key) == Some(false);
@@ -221,7 +231,7 @@ impl<F: FileSystem> Repair<F> {
         let rate = if is_move {
             self.balance_bytes_per_second
         } else {
-            self.repair_bytes_per_second
+            self.bytes_per_second
         };
         let from = step.and_then(|step| {
             location
@@ -229,7 +239,7 @@ impl<F: FileSystem> Repair<F> {
                 .iter()
                 .find(|b| !step.replicas.contains(*b))
         });
-        let _turn = self.turn.lock().await;
+        let _turn = self.take_turn(is_move).await;
         *self.copying.lock() = Some(Copying {
             key: location.key,
             from: from.map(|broker| broker.0),
@@ -237,8 +247,11 @@ impl<F: FileSystem> Repair<F> {
             bytes: 0,
         });
         let source = |offset| async move {
-            if is_move && context.cluster.state().is_balancing_paused() {
-                return Err(ReplicaError::unavailable("balancing is paused"));
+            let is_paused = || context.cluster.state().is_balancing_paused();
+            if is_move && (self.is_repair_waiting.load(Ordering::Relaxed) || is_paused()) {
+                return Err(ReplicaError::unavailable(
+                    "the move gave way to a repair or a pause",
+                ));
             }
             let entries = context.read(location, offset, COPY_BYTES.min(rate)).await?;
             let bytes: u64 = entries.iter().map(|entry| entry.payload.len() as u64).sum();
@@ -259,6 +272,16 @@ impl<F: FileSystem> Repair<F> {
             let _ = self.store.discard_partial_copy().await;
         }
         copied
+    }
+
+    async fn take_turn(&self, is_move: bool) -> tokio::sync::MutexGuard<'_, ()> {
+        if is_move {
+            return self.turn.lock().await;
+        }
+        self.is_repair_waiting.store(true, Ordering::Relaxed);
+        let turn = self.turn.lock().await;
+        self.is_repair_waiting.store(false, Ordering::Relaxed);
+        turn
     }
 
     async fn commit(&self, id: PartitionId, sealed: &SealedSegment, step: Step) {

@@ -93,6 +93,8 @@ async fn execute<F: FileSystem>(
             partition,
             dry_run,
         } => {
+            // An older leader would not get producers and state logs across the gap.
+            cluster()?.require_feature("partition recovery", PLACEMENT_LEVEL)?;
             let recovered = recovery::recover(this, replicator()?, topic, partition, dry_run);
             return Box::pin(recovered).await.map(success);
         }
@@ -130,13 +132,27 @@ async fn check_drain<F: FileSystem>(this: &Broker<F>, broker: BrokerId) -> anyho
     let others = state
         .brokers()
         .filter(|b| b.id != broker && is_active(b.id));
-    let left = others.count();
+    let others: Vec<_> = others.map(|other| other.id).collect();
+    let alive = this
+        .cluster()
+        .map(|c| c.liveness().borrow().alive.clone())
+        .unwrap_or_default();
+    // Draining is how dead brokers are removed, so one of them does not wait for the others.
+    let is_down = |id: &&BrokerId| alive.contains(&broker) && !alive.contains(id);
+    let down: Vec<_> = others
+        .iter()
+        .filter(is_down)
+        .map(ToString::to_string)
+        .collect();
+    let left = others.len() - down.len();
     // The metadata accepts a repeated drain, and refuses an unknown or the last broker.
-    if left == 0 || !is_active(broker) {
+    if others.is_empty() || !is_active(broker) {
         return Ok(());
     }
-    let mut blocking = topics.iter().filter_map(|topic| {
-        let factor = topic.overrides.replicas().wanted;
+    let mut blocking = topics.all().filter_map(|topic| {
+        // State logs and default factors shrink with the number of active brokers.
+        let shrunk = topic.replicas.wanted.min(others.len());
+        let factor = topic.overrides.replicas().wanted.max(shrunk);
         (factor > left).then(|| format!("{} (factor {factor})", topic.record.name))
     });
     let named: Vec<_> = blocking.by_ref().take(NAMED_TOPICS).collect();
@@ -144,11 +160,15 @@ async fn check_drain<F: FileSystem>(this: &Broker<F>, broker: BrokerId) -> anyho
         0 => String::new(),
         count => format!(" and {count} more"),
     };
+    let remedy = if down.is_empty() {
+        format!("lower each factor with `sq topic alter TOPIC --replication-factor {left}`")
+    } else {
+        format!("start or drain those that are down: {}", down.join(", "))
+    };
     ensure!(
         named.is_empty(),
         "cannot drain broker {broker}: the number of active brokers would fall to {left}, below the \
-         replication factor of topic {}{more}; add a broker, or lower each factor with \
-         `sq topic alter TOPIC --replication-factor {left}`",
+         replication factor of topic {}{more}; add a broker, or {remedy}",
         named.join(", ")
     );
     Ok(())

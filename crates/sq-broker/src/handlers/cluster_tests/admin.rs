@@ -50,3 +50,23 @@ async fn balancing_is_paused_and_resumed() {
         assert_eq!(status.balancing_paused, Some(paused));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_that_needs_a_dead_broker_is_refused() {
+    let mut cluster = Cluster::start().await;
+    cluster.brokers[&1].coordinator.ensure_log().await;
+    cluster.kill(&[3]).await;
+    let drain = async |broker| {
+        let cancel = false;
+        cluster
+            .admin::<()>(&AdminCommand::Drain { broker, cancel })
+            .await
+    };
+    let refusal = drain(2).await.unwrap_err();
+    assert!(
+        refusal.contains("__sq_groups (factor 2)") && refusal.ends_with("down: 3"),
+        "{refusal}"
+    );
+    drain(3).await.unwrap();
+    drain(2).await.unwrap();
+}

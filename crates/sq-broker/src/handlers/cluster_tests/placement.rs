@@ -3,7 +3,7 @@
 use sq_config::{ConfigEdit, EditKind};
 use sq_meta::internal::Change;
 use sq_meta::{MemberState, Operation, ReplicaSet};
-use sq_replication::internal::Racks;
+use sq_replication::internal::{Racks, Reason};
 use sq_sim::{Fault, OpKind};
 
 use super::*;
@@ -284,4 +284,23 @@ async fn a_silent_replica_delays_one_read_only() {
         assert_eq!(consumer.fetch(5000, &[(0, offset)]).await[0][0], offset + 1);
     }
     assert_eq!((SystemClock.now() - before).as_secs(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_move_is_reported_and_gives_way_to_a_repair() {
+    let settings = "cluster.balance_bytes_per_second = 1024\ncluster.repair_delay_ms = 1000";
+    let mut cluster = Cluster::of(3, "", settings).await;
+    cluster.create(1, 1, &[("segment.bytes", "100000")]).await;
+    for _ in 0..400 {
+        cluster.append(1, 0, batch(None, 1, 1000)).await;
+    }
+    cluster.boot(&[4]).await;
+    let usage = cluster.brokers[&1].cluster().unwrap().usage();
+    assert_eq!(
+        usage[&BrokerId(4)].copying.unwrap().reason(),
+        Reason::Balance
+    );
+    cluster.kill(&[3]).await;
+    pass(3).await;
+    assert!(cluster.placements().iter().all(|on| *on == set(&[1, 2, 4])));
 }

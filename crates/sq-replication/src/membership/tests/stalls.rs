@@ -50,8 +50,6 @@ async fn a_broker_that_cannot_store_metadata_is_down() {
 #[tokio::test(start_paused = true)]
 async fn brokers_that_all_stall_stay_alive() {
     let world = World::of(3).await;
-    // A metadata change would block Raft too, so the last progress marks must be committed.
-    sleep(4000).await;
     (0..3).for_each(|host| hang(&world, host));
     sleep(15_000).await;
     assert_eq!(world.node(1).liveness().borrow().stalled.len(), 3);

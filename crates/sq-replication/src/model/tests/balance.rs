@@ -56,11 +56,11 @@ impl Layout {
     fn settle(&mut self) -> u64 {
         let (mut moved, mut seen) = (0, BTreeSet::new());
         loop {
-            let moves = plan(&self.racks, self.disks(), &self.segments);
-            if moves.is_empty() {
+            let steps = plan(&self.racks, self.disks(), &self.segments);
+            if steps.is_empty() {
                 return moved;
             }
-            for step in moves {
+            for step in steps {
                 let before: Vec<_> = self.segments.iter().map(|s| s.replicas.clone()).collect();
                 assert!(seen.insert(before), "a layout has returned");
                 let Movable { replicas, bytes } = &mut self.segments[step.segment];
