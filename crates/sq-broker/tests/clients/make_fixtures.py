@@ -69,9 +69,10 @@ class Workload:
         self.consumers: list[Consumer] = []
         self.admin = AdminClient({"bootstrap.servers": sq.bootstrap, "log_level": 0})
 
-    def create(self, topic: str, partitions: int = 1, segment_bytes: int = 8192) -> None:
+    def create(self, topic: str, partitions: int = 1, segment_bytes: int = 8192, brokers: tuple[int, ...] = ()) -> None:
         configs = {"segment.bytes": str(segment_bytes), "retention.ms": "-1"}
-        self.admin.create_topics([NewTopic(topic, partitions, config=configs)])[topic].result()
+        placement: dict[str, Any] = {"replica_assignment": [list(brokers)] * partitions} if brokers else {}
+        self.admin.create_topics([NewTopic(topic, partitions, config=configs, **placement)])[topic].result()
         uuid = self.admin.describe_topics(TopicCollection([topic]))[topic].result().topic_id
         self.topics[topic] = {
             "id": struct.pack(">qq", uuid.get_most_significant_bits(), uuid.get_least_significant_bits()).hex(),
@@ -231,6 +232,9 @@ def write_four_brokers(binary: Path, directory: Path) -> dict[str, Any]:
         workload.write_altered_topic()
         workload.write_groups()
         workload.fill("rolled", 14)
+        workload.create("assigned", brokers=(4, 2, 3))
+        workload.fill("assigned", 8)
+        cluster.run("cluster", "balance", "pause")
         workload.write_idempotent()
         workload.write_user_and_acl()
         segments = cluster.partitions("rolled")[0]["segments"]

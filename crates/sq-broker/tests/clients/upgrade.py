@@ -4,6 +4,7 @@
 import argparse
 import json
 import re
+import shutil
 import struct
 import subprocess
 import sys
@@ -67,6 +68,21 @@ def check_upgraded(cluster: Cluster, released: Path) -> None:
         raise CheckFailed(f"after a refused join, the members are {members}")
 
 
+def check_old_copy(cluster: Cluster, released: Path, broker: int, backup: Path) -> None:
+    """The released binary cannot tell that its directory is an old copy, so its peers must."""
+    cluster.stop(broker)
+    command = [str(released), "serve", "--listen=127.0.0.1:0", f"--peer-listen={cluster.peer_address(broker)}"]
+    logs = [cluster.data_dir(each).with_suffix(".log") for each in cluster.live]
+    with subprocess.Popen([*command, f"--data-dir={backup}"], stderr=subprocess.DEVNULL) as process:
+        try:
+            wait_until(lambda: any("is an old copy" in log.read_text() for log in logs), "a peer refuses the copy")
+            brokers = json.loads(cluster.run("cluster", "status", "--json"))["brokers"]
+            if any(each["alive"] for each in brokers if each["id"] == broker):
+                raise CheckFailed(f"an old copy of broker {broker} counts as alive")
+        finally:
+            process.kill()
+
+
 def upgrade(controller_first: bool, options: argparse.Namespace, directory: Path) -> None:
     with closing(Cluster(options.released, directory)) as cluster:
         old = {cluster.add() for _ in range(options.nodes)}
@@ -79,6 +95,8 @@ def upgrade(controller_first: bool, options: argparse.Namespace, directory: Path
                 broker = min(old, key=lambda each: (each == controller) != controller_first)
                 traffic.commit()
                 cluster.stop(broker)
+                if len(old) == 1:
+                    shutil.copytree(cluster.data_dir(broker), directory / "backup")
                 traffic.wait_progress()
                 cluster.start(broker)
                 old.remove(broker)
@@ -90,6 +108,7 @@ def upgrade(controller_first: bool, options: argparse.Namespace, directory: Path
             check_upgraded(cluster, options.released)
             traffic.wait_progress(RECORDS_PER_STEP)
             traffic.finish()
+        check_old_copy(cluster, options.released, broker, directory / "backup")
 
 
 def main() -> int:

@@ -1,4 +1,4 @@
-//! Opens the fixture of a four-broker cluster that release d767419 wrote.
+//! Opens the fixtures of four-broker clusters.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,6 +16,7 @@ use sq_broker::config::Settings;
 use sq_broker::in_place::InPlace;
 use sq_broker::partition::Appends;
 use sq_broker::server::Server;
+use sq_meta::{MetaLog, PartitionId, StoreConfig};
 use sq_sim::{Listener, Network, OsFileSystem, Stream, TcpNetwork};
 use sq_storage::log::{AppendThreads, Executor};
 use tokio::sync::watch;
@@ -91,7 +92,20 @@ fn opens_four_brokers_of_version_4_after_a_kill() {
     check_cluster_fixture("v4-four-brokers");
 }
 
-fn check_cluster_fixture(name: &str) {
+#[test]
+fn opens_four_brokers_of_version_6_after_a_kill() {
+    let dir = check_cluster_fixture("v6-four-brokers");
+    let store = StoreConfig::new(dir.path().join("broker-1/@raft"));
+    let stored = MetaLog::inspect(Arc::new(OsFileSystem::inline()), &store);
+    let state = block_on(stored).unwrap().unwrap();
+    let topic = state.topics().find(|t| t.name.as_str() == "assigned");
+    let (topic, partition) = (topic.unwrap().id, 0);
+    let assignment = state.assignment(PartitionId { topic, partition }).unwrap();
+    assert_eq!((assignment.leader.0, assignment.replicas.len()), (4, 3));
+    assert!(state.is_balancing_paused());
+}
+
+fn check_cluster_fixture(name: &str) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let mut expected = unpack(name, dir.path());
     // The second start reads what the upgrade wrote.
@@ -101,4 +115,5 @@ fn check_cluster_fixture(name: &str) {
             verify(&dir.path().join(format!("broker-{id}")));
         }
     }
+    dir
 }
