@@ -54,8 +54,8 @@ pub(crate) fn check_racks(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// The sizes of a host's replicas by segment id.
-fn file_sizes(host: &Host) -> BTreeMap<String, u64> {
+/// The sizes of a host's replicas by segment id, without and with the zeros at their ends.
+fn file_sizes(host: &Host) -> BTreeMap<String, (u64, u64)> {
     let (disk, mut sizes) = (host.disk.borrow(), BTreeMap::new());
     for path in disk.files() {
         let is_log = path.extension().is_some_and(|extension| extension == "wal");
@@ -63,8 +63,12 @@ fn file_sizes(host: &Host) -> BTreeMap<String, u64> {
         if let Some((_, id)) =
             directory.and_then(|path| path.iter().next()?.to_str()?.rsplit_once('-'))
         {
-            let bytes = disk.read_file(&path).map_or(0, |content| content.len());
-            *sizes.entry(id.to_owned()).or_default() += bytes as u64;
+            let content = disk.read_file(&path).unwrap_or_default();
+            let written = content
+                .iter()
+                .rposition(|byte| *byte != 0)
+                .map_or(0, |last| last + 1);
+            sizes.insert(id.to_owned(), (written as u64, content.len() as u64));
         }
     }
     sizes
@@ -91,10 +95,10 @@ pub(crate) fn check_balance(world: &World) -> Result<()> {
         );
         let held = sealed(state).filter(|segment| segment.replicas.contains(*from));
         let held: Vec<_> = held
-            .filter_map(|s| Some((&s.replicas, *sizes.get(&s.id.to_string())?)))
+            .filter_map(|s| Some((&s.replicas, sizes.get(&s.id.to_string())?.0)))
             .collect();
-        // Open files are longer than their records.
-        let on_disk = held.iter().map(|(_, bytes)| bytes).sum::<u64>() / 2..=sizes.values().sum();
+        let on_disk = held.iter().map(|(_, bytes)| bytes).sum::<u64>() / 2
+            ..=sizes.values().map(|size| size.1).sum();
         ensure!(
             on_disk.contains(&source.stored_bytes),
             "broker {from} reports {source:?} for {on_disk:?} bytes"
@@ -112,7 +116,7 @@ pub(crate) fn check_balance(world: &World) -> Result<()> {
             });
             ensure!(
                 !(is_uneven && can_move),
-                "brokers {from} and {to} are at {high:.2} and {low:.2} of the mean use"
+                "brokers {from} and {to} are at {high:.2} and {low:.2} of the mean use: {usage:?}"
             );
         }
     }

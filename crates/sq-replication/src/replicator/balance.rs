@@ -34,8 +34,14 @@ use crate::model::usage::Reason;
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a round in which nothing moved.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// A round that moves nothing takes at most one part in this many of the time.
-const IDLE_SHARE: u32 = 100;
+/// Added for each segment that such a round looked at, which keeps its cost a small share.
+const PAUSE_PER_SEGMENT: Duration = Duration::from_micros(200);
+
+enum Round {
+    Moved,
+    /// None of this many segments can move.
+    Settled(usize),
+}
 
 type Sizes = BTreeMap<BrokerId, BTreeMap<SegmentKey, u64>>;
 
@@ -50,17 +56,26 @@ pub(super) async fn balance_disks(context: Arc<Context>) {
             if settled == inputs {
                 break;
             }
-            let started = context.node.now();
-            match Box::pin(round(&context, disks)).await {
-                Ok(true) => continue,
-                Ok(false) => settled = inputs,
-                Err(error) => tracing::warn!(%error, "cannot balance disks; will retry"),
-            }
-            let took = context.node.now().saturating_sub(started).min(INTERVAL);
-            context
-                .clock
-                .sleep(RETRY_AFTER.max(took * IDLE_SHARE))
-                .await;
+            let segments = match Box::pin(round(&context, disks)).await {
+                Ok(Round::Moved) => {
+                    settled = None;
+                    continue;
+                }
+                Ok(Round::Settled(segments)) => {
+                    if std::mem::replace(&mut settled, inputs).is_none() {
+                        tracing::info!(
+                            "the disks stay uneven: racks, assignments or segment sizes allow no further move"
+                        );
+                    }
+                    segments
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot balance disks; will retry");
+                    0
+                }
+            };
+            let pause = PAUSE_PER_SEGMENT * u32::try_from(segments).unwrap_or(u32::MAX);
+            context.clock.sleep(RETRY_AFTER + pause).await;
         }
     }
 }
@@ -102,11 +117,11 @@ fn uneven_disks(context: &Context) -> Option<Vec<Disk>> {
     uneven_pairs(&disks).next().map(|_| disks)
 }
 
-/// Makes one plan and carries it out. Returns whether it had moves.
+/// Makes one plan and carries it out.
 ///
 /// # Errors
 /// A broker did not answer, or no move succeeded.
-async fn round(context: &Arc<Context>, mut disks: Vec<Disk>) -> Result<bool, ReplicaError> {
+async fn round(context: &Arc<Context>, mut disks: Vec<Disk>) -> Result<Round, ReplicaError> {
     // The last round's moves were committed by other brokers.
     let caught_up = context.cluster.catch_up().await;
     caught_up.map_err(ReplicaError::unavailable)?;
@@ -136,7 +151,9 @@ async fn round(context: &Arc<Context>, mut disks: Vec<Disk>) -> Result<bool, Rep
         outcome
     });
     let outcome = join_all(targets).await.into_iter().reduce(Result::or);
-    Ok(outcome.transpose()?.is_some())
+    Ok(outcome
+        .transpose()?
+        .map_or(Round::Settled(keys.len()), |_| Round::Moved))
 }
 
 /// Sets what each disk stores by the metadata, and lists the segments that may move.
