@@ -125,8 +125,10 @@ impl InMemoryFileSystem {
             .cached
             .get_mut(at)
             .ok_or(io::ErrorKind::UnexpectedEof)? ^= mask;
-        if let Some(byte) = content.disk.get_mut(at) {
-            *byte ^= mask;
+        match content.disk.get_mut(at) {
+            Some(byte) => *byte ^= mask,
+            // The sync that extends the file on disk must carry the flip.
+            None => content.dirty.insert(offset..offset + 1),
         }
         Ok(())
     }

@@ -211,6 +211,18 @@ fn a_flipped_bit_stays_flipped() {
 }
 
 #[test]
+fn a_bit_flipped_past_the_synced_length_reaches_the_disk() {
+    block_on(async {
+        let fs = InMemoryFileSystem::new(1);
+        let file = durable_file(&fs, "/a", &[0]).await;
+        file.set_len(3).await.unwrap();
+        fs.flip_bit("/a", 2, 0).unwrap();
+        file.write_and_sync_at(2, &b(&[1])).await.unwrap();
+        assert_eq!(fs.read_durable("/a").unwrap(), &[0, 0, 1][..]);
+    });
+}
+
+#[test]
 fn a_read_can_be_wrong_by_one_bit() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
