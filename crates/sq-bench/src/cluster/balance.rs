@@ -20,12 +20,14 @@ use crate::wire::{Connection, produce_frame_for};
 
 const SEGMENT_BYTES: usize = 2 << 20;
 const BATCH_RECORDS: usize = 64;
+/// Small, because what the samples add to the leader's disk must move too.
+const SAMPLE_BYTES: usize = 16;
 /// How long latency is sampled between two looks at the segments.
 const SLICE: Duration = Duration::from_millis(500);
 /// The cluster has settled after this many slices without a move.
 const QUIET_SLICES: u32 = 24;
 
-/// Each segment's replicas and, once it is sealed, records.
+/// Each segment's replicas and, once it is sealed, bytes.
 type Layout = BTreeMap<String, (BTreeSet<u32>, u64)>;
 
 /// Writes to each partition's leader, one request at a time.
@@ -48,7 +50,8 @@ impl Writer {
 
     /// The latencies in microseconds of single records, a millisecond apart.
     fn sample(&mut self, cluster: &Cluster) -> Result<Vec<f64>> {
-        let (frame, until, mut latencies) = (frame(0, 1)?, now() + SLICE, Vec::new());
+        let frame = produce_frame_for(TOPIC, &[0], batch(&[&value(SAMPLE_BYTES)])?)?;
+        let (until, mut latencies) = (now() + SLICE, Vec::new());
         while now() < until {
             let began = now();
             self.write(cluster, 0, &frame)?;
@@ -59,9 +62,9 @@ impl Writer {
     }
 }
 
-fn frame(partition: i32, records: usize) -> Result<BytesMut> {
+fn frame(partition: i32) -> Result<BytesMut> {
     let value = value(RECORD_BYTES);
-    produce_frame_for(TOPIC, &[partition], batch(&vec![&*value; records])?)
+    produce_frame_for(TOPIC, &[partition], batch(&vec![&*value; BATCH_RECORDS])?)
 }
 
 pub(super) fn run(bench: &Bench<'_>, partitions: i32) -> Result<Vec<Row>> {
@@ -93,7 +96,7 @@ pub(super) fn run(bench: &Bench<'_>, partitions: i32) -> Result<Vec<Row>> {
 
 /// Partition `n` gets a share of 1 / (n + 1), and all are written in turn.
 fn fill(cluster: &Cluster, writer: &mut Writer, partitions: i32, mebibytes: u32) -> Result<()> {
-    let frames = (0..partitions).map(|partition| frame(partition, BATCH_RECORDS));
+    let frames = (0..partitions).map(frame);
     let frames = frames.collect::<Result<Vec<_>>>()?;
     let turns = (1_i32..).flat_map(|round| {
         let all = (0..).zip(&frames);
@@ -111,7 +114,7 @@ fn rolls_until_used(cluster: &Cluster, writer: &mut Writer, broker: u32) -> Resu
         segments.retain(|segment| segment.state != "prepared");
         Ok(segments)
     };
-    let (before, frame) = (unprepared()?.len(), frame(0, BATCH_RECORDS)?);
+    let (before, frame) = (unprepared()?.len(), frame(0)?);
     for _ in 0..10 * SEGMENT_BYTES / frame.len() {
         writer.write(cluster, 0, &frame)?;
     }
@@ -128,11 +131,11 @@ fn settle(cluster: &Cluster, writer: &mut Writer, name: &str) -> Result<Vec<Row>
     }
     let (before, mut last) = (excess(cluster)?, layout(cluster)?);
     cluster.set_balancing(true)?;
-    let (mut records, mut quiet) = (0, 0);
+    let (mut moved_bytes, mut quiet) = (0, 0);
     while quiet < QUIET_SLICES {
         let (latencies, next) = (writer.sample(cluster)?, layout(cluster)?);
-        let gained = next.iter().filter_map(|(id, (replicas, records))| {
-            Some(replicas.difference(&last.get(id)?.0).count() as u64 * records)
+        let gained = next.iter().filter_map(|(id, (replicas, bytes))| {
+            Some(replicas.difference(&last.get(id)?.0).count() as u64 * bytes)
         });
         let moved: u64 = gained.sum();
         quiet = if moved > 0 { 0 } else { quiet + 1 };
@@ -141,7 +144,7 @@ fn settle(cluster: &Cluster, writer: &mut Writer, name: &str) -> Result<Vec<Row>
         } else if quiet > QUIET_SLICES / 2 {
             resting.extend(latencies);
         }
-        (records, last) = (records + moved, next);
+        (moved_bytes, last) = (moved_bytes + moved, next);
     }
     let farthest = |(mean, all): &(f64, Vec<f64>)| {
         all.iter()
@@ -150,10 +153,10 @@ fn settle(cluster: &Cluster, writer: &mut Writer, name: &str) -> Result<Vec<Row>
     let job = format!("{name}: farthest disk from the mean");
     let distance = at_most(job, farthest(&excess(cluster)?), Unit::Percent, 10.0);
     let mut rows = vec![distance.note(format!("{:.0}% before", farthest(&before)))];
-    if records > 0 {
+    if moved_bytes > 0 {
         let minimum: f64 = before.1.iter().map(|excess| excess.max(0.0)).sum();
         let [moved_mib, minimum_mib] =
-            [float(records * RECORD_BYTES as u64), minimum].map(|bytes| bytes / f64::from(1 << 20));
+            [float(moved_bytes), minimum].map(|bytes| bytes / f64::from(1 << 20));
         let (busy_p99, idle_p99) = (Summary::of(moving).p99, Summary::of(resting).p99);
         for (job, value, baseline, unit, limit) in [
             (
@@ -184,7 +187,8 @@ fn layout(cluster: &Cluster) -> Result<Layout> {
     let layout = segments.map(|segment| {
         let offsets = segment.end_offset.zip(segment.base_offset);
         let records = offsets.map_or(0, |(end, base)| end - base);
-        (segment.id, (segment.replicas, records))
+        let bytes = (records * RECORD_BYTES as u64).min(SEGMENT_BYTES as u64);
+        (segment.id, (segment.replicas, bytes))
     });
     Ok(layout.collect())
 }
