@@ -173,12 +173,20 @@ fn main() -> Result {
         decoded = Some(snapshot::decode(&bytes)?);
         Ok(())
     })?;
+    let mut seen = load.state.revision();
+    measure("roll while two readers follow the changes", total, |n| {
+        load.roll(n, 2)?;
+        let changes = || load.state.changes_since(seen).ok_or("the feed overflowed");
+        black_box((changes()?.topics(), changes()?.partitions().count()));
+        seen = load.state.revision();
+        Ok(())
+    })?;
     measure(
         "roll while a reader holds the old state",
         total.min(5000),
         |n| {
             let _held = black_box(load.state.clone());
-            load.roll(n, 2)
+            load.roll(n, 3)
         },
     )?;
     measure("placement", 1000, |n| {

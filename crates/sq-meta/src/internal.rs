@@ -6,7 +6,9 @@ use std::fmt;
 use crate::ids::{BrokerId, PartitionId, TopicId};
 use crate::operation::Operation;
 pub use crate::raft::StoredLog;
+pub use crate::state::access::AclVersion;
 pub use crate::state::archive::{Archive, ArchiveChange, Archived};
+pub use crate::state::feed::Changes;
 pub use crate::state::lineage::{Lineage, Recovery};
 pub use crate::state::placement::Assignment;
 

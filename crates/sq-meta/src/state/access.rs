@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use super::MetaState;
 
@@ -77,14 +77,26 @@ pub enum AccessChange {
 }
 
 type AclsByName = BTreeMap<String, BTreeSet<Acl>>;
+type AclsByPrincipal = BTreeMap<String, Arc<AclsByName>>;
+
+/// Equal to another only if no ACL has changed between them. Holding it causes no copy of the ACLs.
+#[derive(Clone, Debug)]
+pub struct AclVersion(Weak<AclsByPrincipal>);
+
+impl PartialEq for AclVersion {
+    fn eq(&self, other: &Self) -> bool {
+        // `Arc::make_mut` leaves an allocation that has weak references.
+        self.0.ptr_eq(&other.0)
+    }
+}
 
 /// All credentials and ACLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessControl {
     decoy_key: Option<DecoyKey>,
     credentials: Arc<BTreeMap<(String, i8), Credential>>,
-    /// By principal.
-    acls: BTreeMap<String, Arc<AclsByName>>,
+    acls: Arc<AclsByPrincipal>,
+    acl_count: usize,
 }
 
 impl AccessControl {
@@ -103,6 +115,18 @@ impl AccessControl {
         self.acls
             .values()
             .flat_map(|by_name| by_name.values().flatten())
+    }
+
+    /// The number of ACLs.
+    #[doc(hidden)]
+    pub fn acl_count(&self) -> usize {
+        self.acl_count
+    }
+
+    /// Identifies the current ACLs.
+    #[doc(hidden)]
+    pub fn acl_version(&self) -> AclVersion {
+        AclVersion(Arc::downgrade(&self.acls))
     }
 
     /// The ACLs of one principal.
@@ -171,14 +195,17 @@ impl AccessControl {
     }
 
     fn edit_acls(&mut self, acl: &Acl, edit: impl FnOnce(&mut BTreeSet<Acl>) -> bool) -> bool {
-        let by_name = Arc::make_mut(self.acls.entry(acl.principal.clone()).or_default());
+        let all = Arc::make_mut(&mut self.acls);
+        let by_name = Arc::make_mut(all.entry(acl.principal.clone()).or_default());
         let acls = by_name.entry(acl.name.clone()).or_default();
+        self.acl_count -= acls.len();
         let changed = edit(acls);
+        self.acl_count += acls.len();
         if acls.is_empty() {
             by_name.remove(&acl.name);
         }
         if by_name.is_empty() {
-            self.acls.remove(&acl.principal);
+            all.remove(&acl.principal);
         }
         changed
     }

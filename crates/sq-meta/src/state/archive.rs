@@ -186,7 +186,7 @@ impl MetaState {
         archive.check().map_err(|_| Rejection::Conflict)?;
         if before != Some(&archive) {
             self.archives.insert(id, Arc::new(archive));
-            self.revision += 1;
+            self.revise_partition(id);
         }
         Ok(())
     }

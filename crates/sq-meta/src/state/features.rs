@@ -87,7 +87,7 @@ impl MetaState {
         if self.drops_empty_segments() {
             self.drop_empty_segments();
         }
-        self.revision += 1;
+        self.revise_all();
         Ok(())
     }
 

@@ -197,7 +197,7 @@ impl MetaState {
     fn put_member(&mut self, member: Member) {
         if self.member(member.id).is_none_or(|old| **old != member) {
             self.members.insert(member.id, Arc::new(member));
-            self.revision += 1;
+            self.revise_all();
         }
     }
 }

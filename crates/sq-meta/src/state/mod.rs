@@ -2,10 +2,11 @@
 //!
 //! Commands are validated first, so a refused one changes nothing.
 
-mod access;
+pub(crate) mod access;
 pub(crate) mod archive;
 mod failover;
 mod features;
+pub(crate) mod feed;
 pub(crate) mod lineage;
 mod load;
 mod member;
@@ -59,6 +60,7 @@ pub struct MetaState {
     names: BTreeMap<TopicName, TopicId>,
     /// Each broker's load, derived from `topics`.
     loads: Loads,
+    feed: feed::Feed,
 }
 
 impl MetaState {
@@ -271,7 +273,7 @@ impl MetaState {
         self.loads.remove(partition);
         let outcome = change(partition);
         self.loads.add(partition);
-        self.revision += 1;
+        self.revise_partition(id);
         Some(outcome)
     }
 
@@ -313,6 +315,7 @@ impl MetaState {
             deleted,
             names,
             loads,
+            feed: feed::Feed::starting_at(revision),
             ..Self::default()
         }
     }

@@ -76,7 +76,8 @@ impl MetaState {
         let [first, last] = [0, u32::MAX].map(|partition| PartitionId { topic, partition });
         let assignments = &mut self.placement.assignments;
         if assignments.range(first..=last).next().is_some() {
-            Arc::make_mut(assignments).retain(|id, _| id.topic != topic);
+            let all = Arc::make_mut(assignments).extract_if(first..=last, |_, _| true);
+            all.for_each(drop);
         }
     }
 }

@@ -7,7 +7,7 @@ use sq_storage::TopicName;
 
 use super::{ActiveSegment, MetaState, Partition, SealedSegment, Segment};
 use crate::command::{Applied, NewPartition, NewSegment, NewTopic, Refusal};
-use crate::ids::{BrokerId, MAX_BROKER_ID, SegmentId, TopicId};
+use crate::ids::{BrokerId, MAX_BROKER_ID, PartitionId, SegmentId, TopicId};
 use crate::operation::Rejection;
 
 /// The most partitions of one topic.
@@ -70,7 +70,7 @@ impl MetaState {
         }
         if self.brokers.get(&broker.id).is_none_or(|b| **b != *broker) {
             self.brokers.insert(broker.id, Arc::new(broker.clone()));
-            self.revision += 1;
+            self.revise_all();
         }
         Ok(Applied::BrokerRegistered)
     }
@@ -111,7 +111,7 @@ impl MetaState {
             partitions,
         };
         self.topics.insert(new.id, Arc::new(topic));
-        self.revision += 1;
+        self.revise_topic(new.id, new.partitions.len());
         Ok(Applied::TopicCreated { repeated: false })
     }
 
@@ -147,7 +147,9 @@ impl MetaState {
         for partition in &added {
             self.loads.add(partition);
         }
-        self.revision += u64::from(!added.is_empty());
+        if !added.is_empty() {
+            self.revise_topic(id, total);
+        }
         self.topics
             .entry(id)
             .and_modify(|topic| Arc::make_mut(topic).partitions.extend(added));
@@ -163,7 +165,8 @@ impl MetaState {
         check_configs(configs)?;
         if topic.configs != *configs {
             Arc::make_mut(topic).configs.clone_from(configs);
-            self.revision += 1;
+            let partitions = topic.partitions.len();
+            self.revise_topic(id, partitions);
         }
         Ok(())
     }
@@ -229,9 +232,12 @@ impl MetaState {
         self.names.remove(&topic.name);
         self.retire_epochs(&topic);
         self.forget_assignments(id);
-        self.archives.retain(|partition, _| partition.topic != id);
-        for partition in &topic.partitions {
-            self.loads.remove(partition);
+        for (chain, partition) in topic.partitions.iter().zip(0..) {
+            self.loads.remove(chain);
+            self.archives.remove(&PartitionId {
+                topic: id,
+                partition,
+            });
         }
         // Any broker may still have files of a segment that has left the chain.
         let deleted = Deleted {
@@ -240,7 +246,7 @@ impl MetaState {
         };
         let holders = deleted.holders.clone();
         self.deleted.insert(id, deleted);
-        self.revision += 1;
+        self.revise_topic(id, topic.partitions.len());
         Ok(Applied::TopicDeleted { holders })
     }
 

@@ -10,7 +10,7 @@ use sq_meta::{
 };
 
 use crate::oracle::Oracle;
-use crate::support::{broker, new_topic, segment, topic_id};
+use crate::support::{broker, check_feed, new_topic, segment, topic_id};
 
 /// A random operation and its arguments.
 type Draw = (u8, u8, u8, u8);
@@ -180,6 +180,7 @@ impl History {
         );
         let before = self.meta.clone();
         let outcome = self.meta.apply(command);
+        check_feed(&before, &self.meta);
         self.meta
             .validate()
             .unwrap_or_else(|v| panic!("after {command:?}: {v}"));

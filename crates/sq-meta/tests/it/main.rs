@@ -12,6 +12,7 @@ mod bytes;
 mod election;
 mod failover;
 mod features;
+mod feed;
 mod histories;
 mod log;
 mod metadata;

@@ -9,7 +9,7 @@ use sq_meta::{
 };
 use uuid::Uuid;
 
-use crate::support::{Cluster, broker, ends, replicas, segment};
+use crate::support::{Cluster, broker, check_feed, ends, replicas, segment};
 
 pub(crate) fn run(cluster: &mut Cluster, given: &Operation) -> Result<Outcome, Rejection> {
     let bytes = operation::encode(given);
@@ -18,6 +18,7 @@ pub(crate) fn run(cluster: &mut Cluster, given: &Operation) -> Result<Outcome, R
     let before = cluster.meta.clone();
     let result = cluster.meta.execute(given);
     assert!(result.is_ok() || cluster.meta == before);
+    check_feed(&before, &cluster.meta);
     let mut restored = snapshot::decode(&snapshot::encode(&cluster.meta)).unwrap();
     assert_eq!(restored.execute(given).is_ok(), result.is_ok());
     assert_eq!(restored, cluster.meta, "a retry changes nothing");

@@ -42,6 +42,26 @@ pub(crate) fn new_topic(n: u128, name: &str, partitions: Vec<NewPartition>) -> N
     }
 }
 
+/// Every topic and partition that differs must be in the feed, unless that gives up.
+pub(crate) fn check_feed(before: &MetaState, after: &MetaState) {
+    let Some(changes) = after.changes_since(before.revision()) else {
+        return;
+    };
+    for topic in before.topics().chain(after.topics()) {
+        let [old, new] = [before, after].map(|state| {
+            let topic = state.topic(topic.id);
+            topic.map(|topic| (&topic.configs, topic.partitions.len()))
+        });
+        assert!(old == new || changes.topics().contains(&topic.id));
+        for (partition, _) in (0..).zip(&topic.partitions) {
+            let topic = topic.id;
+            let id = PartitionId { topic, partition };
+            let [old, new] = [before, after].map(|state| (state.partition(id), state.archive(id)));
+            assert!(old == new || changes.partitions().any(|changed| changed == id));
+        }
+    }
+}
+
 /// A cluster with one partition, whose invariants are checked at every step.
 pub(crate) struct Cluster {
     pub(crate) meta: MetaState,
@@ -75,6 +95,7 @@ impl Cluster {
         let before = self.meta.clone();
         let outcome = self.meta.apply(command);
         self.meta.validate().unwrap();
+        check_feed(&before, &self.meta);
         if outcome.is_err() {
             assert_eq!(self.meta, before, "{command:?} was refused");
         }

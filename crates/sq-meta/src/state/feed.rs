@@ -1,0 +1,110 @@
+//! Lists what the latest revisions changed, so that a reader need not keep or scan a whole state.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use super::MetaState;
+use crate::ids::{PartitionId, TopicId};
+
+/// The number of changes that are kept.
+const CAPACITY: usize = 4096;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Changed {
+    /// With the number of its partitions.
+    Topic(TopicId, usize),
+    Partition(PartitionId),
+}
+
+/// Not stored, and no part of a state's value.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Feed {
+    /// Every change after this revision is listed.
+    since: u64,
+    /// With the revision that each one made, in order.
+    changes: VecDeque<(u64, Changed)>,
+}
+
+impl Feed {
+    pub(super) fn starting_at(revision: u64) -> Self {
+        Self {
+            since: revision,
+            changes: VecDeque::new(),
+        }
+    }
+}
+
+impl PartialEq for Feed {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Feed {}
+
+/// What has changed between two revisions.
+#[derive(Debug)]
+pub struct Changes(BTreeSet<Changed>);
+
+impl Changes {
+    /// The topics that were created or deleted, or got new settings or partitions.
+    pub fn topics(&self) -> BTreeSet<TopicId> {
+        let topics = self.0.iter().filter_map(|changed| match changed {
+            Changed::Topic(topic, _) => Some(*topic),
+            Changed::Partition(_) => None,
+        });
+        topics.collect()
+    }
+
+    /// The partitions whose chain or archive has changed, and all those of the changed topics.
+    /// They may repeat.
+    pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.0.iter().flat_map(|changed| {
+            let (topic, first, count) = match *changed {
+                Changed::Topic(topic, count) => (topic, 0, count),
+                Changed::Partition(id) => (id.topic, id.partition, 1),
+            };
+            let indexes = (first..).take(count);
+            indexes.map(move |partition| PartitionId { topic, partition })
+        })
+    }
+}
+
+impl MetaState {
+    /// What has changed after `revision`. `None` if anything may have: the revision is too old, or
+    /// a broker, a member or the feature level has changed.
+    #[doc(hidden)]
+    pub fn changes_since(&self, revision: u64) -> Option<Changes> {
+        let newest_first = self.feed.changes.iter().rev();
+        let newer = newest_first.take_while(|(made, _)| *made > revision);
+        (self.feed.since..=self.revision)
+            .contains(&revision)
+            .then(|| Changes(newer.map(|(_, changed)| *changed).collect()))
+    }
+
+    /// Makes a revision that changed a topic with this many partitions.
+    pub(super) fn revise_topic(&mut self, topic: TopicId, partitions: usize) {
+        self.revise(Changed::Topic(topic, partitions));
+    }
+
+    /// Makes a revision that changed a partition.
+    pub(super) fn revise_partition(&mut self, id: PartitionId) {
+        self.revise(Changed::Partition(id));
+    }
+
+    /// Makes a revision that may concern every topic.
+    pub(super) fn revise_all(&mut self) {
+        self.revision += 1;
+        self.feed = Feed::starting_at(self.revision);
+    }
+
+    fn revise(&mut self, changed: Changed) {
+        self.revision += 1;
+        let feed = &mut self.feed;
+        if feed.changes.len() == CAPACITY
+            && let Some((forgotten, _)) = feed.changes.pop_front()
+        {
+            feed.since = forgotten;
+        }
+        feed.changes.push_back((self.revision, changed));
+    }
+}
