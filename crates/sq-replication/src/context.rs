@@ -24,6 +24,7 @@ use crate::model::placement::Planned;
 use crate::model::racks::Racks;
 use crate::model::segment::SegmentKey;
 use crate::peer::Lane;
+use crate::replica::work::Work;
 use crate::replica::{Replicas, Reply};
 
 /// How long a broker that failed a write gets no segment at all, and how long it is avoided.
@@ -47,6 +48,7 @@ pub(crate) struct Context {
     pub(crate) segment_ids: SegmentIds,
     pub(crate) reserve: Option<Reserve>,
     pub(crate) store: Arc<dyn Replicas>,
+    pub(crate) work: Arc<Work>,
     pub(crate) health: watch::Sender<Arc<Health>>,
     pub(crate) uncommitted_bytes: Arc<Semaphore>,
     pub(crate) tail_copies: Semaphore,
@@ -75,7 +77,7 @@ impl Context {
         clock: Arc<dyn Clock>,
         node: Node,
         wal: &WalConfig,
-        store: Arc<dyn Replicas>,
+        (store, work): (Arc<dyn Replicas>, Arc<Work>),
         repair_delay: Duration,
     ) -> Self {
         let context = Self {
@@ -85,6 +87,7 @@ impl Context {
             segment_ids: wal.segment_ids.clone(),
             reserve: wal.reserve.clone(),
             store,
+            work,
             health: watch::Sender::default(),
             uncommitted_bytes: Arc::new(Semaphore::new(UNCOMMITTED_BYTES)),
             tail_copies: Semaphore::new(CONCURRENT_TAIL_COPIES),
@@ -166,6 +169,7 @@ impl Context {
         }
         if **self.health.borrow() != health {
             self.health.send_replace(Arc::new(health));
+            self.work.add_all();
         }
     }
 

@@ -24,16 +24,21 @@ pub(super) async fn run<F: FileSystem>(
     damage_found.fetch_add(report_missing(metadata).await, Ordering::Relaxed);
     let mut states = topics.upgrade()?.metadata().watch();
     states.mark_changed();
+    let mut full_at = clock.now() + FULL_INTERVAL;
     loop {
         tokio::select! {
             biased;
             Ok(()) = states.changed() => {}
-            () = clock.sleep(FULL_INTERVAL) => {}
+            () = clock.sleep(full_at.saturating_duration_since(clock.now())) => {}
+        }
+        let is_full = clock.now() >= full_at;
+        if is_full {
+            full_at = clock.now() + FULL_INTERVAL;
         }
         clock.sleep(INTERVAL).await;
         let metadata = topics.upgrade()?.metadata().clone();
         let swept = match metadata.sweeper().await {
-            Ok(Some(sweeper)) => sweeper.sweep(|| metadata.state()).await,
+            Ok(Some(sweeper)) => sweeper.sweep(|| metadata.state(), is_full).await,
             other => other.map(drop),
         };
         if let Err(error) = swept {

@@ -1,6 +1,6 @@
 //! A standalone broker's replica store, with the upkeep that repair does in a cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sq_meta::{BrokerId, MetaState, PartitionId, Segment, SegmentId};
@@ -49,25 +49,30 @@ impl<F: FileSystem> Sweeper<F> {
         self.store.is_damaged(SegmentKey::of(id, segment)).is_some()
     }
 
-    /// Closes the listed segments and deletes the unlisted ones.
-    pub async fn sweep(&self, state: impl Fn() -> Arc<MetaState>) -> Result<(), ReplicaError> {
-        // Listed before the state is read, because a job begins before it writes.
-        let mut by_partition = BTreeMap::<_, Vec<_>>::new();
-        for key in self.store.keys() {
-            by_partition.entry(key.partition()).or_default().push(key);
+    /// Closes the listed segments and deletes the unlisted ones. Unless `is_full`, it visits only
+    /// the partitions that have changed.
+    pub async fn sweep(
+        &self,
+        state: impl Fn() -> Arc<MetaState>,
+        is_full: bool,
+    ) -> Result<(), ReplicaError> {
+        let (work, mut outcome) = (self.store.work(), Ok(()));
+        work.follow(&state());
+        if is_full {
+            work.add_all();
         }
-        let mut outcome = Ok(());
-        for (id, keys) in by_partition {
+        for id in work.sealing.take(|| self.store.partitions()) {
+            // Listed before the state is read, because a job begins before it writes.
+            let keys = self.store.keys_of(id);
             let (listed, garbage) = self.classify(&state(), id, keys);
-            for key in listed {
-                outcome = outcome.and(self.store.seal(key).await.map(drop));
-            }
+            Box::pin(self.store.seal(listed.into_iter())).await;
             for key in &garbage {
                 let removed = self.store.remove(*key, garbage.len()).await;
-                outcome = outcome.and(removed.map_err(Into::into));
+                outcome = outcome.and(removed.inspect_err(|_| work.sealing.add(id)));
             }
         }
-        outcome.and(self.store.compact_catalog().await)
+        let compacted = self.store.compact_catalog().await;
+        outcome.map_err(Into::into).and(compacted)
     }
 
     /// Splits a partition's replicas into the listed ones and the garbage.
@@ -116,10 +121,6 @@ impl<F: FileSystem> Sweeper<F> {
 
     /// Closes all files.
     pub async fn close(&self) {
-        for key in self.store.keys() {
-            if let Err(error) = self.store.seal(key).await {
-                tracing::warn!(segment = %key, %error, "cannot close an archive segment; the next start will recover it");
-            }
-        }
+        self.store.close().await;
     }
 }

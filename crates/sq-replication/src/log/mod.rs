@@ -148,6 +148,12 @@ impl ReplicatedLog {
         status
     }
 
+    /// Like [`status`](Self::status), but cheaper: the role may be out of date.
+    #[doc(hidden)]
+    pub fn published(&self) -> Status {
+        self.shared.status()
+    }
+
     /// The status once this broker is no longer a candidate, which takes two seconds at most.
     pub async fn settled(&self) -> Status {
         let mut view = self.shared.view.subscribe();
@@ -165,6 +171,7 @@ impl ReplicatedLog {
     /// Applies new settings. A new replication factor rolls the log and starts repair.
     pub fn reconfigure(&self, config: LogConfig) {
         *self.shared.config.lock() = config;
+        self.shared.context.work.repair.add(self.shared.id);
         self.wake();
     }
 

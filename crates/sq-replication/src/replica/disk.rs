@@ -12,6 +12,7 @@ use sq_storage::{
 };
 
 use super::throttle::Throttle;
+use super::work::Work;
 use crate::model::messages::ReplicaError;
 
 #[derive(Debug)]
@@ -22,6 +23,7 @@ pub(super) struct Disk<F: FileSystem> {
     pub(super) first_appends: Throttle,
     /// For background rolls. Size and failure rolls are not throttled.
     pub(super) preparations: Throttle,
+    pub(super) work: Arc<Work>,
 }
 
 impl<F: FileSystem> Disk<F> {
@@ -40,6 +42,7 @@ impl<F: FileSystem> Disk<F> {
             config,
             first_appends: Throttle::new(),
             preparations: Throttle::new(),
+            work: Arc::default(),
         }
     }
 

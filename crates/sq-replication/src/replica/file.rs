@@ -30,8 +30,8 @@ pub(super) struct Replica<F: FileSystem> {
     reader: OnceLock<LogReader<F>>,
     /// When this process last began a write.
     pub(super) appended_at: Mutex<Option<Instant>>,
-    /// Set by a failed read or scrub; repair then replaces the replica.
-    pub(super) damaged: AtomicBool,
+    /// Set by a failed read or scrub.
+    damaged: AtomicBool,
     pub(super) size: Size,
 }
 
@@ -47,8 +47,8 @@ struct Queue {
 struct Writer<F: FileSystem> {
     wal: Option<Box<WalWriter<F>>>,
     state: WriterState,
-    /// Calls of `mark_if_idle` since the last append.
-    idle_checks: u8,
+    /// Calls of `mark_if_idle` since the last append, until one has written the marker.
+    idle_checks: Option<u8>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +74,7 @@ impl<F: FileSystem> Replica<F> {
                 } else {
                     WriterState::Open
                 },
-                idle_checks: 0,
+                idle_checks: None,
             }
             .into(),
             reader: OnceLock::new(),
@@ -140,26 +140,53 @@ impl<F: FileSystem> Replica<F> {
         let parts = batches.iter().flat_map(|batch| &batch.payload);
         let bytes = parts.map(Bytes::len).sum::<usize>() + batches.len() * FRAME_HEADER_LEN;
         self.size.appended(bytes as u64);
-        (writer.state, writer.idle_checks) = (WriterState::Open, 0);
+        writer.state = WriterState::Open;
+        if !batches.is_empty() && writer.idle_checks.replace(0).is_none() {
+            disk.work.appended.lock().insert(self.key);
+        }
         Ok(())
     }
 
     /// Writes a sync marker once appends have paused, so that later damage to the last entry is
     /// not mistaken for a torn write.
-    pub(super) async fn mark_if_idle(&self) -> Result<(), ReplicaError> {
+    pub(super) async fn mark_if_idle(&self, disk: &Disk<F>) -> Result<(), ReplicaError> {
         let Ok(mut writer) = self.writer.try_lock() else {
             return Ok(());
         };
-        writer.idle_checks = writer.idle_checks.saturating_add(1);
+        writer.idle_checks = Some(writer.idle_checks.unwrap_or(0) + 1);
+        if writer.idle_checks < Some(IDLE_CHECKS_BEFORE_MARKER) {
+            return Ok(());
+        }
+        writer.idle_checks = None;
+        disk.work.appended.lock().remove(&self.key);
         if let Writer {
             wal: Some(wal),
             state: WriterState::Open,
-            idle_checks: IDLE_CHECKS_BEFORE_MARKER,
+            ..
         } = &mut *writer
         {
             wal.mark().await?;
         }
         Ok(())
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        self.damaged.load(Ordering::Relaxed)
+    }
+
+    /// Has repair replace the replica. Returns whether the damage is news.
+    pub(super) fn set_damaged(&self, disk: &Disk<F>) -> bool {
+        let is_new = !self.damaged.swap(true, Ordering::Relaxed);
+        if is_new {
+            self.size.totals.damaged.fetch_add(1, Ordering::Relaxed);
+            disk.work.repair.add(self.key.partition());
+        }
+        is_new
+    }
+
+    /// For a replica that has left the store. Returns whether it counted as damaged; it never will again.
+    pub(super) fn forget_damage(&self) -> bool {
+        self.damaged.swap(true, Ordering::Relaxed)
     }
 
     async fn create(
@@ -204,6 +231,7 @@ impl<F: FileSystem> Replica<F> {
                 let wal = Box::pin(disk.open(&self.key.to_string(), |_| {})).await?;
                 self.reader.get_or_init(|| wal.reader());
                 writer.wal = Some(Box::new(wal));
+                disk.work.sealing.add(self.key.partition());
             }
         }
         self.reader.get().ok_or_else(|| missing(self.key))
@@ -229,7 +257,7 @@ impl<F: FileSystem> Replica<F> {
         let frame = match reader.read(last, 1).await {
             Err(ReadError::Damaged(error)) => {
                 tracing::error!(segment = %self.key, %error, "the last entry of a replica is damaged");
-                self.damaged.store(true, Ordering::Relaxed);
+                self.set_damaged(disk);
                 return Ok(Extent {
                     end: last + 1,
                     damaged: true,
@@ -260,11 +288,35 @@ impl<F: FileSystem> Replica<F> {
         )
     }
 
-    /// Ends appends, and returns the WAL if it is still open.
-    pub(super) async fn close(&self) -> Option<Box<WalWriter<F>>> {
+    /// Whether it takes appends, holds its file or is in use.
+    pub(super) fn is_open(&self) -> bool {
+        let is_closed = |w: &Writer<F>| w.state == WriterState::Closed && w.wal.is_none();
+        !self
+            .writer
+            .try_lock()
+            .is_ok_and(|writer| is_closed(&writer))
+    }
+
+    /// Ends appends, writes the index and releases the file.
+    pub(super) async fn seal(&self) -> Result<(), ReplicaError> {
+        // Held throughout, so that a deletion does not run while files are being written.
         let mut writer = self.writer.lock().await;
         writer.state = WriterState::Closed;
-        writer.wal.take()
+        if let Some(mut wal) = writer.wal.take() {
+            wal.close_active_segment().await?;
+            wal.close().await?;
+            self.size.set(self.bytes().unwrap_or(0));
+        }
+        Ok(())
+    }
+
+    /// Ends appends and releases the file, which is left as a crash would leave it.
+    pub(super) async fn abandon(&self) {
+        let mut writer = self.writer.lock().await;
+        writer.state = WriterState::Closed;
+        if let Some(wal) = writer.wal.take() {
+            wal.abandon().await;
+        }
     }
 }
 

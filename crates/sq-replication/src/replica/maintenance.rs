@@ -1,11 +1,14 @@
 //! Seals, installs, scrubs and removes whole replicas.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use sq_meta::PartitionId;
+use futures_util::{StreamExt, stream};
+use sq_meta::{PartitionId, SegmentId};
 use sq_sim::FileSystem;
 use sq_storage::wal::segment::SEGMENT_HEADER_LEN;
 use sq_storage::{Scrub, TailCache};
@@ -21,11 +24,29 @@ use crate::model::segment::SegmentKey;
 const INCOMING: &str = "@incoming";
 /// Holds a complete copy until it has replaced the old replica.
 const COMPLETE: &str = "@complete";
+const CONCURRENT_SEALS: usize = 16;
+/// A stopping broker begins no seal after this long.
+const SEALING_AT_STOP: Duration = Duration::from_secs(4);
 
 impl<F: FileSystem> Store<F> {
     /// Every replica that exists here or is recorded in the catalog.
     pub(crate) fn keys(&self) -> Vec<SegmentKey> {
         self.replicas.lock().keys().copied().collect()
+    }
+
+    /// The [`keys`](Self::keys) of one partition.
+    pub(crate) fn keys_of(&self, id: PartitionId) -> Vec<SegmentKey> {
+        let replicas = self.replicas.lock();
+        let keys = replicas.range(SegmentKey::new(id, 0, SegmentId(0))..);
+        let keys = keys.map(|(key, _)| *key);
+        keys.take_while(|key| key.partition() == id).collect()
+    }
+
+    /// The partitions with a replica or a state snapshot here.
+    pub(crate) fn partitions(&self) -> BTreeSet<PartitionId> {
+        let mut all: BTreeSet<_> = self.keys().into_iter().map(SegmentKey::partition).collect();
+        all.extend(self.catalog.contents.lock().snapshots.keys());
+        all
     }
 
     /// Finishes an interrupted install, measures the replicas, and marks those whose files were lost
@@ -36,7 +57,7 @@ impl<F: FileSystem> Store<F> {
             if let Some(replica) = self.get(key).filter(|replica| replica.recovered) {
                 replica.size.set(self.size_on_disk(key).await?);
                 if replica.size.get() < SEGMENT_HEADER_LEN as u64 {
-                    replica.damaged.store(true, Ordering::Relaxed);
+                    replica.set_damaged(&self.disk);
                 }
             }
         }
@@ -45,16 +66,13 @@ impl<F: FileSystem> Store<F> {
 
     /// Whether the replica is known to be damaged; `None` if there is no replica.
     pub(crate) fn is_damaged(&self, key: SegmentKey) -> Option<bool> {
-        self.get(key)
-            .map(|replica| replica.damaged.load(Ordering::Relaxed))
+        self.get(key).map(|replica| replica.is_damaged())
     }
 
     /// The counted size of every replica that is not known to be damaged.
     pub(crate) fn sizes(&self) -> Vec<Amount> {
         let replicas = self.replicas.lock();
-        let intact = replicas
-            .iter()
-            .filter(|(_, r)| !r.damaged.load(Ordering::Relaxed));
+        let intact = replicas.iter().filter(|(_, r)| !r.is_damaged());
         let sizes = intact.map(|(key, replica)| Amount {
             key: *key,
             value: replica.size.get(),
@@ -82,39 +100,71 @@ impl<F: FileSystem> Store<F> {
         Ok(files.map(|entry| entry.len).sum())
     }
 
-    pub(crate) async fn mark_if_idle(&self, key: SegmentKey) -> Result<(), ReplicaError> {
-        self.get(key)
-            .ok_or_else(|| missing(key))?
-            .mark_if_idle()
-            .await
+    /// Writes a sync marker to each replica whose appends have paused. Call it once a second.
+    pub(crate) async fn mark_idle(&self) -> Result<(), ReplicaError> {
+        let (appended, mut outcome) = (self.work().appended.lock().clone(), Ok(()));
+        for replica in appended.into_iter().filter_map(|key| self.get(key)) {
+            outcome = outcome.and(replica.mark_if_idle(&self.disk).await);
+        }
+        outcome
     }
 
-    /// Ends appends, writes the index and releases the file. Returns whether it was still open.
-    pub(crate) async fn seal(&self, key: SegmentKey) -> Result<bool, ReplicaError> {
-        let Some(replica) = self.get(key) else {
-            return Ok(false);
+    /// Whether [`seal`](Self::seal) may have anything to do.
+    pub(crate) fn is_open(&self, key: SegmentKey) -> bool {
+        self.get(key).is_some_and(|replica| replica.is_open())
+    }
+
+    /// Ends appends, writes the indexes and releases the files. Takes each key only when its turn
+    /// comes. A replica that fails is recovered after the next start.
+    pub(crate) async fn seal(&self, keys: impl Iterator<Item = SegmentKey>) {
+        let seal = |key| async move {
+            if let Some(replica) = self.get(key)
+                && let Err(error) = replica.seal().await
+            {
+                tracing::warn!(segment = %key, %error, "cannot close replica; the next start will recover it");
+            }
         };
-        let Some(mut wal) = replica.close().await else {
-            return Ok(false);
-        };
-        wal.close_active_segment().await?;
-        wal.close().await?;
-        replica.size.set(replica.bytes().unwrap_or(0));
-        Ok(true)
+        stream::iter(keys)
+            .for_each_concurrent(CONCURRENT_SEALS, seal)
+            .await;
+    }
+
+    /// Releases all files. A backlog of seals is left to recovery, since its records are synced.
+    pub(crate) async fn close(&self) {
+        let until = self.disk.clock.now() + SEALING_AT_STOP;
+        let mut open = self.keys();
+        open.retain(|key| self.is_open(*key));
+        // Those without a sync marker first: damage to their last entry would pass for a torn write.
+        let unmarked = self.work().appended.lock().clone();
+        open.sort_by_key(|key| !unmarked.contains(key));
+        let keys = open.iter().copied();
+        self.seal(keys.take_while(|_| self.disk.clock.now() < until))
+            .await;
+        open.retain(|key| self.is_open(*key));
+        if !open.is_empty() {
+            tracing::info!(
+                replicas = open.len(),
+                "left replicas to be recovered after the next start"
+            );
+        }
+        for replica in open.into_iter().filter_map(|key| self.get(key)) {
+            replica.abandon().await;
+        }
     }
 
     /// Deletes a replica. `backlog` is the number of replicas waiting for deletion.
     pub(crate) async fn remove(&self, key: SegmentKey, backlog: usize) -> io::Result<()> {
         if let Some(replica) = self.get(key) {
-            replica.damaged.store(true, Ordering::Relaxed);
-            if let Some(wal) = replica.close().await {
-                wal.abandon().await;
-            }
+            replica.set_damaged(&self.disk);
+            replica.abandon().await;
         }
+        self.work().appended.lock().remove(&key);
         self.disk
             .remove_tree(&self.disk.path(&key.to_string()), backlog)
             .await?;
-        self.replicas.lock().remove(&key);
+        let removed = self.replicas.lock().remove(&key);
+        let damaged = usize::from(removed.is_some_and(|replica| replica.forget_damage()));
+        self.totals.damaged.fetch_sub(damaged, Ordering::Relaxed);
         self.catalog.contents.lock().created.remove(&key);
         Ok(())
     }
@@ -124,14 +174,9 @@ impl<F: FileSystem> Store<F> {
         self.catalog.contents.lock().snapshots.remove(&partition);
     }
 
-    pub(crate) fn partitions_with_snapshots(&self) -> Vec<PartitionId> {
-        self.catalog
-            .contents
-            .lock()
-            .snapshots
-            .keys()
-            .copied()
-            .collect()
+    pub(crate) fn has_snapshot(&self, partition: PartitionId) -> bool {
+        let contents = self.catalog.contents.lock();
+        contents.snapshots.contains_key(&partition)
     }
 
     pub(crate) async fn compact_catalog(&self) -> Result<(), ReplicaError> {
@@ -193,6 +238,7 @@ impl<F: FileSystem> Store<F> {
             disk.fs.rename(&complete.join(entry.name), &path).await?;
             let replica = Arc::new(Replica::new(key, true, &self.totals));
             self.replicas.lock().insert(key, Arc::clone(&replica));
+            self.work().add(key.partition());
             disk.fs.sync_dir(&disk.config.data_dir).await?;
             disk.fs.sync_dir(&complete).await?;
             replica.size.set(self.size_on_disk(key).await?);
@@ -216,7 +262,7 @@ impl<F: FileSystem> Store<F> {
             }
             Err(error) => records > 0 && matches!(error, ReplicaError::Damaged(_)),
         };
-        if damaged && !replica.damaged.swap(true, Ordering::Relaxed) {
+        if damaged && replica.set_damaged(&self.disk) {
             tracing::error!(segment = %key, "scrub found damage; the replica will be repaired from a peer, if it has one");
         }
     }

@@ -26,10 +26,10 @@ mod tests;
 mod throttle;
 pub(crate) mod unlisted;
 pub(crate) mod watched;
+pub(crate) mod work;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use futures_util::future::{BoxFuture, OptionFuture};
 use parking_lot::Mutex;
@@ -134,6 +134,10 @@ impl<F: FileSystem> Store<F> {
         self.replicas.lock().get(&key).cloned()
     }
 
+    pub(crate) fn work(&self) -> &Arc<work::Work> {
+        &self.disk.work
+    }
+
     fn was_created(&self, key: SegmentKey) -> bool {
         #[cfg(feature = "mutants")]
         if crate::mutants::Mutant::WipedReplicaVotes.is_planted() {
@@ -143,7 +147,11 @@ impl<F: FileSystem> Store<F> {
     }
 
     fn get_or_add(&self, key: SegmentKey) -> Arc<Replica<F>> {
-        let new = || Arc::new(Replica::new(key, false, &self.totals));
+        let new = || {
+            // The metadata may already have dropped the segment.
+            self.work().add(key.partition());
+            Arc::new(Replica::new(key, false, &self.totals))
+        };
         Arc::clone(self.replicas.lock().entry(key).or_insert_with(new))
     }
 
@@ -177,6 +185,8 @@ impl<F: FileSystem> Store<F> {
                 snapshot: Some(snapshot),
             };
             with_reserve(&self.disk.config, || self.catalog.write(record.clone())).await?;
+            // The topic may have been deleted meanwhile.
+            self.work().deletion.add(key.partition());
         }
         self.fence(key, key.epoch).map(|()| Response::default())
     }
@@ -239,7 +249,7 @@ impl<F: FileSystem> Store<F> {
         }
         .await;
         if let Err(error @ ReplicaError::Damaged(_)) = &response
-            && !replica.damaged.swap(true, Ordering::Relaxed)
+            && replica.set_damaged(&self.disk)
         {
             tracing::error!(segment = %key, %error, "read failed; the replica will be repaired from a peer, if it has one");
         }

@@ -1,8 +1,8 @@
 //! Counts the bytes of replicas as they change, so that reporting disk use scans nothing.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 #[derive(Debug, Default)]
 pub(crate) struct Totals {
@@ -10,13 +10,15 @@ pub(crate) struct Totals {
     pub(crate) stored: AtomicU64,
     /// Appended since this was last reset.
     pub(crate) appended: AtomicU64,
+    /// The number of replicas that are known to be damaged.
+    pub(crate) damaged: AtomicUsize,
 }
 
 /// One replica's part of the totals, until it is dropped.
 #[derive(Debug)]
 pub(super) struct Size {
     bytes: AtomicU64,
-    totals: Arc<Totals>,
+    pub(super) totals: Arc<Totals>,
 }
 
 impl Size {

@@ -25,9 +25,12 @@ pub(super) async fn replace_dead_leaders(context: Arc<Context>) {
     loop {
         context.within(FAILOVER_INTERVAL, changes.changed()).await;
         let health = context.health();
+        let is_dead_leader = |broker: &BrokerId| {
+            !health.is_alive(*broker) && context.cluster.state().load(*broker).leaderships > 0
+        };
         if !context.cluster.is_controller()
             || !health.in_session
-            || health.brokers.keys().all(|b| health.is_alive(*b))
+            || !health.brokers.keys().any(is_dead_leader)
         {
             continue;
         }
@@ -51,10 +54,13 @@ pub(super) async fn replace_dead_leaders(context: Arc<Context>) {
 pub(super) async fn balance_leaders(context: Arc<Context>) {
     let mut changes = context.health.subscribe();
     let mut moved_at = BTreeMap::new();
+    // The revision at which a cluster without busy partitions needed no transfer.
+    let mut settled = None;
     loop {
         let news = context.within(BALANCE_INTERVAL, changes.changed()).await;
         if news.is_some() || !context.cluster.is_controller() {
             moved_at.clear();
+            settled = None;
             continue;
         }
         if context.cluster.state().is_balancing_paused() {
@@ -63,6 +69,10 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
         let Ok(rates) = rates(&context).await else {
             continue;
         };
+        let idle_at = rates.is_empty().then(|| context.cluster.state().revision());
+        if idle_at.is_some() && idle_at == settled {
+            continue;
+        }
         let now = context.node.now();
         moved_at.retain(|_, at| now < *at + REST);
         let is_resting = |id| moved_at.contains_key(&id);
@@ -72,6 +82,7 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
             &rates,
             is_resting,
         );
+        settled = idle_at.filter(|_| transfers.is_empty());
         let busy = transfers.iter().filter(|(id, _)| rates.contains_key(id));
         moved_at.extend(busy.map(|(id, _)| (*id, now)));
         for group in transfers.chunks(CONCURRENT_TRANSFERS) {

@@ -2,6 +2,7 @@
 
 mod balance;
 mod controller;
+mod garbage;
 mod lost;
 mod registry;
 mod repair;
@@ -13,10 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
 use prost::Message;
 use sq_meta::{BrokerId, Partition, PartitionId, Segment, TopicId};
 use sq_roll::Node;
@@ -123,7 +124,7 @@ impl<F: FileSystem> Replicator<F> {
             clock,
             node,
             &config.wal,
-            Arc::new(watched),
+            (Arc::new(watched), Arc::clone(store.work())),
             config.repair_delay,
         ));
         Ok(Self {
@@ -216,8 +217,11 @@ impl<F: FileSystem> Replicator<F> {
             Arc::clone(context),
             Arc::clone(&repair),
         ));
+        self.spawn(Arc::clone(&repair).schedule_full_scans());
         self.spawn(Arc::clone(&repair).copy_replicas());
         self.spawn(Arc::clone(&repair).collect_garbage());
+        self.spawn(Arc::clone(&repair).seal_replicas());
+        self.spawn(Arc::clone(&repair).mark_idle_replicas());
         if let Some((rate, pause)) = self.config.scrub {
             self.spawn(repair.scrub(rate, pause));
         }
@@ -240,7 +244,7 @@ impl<F: FileSystem> Replicator<F> {
             .inherited
             .get(&id.topic)
             .is_none_or(|count| id.partition as usize >= *count);
-        self.logs.get_or_start(id, || {
+        let log = self.logs.get_or_start(id, || {
             ReplicatedLog::start(
                 Arc::clone(&self.context),
                 (topic, id),
@@ -249,7 +253,14 @@ impl<F: FileSystem> Replicator<F> {
                 is_new,
                 self.stop.child_token(),
             )
-        })
+        });
+        // The registry may already have applied the topic's deletion.
+        if self.context.cluster.state().partition(id).is_none() {
+            self.logs.remove(id);
+        }
+        // Repair takes the replication factor from the log.
+        self.context.work.repair.add(id);
+        log
     }
 
     /// The log of a partition, if it has been started.
@@ -311,11 +322,7 @@ impl<F: FileSystem> Replicator<F> {
 
     /// The number of local replicas that are known to be damaged and not yet repaired.
     pub fn damaged_replicas(&self) -> usize {
-        self.store
-            .keys()
-            .into_iter()
-            .filter(|key| self.store.is_damaged(*key) == Some(true))
-            .count()
+        self.store.totals.damaged.load(Ordering::Relaxed)
     }
 
     /// The bytes that this broker stores of each partition.
@@ -389,14 +396,7 @@ impl<F: FileSystem> Replicator<F> {
     /// Stops all logs and closes the replicas. Everything acknowledged is already synced.
     pub async fn close(&self) {
         self.stop.cancel();
-        let seal = |key| async move {
-            if let Err(error) = self.store.seal(key).await {
-                tracing::warn!(segment = %key, %error, "cannot close replica; the next start will recover it");
-            }
-        };
-        futures_util::stream::iter(self.store.keys())
-            .for_each_concurrent(16, seal)
-            .await;
+        self.store.close().await;
     }
 }
 

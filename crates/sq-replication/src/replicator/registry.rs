@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use prost::Message;
-use sq_meta::{BrokerId, MetaState, PartitionId, SegmentId};
+use sq_meta::{BrokerId, PartitionId, SegmentId};
 
 use crate::context::Context;
 use crate::log::ReplicatedLog;
@@ -37,6 +37,10 @@ impl Registry {
         start: impl FnOnce() -> ReplicatedLog,
     ) -> ReplicatedLog {
         self.0.lock().entry(id).or_insert_with(start).clone()
+    }
+
+    pub(super) fn remove(&self, id: PartitionId) {
+        self.0.lock().remove(&id);
     }
 
     pub(super) fn handler(
@@ -72,10 +76,10 @@ impl Registry {
     pub(super) async fn follow(self: Arc<Self>, context: Arc<Context>) {
         let (mut metadata, mut liveness) = (context.cluster.watch(), context.cluster.liveness());
         let mut health = context.health.subscribe();
-        let mut before = Arc::default();
+        let mut revision = None;
         loop {
             context.refresh_health();
-            before = self.wake_changed(&context, &before);
+            revision = Some(self.wake_changed(&context, revision));
             tokio::select! {
                 biased;
                 Ok(()) = health.changed() => self.0.lock().values().for_each(ReplicatedLog::wake),
@@ -86,23 +90,23 @@ impl Registry {
         }
     }
 
-    fn wake_changed(&self, context: &Context, before: &Arc<MetaState>) -> Arc<MetaState> {
+    /// Applies the changes after revision `since`, and returns the current one.
+    fn wake_changed(&self, context: &Context, since: Option<u64>) -> u64 {
         // Read under the lock, so that the state is at least as new as every registered log.
         let mut logs = self.0.lock();
         let state = context.cluster.state();
-        if !Arc::ptr_eq(before, &state) {
-            logs.retain(|id, log| {
-                let chain = state.partition(*id);
-                if !chain
-                    .zip(before.partition(*id))
-                    .is_some_and(|(new, old)| Arc::ptr_eq(new, old))
-                {
-                    log.wake();
-                }
-                chain.is_some()
-            });
+        context.work.follow(&state);
+        let changed: Vec<_> = match since.and_then(|since| state.changes_since(since)) {
+            Some(changes) => changes.partitions().collect(),
+            None => logs.keys().copied().collect(),
+        };
+        for id in changed {
+            logs.get(&id).inspect(|log| log.wake());
+            if state.partition(id).is_none() {
+                logs.remove(&id);
+            }
         }
-        state
+        state.revision()
     }
 }
 

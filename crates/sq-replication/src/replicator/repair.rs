@@ -3,8 +3,8 @@
 //!
 //! Repair works on sealed segments, those of archives included. For a damaged active one, it asks the **leader** to roll first.
 //!
-//! 1. Find a segment whose replica here is damaged or missing, or whose next change of replicas
-//!    falls to this broker.
+//! 1. In the partitions that are due, find a segment whose replica here is damaged or missing, or
+//!    whose next change of replicas falls to this broker.
 //! 2. Unless the local replica is intact, copy the segment, each range from any replica that can
 //!    read it. The copy replaces the old replica only when it is complete.
 //! 3. If the replica set changes, commit `SetReplicas`. It is a compare-and-set, so a broker with a
@@ -12,16 +12,9 @@
 //!
 //! A move that the controller's balancer asks for takes steps 2 and 3 too, and gives way to a repair.
 //!
-//! Garbage collection closes sealed replicas and deletes unlisted ones:
-//!
-//! 1. Find the replicas that the local metadata does not place on this broker.
-//! 2. Catch up with the metadata log.
-//! 3. Check each one again, and delete it.
-//!
 //! The scrub verifies checksums and marks damaged replicas for repair.
 //!
-//! Invariant: repair lists a replica only after its copy is durable, and garbage collection deletes
-//! only what current metadata does not list.
+//! Invariant: repair lists a replica only after its copy is durable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -29,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use sq_meta::{BrokerId, Link, LinkState, MetaState, Operation, PartitionId, SealedSegment};
+use sq_meta::{BrokerId, LinkState, MetaState, Operation, PartitionId, SealedSegment};
 use sq_sim::FileSystem;
 use sq_storage::Scrub;
 
@@ -38,7 +31,6 @@ use super::registry::Registry;
 use crate::context::Context;
 use crate::membership::ProposeError;
 use crate::model::balance::moved;
-use crate::model::health::Condition;
 use crate::model::leadership::partitions;
 use crate::model::messages::{Call, ReplicaError};
 use crate::model::placement::Demand;
@@ -47,7 +39,9 @@ use crate::model::segment::{Location, SegmentKey};
 use crate::model::usage::{Copying, Reason};
 use crate::replica::Store;
 
-const INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+/// How often every partition is due, so that a missed event only delays its upkeep.
+const FULL_SCAN_INTERVAL: Duration = Duration::from_mins(10);
 /// How long a segment whose repair failed is left alone.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// The same when every replica is damaged in one place.
@@ -56,16 +50,18 @@ const RETRY_DAMAGED_AFTER: Duration = Duration::from_hours(1);
 /// them do not hold up the repair of a lost one.
 const MOVES_PER_PASS: Duration = Duration::from_secs(10);
 const COPY_BYTES: u64 = 1 << 20;
+/// Smaller for a move, which is in no hurry: an append may have to wait for one such write.
+const MOVE_BYTES: u64 = 128 << 10;
 /// The longest wait for the first scrub, so that a broker restarted daily still runs one.
 const FIRST_SCRUB_WITHIN: Duration = Duration::from_mins(10);
 
 #[derive(Debug)]
 pub(super) struct Repair<F: FileSystem> {
-    context: Arc<Context>,
+    pub(super) context: Arc<Context>,
     pub(super) store: Arc<Store<F>>,
     pub(super) logs: Arc<Registry>,
     /// Replicas being copied or deleted. A new copy is unlisted until its update commits.
-    busy: parking_lot::Mutex<BTreeSet<SegmentKey>>,
+    pub(super) busy: parking_lot::Mutex<BTreeSet<SegmentKey>>,
     /// The store takes one copy at a time.
     turn: tokio::sync::Mutex<()>,
     /// Makes a balancing copy give up its turn.
@@ -98,8 +94,16 @@ impl<F: FileSystem> Repair<F> {
         }
     }
 
+    pub(super) async fn schedule_full_scans(self: Arc<Self>) {
+        loop {
+            self.context.clock.sleep(FULL_SCAN_INTERVAL).await;
+            self.context.work.add_all();
+        }
+    }
+
     /// Restores damaged replicas here, and adds the missing ones that fall to this broker.
     pub(super) async fn copy_replicas(self: Arc<Self>) {
+        let (work, node) = (&self.context.work, &self.context.node);
         let mut failed = BTreeMap::new();
         loop {
             if !self.is_measured.load(Ordering::Relaxed) {
@@ -108,44 +112,88 @@ impl<F: FileSystem> Repair<F> {
                 self.is_measured.store(is_checked, Ordering::Relaxed);
             }
             self.context.clock.sleep(INTERVAL).await;
-            failed.retain(|_, retry_at| *retry_at > self.context.node.now());
-            let state = self.context.cluster.state();
-            let moves_until = self.context.node.now() + MOVES_PER_PASS;
-            for (id, chain) in partitions(&state).collect::<Vec<_>>() {
-                let active = SegmentKey::of(id, &chain.active.segment);
-                if self.store.is_damaged(active) == Some(true) {
-                    let _ = self
-                        .context
-                        .call(chain.leader, active, &Call::Roll(()))
-                        .await;
-                }
-                for sealed in state.archived(id).chain(&chain.sealed) {
-                    let key = SegmentKey::of(id, &sealed.segment);
-                    if failed.contains_key(&key) || !self.busy.lock().insert(key) {
-                        continue;
-                    }
-                    if let Err(error) = self.repair(&state, id, sealed, moves_until).await {
-                        tracing::warn!(segment = %key, %error, "cannot repair segment; will retry");
-                        let is_damaged = matches!(error, ReplicaError::Damaged(_));
-                        failed.insert(
-                            key,
-                            self.context.node.now()
-                                + if is_damaged {
-                                    RETRY_DAMAGED_AFTER
-                                } else {
-                                    RETRY_AFTER
-                                },
-                        );
-                    }
-                    self.busy.lock().remove(&key);
-                }
+            let now = node.now();
+            let retries = failed.extract_if(.., |_, retry_at| *retry_at <= now);
+            retries.for_each(|(key, _): (SegmentKey, _)| work.repair.add(key.partition()));
+            let all = || {
+                let state = self.context.cluster.state();
+                partitions(&state).map(|(id, _)| id).collect()
+            };
+            for id in work.repair.take(all) {
+                self.repair_partition(id, &mut failed, now + MOVES_PER_PASS)
+                    .await;
+                tokio::task::consume_budget().await;
             }
         }
     }
 
+    /// `failed` has the time at which each segment whose repair has failed is tried again.
+    async fn repair_partition(
+        &self,
+        id: PartitionId,
+        failed: &mut BTreeMap<SegmentKey, Duration>,
+        moves_until: Duration,
+    ) {
+        let (context, state) = (&self.context, self.context.cluster.state());
+        let Some(chain) = state.partition(id) else {
+            return;
+        };
+        let (leader, active) = (chain.leader, SegmentKey::of(id, &chain.active.segment));
+        let all = state.archived(id).chain(&chain.sealed);
+        let unsettled = all.filter(|sealed| {
+            let is_listed = sealed.segment.replicas.contains(context.cluster.id());
+            (is_listed && !self.is_intact(id, sealed) || self.step(&state, id, sealed).is_some())
+                && !failed.contains_key(&SegmentKey::of(id, &sealed.segment))
+        });
+        let unsettled: Vec<_> = unsettled.cloned().collect();
+        drop(state);
+
+        let must_roll = self.store.is_damaged(active) == Some(true);
+        // Even for another broker's step, which may fall to this one as disk use changes.
+        if must_roll || !unsettled.is_empty() {
+            context.work.repair.add(id);
+        }
+        if must_roll {
+            let _ = context.call(leader, active, &Call::Roll(())).await;
+        }
+        for sealed in &unsettled {
+            let key = SegmentKey::of(id, &sealed.segment);
+            if !self.busy.lock().insert(key) {
+                continue;
+            }
+            if let Err(error) = self.repair(id, sealed, moves_until).await {
+                tracing::warn!(segment = %key, %error, "cannot repair segment; will retry");
+                let pause = match error {
+                    ReplicaError::Damaged(_) => RETRY_DAMAGED_AFTER,
+                    _ => RETRY_AFTER,
+                };
+                failed.insert(key, context.node.now() + pause);
+            }
+            self.busy.lock().remove(&key);
+        }
+    }
+
+    /// The next change of a segment's replicas, whichever broker makes it.
+    fn step(&self, state: &MetaState, id: PartitionId, sealed: &SealedSegment) -> Option<Step> {
+        let demand = Demand {
+            leader: state.partition(id)?.leader,
+            count: self.logs.get(id)?.config().replicas,
+            assignment: state.assignment(id),
+        };
+        let (health, disks) = (self.context.health(), self.context.disks());
+        health.repair_step(&disks, &sealed.segment, demand)
+    }
+
+    /// Whether this broker needs no copy to serve as a replica.
+    fn is_intact(&self, id: PartitionId, sealed: &SealedSegment) -> bool {
+        let segment = &sealed.segment;
+        sealed.base == sealed.end
+            || segment.replicas.contains(self.context.cluster.id())
+                && self.store.is_damaged(SegmentKey::of(id, segment)) == Some(false)
+    }
+
     async fn repair(
         &self,
-        state: &MetaState,
         id: PartitionId,
         sealed: &SealedSegment,
         moves_until: Duration,
@@ -153,22 +201,13 @@ impl<F: FileSystem> Repair<F> {
         let (context, segment) = (&self.context, &sealed.segment);
         let (me, health) = (context.cluster.id(), context.health());
         let key = SegmentKey::of(id, segment);
-        let step = self.logs.get(id).and_then(|log| {
-            let demand = Demand {
-                leader: state.partition(id)?.leader,
-                count: log.config().replicas,
-                assignment: state.assignment(id),
-            };
-            health.repair_step(&context.disks(), segment, demand)
-        });
         let is_due =
             |step: &Step| step.reason == Reason::Repair || context.node.now() < moves_until;
+        let step = self.step(&context.cluster.state(), id, sealed);
         let step = step.filter(|step| step.broker == me && is_due(step));
-        let is_listed = segment.replicas.contains(me);
-        let is_intact =
-            sealed.base == sealed.end || is_listed && self.store.is_damaged(key) == Some(false);
-        let has_work = step.is_some() || is_listed && !is_intact;
-        // `state` ages while earlier segments are copied.
+        let is_intact = self.is_intact(id, sealed);
+        let has_work = step.is_some() || segment.replicas.contains(me) && !is_intact;
+        // `sealed` ages while earlier segments are copied.
         let is_current = || key.find_sealed(&context.cluster.state()) == Some(sealed);
         if !has_work || !health.in_session || !is_current() {
             return Ok(());
@@ -228,10 +267,10 @@ impl<F: FileSystem> Repair<F> {
         let (context, location) = (&self.context, &Location::sealed(id, sealed));
         let reason = step.map_or(Reason::Repair, |step| step.reason);
         let is_move = reason == Reason::Balance;
-        let rate = if is_move {
-            self.balance_bytes_per_second
+        let (rate, step_bytes) = if is_move {
+            (self.balance_bytes_per_second, MOVE_BYTES)
         } else {
-            self.bytes_per_second
+            (self.bytes_per_second, COPY_BYTES)
         };
         let from = step.and_then(|step| {
             location
@@ -253,7 +292,7 @@ impl<F: FileSystem> Repair<F> {
                     "the move gave way to a repair or a pause",
                 ));
             }
-            let entries = context.read(location, offset, COPY_BYTES.min(rate)).await?;
+            let entries = context.read(location, offset, step_bytes.min(rate)).await?;
             let bytes: u64 = entries.iter().map(|entry| entry.payload.len() as u64).sum();
             if let Some(copying) = &mut *self.copying.lock() {
                 copying.bytes += bytes;
@@ -300,122 +339,21 @@ impl<F: FileSystem> Repair<F> {
         }
     }
 
-    /// The segments that the metadata places on this broker.
-    fn assigned(&self) -> BTreeMap<SegmentKey, LinkState> {
-        let (state, me) = (self.context.cluster.state(), self.context.cluster.id());
-        let links = partitions(&state).flat_map(|(id, chain)| {
-            let archived = state.archived(id).map(link);
-            archived.chain(chain.chain()).map(move |link| (id, link))
-        });
-        links
-            .filter(|(_, link)| link.segment.replicas.contains(me))
-            .map(|(id, link)| (SegmentKey::of(id, link.segment), link.state))
-            .collect()
-    }
-
-    /// Closes sealed replicas and deletes those that the metadata does not list.
-    pub(super) async fn collect_garbage(self: Arc<Self>) {
-        loop {
-            self.context.clock.sleep(INTERVAL).await;
-            if let Err(error) = Box::pin(self.sweep()).await {
-                tracing::warn!(%error, "replica clean-up failed; will retry");
-            }
-        }
-    }
-
-    async fn sweep(&self) -> Result<(), ReplicaError> {
-        let (assigned, cluster) = (self.assigned(), &self.context.cluster);
-        let (mut garbage, mut outcome) = (Vec::new(), Ok(()));
-        for key in self.store.keys() {
-            match assigned.get(&key) {
-                Some(LinkState::Sealed { .. }) => {
-                    outcome = outcome.and(self.store.seal(key).await.map(drop));
-                }
-                Some(LinkState::Active { .. }) => {
-                    outcome = outcome.and(self.store.mark_if_idle(key).await);
-                }
-                None if self.is_garbage(key) => garbage.push(key),
-                _ => {}
-            }
-        }
-        let is_deleted = |id: &PartitionId| cluster.state().partition(*id).is_none();
-        let deleted: Vec<_> = self
-            .store
-            .partitions_with_snapshots()
-            .into_iter()
-            .filter(is_deleted)
-            .collect();
-        // This broker's metadata may lag behind the leader that created a replica.
-        if garbage.len() + deleted.len() > 0 && cluster.catch_up().await.is_ok() {
-            deleted
-                .into_iter()
-                .filter(is_deleted)
-                .for_each(|id| self.store.forget(id));
-            while let Some(key) = garbage.pop() {
-                if self.busy.lock().insert(key) {
-                    if self.is_garbage(key) {
-                        outcome = outcome.and(
-                            self.store
-                                .remove(key, garbage.len() + 1)
-                                .await
-                                .map_err(Into::into),
-                        );
-                    }
-                    self.busy.lock().remove(&key);
-                }
-            }
-        }
-        outcome.and(self.store.compact_catalog().await)
-    }
-
-    fn is_garbage(&self, key: SegmentKey) -> bool {
-        let (state, me) = (self.context.cluster.state(), self.context.cluster.id());
-        let Some(chain) = state.partition(key.partition()) else {
-            return true;
-        };
-        let (id, archive) = (sq_meta::SegmentId(key.id), state.archive(key.partition()));
-        if archive
-            .and_then(|a| a.pending_in(chain))
-            .is_some_and(|pending| pending.id == id)
-        {
-            return false;
-        }
-        let Some(link) = chain.find(id).or_else(|| archive?.find(id).map(link)) else {
-            // A failover writes its segment before the metadata lists it.
-            return key.epoch < chain.epoch || key.epoch == chain.epoch && chain.elected;
-        };
-        // A displaced copy stays for as long as any listed one is in doubt.
-        let health = self.context.health();
-        link.segment
-            .replicas
-            .iter()
-            .all(|b| b != me && matches!(health.of(b), Condition::Healthy | Condition::Full))
-    }
-
     pub(super) async fn scrub(self: Arc<Self>, rate: NonZeroU64, pause: Duration) {
         let clock = &self.context.clock;
         let scrub = Scrub::new(Arc::clone(clock), rate);
         clock.sleep(pause.min(FIRST_SCRUB_WITHIN)).await;
         loop {
-            for (key, state) in self.assigned() {
-                let records = if let LinkState::Sealed { base, end } = state {
-                    end - base
-                } else {
-                    0
-                };
-                self.store.scrub(&scrub, key, records).await;
+            for id in self.store.partitions() {
+                for (key, state) in self.assigned(id) {
+                    let records = match state {
+                        LinkState::Sealed { base, end } => end - base,
+                        _ => 0,
+                    };
+                    self.store.scrub(&scrub, key, records).await;
+                }
             }
             clock.sleep(pause).await;
         }
-    }
-}
-
-fn link(sealed: &SealedSegment) -> Link<'_> {
-    Link {
-        segment: &sealed.segment,
-        state: LinkState::Sealed {
-            base: sealed.base,
-            end: sealed.end,
-        },
     }
 }

@@ -1,0 +1,146 @@
+//! Closes the replicas of sealed segments, and deletes those that the metadata does not list. Each
+//! job has its own task, so that a backlog of one does not hold up another.
+//!
+//! For a deletion, **every broker**:
+//!
+//! 1. Finds the replicas that its metadata does not place on it, in the partitions that are due.
+//! 2. Catches up with the metadata log.
+//! 3. Checks each one again, and deletes it.
+//!
+//! Invariant: only what current metadata does not list is deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use sq_meta::{Link, LinkState, PartitionId, SealedSegment};
+use sq_sim::FileSystem;
+
+use super::repair::{INTERVAL, Repair};
+use crate::model::health::Condition;
+use crate::model::messages::ReplicaError;
+use crate::model::segment::SegmentKey;
+
+impl<F: FileSystem> Repair<F> {
+    /// The segments of a partition that the metadata places on this broker.
+    pub(super) fn assigned(&self, id: PartitionId) -> BTreeMap<SegmentKey, LinkState> {
+        let (state, me) = (self.context.cluster.state(), self.context.cluster.id());
+        let live = state
+            .partition(id)
+            .into_iter()
+            .flat_map(|chain| chain.chain());
+        let links = state.archived(id).map(link).chain(live);
+        links
+            .filter(|link| link.segment.replicas.contains(me))
+            .map(|link| (SegmentKey::of(id, link.segment), link.state))
+            .collect()
+    }
+
+    pub(super) async fn mark_idle_replicas(self: Arc<Self>) {
+        loop {
+            self.context.clock.sleep(INTERVAL).await;
+            if let Err(error) = Box::pin(self.store.mark_idle()).await {
+                tracing::warn!(%error, "cannot write a sync marker to a replica");
+            }
+        }
+    }
+
+    pub(super) async fn seal_replicas(self: Arc<Self>) {
+        loop {
+            self.context.clock.sleep(INTERVAL).await;
+            let mut open = Vec::new();
+            for id in self.context.work.sealing.take(|| self.store.partitions()) {
+                let assigned = self.assigned(id).into_iter();
+                let sealed =
+                    assigned.filter(|(_, state)| matches!(state, LinkState::Sealed { .. }));
+                open.extend(
+                    sealed
+                        .map(|(key, _)| key)
+                        .filter(|key| self.store.is_open(*key)),
+                );
+                tokio::task::consume_budget().await;
+            }
+            Box::pin(self.store.seal(open.into_iter())).await;
+        }
+    }
+
+    pub(super) async fn collect_garbage(self: Arc<Self>) {
+        let due = &self.context.work.deletion;
+        loop {
+            self.context.clock.sleep(INTERVAL).await;
+            let mut left = due.take(|| self.store.partitions());
+            let swept = Box::pin(self.sweep(&mut left)).await;
+            for id in left {
+                due.add(id);
+            }
+            if let Err(error) = swept.and(self.store.compact_catalog().await) {
+                tracing::warn!(%error, "replica clean-up failed; will retry");
+            }
+        }
+    }
+
+    /// Leaves in `partitions` those that had garbage, since some of it may remain.
+    async fn sweep(&self, partitions: &mut BTreeSet<PartitionId>) -> Result<(), ReplicaError> {
+        let cluster = &self.context.cluster;
+        let is_deleted = |id: &PartitionId| cluster.state().partition(*id).is_none();
+        let mut garbage = Vec::new();
+        for id in std::mem::take(partitions) {
+            let (assigned, mut keys) = (self.assigned(id), self.store.keys_of(id));
+            keys.retain(|key| !assigned.contains_key(key) && self.is_garbage(*key));
+            if !keys.is_empty() || self.store.has_snapshot(id) && is_deleted(&id) {
+                partitions.insert(id);
+            }
+            garbage.append(&mut keys);
+            tokio::task::consume_budget().await;
+        }
+        // This broker's metadata may lag behind the leader that created a replica.
+        if partitions.is_empty() || cluster.catch_up().await.is_err() {
+            return Ok(());
+        }
+        let deleted = partitions.iter().copied().filter(is_deleted);
+        deleted.for_each(|id| self.store.forget(id));
+        let mut outcome = Ok(());
+        while let Some(key) = garbage.pop() {
+            if self.busy.lock().insert(key) {
+                if self.is_garbage(key) {
+                    outcome = outcome.and(self.store.remove(key, garbage.len() + 1).await);
+                }
+                self.busy.lock().remove(&key);
+            }
+        }
+        Ok(outcome?)
+    }
+
+    fn is_garbage(&self, key: SegmentKey) -> bool {
+        let (state, me) = (self.context.cluster.state(), self.context.cluster.id());
+        let Some(chain) = state.partition(key.partition()) else {
+            return true;
+        };
+        let (id, archive) = (sq_meta::SegmentId(key.id), state.archive(key.partition()));
+        if archive
+            .and_then(|a| a.pending_in(chain))
+            .is_some_and(|pending| pending.id == id)
+        {
+            return false;
+        }
+        let Some(link) = chain.find(id).or_else(|| archive?.find(id).map(link)) else {
+            // A failover writes its segment before the metadata lists it.
+            return key.epoch < chain.epoch || key.epoch == chain.epoch && chain.elected;
+        };
+        // A displaced copy stays for as long as any listed one is in doubt.
+        let health = self.context.health();
+        link.segment
+            .replicas
+            .iter()
+            .all(|b| b != me && matches!(health.of(b), Condition::Healthy | Condition::Full))
+    }
+}
+
+fn link(sealed: &SealedSegment) -> Link<'_> {
+    Link {
+        segment: &sealed.segment,
+        state: LinkState::Sealed {
+            base: sealed.base,
+            end: sealed.end,
+        },
+    }
+}
