@@ -80,9 +80,9 @@ impl<F: FileSystem> Topics<F> {
             self.end_change(&mut changes, settled).await?;
         }
         for _ in 0..MAX_ATTEMPTS {
-            let current = self.current();
-            let topic = current.by_id(id).ok_or(MetaError::UnknownTopic(id))?;
-            let operation = self.plan(topic, &alteration)?;
+            let topic = self.current().by_id(id).cloned();
+            let topic = topic.ok_or(MetaError::UnknownTopic(id))?;
+            let operation = self.plan(&topic, &alteration)?;
             if validate_only {
                 return Ok(());
             }

@@ -243,8 +243,8 @@ impl<F: FileSystem> Topics<F> {
             .begin_change()
             .await
             .ok_or(DeleteTopicError::Stopping)?;
-        let current = self.current();
-        let topic = current.by_id(id).ok_or(MetaError::UnknownTopic(id))?;
+        let topic = self.current().by_id(id).cloned();
+        let topic = topic.ok_or(MetaError::UnknownTopic(id))?;
         if self.is_clustered() {
             let holders = self
                 .meta
@@ -258,6 +258,8 @@ impl<F: FileSystem> Topics<F> {
         let deleted = self.meta.delete_topic(id).await;
         if matches!(deleted, Err(MetaError::InDoubt(_))) {
             topic.close(false).await;
+            // If the deletion has not committed, no change of the metadata names the topic.
+            *self.reconciled.lock() = None;
         }
         Ok(self.end_change(&mut changing, deleted).await?)
     }
@@ -281,7 +283,7 @@ impl<F: FileSystem> Topics<F> {
     /// Closes a topic that the metadata has deleted, and removes its directory.
     pub(super) async fn finish_deletion(self: &Arc<Self>, topic: &Topic<F>) {
         let (record, id) = (&topic.record, topic.record.id);
-        self.replace(self.current().without(record));
+        self.edit(|map| map.remove(record));
         topic.close(true).await;
         // A partition that opened late is one epoch ahead, and a new topic must not start below it.
         let is_ahead =

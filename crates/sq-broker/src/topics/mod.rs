@@ -6,10 +6,10 @@
 mod alter;
 mod change;
 mod factor;
+mod map;
 mod placement;
 mod reconcile;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use sq_storage::{MaintenanceMode, TopicName, WalConfig};
 pub(crate) use alter::{AlterError, Alteration};
 pub use change::{CreateTopicError, DeleteTopicError, NewTopic};
 pub(crate) use factor::ReplicaDefaults;
+pub use map::TopicMap;
 pub(crate) use placement::Assignment;
 
 use sq_config::{CompressionType, TimestampType, TopicConfig, TopicConfigError, TopicOverrides};
@@ -93,90 +94,6 @@ impl<F: FileSystem> Topic<F> {
     }
 }
 
-/// A snapshot of the topics.
-#[derive(Debug)]
-pub struct TopicMap<F: FileSystem> {
-    by_name: BTreeMap<TopicName, Arc<Topic<F>>>,
-    by_id: BTreeMap<TopicId, Arc<Topic<F>>>,
-    internal: BTreeMap<String, TopicId>,
-}
-
-impl<F: FileSystem> TopicMap<F> {
-    /// Looks up a topic by an unvalidated name.
-    pub fn by_name(&self, name: &str) -> Option<&Arc<Topic<F>>> {
-        self.by_name
-            .get(name)
-            .filter(|topic| topic.internal_kind().is_none())
-    }
-
-    /// The topic with this id.
-    pub fn by_id(&self, id: TopicId) -> Option<&Arc<Topic<F>>> {
-        self.by_id
-            .get(&id)
-            .filter(|topic| topic.internal_kind().is_none())
-    }
-
-    /// All topics, sorted by name.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<Topic<F>>> {
-        self.all().filter(|topic| topic.internal_kind().is_none())
-    }
-
-    /// All topics including internal ones, which the other lookups hide from clients.
-    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Topic<F>>> {
-        self.by_name.values()
-    }
-
-    /// The internal topic of this kind.
-    pub(crate) fn internal(&self, kind: &str) -> Option<&Arc<Topic<F>>> {
-        self.by_id.get(self.internal.get(kind)?)
-    }
-
-    fn partitions(&self) -> u64 {
-        self.iter().map(|topic| topic.partitions.len() as u64).sum()
-    }
-
-    fn with(&self, topic: Arc<Topic<F>>) -> Self {
-        let mut map = self.clone();
-        map.add(topic);
-        map
-    }
-
-    fn add(&mut self, topic: Arc<Topic<F>>) {
-        if let Some(kind) = topic.internal_kind() {
-            self.internal.insert(kind.to_owned(), topic.record.id);
-        }
-        self.by_id.insert(topic.record.id, Arc::clone(&topic));
-        self.by_name.insert(topic.record.name.clone(), topic);
-    }
-
-    fn without(&self, topic: &TopicRecord) -> Self {
-        let mut map = self.clone();
-        map.by_id.remove(&topic.id);
-        map.by_name.remove(&topic.name);
-        map
-    }
-}
-
-impl<F: FileSystem> Clone for TopicMap<F> {
-    fn clone(&self) -> Self {
-        Self {
-            by_name: self.by_name.clone(),
-            by_id: self.by_id.clone(),
-            internal: self.internal.clone(),
-        }
-    }
-}
-
-impl<F: FileSystem> Default for TopicMap<F> {
-    fn default() -> Self {
-        Self {
-            by_name: BTreeMap::new(),
-            by_id: BTreeMap::new(),
-            internal: BTreeMap::new(),
-        }
-    }
-}
-
 /// Owns the topic map and applies changes to it.
 #[derive(Debug)]
 pub struct Topics<F: FileSystem> {
@@ -189,6 +106,8 @@ pub struct Topics<F: FileSystem> {
     current: RwLock<Arc<TopicMap<F>>>,
     /// Serializes changes.
     changing: tokio::sync::Mutex<Changes>,
+    /// The revision of the metadata that the map is known to serve.
+    reconciled: Mutex<Option<u64>>,
     /// In a cluster, serializes updates of the map without waiting for a change. False once closed.
     following: Mutex<bool>,
     /// Wakes the retention task.
@@ -282,20 +201,19 @@ impl<F: FileSystem> Topics<F> {
             rng: Mutex::new(rng),
             current: RwLock::default(),
             changing: tokio::sync::Mutex::new(Changes::Accepted),
+            reconciled: Mutex::default(),
             following: Mutex::new(true),
             retention_changed: Arc::default(),
             removing: Arc::default(),
         });
-        let mut map = TopicMap::default();
         for topic in state.topics() {
             let opened = topics.open(topic, &[]);
             let topic = opened.map_err(|error| TopicsError::Config {
                 topic: topic.name.clone(),
                 error,
             })?;
-            map.add(topic);
+            topics.edit(|map| map.add(topic));
         }
-        topics.replace(map);
         let lives = |id| state.topic(id).is_some();
         for path in topics.data_dir.leftovers(lives).await? {
             topics.remove_in_background(path);
@@ -390,7 +308,18 @@ impl<F: FileSystem> Topics<F> {
         self.meta.cluster().is_some()
     }
 
-    fn replace(&self, map: TopicMap<F>) {
+    /// Changes the map in place, unless someone holds a snapshot of it. Calls must not overlap.
+    fn edit(&self, change: impl FnOnce(&mut TopicMap<F>)) {
+        let mut current = self.current.write();
+        if Arc::strong_count(&current) == 1 {
+            // Not `get_mut`: the coordinators' weak references must see a new allocation.
+            return change(Arc::make_mut(&mut current));
+        }
+        // Requests must not wait for the copy.
+        let old = Arc::clone(&current);
+        drop(current);
+        let mut map = TopicMap::clone(&old);
+        change(&mut map);
         *self.current.write() = Arc::new(map);
     }
 }

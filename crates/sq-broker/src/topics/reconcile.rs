@@ -1,4 +1,6 @@
 //! Reconciles the topic map with the metadata. Every change takes effect through here.
+//!
+//! Only the topics that the metadata has changed since the last time are compared.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +10,7 @@ use sq_meta::MetaState;
 use sq_sim::FileSystem;
 
 use super::factor::{ReplicaDefaults, max_factor};
-use super::{Changes, Topic, TopicMap, Topics, overrides_of, wal_config};
+use super::{Changes, Topic, Topics, overrides_of, wal_config};
 use crate::cluster::metadata::TopicRecord;
 use crate::partition::{Partition, PartitionId};
 
@@ -22,6 +24,8 @@ impl<F: FileSystem> Topics<F> {
         // Spawned so that cancellation cannot leave a change half applied.
         let _ = tokio::spawn(async move {
             let mut changes = topics.changing.lock().await;
+            // A topic may have been closed without a change of the metadata.
+            *topics.reconciled.lock() = None;
             topics.reconcile_locked(&mut changes).await;
         })
         .await;
@@ -47,23 +51,51 @@ impl<F: FileSystem> Topics<F> {
                 *changes = Changes::Accepted;
             }
         }
-        let current = self.current();
-        let (deleted, outdated) = current.diff(&self.meta.state(), self.replica_defaults);
+        let (deleted, outdated) = self.diff();
         for topic in deleted {
-            self.finish_deletion(topic).await;
+            self.finish_deletion(&topic).await;
         }
         for record in outdated {
             let name = record.name.clone();
-            let mut served = current.by_id.get(&record.id);
+            let mut served = self.served(&record);
             // Closing it for a deletion that then failed may have lost unsynced records.
             if served.take_if(|topic| topic.is_closed()).is_some()
                 && let Err(error) = self.data_dir.raise_leader_epoch().await
             {
                 tracing::warn!(%name, %error, "cannot raise the leader epoch; the topic stays offline");
+                *self.reconciled.lock() = None;
                 continue;
             }
-            self.publish(&record, served);
+            self.publish(&record, served.as_ref());
         }
+    }
+
+    /// The topics that the metadata has deleted, and those that it has added or changed. The caller
+    /// must apply them all, or reset `reconciled`.
+    fn diff(&self) -> (Vec<Arc<Topic<F>>>, Vec<Arc<sq_meta::Topic>>) {
+        let mut reconciled = self.reconciled.lock();
+        let (state, current) = (self.meta.state(), self.current());
+        let since = reconciled.replace(state.revision());
+        let ids = match since.and_then(|revision| state.changes_since(revision)) {
+            Some(changes) => changes.topics(),
+            None => (current.by_id.keys().copied())
+                .chain(state.topics().map(|topic| topic.id))
+                .collect(),
+        };
+        let (mut deleted, mut outdated) = (Vec::new(), Vec::new());
+        for id in ids {
+            match (current.by_id.get(&id), state.topic(id)) {
+                (Some(served), Some(wanted))
+                    if served.serves(&state, wanted, self.replica_defaults) => {}
+                (_, Some(wanted)) => outdated.push(Arc::clone(wanted)),
+                (served, None) => deleted.extend(served.cloned()),
+            }
+        }
+        (deleted, outdated)
+    }
+
+    fn served(&self, record: &sq_meta::Topic) -> Option<Arc<Topic<F>>> {
+        self.current().by_id.get(&record.id).cloned()
     }
 
     /// Reconciles after every metadata change, until the topics are dropped.
@@ -85,17 +117,14 @@ impl<F: FileSystem> Topics<F> {
         if !*following {
             return;
         }
-        let current = self.current();
-        let (deleted, outdated) = current.diff(&self.meta.state(), self.replica_defaults);
+        let (deleted, outdated) = self.diff();
         for topic in deleted {
-            self.replace(self.current().without(&topic.record));
+            self.edit(|map| map.remove(&topic.record));
             tracing::info!(name = %topic.record.name, id = %topic.record.id, "topic deleted");
-            let topic = Arc::clone(topic);
             tokio::spawn(async move { topic.close(true).await });
         }
         for record in outdated {
-            let served = current.by_id.get(&record.id);
-            self.publish(&record, served);
+            self.publish(&record, self.served(&record).as_ref());
         }
     }
 
@@ -125,12 +154,15 @@ impl<F: FileSystem> Topics<F> {
         match self.open(record, served.map_or(&[], |topic| topic.partitions())) {
             Ok(topic) => {
                 let retention = topic.config.retention();
-                self.replace(self.current().with(topic));
+                self.edit(|map| map.add(topic));
                 if served.is_some_and(|old| old.config.retention() != retention) {
                     self.retention_changed.notify_one();
                 }
             }
-            Err(error) => tracing::error!(%name, %error, "cannot apply the topic's settings"),
+            Err(error) => {
+                tracing::error!(%name, %error, "cannot apply the topic's settings");
+                *self.reconciled.lock() = None;
+            }
         }
     }
 
@@ -186,31 +218,6 @@ impl<F: FileSystem> Topics<F> {
             overrides,
             config,
         }))
-    }
-}
-
-impl<F: FileSystem> TopicMap<F> {
-    /// The topics that `state` has deleted, and those that it has added or changed.
-    fn diff(
-        &self,
-        state: &MetaState,
-        defaults: ReplicaDefaults,
-    ) -> (Vec<&Arc<Topic<F>>>, Vec<Arc<sq_meta::Topic>>) {
-        let outdated: Vec<_> = state
-            .topics()
-            .filter(|topic| {
-                !self
-                    .by_id
-                    .get(&topic.id)
-                    .is_some_and(|served| served.serves(state, topic, defaults))
-            })
-            .cloned()
-            .collect();
-        let deleted: Vec<_> = self
-            .all()
-            .filter(|topic| state.topic(topic.record.id).is_none())
-            .collect();
-        (deleted, outdated)
     }
 }
 

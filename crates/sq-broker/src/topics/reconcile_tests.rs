@@ -52,6 +52,38 @@ fn reconcile_applies_changes_made_elsewhere() {
 }
 
 #[test]
+fn reconcile_survives_an_overflow_of_the_feed() {
+    block_on(async {
+        let broker = broker(&disk(1).await, &VirtualClock::new(), |c| {
+            c.topic.segment_bytes = 1 << 20;
+        })
+        .await;
+        let topics = &broker.topics;
+        let mut ids = Vec::new();
+        for name in ["early", "busy"] {
+            ids.push(topics.create(new_topic(name)).await.unwrap().record.id);
+        }
+        let set = |topic, ms: u32| Operation::SetTopicConfigs {
+            topic,
+            configs: [("retention.ms".into(), ms.to_string())].into(),
+        };
+        let all = (0..5000).map(|ms| set(ids[usize::from(ms > 0)], ms + 1));
+        let batch = Operation::Batch(all.collect());
+        topics.meta.propose(batch).await.unwrap();
+
+        topics.create(new_topic("last")).await.unwrap();
+        let map = topics.current();
+        let retention = |id| map.by_id(id).unwrap().config.retention_ms;
+        assert_eq!(
+            (retention(ids[0]), retention(ids[1])),
+            (Some(1), Some(5000))
+        );
+        assert_eq!(map.partitions(), 3 * u64::from(new_topic("t").partitions));
+        broker.close().await;
+    });
+}
+
+#[test]
 fn added_partitions_and_flushed_records_survive_a_power_loss() {
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());

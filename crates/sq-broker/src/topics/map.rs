@@ -1,0 +1,96 @@
+//! The served topics, by name and by id.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sq_sim::FileSystem;
+use sq_storage::TopicName;
+
+use super::Topic;
+use crate::cluster::metadata::{TopicId, TopicRecord};
+
+/// A snapshot of the topics.
+#[derive(Debug)]
+pub struct TopicMap<F: FileSystem> {
+    pub(super) by_name: BTreeMap<TopicName, Arc<Topic<F>>>,
+    pub(super) by_id: BTreeMap<TopicId, Arc<Topic<F>>>,
+    internal: BTreeMap<String, TopicId>,
+    partitions: u64,
+}
+
+impl<F: FileSystem> TopicMap<F> {
+    /// Looks up a topic by an unvalidated name.
+    pub fn by_name(&self, name: &str) -> Option<&Arc<Topic<F>>> {
+        self.by_name
+            .get(name)
+            .filter(|topic| topic.internal_kind().is_none())
+    }
+
+    /// The topic with this id.
+    pub fn by_id(&self, id: TopicId) -> Option<&Arc<Topic<F>>> {
+        self.by_id
+            .get(&id)
+            .filter(|topic| topic.internal_kind().is_none())
+    }
+
+    /// All topics, sorted by name.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<Topic<F>>> {
+        self.all().filter(|topic| topic.internal_kind().is_none())
+    }
+
+    /// All topics including internal ones, which the other lookups hide from clients.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Topic<F>>> {
+        self.by_name.values()
+    }
+
+    /// The internal topic of this kind.
+    pub(crate) fn internal(&self, kind: &str) -> Option<&Arc<Topic<F>>> {
+        self.by_id.get(self.internal.get(kind)?)
+    }
+
+    /// The number of partitions, without those of internal topics.
+    pub(super) fn partitions(&self) -> u64 {
+        self.partitions
+    }
+
+    /// Adds or replaces a topic.
+    pub(super) fn add(&mut self, topic: Arc<Topic<F>>) {
+        self.remove(&topic.record);
+        match topic.internal_kind() {
+            Some(kind) => drop(self.internal.insert(kind.to_owned(), topic.record.id)),
+            None => self.partitions += topic.partitions.len() as u64,
+        }
+        self.by_id.insert(topic.record.id, Arc::clone(&topic));
+        self.by_name.insert(topic.record.name.clone(), topic);
+    }
+
+    pub(super) fn remove(&mut self, topic: &TopicRecord) {
+        self.partitions -= self
+            .by_id(topic.id)
+            .map_or(0, |t| t.partitions.len() as u64);
+        self.by_id.remove(&topic.id);
+        self.by_name.remove(&topic.name);
+    }
+}
+
+impl<F: FileSystem> Clone for TopicMap<F> {
+    fn clone(&self) -> Self {
+        Self {
+            by_name: self.by_name.clone(),
+            by_id: self.by_id.clone(),
+            internal: self.internal.clone(),
+            partitions: self.partitions,
+        }
+    }
+}
+
+impl<F: FileSystem> Default for TopicMap<F> {
+    fn default() -> Self {
+        Self {
+            by_name: BTreeMap::new(),
+            by_id: BTreeMap::new(),
+            internal: BTreeMap::new(),
+            partitions: 0,
+        }
+    }
+}
