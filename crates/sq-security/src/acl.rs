@@ -131,8 +131,20 @@ pub struct Policy {
 }
 
 impl Policy {
-    pub fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.access, &other.access)
+    pub fn version(&self) -> sq_meta::internal::AclVersion {
+        self.access.acl_version()
+    }
+
+    /// The addresses that a principal's ACLs name. It has the same permissions at all others.
+    pub fn named_hosts(&self, principal: &str) -> BTreeSet<IpAddr> {
+        let acls = [principal, ANY_PRINCIPAL].map(|principal| self.access.acls_of(principal));
+        let named = acls
+            .into_iter()
+            .flatten()
+            .filter(|acl| acl.host != WILDCARD);
+        named
+            .filter_map(|acl| Some(acl.host.parse::<IpAddr>().ok()?.to_canonical()))
+            .collect()
     }
 
     /// Super users may do anything. Others need an ACL that allows, and none that denies.
@@ -257,6 +269,15 @@ mod tests {
             assert!(policy.allows(("User:root", HOST), Operation::Read, topic));
             assert!(!policy.allows(("User:u", HOST), Operation::Read, Resource::Group("abc")));
         }
+    }
+
+    #[test]
+    fn named_hosts_include_those_of_any_principal() {
+        let policy = policy(
+            "allow u read a; allow u read a ::ffff:127.0.0.1; deny * read a ::1; deny v read a ::2",
+        );
+        let expected = [HOST, std::net::Ipv6Addr::LOCALHOST.into()];
+        assert_eq!(policy.named_hosts("User:u"), expected.into());
     }
 
     #[test]

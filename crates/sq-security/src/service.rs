@@ -61,11 +61,12 @@ pub async fn read_password<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Sec
 
 fn watch_access(mut state: watch::Receiver<Arc<MetaState>>) -> watch::Receiver<()> {
     let (sender, changes) = watch::channel(());
-    let mut seen = Arc::clone(state.borrow_and_update().access());
+    // Weak, or each change would have to copy what it changes.
+    let mut seen = Arc::downgrade(state.borrow_and_update().access());
     tokio::spawn(async move {
         while state.changed().await.is_ok() {
-            let access = Arc::clone(state.borrow_and_update().access());
-            if !Arc::ptr_eq(&access, &seen) && sender.send(()).is_err() {
+            let access = Arc::downgrade(state.borrow_and_update().access());
+            if !access.ptr_eq(&seen) && sender.send(()).is_err() {
                 return;
             }
             seen = access;

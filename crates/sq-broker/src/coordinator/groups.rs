@@ -17,10 +17,10 @@ use sq_coordinator::group::{
     Record, Ticket,
 };
 use sq_coordinator::pattern::PatternError;
+use sq_meta::internal::AclVersion;
 use sq_protocol::batch::decoding::Decoding;
 use sq_roll::internal::ExpiryClock;
 use sq_security::Security;
-use sq_security::acl::Policy;
 use sq_sim::{Clock, FileSystem};
 use sq_util::quote::quote;
 use tokio::sync::oneshot;
@@ -44,7 +44,7 @@ pub(crate) struct GroupMachine {
     groups: Groups,
     rng: StdRng,
     topics: Option<Weak<dyn Catalog>>,
-    policy: Option<Policy>,
+    acls: Option<AclVersion>,
     topics_version: u64,
     last_ticket: Ticket,
     joins: BTreeMap<Ticket, oneshot::Sender<JoinGroupResponse>>,
@@ -60,7 +60,7 @@ impl Machine for GroupMachine {
             groups: Groups::default(),
             rng,
             topics: None,
-            policy: None,
+            acls: None,
             topics_version: 0,
             last_ticket: 0,
             joins: BTreeMap::new(),
@@ -117,11 +117,7 @@ impl GroupMachine {
             return Some(topics);
         };
         // ACLs decide which topics a regular expression selects.
-        if self
-            .policy
-            .replace(policy.clone())
-            .is_none_or(|seen| !seen.is_same(&policy))
-        {
+        if self.acls.replace(policy.version()) != self.acls {
             self.topics_version += 1;
         }
         Some(Arc::new(RestrictedCatalog(topics, policy)))

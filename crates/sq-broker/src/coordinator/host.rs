@@ -1,5 +1,7 @@
 //! Connects a coordinator to the broker's topics.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 
 use anyhow::{Context, Result};
@@ -175,9 +177,12 @@ impl Catalog for RestrictedCatalog {
         true
     }
 
+    fn named_hosts(&self, principal: &str) -> BTreeSet<IpAddr> {
+        self.1.named_hosts(principal)
+    }
+
     fn is_visible(&self, viewer: &Viewer, topic: &str) -> bool {
-        let host = viewer.host.trim_start_matches('/').parse();
-        host.is_ok_and(|host| {
+        viewer.address().is_some_and(|host| {
             self.1.allows(
                 (&viewer.principal, host),
                 Operation::Describe,

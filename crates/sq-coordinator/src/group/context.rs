@@ -1,5 +1,7 @@
 //! Inputs and outputs shared by the group state machines.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
@@ -45,6 +47,11 @@ pub trait Catalog: Send + Sync {
     fn is_restricted(&self) -> bool {
         false
     }
+    /// The addresses at which a principal may see other topics than at all others.
+    fn named_hosts(&self, _principal: &str) -> BTreeSet<IpAddr> {
+        BTreeSet::new()
+    }
+
     fn is_visible(&self, _viewer: &Viewer, _topic: &str) -> bool {
         true
     }

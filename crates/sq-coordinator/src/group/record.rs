@@ -177,6 +177,13 @@ pub struct Viewer {
     pub host: String,
 }
 
+impl Viewer {
+    pub fn address(&self) -> Option<std::net::IpAddr> {
+        let address: std::net::IpAddr = self.host.trim_start_matches('/').parse().ok()?;
+        Some(address.to_canonical())
+    }
+}
+
 /// Partitions of one topic that were assigned in the same epoch.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Partitions {

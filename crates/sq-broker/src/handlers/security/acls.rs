@@ -47,7 +47,7 @@ pub(crate) async fn create<F: FileSystem>(
         .cloned()
         .map(AccessChange::AddAcl)
         .collect();
-    let count = broker.security.access().acls().count() + changes.len();
+    let count = broker.security.access().acl_count() + changes.len();
     let committed = match check_capacity("ACLs", count) {
         Ok(()) => commit(broker, changes).await,
         full => full,
@@ -179,15 +179,16 @@ pub(crate) async fn delete<F: FileSystem>(
         if let Ok(acls) = &mut found {
             // Each ACL is reported once, so that repeated filters cannot inflate the response.
             acls.retain(|acl| removed.insert(*acl));
-            acls.shrink_to_fit();
         }
-        outcomes.push(found);
+        outcomes.push(found.map(|acls| acls.into_iter().cloned().collect::<Vec<_>>()));
     }
     let changes = removed
         .into_iter()
         .cloned()
         .map(AccessChange::RemoveAcl)
         .collect();
+    // While it is held, the commit would copy the ACLs.
+    drop(access);
     let committed = commit(broker, changes).await;
     let results = outcomes.into_iter().map(|found| {
         let found = found.and_then(|acls| committed.clone().map(|()| acls));
@@ -214,7 +215,7 @@ fn deleted(acl: &Acl) -> DeleteAclsMatchingAcl {
         .with_permission_type(permission_type(acl))
 }
 
-fn select<'a>(access: &'a AccessControl, filter: &Filter) -> Result<Vec<&'a Acl>, Refusal> {
+fn select<'a>(access: &'a AccessControl, filter: &'a Filter) -> Result<Vec<&'a Acl>, Refusal> {
     let codes = [
         filter.resource_type_filter,
         filter.pattern_type_filter,
@@ -226,7 +227,14 @@ fn select<'a>(access: &'a AccessControl, filter: &Filter) -> Result<Vec<&'a Acl>
             "the filter has an unknown type or operation",
         ));
     }
-    Ok(access.acls().filter(|acl| is_match(filter, acl)).collect())
+    let is_match = |acl: &&Acl| is_match(filter, acl);
+    let name = filter.resource_name_filter.as_deref();
+    let exact_name = name.filter(|_| filter.pattern_type_filter != MATCH);
+    Ok(match (filter.principal_filter.as_deref(), exact_name) {
+        (Some(who), Some(name)) => access.acls_covering(who, name).filter(is_match).collect(),
+        (Some(who), None) => access.acls_of(who).filter(is_match).collect(),
+        (None, _) => access.acls().filter(is_match).collect(),
+    })
 }
 
 fn is_match(filter: &Filter, acl: &Acl) -> bool {

@@ -99,8 +99,11 @@ pub(crate) async fn alter<F: FileSystem>(
             .and_then(|()| plan(&access, changes.len(), user, edits));
         outcomes.push((user, planned.map(|planned| changes.extend(planned))));
     }
+    let has_decoy_key = access.decoy_key().is_some();
+    // While it is held, the commit would copy the credentials.
+    drop(access);
     let committed = async {
-        if !changes.is_empty() && access.decoy_key().is_none() {
+        if !changes.is_empty() && !has_decoy_key {
             let key = secure_random().map_err(|error| (UnknownServerError, error.to_string()))?;
             changes.push(AccessChange::InitDecoyKey(DecoyKey(u128::from_be_bytes(
                 key,

@@ -52,8 +52,8 @@ impl ClassicGroup {
         let mut member = Member::new(stored_member(client, request));
         let instance_id = request.group_instance_id.as_deref();
         let previous_id = self.previous_id(&request.member_id, instance_id)?;
-        self.check_protocols(&request.protocol_type, &member, previous_id.as_deref())?;
         let previous = previous_id.as_ref().and_then(|id| self.members.get(id));
+        self.check_protocols(&request.protocol_type, &member, previous)?;
         if previous.is_none() && self.members.len() >= cx.config.max_size {
             return Err(ResponseError::GroupMaxSizeReached);
         }
@@ -73,8 +73,10 @@ impl ClassicGroup {
             if instance_id.is_none() && client.version >= MEMBER_ID_REQUIRED_VERSION {
                 let response = join_error(&id, ResponseError::MemberIdRequired);
                 cx.effects.joins.push((ticket, response));
-                self.pending
-                    .insert(id, cx.now_ms + u64::from(member.stored.session_timeout_ms));
+                let until_ms = cx.now_ms + u64::from(member.stored.session_timeout_ms);
+                self.pending.insert(id, until_ms);
+                let first_ms = self.pending_deadline_ms.get_or_insert(until_ms);
+                *first_ms = until_ms.min(*first_ms);
                 return Ok(());
             }
             member.stored.identity.member_id = id;
@@ -93,12 +95,12 @@ impl ClassicGroup {
 
     /// The existing member that a join updates or replaces.
     fn previous_id(
-        &mut self,
+        &self,
         id: &str,
         instance_id: Option<&str>,
     ) -> Result<Option<String>, ResponseError> {
         if id.is_empty() {
-            return Ok(instance_id.and_then(|instance| self.static_member_id(instance).cloned()));
+            return Ok(instance_id.and_then(|instance| self.members.static_id(instance).cloned()));
         }
         if instance_id.is_none() && self.pending.contains_key(id) {
             return Ok(None);
@@ -111,13 +113,10 @@ impl ClassicGroup {
         &self,
         protocol_type: &str,
         member: &Member,
-        previous_id: Option<&str>,
+        previous: Option<&Member>,
     ) -> Result<(), ResponseError> {
         check_names(protocol_type, &member.stored)?;
-        let is_shared = |name| {
-            let mut members = self.members.iter();
-            members.all(|(id, m)| Some(id.as_str()) == previous_id || m.metadata(name).is_some())
-        };
+        let is_shared = |name| self.members.all_offer(name, previous);
         let is_same_type = self.is_empty() || self.protocol_type == protocol_type;
         if protocol_type.is_empty() || !is_same_type || !member.protocol_names().any(is_shared) {
             return Err(ResponseError::InconsistentGroupProtocol);
@@ -125,14 +124,8 @@ impl ClassicGroup {
         Ok(())
     }
 
-    fn insert(&mut self, member: Member) -> String {
-        let id = member.stored.identity.member_id.clone();
-        self.members.insert(id.clone(), member);
-        id
-    }
-
     fn add(&mut self, cx: &mut Context<'_>, member: Member) {
-        let id = self.insert(member);
+        let id = self.members.insert(member);
         self.pending.remove(&id);
         if self.members.len() == 1 {
             self.leader = id;
@@ -155,7 +148,7 @@ impl ClassicGroup {
         }
         old.fail_requests(cx, ResponseError::RebalanceInProgress);
         let is_unchanged = old.stored.protocols == member.stored.protocols;
-        let id = self.insert(member);
+        let id = self.members.insert(member);
         // The leader of a stable group rejoins to reassign, for example after a topic has grown.
         let is_retry =
             self.state == State::Completing || (self.state == State::Stable && id != self.leader);
@@ -173,7 +166,7 @@ impl ClassicGroup {
             [&old, &member].map(|m| subscribed_topics(m.metadata(&self.protocol)?));
         let has_same_topics = self.protocol_type != CONSUMER || before == after;
         let old_id = old.stored.identity.member_id;
-        let id = self.insert(member);
+        let id = self.members.insert(member);
         let is_leader = self.leader == old_id;
         if is_leader {
             self.leader.clone_from(&id);
@@ -206,10 +199,10 @@ impl ClassicGroup {
         if !matches!(self.state, State::Preparing { .. }) {
             tracing::info!(target: "sq_broker::coordinator::group::classic::join",
                 group = ?quote(&self.id), generation = self.generation, reason, "rebalancing group");
-            for member in self.members.values_mut() {
+            self.members.update_all(|member| {
                 member.sync_deadline_ms = None;
                 member.fail_sync(cx, ResponseError::RebalanceInProgress);
-            }
+            });
             let deadline_ms = self.rebalance_deadline_ms(cx.now_ms);
             let until_ms = deadline_ms.min(cx.now_ms + cx.config.initial_rebalance_delay_ms);
             let delay_until_ms = self.is_empty().then_some(until_ms);
@@ -229,7 +222,7 @@ impl ClassicGroup {
         else {
             return;
         };
-        let all_joined = self.pending.is_empty() && self.members.values().all(|m| m.join.is_some());
+        let all_joined = self.pending.is_empty() && self.members.have_all_joined();
         let is_over = match delay_until_ms {
             Some(until_ms) => until_ms <= cx.now_ms,
             None => all_joined || deadline_ms <= cx.now_ms,
@@ -255,9 +248,7 @@ impl ClassicGroup {
 
     fn start_generation(&mut self, cx: &mut Context<'_>, joined: &[String]) {
         self.generation = self.generation.checked_add(1).unwrap_or(1);
-        for member in self.members.values_mut() {
-            member.stored.epoch = None;
-        }
+        self.members.update_all(|m| m.stored.epoch = None);
         if !joined.contains(&self.leader) {
             self.leader = joined.first().cloned().unwrap_or_default();
         }
@@ -273,9 +264,8 @@ impl ClassicGroup {
             cx.effects.records.push(self.to_record());
         }
         let deadline_ms = self.rebalance_deadline_ms(cx.now_ms);
-        for member in self.members.values_mut() {
-            member.sync_deadline_ms = Some(deadline_ms);
-        }
+        self.members
+            .update_all(|m| m.sync_deadline_ms = Some(deadline_ms));
         for id in joined {
             self.answer_join(cx, id, self.join_response(id));
         }
@@ -290,7 +280,7 @@ impl ClassicGroup {
             .into_iter()
             .flat_map(Member::protocol_names);
         let shared: Vec<_> = offered
-            .filter(|name| members().all(|m| m.metadata(name).is_some()))
+            .filter(|name| self.members.all_offer(name, None))
             .collect();
         let votes: Vec<_> = members()
             .filter_map(|m| m.protocol_names().find(|name| shared.contains(name)))
@@ -324,11 +314,11 @@ impl ClassicGroup {
     }
 
     fn answer_join(&mut self, cx: &mut Context<'_>, id: &str, response: JoinGroupResponse) {
-        if let Some(member) = self.members.get_mut(id)
-            && let Some(ticket) = member.join.take()
-        {
-            member.renew_session(cx.now_ms);
-            cx.effects.joins.push((ticket, response));
-        }
+        self.members.update(id, |member| {
+            if let Some(ticket) = member.join.take() {
+                member.renew_session(cx.now_ms);
+                cx.effects.joins.push((ticket, response));
+            }
+        });
     }
 }

@@ -40,8 +40,11 @@ impl Member {
         found.map(|protocol| &protocol.metadata)
     }
 
+    /// Includes its names in the indexes of the group.
     pub(super) fn bytes(&self) -> usize {
-        ENTRY_BYTES + self.stored.encoded_len() + self.stored.protocols.len() * ITEM_BYTES
+        let names = self.protocol_names().chain(self.instance_id());
+        let names: usize = names.map(|name| name.len() + ITEM_BYTES).sum();
+        ENTRY_BYTES + self.stored.encoded_len() + names
     }
 
     pub(super) fn renew_session(&mut self, now_ms: u64) {

@@ -2,6 +2,7 @@
 
 mod join;
 mod member;
+mod members;
 mod sync;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ use super::context::{Context, ENTRY_BYTES, Ticket, wire};
 use super::embedded::{CONSUMER, subscribed_topics};
 use super::record::{ClassicMember, ClassicRecord, Record};
 use member::Member;
+use members::Members;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
@@ -45,9 +47,11 @@ pub(super) struct ClassicGroup {
     pub(super) protocol_type: String,
     protocol: String,
     leader: String,
-    members: BTreeMap<String, Member>,
+    members: Members,
     /// Member ids issued with `MEMBER_ID_REQUIRED` (KIP-394), and when they expire.
     pending: BTreeMap<String, u64>,
+    /// No pending id expires before this.
+    pending_deadline_ms: Option<u64>,
     pub(super) empty_since_ms: u64,
 }
 
@@ -66,16 +70,13 @@ impl ClassicGroup {
             (false, true) => State::Completing,
             (false, false) => State::Stable,
         };
-        let members = record.members.into_iter();
         Self {
             state,
             generation: record.generation,
             protocol_type: record.protocol_type,
             protocol: record.protocol,
             leader: record.leader,
-            members: members
-                .map(|stored| (stored.identity.member_id.clone(), Member::new(stored)))
-                .collect(),
+            members: record.members.into_iter().map(Member::new).collect(),
             empty_since_ms: record.empty_since_ms,
             ..Self::new(id)
         }
@@ -83,9 +84,7 @@ impl ClassicGroup {
 
     /// Gives every member a full session, and restarts an interrupted rebalance.
     pub(super) fn resume(&mut self, cx: &mut Context<'_>) {
-        for member in self.members.values_mut() {
-            member.renew_session(cx.now_ms);
-        }
+        self.members.update_all(|m| m.renew_session(cx.now_ms));
         if self.state == State::Completing {
             self.rebalance(cx, "coordinator loaded");
         }
@@ -138,8 +137,9 @@ impl ClassicGroup {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        let members: usize = self.members.values().map(Member::bytes).sum();
-        members + self.pending.len() * ENTRY_BYTES + self.protocol_type.len()
+        #[cfg(test)]
+        self.members.check();
+        self.members.bytes() + self.pending.len() * ENTRY_BYTES + self.protocol_type.len()
     }
 
     /// The topics that members subscribe to, or `None` if their metadata does not say.
@@ -154,28 +154,17 @@ impl ClassicGroup {
         Some(topics)
     }
 
-    fn static_member_id(&self, instance_id: &str) -> Option<&String> {
-        let mut members = self.members.iter();
-        members.find_map(|(id, m)| (m.instance_id() == Some(instance_id)).then_some(id))
-    }
-
     /// Finds a member, unless another process has taken over its instance id.
-    fn member(
-        &mut self,
-        id: &str,
-        instance_id: Option<&str>,
-    ) -> Result<&mut Member, ResponseError> {
+    fn member(&self, id: &str, instance_id: Option<&str>) -> Result<&Member, ResponseError> {
         if let Some(instance) = instance_id
             && self.members.get(id).and_then(Member::instance_id) != instance_id
         {
-            return Err(match self.static_member_id(instance) {
+            return Err(match self.members.static_id(instance) {
                 Some(_) => ResponseError::FencedInstanceId,
                 None => ResponseError::UnknownMemberId,
             });
         }
-        self.members
-            .get_mut(id)
-            .ok_or(ResponseError::UnknownMemberId)
+        self.members.get(id).ok_or(ResponseError::UnknownMemberId)
     }
 
     /// Checks that a member belongs to the current generation, and renews its session.
@@ -186,12 +175,11 @@ impl ClassicGroup {
         instance_id: Option<&str>,
         generation: i32,
     ) -> Result<(), ResponseError> {
-        let current = self.generation;
         let member = self.member(id, instance_id)?;
-        if generation != member.stored.epoch.unwrap_or(current) {
+        if generation != member.stored.epoch.unwrap_or(self.generation) {
             return Err(ResponseError::IllegalGeneration);
         }
-        member.renew_session(now_ms);
+        self.members.update(id, |m| m.renew_session(now_ms));
         Ok(())
     }
 
@@ -236,7 +224,7 @@ impl ClassicGroup {
             return Ok(());
         }
         let by_instance = instance_id.filter(|_| id.is_empty());
-        let by_instance = by_instance.and_then(|instance| self.static_member_id(instance));
+        let by_instance = by_instance.and_then(|instance| self.members.static_id(instance));
         let id = by_instance.map_or(id, String::as_str).to_owned();
         self.member(&id, instance_id)?;
         self.remove(cx, &id);
@@ -261,11 +249,8 @@ impl ClassicGroup {
             } => delay_until_ms.or(Some(deadline_ms)),
             _ => None,
         };
-        let members = self.members.values().filter_map(Member::deadline_ms);
-        members
-            .chain(self.pending.values().copied())
-            .chain(join)
-            .min()
+        let all = [self.members.deadline_ms(), self.pending_deadline_ms, join];
+        all.into_iter().flatten().min()
     }
 
     /// Applies every timeout that has passed.
@@ -277,6 +262,9 @@ impl ClassicGroup {
         } else {
             self.try_complete_join(cx);
         }
+        // Requests only ever bring the two deadlines forward.
+        self.pending_deadline_ms = self.pending.values().copied().min();
+        self.members.update_all(|_| {});
     }
 
     /// Removes members that timed out. Returns whether there were any.

@@ -7,7 +7,7 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{SyncGroupRequest, SyncGroupResponse};
 use sq_util::quote::quote;
 
-use super::{ClassicGroup, State};
+use super::{ClassicGroup, Member, State};
 use crate::group::context::{Context, Ticket, wire};
 
 pub fn sync_error(error: ResponseError) -> SyncGroupResponse {
@@ -35,17 +35,31 @@ impl ClassicGroup {
         {
             return Err(ResponseError::InconsistentGroupProtocol);
         }
+        let is_assigning = self.state == State::Completing && id == self.leader;
         match self.state {
             State::Preparing { .. } => return Err(ResponseError::RebalanceInProgress),
-            State::Completing if id == self.leader => self.assign(cx, request)?,
+            _ if is_assigning => self.assign(cx, request)?,
             _ => {}
         }
-        let member = self.member(id, instance_id)?;
-        member.fail_sync(cx, ResponseError::RebalanceInProgress);
-        member.sync = Some(ticket);
-        member.sync_deadline_ms = None;
-        if self.state == State::Stable {
-            self.answer_syncs(cx);
+        self.members.update(id, |member| {
+            member.fail_sync(cx, ResponseError::RebalanceInProgress);
+            member.sync = Some(ticket);
+            member.sync_deadline_ms = None;
+        });
+        let answer = |member: &mut Member| {
+            if let Some(ticket) = member.sync.take() {
+                member.renew_session(cx.now_ms);
+                let response = SyncGroupResponse::default()
+                    .with_protocol_type(Some(wire(&self.protocol_type)))
+                    .with_protocol_name(Some(wire(&self.protocol)))
+                    .with_assignment(member.stored.assignment.clone());
+                cx.effects.syncs.push((ticket, response));
+            }
+        };
+        if is_assigning {
+            self.members.update_all(answer);
+        } else if self.state == State::Stable {
+            self.members.update(id, answer);
         }
         Ok(())
     }
@@ -70,28 +84,15 @@ impl ClassicGroup {
             self.rebalance(cx, "assignment exceeds the group memory limit");
             return Err(error);
         }
-        for (id, member) in &mut self.members {
-            let assignment = given.get(id.as_str()).copied().unwrap_or_default();
-            member.stored.assignment = Bytes::copy_from_slice(assignment);
-        }
+        self.members.update_all(|member| {
+            let given = given.get(member.stored.identity.member_id.as_str());
+            member.stored.assignment = Bytes::copy_from_slice(given.copied().unwrap_or_default());
+        });
         self.state = State::Stable;
         cx.effects.records.push(self.to_record());
         let (generation, members) = (self.generation, self.members.len());
         tracing::info!(target: "sq_broker::coordinator::group::classic::sync",
             group = ?quote(&self.id), generation, members, "group is stable");
         Ok(())
-    }
-
-    fn answer_syncs(&mut self, cx: &mut Context<'_>) {
-        for member in self.members.values_mut() {
-            if let Some(ticket) = member.sync.take() {
-                member.renew_session(cx.now_ms);
-                let response = SyncGroupResponse::default()
-                    .with_protocol_type(Some(wire(&self.protocol_type)))
-                    .with_protocol_name(Some(wire(&self.protocol)))
-                    .with_assignment(member.stored.assignment.clone());
-                cx.effects.syncs.push((ticket, response));
-            }
-        }
     }
 }

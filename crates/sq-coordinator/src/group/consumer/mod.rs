@@ -41,6 +41,8 @@ pub(super) struct ConsumerGroup {
     withheld_bytes: Option<usize>,
     /// The version of the topics against which the targets were last checked.
     topics_version: Option<u64>,
+    /// A hash of the members' topics when the targets were last computed.
+    resolved_hash: Option<u64>,
     /// Members that were changed or removed since the last record.
     dirty: BTreeSet<String>,
     pub(super) empty_since_ms: u64,

@@ -5,6 +5,7 @@
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use sq_util::quote::quote;
 use uuid::Uuid;
@@ -14,8 +15,14 @@ use super::assignor::{Assignor, Subscriber, TopicSizes};
 use crate::group::context::{Catalog, Context, ITEM_BYTES, MatchJob, Matches, TopicPartition};
 use crate::group::record::{Subscription, Viewer};
 
-/// The topics of each distinct subscription.
-type Resolved<'a> = BTreeMap<(&'a [String], &'a str, Option<&'a Viewer>), TopicSizes>;
+/// The topics that the members subscribe to.
+#[derive(Default, Hash)]
+struct Resolved {
+    /// For each subscription that may select other topics than the rest.
+    distinct: Vec<TopicSizes>,
+    /// An index into `distinct` for each member, in the order of their ids.
+    by_member: Vec<usize>,
+}
 
 fn key(wanted: &Subscription) -> (&[String], &str, Option<&Viewer>) {
     (&wanted.topics, &wanted.regex, wanted.viewer.as_ref())
@@ -67,11 +74,29 @@ impl ConsumerGroup {
         topics.map(|(id, count)| growth(&counted, &id, count)).sum()
     }
 
-    fn resolve(&self, catalog: &dyn Catalog) -> Resolved<'_> {
-        let mut resolved = Resolved::new();
-        for wanted in self.members.values().map(|m| &m.profile.subscription) {
-            let entry = resolved.entry(key(wanted));
-            entry.or_insert_with(|| self.patterns.resolve(wanted, &[], catalog));
+    fn resolve(&self, catalog: &dyn Catalog) -> Resolved {
+        let (mut resolved, mut indexes) = (Resolved::default(), BTreeMap::new());
+        let subscriptions = || self.members.values().map(|m| &m.profile.subscription);
+        let hosts = || subscriptions().filter_map(|wanted| Some(&wanted.viewer.as_ref()?.host));
+        // Finding the named hosts takes a pass over a principal's ACLs.
+        let (is_one_host, mut named_hosts) = (hosts().min() == hosts().max(), BTreeMap::new());
+        for wanted in subscriptions() {
+            // Addresses that no ACL names all see the same topics.
+            let rights = wanted.viewer.as_ref().map(|viewer| {
+                if is_one_host {
+                    return (&viewer.principal, None);
+                }
+                let named = named_hosts.entry(&viewer.principal);
+                let named = named.or_insert_with(|| catalog.named_hosts(&viewer.principal));
+                let address = viewer.address().map(|a| named.get(&a).copied());
+                (&viewer.principal, address)
+            });
+            let index = indexes.entry((&wanted.topics, &wanted.regex, rights));
+            resolved.by_member.push(*index.or_insert_with(|| {
+                let topics = self.patterns.resolve(wanted, &[], catalog);
+                resolved.distinct.push(topics);
+                resolved.distinct.len() - 1
+            }));
         }
         resolved
     }
@@ -81,7 +106,7 @@ impl ConsumerGroup {
         &self,
         catalog: &dyn Catalog,
     ) -> Option<BTreeSet<Uuid>> {
-        let topics = self.resolve(catalog).into_values();
+        let topics = self.resolve(catalog).distinct.into_iter();
         let topics = topics.flat_map(TopicSizes::into_keys);
         self.patterns.have_caught_up().then(|| topics.collect())
     }
@@ -124,17 +149,15 @@ impl ConsumerGroup {
     /// Runs the assignor and returns the targets that differ from the current ones.
     fn changed_targets(
         &self,
-        resolved: &Resolved<'_>,
+        resolved: &Resolved,
         topics: &TopicSizes,
     ) -> Vec<(String, BTreeSet<TopicPartition>)> {
-        let mut members: Vec<_> = self.members.iter().collect();
+        let mut members: Vec<_> = self.members.iter().zip(&resolved.by_member).collect();
         // Static members keep their ranges when a restart changes their member ids.
-        members.sort_by_key(|(_, member)| member.instance_id());
+        members.sort_by_key(|((_, member), _)| member.instance_id());
         let none = TopicSizes::new();
-        let subscribers = members.iter().map(|(_, member)| Subscriber {
-            topics: resolved
-                .get(&key(&member.profile.subscription))
-                .unwrap_or(&none),
+        let subscribers = members.iter().map(|((_, member), index)| Subscriber {
+            topics: resolved.distinct.get(**index).unwrap_or(&none),
             previous: &member.target,
         });
         let targets = self
@@ -142,6 +165,7 @@ impl ConsumerGroup {
             .assign(topics, &subscribers.collect::<Vec<_>>());
         let changed = members
             .into_iter()
+            .map(|(member, _)| member)
             .zip(targets)
             .filter(|((_, m), target)| m.target != *target);
         changed
@@ -160,7 +184,13 @@ impl ConsumerGroup {
         let used = subscriptions.map(|wanted| &*wanted.regex).collect();
         self.patterns.retain(&used, cx.topics);
         let resolved = self.resolve(cx.topics);
-        let topics = resolved.values().flatten();
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&resolved);
+        // Most changes of topics and ACLs concern other groups.
+        let is_same = self.resolved_hash.replace(hash) == Some(hash);
+        if is_same && !members_changed && self.withheld_bytes.is_none() {
+            return;
+        }
+        let topics = resolved.distinct.iter().flatten();
         let mut topics = topics.map(|(id, count)| (*id, *count)).collect();
         let withheld_bytes = self.withhold(cx, &mut topics);
         let changed = self.changed_targets(&resolved, &topics);

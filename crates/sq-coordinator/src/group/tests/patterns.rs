@@ -1,4 +1,76 @@
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
 use super::*;
+use crate::group::{Catalog, Viewer};
+
+/// Only 10.0.0.7 may see `u`. Counts the permission checks.
+struct Restricted(Vec<TopicInfo<'static>>, AtomicUsize);
+
+impl Catalog for Restricted {
+    fn named(&self, name: &str) -> Option<TopicInfo<'_>> {
+        self.0.named(name)
+    }
+
+    fn with_id(&self, id: Uuid) -> Option<TopicInfo<'_>> {
+        self.0.with_id(id)
+    }
+
+    fn all(&self) -> Vec<TopicInfo<'_>> {
+        self.0.all()
+    }
+
+    fn is_restricted(&self) -> bool {
+        true
+    }
+
+    fn named_hosts(&self, _: &str) -> BTreeSet<IpAddr> {
+        [[10, 0, 0, 7].into()].into()
+    }
+
+    fn is_visible(&self, viewer: &Viewer, topic: &str) -> bool {
+        self.1.fetch_add(1, Relaxed);
+        topic != "u" || viewer.host == "/10.0.0.7"
+    }
+}
+
+#[test]
+fn members_on_many_hosts_share_one_resolution() {
+    let mut w = World::new();
+    let catalog: &Restricted = Box::leak(Box::new(Restricted(topics(), 0.into())));
+    let send = |w: &mut World, n: u32, request: &Beat| {
+        let client = Client {
+            host: format!("/10.0.0.{n}"),
+            version: 1,
+            ..Client::default()
+        };
+        let pattern = Some(w.matches("t|u", 0));
+        w.run(|groups, cx| {
+            cx.topics = catalog;
+            groups
+                .consumer_heartbeat(cx, &client, request, &pattern)
+                .unwrap();
+            groups.describe_consumer(cx, "g").unwrap()
+        })
+    };
+    for n in 0..50 {
+        send(&mut w, n, &matching(&n.to_string(), "t|u"));
+    }
+    w.topics_version += 1;
+    catalog.1.store(0, Relaxed);
+    let group = send(&mut w, 49, &beat("49", 50));
+    assert_eq!(
+        catalog.1.load(Relaxed),
+        4,
+        "two topics for two kinds of host"
+    );
+    for member in group.members {
+        let topics = member.target_assignment.topic_partitions;
+        let has_u = topics.iter().any(|topic| topic.topic_id == U);
+        assert_eq!(has_u, member.member_id.as_str() == "7");
+    }
+}
 
 #[test]
 fn a_pattern_matches_whole_names_and_follows_new_topics() {
