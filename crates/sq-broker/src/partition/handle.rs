@@ -17,6 +17,7 @@ use super::replicated::{ReplicatedAppend, ReplicatedPartition};
 use super::state::PartitionState;
 use super::state::leader_epochs::EpochEnd;
 use super::state::producers::ProducerStamp;
+use super::waiters::{Waiter, Waiters, Wakeups};
 use super::{
     AppendError, Appended, Committed, DeleteError, DeleteTo, Leadership, NewBatch, PartitionEnv,
     PartitionId, PartitionReader, Unavailable, WaitGuard, WriteError,
@@ -166,7 +167,7 @@ impl<F: FileSystem> Partition<F> {
                 (leadership.epoch, leadership.leader.is_some())
             }
             Backend::Replicated(p) => {
-                let status = p.log.status();
+                let status = p.log.published();
                 (status.epoch.cast_signed(), status.leader.is_some())
             }
         }
@@ -364,9 +365,25 @@ impl<F: FileSystem> Partition<F> {
 
     /// Notifies `waiter` of every commit and lifecycle change until the guard is dropped.
     pub fn wake_on_append(&self, waiter: &Arc<Notify>) -> WaitGuard<'_> {
+        self.waiters()
+            .register(Waiter::Plain(Arc::clone(waiter)), None)
+    }
+
+    /// Counts the commits and lifecycle changes.
+    pub(crate) fn version(&self) -> u64 {
+        self.waiters().version()
+    }
+
+    /// Reports `number` for every change after `version`, until the guard is dropped.
+    pub(crate) fn watch(&self, version: u64, to: &Arc<Wakeups>, number: usize) -> WaitGuard<'_> {
+        let waiter = Waiter::Numbered(Arc::clone(to), number);
+        self.waiters().register(waiter, Some(version))
+    }
+
+    fn waiters(&self) -> &Waiters {
         match &self.0 {
-            Backend::Local(p) => p.waiters.register(waiter),
-            Backend::Replicated(p) => p.state.waiters.register(waiter),
+            Backend::Local(p) => &p.waiters,
+            Backend::Replicated(p) => &p.state.waiters,
         }
     }
 

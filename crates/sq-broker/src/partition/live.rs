@@ -47,14 +47,14 @@ impl<F: FileSystem> LiveLog<F> {
     pub(super) fn start_offset(&self) -> u64 {
         match self {
             Self::Local(log) => log.start_offset(),
-            Self::Replicated(log) => log.status().log_start,
+            Self::Replicated(log) => log.published().log_start,
         }
     }
 
     pub(super) fn high_watermark(&self) -> u64 {
         match self {
             Self::Local(log) => log.end_offset(),
-            Self::Replicated(log) => log.status().high_watermark,
+            Self::Replicated(log) => log.published().high_watermark,
         }
     }
 

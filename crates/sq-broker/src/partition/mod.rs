@@ -32,6 +32,7 @@ pub use handle::{Closing, Partition, PendingAppend};
 pub use reader::PartitionReader;
 pub use types::{DeleteTo, Leadership, PartitionId, StoredBatch};
 pub use waiters::WaitGuard;
+pub(crate) use waiters::Wakeups;
 
 #[cfg(test)]
 mod epoch_tests;

@@ -1,10 +1,12 @@
 //! Several brokers in one process, in virtual time.
 
 mod admin;
+mod copies;
 mod network;
 mod placement;
 mod recovery;
 mod slow_reads;
+mod wakeups;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

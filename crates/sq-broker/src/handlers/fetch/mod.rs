@@ -1,11 +1,12 @@
 //! `Fetch`: returns stored batches unchanged.
 //!
 //! A fetch that finds less than `min_bytes` releases its memory, waits for appends or its deadline,
-//! and reads again. A partition that is still opening counts as empty while it waits, and so does
-//! one that is being read from another broker.
+//! and reads again where it may find something. A partition that is still opening counts as empty
+//! while it waits, and so does one that is being read from another broker.
 
 mod ahead;
 mod background;
+mod findings;
 mod read;
 mod replicated;
 mod request;
@@ -20,14 +21,14 @@ use sq_protocol::{FetchResponse, FetchedPartition, FetchedTopic, ResponseError};
 use sq_sim::{FileSystem, Instant};
 use sq_util::budget::MemoryPermit;
 use sq_util::request_memory::SMALL_BYTES;
-use tokio::sync::Notify;
 
 use super::{Caller, wire_offset};
 use crate::broker::Broker;
-use crate::partition::Partition;
+use crate::partition::{Partition, Wakeups};
+use findings::Findings;
 
 use read::Pass;
-use request::{Fetch, FetchTarget};
+use request::Fetch;
 
 pub use ahead::ReadAhead;
 pub(super) use request::BY_ID;
@@ -86,52 +87,49 @@ async fn serve<F: FileSystem>(
     fetch: &Fetch<F>,
     deadline: Instant,
 ) -> Pass {
-    let first = pass(broker, caller, fetch, deadline).await;
-    if is_enough(fetch, &first) {
-        return first;
+    let nothing = || Findings::none(fetch.wanted.len());
+    let mut last = pass(broker, caller, fetch, nothing(), deadline).await;
+    if is_enough(fetch, &last) {
+        return last;
     }
-    let (mut readable, mut opening, mut last) = (first.expected(fetch), first.opening, first.seen);
-    let (background, mut finished_reads) = (&caller.ahead.background, first.finished_reads);
     let deadline = if fetch.max_wait.is_zero() {
         broker.clock.now() + OPEN_WAIT
     } else {
         deadline
     };
-    drop(first);
-
-    let waiter = Arc::new(Notify::new());
-    let partitions = || fetch.wanted.iter().filter_map(FetchTarget::partition);
-    let _guards: Vec<_> = partitions().map(|p| p.wake_on_append(&waiter)).collect();
+    let (wakeups, background) = (Arc::<Wakeups>::default(), &caller.ahead.background);
+    let _guards = last.findings.watch(fetch, &wakeups);
     let mut hurry = caller.hurry.clone();
     let mut timer = std::pin::pin!(wait_out(broker, deadline));
-    loop {
-        // Catches appends made between the previous pass and the waiter's registration.
-        let appended: u64 = partitions()
-            .map(Partition::appended_bytes)
-            .fold(0, u64::wrapping_add);
-        let closed = partitions().any(Partition::is_unavailable);
-        let opened = opening > 0 && !partitions().any(Partition::is_opening);
-        let new = usize::try_from(appended.wrapping_sub(last)).unwrap_or(usize::MAX);
-        let fills = fetch.max_wait.is_zero() || readable.saturating_add(new) >= fetch.min_bytes;
-        if closed || opened || (new > 0 && fills) || background.finished() != finished_reads {
-            let again = pass(broker, caller, fetch, deadline).await;
-            if is_enough(fetch, &again) {
-                return again;
+    while !is_enough(fetch, &last) {
+        let (readable, opening, finished_reads) =
+            (last.expected(fetch), last.opening, last.finished_reads);
+        let (mut findings, mut new) = (std::mem::take(&mut last.findings).without_batches(), 0);
+        drop(last);
+        loop {
+            let changed = wakeups.take();
+            new = findings.add_changes(fetch, &changed).saturating_add(new);
+            let mut changed = changed.into_iter().filter_map(|at| fetch.partition(at));
+            let closed = changed.any(Partition::is_unavailable);
+            let opened = opening > 0 && !findings.is_any_opening(fetch);
+            let fills = fetch.max_wait.is_zero() || readable.saturating_add(new) >= fetch.min_bytes;
+            if closed || opened || (new > 0 && fills) || background.finished() != finished_reads {
+                break;
             }
-            (readable, opening, last) = (again.expected(fetch), again.opening, again.seen);
-            finished_reads = again.finished_reads;
-            continue;
+            tokio::select! {
+                biased;
+                () = wakeups.wait() => continue,
+                () = background.changed() => continue,
+                () = &mut timer => {}
+                // An error means that the connection is closed.
+                _ = hurry.wait_for(|hurry| *hurry) => {}
+            }
+            // A lapsed lease or a new log start wakes nobody.
+            return pass(broker, caller, fetch, nothing(), deadline).await;
         }
-        tokio::select! {
-            biased;
-            () = waiter.notified() => {}
-            () = background.changed() => {}
-            () = &mut timer => break,
-            // An error means that the connection is closed.
-            _ = hurry.wait_for(|hurry| *hurry) => break,
-        }
+        last = pass(broker, caller, fetch, findings, deadline).await;
     }
-    pass(broker, caller, fetch, deadline).await
+    last
 }
 
 fn is_enough<F: FileSystem>(fetch: &Fetch<F>, pass: &Pass) -> bool {
@@ -150,12 +148,13 @@ async fn pass<F: FileSystem>(
     broker: &Broker<F>,
     caller: &Caller,
     fetch: &Fetch<F>,
+    findings: Findings,
     deadline: Instant,
 ) -> Pass {
     // `Caller::cursor` is public, so it stays a standard mutex.
     let cursor = || caller.cursor.lock().unwrap_or_else(PoisonError::into_inner);
     let start = fetch.start_at(&cursor());
-    let pass = Pass::run(broker, &caller.ahead, fetch, start, deadline).await;
+    let pass = Pass::run(broker, &caller.ahead, fetch, (findings, start), deadline).await;
     if let Some(at) = pass.no_room_at {
         *cursor() = fetch.cursor(at);
     }
@@ -191,7 +190,7 @@ fn respond<F: FileSystem>(fetch: Fetch<F>, pass: Pass) -> (FetchAnswer, MemoryPe
             partitions: Vec::new(),
         })
         .collect();
-    for (wanted, mut outcome) in fetch.wanted.iter().zip(pass.outcomes) {
+    for (wanted, mut outcome) in fetch.wanted.iter().zip(pass.findings.outcomes) {
         let list = outcome
             .as_mut()
             .map(|read| std::mem::take(&mut read.aborted))

@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use sq_protocol::ResponseError;
-use sq_protocol::fetch::AbortedTransaction;
 use sq_sim::{FileSystem, Instant};
 use sq_util::budget::{Budget, MemoryPermit};
 
 use super::ahead::ReadAhead;
 use super::background::{Finished, Ready, State, size_bytes, top_up};
+use super::findings::{Findings, Read, Seen};
 use super::request::{Fetch, FetchTarget, ReadPosition};
 use super::sleep_until;
 use crate::broker::Broker;
@@ -25,23 +24,11 @@ pub(super) enum Found {
     Later,
 }
 
-/// The result for one partition.
-#[derive(Debug)]
-pub(super) struct Read {
-    pub(super) start: i64,
-    pub(super) end: i64,
-    pub(super) stable: i64,
-    pub(super) aborted: Vec<AbortedTransaction>,
-    /// Set if the client has read records that the log no longer has.
-    pub(super) diverging: Option<EpochEnd>,
-    pub(super) records: Vec<Bytes>,
-}
-
 /// The result of a pass.
 #[derive(Debug)]
 pub(super) struct Pass {
-    /// For each partition of the request, in its order.
-    pub(super) outcomes: Vec<Result<Read, ResponseError>>,
+    /// Includes the partitions that only earlier passes have read.
+    pub(super) findings: Findings,
     /// Bytes of batches.
     pub(super) bytes: usize,
     /// Bytes that count towards `min_bytes`. A partition with more data counts its full limit, as
@@ -63,30 +50,23 @@ pub(super) struct Pass {
     pub(super) no_room_at: Option<usize>,
     /// The byte limit: the requested one, or less if memory is short.
     pub(super) max_bytes: usize,
-    /// The total bytes appended to the partitions before the pass began.
-    pub(super) seen: u64,
     /// The memory that the batches take.
     pub(super) memory: MemoryPermit,
 }
 
 impl Pass {
-    /// Reads the partitions from index `start` on, up to the byte limit.
+    /// Reads the partitions that are due, from index `start` on, up to the byte limit.
     pub(super) async fn run<F: FileSystem>(
         broker: &Broker<F>,
         ahead: &ReadAhead,
         fetch: &Fetch<F>,
-        start: usize,
+        (mut findings, start): (Findings, usize),
         deadline: Instant,
     ) -> Self {
         ahead.forget_unless(|place| fetch.wanted.iter().any(|wanted| wanted.is_at(place)));
-        let partitions = fetch.wanted.iter().filter_map(FetchTarget::partition);
-        let seen = partitions
-            .map(Partition::appended_bytes)
-            .fold(0, u64::wrapping_add);
-        let mut outcomes: Vec<Option<Result<Read, ResponseError>>> = Vec::new();
-        outcomes.resize_with(fetch.wanted.len(), || None);
+        let due = findings.take_due(start);
         let mut pass = Self {
-            outcomes: Vec::new(),
+            findings,
             bytes: 0,
             readable: 0,
             failed: false,
@@ -97,32 +77,24 @@ impl Pass {
             is_held_back: false,
             no_room_at: None,
             max_bytes: fetch.max_bytes.min(fair_share(&broker.fetch_memory)),
-            seen,
             memory: MemoryPermit::nothing(),
         };
         let remote_bytes = pass.remote_bytes(broker);
         ahead.background.retain_for(fetch, remote_bytes);
-        for step in 0..fetch.wanted.len() {
-            let at = (start + step) % fetch.wanted.len();
+        for at in due {
             let Some(wanted) = fetch.wanted.get(at) else {
                 continue;
             };
             let place = (fetch, wanted, at);
-            let opening = pass.opening;
+            let (opening, seen) = (pass.opening, wanted.partition().map(Seen::of));
             let outcome = pass.read(broker, ahead, place, deadline).await;
             pass.failed |= match &outcome {
                 Ok(read) => read.diverging.is_some(),
                 Err(_) => pass.opening == opening,
             };
-            if let Some(slot) = outcomes.get_mut(at) {
-                *slot = Some(outcome);
-            }
+            pass.findings
+                .record((at, wanted.offset), seen.unwrap_or_default(), outcome);
         }
-        let missing = || Err(ResponseError::UnknownServerError);
-        pass.outcomes = outcomes
-            .into_iter()
-            .map(|slot| slot.unwrap_or_else(missing))
-            .collect();
         pass
     }
 
@@ -364,6 +336,7 @@ fn error_code<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> Res
 mod tests {
     use std::time::Duration;
 
+    use bytes::Bytes;
     use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
     use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
     use sq_config::Config;
@@ -406,7 +379,8 @@ mod tests {
         block_on(async {
             let (records, clock) = (batch(None, 1, 10_000), VirtualClock::new());
             let (broker, fetch) = broker_with(&disk(1).await, &records, &clock, |_| {}).await;
-            let pass = Pass::run(&broker, &ReadAhead::default(), &fetch, 0, clock.now()).await;
+            let all = (Findings::none(1), 0);
+            let pass = Pass::run(&broker, &ReadAhead::default(), &fetch, all, clock.now()).await;
             assert_eq!(
                 (pass.bytes, pass.memory.bytes()),
                 (records.len(), records.len())
@@ -466,7 +440,7 @@ mod tests {
             let all = broker.fetch_memory.total_bytes();
             let held = broker.fetch_memory.try_take(all).unwrap();
             let (ahead, deadline) = (ReadAhead::default(), clock.now() + Duration::from_hours(1));
-            let reading = Pass::run(&broker, &ahead, &fetch, 0, deadline);
+            let reading = Pass::run(&broker, &ahead, &fetch, (Findings::none(1), 0), deadline);
             let deleting = async {
                 let id = broker.topics.current().by_name("t").unwrap().record.id;
                 broker.topics.delete(id).await.unwrap();
@@ -474,7 +448,7 @@ mod tests {
             };
             let both = async { tokio::join!(reading, deleting) };
             let (pass, ()) = Box::pin(in_time(&clock, both)).await;
-            let told = pass.outcomes[0].as_ref().unwrap_err();
+            let told = pass.findings.outcomes[0].as_ref().unwrap_err();
             assert_eq!(*told, ResponseError::NotLeaderOrFollower);
         });
     }

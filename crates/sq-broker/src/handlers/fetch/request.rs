@@ -121,6 +121,11 @@ impl<F: FileSystem> Fetch<F> {
         }
     }
 
+    /// The partition at this index of the request, if it was resolved.
+    pub(super) fn partition(&self, at: usize) -> Option<&Partition<F>> {
+        self.wanted.get(at)?.partition()
+    }
+
     /// Bytes of names that were copied from the request.
     pub(super) fn name_bytes(&self) -> usize {
         self.topics.iter().map(|(name, _)| name.len()).sum()
