@@ -391,6 +391,14 @@ fn lost_and_damaged_replicas_are_copied_from_peers() {
         })
         .await;
 
+        // The drains below need a fourth live broker, which must not take the damaged replica.
+        cluster.sq("cluster balance pause");
+        cluster.start_broker(3);
+        eventually("broker 3", async || {
+            cluster.json("cluster status")["brokers"][2]["alive"] == true
+        })
+        .await;
+
         // Broker 4 has not read its copy yet, so no cache hides the damage.
         let file = cluster
             .segments()
