@@ -15,6 +15,7 @@ mod metrics;
 mod produce;
 mod roll;
 mod run;
+mod scale;
 mod stand_in;
 mod state;
 mod stats;
@@ -55,6 +56,8 @@ enum Command {
     State(state::Args),
     /// Rolls, failover and load on a local cluster of four brokers.
     Cluster(cluster::Args),
+    /// How costs grow with the number of partitions, topics, users, ACLs and segments.
+    Scale(scale::Args),
     /// The storage engine compared with the raw disk and other logs.
     Wal(wal::Args),
     /// TLS throughput compared with plaintext.
@@ -81,6 +84,7 @@ fn main() -> Result<()> {
         Command::Groups(args) => groups::run(&args),
         Command::State(args) => state::run(&args),
         Command::Cluster(args) => cluster::run(&args),
+        Command::Scale(args) => scale::run(&args),
         Command::Wal(args) => wal::run(&args),
         Command::Tls(args) => tls::run(&args),
         Command::Validate => validate::run(),

@@ -68,7 +68,8 @@ fn frame(partition: i32) -> Result<BytesMut> {
 }
 
 pub(super) fn run(bench: &Bench<'_>, partitions: i32) -> Result<Vec<Row>> {
-    let mut cluster = Cluster::start(bench, "")?;
+    let rate = bench.args.balance_mib_per_second << 20;
+    let mut cluster = Cluster::start(bench, &format!("cluster.balance_bytes_per_second = {rate}"))?;
     cluster.add()?;
     cluster.set_balancing(false)?;
     let settings = [

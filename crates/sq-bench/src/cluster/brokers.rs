@@ -44,16 +44,16 @@ struct Topic {
 }
 
 #[derive(Deserialize)]
-pub(super) struct Partition {
+pub(crate) struct Partition {
     #[serde(rename = "partition")]
-    pub(super) index: i32,
-    pub(super) leader: Option<u32>,
+    pub(crate) index: i32,
+    pub(crate) leader: Option<u32>,
     pub(super) epoch: u64,
-    pub(super) segments: Vec<Segment>,
+    pub(crate) segments: Vec<Segment>,
 }
 
 #[derive(Deserialize)]
-pub(super) struct Segment {
+pub(crate) struct Segment {
     pub(super) id: String,
     pub(super) base_offset: Option<u64>,
     pub(super) end_offset: Option<u64>,
@@ -103,23 +103,23 @@ impl Cluster {
         Ok(status.reported_by)
     }
 
-    pub(super) fn set_balancing(&self, is_on: bool) -> Result<()> {
+    pub(crate) fn set_balancing(&self, is_on: bool) -> Result<()> {
         let command = ["cluster", "balance", if is_on { "resume" } else { "pause" }];
         self.query::<IgnoredAny>(self.any_address()?, &command)
             .map(drop)
     }
 
-    pub(super) fn brokers(&self) -> impl Iterator<Item = (u32, &Broker)> {
+    pub(crate) fn brokers(&self) -> impl Iterator<Item = (u32, &Broker)> {
         self.brokers.iter().map(|(id, (broker, _))| (*id, broker))
     }
 
-    pub(super) fn bootstrap(&self) -> String {
+    pub(crate) fn bootstrap(&self) -> String {
         let addresses = self.brokers().map(|(_, b)| b.address().to_string());
         addresses.collect::<Vec<_>>().join(",")
     }
 
     /// Creates the topic and waits until each partition's leader serves it.
-    pub(super) fn create_topic(&self, partitions: i32, settings: &[(&str, String)]) -> Result<()> {
+    pub(crate) fn create_topic(&self, partitions: i32, settings: &[(&str, String)]) -> Result<()> {
         Connection::open(self.any_address()?)?
             .create_replicated_topic(TOPIC, partitions, REPLICAS, settings)?;
         retry(|| {
@@ -131,7 +131,7 @@ impl Cluster {
         })
     }
 
-    pub(super) fn connect_to_leader(&self, partition: &Partition) -> Result<Connection> {
+    pub(crate) fn connect_to_leader(&self, partition: &Partition) -> Result<Connection> {
         let leader = partition.leader.and_then(|id| self.brokers.get(&id));
         Connection::open(leader.context("the partition has no leader")?.0.address())
     }
@@ -140,7 +140,7 @@ impl Cluster {
         self.query(self.any_address()?, &["cluster", "status"])
     }
 
-    pub(super) fn partitions(&self) -> Result<Vec<Partition>> {
+    pub(crate) fn partitions(&self) -> Result<Vec<Partition>> {
         let topic: Topic = self.query(self.any_address()?, &["topic", "segments", TOPIC])?;
         Ok(topic.partitions)
     }
@@ -155,13 +155,15 @@ impl Cluster {
     }
 
     /// Stops a broker with SIGTERM, starts it on the same port and waits until it has rejoined.
-    pub(super) fn restart(&mut self, id: u32) -> Result<()> {
+    /// Returns how long the stop took.
+    pub(crate) fn restart(&mut self, id: u32) -> Result<Duration> {
         let (broker, dir) = self.brokers.remove(&id).context("no such broker")?;
-        let listen = broker.address().to_string();
+        let (listen, began) = (broker.address().to_string(), now());
         broker.stop()?;
+        let took = now() - began;
         let broker = Broker::start_on(&self.sq, &dir, &self.settings, &listen, &[])?;
         self.brokers.insert(id, (broker, dir));
-        self.wait_until_healthy()
+        self.wait_until_healthy().map(|()| took)
     }
 
     /// The concatenated logs of the running brokers.

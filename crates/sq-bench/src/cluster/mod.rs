@@ -16,7 +16,7 @@ use crate::run::{self, Run};
 use crate::table::{Row, Table, Target, Unit};
 use failover::Fault;
 
-const TOPIC: &str = "bench";
+pub(crate) const TOPIC: &str = "bench";
 const RECORD_BYTES: usize = 1024;
 
 /// Arguments of `cluster`.
@@ -51,8 +51,11 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
     /// Mebibytes that the balance jobs write.
-    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u32).range(64..))]
+    #[arg(long, default_value_t = 512, value_parser = value_parser!(u32).range(64..))]
     balance_mib: u32,
+    /// Each broker's copy rate in the balance jobs.
+    #[arg(long, default_value_t = 32, value_parser = value_parser!(u64).range(1..=1 << 20))]
+    balance_mib_per_second: u64,
     /// Output path of the roll plot.
     #[arg(long, value_name = "FILE", default_value = "roll.svg")]
     svg: PathBuf,
@@ -131,7 +134,7 @@ impl Bench<'_> {
     }
 }
 
-fn at_most(name: impl Into<String>, value: f64, unit: Unit, limit: f64) -> Row {
+pub(crate) fn at_most(name: impl Into<String>, value: f64, unit: Unit, limit: f64) -> Row {
     Row::new(name)
         .figure(value, unit)
         .judge(value, unit, Target::AtMost(limit))
