@@ -58,14 +58,13 @@ fn last_values_survive_unchanged_in_every_codec_and_a_reader_in_a_gap_moves_on()
         let broker = broker.restart().await;
         let mut client = broker.client().await;
         assert_eq!(client.list_offsets(LIST_OFFSETS, "t", -2).await.offset, 0);
-        let stored = client
-            .fetch_at("t", 2, false, 1 << 20)
-            .await
-            .records
-            .unwrap();
-        let codecs =
-            split(stored).map(|batch| BatchHeader::parse(&batch).unwrap().attributes.0 & 7);
-        assert_eq!(codecs.take(3).collect::<Vec<_>>(), [0, 1, 2]);
+        // One at a time, because a gap may follow wherever a segment happened to end.
+        for codec in 0..5 {
+            let fetched = client.fetch_at("t", 2 + 5 * codec, false, 1).await;
+            let first = split(fetched.records.unwrap()).next().unwrap();
+            let attributes = BatchHeader::parse(&first).unwrap().attributes;
+            assert_eq!(i64::from(attributes.0 & 7), codec);
+        }
         for offset in 0..52 {
             expected.retain(|record| record.offset >= offset);
             assert_eq!(
