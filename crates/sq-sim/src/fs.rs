@@ -227,6 +227,12 @@ pub trait FileHandle: Debug + Send + Sync {
         Ok(None)
     }
 
+    /// Returns a position from which the file holds only zeros, if known without reading it.
+    #[doc(hidden)]
+    async fn zeros_from(&self) -> Option<u64> {
+        None
+    }
+
     /// Truncates the file, or extends it with zeros.
     async fn set_len(&self, len: u64) -> io::Result<()>;
 }

@@ -215,6 +215,10 @@ impl FileHandle for MeteredFile {
         self.inner.len().await
     }
 
+    async fn zeros_from(&self) -> Option<u64> {
+        self.inner.zeros_from().await
+    }
+
     async fn allocated_bytes(&self) -> io::Result<Option<u64>> {
         self.inner.allocated_bytes().await
     }

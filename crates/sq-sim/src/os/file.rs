@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::descriptors::CachedFile;
 use super::direct::Direct;
-use super::{Executor, OsFileSystem, ahead, buffers, calls, on_pool, zero};
+use super::{Executor, OsFileSystem, ahead, buffers, calls, on_pool, platform, zero};
 use crate::error::name_path;
 use crate::fs::{DurableWriteError, FileHandle, ReadAhead};
 
@@ -217,6 +217,11 @@ impl FileHandle for OsHandle {
     async fn len(&self) -> io::Result<u64> {
         self.run(|f| f.file.fd().and_then(calls::len).map_err(f.named("measure")))
             .await
+    }
+
+    async fn zeros_from(&self) -> Option<u64> {
+        let found = self.run(|f| f.file.fd().map(platform::zeros_from));
+        found.await.ok().flatten()
     }
 
     async fn allocated_bytes(&self) -> io::Result<Option<u64>> {

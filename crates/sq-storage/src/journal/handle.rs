@@ -256,6 +256,12 @@ impl FileHandle for Handle {
         Ok(self.inner.len().await?.max(held.unwrap_or(0)))
     }
 
+    async fn zeros_from(&self) -> Option<u64> {
+        // First, because pending bytes may move to the file at any time.
+        let held = self.file.with_lease(|lease| lease.pending.range().end);
+        Some(self.inner.zeros_from().await?.max(held.unwrap_or(0)))
+    }
+
     async fn allocated_bytes(&self) -> io::Result<Option<u64>> {
         self.inner.allocated_bytes().await
     }

@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 
 use memmap2::{Advice, MmapMut};
-use rustix::fs::{self, AtFlags, FallocateFlags, Mode, OFlags, StatxFlags};
+use rustix::fs::{self, AtFlags, FallocateFlags, Mode, OFlags, SeekFrom, StatxFlags};
 pub(crate) use rustix::fs::{fdatasync as sync_data, fsync as sync_all};
 use rustix::io::{Errno, ReadWriteFlags, Result};
 
@@ -50,4 +50,20 @@ pub(crate) fn created(path: &Path) -> Option<(u64, u32)> {
         stat.stx_btime.tv_sec.cast_unsigned(),
         stat.stx_btime.tv_nsec,
     ))
+}
+
+/// The start of the hole at the end of the file. Preallocated space counts as a hole until it is
+/// written or cached.
+pub(crate) fn zeros_from(fd: impl AsFd) -> Option<u64> {
+    let mut hole = 0;
+    loop {
+        match fs::seek(&fd, SeekFrom::Data(hole)) {
+            Ok(data) => {
+                let next = fs::seek(&fd, SeekFrom::Hole(data)).ok();
+                hole = next.filter(|next| *next > hole)?;
+            }
+            Err(Errno::NXIO) => return Some(hole),
+            Err(_) => return None,
+        }
+    }
 }

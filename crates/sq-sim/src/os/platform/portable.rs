@@ -41,3 +41,7 @@ pub(crate) fn created(path: &Path) -> Option<(u64, u32)> {
     let time = created.duration_since(UNIX_EPOCH).ok()?;
     Some((time.as_secs(), time.subsec_nanos()))
 }
+
+pub(crate) fn zeros_from(_fd: impl AsFd) -> Option<u64> {
+    None
+}

@@ -643,7 +643,9 @@ async fn look(
     expected: Expected,
     own: impl Fn(&[u8]) -> Option<usize>,
 ) -> io::Result<(Option<(u64, FrameHeader)>, bool)> {
-    let Range { start, end: limit } = range;
+    let Range { start, end } = range;
+    // Preallocated space is not read: it takes seconds for one segment.
+    let limit = end.min(window.file.zeros_from().await.unwrap_or(end));
     let mut has_data = false;
     let (mut position, mut last_own) = (start, start);
     while position < limit && position.saturating_sub(last_own) <= most {
@@ -790,4 +792,25 @@ fn candidates(piece: &Bytes, expected: Expected) -> Vec<usize> {
         .filter_map(|at| at.checked_sub(SEGMENT_ID_POSITION))
         .filter(plausible)
         .collect()
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use sq_sim::{FileSystem, OsFileSystem};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_search_skips_the_hole_at_the_end_and_nothing_before_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("segment");
+        let file = OsFileSystem::inline().create_new(&path).await.unwrap();
+        // Reading it all would take hours.
+        file.set_len(1 << 43).await.unwrap();
+        assert_eq!(first_frame(&*file, 7, 0).await.unwrap(), (None, false));
+
+        let data = [Bytes::from_static(b"x")];
+        file.write_at(16 << 20, &data).await.unwrap();
+        assert_eq!(first_frame(&*file, 7, 0).await.unwrap(), (None, true));
+    }
 }
