@@ -201,7 +201,9 @@ async fn by_time<F: FileSystem>(
         return Err(unavailable(&why));
     }
     found.map_err(|error| {
-if error == ReadError::NotLeader { return ResponseError::NotLeaderOrFollower; }
+        if error == ReadError::NotLeader {
+            return ResponseError::NotLeaderOrFollower;
+        }
         if let Some(suppressed) = partition.should_log_read_error() {
             tracing::error!(id = %partition.id(), timestamp, %error, suppressed, "lookup by time failed");
         }

@@ -221,28 +221,24 @@ impl<F: FileSystem> Scrape<'_, F> {
     }
 
     fn balancing(&mut self) {
-        let Some(cluster) = self.broker.cluster() else {
-            return;
-        };
-        let (usage, out) = (cluster.usage().remove(&cluster.id()), &mut self.out);
-        let is_paused = self.cluster.state.is_balancing_paused();
+        let cluster = self.broker.cluster();
+        let usage = cluster.and_then(|cluster| cluster.usage().remove(&cluster.id()));
+        let (is_paused, out) = (self.cluster.state.is_balancing_paused(), &mut self.out);
         out.gauge(
             "balancing_paused",
             "Whether balancing is paused",
             u8::from(is_paused),
         );
-        if let Some(usage) = usage {
-            out.gauge(
-                "replica_bytes",
-                "Size of this broker's replicas",
-                usage.stored_bytes,
-            );
-            out.gauge(
-                "copying_replicas",
-                "Replicas that this broker is copying",
-                u8::from(usage.copying.is_some()),
-            );
-        }
+        out.gauge(
+            "replica_bytes",
+            "Size of this broker's replicas",
+            usage.as_ref().map_or(0, |usage| usage.stored_bytes),
+        );
+        out.gauge(
+            "copying_replicas",
+            "Replicas that this broker is copying",
+            u8::from(usage.is_some_and(|usage| usage.copying.is_some())),
+        );
     }
 
     fn compaction(&mut self) {
