@@ -1,0 +1,1 @@
+"""The workload and the measurements of soak.py."""
