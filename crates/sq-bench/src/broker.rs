@@ -177,6 +177,7 @@ fn find_sq(named: Option<PathBuf>) -> Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let built = Command::new(cargo)
         .args(["build", "--quiet", "--release", "-p", "sq-broker"])
+        .args(["--features", "jemalloc"])
         .arg("--manifest-path")
         .arg(manifest)
         .status()

@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 
-use super::Bench;
+use super::paired::SLICE;
 use super::producer::{Load, Producer};
+use super::{Bench, LocalBroker};
 use crate::machine::files;
 use crate::stats::Summary;
 use crate::table::{Row, Target, Unit};
@@ -26,25 +28,83 @@ pub(super) fn run(bench: &Bench<'_>) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-fn measure(bench: &Bench<'_>, address: SocketAddr, data_dir: &Path) -> Result<Samples> {
-    let load = Load {
-        segment_bytes: bench.args.segment_bytes,
-        ..Load::SINGLE
-    };
-    let mut producer = Producer::start(address, load)?;
-    let end = now() + bench.args.seconds * bench.args.rounds;
-    let mut latencies = Vec::new();
-    while now() < end {
-        let began = now();
-        let offset = producer.send()?;
-        latencies.push((offset, (now() - began).as_secs_f64() * 1e6));
+pub(super) fn against_baseline(bench: &Bench<'_>) -> Result<Vec<Row>> {
+    let brokers = [
+        bench.start(&[])?,
+        bench.start_binary(bench.baseline()?, "", &[])?,
+    ];
+    let mut recordings = Vec::new();
+    for local in &brokers {
+        recordings.push(Recording::start(bench, local.broker.address())?);
     }
-    let samples = Samples::split(&latencies, &roll_offsets(data_dir, &producer.topic)?);
-    ensure!(
-        !samples.crossing.is_empty(),
-        "no segment rolled; raise --seconds"
-    );
-    Ok(samples)
+    let total = bench.args.seconds * bench.args.rounds;
+    for _ in 0..total.as_micros().div_ceil(SLICE.as_micros()) {
+        recordings
+            .iter_mut()
+            .try_for_each(|each| each.extend(SLICE))?;
+    }
+    let p50 = |(recording, local): (&Recording, &LocalBroker)| {
+        let samples = recording.samples(&local.dir.path().join("data"))?;
+        Ok(Summary::of(samples.crossing).p50)
+    };
+    let p50s = recordings.iter().zip(&brokers).map(p50);
+    let [subject, control] = p50s.collect::<Result<Vec<_>>>()?[..] else {
+        bail!("expected two brokers");
+    };
+    let row = Row::new("sq / baseline: crossing record p50")
+        .figure(subject, Unit::Microseconds)
+        .beside(control, Unit::Microseconds);
+    Ok(vec![row.judge(
+        subject / control,
+        Unit::Times,
+        Target::AtMost(1.05),
+    )])
+}
+
+fn measure(bench: &Bench<'_>, address: SocketAddr, data_dir: &Path) -> Result<Samples> {
+    let mut recording = Recording::start(bench, address)?;
+    recording.extend(bench.args.seconds * bench.args.rounds)?;
+    recording.samples(data_dir)
+}
+
+/// Each record's offset, and its latency in microseconds.
+struct Recording {
+    producer: Producer,
+    latencies: Vec<(i64, f64)>,
+}
+
+impl Recording {
+    fn start(bench: &Bench<'_>, address: SocketAddr) -> Result<Self> {
+        let load = Load {
+            segment_bytes: bench.args.segment_bytes,
+            ..Load::SINGLE
+        };
+        Ok(Self {
+            producer: Producer::start(address, load)?,
+            latencies: Vec::new(),
+        })
+    }
+
+    fn extend(&mut self, duration: Duration) -> Result<()> {
+        let end = now() + duration;
+        while now() < end {
+            let began = now();
+            let offset = self.producer.send()?;
+            self.latencies
+                .push((offset, (now() - began).as_secs_f64() * 1e6));
+        }
+        Ok(())
+    }
+
+    fn samples(&self, data_dir: &Path) -> Result<Samples> {
+        let rolls = roll_offsets(data_dir, &self.producer.topic)?;
+        let samples = Samples::split(&self.latencies, &rolls);
+        ensure!(
+            !samples.crossing.is_empty(),
+            "no segment rolled; raise --seconds"
+        );
+        Ok(samples)
+    }
 }
 
 /// Reads base offsets from the file names, in sq's layout or Kafka's.

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::{ValueEnum, value_parser};
 use tempfile::TempDir;
 
@@ -37,7 +37,7 @@ pub(crate) struct Args {
     /// Rounds per job.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
     rounds: u32,
-    /// The sq binary that the baseline job compares with.
+    /// The sq binary that the baseline jobs compare with.
     #[arg(long, value_name = "PATH")]
     baseline: Option<PathBuf>,
     /// A line of configuration for the brokers under test, such as journal.enabled=false.
@@ -68,6 +68,12 @@ enum Job {
     WideCluster,
     /// Latency and throughput of one partition, compared with --baseline.
     Baseline,
+    /// Throughput over 1,000 partitions compared with --baseline, and peak memory.
+    BaselineWide,
+    /// The same throughput with replication factor 3.
+    BaselineWideCluster,
+    /// Latency of the record that crosses a roll, compared with --baseline.
+    BaselineCrossing,
     /// Latency of the record that crosses a roll, synced and with a sync interval.
     Crossing,
     /// Latency during journal checkpoints, at half of full load.
@@ -89,7 +95,14 @@ impl Job {
                 is_local || args.bootstrap_data_dir.is_some(),
                 "needs --bootstrap-data-dir"
             ),
-            Self::Baseline | Self::Checkpoint | Self::Replay | Self::Metrics => {
+            Self::Baseline
+            | Self::BaselineWide
+            | Self::BaselineWideCluster
+            | Self::BaselineCrossing => {
+                ensure!(is_local, "cannot run with --bootstrap");
+                ensure!(args.baseline.is_some(), "needs --baseline");
+            }
+            Self::Checkpoint | Self::Replay | Self::Metrics => {
                 ensure!(is_local, "cannot run with --bootstrap");
             }
         }
@@ -97,9 +110,7 @@ impl Job {
     }
 
     fn is_default(self, args: &Args) -> bool {
-        self.check(args).is_ok()
-            && (self != Self::Baseline || args.baseline.is_some())
-            && (self != Self::WideCluster || args.bootstrap.is_none())
+        self.check(args).is_ok() && (self != Self::WideCluster || args.bootstrap.is_none())
     }
 }
 
@@ -152,6 +163,9 @@ impl Bench<'_> {
             Job::Wide => wide::standalone(self),
             Job::WideCluster => wide::replicated(self),
             Job::Baseline => paired::baseline(self),
+            Job::BaselineWide => paired::wide(self),
+            Job::BaselineWideCluster => paired::wide_cluster(self),
+            Job::BaselineCrossing => crossing::against_baseline(self),
             Job::Crossing => crossing::run(self),
             Job::Checkpoint => journal::checkpoint(self),
             Job::FirstWrite => wide::first_write(self),
@@ -162,6 +176,10 @@ impl Bench<'_> {
 
     fn settings(&self) -> String {
         self.args.set.join("\n")
+    }
+
+    fn baseline(&self) -> Result<&Path> {
+        self.args.baseline.as_deref().context("needs --baseline")
     }
 
     fn start(&self, flags: &[&str]) -> Result<LocalBroker> {
