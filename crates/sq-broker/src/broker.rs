@@ -62,6 +62,9 @@ pub struct Identity {
     pub advertised: HostPort,
 }
 
+/// About 400,000 partitions, summed over consumers. Consumers beyond it send full fetches.
+const FETCH_SESSION_BYTES: usize = 128 << 20;
+
 /// A broker without its listener.
 #[derive(Debug)]
 pub struct Broker<F: FileSystem> {
@@ -81,6 +84,8 @@ pub struct Broker<F: FileSystem> {
     pub request_memory: RequestMemory,
     /// Bytes of fetched batches in flight.
     pub fetch_memory: Budget,
+    /// Bytes of the partitions that connections keep between fetches.
+    pub(crate) fetch_session_memory: Budget,
     /// The pool that decompresses batches.
     pub decoding: Decoding,
     pub(crate) future_timestamps: LogThrottle,
@@ -282,6 +287,7 @@ impl<F: FileSystem> Broker<F> {
             metrics,
             request_memory: RequestMemory::new(limits.node_in_flight_bytes, limits.max_frame_bytes),
             fetch_memory: Budget::new(limits.fetch_memory_bytes),
+            fetch_session_memory: Budget::new(FETCH_SESSION_BYTES),
             decoding,
             future_timestamps: LogThrottle::default(),
             in_place,

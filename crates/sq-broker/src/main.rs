@@ -15,6 +15,18 @@ use sq_cli::{ClientCommand, RecoverArgs, TransactionCommand};
 use sq_sim::OsFileSystem;
 use tracing_subscriber::EnvFilter;
 
+#[cfg(all(feature = "jemalloc", target_os = "linux"))]
+mod allocator {
+    #[global_allocator]
+    static JEMALLOC: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+    /// A background thread returns freed memory while the broker is idle. Buffers move between
+    /// threads, so more arenas would only hold more memory.
+    #[expect(unsafe_code, reason = "jemalloc reads this symbol as a C string")]
+    #[unsafe(export_name = "_rjem_malloc_conf")]
+    static OPTIONS: &[u8; 33] = b"background_thread:true,narenas:2\0";
+}
+
 /// Threads that may block in the file system at a time.
 const BLOCKING_THREADS: usize = 64;
 

@@ -248,8 +248,25 @@ impl Walk<'_> {
         self.count_items(name, count)?;
         match element {
             Kind::Fixed(length) => self.skip(name, length * count),
+            Kind::Nested(what) if self.is_flat(what) => {
+                // Fetch requests have thousands of these. One without tagged fields ends in a zero.
+                let size = self.least_size(element);
+                (0..count).try_for_each(|_| {
+                    match self.bytes.get(self.at..self.at + size) {
+                        Some(bytes) if !self.flexible || bytes.ends_with(&[0]) => self.at += size,
+                        _ => self.structure(what)?,
+                    }
+                    Ok(())
+                })
+            }
             other => (0..count).try_for_each(|_| self.value(name, *other, false)),
         }
+    }
+
+    /// Whether all fields of a structure have a fixed size.
+    fn is_flat(&self, what: &Struct) -> bool {
+        let mut fields = what.fields.iter();
+        fields.all(|f| matches!(f.kind, Kind::Fixed(_)) || !f.versions.has(self.version))
     }
 
     fn tagged_fields(&mut self, what: &Struct) -> Result<(), SchemaError> {

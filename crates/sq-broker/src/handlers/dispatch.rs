@@ -14,6 +14,7 @@ use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
+use super::authorize::Authorizer;
 use super::security::{self, acls, users};
 use super::{
     Caller, Produced, Sender, alter_configs, api_versions, cluster_admin, create_partitions,
@@ -118,7 +119,9 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         R::Fetch(r) => {
             let (caller, memory) = (caller(), context.memory);
             Started::Concurrent(Box::pin(async move {
-                let (response, memory) = fetch::handle(&broker, &caller, version, r, memory).await;
+                let authorizer = || Authorizer::new(&broker.security, &context.session);
+                let (response, memory) =
+                    fetch::handle(&broker, &caller, (version, r), memory, authorizer).await;
                 (response.into(), memory)
             }))
         }

@@ -365,22 +365,18 @@ impl<F: FileSystem> Partition<F> {
 
     /// Notifies `waiter` of every commit and lifecycle change until the guard is dropped.
     pub fn wake_on_append(&self, waiter: &Arc<Notify>) -> WaitGuard<'_> {
-        self.waiters()
-            .register(Waiter::Plain(Arc::clone(waiter)), None)
+        self.waiters().register(Waiter::Plain(Arc::clone(waiter)))
     }
 
-    /// Counts the commits and lifecycle changes.
-    pub(crate) fn version(&self) -> u64 {
-        self.waiters().version()
+    /// Reports `number` for every commit and lifecycle change, until the watch is dropped.
+    pub(crate) fn watch(&self, to: &Arc<Wakeups>, number: usize) -> Watch<F> {
+        Watch {
+            key: self.waiters().add(Waiter::Numbered(Arc::clone(to), number)),
+            partition: self.clone(),
+        }
     }
 
-    /// Reports `number` for every change after `version`, until the guard is dropped.
-    pub(crate) fn watch(&self, version: u64, to: &Arc<Wakeups>, number: usize) -> WaitGuard<'_> {
-        let waiter = Waiter::Numbered(Arc::clone(to), number);
-        self.waiters().register(waiter, Some(version))
-    }
-
-    fn waiters(&self) -> &Waiters {
+    pub(super) fn waiters(&self) -> &Waiters {
         match &self.0 {
             Backend::Local(p) => &p.waiters,
             Backend::Replicated(p) => &p.state.waiters,
@@ -483,6 +479,24 @@ impl<F: FileSystem> Partition<F> {
             Backend::Local(p) => Ok(p.log().await?.rolls.records()),
             Backend::Replicated(p) => Ok(p.log.rolls()),
         }
+    }
+}
+
+/// A registration for a partition's wake-ups.
+pub(crate) struct Watch<F: FileSystem> {
+    partition: Partition<F>,
+    key: u64,
+}
+
+impl<F: FileSystem> Watch<F> {
+    pub(crate) fn is_of(&self, partition: &Partition<F>) -> bool {
+        std::ptr::eq(self.partition.waiters(), partition.waiters())
+    }
+}
+
+impl<F: FileSystem> Drop for Watch<F> {
+    fn drop(&mut self) {
+        self.partition.waiters().remove(self.key);
     }
 }
 

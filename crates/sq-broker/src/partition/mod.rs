@@ -28,6 +28,7 @@ pub use append::{Appended, NewBatch};
 pub use env::{Appends, PartitionEnv, PartitionLimits};
 pub(crate) use error::WriteError;
 pub use error::{AppendError, DeleteError, ReadError, Unavailable};
+pub(crate) use handle::Watch;
 pub use handle::{Closing, Partition, PendingAppend};
 pub use reader::PartitionReader;
 pub use types::{DeleteTo, Leadership, PartitionId, StoredBatch};

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -11,8 +10,6 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
     registered: Mutex<Registered>,
-    /// The number of wake-ups. It changes only under the lock.
-    version: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -67,45 +64,32 @@ pub struct WaitGuard<'a> {
 }
 
 impl Waiters {
-    pub(super) fn version(&self) -> u64 {
-        self.version.load(Ordering::Acquire)
-    }
-
-    /// Wakes the waiter at once if it has `seen` an earlier [`version`](Self::version).
-    pub(super) fn register(&self, waiter: Waiter, seen: Option<u64>) -> WaitGuard<'_> {
+    /// Returns the key for [`remove`](Self::remove).
+    pub(super) fn add(&self, waiter: Waiter) -> u64 {
         let mut registered = self.registered.lock();
-        if seen.is_some_and(|seen| seen != self.version()) {
-            waiter.wake();
-        }
         let key = registered.next;
         registered.next += 1;
         registered.waiters.insert(key, waiter);
+        key
+    }
+
+    pub(super) fn remove(&self, key: u64) {
+        self.registered.lock().waiters.remove(&key);
+    }
+
+    pub(super) fn register(&self, waiter: Waiter) -> WaitGuard<'_> {
+        let key = self.add(waiter);
         WaitGuard { waiters: self, key }
     }
 
     pub(super) fn wake(&self) {
         let registered = self.registered.lock();
-        self.version.fetch_add(1, Ordering::Release);
         registered.waiters.values().for_each(Waiter::wake);
     }
 }
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        self.waiters.registered.lock().waiters.remove(&self.key);
+        self.waiters.remove(self.key);
     }
-}
-
-#[test]
-fn a_change_before_the_registration_is_not_missed() {
-    let (all, wakeups) = (<[Waiters; 3]>::default(), Arc::<Wakeups>::default());
-    let seen = all.each_ref().map(Waiters::version);
-    all[0].wake();
-    let _guards = [0, 1, 2].map(|n| {
-        let waiter = Waiter::Numbered(Arc::clone(&wakeups), n);
-        all[n].register(waiter, Some(seen[n]))
-    });
-    all[2].wake();
-    assert_eq!(wakeups.take(), [0, 2].into());
-    assert!(wakeups.take().is_empty());
 }

@@ -102,32 +102,6 @@ fn invalid_fetches_get_kafkas_error_codes() {
 }
 
 #[test]
-fn fetch_sessions_are_declined() {
-    block_on(async {
-        let broker = TestBroker::start().await;
-        let mut client = broker.client_with("t").await;
-        client.append("t", Batch::of(1).bytes()).await;
-        for version in 7..=12 {
-            // The broker declines a new session.
-            let request = fetch("t", 0, 0).with_session_epoch(0);
-            let response = client.call(version, &request).await;
-            assert_eq!((response.error_code, response.session_id), (0, 0));
-            assert_eq!(
-                values(response.responses[0].partitions[0].records.clone()).len(),
-                1
-            );
-            // An unknown session.
-            let request = fetch("t", 0, 0).with_session_id(77).with_session_epoch(1);
-            let response = client.call(version, &request).await;
-            let unknown = code(ResponseError::FetchSessionIdNotFound);
-            assert_eq!((response.error_code, response.session_id), (unknown, 0));
-            assert!(response.responses.is_empty());
-        }
-        broker.stop().await;
-    });
-}
-
-#[test]
 fn a_fetch_without_partitions_does_not_wait() {
     block_on(async {
         let broker = TestBroker::on(Arc::new(VirtualClock::new()), |_| {}).await;

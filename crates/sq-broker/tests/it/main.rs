@@ -16,6 +16,7 @@ mod compaction;
 mod configs;
 mod delete_records;
 mod fetch;
+mod fetch_sessions;
 mod groups;
 mod hostile;
 mod idempotence;

@@ -481,7 +481,7 @@ fn a_partition_that_a_fetch_names_many_times_is_read_once() {
             .iter()
             .map(|topic| topic.partitions.len())
             .collect();
-        assert_eq!(named, [1, 0]);
+        assert_eq!(named, [1]);
         let records = response.responses[0].partitions[0].records.clone();
         assert_eq!(values(records).len(), 2);
         broker.stop().await;

@@ -59,6 +59,10 @@ impl Authorizer {
             .allows(self.session.subject(), operation, resource)
     }
 
+    pub(crate) fn may_read(&self, topic: &str) -> bool {
+        self.allows(Operation::Read, Resource::Topic(topic))
+    }
+
     pub(super) fn allows_any_topic(&self, operation: Operation) -> bool {
         self.policy
             .allows_any_topic(self.session.subject(), operation)

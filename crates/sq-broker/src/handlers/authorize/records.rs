@@ -93,7 +93,15 @@ pub(super) fn fetch<F: FileSystem>(
         return Verdict::Allow;
     }
     request.max_wait_ms = 0;
-    filter!(AnyResponse::Fetch, |r| r.response.topics.extend(errors))
+    // A session would lack the denied topics, and the client would never name them again. No
+    // session has the id 0, so an incremental fetch falls back to a full one.
+    request.session_id = 0;
+    if request.session_epoch == 0 {
+        request.session_epoch = fetch::NO_SESSION;
+    }
+    filter!(AnyResponse::Fetch, |r| if r.response.error_code == 0 {
+        r.response.topics.extend(errors);
+    })
 }
 
 pub(super) fn list_offsets(auth: &Authorizer, request: &mut kafka::ListOffsetsRequest) -> Verdict {

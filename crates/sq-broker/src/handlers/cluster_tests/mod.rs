@@ -198,7 +198,7 @@ impl Consumer {
             .with_topics(vec![topic]);
         let nothing = MemoryPermit::nothing();
         let (answer, memory) =
-            fetch::handle(&self.broker, &self.caller, 12, request, nothing).await;
+            fetch::handle(&self.broker, &self.caller, (12, request), nothing, || None).await;
         let partitions = &answer.response.topics[0].partitions;
         let records = partitions.iter().flat_map(|partition| &partition.records);
         assert_eq!(memory.bytes(), records.map(Bytes::len).sum::<usize>());

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use super::background::{BackgroundReads, Ready};
 use super::request::ReadPosition;
+use super::session::SessionSlot;
 use crate::partition::PartitionReader;
 
 /// How long memory is held while the response is sent, and again while waiting for the next fetch.
@@ -21,11 +22,13 @@ const HOLD_TIME: Duration = Duration::from_secs(1);
 /// Smaller responses do not trigger a read-ahead.
 const MIN_BYTES: usize = 128 << 10;
 
-/// A connection's read-ahead, for at most one position, and its reads from other brokers.
+/// A connection's read-ahead, for at most one position, its reads from other brokers, and its
+/// fetch session.
 #[derive(Debug, Default)]
 pub struct ReadAhead {
     planned: Mutex<Option<Planned>>,
     pub(super) background: BackgroundReads,
+    pub(super) session: SessionSlot,
 }
 
 /// Dropping this cancels the read or discards its result.

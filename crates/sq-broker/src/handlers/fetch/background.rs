@@ -127,7 +127,7 @@ impl BackgroundReads {
             match (&*state.lock(), wanted) {
                 (State::Absent, _) => false,
                 (_, Some(wanted)) => {
-                    wanted.is_at(place) && place.room <= wanted.max_bytes.min(fetch.max_bytes)
+                    wanted.is_at(place) && place.room <= wanted.asked.max_bytes.min(fetch.max_bytes)
                 }
                 (State::Running, None) => true,
                 (State::Finished(_), None) => !is_full,

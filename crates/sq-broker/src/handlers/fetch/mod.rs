@@ -6,12 +6,12 @@
 
 mod ahead;
 mod background;
-mod findings;
+mod partitions;
 mod read;
 mod replicated;
 mod request;
+mod session;
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -22,21 +22,18 @@ use sq_sim::{FileSystem, Instant};
 use sq_util::budget::MemoryPermit;
 use sq_util::request_memory::SMALL_BYTES;
 
+use super::authorize::Authorizer;
 use super::{Caller, wire_offset};
 use crate::broker::Broker;
-use crate::partition::{Partition, Wakeups};
-use findings::Findings;
-
-use read::Pass;
-use request::Fetch;
+use partitions::Partitions;
+use read::{Offsets, Outcome, Pass};
+use request::{Fetch, Request, TopicKey};
+use session::Session;
 
 pub use ahead::ReadAhead;
 pub(super) use request::BY_ID;
 pub use request::FetchCursor;
-
-/// The session epochs of a full fetch: with a new session, and without one (KIP-227).
-const NEW_SESSION: i32 = 0;
-const NO_SESSION: i32 = -1;
+pub(super) use session::NO_SESSION;
 
 /// How long a fetch without a `max_wait` gives opening partitions and remote reads, if it has
 /// nothing else to return. It is a single read rather than a poll, and they are part of that read.
@@ -45,27 +42,19 @@ const OPEN_WAIT: Duration = Duration::from_secs(1);
 /// How often a waiting fetch checks whether request memory is short.
 const MEMORY_CHECK: Duration = Duration::from_secs(1);
 
-/// Returns the response and the fetch memory that its batches hold.
+/// Returns the response and the fetch memory that its batches hold. `authorizer` is for the topics
+/// of a session, which the request does not name.
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     caller: &Caller,
-    version: i16,
-    request: FetchRequest,
+    (version, request): (i16, FetchRequest),
     mut memory: MemoryPermit,
+    authorizer: impl FnOnce() -> Option<Authorizer>,
 ) -> (FetchAnswer, MemoryPermit) {
-    if !matches!(request.session_epoch, NEW_SESSION | NO_SESSION) {
-        // The broker never opens sessions. On this error the client falls back to a full fetch.
-        let error_code = ResponseError::FetchSessionIdNotFound.code();
-        let response = FetchResponse {
-            error_code,
-            ..FetchResponse::default()
-        };
-        return (response.into(), MemoryPermit::nothing());
-    }
-    let fetch = Fetch::new(broker, version, request);
+    let (mut fetch, request) = (Fetch::new(broker, &request), Request::new(version, request));
     // The fetch may wait a long time and keeps only copies of the topic names. Names of valid
     // length are already charged as elements.
-    memory.shrink_to(match fetch.name_bytes() {
+    memory.shrink_to(match request.name_bytes() {
         0..=SMALL_BYTES => 0,
         long => long,
     });
@@ -73,23 +62,70 @@ pub(super) async fn handle<F: FileSystem>(
     // Read only once the response can be sent. Otherwise fetches queued after a waiting one could
     // hold all of the node's fetch memory.
     caller.turn().await;
-    let mut pass = serve(broker, caller, &fetch, deadline).await;
+
+    let mut session = match begin(broker, caller, &request, authorizer) {
+        Ok(session) => session,
+        Err(error) => {
+            let response = FetchResponse {
+                error_code: error.code(),
+                ..FetchResponse::default()
+            };
+            return (response.into(), MemoryPermit::nothing());
+        }
+    };
+    let (partitions, now) = (&mut session.partitions, broker.clock.now());
+    if fetch.max_wait.is_zero() || fetch.min_bytes == 0 {
+        partitions.make_all_due(now);
+    }
+    partitions.resolve(&broker.topics.current(), version, now);
+    let mut pass = serve(broker, caller, &mut fetch, partitions, deadline).await;
     for sent in std::mem::take(&mut pass.background) {
         pass.memory.merge(caller.ahead.background.remove(&sent));
     }
-    respond(fetch, pass)
+    let mut answer = respond(partitions, request.is_full(), pass.outcomes);
+    answer.response.session_id = session.id;
+    caller.ahead.session.keep(session);
+    (answer, pass.memory)
+}
+
+/// Takes the connection's session and applies the request to it.
+fn begin<F: FileSystem>(
+    broker: &Broker<F>,
+    caller: &Caller,
+    request: &Request,
+    authorizer: impl FnOnce() -> Option<Authorizer>,
+) -> Result<Box<Session<F>>, ResponseError> {
+    let session = Session::advance(
+        caller.ahead.session.take(),
+        request,
+        &broker.fetch_session_memory,
+    )?;
+    if !request.is_full()
+        && let Some(auth) = authorizer()
+    {
+        let topics = broker.topics.current();
+        let is_allowed = |key: &TopicKey| match key.find(&topics, request.version) {
+            Ok(topic) => auth.may_read(topic.record.name.as_str()),
+            // The topic may be created later.
+            Err(_) => request.version < BY_ID && auth.may_read(&key.name),
+        };
+        if !session.partitions.topics().all(is_allowed) {
+            return Err(ResponseError::FetchSessionIdNotFound);
+        }
+    }
+    Ok(session)
 }
 
 /// Reads until there is enough data, an error occurs or the deadline passes.
 async fn serve<F: FileSystem>(
     broker: &Broker<F>,
     caller: &Caller,
-    fetch: &Fetch<F>,
+    fetch: &mut Fetch<F>,
+    partitions: &mut Partitions<F>,
     deadline: Instant,
 ) -> Pass {
-    let nothing = || Findings::none(fetch.wanted.len());
-    let mut last = pass(broker, caller, fetch, nothing(), deadline).await;
-    if is_enough(fetch, &last) {
+    let mut last = pass(broker, caller, fetch, partitions, deadline).await;
+    if partitions.is_empty() || is_enough(fetch, &last) {
         return last;
     }
     let deadline = if fetch.max_wait.is_zero() {
@@ -97,22 +133,18 @@ async fn serve<F: FileSystem>(
     } else {
         deadline
     };
-    let (wakeups, background) = (Arc::<Wakeups>::default(), &caller.ahead.background);
-    let _guards = last.findings.watch(fetch, &wakeups);
+    let (wakeups, background) = (Arc::clone(&partitions.wakeups), &caller.ahead.background);
     let mut hurry = caller.hurry.clone();
     let mut timer = std::pin::pin!(wait_out(broker, deadline));
     while !is_enough(fetch, &last) {
-        let (readable, opening, finished_reads) =
+        let (mut readable, opening, finished_reads) =
             (last.expected(fetch), last.opening, last.finished_reads);
-        let (mut findings, mut new) = (std::mem::take(&mut last.findings).without_batches(), 0);
         drop(last);
         loop {
-            let changed = wakeups.take();
-            new = findings.add_changes(fetch, &changed).saturating_add(new);
-            let mut changed = changed.into_iter().filter_map(|at| fetch.partition(at));
-            let closed = changed.any(Partition::is_unavailable);
-            let opened = opening > 0 && !findings.is_any_opening(fetch);
-            let fills = fetch.max_wait.is_zero() || readable.saturating_add(new) >= fetch.min_bytes;
+            let (new, closed) = partitions.take_changes();
+            readable = readable.saturating_add(new);
+            let opened = opening > 0 && !partitions.is_any_opening();
+            let fills = fetch.max_wait.is_zero() || readable >= fetch.min_bytes;
             if closed || opened || (new > 0 && fills) || background.finished() != finished_reads {
                 break;
             }
@@ -125,9 +157,10 @@ async fn serve<F: FileSystem>(
                 _ = hurry.wait_for(|hurry| *hurry) => {}
             }
             // A lapsed lease or a new log start wakes nobody.
-            return pass(broker, caller, fetch, nothing(), deadline).await;
+            partitions.make_all_due(broker.clock.now());
+            return pass(broker, caller, fetch, partitions, deadline).await;
         }
-        last = pass(broker, caller, fetch, findings, deadline).await;
+        last = pass(broker, caller, fetch, partitions, deadline).await;
     }
     last
 }
@@ -135,7 +168,6 @@ async fn serve<F: FileSystem>(
 fn is_enough<F: FileSystem>(fetch: &Fetch<F>, pass: &Pass) -> bool {
     let is_waited_for = (pass.opening > 0 || pass.is_reading) && pass.bytes == 0;
     pass.failed
-        || fetch.wanted.is_empty()
         || (!is_waited_for
             && (fetch.max_wait.is_zero()
                 || pass.readable >= fetch.min_bytes
@@ -143,21 +175,23 @@ fn is_enough<F: FileSystem>(fetch: &Fetch<F>, pass: &Pass) -> bool {
                 || (pass.bytes > 0 && pass.max_bytes < fetch.max_bytes)))
 }
 
-/// Runs one pass, starting at the first partition that did not fit the connection's last fetch.
+/// Reads the partitions that are due, from the first that did not fit the connection's last fetch.
 async fn pass<F: FileSystem>(
     broker: &Broker<F>,
     caller: &Caller,
-    fetch: &Fetch<F>,
-    findings: Findings,
+    fetch: &mut Fetch<F>,
+    partitions: &mut Partitions<F>,
     deadline: Instant,
 ) -> Pass {
+    fetch.wanted = partitions.take_targets();
     // `Caller::cursor` is public, so it stays a standard mutex.
     let cursor = || caller.cursor.lock().unwrap_or_else(PoisonError::into_inner);
     let start = fetch.start_at(&cursor());
-    let pass = Pass::run(broker, &caller.ahead, fetch, (findings, start), deadline).await;
-    if let Some(at) = pass.no_room_at {
-        *cursor() = fetch.cursor(at);
+    let mut pass = Pass::run(broker, &caller.ahead, fetch, start, deadline).await;
+    if let Some(wanted) = pass.no_room_at.and_then(|at| fetch.wanted.get(at)) {
+        *cursor() = wanted.cursor();
     }
+    partitions.record(&mut pass.outcomes);
     pass
 }
 
@@ -178,55 +212,50 @@ async fn sleep_until<F: FileSystem>(broker: &Broker<F>, deadline: Instant) {
     broker.clock.sleep(left.max(Duration::from_millis(1))).await;
 }
 
-/// The response, in the request's order.
-fn respond<F: FileSystem>(fetch: Fetch<F>, pass: Pass) -> (FetchAnswer, MemoryPermit) {
-    let mut aborted = BTreeMap::new();
-    let mut topics: Vec<FetchedTopic> = fetch
-        .topics
-        .into_iter()
-        .map(|(name, topic_id)| FetchedTopic {
-            name,
-            topic_id,
-            partitions: Vec::new(),
-        })
-        .collect();
-    for (wanted, mut outcome) in fetch.wanted.iter().zip(pass.findings.outcomes) {
-        let list = outcome
-            .as_mut()
-            .map(|read| std::mem::take(&mut read.aborted))
-            .ok();
-        let index = wanted.partition_index;
-        let partition = match outcome {
-            Ok(read) => FetchedPartition {
-                partition_index: index,
-                error_code: 0,
-                high_watermark: read.end,
-                last_stable_offset: read.stable,
-                log_start_offset: read.start,
-                diverging_epoch: read
-                    .diverging
-                    .map(|end| (end.epoch, wire_offset(end.offset))),
-                records: read.records,
-            },
-            Err(error) => FetchedPartition {
-                partition_index: index,
-                error_code: error.code(),
-                high_watermark: -1,
-                last_stable_offset: -1,
-                log_start_offset: -1,
-                diverging_epoch: None,
-                records: Vec::new(),
-            },
-        };
-        if let Some(topic) = topics.get_mut(wanted.topic) {
-            let at = (wanted.topic, topic.partitions.len());
-            aborted.extend(list.filter(|list| !list.is_empty()).map(|list| (at, list)));
-            topic.partitions.push(partition);
-        }
-    }
-    let response = FetchResponse {
-        topics,
-        ..FetchResponse::default()
+/// A full response has every partition, in the request's order.
+fn respond<F: FileSystem>(
+    partitions: &mut Partitions<F>,
+    is_full: bool,
+    outcomes: Vec<(usize, Outcome)>,
+) -> FetchAnswer {
+    const UNKNOWN: Offsets = Offsets {
+        start: -1,
+        end: -1,
+        stable: -1,
     };
-    (FetchAnswer { response, aborted }, pass.memory)
+    let (mut answer, mut last_topic) = (FetchAnswer::default(), None);
+    let topics = &mut answer.response.topics;
+    partitions.report(is_full, outcomes, |key, partition_index, outcome| {
+        let address = Arc::as_ptr(key);
+        if last_topic.replace(address) != Some(address) {
+            topics.push(FetchedTopic {
+                name: key.name.clone(),
+                topic_id: key.id,
+                partitions: Vec::new(),
+            });
+        }
+        let (error_code, read) = match outcome {
+            Ok(read) => (0, read),
+            Err(error) => (error.code(), UNKNOWN.into()),
+        };
+        let at = topics.len() - 1;
+        let Some(topic) = topics.last_mut() else {
+            return;
+        };
+        if !read.aborted.is_empty() {
+            let at = (at, topic.partitions.len());
+            answer.aborted.insert(at, read.aborted);
+        }
+        let diverging = read.diverging;
+        topic.partitions.push(FetchedPartition {
+            partition_index,
+            error_code,
+            high_watermark: read.offsets.end,
+            last_stable_offset: read.offsets.stable,
+            log_start_offset: read.offsets.start,
+            diverging_epoch: diverging.map(|end| (end.epoch, wire_offset(end.offset))),
+            records: read.records,
+        });
+    });
+    answer
 }

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use sq_protocol::ResponseError;
+use sq_protocol::fetch::AbortedTransaction;
 use sq_sim::{FileSystem, Instant};
 use sq_util::budget::{Budget, MemoryPermit};
 
 use super::ahead::ReadAhead;
 use super::background::{Finished, Ready, State, size_bytes, top_up};
-use super::findings::{Findings, Read, Seen};
 use super::request::{Fetch, FetchTarget, ReadPosition};
 use super::sleep_until;
 use crate::broker::Broker;
@@ -24,11 +25,49 @@ pub(super) enum Found {
     Later,
 }
 
+/// A partition's log start offset, high watermark and last stable offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Offsets {
+    pub(super) start: i64,
+    pub(super) end: i64,
+    pub(super) stable: i64,
+}
+
+impl Offsets {
+    fn new(start: u64, end: u64, stable: u64) -> Self {
+        let [start, end, stable] = [start, end, stable].map(wire_offset);
+        Self { start, end, stable }
+    }
+}
+
+/// What was read from one partition.
+#[derive(Debug)]
+pub(super) struct Read {
+    pub(super) offsets: Offsets,
+    pub(super) aborted: Vec<AbortedTransaction>,
+    /// Set if the client has read records that the log no longer has.
+    pub(super) diverging: Option<EpochEnd>,
+    pub(super) records: Vec<Bytes>,
+}
+
+impl From<Offsets> for Read {
+    fn from(offsets: Offsets) -> Self {
+        Self {
+            offsets,
+            aborted: Vec::new(),
+            diverging: None,
+            records: Vec::new(),
+        }
+    }
+}
+
+pub(super) type Outcome = Result<Read, ResponseError>;
+
 /// The result of a pass.
 #[derive(Debug)]
 pub(super) struct Pass {
-    /// Includes the partitions that only earlier passes have read.
-    pub(super) findings: Findings,
+    /// By the partition's slot.
+    pub(super) outcomes: Vec<(usize, Outcome)>,
     /// Bytes of batches.
     pub(super) bytes: usize,
     /// Bytes that count towards `min_bytes`. A partition with more data counts its full limit, as
@@ -55,18 +94,17 @@ pub(super) struct Pass {
 }
 
 impl Pass {
-    /// Reads the partitions that are due, from index `start` on, up to the byte limit.
+    /// Reads the wanted partitions, from index `start` on and then from the first, up to the byte limit.
     pub(super) async fn run<F: FileSystem>(
         broker: &Broker<F>,
         ahead: &ReadAhead,
         fetch: &Fetch<F>,
-        (mut findings, start): (Findings, usize),
+        start: usize,
         deadline: Instant,
     ) -> Self {
         ahead.forget_unless(|place| fetch.wanted.iter().any(|wanted| wanted.is_at(place)));
-        let due = findings.take_due(start);
         let mut pass = Self {
-            findings,
+            outcomes: Vec::with_capacity(fetch.wanted.len()),
             bytes: 0,
             readable: 0,
             failed: false,
@@ -81,19 +119,18 @@ impl Pass {
         };
         let remote_bytes = pass.remote_bytes(broker);
         ahead.background.retain_for(fetch, remote_bytes);
-        for at in due {
+        for at in (start..fetch.wanted.len()).chain(0..start) {
             let Some(wanted) = fetch.wanted.get(at) else {
                 continue;
             };
             let place = (fetch, wanted, at);
-            let (opening, seen) = (pass.opening, wanted.partition().map(Seen::of));
+            let opening = pass.opening;
             let outcome = pass.read(broker, ahead, place, deadline).await;
             pass.failed |= match &outcome {
                 Ok(read) => read.diverging.is_some(),
                 Err(_) => pass.opening == opening,
             };
-            pass.findings
-                .record((at, wanted.offset), seen.unwrap_or_default(), outcome);
+            pass.outcomes.push((wanted.slot, outcome));
         }
         pass
     }
@@ -104,7 +141,7 @@ impl Pass {
         ahead: &ReadAhead,
         (fetch, wanted, at): (&Fetch<F>, &FetchTarget<F>, usize),
         deadline: Instant,
-    ) -> Result<Read, ResponseError> {
+    ) -> Outcome {
         let partition = wanted.partition().ok_or_else(|| wanted.error_code())?;
         let reader = partition.try_readable().map_err(|why| {
             self.opening += usize::from(why == Unavailable::Opening);
@@ -112,18 +149,12 @@ impl Pass {
         })?;
         let (start, end) = (reader.start_offset(), reader.high_watermark());
         let stable = reader.stable_offset(start, end);
-        let nothing = Read {
-            start: wire_offset(start),
-            end: wire_offset(end),
-            stable: wire_offset(stable),
-            aborted: Vec::new(),
-            diverging: diverging(partition, wanted, start)?,
-            records: Vec::new(),
-        };
+        let mut nothing = Read::from(Offsets::new(start, end, stable));
+        nothing.diverging = diverging(partition, wanted, start)?;
         if nothing.diverging.is_some() {
             return Ok(nothing);
         }
-        let offset = u64::try_from(wanted.offset)
+        let offset = u64::try_from(wanted.asked.offset)
             .ok()
             .filter(|offset| (start..=end).contains(offset))
             .ok_or(ResponseError::OffsetOutOfRange)?;
@@ -137,6 +168,7 @@ impl Pass {
             return Ok(nothing);
         }
         let room = wanted
+            .asked
             .max_bytes
             .min(self.max_bytes.saturating_sub(self.bytes));
         let mut place = wanted
@@ -179,7 +211,11 @@ impl Pass {
         self.memory.merge(held);
         self.bytes += bytes;
         let next = batches.last().map_or(end, |batch| batch.end_offset);
-        let cut_off_at = if next < limit { wanted.max_bytes } else { 0 };
+        let cut_off_at = if next < limit {
+            wanted.asked.max_bytes
+        } else {
+            0
+        };
         // kafkajs does not move past empty batches, and would ask for them again without a pause.
         if !batches.iter().all(StoredBatch::is_empty) {
             self.add_readable(bytes.max(cut_off_at));
@@ -199,9 +235,9 @@ impl Pass {
         }
         let mut records = Vec::with_capacity(batches.len());
         records.extend(batches.iter().flat_map(StoredBatch::parts).cloned());
+        // The read may include records appended after `end` was sampled.
+        nothing.offsets.end = wire_offset(end.max(next));
         Ok(Read {
-            // The read may include records appended after `end` was sampled.
-            end: wire_offset(end.max(next)),
             aborted,
             records,
             ..nothing
@@ -257,7 +293,7 @@ impl Pass {
     /// Records a partition whose data did not fit.
     fn had_no_room<F: FileSystem>(&mut self, wanted: &FetchTarget<F>, at: usize) {
         self.no_room_at.get_or_insert(at);
-        self.add_readable(wanted.max_bytes);
+        self.add_readable(wanted.asked.max_bytes);
     }
 
     fn add_readable(&mut self, bytes: usize) {
@@ -293,15 +329,16 @@ fn diverging<F: FileSystem>(
     log_start: u64,
 ) -> Result<Option<EpochEnd>, ResponseError> {
     // Versions without epochs always write 0, so it cannot reveal a divergence.
-    if wanted.last_epoch <= 0 {
+    if wanted.asked.last_epoch <= 0 {
         return Ok(None);
     }
-    let end = partition.end_of_epoch_now(wanted.last_epoch);
+    let end = partition.end_of_epoch_now(wanted.asked.last_epoch);
     let end = end.map_err(|why| unavailable(&why))?;
     let end = end.ok_or(ResponseError::OffsetOutOfRange)?;
-    let is_there = end.epoch == wanted.last_epoch && wire_offset(end.offset) >= wanted.offset;
+    let is_there =
+        end.epoch == wanted.asked.last_epoch && wire_offset(end.offset) >= wanted.asked.offset;
     // An offset below the log start is reported as out of range, not as a divergence.
-    let is_deleted = wanted.offset < wire_offset(log_start);
+    let is_deleted = wanted.asked.offset < wire_offset(log_start);
     Ok((!is_there && !is_deleted).then_some(end))
 }
 
@@ -336,13 +373,14 @@ fn error_code<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> Res
 mod tests {
     use std::time::Duration;
 
-    use bytes::Bytes;
     use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
     use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
     use sq_config::Config;
     use sq_protocol::batch::BatchHeader;
     use sq_sim::{Clock, InMemoryFileSystem, OpKind, VirtualClock};
 
+    use super::super::partitions::Partitions;
+    use super::super::request::Request;
     use super::*;
     use crate::handlers::text;
     use crate::partition::NewBatch;
@@ -369,7 +407,10 @@ mod tests {
             .with_topic(WireName(text("t")))
             .with_partitions(vec![wanted]);
         let request = FetchRequest::default().with_topics(vec![topic]);
-        let fetch = Fetch::new(&broker, 12, request);
+        let (mut fetch, mut partitions) = (Fetch::new(&broker, &request), Partitions::default());
+        partitions.replace(&Request::new(12, request).topics);
+        partitions.resolve(&broker.topics.current(), 12, clock.now());
+        fetch.wanted = partitions.take_targets();
         (broker, fetch)
     }
 
@@ -379,8 +420,7 @@ mod tests {
         block_on(async {
             let (records, clock) = (batch(None, 1, 10_000), VirtualClock::new());
             let (broker, fetch) = broker_with(&disk(1).await, &records, &clock, |_| {}).await;
-            let all = (Findings::none(1), 0);
-            let pass = Pass::run(&broker, &ReadAhead::default(), &fetch, all, clock.now()).await;
+            let pass = Pass::run(&broker, &ReadAhead::default(), &fetch, 0, clock.now()).await;
             assert_eq!(
                 (pass.bytes, pass.memory.bytes()),
                 (records.len(), records.len())
@@ -440,7 +480,7 @@ mod tests {
             let all = broker.fetch_memory.total_bytes();
             let held = broker.fetch_memory.try_take(all).unwrap();
             let (ahead, deadline) = (ReadAhead::default(), clock.now() + Duration::from_hours(1));
-            let reading = Pass::run(&broker, &ahead, &fetch, (Findings::none(1), 0), deadline);
+            let reading = Pass::run(&broker, &ahead, &fetch, 0, deadline);
             let deleting = async {
                 let id = broker.topics.current().by_name("t").unwrap().record.id;
                 broker.topics.delete(id).await.unwrap();
@@ -448,7 +488,7 @@ mod tests {
             };
             let both = async { tokio::join!(reading, deleting) };
             let (pass, ()) = Box::pin(in_time(&clock, both)).await;
-            let told = pass.findings.outcomes[0].as_ref().unwrap_err();
+            let told = pass.outcomes[0].1.as_ref().unwrap_err();
             assert_eq!(*told, ResponseError::NotLeaderOrFollower);
         });
     }

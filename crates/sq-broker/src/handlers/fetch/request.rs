@@ -1,6 +1,5 @@
-//! A fetch request resolved against the current topics.
+//! A fetch request, and the partitions that one pass reads.
 
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use crate::broker::Broker;
 use crate::cluster::metadata::TopicId;
 use crate::handlers::{READ_COMMITTED, check_leader_epoch, text};
 use crate::partition::Partition;
-use crate::topics::Topic;
+use crate::topics::{Topic, TopicMap};
 
 /// The first version that names topics by id (KIP-516).
 pub(crate) const BY_ID: i16 = 13;
@@ -26,7 +25,7 @@ const ZSTD_SINCE: i16 = 10;
 /// The partition at which a connection's next fetch starts: the first that did not fit the last
 /// response. This keeps partitions at the end of a long list from starving.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FetchCursor(Option<(Uuid, String, i32)>);
+pub struct FetchCursor(Option<(TopicId, i32)>);
 
 /// The position and size of a read. The topic id tells a recreated topic from the deleted one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +46,87 @@ impl ReadPosition {
 /// Caps `max_wait_ms`, which bounds how long a vanished client holds resources.
 const MAX_WAIT: Duration = Duration::from_mins(5);
 
+/// A topic as a request names it: by name or by id, with the other left empty.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TopicKey {
+    pub(super) name: WireName,
+    pub(super) id: Uuid,
+}
+
+impl TopicKey {
+    fn new(name: &WireName, id: Uuid) -> Self {
+        // Copied, because the name would pin the whole request buffer.
+        let name = WireName(text(name.as_str()));
+        Self { name, id }
+    }
+
+    pub(super) fn find<'a, F: FileSystem>(
+        &self,
+        topics: &'a TopicMap<F>,
+        version: i16,
+    ) -> Result<&'a Arc<Topic<F>>, ResponseError> {
+        if version >= BY_ID {
+            let found = topics.by_id(TopicId::from_uuid(self.id));
+            found.ok_or(ResponseError::UnknownTopicId)
+        } else {
+            let found = topics.by_name(&self.name);
+            found.ok_or(ResponseError::UnknownTopicOrPartition)
+        }
+    }
+}
+
+/// What a request asks of one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Asked {
+    pub(super) partition: i32,
+    pub(super) offset: i64,
+    /// The epoch of the last record that the client read; −1 if not given.
+    pub(super) last_epoch: i32,
+    leader_epoch: i32,
+    pub(super) max_bytes: usize,
+}
+
+/// The partitions and the session of a request.
+pub(super) struct Request {
+    pub(super) version: i16,
+    pub(super) session_id: i32,
+    pub(super) session_epoch: i32,
+    pub(super) topics: Vec<(TopicKey, Vec<Asked>)>,
+    pub(super) forgotten: Vec<(TopicKey, Vec<i32>)>,
+}
+
+impl Request {
+    pub(super) fn new(version: i16, request: FetchRequest) -> Self {
+        let asked = |partition: &FetchPartition| Asked {
+            partition: partition.partition,
+            offset: partition.fetch_offset,
+            last_epoch: partition.last_fetched_epoch,
+            leader_epoch: partition.current_leader_epoch,
+            max_bytes: size(partition.partition_max_bytes),
+        };
+        let topics = request.topics.iter().map(|topic| {
+            let key = TopicKey::new(&topic.topic, topic.topic_id);
+            (key, topic.partitions.iter().map(asked).collect())
+        });
+        let forgotten = request.forgotten_topics_data.into_iter();
+        let forgotten = forgotten.map(|t| (TopicKey::new(&t.topic, t.topic_id), t.partitions));
+        Self {
+            version,
+            session_id: request.session_id,
+            session_epoch: request.session_epoch,
+            topics: topics.collect(),
+            forgotten: forgotten.collect(),
+        }
+    }
+
+    /// Bytes of names that were copied from the request.
+    pub(super) fn name_bytes(&self) -> usize {
+        let named = self.topics.iter().map(|(key, _)| key);
+        let keys = named.chain(self.forgotten.iter().map(|(key, _)| key));
+        keys.map(|key| key.name.len()).sum()
+    }
+}
+
 /// A fetch.
 pub(super) struct Fetch<F: FileSystem> {
     /// With fewer bytes, the fetch waits until `max_wait` expires.
@@ -56,58 +136,27 @@ pub(super) struct Fetch<F: FileSystem> {
     pub(super) is_committed: bool,
     /// The limit on batch bytes. The first batch may exceed it.
     pub(super) max_bytes: usize,
-    /// The topics in the request's order, as they are named there.
-    pub(super) topics: Vec<(WireName, Uuid)>,
-    /// The partitions in the request's order.
+    /// The partitions that the current pass reads, in order.
     pub(super) wanted: Vec<FetchTarget<F>>,
 }
 
 /// A partition of a fetch.
 pub(super) struct FetchTarget<F: FileSystem> {
-    /// The index of its topic in the request.
-    pub(super) topic: usize,
-    pub(super) partition_index: i32,
-    pub(super) offset: i64,
-    /// The epoch of the last record that the client read; −1 if not given.
-    pub(super) last_epoch: i32,
-    pub(super) max_bytes: usize,
+    /// Its number among the connection's partitions.
+    pub(super) slot: usize,
+    pub(super) asked: Asked,
     source: Result<Arc<Topic<F>>, ResponseError>,
 }
 
+impl<F: FileSystem> Clone for FetchTarget<F> {
+    fn clone(&self) -> Self {
+        let source = self.source.clone();
+        Self { source, ..*self }
+    }
+}
+
 impl<F: FileSystem> Fetch<F> {
-    pub(super) fn new(broker: &Broker<F>, version: i16, request: FetchRequest) -> Self {
-        let current = broker.topics.current();
-        let mut topics = Vec::with_capacity(request.topics.len());
-        let mut wanted = Vec::new();
-        let mut first_named = HashMap::new();
-        let mut seen = HashSet::new();
-        for (index, topic) in request.topics.into_iter().enumerate() {
-            let found = if version >= BY_ID {
-                current
-                    .by_id(TopicId::from_uuid(topic.topic_id))
-                    .ok_or(ResponseError::UnknownTopicId)
-            } else {
-                current
-                    .by_name(&topic.topic)
-                    .ok_or(ResponseError::UnknownTopicOrPartition)
-            };
-            let found = found.and_then(|topic| {
-                if version < ZSTD_SINCE && topic.compression == CompressionType::Zstd {
-                    return Err(ResponseError::UnsupportedCompressionType);
-                }
-                Ok(Arc::clone(topic))
-            });
-            // A repeated partition is read once, as in Kafka, so that a request cannot multiply its reads.
-            let key = (topic.topic.clone(), topic.topic_id);
-            let first = *first_named.entry(key).or_insert(index);
-            let new = topic
-                .partitions
-                .iter()
-                .filter(|p| seen.insert((first, p.partition)));
-            wanted.extend(new.map(|p| FetchTarget::new(index, p, found.clone())));
-            // Copied, because the name would pin the whole request buffer.
-            topics.push((WireName(text(topic.topic.as_str())), topic.topic_id));
-        }
+    pub(super) fn new(broker: &Broker<F>, request: &FetchRequest) -> Self {
         let max_bytes = size(request.max_bytes).min(broker.config.limits.max_fetch_bytes);
         Self {
             // A minimum above the maximum could never be met.
@@ -116,72 +165,47 @@ impl<F: FileSystem> Fetch<F> {
                 .min(MAX_WAIT),
             is_committed: request.isolation_level == READ_COMMITTED,
             max_bytes,
-            topics,
-            wanted,
+            wanted: Vec::new(),
         }
-    }
-
-    /// The partition at this index of the request, if it was resolved.
-    pub(super) fn partition(&self, at: usize) -> Option<&Partition<F>> {
-        self.wanted.get(at)?.partition()
-    }
-
-    /// Bytes of names that were copied from the request.
-    pub(super) fn name_bytes(&self) -> usize {
-        self.topics.iter().map(|(name, _)| name.len()).sum()
     }
 
     /// The index of the partition to begin with.
     pub(super) fn start_at(&self, cursor: &FetchCursor) -> usize {
-        let Some((id, name, partition)) = &cursor.0 else {
-            return 0;
-        };
-        self.wanted
-            .iter()
-            .position(|wanted| {
-                let topic = self.topics.get(wanted.topic);
-                wanted.partition_index == *partition
-                    && topic.is_some_and(|(n, i)| i == id && n.as_str() == name)
-            })
-            .unwrap_or(0)
-    }
-
-    /// The cursor that makes the next fetch begin at this index.
-    pub(super) fn cursor(&self, at: usize) -> FetchCursor {
-        let wanted = self.wanted.get(at);
-        FetchCursor(wanted.and_then(|wanted| {
-            let (name, id) = self.topics.get(wanted.topic)?;
-            Some((*id, name.to_string(), wanted.partition_index))
-        }))
+        let is_first = |wanted: &FetchTarget<F>| cursor.0.is_some() && wanted.cursor() == *cursor;
+        self.wanted.iter().position(is_first).unwrap_or(0)
     }
 }
 
 impl<F: FileSystem> FetchTarget<F> {
-    fn new(
-        topic: usize,
-        asked: &FetchPartition,
-        found: Result<Arc<Topic<F>>, ResponseError>,
-    ) -> Self {
-        let index = asked.partition;
-        let source = found.and_then(|topic| {
-            let partition = topic.partition(index);
-            let partition = partition.ok_or(ResponseError::UnknownTopicOrPartition)?;
-            check_leader_epoch(partition, asked.current_leader_epoch)?;
-            Ok(topic)
-        });
+    pub(super) fn unresolved(slot: usize, asked: Asked) -> Self {
         Self {
-            topic,
-            partition_index: index,
-            offset: asked.fetch_offset,
-            last_epoch: asked.last_fetched_epoch,
-            max_bytes: size(asked.partition_max_bytes),
-            source,
+            slot,
+            asked,
+            source: Err(ResponseError::UnknownTopicOrPartition),
         }
+    }
+
+    /// Looks the partition up, and checks the client's leader epoch.
+    pub(super) fn resolve(&mut self, topics: &TopicMap<F>, version: i16, key: &TopicKey) {
+        self.source = key.find(topics, version).and_then(|topic| {
+            if version < ZSTD_SINCE && topic.compression == CompressionType::Zstd {
+                return Err(ResponseError::UnsupportedCompressionType);
+            }
+            let partition = topic.partition(self.asked.partition);
+            let partition = partition.ok_or(ResponseError::UnknownTopicOrPartition)?;
+            check_leader_epoch(partition, self.asked.leader_epoch)?;
+            Ok(Arc::clone(topic))
+        });
+    }
+
+    /// The cursor that makes the next fetch begin at this partition.
+    pub(super) fn cursor(&self) -> FetchCursor {
+        FetchCursor(self.topic_id().map(|topic| (topic, self.asked.partition)))
     }
 
     /// The partition, if it was resolved.
     pub(super) fn partition(&self) -> Option<&Partition<F>> {
-        self.source.as_ref().ok()?.partition(self.partition_index)
+        self.source.as_ref().ok()?.partition(self.asked.partition)
     }
 
     /// The topic's id, if it was resolved.
@@ -193,7 +217,7 @@ impl<F: FileSystem> FetchTarget<F> {
     pub(super) fn place(&self, offset: u64, room: usize) -> Option<ReadPosition> {
         Some(ReadPosition {
             topic: self.topic_id()?,
-            partition: self.partition_index,
+            partition: self.asked.partition,
             offset,
             room,
         })
@@ -201,12 +225,12 @@ impl<F: FileSystem> FetchTarget<F> {
 
     /// Whether this target reads from `place`, ignoring the byte limit.
     pub(super) fn is_at(&self, place: &ReadPosition) -> bool {
-        self.is_for(place) && u64::try_from(self.offset) == Ok(place.offset)
+        self.is_for(place) && u64::try_from(self.asked.offset) == Ok(place.offset)
     }
 
     /// Whether this target reads the partition of `place`.
     pub(super) fn is_for(&self, place: &ReadPosition) -> bool {
-        self.partition_index == place.partition && self.topic_id() == Some(place.topic)
+        self.asked.partition == place.partition && self.topic_id() == Some(place.topic)
     }
 
     /// Why the partition could not be resolved.

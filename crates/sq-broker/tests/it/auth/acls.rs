@@ -6,7 +6,7 @@ use kafka_protocol::messages::{ListGroupsRequest, TransactionalId};
 use sq_sim::{Clock, SystemClock};
 
 use super::{Secured, group};
-use crate::support::{Batch, Client, TestBroker, block_on, metadata, name, produce};
+use crate::support::{Batch, Client, TestBroker, block_on, fetch, metadata, name, produce};
 
 #[test]
 fn a_producer_needs_only_write_on_its_topic() {
@@ -349,5 +349,29 @@ fn a_deny_all_acl_cuts_off_an_open_connection() {
             "acl add --deny-principal checkout --operation all --topic * --group * --cluster";
         broker.sq(deny, "").unwrap();
         assert_eq!(checkout.describe("t").await.error_code, 29);
+    });
+}
+
+#[test]
+fn a_fetch_session_ends_when_access_to_its_topic_does() {
+    block_on(async {
+        let broker = Secured::start().await;
+        let (mut checkout, mut admin) = (broker.checkout().await, broker.admin().await);
+        let full = fetch("t", 0, 0).with_session_epoch(0);
+        broker.allow("--operation read --topic t");
+        let id = checkout.call(12, &full).await.session_id;
+        let next = |epoch| {
+            let request = full.clone().with_topics(Vec::new());
+            request.with_session_id(id).with_session_epoch(epoch)
+        };
+        assert_eq!(checkout.call(12, &next(1)).await.error_code, 0);
+
+        broker.sq("acl remove --topic t", "").unwrap();
+        admin.append("t", Batch::of(1).bytes()).await;
+        let ended = checkout.call(12, &next(2)).await;
+        assert_eq!((ended.error_code, ended.responses.len()), (70, 0));
+        let denied = checkout.call(12, &full).await;
+        let error_code = denied.responses[0].partitions[0].error_code;
+        assert_eq!((denied.session_id, error_code), (0, 29));
     });
 }

@@ -1,0 +1,134 @@
+//! Fetch sessions (KIP-227).
+//!
+//! A connection keeps the [`Partitions`] of its last fetch, whether or not the client uses a session.
+//!
+//! 1. A *full* fetch names all partitions. With epoch 0 it asks for a session, and gets its id.
+//! 2. An *incremental* fetch has that id and the next epoch. It names the partitions that the client
+//!    adds, changes or forgets, and its response names those with news.
+//! 3. A session ends with its connection, with the next full fetch, when it outgrows the memory, or
+//!    when the client loses access to a topic. The client then falls back to a full fetch.
+
+use std::any::Any;
+
+use parking_lot::Mutex;
+use sq_protocol::ResponseError;
+use sq_sim::FileSystem;
+use sq_util::budget::{Budget, MemoryPermit};
+
+use super::background::top_up;
+use super::partitions::Partitions;
+use super::request::{BY_ID, Request};
+
+/// The epochs of a full fetch: with a new session, and without one.
+const NEW_SESSION: i32 = 0;
+pub(crate) const NO_SESSION: i32 = -1;
+
+/// Holds a connection's [`Session`] between fetches. It is untyped because `Caller` is not generic.
+#[derive(Debug, Default)]
+pub(super) struct SessionSlot(Mutex<Option<Box<dyn Any + Send>>>);
+
+impl SessionSlot {
+    pub(super) fn take<F: FileSystem>(&self) -> Option<Box<Session<F>>> {
+        self.0.lock().take()?.downcast().ok()
+    }
+
+    pub(super) fn keep<F: FileSystem>(&self, session: Box<Session<F>>) {
+        if session.fits {
+            *self.0.lock() = Some(session);
+        }
+    }
+}
+
+pub(super) struct Session<F: FileSystem> {
+    /// 0 if the client uses no session. It has a meaning only on its connection.
+    pub(super) id: i32,
+    pub(super) partitions: Partitions<F>,
+    next_epoch: i32,
+    is_by_id: bool,
+    /// Whether `memory` covers the partitions. Otherwise they serve only this fetch.
+    fits: bool,
+    memory: MemoryPermit,
+}
+
+impl Request {
+    pub(super) fn is_full(&self) -> bool {
+        matches!(self.session_epoch, NEW_SESSION | NO_SESSION)
+    }
+}
+
+impl<F: FileSystem> Session<F> {
+    /// Applies a request to the connection's `last` session. An error ends the session.
+    pub(super) fn advance(
+        last: Option<Box<Self>>,
+        request: &Request,
+        budget: &Budget,
+    ) -> Result<Box<Self>, ResponseError> {
+        let is_by_id = request.version >= BY_ID;
+        let mut session = last.unwrap_or_else(|| {
+            Box::new(Self {
+                id: 0,
+                partitions: Partitions::default(),
+                next_epoch: NEW_SESSION,
+                is_by_id,
+                fits: true,
+                memory: MemoryPermit::nothing(),
+            })
+        });
+        if request.is_full() {
+            session.partitions.replace(&request.topics);
+        } else if session.id == 0 || session.id != request.session_id {
+            return Err(ResponseError::FetchSessionIdNotFound);
+        } else if session.next_epoch != request.session_epoch {
+            return Err(ResponseError::InvalidFetchSessionEpoch);
+        } else if session.is_by_id != is_by_id {
+            return Err(ResponseError::FetchSessionTopicIdError);
+        } else {
+            session.partitions.edit(&request.topics, &request.forgotten);
+        }
+        let bytes = session.partitions.size_bytes();
+        session.fits =
+            bytes <= budget.total_bytes() / 2 && top_up(&mut session.memory, bytes, budget);
+        session.memory.shrink_to(bytes);
+        session.id = match request.session_epoch {
+            NEW_SESSION if session.fits => session.id % i32::MAX + 1,
+            NEW_SESSION | NO_SESSION => 0,
+            _ if session.fits => session.id,
+            _ => return Err(ResponseError::FetchSessionIdNotFound),
+        };
+        session.next_epoch = request.session_epoch.checked_add(1).unwrap_or(1);
+        session.is_by_id = is_by_id;
+        Ok(session)
+    }
+}
+
+#[test]
+fn a_session_that_outgrows_the_memory_ends_and_frees_it() {
+    use kafka_protocol::messages::FetchRequest;
+    use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+
+    let budget = Budget::new(200_000);
+    let advance = |last, id, epoch, partitions: std::ops::Range<i32>| {
+        let partitions = partitions.map(|n| FetchPartition::default().with_partition(n));
+        let request = FetchRequest::default()
+            .with_session_id(id)
+            .with_session_epoch(epoch)
+            .with_topics(vec![
+                FetchTopic::default().with_partitions(partitions.collect()),
+            ]);
+        Session::<sq_sim::InMemoryFileSystem>::advance(last, &Request::new(12, request), &budget)
+    };
+    let small = advance(None, 0, 0, 0..100).unwrap();
+    assert!(small.id != 0 && budget.free_bytes() < 170_000);
+    let grown = advance(Some(small), 1, 1, 100..1_000);
+    assert_eq!(grown.err(), Some(ResponseError::FetchSessionIdNotFound));
+    assert_eq!(budget.free_bytes(), 200_000);
+
+    // The full fetch that follows is served, without a session.
+    let (full, slot) = (
+        advance(None, 0, 0, 0..1_000).unwrap(),
+        SessionSlot::default(),
+    );
+    assert_eq!(full.id, 0);
+    slot.keep(full);
+    assert!(slot.0.lock().is_none());
+}
