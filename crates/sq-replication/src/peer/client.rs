@@ -184,14 +184,20 @@ impl Endpoint {
         let (out, frames) = mpsc::unbounded_channel();
         let keepalive = Keepalive::default();
         let pending = Mutex::new(BTreeMap::<u64, Call>::new());
+        // Outside of `send`, so that a broken connection reports its error to these calls too.
+        let mut gathered = vec![first];
         let send = async {
-            let (mut next, mut id) = (Some(first), 0);
-            while let Some(mut call) = next {
-                id += 1;
-                let request = std::mem::take(&mut call.request);
-                pending.lock().insert(id, call);
-                let _ = out.send(Frame::new(&self.local, id, request, None));
-                next = calls.recv().await;
+            let (mut id, is_busy) = (0, || pending.lock().len() > frame::BUSY_CALLS);
+            loop {
+                for mut call in gathered.drain(..) {
+                    id += 1;
+                    let request = std::mem::take(&mut call.request);
+                    pending.lock().insert(id, call);
+                    let _ = out.send(Frame::new(&self.local, id, request, None));
+                }
+                if !frame::gather(calls, &mut gathered, is_busy).await {
+                    return;
+                }
             }
         };
         let receive = async {
@@ -208,7 +214,7 @@ impl Endpoint {
         let ended: io::Result<()> = tokio::select! {
             biased;
             () = send => Ok(()),
-            ended = frame::write_frames(&*self.local.clock, writer, frames) => ended,
+            ended = frame::write_frames(&*self.local.clock, writer, frames, || false) => ended,
             ended = receive => ended,
             ended = keepalive.run(&self.local, &out) => ended,
         };
@@ -216,7 +222,7 @@ impl Endpoint {
             PeerError::Disconnected(e.to_string())
         });
         let unanswered = std::mem::take(&mut *pending.lock());
-        (error, unanswered.into_values().collect())
+        (error, unanswered.into_values().chain(gathered).collect())
     }
 }
 

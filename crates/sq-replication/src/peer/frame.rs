@@ -23,10 +23,14 @@ const KEEPALIVE_ID: u64 = 0;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Counted in intervals, not elapsed time, so that a pause of this process closes nothing.
 const MAX_SILENT_INTERVALS: i64 = 4;
-const READ_BUFFER_BYTES: usize = 16 << 10;
+const READ_BUFFER_BYTES: usize = 64 << 10;
 /// The most that is allocated on the strength of a length field alone.
 const INITIAL_PAYLOAD_BYTES: usize = 4 << 20;
-const FRAMES_PER_WRITE: usize = 64;
+/// A frame has two buffers or more, and a system call takes 1,024.
+const FRAMES_PER_WRITE: usize = 512;
+
+/// With more calls than this in flight, a connection lets other tasks add to its next write.
+pub(super) const BUSY_CALLS: usize = 8;
 /// The least a request counts against a queue limit, which bounds the number of small ones.
 const MIN_COST_BYTES: usize = 1 << 10;
 
@@ -73,14 +77,35 @@ pub(super) fn cost(len: usize) -> u32 {
     u32::try_from(len.max(MIN_COST_BYTES)).unwrap_or(u32::MAX)
 }
 
+/// Moves the queued items to `items`, waiting for the first. Returns false once the queue is closed.
+///
+/// The first item wakes this task ahead of those that are about to queue more. So if `is_busy`, the
+/// runnable tasks go first. No timer is involved, and a lone call goes out at once.
+pub(super) async fn gather<T>(
+    queue: &mut mpsc::UnboundedReceiver<T>,
+    items: &mut Vec<T>,
+    is_busy: impl Fn() -> bool,
+) -> bool {
+    if queue.recv_many(items, FRAMES_PER_WRITE).await == 0 {
+        return false;
+    }
+    if items.len() < FRAMES_PER_WRITE && is_busy() {
+        tokio::task::yield_now().await;
+        let room = FRAMES_PER_WRITE - items.len();
+        items.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(room));
+    }
+    true
+}
+
 /// Writes frames until the stream fails, gathering queued ones into one system call.
 pub(super) async fn write_frames(
     clock: &dyn Clock,
     mut stream: impl AsyncWrite + Unpin,
     mut queue: mpsc::UnboundedReceiver<Frame>,
+    is_busy: impl Fn() -> bool,
 ) -> io::Result<()> {
     let mut frames = Vec::new();
-    while queue.recv_many(&mut frames, FRAMES_PER_WRITE).await > 0 {
+    while gather(&mut queue, &mut frames, &is_busy).await {
         for group in frames.chunk_by(|a, b| a.due == b.due) {
             if let Some(due) = group.first().and_then(|frame| frame.due)
                 && due > clock.now()

@@ -77,8 +77,10 @@ impl Endpoint {
         let (reader, writer) = tokio::io::split(stream);
         let (out, frames) = mpsc::unbounded_channel();
         let keepalive = Keepalive::default();
+        let local = Arc::new(self.local.clone());
+        // Each running call holds a reference.
+        let is_busy = || Arc::strong_count(&local) > frame::BUSY_CALLS;
         let receive = async {
-            let local = Arc::new(self.local.clone());
             let capacity = Arc::new(Semaphore::new(MAX_QUEUED_BYTES));
             let mut reader = FrameReader::new(reader, &keepalive);
             loop {
@@ -105,7 +107,7 @@ impl Endpoint {
         tokio::select! {
             biased;
             ended = keepalive.run(&self.local, &out) => ended,
-            ended = frame::write_frames(&*self.local.clock, writer, frames) => ended,
+            ended = frame::write_frames(&*self.local.clock, writer, frames, is_busy) => ended,
             ended = receive => ended,
         }
     }
