@@ -62,7 +62,7 @@ pub struct Identity {
     pub advertised: HostPort,
 }
 
-/// About 400,000 partitions, summed over consumers. Consumers beyond it send full fetches.
+/// At least 100,000 partitions, summed over consumers. Consumers beyond it send full fetches.
 const FETCH_SESSION_BYTES: usize = 128 << 20;
 
 /// A broker without its listener.

@@ -3,16 +3,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use kafka_protocol::messages::alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::fetch_request::ForgottenTopic;
-use kafka_protocol::messages::{DeleteTopicsRequest, FetchRequest, FetchResponse};
+use kafka_protocol::messages::{
+    AlterConfigsRequest, DeleteTopicsRequest, FetchRequest, FetchResponse,
+};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_broker::protocol::ResponseError;
 use sq_sim::VirtualClock;
 
 use crate::support::{
-    Batch, Client, PRODUCE, TestBroker, block_on, code, expect_done, fetch, fetch_partition, name,
-    produce, values,
+    Batch, Client, PRODUCE, TestBroker, block_on, code, eventually, expect_done, fetch,
+    fetch_partition, name, produce, values,
 };
 
 /// A long poll of `t` at these partitions and offsets.
@@ -169,6 +172,32 @@ fn a_full_fetch_does_not_depend_on_the_connections_earlier_ones() {
             let response = expect_done("the fetch", consumer.call(12, &request)).await;
             assert_eq!(summary(&response), expected, "round {round}");
         }
+        broker.stop().await;
+    });
+}
+
+#[test]
+fn an_idle_partition_is_checked_against_new_settings() {
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let (mut client, mut admin) = (broker.client_with("t").await, broker.client().await);
+        let idle = poll((0, -1), &[(0, 0)]).with_max_wait_ms(50);
+        let mut error_code = async || summary(&client.call(9, &idle).await)[0].1;
+        assert_eq!(error_code().await, 0);
+        let setting = AlterableConfig::default()
+            .with_name("compression.type".into())
+            .with_value(Some("zstd".into()));
+        let topic = AlterConfigsResource::default()
+            .with_resource_type(2)
+            .with_resource_name("t".into())
+            .with_configs(vec![setting]);
+        let alter = AlterConfigsRequest::default().with_resources(vec![topic]);
+        assert_eq!(admin.call(1, &alter).await.responses[0].error_code, 0);
+        let unsupported = code(ResponseError::UnsupportedCompressionType);
+        eventually("the fetch fails", async || {
+            error_code().await == unsupported
+        })
+        .await;
         broker.stop().await;
     });
 }

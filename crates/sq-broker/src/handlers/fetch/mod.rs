@@ -75,7 +75,7 @@ pub(super) async fn handle<F: FileSystem>(
     };
     let (partitions, now) = (&mut session.partitions, broker.clock.now());
     if fetch.max_wait.is_zero() || fetch.min_bytes == 0 {
-        partitions.make_all_due(now);
+        partitions.make_all_due();
     }
     partitions.resolve(&broker.topics.current(), version, now);
     let mut pass = serve(broker, caller, &mut fetch, partitions, deadline).await;
@@ -84,7 +84,7 @@ pub(super) async fn handle<F: FileSystem>(
     }
     let mut answer = respond(partitions, request.is_full(), pass.outcomes);
     answer.response.session_id = session.id;
-    caller.ahead.session.keep(session);
+    caller.ahead.session.keep(session, &broker.clock);
     (answer, pass.memory)
 }
 
@@ -157,7 +157,7 @@ async fn serve<F: FileSystem>(
                 _ = hurry.wait_for(|hurry| *hurry) => {}
             }
             // A lapsed lease or a new log start wakes nobody.
-            partitions.make_all_due(broker.clock.now());
+            partitions.make_all_due();
             return pass(broker, caller, fetch, partitions, deadline).await;
         }
         last = pass(broker, caller, fetch, partitions, deadline).await;

@@ -16,7 +16,8 @@ use super::request::{Asked, FetchTarget, TopicKey};
 use crate::partition::{Partition, Wakeups, Watch};
 use crate::topics::TopicMap;
 
-/// The longest that a partition goes unread. A lapsed lease or a new log start wakes nobody.
+/// After this, a fetch visits all partitions. A lapsed lease, a new log start or a new topic setting
+/// wakes nobody.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// The memory of a partition, and of a topic without its name, with their index entries.
@@ -48,7 +49,9 @@ pub(super) struct Partitions<F: FileSystem> {
     due: BTreeSet<usize>,
     /// Whether all are due, whatever `due` says.
     is_all_due: bool,
-    all_read_at: Option<Instant>,
+    all_resolved_at: Option<Instant>,
+    /// Changed while the last fetch waited, so their leader epochs are yet to be checked.
+    woken: BTreeSet<usize>,
     /// The slots with news for the next response.
     news: BTreeSet<usize>,
     pub(super) wakeups: Arc<Wakeups>,
@@ -64,7 +67,8 @@ impl<F: FileSystem> Default for Partitions<F> {
             order: Vec::new(),
             due: BTreeSet::new(),
             is_all_due: false,
-            all_read_at: None,
+            all_resolved_at: None,
+            woken: BTreeSet::new(),
             news: BTreeSet::new(),
             wakeups: Arc::default(),
         }
@@ -206,8 +210,8 @@ impl<F: FileSystem> Partitions<F> {
 
 /// Reads.
 impl<F: FileSystem> Partitions<F> {
-    pub(super) fn make_all_due(&mut self, now: Instant) {
-        (self.is_all_due, self.all_read_at) = (true, Some(now));
+    pub(super) fn make_all_due(&mut self) {
+        self.is_all_due = true;
     }
 
     fn take_due(&mut self) -> Vec<usize> {
@@ -221,9 +225,10 @@ impl<F: FileSystem> Partitions<F> {
 
     /// Starts a fetch: looks up the partitions that are due, and watches them.
     pub(super) fn resolve(&mut self, topics: &TopicMap<F>, version: i16, now: Instant) {
-        if self.all_read_at.is_none_or(|at| now >= at + MAX_AGE) {
-            self.make_all_due(now);
+        if self.is_all_due || self.all_resolved_at.is_none_or(|at| now >= at + MAX_AGE) {
+            (self.is_all_due, self.all_resolved_at) = (true, Some(now));
         }
+        self.due.append(&mut self.woken);
         self.due.append(&mut self.wakeups.take());
         let resolve = |entry: &mut Entry<F>| {
             entry.target.resolve(topics, version, &entry.topic);
@@ -288,6 +293,7 @@ impl<F: FileSystem> Partitions<F> {
                 let new = now.wrapping_sub(std::mem::replace(&mut entry.appended_bytes, now));
                 bytes = bytes.saturating_add(usize::try_from(new).unwrap_or(0));
                 is_unavailable |= partition.is_unavailable();
+                self.woken.insert(slot);
                 self.due.insert(slot);
             }
         }

@@ -5,14 +5,16 @@
 //! 1. A *full* fetch names all partitions. With epoch 0 it asks for a session, and gets its id.
 //! 2. An *incremental* fetch has that id and the next epoch. It names the partitions that the client
 //!    adds, changes or forgets, and its response names those with news.
-//! 3. A session ends with its connection, with the next full fetch, when it outgrows the memory, or
-//!    when the client loses access to a topic. The client then falls back to a full fetch.
+//! 3. A session ends with its connection, with the next full fetch, when it outgrows the memory, when
+//!    it goes unused, or when the client loses access to a topic. The client then falls back to a full fetch.
 
 use std::any::Any;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
+use sq_sim::{Clock, FileSystem};
 use sq_util::budget::{Budget, MemoryPermit};
 
 use super::background::top_up;
@@ -23,19 +25,50 @@ use super::request::{BY_ID, Request};
 const NEW_SESSION: i32 = 0;
 pub(crate) const NO_SESSION: i32 = -1;
 
-/// Holds a connection's [`Session`] between fetches. It is untyped because `Caller` is not generic.
+/// An unused session ends after one to two of these. It may hold deleted topics.
+const EXPIRY_INTERVAL: Duration = Duration::from_mins(1);
+
+/// Holds a connection's [`Session`] between fetches.
 #[derive(Debug, Default)]
-pub(super) struct SessionSlot(Mutex<Option<Box<dyn Any + Send>>>);
+pub(super) struct SessionSlot(Arc<Mutex<Kept>>);
+
+#[derive(Debug, Default)]
+struct Kept {
+    /// Untyped, because `Caller` is not generic.
+    session: Option<Box<dyn Any + Send>>,
+    was_used: bool,
+    has_expiry_task: bool,
+}
 
 impl SessionSlot {
     pub(super) fn take<F: FileSystem>(&self) -> Option<Box<Session<F>>> {
-        self.0.lock().take()?.downcast().ok()
+        let session = self.0.lock().session.take();
+        session?.downcast().ok()
     }
 
-    pub(super) fn keep<F: FileSystem>(&self, session: Box<Session<F>>) {
+    pub(super) fn keep<F: FileSystem>(&self, session: Box<Session<F>>, clock: &Arc<dyn Clock>) {
         if session.fits {
-            *self.0.lock() = Some(session);
+            let mut kept = self.0.lock();
+            kept.session = Some(session);
+            kept.was_used = true;
+            if !std::mem::replace(&mut kept.has_expiry_task, true) {
+                tokio::spawn(expire(Arc::downgrade(&self.0), Arc::clone(clock)));
+            }
         }
+    }
+}
+
+async fn expire(slot: Weak<Mutex<Kept>>, clock: Arc<dyn Clock>) {
+    while let Some(slot) = slot.upgrade() {
+        {
+            let mut kept = slot.lock();
+            if !std::mem::take(&mut kept.was_used) {
+                *kept = Kept::default();
+                return;
+            }
+        }
+        drop(slot);
+        clock.sleep(EXPIRY_INTERVAL).await;
     }
 }
 
@@ -86,8 +119,12 @@ impl<F: FileSystem> Session<F> {
             session.partitions.edit(&request.topics, &request.forgotten);
         }
         let bytes = session.partitions.size_bytes();
-        session.fits =
-            bytes <= budget.total_bytes() / 2 && top_up(&mut session.memory, bytes, budget);
+        // Clients that send full fetches anyway leave half of the memory to those with sessions.
+        let is_crowded =
+            request.session_epoch == NO_SESSION && budget.free_bytes() < budget.total_bytes() / 2;
+        session.fits = !is_crowded
+            && bytes <= budget.total_bytes() / 2
+            && top_up(&mut session.memory, bytes, budget);
         session.memory.shrink_to(bytes);
         session.id = match request.session_epoch {
             NEW_SESSION if session.fits => session.id % i32::MAX + 1,
@@ -124,11 +161,32 @@ fn a_session_that_outgrows_the_memory_ends_and_frees_it() {
     assert_eq!(budget.free_bytes(), 200_000);
 
     // The full fetch that follows is served, without a session.
-    let (full, slot) = (
-        advance(None, 0, 0, 0..1_000).unwrap(),
-        SessionSlot::default(),
-    );
-    assert_eq!(full.id, 0);
-    slot.keep(full);
-    assert!(slot.0.lock().is_none());
+    let full = advance(None, 0, 0, 0..1_000).unwrap();
+    assert_eq!((full.id, full.fits), (0, false));
+
+    let _others = budget.try_take(120_000);
+    let fits = |epoch| advance(None, 0, epoch, 0..10).unwrap().fits;
+    assert_eq!((fits(NEW_SESSION), fits(NO_SESSION)), (true, false));
+}
+
+#[test]
+fn an_unused_session_expires() {
+    use crate::testing::{block_on, pass};
+
+    block_on(async {
+        let (budget, slot) = (Budget::new(200_000), SessionSlot::default());
+        let clock = sq_sim::VirtualClock::new();
+        let request = Request::new(12, kafka_protocol::messages::FetchRequest::default());
+        let shared: Arc<dyn Clock> = Arc::new(clock.clone());
+        let mut session =
+            Session::<sq_sim::InMemoryFileSystem>::advance(None, &request, &budget).ok();
+        for (idle_seconds, is_kept) in [(50, true), (50, true), (50, true), (130, false)] {
+            slot.keep(session.unwrap(), &shared);
+            for _ in 0..idle_seconds / 10 {
+                pass(&clock, Duration::from_secs(10)).await;
+            }
+            session = slot.take();
+            assert_eq!(session.is_some(), is_kept);
+        }
+    });
 }
