@@ -160,13 +160,18 @@ impl Layout {
         part: FetchedPartition,
         aborted: &[AbortedTransaction],
     ) -> Result<(), EncodeError> {
+        // One write to `out` instead of five: most partitions of a wide fetch have little else.
+        let mut fixed = [0; 30];
+        let mut rest = fixed.as_mut_slice();
+        rest.put_i32(part.partition_index);
+        rest.put_i16(part.error_code);
+        rest.put_i64(part.high_watermark);
+        rest.put_i64(part.last_stable_offset);
+        rest.put_i64(part.log_start_offset);
         let own = out.own();
-        own.put_i32(part.partition_index);
-        own.put_i16(part.error_code);
-        own.put_i64(part.high_watermark);
-        own.put_i64(part.last_stable_offset);
-        if self.version >= 5 {
-            own.put_i64(part.log_start_offset);
+        own.put_slice(&fixed);
+        if self.version < 5 {
+            own.truncate(own.len() - size_of::<i64>());
         }
         self.put_count(own, aborted.len())?;
         for transaction in aborted {

@@ -409,7 +409,7 @@ impl<F: FileSystem> LogWriter<F> for RollingWriter<F> {
     async fn append(&mut self, frames: &[Append]) -> Result<usize> {
         let appended = self.append_some(frames).await;
         if matches!(&appended, Err(error) if error.is_out_of_space()) {
-            self.make_room().await;
+            Box::pin(self.make_room()).await;
         }
         appended
     }

@@ -296,7 +296,8 @@ impl<F: FileSystem> WalWriter<F> {
         }
         self.reach_point();
         if std::mem::take(&mut self.has_jobs) {
-            self.keep_up().await;
+            // Boxed: it is rare, and would triple the size of every append's future.
+            Box::pin(self.keep_up()).await;
         }
         let began = self.clock.now();
         self.zero_a_piece().await;

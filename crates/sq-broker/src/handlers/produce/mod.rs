@@ -85,7 +85,9 @@ impl<F: FileSystem> Queued<F> {
         let time = match (&self.stamped_by, committed.append_time_ms) {
             (None, _) => None,
             (Some(_), Some(ms)) => i64::try_from(ms).ok(),
-            (Some(partition), None) => stored_time(partition, committed.base_offset).await,
+            (Some(partition), None) => {
+                Box::pin(stored_time(partition, committed.base_offset)).await
+            }
         };
         Ok((committed, time.unwrap_or(NONE)))
     }
