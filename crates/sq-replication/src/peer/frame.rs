@@ -208,3 +208,23 @@ impl<'a, R: AsyncRead + Unpin> FrameReader<'a, R> {
         Ok(payload.into_inner().into())
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_connection_gathers_what_runnable_tasks_queue_without_a_timer() {
+    for (is_busy, expected) in [(false, 1), (true, 20)] {
+        let (sender, mut queue) = mpsc::unbounded_channel();
+        let started = sq_sim::SystemClock.now();
+        sender.send(0).unwrap();
+        let gathering = tokio::spawn(async move {
+            let mut items = Vec::new();
+            assert!(gather(&mut queue, &mut items, || is_busy).await);
+            items
+        });
+        for item in 1..20 {
+            let sender = sender.clone();
+            tokio::spawn(async move { sender.send(item) });
+        }
+        assert_eq!(gathering.await.unwrap(), (0..expected).collect::<Vec<_>>());
+        assert_eq!(sq_sim::SystemClock.now(), started);
+    }
+}
