@@ -113,6 +113,15 @@ impl Cluster {
         self.brokers.iter().map(|(id, (broker, _))| (*id, broker))
     }
 
+    /// The number of replicas on all brokers' disks.
+    pub(crate) fn replicas_on_disk(&self) -> Result<usize> {
+        let dirs = self
+            .brokers
+            .values()
+            .map(|(_, dir)| dir.join("data/@segments"));
+        dirs.map(|dir| Ok(std::fs::read_dir(dir)?.count())).sum()
+    }
+
     pub(crate) fn bootstrap(&self) -> String {
         let addresses = self.brokers().map(|(_, b)| b.address().to_string());
         addresses.collect::<Vec<_>>().join(",")

@@ -41,6 +41,11 @@ pub(super) fn run(bench: &Bench) -> Result<Vec<Row>> {
         ensure!(is_trimmed, "retention has not deleted the segments");
         Ok(())
     })?;
+    // The files go after the metadata. Waits for as long as their number falls.
+    let mut before = usize::MAX;
+    while std::mem::replace(&mut before, cluster.replicas_on_disk()?) > before {
+        sleep(bench.period);
+    }
     idle_percent(&cluster, bench.period)?;
     let mut memory = pids(&cluster).into_iter().map(Pid::memory);
     let memory_mib = memory.try_fold(0.0, |most, one| anyhow::Ok(one?.now_mib.max(most)))?;
