@@ -31,7 +31,7 @@ pub(crate) enum AlterError {
         "the topic has {current} partitions; the new count must be higher and at most {MAX_PARTITIONS_PER_TOPIC}, not {requested}"
     )]
     Partitions { current: u32, requested: i32 },
-    #[error("the broker would exceed its limit of {MAX_PARTITIONS} partitions")]
+    #[error("the limit over all topics is {MAX_PARTITIONS} partitions")]
     BrokerFull,
     #[error(transparent)]
     Config(#[from] TopicConfigError),

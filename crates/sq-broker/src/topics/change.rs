@@ -38,7 +38,7 @@ pub enum CreateTopicError {
     #[error("{0} partitions; a topic has 1 to {MAX_PARTITIONS_PER_TOPIC}")]
     Partitions(u32),
     /// The broker's partition limit would be exceeded.
-    #[error("the broker has {present} partitions and its limit is {MAX_PARTITIONS}")]
+    #[error("there are {present} partitions, and the limit over all topics is {MAX_PARTITIONS}")]
     BrokerFull {
         /// The number of partitions.
         present: u64,
