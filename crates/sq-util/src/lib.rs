@@ -10,3 +10,5 @@ pub mod quote;
 pub mod request_memory;
 #[cfg(any(test, feature = "test-support"))]
 pub mod testing;
+#[doc(hidden)]
+pub mod text;
