@@ -143,8 +143,12 @@ pub(crate) async fn read_secret<F: FileSystem>(fs: &F, path: &Path) -> io::Resul
     let content = atomic_file::read_whole(fs, path, MAX_SECRET_BYTES).await?;
     let content =
         content.ok_or_else(|| io::Error::other("the cluster secret file does not exist"))?;
-    match content.trim_ascii() {
-        key if key.len() >= MIN_SECRET_BYTES => Ok(Secret::new(key)),
+    // Older brokers use the bytes as saved, and a secret may be binary.
+    let saved = content.trim_ascii();
+    let text = sq_util::text::decode(&content).unwrap_or_default();
+    match text.trim_ascii() {
+        key if key.len() >= MIN_SECRET_BYTES => Ok(Secret::new(key).with_fallback(saved)),
+        _ if saved.len() >= MIN_SECRET_BYTES => Ok(Secret::new(saved)),
         _ => Err(io::Error::other(format!(
             "the cluster secret must have at least {MIN_SECRET_BYTES} bytes"
         ))),

@@ -158,6 +158,22 @@ impl Endpoint {
         to: BrokerId,
         is_data: bool,
     ) -> Result<Box<dyn Stream>, PeerError> {
+        let (key, fallback) = self.local.keys();
+        let dial = |key| self.dial_with(key, network, address, to, is_data);
+        match (dial(key).await, fallback) {
+            (Err(error), Some(key)) if error == handshake::wrong_secret() => dial(key).await,
+            (outcome, _) => outcome,
+        }
+    }
+
+    async fn dial_with(
+        &self,
+        key: &[u8],
+        network: &dyn Network,
+        address: &str,
+        to: BrokerId,
+        is_data: bool,
+    ) -> Result<Box<dyn Stream>, PeerError> {
         let shown = address.escape_debug().to_string();
         let connecting = async {
             let connected = network.connect(address).await;
@@ -166,7 +182,7 @@ impl Endpoint {
                 io::ErrorKind::Unsupported => PeerError::Handshake(error.to_string()),
                 _ => PeerError::Unreachable(format!("{shown}: {error}")),
             })?;
-            handshake::initiate(&self.local, &mut stream, to, is_data).await?;
+            handshake::initiate(&self.local, key, &mut stream, to, is_data).await?;
             Ok(stream)
         };
         let connected = timeout(&*self.local.clock, handshake::TIMEOUT, connecting).await;

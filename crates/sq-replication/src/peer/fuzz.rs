@@ -38,9 +38,15 @@ pub async fn check_any_bytes(input: &[u8]) {
             .is_err()
     );
     assert!(
-        handshake::initiate(&local, &mut join(input, sink()), BrokerId(1), true)
-            .await
-            .is_err()
+        handshake::initiate(
+            &local,
+            local.keys().0,
+            &mut join(input, sink()),
+            BrokerId(1),
+            true
+        )
+        .await
+        .is_err()
     );
     // These are read only after authentication.
     let _ = Claim::decode_length_delimited(input);

@@ -10,6 +10,9 @@
 //! Each message is `SQPR`, a 2-byte protocol version, a 2-byte length and a protobuf body. Without
 //! a secret the key is empty. Encryption is left to the network.
 //!
+//! A secret may have a fallback key. The server answers with the key that the client used, and a
+//! client whose key is refused connects again with the fallback.
+//!
 //! An older broker drops unknown fields before it checks a proof. So the client's [`Claim`] is
 //! appended to its nonce, and the server answers with its own only if it got one.
 
@@ -76,6 +79,7 @@ impl Verdict {
 /// Runs the client side.
 pub(super) async fn initiate(
     local: &Local,
+    key: &[u8],
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     to: BrokerId,
     is_data: bool,
@@ -91,11 +95,11 @@ pub(super) async fn initiate(
     };
     write(stream, &hello).await?;
     let challenge: Vec<u8> = read(stream).await?;
-    let proof = mac(local, "client", &hello, &challenge)?;
+    let proof = mac(key, "client", &hello, &challenge)?;
     write(stream, &proof.finalize().into_bytes().to_vec()).await?;
     let verdict: Verdict = read(stream).await?;
     verdict
-        .cover(mac(local, "server", &hello, &challenge)?)
+        .cover(mac(key, "server", &hello, &challenge)?)
         .verify_slice(&verdict.proof)
         .map_err(|_| wrong_secret())?;
     let claim = decode_claim(&verdict.claim);
@@ -125,13 +129,14 @@ pub(super) async fn accept(
     write(stream, &challenge).await?;
     let hello = hello?;
     let proof: Vec<u8> = read(stream).await?;
-    if mac(local, "client", &hello, &challenge)?
-        .verify_slice(&proof)
-        .is_err()
-    {
+    let is_proven = |key: &&[u8]| {
+        mac(key, "client", &hello, &challenge).is_ok_and(|mac| mac.verify_slice(&proof).is_ok())
+    };
+    let (key, fallback) = local.keys();
+    let Some(key) = std::iter::once(key).chain(fallback).find(is_proven) else {
         write(stream, &Verdict::default()).await?;
         return Err(wrong_secret());
-    }
+    };
     let claim = decode_claim(hello.nonce.get(NONCE_LEN..).unwrap_or_default());
     let answers = claim.is_some() && hello.cluster_id == local.cluster_id;
     let gate = local.gate.as_ref().filter(|_| answers);
@@ -140,7 +145,7 @@ pub(super) async fn accept(
         claim: encode_claim(gate.map(|gate| gate.claim(BrokerId(hello.from)))),
         proof: Vec::new(),
     };
-    let proof = verdict.cover(mac(local, "server", &hello, &challenge)?);
+    let proof = verdict.cover(mac(key, "server", &hello, &challenge)?);
     verdict.proof = proof.finalize().into_bytes().to_vec();
     write(stream, &verdict).await?;
     if verdict.refusal.is_empty() {
@@ -213,7 +218,7 @@ pub(super) fn other_protocol() -> PeerError {
     PeerError::Handshake("the other side does not speak the sq peer protocol".to_owned())
 }
 
-fn wrong_secret() -> PeerError {
+pub(super) fn wrong_secret() -> PeerError {
     PeerError::Handshake(
         "the cluster secrets differ; give every broker the same secret file".to_owned(),
     )
@@ -225,13 +230,7 @@ fn nonce(local: &Local) -> Vec<u8> {
         .collect()
 }
 
-fn mac(
-    local: &Local,
-    role: &str,
-    hello: &Hello,
-    challenge: &[u8],
-) -> Result<Hmac<Sha256>, PeerError> {
-    let key = local.secret.as_ref().map_or(&[][..], |secret| &secret.0);
+fn mac(key: &[u8], role: &str, hello: &Hello, challenge: &[u8]) -> Result<Hmac<Sha256>, PeerError> {
     let mac = Hmac::<Sha256>::new_from_slice(key).map_err(|_| wrong_secret())?;
     Ok(mac
         .chain_update(role)

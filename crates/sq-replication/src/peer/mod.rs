@@ -107,12 +107,26 @@ pub enum PeerError {
 
 /// The key that all brokers of a cluster share. Never sent or printed.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Secret(Vec<u8>);
+pub struct Secret {
+    key: Vec<u8>,
+    fallback: Option<Vec<u8>>,
+}
 
 impl Secret {
     /// Wraps a key.
     pub fn new(key: impl Into<Vec<u8>>) -> Self {
-        Self(key.into())
+        Self {
+            key: key.into(),
+            fallback: None,
+        }
+    }
+
+    /// Adds the key that an older broker reads from the same file. Either key is accepted.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_fallback(mut self, key: &[u8]) -> Self {
+        self.fallback = (key != self.key).then(|| key.to_vec());
+        self
     }
 }
 
@@ -135,6 +149,16 @@ pub(crate) struct Local {
     pub(crate) network: Arc<dyn Network>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) random: SegmentIds,
+}
+
+impl Local {
+    /// The handshake's key, which is empty without a secret, and the key to try if that one fails.
+    fn keys(&self) -> (&[u8], Option<&[u8]>) {
+        match &self.secret {
+            Some(secret) => (&secret.key, secret.fallback.as_deref()),
+            None => (&[], None),
+        }
+    }
 }
 
 type HandlerSlot = watch::Sender<Option<Arc<dyn Handler>>>;

@@ -183,6 +183,29 @@ async fn the_handshake_checks_secret_cluster_broker_and_version() {
     assert!(error.to_string().contains("version 2"), "{error}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn either_key_of_a_secret_is_accepted() {
+    let with = |id, secret| Local {
+        secret: Some(secret),
+        ..local(id)
+    };
+    let two_keys = |fallback: &[u8]| Secret::new("decoded").with_fallback(fallback);
+    for (fallback, matches) in [(&b"secret"[..], true), (b"other", false)] {
+        let (_server, client, _) = pair(&TestNetwork::default(), with(1, two_keys(fallback))).await;
+        let outcome = client.call(SERVER, APPEND, seconds(0)).await;
+        assert_eq!(outcome.err(), (!matches).then(handshake::wrong_secret));
+    }
+    let (server, client) = (with(0, two_keys(b"raw")), local(1));
+    for (key, matches) in [("decoded", true), ("raw", true), ("", false)] {
+        let (mut near, mut far) = tokio::io::duplex(4096);
+        let (initiated, accepted) = tokio::join!(
+            handshake::initiate(&client, key.as_bytes(), &mut near, SERVER, true),
+            handshake::accept(&server, &mut far)
+        );
+        assert_eq!((initiated.is_ok(), accepted.is_ok()), (matches, matches));
+    }
+}
+
 #[tokio::test]
 async fn corrupt_input_is_rejected() {
     for seed in [
