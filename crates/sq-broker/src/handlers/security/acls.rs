@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use clap::ValueEnum;
 use kafka_protocol::messages as kafka;
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::create_acls_response::AclCreationResult;
@@ -56,7 +57,7 @@ pub(crate) async fn create<F: FileSystem>(
         let outcome = acl.and_then(|acl| {
             committed
                 .clone()
-                .inspect(|()| tracing::info!(%by, ?acl, "added an ACL"))
+                .inspect(|()| audit(by, &acl, "added an ACL"))
         });
         let (code, message) = error_fields(outcome);
         AclCreationResult::default()
@@ -64,6 +65,25 @@ pub(crate) async fn create<F: FileSystem>(
             .with_error_message(message)
     });
     kafka::CreateAclsResponse::default().with_results(results.collect())
+}
+
+/// Logs a change, with the names that the log of denials uses.
+fn audit(by: &Principal, acl: &Acl, change: &str) {
+    fn name_of<T: ValueEnum + Copy + std::fmt::Debug>(code: i8, code_of: fn(T) -> i8) -> String {
+        let known = T::value_variants().iter().find(|v| code_of(**v) == code);
+        known.map_or_else(|| code.to_string(), |value| format!("{value:?}"))
+    }
+    tracing::info!(
+        %by,
+        principal = %acl.principal.escape_debug(),
+        permission = %if acl.allows { "Allow" } else { "Deny" },
+        operation = %name_of(acl.operation, |operation: Operation| operation as i8),
+        resource = %name_of(acl.resource_type, |kind: ResourceType| kind as i8),
+        name = ?acl.name,
+        pattern = %if acl.is_prefix { "Prefixed" } else { "Literal" },
+        host = %acl.host,
+        "{change}"
+    );
 }
 
 fn validate(new: &AclCreation) -> Result<Acl, String> {
@@ -194,7 +214,7 @@ pub(crate) async fn delete<F: FileSystem>(
         let found = found.and_then(|acls| committed.clone().map(|()| acls));
         let mut result = DeleteAclsFilterResult::default();
         for acl in found.iter().flatten() {
-            tracing::info!(%by, ?acl, "removed an ACL");
+            audit(by, acl, "removed an ACL");
             result.matching_acls.push(deleted(acl));
         }
         (result.error_code, result.error_message) = error_fields(found.map(drop));
