@@ -23,6 +23,7 @@ use tokio::time;
 use tokio_util::either::Either;
 
 use super::credentials::{Credentials, Login};
+use super::explain::explain;
 
 /// The largest response that is read, in bytes.
 const MAX_RESPONSE: usize = 1 << 30;
@@ -36,7 +37,7 @@ type Transport = Either<TcpStream, Box<ClientStream<TcpStream>>>;
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No connection.
-    #[error("can't connect to {broker}: {source}")]
+    #[error("{}", connect_message(broker, source))]
     Connect {
         /// The broker's address.
         broker: HostPort,
@@ -83,6 +84,32 @@ pub enum ClientError {
         /// The API's key.
         api_key: i16,
     },
+}
+
+/// A cause that is not about one address. [`ClientError`] is stable, so it has no variant for it.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Unconnected(String);
+
+impl ClientError {
+    /// No connection to any of `addresses`. Displays as `message` alone.
+    pub(crate) fn unconnected(addresses: &[HostPort], message: String) -> Self {
+        Self::Connect {
+            broker: addresses.first().cloned().unwrap_or_else(default_address),
+            source: io::Error::other(Unconnected(message)),
+        }
+    }
+}
+
+pub(crate) fn default_address() -> HostPort {
+    HostPort::new("127.0.0.1", 9092)
+}
+
+fn connect_message(broker: &HostPort, source: &io::Error) -> String {
+    match source.get_ref() {
+        Some(cause) if cause.is::<Unconnected>() => cause.to_string(),
+        _ => format!("can't connect to {broker}: {source}"),
+    }
 }
 
 /// A connection to a broker.
@@ -133,8 +160,8 @@ impl Client {
         };
         let supported: ApiVersionsResponse =
             client.call_in(&ApiVersionsRequest::default(), 0).await?;
-        if let Some(error) = ResponseError::try_from_code(supported.error_code) {
-            return Err(client.not_kafka(error.to_string()));
+        if supported.error_code != 0 {
+            return Err(client.not_kafka(explain(supported.error_code)));
         }
         client.versions = supported
             .api_keys

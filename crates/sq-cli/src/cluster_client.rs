@@ -1,7 +1,6 @@
 //! A Kafka client that routes requests to the right broker and retries transient failures.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -18,8 +17,10 @@ use kafka_protocol::protocol::{Request, StrBytes};
 use sq_config::HostPort;
 use sq_sim::{Clock, Instant, SystemClock};
 
-use super::client::{Client, ClientError};
+use super::bootstrap::{AddressList, connect_to_any};
+use super::client::{Client, ClientError, default_address};
 use super::credentials::{Credentials, SecurityFlags};
+use super::explain::explain_with;
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -28,9 +29,9 @@ pub(super) type CommandError = anyhow::Error;
 /// Connection options shared by the client commands.
 #[derive(Clone, Debug, Args)]
 pub struct Broker {
-    /// Address of any broker [default: 127.0.0.1:9092].
-    #[arg(long, value_name = "HOST:PORT", env = "SQ_BOOTSTRAP")]
-    bootstrap: Option<HostPort>,
+    /// Address of any broker, or a comma-separated list to try [default: 127.0.0.1:9092].
+    #[arg(short, long, value_name = "HOST:PORT", env = "SQ_BOOTSTRAP")]
+    bootstrap: Vec<AddressList>,
     /// How long to wait for a response, and to retry: milliseconds, or a duration such as 30s.
     #[arg(long, value_name = "MS", default_value_t = 10_000,
         value_parser = super::flags::timeout_ms)]
@@ -46,7 +47,7 @@ pub enum TopicError {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// The broker returned an error.
-    #[error("{topic}: {error}{}", detail.as_ref().map_or(String::new(), |d| format!(": {d}")))]
+    #[error("{topic}: {}", explain_with(error.code(), detail.as_deref()))]
     Refused {
         /// The topic or other resource.
         topic: String,
@@ -102,29 +103,25 @@ pub(super) struct ClusterClient {
 
 impl ClusterClient {
     pub(super) async fn connect(broker: &Broker) -> Result<Self, ClientError> {
-        let address = |in_file| {
-            let configured = broker.bootstrap.clone().or(in_file);
-            configured.unwrap_or_else(|| HostPort::new("127.0.0.1", 9092))
-        };
-        let loaded = Box::pin(broker.security.load()).await;
-        let (credentials, in_file) = loaded.map_err(|error| ClientError::Connect {
-            broker: address(None),
-            source: io::Error::other(format!("{error:#}")),
-        })?;
-        let mut client = Self {
-            current: address(in_file),
+        let lists = broker.bootstrap.iter();
+        let mut addresses: Vec<_> = lists.flat_map(|list| list.0.clone()).collect();
+        let credentials = Box::pin(broker.security.load(&mut addresses))
+            .await
+            .map_err(|error| ClientError::unconnected(&addresses, format!("{error:#}")))?;
+        if addresses.is_empty() {
+            addresses.push(default_address());
+        }
+        let timeout = Duration::from_millis(broker.timeout_ms.into());
+        let (current, connection) =
+            Box::pin(connect_to_any(&addresses, timeout, &credentials)).await?;
+        Ok(Self {
+            connections: [(current.to_string(), connection)].into(),
+            current,
             credentials,
-            timeout: Duration::from_millis(broker.timeout_ms.into()),
-            connections: BTreeMap::new(),
+            timeout,
             brokers: BTreeMap::new(),
             leaders: BTreeMap::new(),
-        };
-        let connection =
-            Client::connect_with(&client.current, client.timeout, &client.credentials).await?;
-        client
-            .connections
-            .insert(client.current.to_string(), connection);
-        Ok(client)
+        })
     }
 
     pub(super) fn timeout_ms(&self) -> i32 {
@@ -388,8 +385,7 @@ pub(super) fn check(subject: &str, code: i16, detail: Option<&str>) -> Result<()
 }
 
 fn refused(subject: &str, error: ResponseError, detail: Option<&str>) -> TopicError {
-    let fallback = (error == ResponseError::UnknownTopicOrPartition).then_some("it does not exist");
-    let detail = detail.filter(|text| !text.is_empty()).or(fallback);
+    let detail = detail.filter(|text| !text.is_empty());
     TopicError::Refused {
         topic: subject.to_owned(),
         error,

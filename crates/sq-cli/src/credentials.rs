@@ -6,12 +6,15 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use clap::builder::BoolishValueParser;
-use sq_config::{HostPort, SecurityProtocol, TlsFiles};
+use sq_config::{HostPort, SecurityProtocol};
 use sq_security::Mechanism;
-use sq_security::tls::{Connector, PemFiles};
+use sq_security::tls::{Connector, PemFiles, PemSource};
 use sq_sim::{Clock, OsFileSystem, SystemClock};
+use sq_util::text;
 
-use super::properties::Properties;
+use super::bootstrap;
+use super::output::note;
+use super::properties::{self, Properties};
 
 const PASSWORD_VARIABLE: &str = "SQ_CLIENT_SASL_PASSWORD";
 const MAX_FILE_BYTES: usize = 1 << 20;
@@ -30,7 +33,7 @@ pub(super) struct SecurityFlags {
     /// Connect with TLS. Implied by the other --tls flags.
     #[arg(long, env = "SQ_CLIENT_TLS", value_parser = BoolishValueParser::new(), help_heading = HEADING)]
     tls: bool,
-    /// CA certificates to trust (PEM) [default: the system's].
+    /// CA certificates to trust: a PEM file, or a directory of them [default: the system's].
     #[arg(long, value_name = "FILE", env = "SQ_CLIENT_TLS_CA", help_heading = HEADING)]
     tls_ca: Option<PathBuf>,
     /// Client certificate for mutual TLS (PEM).
@@ -74,22 +77,32 @@ impl std::fmt::Debug for Login {
 }
 
 impl SecurityFlags {
-    /// Reads the files. Also returns the first of `bootstrap.servers`, if the properties set it.
-    pub(super) async fn load(&self) -> Result<(Credentials, Option<HostPort>)> {
-        const PROTOCOL: &str = "security.protocol";
-        let text = self.command_config.as_deref().map(read_text).transpose()?;
-        let file = Properties::parse(&text.unwrap_or_default());
+    /// Reads the files. Fills `addresses` from `bootstrap.servers` if it is empty.
+    pub(super) async fn load(&self, addresses: &mut Vec<HostPort>) -> Result<Credentials> {
+        let file = match &self.command_config {
+            Some(path) => {
+                Properties::decode(&read(path)?).with_context(|| path.display().to_string())?
+            }
+            None => Properties::parse(""),
+        };
         let protocol = file
-            .get(&[PROTOCOL])
-            .map(|name| SecurityProtocol::parse(PROTOCOL, name));
+            .get(properties::PROTOCOL)
+            .map(|name| SecurityProtocol::parse("security.protocol", name));
         let protocol = protocol.transpose()?;
         let credentials = Credentials {
             tls: self.connector(&file, protocol).await?,
             sasl: self.login(&file, protocol)?,
         };
-        let servers = file.get(&["bootstrap.servers"]);
-        let first = servers.and_then(|list| list.split(',').next()?.rsplit("://").next());
-        Ok((credentials, first.map(str::parse).transpose()?))
+        let uses_tls = credentials.tls.is_some() && protocol.is_none_or(SecurityProtocol::uses_tls);
+        for (key, reason) in file.unused(uses_tls, credentials.sasl.is_some()) {
+            note(format_args!("ignoring {}: {reason}", key.escape_debug()));
+        }
+        if addresses.is_empty()
+            && let Some(list) = file.get(properties::SERVERS)
+        {
+            *addresses = servers(list, &credentials)?;
+        }
+        Ok(credentials)
     }
 
     async fn connector(
@@ -97,32 +110,30 @@ impl SecurityFlags {
         file: &Properties,
         protocol: Option<SecurityProtocol>,
     ) -> Result<Option<Connector>> {
-        let path = |flag: &Option<PathBuf>, keys: &[&str]| {
+        let source = |flag: &Option<PathBuf>, keys| {
             let in_file = file
-                .get(keys)
+                .pem(keys)
                 .filter(|_| protocol.is_none_or(SecurityProtocol::uses_tls));
-            flag.clone().or(in_file.map(PathBuf::from))
+            flag.clone().map(PemSource::Path).or(in_file)
         };
-        let mut files = TlsFiles::default();
-        files.ca_file = path(
-            &self.tls_ca,
-            &["ssl.ca.location", "ssl.truststore.location"],
-        );
-        files.cert_file = path(
-            &self.tls_cert,
-            &["ssl.certificate.location", "ssl.keystore.location"],
-        );
-        files.key_file = path(&self.tls_key, &["ssl.key.location"]);
-        if !(self.tls || files.is_set() || protocol.is_some_and(SecurityProtocol::uses_tls)) {
+        let ca = source(&self.tls_ca, properties::CA);
+        let cert = source(&self.tls_cert, properties::CERTIFICATE);
+        let key = source(&self.tls_key, properties::KEY);
+        let has_pem = ca.is_some() || cert.is_some() || key.is_some();
+        if !(self.tls || has_pem || protocol.is_some_and(SecurityProtocol::uses_tls)) {
             return Ok(None);
         }
         ensure!(
-            files.cert_file.is_some() || files.key_file.is_none(),
-            "--tls-key requires --tls-cert"
+            cert.is_some() || key.is_none(),
+            "a private key requires its certificate; set --tls-cert"
         );
-        let ca_file = files.ca_file.or_else(system_ca_bundle);
-        files.ca_file = Some(ca_file.context("this system has no CA bundle; set --tls-ca")?);
-        let pem = PemFiles::read(&OsFileSystem::inline(), &files).await?;
+        // librdkafka's word for the system's CAs.
+        let is_probe = |path: &Path| path == Path::new("probe") && !path.exists();
+        let ca = ca
+            .filter(|ca| !matches!(ca, PemSource::Path(path) if is_probe(path)))
+            .or_else(|| system_ca_bundle().map(PemSource::Path))
+            .context("this system has no CA bundle; set --tls-ca")?;
+        let pem = PemFiles::read_sources(&OsFileSystem::inline(), cert, key, Some(ca)).await?;
         Ok(Some(Connector::new(&pem, SystemClock.wall_ms())?))
     }
 
@@ -134,21 +145,21 @@ impl SecurityFlags {
         let in_file = file
             .sasl("username")
             .filter(|_| protocol.is_none_or(SecurityProtocol::uses_sasl));
-        let Some(username) = self.sasl_username.clone().or(in_file) else {
-            let wants_sasl = protocol.is_some_and(SecurityProtocol::uses_sasl)
-                || self.sasl_mechanism.is_some()
-                || self.sasl_password_file.is_some();
-            ensure!(!wants_sasl, "SASL requires a user; set --sasl-username");
+        let username = self.sasl_username.clone().or(in_file);
+        let wants_sasl = username.is_some()
+            || protocol.is_some_and(SecurityProtocol::uses_sasl)
+            || self.sasl_mechanism.is_some()
+            || self.sasl_password_file.is_some();
+        if !wants_sasl {
             return Ok(None);
-        };
-        let mechanism = match (
-            self.sasl_mechanism,
-            file.get(&["sasl.mechanism", "sasl.mechanisms"]),
-        ) {
+        }
+        // Before the user, which an unsupported mechanism such as GSSAPI does not have.
+        let mechanism = match (self.sasl_mechanism, file.get(properties::MECHANISM)) {
             (Some(mechanism), _) => mechanism,
             (None, Some(name)) => name.parse().map_err(anyhow::Error::msg)?,
             (None, None) => Mechanism::ScramSha256,
         };
+        let username = username.context("SASL requires a user; set --sasl-username")?;
         let password = self.password(file, &username)?;
         Ok(Some(Login {
             mechanism,
@@ -159,7 +170,8 @@ impl SecurityFlags {
 
     fn password(&self, file: &Properties, username: &str) -> Result<String> {
         if let Some(path) = &self.sasl_password_file {
-            return Ok(read_text(path)?.trim_end_matches(['\r', '\n']).to_owned());
+            let text = text::decode(&read(path)?).with_context(|| path.display().to_string())?;
+            return Ok(text.trim_end_matches(['\r', '\n']).to_owned());
         }
         match std::env::var(PASSWORD_VARIABLE)
             .ok()
@@ -172,6 +184,33 @@ impl SecurityFlags {
             None => bail!("no password; set --sasl-password-file or {PASSWORD_VARIABLE}"),
         }
     }
+}
+
+/// The valid addresses of `bootstrap.servers`. As in Java, a `NAME://` prefix selects no protocol.
+fn servers(list: &str, credentials: &Credentials) -> Result<Vec<HostPort>> {
+    let mut addresses = Vec::new();
+    for entry in bootstrap::entries(list) {
+        let (prefix, address) = entry.split_once("://").unwrap_or(("", entry));
+        if let Ok(protocol) = SecurityProtocol::parse("bootstrap.servers", prefix)
+            && (protocol.uses_tls() && credentials.tls.is_none()
+                || protocol.uses_sasl() && credentials.sasl.is_none())
+        {
+            note(format_args!(
+                "ignoring {prefix}:// in bootstrap.servers: set security.protocol instead"
+            ));
+        }
+        match address.parse() {
+            Ok(address) => addresses.push(address),
+            Err(error) => note(format_args!(
+                "ignoring an entry of bootstrap.servers: {error}"
+            )),
+        }
+    }
+    ensure!(
+        !addresses.is_empty(),
+        "bootstrap.servers has no valid address"
+    );
+    Ok(addresses)
 }
 
 fn system_ca_bundle() -> Option<PathBuf> {
@@ -188,18 +227,15 @@ fn system_ca_bundle() -> Option<PathBuf> {
     clippy::disallowed_methods,
     reason = "a secret may come through a pipe"
 )]
-fn read_text(path: &Path) -> Result<String> {
-    let mut text = String::new();
+fn read(path: &Path) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
     std::fs::File::open(path)
-        .and_then(|file| {
-            file.take(MAX_FILE_BYTES as u64 + 1)
-                .read_to_string(&mut text)
-        })
+        .and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes))
         .with_context(|| path.display().to_string())?;
     ensure!(
-        text.len() <= MAX_FILE_BYTES,
+        bytes.len() <= MAX_FILE_BYTES,
         "{} is larger than {MAX_FILE_BYTES} bytes",
         path.display()
     );
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    Ok(bytes)
 }

@@ -9,6 +9,7 @@
 )]
 
 mod acl;
+mod bootstrap;
 mod client;
 mod cluster;
 mod cluster_client;
@@ -17,13 +18,16 @@ mod compat;
 mod completions;
 mod consume;
 mod credentials;
+mod delimiter;
 pub mod demo;
+mod explain;
 pub mod flags;
 mod group;
 pub mod output;
 mod produce;
 mod properties;
 mod roll;
+mod time;
 mod topic;
 mod transaction;
 mod user;
@@ -45,7 +49,7 @@ pub use produce::ProduceArgs;
 #[cfg(fuzzing)]
 pub use properties::fuzz_client_properties;
 pub use roll::RollCommand;
-pub use topic::{AlterTopicArgs, TopicCommand};
+pub use topic::{AlterTopicArgs, DescribeTopicArgs, TopicCommand, TrimArgs};
 pub use transaction::TransactionCommand;
 pub use user::UserArgs;
 

@@ -1,6 +1,6 @@
 //! Tables for terminals, pipes and `--json`.
 
-use std::io::{self, IsTerminal as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
@@ -10,6 +10,11 @@ use unicode_width::UnicodeWidthStr as _;
 
 /// One very long id should not widen every row.
 const MAX_COLUMN_WIDTH: usize = 100;
+
+/// Tells the user something on standard error, which keeps piped output unchanged.
+pub fn note(message: impl std::fmt::Display) {
+    let _ = writeln!(io::stderr(), "sq: {message}");
+}
 
 /// The output format of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,84 +3,234 @@
 use std::collections::BTreeMap;
 
 use regex_lite::Regex;
+use sq_security::tls::PemSource;
+use sq_util::text::{self, DecodeError};
 
-/// Values keep their backslashes, as in librdkafka. Only Java's `sasl.jaas.config` is unescaped.
+/// The names of one setting. The first that is set counts.
+type Keys = &'static [&'static str];
+
+pub(super) const PROTOCOL: Keys = &["security.protocol"];
+pub(super) const SERVERS: Keys = &["bootstrap.servers", "metadata.broker.list"];
+pub(super) const MECHANISM: Keys = &["sasl.mechanism", "sasl.mechanisms"];
+pub(super) const CA: Keys = &[
+    "ssl.ca.location",
+    "ssl.truststore.location",
+    "ssl.ca.pem",
+    "ssl.truststore.certificates",
+];
+pub(super) const CERTIFICATE: Keys = &[
+    "ssl.certificate.location",
+    "ssl.keystore.location",
+    "ssl.certificate.pem",
+    "ssl.keystore.certificate.chain",
+];
+pub(super) const KEY: Keys = &["ssl.key.location", "ssl.key.pem", "ssl.keystore.key"];
+const JAAS: &str = "sasl.jaas.config";
+
+/// Only librdkafka has these keys, and it has no escapes, so their values keep their backslashes.
+const VERBATIM: Keys = &[
+    "sasl.username",
+    "sasl.password",
+    "ssl.ca.location",
+    "ssl.certificate.location",
+    "ssl.key.location",
+];
+
 pub(super) struct Properties(BTreeMap<String, String>);
 
 impl Properties {
+    /// Also reads Latin-1, which is Java's encoding for properties.
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let text = match text::decode(bytes) {
+            Err(DecodeError::NotUtf8) => text::strip_bom(bytes)?
+                .iter()
+                .copied()
+                .map(char::from)
+                .collect(),
+            decoded => decoded?,
+        };
+        Ok(Self::parse(&text))
+    }
+
     pub(super) fn parse(text: &str) -> Self {
         let mut values = BTreeMap::new();
-        let mut lines = text.lines().map(str::trim);
-        while let Some(line) = lines.find(|line| !line.starts_with(['#', '!'])) {
-            let mut line = line.to_owned();
-            while line.ends_with('\\') && !line.ends_with(r"\\") {
+        // Joined files have byte order marks between their lines.
+        let mut lines = text
+            .lines()
+            .flat_map(|line| line.split('\r'))
+            .map(|line| line.trim_start_matches('\u{feff}').trim());
+        while let Some(mut part) = lines.find(|line| !line.starts_with(['#', '!'])) {
+            let mut line = part.to_owned();
+            while (part.len() - part.trim_end_matches('\\').len()) % 2 == 1 {
+                part = lines.next().unwrap_or_default();
                 line.pop();
-                line.push_str(lines.next().unwrap_or_default());
+                line.push_str(part);
             }
             if let Some((key, rest)) = line.find(['=', ':', ' ', '\t']).map(|at| line.split_at(at))
             {
-                let rest = rest.trim_start();
-                let value = rest.strip_prefix(['=', ':']).unwrap_or(rest);
-                values.insert(key.to_owned(), value.trim().to_owned());
+                let (key, rest) = (unescape(key), rest.trim_start());
+                let value = rest.strip_prefix(['=', ':']).unwrap_or(rest).trim();
+                let value = if VERBATIM.contains(&&*key) {
+                    value.to_owned()
+                } else {
+                    unescape(value).trim().to_owned()
+                };
+                values.insert(key, value);
             }
         }
-        values.retain(|_, value| !value.is_empty());
         Self(values)
     }
 
-    /// The value of the first of `keys` that is set.
+    /// The first of `keys` that is set, and its value.
+    fn find<'k>(&self, keys: &[&'k str]) -> Option<(&'k str, &str)> {
+        keys.iter().find_map(|key| {
+            let value = self.0.get(*key).filter(|value| !value.is_empty())?;
+            Some((*key, value.as_str()))
+        })
+    }
+
     pub(super) fn get(&self, keys: &[&str]) -> Option<&str> {
-        keys.iter()
-            .find_map(|key| self.0.get(*key))
-            .map(String::as_str)
+        self.find(keys).map(|(_, value)| value)
+    }
+
+    pub(super) fn pem(&self, keys: Keys) -> Option<PemSource> {
+        let (key, value) = self.find(keys)?;
+        // Errors quote a path, so a key that was pasted as one must not be taken for it.
+        if key.rsplit('.').next() == Some("location") && !value.contains("-----BEGIN") {
+            return Some(PemSource::Path(value.into()));
+        }
+        // Continued lines are joined, and PEM needs its line breaks back.
+        let parts = Regex::new(r"-----(?:BEGIN|END) [^-]+-----|[^\s-]+").ok()?;
+        let lines = parts
+            .find_iter(value)
+            .flat_map(|part| [part.as_str(), "\n"]);
+        Some(PemSource::Inline {
+            key: key.to_owned(),
+            text: lines.collect(),
+        })
     }
 
     /// `username` or `password`, from librdkafka's key or from Java's JAAS entry.
     pub(super) fn sasl(&self, option: &str) -> Option<String> {
-        if let Some(value) = self.get(&[&format!("sasl.{option}")]) {
-            return Some(value.to_owned());
+        match self.get(&[&format!("sasl.{option}")]) {
+            Some(value) => Some(value.to_owned()),
+            None => self.jaas_options().remove(option),
         }
-        // The properties format and JAAS each have a level of escapes.
-        let jaas = unescape(self.get(&["sasl.jaas.config"])?);
-        let options =
-            Regex::new(r#"(\w+)\s*=\s*(?:"((?:\\.|[^"\\])*)"|'((?:\\.|[^'\\])*)'|([^\s;]+))"#)
-                .ok()?;
-        let mut options = options.captures_iter(&jaas);
-        let found =
-            options.find(|found| found.get(1).is_some_and(|name| name.as_str() == option))?;
-        Some(unescape(found.iter().flatten().last()?.as_str()))
+    }
+
+    fn jaas_options(&self) -> BTreeMap<String, String> {
+        let mut options = BTreeMap::new();
+        let pattern = r#"(\w+)\s*=\s*(?:"((?:\\.|[^"\\])*)"|'((?:\\.|[^'\\])*)'|([^\s;]+))"#;
+        let (Some(jaas), Ok(pattern)) = (self.get(&[JAAS]), Regex::new(pattern)) else {
+            return options;
+        };
+        for found in pattern.captures_iter(jaas) {
+            if let (Some(name), Some(value)) = (found.get(1), found.iter().flatten().last()) {
+                // JAAS has its own level of escapes.
+                let option = options.entry(name.as_str().to_owned());
+                option.or_insert_with(|| unescape(value.as_str()));
+            }
+        }
+        options
+    }
+
+    /// The security settings that have no effect, each with the reason.
+    pub(super) fn unused(&self, uses_tls: bool, uses_sasl: bool) -> Vec<(&str, String)> {
+        let reason = |key: &str, value: &str| {
+            let is = |expected: &str| value.eq_ignore_ascii_case(expected);
+            let names = [CA, CERTIFICATE, KEY, MECHANISM];
+            let counted = names.iter().find(|keys| keys.contains(&key));
+            let lower = key.to_ascii_lowercase();
+            let mut words = lower.split(['.', '_', '-']);
+            Some(match key {
+                "security.protocol" => return None,
+                "ssl.endpoint.identification.algorithm" if is("https") => return None,
+                "enable.ssl.certificate.verification" if is("true") => return None,
+                "ssl.endpoint.identification.algorithm" | "enable.ssl.certificate.verification" => {
+                    "sq always verifies certificates and host names".to_owned()
+                }
+                _ if value.is_empty() => return None,
+                "ssl.truststore.type" | "ssl.keystore.type" if is("PEM") => return None,
+                _ if key.starts_with("ssl.") && !uses_tls => {
+                    "security.protocol is not SSL or SASL_SSL".to_owned()
+                }
+                _ if key.starts_with("sasl.") && !uses_sasl => {
+                    "SASL needs a user name, and security.protocol SASL_SSL or SASL_PLAINTEXT"
+                        .to_owned()
+                }
+                "sasl.username" | "sasl.password" => return None,
+                JAAS => {
+                    let is_used = |(name, value): &(String, String)| {
+                        matches!(&**name, "username" | "password")
+                            && self.sasl(name).as_ref() == Some(value)
+                    };
+                    if self
+                        .jaas_options()
+                        .into_iter()
+                        .all(|option| is_used(&option))
+                    {
+                        return None;
+                    }
+                    // The options are not named, because a badly quoted password looks like one.
+                    "sq reads only its username and password, unless sasl.username and sasl.password are set".to_owned()
+                }
+                _ if let Some(keys) = counted => {
+                    let (first, _) = self.find(keys).filter(|(_, first)| *first != value)?;
+                    format!("{first} is set too")
+                }
+                _ if words.any(|word| matches!(word, "ssl" | "tls" | "sasl" | "security")) => {
+                    "sq does not support it".to_owned()
+                }
+                _ => return None,
+            })
+        };
+        let all = self.0.iter();
+        all.filter_map(|(key, value)| Some((key.as_str(), reason(key, value)?)))
+            .collect()
     }
 }
 
+/// Resolves Java's escapes. They name UTF-16 code units, so one character may take two.
 fn unescape(text: &str) -> String {
-    let mut chars = text.chars();
-    let next = || match chars.next()? {
-        '\\' => match chars.next()? {
-            'u' => {
-                let hex: String = chars.by_ref().take(4).collect();
-                char::from_u32(u32::from_str_radix(&hex, 16).ok()?)
+    let (mut chars, mut units) = (text.chars(), Vec::new());
+    while let Some(next) = chars.next() {
+        let resolved = match (next == '\\').then(|| chars.next()).flatten() {
+            Some('u')
+                if let Some((hex, rest)) = chars.as_str().split_at_checked(4)
+                    && let Ok(unit) = u16::from_str_radix(hex, 16) =>
+            {
+                units.push(unit);
+                chars = rest.chars();
+                continue;
             }
-            't' => Some('\t'),
-            escaped => Some(escaped),
-        },
-        plain => Some(plain),
-    };
-    std::iter::from_fn(next).collect()
+            Some('t') => '\t',
+            Some('n') => '\n',
+            Some('r') => '\r',
+            Some('f') => '\x0c',
+            Some(escaped) => escaped,
+            None => next,
+        };
+        units.extend_from_slice(resolved.encode_utf16(&mut [0; 2]));
+    }
+    String::from_utf16_lossy(&units)
 }
 
 /// Entry point of the `config` fuzz target.
 #[cfg(fuzzing)]
 pub fn fuzz_client_properties(text: &str) {
-    for text in [text.to_owned(), format!("sasl.jaas.config={text}")] {
-        let _ = Properties::parse(&text).sasl("password");
+    for key in ["", "sasl.jaas.config=", "ssl.ca.pem="] {
+        if let Ok(file) = Properties::decode(format!("{key}{text}").as_bytes()) {
+            let _ = (file.sasl("password"), file.pem(CA), file.unused(true, true));
+        }
     }
+    let _ = crate::time::parse_time_ms(text);
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
-    use super::Properties;
+    use super::{CA, PemSource, Properties, SERVERS};
 
     #[test]
     fn reads_java_and_librdkafka_files() {
@@ -92,6 +242,73 @@ mod tests {
             let file = Properties::parse(text);
             assert_eq!(file.sasl("username").unwrap(), "al");
             assert_eq!(file.sasl("password").unwrap(), "p=#é;");
+        }
+    }
+
+    #[test]
+    fn reads_java_escapes_and_latin_1() {
+        let file = Properties::decode(
+            b"bootstrap.servers=a\\:1,b\\:2\rssl.truststore.location=my\\ ca\\u00e9.pem\n\
+              sasl.username=dom\\user\nsasl.jaas.config=M required password=\"\xe9\\uD83D\\uDE00\";",
+        )
+        .unwrap();
+        assert_eq!(file.get(SERVERS), Some("a:1,b:2"));
+        assert_eq!(file.get(CA), Some("my caé.pem"));
+        assert_eq!(file.sasl("username").unwrap(), r"dom\user");
+        assert_eq!(file.sasl("password").unwrap(), "é😀");
+    }
+
+    #[test]
+    fn inline_pem_gets_its_lines_back() {
+        for text in [
+            r"ssl.ca.pem=-----BEGIN X Y-----\nab+/\=\n-----END X Y-----\n",
+            "ssl.truststore.certificates=-----BEGIN X Y----- \\\n ab+/= \\\n -----END X Y-----",
+            "ssl.truststore.certificates=-----BEGIN X Y-----\\\nab\\\n+/=\\\n-----END X Y-----",
+        ] {
+            let Some(PemSource::Inline { text, .. }) = Properties::parse(text).pem(CA) else {
+                panic!("{text}");
+            };
+            assert_eq!(text, "-----BEGIN X Y-----\nab+/=\n-----END X Y-----\n");
+        }
+    }
+
+    #[test]
+    fn unused_security_settings_are_listed() {
+        for (line, is_secured, expected) in [
+            (
+                "acks=all\nssl.truststore.type=PEM\nssl.key.password=",
+                true,
+                "",
+            ),
+            (
+                "ssl.ca.location=a\nsasl.jaas.config=M username=a;",
+                true,
+                "",
+            ),
+            ("ssl.ca.location=a", false, "is not SSL"),
+            ("sasl.password=a", false, "needs a user name"),
+            (
+                "ssl.ca.location=a\nssl.ca.pem=b",
+                true,
+                "ssl.ca.location is set too",
+            ),
+            (
+                "ssl.endpoint.identification.algorithm=",
+                true,
+                "always verifies",
+            ),
+            ("ssl.crl.location=a", true, "does not support"),
+            ("SECURITY_PROTOCOL=SSL", false, "does not support"),
+            ("sasl.jaas.config=M tokenauth=true;", true, "reads only"),
+        ] {
+            let file = Properties::parse(line);
+            match &file.unused(is_secured, is_secured)[..] {
+                [] => assert_eq!(expected, "", "{line}"),
+                [(_, reason)] if !expected.is_empty() => {
+                    assert!(reason.contains(expected), "{line}");
+                }
+                more => panic!("{line}: {more:?}"),
+            }
         }
     }
 

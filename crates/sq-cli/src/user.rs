@@ -104,9 +104,9 @@ fn new_password(file: Option<&Path>) -> Result<String> {
     };
     let mut content = Vec::new();
     source
-        .take(2 * MAX_PASSWORD_BYTES as u64)
+        .take(4 * MAX_PASSWORD_BYTES as u64)
         .read_to_end(&mut content)?;
-    Ok(password_from_file(&content)?.to_owned())
+    Ok(password_from_file(&content)?)
 }
 
 async fn add(broker: &Broker, name: &str, file: Option<&Path>, iterations: u32) -> Result<String> {

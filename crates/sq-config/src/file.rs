@@ -1,7 +1,5 @@
 //! Reads `sq.toml` into keys and values.
 
-use std::io;
-
 use toml::{Table, Value};
 
 use super::key::{Key, variable_name};
@@ -9,26 +7,6 @@ use super::{ConfigError, keys, properties};
 
 /// A commented `sq.toml` with the default values.
 pub const EXAMPLE: &str = include_str!("example.toml");
-
-/// Decodes UTF-8, or the UTF-16 with a byte order mark that Windows tools write.
-pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let (pairs, odd) = bytes.as_chunks();
-        let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-        text.ok().filter(|_| odd.is_empty())
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        _ => String::from_utf8(bytes.to_vec()).ok(),
-    };
-    text.ok_or_else(|| {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
-            "unsupported encoding; save the file as UTF-8",
-        )
-    })
-}
 
 pub(super) fn entries(text: &str) -> Result<Vec<(&'static Key, Value)>, ConfigError> {
     let text = text.trim_start_matches('\u{feff}');

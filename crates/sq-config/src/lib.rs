@@ -51,7 +51,6 @@ pub use cluster::ClusterSettings;
 pub use compaction::{CompactionPolicy, CompactionSettings};
 pub use error::ConfigError;
 pub use file::EXAMPLE;
-pub use file::decode_text;
 pub use group::GroupConfig;
 pub use http::HttpSettings;
 pub use journal::JournalSettings;

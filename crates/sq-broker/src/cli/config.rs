@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use sq_cli::finish;
-use sq_cli::output::{Cell, Format, FormatFlag, Table};
-use sq_config::variable_name;
+use sq_cli::output::{Cell, Format, FormatFlag, Table, note};
+use sq_config::{Loader, variable_name};
 
 use super::{ServeArgs, security_checks};
 
@@ -51,6 +51,7 @@ impl ConfigArgs {
         serve.config = sources.file.or(serve.config);
         let loader = serve.clone().load()?;
         let format = self.format.get();
+        report_sources(&serve, &loader, format);
         // Settings that conflict are still shown, since their sources explain the conflict.
         let mut checked = serve
             .validate(&loader.settings)
@@ -72,5 +73,32 @@ impl ConfigArgs {
             });
         }
         checked
+    }
+}
+
+/// Says what was read, on standard error. A script that names a file or passes flags knows that already.
+fn report_sources(serve: &ServeArgs, loader: &Loader, format: Format) {
+    let keys_from = |wanted| {
+        let settings = loader.describe();
+        settings.filter_map(move |(key, _, source)| (source == wanted).then_some(key))
+    };
+    let has_flags = keys_from("flag").next().is_some();
+    let hint = serve.unread_file_hint();
+    if format != Format::Terminal && hint.is_none() && (serve.config.is_some() || has_flags) {
+        return;
+    }
+    let mut sources = vec!["the defaults".to_owned()];
+    sources.extend(serve.config.iter().map(|path| path.display().to_string()));
+    sources.extend(keys_from("environment").map(variable_name));
+    sources.extend(has_flags.then(|| "the flags".to_owned()));
+    let sources = sources.join(", ");
+    match serve.config {
+        Some(_) => note(format_args!("read {sources}")),
+        None => note(format_args!(
+            "no configuration file was given; read only {sources}"
+        )),
+    }
+    if let Some(hint) = hint {
+        note(hint);
     }
 }

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use rand::SeedableRng;
 use rand::rngs::{StdRng, SysRng};
 use rustix::fs::{Mode, OFlags};
-use sq_config::{ConfigError, HostPort, Loader, Settings, decode_text};
+use sq_config::{ConfigError, HostPort, Loader, Settings};
 use sq_sim::{DescriptorCache, OsFileSystem, SystemClock, TcpNetwork};
 use sq_storage::log::{AppendThreads, Executor};
 use tokio::runtime::Handle;
@@ -141,6 +141,9 @@ impl ServeArgs {
     }
 
     async fn serve(self, log: &Arc<LogLines>) -> Result<(), ServeError> {
+        if let Some(hint) = self.unread_file_hint() {
+            tracing::warn!("{hint}");
+        }
         let mut settings = self.clone().load()?.settings;
         self.validate(&settings)?;
         security_checks::before_start(&settings).await?;
@@ -242,6 +245,12 @@ impl ServeArgs {
         Ok(loader)
     }
 
+    /// Many tools read their file from the working directory, so users may expect it of sq.
+    pub(super) fn unread_file_hint(&self) -> Option<&'static str> {
+        (self.config.is_none() && Path::new("sq.toml").is_file())
+            .then_some("./sq.toml is not read unless you pass --config sq.toml")
+    }
+
     pub(super) fn validate(&self, settings: &Settings) -> Result<(), ConfigError> {
         settings.validate()?;
         if !self.unsafe_test_settings {
@@ -297,7 +306,7 @@ fn read_text(path: &Path) -> io::Result<String> {
         let message = format!("larger than {MAX_CONFIG_BYTES} bytes");
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
-    decode_text(&bytes)
+    sq_util::text::decode(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// Lists the process's signal dispositions on Linux.

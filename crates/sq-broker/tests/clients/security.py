@@ -158,7 +158,7 @@ def cli(sq: Secured) -> None:
         ("MUTUAL", "--tls-ca ca.pem", "requires a client certificate"),
         ("PLAINTEXT", "--tls-ca ca.pem", "plaintext listener"),
         ("PLAINTEXT", ADMIN_LOGIN, "does not use SASL"),
-        ("PLAINTEXT", "", "TopicAuthorizationFailed"),
+        ("PLAINTEXT", "", "not authorized for this topic"),
     ):
         sq.shell(f"sq topic describe t {flags}", listener, error)
 

@@ -64,7 +64,10 @@ fn topics_are_managed_through_any_broker() {
         codes.sort_unstable();
         assert_eq!(codes, [0, ResponseError::TopicAlreadyExists.code()]);
         let error = sq(&third, "topic create u --replication-factor 4", "").unwrap_err();
-        assert!(error.contains("InvalidReplicationFactor"), "{error}");
+        assert!(
+            error.contains("the replication factor is invalid"),
+            "{error}"
+        );
         sq(
             &third,
             "topic alter t --partitions 4 --delete-config replication.factor",

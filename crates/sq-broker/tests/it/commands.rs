@@ -84,7 +84,10 @@ fn produce_splits_batches_and_names_an_oversized_line() {
         .unwrap();
         let lines = "0123456789\n".repeat(30);
         let error = sq(broker.address, "produce t", &format!("{lines}{:300}\n", 1)).unwrap_err();
-        assert!(error.contains("line 31: t/0: MessageTooLarge"), "{error}");
+        assert!(
+            error.contains("line 31: t/0: the record is too large"),
+            "{error}"
+        );
         assert_eq!(sq(broker.address, "consume t", ""), Ok(lines));
         broker.stop().await;
     });

@@ -467,7 +467,7 @@ fn the_last_rolls_of_a_topic_are_shown() {
     ] {
         let (code, text) = ask(arguments);
         assert_eq!(code, Some(1));
-        assert!(text.contains("UnknownTopicOrPartition"), "{text}");
+        assert!(text.contains("does not exist"), "{text}");
     }
 }
 

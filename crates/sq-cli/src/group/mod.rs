@@ -71,16 +71,48 @@ impl GroupCommand {
         | Self::Reset(ResetArgs { broker, .. })
         | Self::Delete { broker, .. }) = self;
         let client = &mut ClusterClient::connect(broker).await?;
-        match self {
+        let result = match self {
             Self::List { .. } => list(client, format).await,
             Self::Describe { group, .. } => describe::run(client, group, format).await,
             Self::Reset(args) => args.run(client, format).await,
             Self::Delete { group, .. } => delete(client, group, format).await,
+        };
+        if let Err(error) = &result
+            && let Some(UnknownGroup(group)) = error.downcast_ref()
+            && let Some(suggestion) = suggest_if_unknown(client, group).await
+        {
+            bail!("{error}{suggestion}");
         }
+        result
     }
 }
 
-async fn list(client: &mut ClusterClient, format: Format) -> Result<String> {
+#[derive(Debug, thiserror::Error)]
+#[error("group {0:?} does not exist")]
+struct UnknownGroup(String);
+
+/// `None` if the group exists. Otherwise a message suffix with the nearest name, or an empty one.
+async fn suggest_if_unknown(client: &mut ClusterClient, group: &str) -> Option<String> {
+    // The listing is only a help, so the command does not fail with it.
+    let groups = all_groups(client).await.unwrap_or_default();
+    let names = groups.iter().map(|[name, ..]| name);
+    if names.clone().any(|name| name == group) {
+        return None;
+    }
+    let lower = group.to_lowercase();
+    let likeness =
+        |name: &str| strsim::normalized_damerau_levenshtein(&lower, &name.to_lowercase());
+    let nearest = names
+        // Comparing takes memory for each pair of characters.
+        .filter(|name| name.len().max(group.len()) <= 255)
+        .map(|name| (likeness(name), name))
+        .filter(|(likeness, _)| *likeness >= 0.6)
+        .max_by(|(a, _), (b, _)| a.total_cmp(b));
+    Some(nearest.map_or_else(String::new, |(_, name)| format!("; did you mean {name:?}?")))
+}
+
+/// The id, type and state of each group, in order.
+async fn all_groups(client: &mut ClusterClient) -> Result<Vec<[String; 3]>> {
     let mut rows = Vec::new();
     for (id, route) in client.every_broker().await? {
         let response = client
@@ -94,6 +126,11 @@ async fn list(client: &mut ClusterClient, format: Format) -> Result<String> {
         );
     }
     rows.sort();
+    Ok(rows)
+}
+
+async fn list(client: &mut ClusterClient, format: Format) -> Result<String> {
+    let rows = all_groups(client).await?;
     let rows = rows.into_iter().map(|row| row.map(Cell::from));
     Ok(Table::new(["group", "type", "state"])
         .with_rows(rows)
@@ -136,7 +173,7 @@ async fn committed_offsets(client: &mut ClusterClient, group: &str) -> Result<By
 
 fn check_group(group: &str, code: i16) -> Result<()> {
     match ResponseError::try_from_code(code) {
-        Some(ResponseError::GroupIdNotFound) => bail!("group {group:?} does not exist"),
+        Some(ResponseError::GroupIdNotFound) => Err(UnknownGroup(group.to_owned()).into()),
         Some(ResponseError::NonEmptyGroup | ResponseError::UnknownMemberId) => {
             bail!("group {group:?} has members; stop its consumers first")
         }

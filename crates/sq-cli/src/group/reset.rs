@@ -9,9 +9,9 @@ use kafka_protocol::messages::offset_commit_request::{
 };
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse};
 
-use super::{ByPartition, EARLIEST, LATEST, check_group, committed_offsets};
+use super::{ByPartition, EARLIEST, LATEST, check_group, committed_offsets, suggest_if_unknown};
 use crate::cluster_client::{Broker, ClusterClient, Route, text, topic_name};
-use crate::output::{Format, Table};
+use crate::output::{Format, Table, note};
 
 /// Arguments of `sq group reset`.
 #[derive(Clone, Debug, Args)]
@@ -45,8 +45,9 @@ struct Position {
     /// Move to this offset, or to the nearest one that exists.
     #[arg(long, value_name = "OFFSET", value_parser = value_parser!(i64).range(0..))]
     to_offset: Option<i64>,
-    /// Move to the first record at or after this time: Unix milliseconds or 2026-01-31T12:00:00Z.
-    #[arg(long, value_name = "TIME", value_parser = crate::flags::time_ms)]
+    /// Move to the first record at or after this time: Unix milliseconds, 1769860800s,
+    /// 2026-01-31T12:00+01:00, 2026-01-31 (UTC) or -1h.
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = crate::time::parse_time_ms)]
     to_timestamp: Option<i64>,
     /// Move by this many offsets; a negative number moves back.
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
@@ -57,6 +58,11 @@ impl ResetArgs {
     pub(super) async fn run(&self, client: &mut ClusterClient, format: Format) -> Result<String> {
         let group = &self.group;
         let committed = committed_offsets(client, group).await?;
+        let unknown = if committed.is_empty() {
+            suggest_if_unknown(client, group).await
+        } else {
+            None
+        };
         let mut request = OffsetCommitRequest::default().with_group_id(text(group).into());
         let mut rows = Vec::new();
         for key @ (topic, index) in &self.partitions(client, &committed).await? {
@@ -79,13 +85,20 @@ impl ResetArgs {
         }
         ensure!(
             !rows.is_empty(),
-            "group {group:?} has no committed offsets; pass --topic"
+            "group {group:?} has no committed offsets; pass --topic{}",
+            unknown.unwrap_or_default()
         );
         if !self.dry_run {
             let response = client
                 .call(Route::Coordinator(group), 8, &request, first_error)
                 .await?;
             check_group(group, first_error(&response))?;
+        }
+        if let Some(suggestion) = unknown {
+            let verb = if self.dry_run { "would be" } else { "was" };
+            note(format_args!(
+                "group {group:?} is new and {verb} created{suggestion}"
+            ));
         }
         Ok(Table::new(["topic", "partition", "old", "new"])
             .with_rows(rows)

@@ -25,15 +25,14 @@ pub fn secure_random<const N: usize>() -> Result<[u8; N], SaslError> {
 }
 
 /// The password in a file, without the byte order mark and line ending that editors add.
-pub fn password_from_file(content: &[u8]) -> Result<&str, SaslError> {
-    let text = str::from_utf8(content).map_err(|_| SaslError::new("the password is not UTF-8"))?;
-    let password = text
-        .trim_start_matches('\u{feff}')
-        .trim_end_matches(['\r', '\n']);
+pub fn password_from_file(content: &[u8]) -> Result<String, SaslError> {
+    let text = sq_util::text::decode(content)
+        .map_err(|_| SaslError::new("the password is not UTF-8 or UTF-16; save it as UTF-8"))?;
+    let password = text.trim_end_matches(['\r', '\n']);
     if !(1..=MAX_PASSWORD_BYTES).contains(&password.len()) || password.contains(['\0', '\n']) {
         return Err(SaslError::new(
             "the password must be one line of 1 to 4096 bytes",
         ));
     }
-    Ok(password)
+    Ok(password.to_owned())
 }

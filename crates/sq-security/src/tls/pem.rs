@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sq_config::TlsFiles;
 use sq_sim::FileSystem;
-use sq_util::atomic_file;
+use sq_util::{atomic_file, text};
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::crypto::ring::sign::any_supported_type;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -21,6 +21,14 @@ use super::errors::VERSION_1;
 
 pub(super) const MAX_FILE_BYTES: usize = 16 << 20;
 
+/// Where certificates or a key come from. Not `Debug`, because it may hold the private key.
+pub enum PemSource {
+    /// A file or, for CAs, a directory.
+    Path(PathBuf),
+    /// The value of a setting.
+    Inline { key: String, text: String },
+}
+
 /// The contents of [`TlsFiles`]. Not `Debug`, because it holds the private key.
 #[derive(PartialEq)]
 pub struct PemFiles {
@@ -31,10 +39,26 @@ pub struct PemFiles {
 
 impl PemFiles {
     pub async fn read<F: FileSystem>(fs: &F, files: &TlsFiles) -> io::Result<Self> {
+        let [cert, key, ca] = [&files.cert_file, &files.key_file, &files.ca_file]
+            .map(|path| path.clone().map(PemSource::Path));
+        Self::read_sources(fs, cert, key, ca).await
+    }
+
+    pub async fn read_sources<F: FileSystem>(
+        fs: &F,
+        cert: Option<PemSource>,
+        key: Option<PemSource>,
+        ca: Option<PemSource>,
+    ) -> io::Result<Self> {
         Ok(Self {
-            cert: PemFile::read(fs, files.cert_file.as_deref()).await?,
-            key: PemFile::read(fs, files.key_file.as_deref()).await?,
-            ca: PemFile::read(fs, files.ca_file.as_deref()).await?,
+            cert: PemFile::read(fs, cert).await?,
+            key: PemFile::read(fs, key).await?,
+            ca: match ca {
+                Some(PemSource::Path(path)) if fs.list_dir(&path).await.is_ok() => {
+                    Some(Box::pin(PemFile::read_directory(fs, path)).await?)
+                }
+                file => PemFile::read(fs, file).await?,
+            },
         })
     }
 
@@ -91,16 +115,51 @@ struct PemFile {
 }
 
 impl PemFile {
-    async fn read<F: FileSystem>(fs: &F, path: Option<&Path>) -> io::Result<Option<Self>> {
-        let Some(path) = path else { return Ok(None) };
-        let file = Self {
-            path: path.to_owned(),
-            bytes: Bytes::new(),
+    async fn read<F: FileSystem>(fs: &F, source: Option<PemSource>) -> io::Result<Option<Self>> {
+        let (path, bytes) = match source {
+            None => return Ok(None),
+            Some(PemSource::Path(path)) => (path, Bytes::new()),
+            Some(PemSource::Inline { key, text }) => {
+                let (path, bytes) = (key.into(), text.into());
+                return Ok(Some(Self { path, bytes }));
+            }
         };
-        match atomic_file::read_whole(fs, path, MAX_FILE_BYTES).await {
+        let file = Self { path, bytes };
+        match atomic_file::read_whole(fs, &file.path, MAX_FILE_BYTES).await {
             Ok(Some(bytes)) => Ok(Some(Self { bytes, ..file })),
             Ok(None) => Err(file.error("no such file")),
             Err(error) => Err(file.error(error)),
+        }
+    }
+
+    /// Joins the certificate files of a directory, such as `/etc/ssl/certs`.
+    async fn read_directory<F: FileSystem>(fs: &F, path: PathBuf) -> io::Result<Self> {
+        let mut joined = String::new();
+        for entry in fs.list_dir(&path).await? {
+            let path = path.join(entry.name);
+            // Such directories often have dangling links, and keys that only their owner can read.
+            if has_certificate_name(&path)
+                && let Ok(Some(file)) = Self::read(fs, Some(PemSource::Path(path))).await
+                && let Ok(text) = file.text()
+                && text.contains("-----BEGIN CERTIFICATE-----")
+            {
+                file.certificates()?;
+                joined.push_str(&text);
+            }
+            if joined.len() > MAX_FILE_BYTES {
+                break;
+            }
+        }
+        let bytes = joined.into();
+        let all = Self { path, bytes };
+        match all.bytes.len() {
+            0 => Err(all.error(
+                "the directory has no readable PEM certificate named *.pem, *.crt, *.cer or HASH.0",
+            )),
+            1..=MAX_FILE_BYTES => Ok(all),
+            _ => Err(all.error(format!(
+                "the directory has more than {MAX_FILE_BYTES} bytes of certificates"
+            ))),
         }
     }
 
@@ -128,7 +187,8 @@ impl PemFile {
 
     /// The text without byte order marks and indentation, and with joined files separated.
     fn text(&self) -> io::Result<String> {
-        let text = String::from_utf8_lossy(&self.bytes)
+        let text = text::decode(&self.bytes)
+            .unwrap_or_else(|_| String::from_utf8_lossy(&self.bytes).into_owned())
             .replace('\u{feff}', "")
             .replace("----------", "-----\n-----");
         if !text.contains("-----BEGIN ") {
@@ -151,6 +211,13 @@ impl PemFile {
     }
 }
 
+/// Leaves out backups such as `ca.pem.old`. `openssl rehash` names its links `HASH.0`.
+fn has_certificate_name(path: &Path) -> bool {
+    let extension = path.extension().unwrap_or_default().to_string_lossy();
+    matches!(&*extension.to_ascii_lowercase(), "pem" | "crt" | "cer")
+        || extension.parse::<u8>().is_ok()
+}
+
 fn other_format(bytes: &[u8]) -> &'static str {
     match bytes {
         [] => "is empty",
@@ -167,7 +234,9 @@ fn other_format(bytes: &[u8]) -> &'static str {
         [0x30, ..] => {
             "is DER, not PEM; convert it with: openssl x509 -inform DER -in FILE (for a key: openssl pkey)"
         }
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "is UTF-16; save it as UTF-8",
+        _ if matches!(text::decode(bytes), Err(text::DecodeError::Wide(_))) => {
+            "is UTF-32 or invalid UTF-16; save it as UTF-8"
+        }
         _ => "is not PEM: it has no BEGIN line",
     }
 }

@@ -142,6 +142,37 @@ fn accepts_pem_as_tools_write_it() {
 }
 
 #[test]
+fn reads_inline_pem_and_ca_directories() {
+    block_on(async {
+        let f = Fixture::new().await;
+        let directory = || Some(PemSource::Path("/data".into()));
+        let empty = PemFiles::read_sources(&*f.fs, None, None, directory()).await;
+        assert_fails(empty.map(drop), "has no readable PEM certificate");
+        let other = Identity::ca("other", None);
+        let utf16 = other.cert.encode_utf16().flat_map(u16::to_le_bytes);
+        for (name, bytes) in [
+            ("/data/0a1b2c3d.0", Vec::from(&*f.ca.cert)),
+            ("/data/key.pem", Vec::from(&*f.ca.key)),
+            ("/data/old.pem.bak", Identity::ca("old", None).cert.into()),
+            ("/data/other.crt", utf16.collect()),
+        ] {
+            atomic_file::replace(&*f.fs, Path::new(name), bytes.into())
+                .await
+                .unwrap();
+        }
+        let (key, text) = ("ssl.certificate.pem".to_owned(), f.ca.issue("client"));
+        let inline = Some(PemSource::Inline { key, text });
+        let pem = PemFiles::read_sources(&*f.fs, inline, None, directory()).await;
+        let pem = pem.unwrap();
+        assert!(pem.identity(f.clock.wall_ms()).unwrap().is_some());
+        assert_eq!(
+            pem.roots().unwrap().1,
+            [&f.ca, &other].map(|ca| CertificateDer::from_pem_slice(ca.cert.as_bytes()).unwrap())
+        );
+    });
+}
+
+#[test]
 fn explains_unusable_files() {
     block_on(async {
         let f = Fixture::new().await;

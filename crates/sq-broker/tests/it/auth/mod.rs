@@ -17,7 +17,9 @@ macro_rules! message {
 mod acls;
 mod cluster;
 mod every_api;
+mod files;
 mod login;
+mod record_commands;
 mod sessions;
 mod startup;
 

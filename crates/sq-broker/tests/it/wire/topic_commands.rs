@@ -134,10 +134,13 @@ fn broker_errors_are_shown_with_their_message() {
     });
     assert_eq!(
         result.unwrap_err().to_string(),
-        "orders: TopicAlreadyExists: there is one"
+        "orders: the topic already exists: there is one"
     );
     let (result, _) = run(&["create", "orders"], |_| Some(created(40, None)));
-    assert_eq!(result.unwrap_err().to_string(), "orders: InvalidConfig");
+    assert_eq!(
+        result.unwrap_err().to_string(),
+        "orders: a setting is invalid"
+    );
     let (result, _) = run(&["create", "other"], |_| Some(created(0, None)));
     assert!(matches!(
         result.unwrap_err(),

@@ -1,0 +1,54 @@
+//! The files that logins are read from, and the audit log.
+
+use std::fs;
+
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use super::Secured;
+use crate::input::{run, utf16};
+
+#[test]
+fn logins_are_read_in_any_encoding() {
+    let broker = Secured::run(TempDir::new().unwrap(), &[]);
+    let path = broker.dir.path().join("login");
+    fs::write(&path, utf16("pä:ss\r\n")).unwrap();
+    let add = format!("user add al --password-file {}", path.display());
+    broker.sq(&add, "").unwrap();
+    let (password, properties) = (
+        "--sasl-username al --sasl-password-file",
+        "--command-config",
+    );
+    for (flags, content) in [
+        (password, "pä:ss".into()),
+        (password, utf16("pä:ss\r\n")),
+        (properties, utf16("sasl.username=al\r\nsasl.password=pä:ss")),
+        (
+            properties,
+            b"sasl.jaas.config=M required username\\=al password\\=\"p\xe4\\:ss\";".to_vec(),
+        ),
+    ] {
+        fs::write(&path, content).unwrap();
+        // The listener refuses this request without a login.
+        let line = format!("topic list -b {} {flags} login", broker.process.address);
+        let (succeeded, _, error) = run(&broker.dir, &line);
+        assert_eq!((succeeded, &*error), (true, ""));
+    }
+}
+
+#[test]
+fn the_audit_log_names_operations_and_resources() {
+    let mut broker = Secured::run(TempDir::new().unwrap(), &[]);
+    broker.allow("--operation read --group g --prefixed");
+    broker.sq("acl remove --principal checkout", "").unwrap();
+    broker.process.signal(Signal::TERM);
+    broker.process.wait();
+    let log = fs::read_to_string(broker.dir.path().join("log")).unwrap();
+    for change in ["added", "removed"] {
+        let expected = format!(
+            "{change} an ACL by=User:admin principal=User:checkout permission=Allow \
+             operation=Read resource=Group name=\"g\" pattern=Prefixed host=*"
+        );
+        assert!(log.contains(&expected), "{log}");
+    }
+}
