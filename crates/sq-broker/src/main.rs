@@ -11,7 +11,7 @@ use sq_broker::cli::{
     FormatFlag, GroupCommand, LogFormat, LogLines, ProduceArgs, RecoverQuorumArgs, RollCommand,
     SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand, UserArgs,
 };
-use sq_cli::{ClientCommand, RecoverArgs, TransactionCommand};
+use sq_cli::{ClientCommand, DescribeTopicArgs, RecoverArgs, TransactionCommand, TrimArgs};
 use sq_sim::OsFileSystem;
 use tracing_subscriber::EnvFilter;
 
@@ -70,7 +70,7 @@ enum Command {
     Cluster(ClusterArgs),
     #[command(skip)]
     RecoverQuorum(RecoverQuorumArgs),
-    /// Create, list, describe, alter and delete topics.
+    /// Create, list, describe, alter, trim and delete topics.
     Topic(WithFormat<TopicSubcommand>),
     /// Write each line of standard input to a topic.
     Produce(ProduceArgs),
@@ -105,8 +105,12 @@ struct WithFormat<C: Subcommand> {
 enum TopicSubcommand {
     #[command(flatten)]
     Basic(TopicCommand),
+    #[command(skip)]
+    DescribeWide(DescribeTopicArgs),
     /// Add partitions or change settings.
     Alter(AlterTopicArgs),
+    /// Delete the records before an offset or a time.
+    Trim(TrimArgs),
     /// Show each partition's segments with their offsets and replicas.
     Segments(SegmentsArgs),
     /// List offline partitions, or bring back one that lost all replicas of an open segment.
@@ -114,22 +118,29 @@ enum TopicSubcommand {
 }
 
 const FACTOR_FLAG: &str = "replication-factor";
+const WIDE_FLAG: &str = "wide";
 const RECOVER_QUORUM: &str = "recover-quorum";
 
-/// Adds `topic create --replication-factor`, for which the public `TopicCommand` has no field, and
-/// `cluster recover-quorum`, which is no client command.
+/// Adds `topic create --replication-factor` and `topic describe --wide`, for which the public
+/// `TopicCommand` has no fields, and `cluster recover-quorum`, which is no client command.
 fn command_line() -> clap::Command {
     let flag = clap::Arg::new(FACTOR_FLAG)
         .long(FACTOR_FLAG)
         .value_name("N")
         .value_parser(clap::value_parser!(u8))
         .help("Replicas of each partition [default: 3, or the number of brokers if fewer]");
+    let wide = clap::Arg::new(WIDE_FLAG)
+        .long(WIDE_FLAG)
+        .action(clap::ArgAction::SetTrue)
+        .help("Print the tables with offsets, sizes and groups to a pipe too");
     let recover = RecoverQuorumArgs::augment_args(clap::Command::new(RECOVER_QUORUM))
         .about("Rebuild the metadata quorum from a stopped survivor, after most voters were lost");
     let command = Cli::command().long_version(&*sq_broker::cli::long_version().leak());
     let command = command.mut_subcommand("cluster", |cluster| cluster.subcommand(recover));
     command.mut_subcommand("topic", |topic| {
-        topic.mut_subcommand("create", |create| create.arg(flag))
+        topic
+            .mut_subcommand("create", |create| create.arg(flag))
+            .mut_subcommand("describe", |describe| describe.arg(wide))
     })
 }
 
@@ -149,15 +160,29 @@ fn parse_arguments() -> Cli {
     }
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if let Command::Topic(topic) = &mut cli.command
-        && let TopicSubcommand::Basic(TopicCommand::Create { config, .. }) = &mut topic.command
-        && let Some((_, create)) = matches
+        && let Some((_, flags)) = matches
             .subcommand()
             .and_then(|(_, topic)| topic.subcommand())
-        && let Some(factor) = create.get_one::<u8>(FACTOR_FLAG)
     {
-        config.push(("replication.factor".into(), factor.to_string()));
+        add_topic_flags(&mut topic.command, flags);
     }
     cli
+}
+
+fn add_topic_flags(command: &mut TopicSubcommand, flags: &clap::ArgMatches) {
+    match command {
+        TopicSubcommand::Basic(TopicCommand::Create { config, .. }) => {
+            let factor = flags.get_one::<u8>(FACTOR_FLAG);
+            config.extend(factor.map(|factor| ("replication.factor".into(), factor.to_string())));
+        }
+        TopicSubcommand::Basic(TopicCommand::Describe { name, broker })
+            if flags.get_flag(WIDE_FLAG) =>
+        {
+            let (name, broker) = (name.clone(), broker.clone());
+            *command = TopicSubcommand::DescribeWide(DescribeTopicArgs { name, broker });
+        }
+        _ => {}
+    }
 }
 
 fn main() -> ExitCode {
@@ -216,6 +241,8 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         Command::Cluster(args) => ClientCommand::Cluster(args),
         Command::Topic(args) => match args.command {
             TopicSubcommand::Basic(command) => ClientCommand::Topic(command, args.format),
+            TopicSubcommand::DescribeWide(wide) => ClientCommand::DescribeTopic(wide, args.format),
+            TopicSubcommand::Trim(args) => ClientCommand::Trim(args),
             TopicSubcommand::Alter(args) => ClientCommand::AlterTopic(args),
             TopicSubcommand::Segments(args) => ClientCommand::Segments(args),
             TopicSubcommand::Recover(args) => ClientCommand::Recover(args),

@@ -5,8 +5,9 @@ use std::process::ExitCode;
 use futures_util::future::LocalBoxFuture;
 
 use crate::{
-    AclArgs, AlterTopicArgs, ClusterArgs, ConsumeArgs, FormatFlag, GroupCommand, ProduceArgs,
-    RecoverArgs, RollCommand, SegmentsArgs, TopicCommand, TransactionCommand, UserArgs,
+    AclArgs, AlterTopicArgs, ClusterArgs, ConsumeArgs, DescribeTopicArgs, FormatFlag, GroupCommand,
+    ProduceArgs, RecoverArgs, RollCommand, SegmentsArgs, TopicCommand, TransactionCommand,
+    TrimArgs, UserArgs,
 };
 
 pub enum ClientCommand {
@@ -14,6 +15,7 @@ pub enum ClientCommand {
     AlterTopic(AlterTopicArgs),
     Cluster(ClusterArgs),
     Consume(ConsumeArgs),
+    DescribeTopic(DescribeTopicArgs, FormatFlag),
     Group(GroupCommand, FormatFlag),
     Produce(ProduceArgs),
     Recover(RecoverArgs),
@@ -21,6 +23,7 @@ pub enum ClientCommand {
     Segments(SegmentsArgs),
     Topic(TopicCommand, FormatFlag),
     Transaction(TransactionCommand, FormatFlag),
+    Trim(TrimArgs),
     User(UserArgs),
 }
 
@@ -34,6 +37,7 @@ impl ClientCommand {
             Self::AlterTopic(args) => Box::pin(args.run()),
             Self::Cluster(args) => Box::pin(args.run()),
             Self::Consume(args) => Box::pin(args.run()),
+            Self::DescribeTopic(args, format) => Box::pin(args.run(format)),
             Self::Group(command, format) => Box::pin(command.run(format)),
             Self::Produce(args) => Box::pin(args.run()),
             Self::Recover(args) => Box::pin(args.run()),
@@ -41,6 +45,7 @@ impl ClientCommand {
             Self::Segments(args) => Box::pin(args.run()),
             Self::Topic(command, format) => Box::pin(command.run_with(format)),
             Self::Transaction(command, format) => Box::pin(command.run(format)),
+            Self::Trim(args) => Box::pin(args.run()),
             Self::User(args) => Box::pin(args.run()),
         }
     }

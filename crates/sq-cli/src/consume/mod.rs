@@ -1,5 +1,8 @@
 //! `sq consume`: prints a topic's records, without joining a consumer group.
 
+mod damage;
+mod fetch;
+mod group;
 mod visible;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -8,23 +11,24 @@ use std::ops::Range;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
-use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
-use kafka_protocol::messages::{FetchRequest, FetchResponse};
 use serde_json::{Value, json};
 use sq_protocol::batch::Record;
 use sq_sim::{Clock, SystemClock};
 
-use super::cluster_client::{
-    Broker, ClusterClient, CommandError, Isolation, Route, check, first, is_transient, topic_name,
-};
+use super::cluster_client::{Broker, ClusterClient, CommandError, Isolation};
+use super::delimiter::{self, Delimiter};
 use super::finish;
+use super::output::note;
+use super::time::parse_time_ms;
+use super::topic::{EARLIEST, LATEST};
+use fetch::Fetch;
+use group::Group;
 
-const EARLIEST: i64 = -2;
-const LATEST: i64 = -1;
 /// How often `--follow` checks for added partitions.
 const METADATA_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -37,9 +41,14 @@ pub struct ConsumeArgs {
     #[arg(short, long, value_parser = clap::value_parser!(i32).range(0..))]
     partition: Option<i32>,
     /// Start position in each partition: earliest, latest, an offset, -N (the last N records) or
-    /// @TIME (Unix milliseconds or 2026-01-31T12:00:00Z).
-    #[arg(long, value_name = "POSITION", default_value = "earliest", allow_negative_numbers = true, value_parser = position)]
+    /// @TIME, such as @2026-01-31T12:00:00Z or @-1h.
+    #[arg(long, value_name = "POSITION", default_value = "earliest",
+        allow_hyphen_values = true, value_parser = position)]
     from: Position,
+    /// Resume from this group's offsets, and commit what is printed. --from applies only where the
+    /// group has no offset. The group must have no members.
+    #[arg(short, long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
+    group: Option<String>,
     /// Wait for new records instead of exiting at the end.
     #[arg(short, long)]
     follow: bool,
@@ -51,6 +60,9 @@ pub struct ConsumeArgs {
         ignore_case = true
     )]
     isolation: Isolation,
+    /// Warn about damaged offsets and read on, instead of failing.
+    #[arg(long)]
+    skip_damaged: bool,
     /// Exit after this many records.
     #[arg(short = 'n', long)]
     count: Option<u64>,
@@ -63,8 +75,11 @@ pub struct ConsumeArgs {
         default_value = "value"
     )]
     print: Vec<Field>,
+    /// What to print after each record, such as \r\n or \0. It may be empty.
+    #[arg(short = 'D', long, value_name = "SEP", default_value = r"\n", value_parser = delimiter::parse)]
+    delimiter: Delimiter,
     /// Print each record as a line of JSON. Bytes that are not UTF-8 become {"base64": "..."}.
-    #[arg(long, conflicts_with = "print")]
+    #[arg(long, conflicts_with_all = ["print", "delimiter"])]
     json: bool,
     #[command(flatten)]
     broker: Broker,
@@ -88,25 +103,34 @@ enum Field {
     Value,
 }
 
-fn position(text: &str) -> Result<Position, &'static str> {
-    let text = &*text.trim().to_ascii_lowercase();
+fn position(text: &str) -> Result<Position, String> {
+    let text = text.trim();
     let number = |digits: &str| digits.parse().ok().filter(|number: &i64| *number >= 0);
-    let position = match (text, text.split_at_checked(1)) {
+    let position = match (&*text.to_ascii_lowercase(), text.split_at_checked(1)) {
         ("earliest" | "beginning", _) => Some(Position::Earliest),
         ("latest" | "end", _) => Some(Position::BeforeEnd(0)),
         (_, Some(("-", digits))) => number(digits).map(Position::BeforeEnd),
-        (_, Some(("@", time))) => Some(Position::Timestamp(super::flags::time_ms(time)?)),
+        (_, Some(("@", time))) => Some(Position::Timestamp(parse_time_ms(time)?)),
         _ => number(text).map(Position::Offset),
     };
-    position.ok_or("expected earliest, latest, an offset, -N or @TIME")
+    // A time that cannot be taken for an offset needs no @.
+    position
+        .or_else(|| parse_time_ms(text).ok().map(Position::Timestamp))
+        .ok_or_else(|| "expected earliest, latest, an offset, -N or @TIME".to_owned())
 }
 
 impl ConsumeArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
         let result = async {
+            let mut client = ClusterClient::connect(&self.broker).await?;
+            let group = match &self.group {
+                Some(id) => Some(Group::open(&mut client, id, &self.topic).await?),
+                None => None,
+            };
             let mut consumer = Consumer {
-                client: ClusterClient::connect(&self.broker).await?,
+                client,
+                group,
                 args: &self,
                 unread: BTreeMap::new(),
                 remaining: self.count.unwrap_or(u64::MAX),
@@ -144,7 +168,7 @@ impl ConsumeArgs {
                 }
             }
         }
-        writeln!(out)
+        out.write_all(&self.delimiter)
     }
 }
 
@@ -170,6 +194,7 @@ fn record_json(partition: i32, record: &Record) -> Value {
 struct Consumer<'a> {
     client: ClusterClient,
     args: &'a ConsumeArgs,
+    group: Option<Group<'a>>,
     /// The offsets still to print, by partition.
     unread: BTreeMap<i32, Range<i64>>,
     remaining: u64,
@@ -178,6 +203,7 @@ struct Consumer<'a> {
 impl Consumer<'_> {
     async fn run(&mut self, out: &mut impl Write) -> Result<(), CommandError> {
         self.add_partitions(self.args.from).await?;
+        self.commit().await?;
         let mut refreshed = SystemClock.now();
         for round in 0_usize.. {
             let mut by_leader = BTreeMap::<_, Vec<_>>::new();
@@ -198,10 +224,11 @@ impl Consumer<'_> {
                 // Only a fetch's first partition is sure to make progress or report its error.
                 let first = round % partitions.len();
                 partitions.rotate_left(first);
-                for data in self.fetch(&partitions, wait_ms).await? {
-                    self.print(data, out)?;
-                }
+                let printed = self.print_next(&partitions, wait_ms, out).await;
+                // What was printed before an error counts too.
                 out.flush()?;
+                self.commit().await?;
+                printed?;
             }
             if self.args.follow && SystemClock.now() >= refreshed + METADATA_INTERVAL {
                 self.add_partitions(Position::Earliest).await?;
@@ -211,18 +238,26 @@ impl Consumer<'_> {
         Ok(())
     }
 
+    /// Call it only when the output is flushed.
+    async fn commit(&mut self) -> Result<(), CommandError> {
+        let Some(group) = &mut self.group else {
+            return Ok(());
+        };
+        let positions = self.unread.iter().map(|(index, at)| (*index, at.start));
+        group.commit(&mut self.client, positions.collect()).await
+    }
+
     async fn add_partitions(&mut self, from: Position) -> Result<(), CommandError> {
         let described = self.client.topic(&self.args.topic, false).await?;
         let count = i32::try_from(described.partitions.len())?;
-        for partition in self
-            .args
-            .partition
-            .map_or(0..=count - 1, |only| only..=only)
-        {
-            if !self.unread.contains_key(&partition) {
-                let unread = self.range(partition, from).await?;
-                self.unread.insert(partition, unread);
-            }
+        let wanted = self.args.partition.map_or(0..=count - 1, |one| one..=one);
+        let added: Vec<_> = wanted.filter(|p| !self.unread.contains_key(p)).collect();
+        if let Some(group) = self.group.as_mut().filter(|_| !added.is_empty()) {
+            group.load(&mut self.client, &added).await?;
+        }
+        for partition in added {
+            let unread = self.range(partition, from).await?;
+            self.unread.insert(partition, unread);
         }
         Ok(())
     }
@@ -240,6 +275,29 @@ impl Consumer<'_> {
                     .await?
             }
         };
+        let stop = if self.args.follow { i64::MAX } else { end };
+        if let Some(group) = &self.group
+            && let Some(&offset) = group.offsets.get(&partition)
+        {
+            let subject = format!(
+                "{topic}/{partition}: group {:?} is at offset {offset}",
+                group.id
+            );
+            ensure!(
+                offset <= latest,
+                "{subject}, past the end ({latest}); move it with `sq group reset`"
+            );
+            if offset < earliest {
+                note(format_args!(
+                    "{subject}, but the records below {earliest} were deleted"
+                ));
+            } else if !matches!(from, Position::Earliest | Position::BeforeEnd(0)) {
+                note(format_args!(
+                    "{subject}, so --from is ignored; move it with `sq group reset`"
+                ));
+            }
+            return Ok(offset.max(earliest)..stop);
+        }
         let start = match from {
             Position::Earliest => earliest,
             Position::BeforeEnd(records) => {
@@ -258,7 +316,7 @@ impl Consumer<'_> {
                 offset
             }
         };
-        Ok(start..if self.args.follow { i64::MAX } else { end })
+        Ok(start..stop)
     }
 
     /// Where the last `records` records of `stored` begin. Markers, aborted transactions and
@@ -279,12 +337,18 @@ impl Consumer<'_> {
             let limit = usize::try_from(missing)?;
             while !unread.is_empty() {
                 for data in self.fetch(&[(partition, unread.start)], 500).await? {
+                    if damage::is_damage(data.error_code) {
+                        let (client, topic) = (&mut self.client, &self.args.topic);
+                        unread.start =
+                            damage::next_readable(client, topic, partition, &unread).await?;
+                        continue;
+                    }
                     visible::read(&self.args.topic, data, &mut unread, |record| {
                         if last.len() == limit {
                             last.pop_front();
                         }
                         last.push_back(record.offset);
-                        Ok(())
+                        Ok(true)
                     })?;
                 }
             }
@@ -303,50 +367,58 @@ impl Consumer<'_> {
         positions: &[(i32, i64)],
         wait_ms: i32,
     ) -> Result<Vec<PartitionData>, CommandError> {
-        let topic = &self.args.topic;
-        let &(routed, _) = first(topic, positions)?;
-        let partitions = positions.iter().map(|&(partition, offset)| {
-            FetchPartition::default()
-                .with_partition(partition)
-                .with_fetch_offset(offset)
-                .with_partition_max_bytes(1 << 20)
-        });
-        let wanted = FetchTopic::default()
-            .with_topic(topic_name(topic))
-            .with_partitions(partitions.collect());
-        let request = FetchRequest::default()
-            .with_max_wait_ms(wait_ms.min(self.client.timeout_ms() / 2))
-            .with_min_bytes(1)
-            .with_isolation_level(self.args.isolation as i8)
-            .with_max_bytes(16 << 20)
-            .with_topics(vec![wanted]);
-        let code = |response: &FetchResponse| {
-            let mut all = response
-                .responses
-                .iter()
-                .flat_map(|topic| &topic.partitions);
-            all.find(|p| p.partition_index == routed)
-                .map_or(response.error_code, |p| p.error_code)
+        let fetch = Fetch {
+            topic: &self.args.topic,
+            isolation: self.args.isolation,
+            partition_max_bytes: 1 << 20,
+            wait_ms,
         };
-        let response = self
-            .client
-            .call(Route::Leader(topic, routed), 12, &request, code)
-            .await?;
-        check(&format!("{topic}/{routed}"), code(&response), None)?;
-        let mut partitions = first(topic, response.responses)?.partitions;
-        partitions.retain(|data| !is_transient(data.error_code));
-        Ok(partitions)
+        fetch.send(&mut self.client, positions).await
     }
 
-    fn print(&mut self, data: PartitionData, out: &mut impl Write) -> Result<(), CommandError> {
-        let partition = data.partition_index;
-        let unread = self.unread.entry(partition).or_default();
-        visible::read(&self.args.topic, data, unread, |record| {
-            if self.remaining > 0 {
-                self.args.print(partition, record, out)?;
-                self.remaining -= 1;
+    /// Prints what one fetch returns.
+    async fn print_next(
+        &mut self,
+        positions: &[(i32, i64)],
+        wait_ms: i32,
+        out: &mut impl Write,
+    ) -> Result<(), CommandError> {
+        for data in self.fetch(positions, wait_ms).await? {
+            let partition = data.partition_index;
+            if self.remaining == 0 {
+                break;
             }
+            if damage::is_damage(data.error_code) {
+                self.skip_damage(partition).await?;
+                continue;
+            }
+            let unread = self.unread.entry(partition).or_default();
+            visible::read(&self.args.topic, data, unread, |record| {
+                let is_wanted = self.remaining > 0;
+                if is_wanted {
+                    self.args.print(partition, record, out)?;
+                    self.remaining -= 1;
+                }
+                Ok(is_wanted)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless the user chose to skip.
+    async fn skip_damage(&mut self, partition: i32) -> Result<(), CommandError> {
+        let (topic, unread) = (&self.args.topic, self.unread.entry(partition).or_default());
+        let next = damage::next_readable(&mut self.client, topic, partition, unread).await?;
+        let (first, last) = (unread.start, next - 1);
+        let damaged = format!("{topic}/{partition}: offsets {first} to {last} are damaged or lost");
+        if self.args.skip_damaged {
+            note(format_args!("{damaged}, and were skipped"));
+            unread.start = next;
             Ok(())
-        })
+        } else if self.group.is_some() {
+            bail!("{damaged}; read on with --skip-damaged")
+        } else {
+            bail!("{damaged}; read on with --skip-damaged, or with -p {partition} --from {next}")
+        }
     }
 }

@@ -12,12 +12,13 @@ use crate::cluster_client::{CommandError, check};
 const MAX_DECOMPRESSED_BYTES: usize = 1 << 30;
 
 /// Passes on the records within `unread`, except markers and those of the aborted transactions
-/// that the response lists. Moves the start of `unread` past the last batch.
+/// that the response lists. Moves the start of `unread` past the last batch, or to the first record
+/// for which `sink` returns false.
 pub(super) fn read(
     topic: &str,
     data: PartitionData,
     unread: &mut Range<i64>,
-    mut sink: impl FnMut(&Record) -> Result<(), CommandError>,
+    mut sink: impl FnMut(&Record) -> Result<bool, CommandError>,
 ) -> Result<(), CommandError> {
     let subject = format!(
         "{topic}/{} from offset {}",
@@ -42,13 +43,15 @@ pub(super) fn read(
         } else if !is_aborted && header.record_count != 0 {
             for record in batch::records(&batch, MAX_DECOMPRESSED_BYTES).map_err(invalid)? {
                 let record = record.map_err(invalid)?;
-                if unread.contains(&record.offset) {
-                    sink(&record)?;
+                if unread.contains(&record.offset) && !sink(&record)? {
+                    unread.start = record.offset;
+                    return Ok(());
                 }
             }
         }
         // Compaction may have removed the batch's last records, or all of them.
-        unread.start = unread.start.max(header.last_offset().saturating_add(1));
+        let next = header.last_offset().saturating_add(1);
+        unread.start = unread.start.max(next.min(unread.end));
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! `sq topic list` and `sq topic describe`.
 
 use std::fmt::Write as _;
+use std::process::ExitCode;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::DescribeConfigsRequest;
@@ -11,8 +12,11 @@ use serde_json::json;
 use sq_config::{FixedSetting, TopicKey};
 
 use super::TOPIC;
+use super::usage::Usage;
 use crate::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, first, text};
-use crate::output::{Cell, Format, Table};
+use crate::explain::explain;
+use crate::finish;
+use crate::output::{Cell, Format, FormatFlag, Table, note};
 
 /// The `config_source` of a setting that the topic overrides.
 const SET_FOR_TOPIC: i8 = 1;
@@ -41,21 +45,73 @@ pub(super) async fn list(broker: &Broker, format: Format) -> Result<String, Topi
     })
 }
 
+/// `sq topic describe --wide`, for which [`TopicCommand`](super::TopicCommand) has no field.
+#[derive(Clone, Debug)]
+pub struct DescribeTopicArgs {
+    pub name: String,
+    pub broker: Broker,
+}
+
+impl DescribeTopicArgs {
+    pub async fn run(self, format: FormatFlag) -> ExitCode {
+        match describe(&self.name, &self.broker, format.get(), true).await {
+            Ok(output) => finish::<String>(output.as_bytes(), Ok(())),
+            Err(error) => finish(&[], Err(error)),
+        }
+    }
+}
+
 pub(super) async fn describe(
     name: &str,
     broker: &Broker,
     format: Format,
+    is_wide: bool,
 ) -> Result<String, TopicError> {
     let mut client = ClusterClient::connect(broker).await?;
     let topic = client.topic(name, false).await?;
     let id = topic.topic_id.to_string();
-    let mut plain = format!(
-        "topic\t{name}\nid\t{id}\npartitions\t{}\n",
-        topic.partitions.len()
+    let settings = settings(name, &mut client).await;
+    if format == Format::Plain && !is_wide {
+        let count = topic.partitions.len();
+        let mut plain = format!("topic\t{name}\nid\t{id}\npartitions\t{count}\n");
+        plain.extend(topic.partitions.iter().map(partition_line));
+        setting_table(&settings?, &mut plain);
+        return Ok(plain);
+    }
+    let settings = match settings {
+        Err(TopicError::Refused {
+            error: ResponseError::TopicAuthorizationFailed,
+            ..
+        }) => {
+            note("the settings are left out; they need DescribeConfigs on the topic");
+            None
+        }
+        settings => Some(setting_table(&settings?, &mut String::new())),
+    };
+    let usage = Usage::gather(&mut client, name, &topic.partitions).await?;
+    let (partitions, groups) = (
+        partition_table(&topic.partitions, &usage),
+        usage.group_table(),
     );
-    let partitions = partition_table(&topic.partitions, &mut plain);
+    if format == Format::Json {
+        let object = json!({
+            "topic": name, "id": id, "partitions": partitions.json(),
+            "settings": settings.as_ref().map(Table::json), "groups": groups.json(),
+        });
+        return Ok(format!("{object}\n"));
+    }
+    let mut parts = vec![
+        format!("topic {name}, id {id}\n"),
+        partitions.render(format),
+    ];
+    parts.extend(settings.map(|table| table.render(format)));
+    parts.extend(usage.has_groups().then(|| groups.render(format)));
+    Ok(parts.join("\n"))
+}
+
+/// Also appends the lines for a pipe to `plain`.
+fn setting_table(settings: &[DescribeConfigsResourceResult], plain: &mut String) -> Table<3> {
     let mut table = Table::new(["key", "value", "source"]);
-    let settings = settings(name, &mut client).await?;
     let is_compacted = settings.iter().any(|setting| {
         let value = setting.value.as_deref().unwrap_or("");
         setting.name.as_str() == "cleanup.policy" && value.contains("compact")
@@ -76,20 +132,7 @@ pub(super) async fn describe(
         let _ = writeln!(plain, "{key}={value}\t({phrase})");
         table.row([key.into(), Cell::setting(key, value.into()), source.into()]);
     }
-    Ok(match format {
-        Format::Plain => plain,
-        Format::Terminal => format!(
-            "topic {name}, id {id}\n\n{}\n{}",
-            partitions.render(format),
-            table.render(format)
-        ),
-        Format::Json => {
-            let (partitions, settings) = (partitions.json(), table.json());
-            json!({ "topic": name, "id": id, "partitions": partitions, "settings": settings })
-                .to_string()
-                + "\n"
-        }
-    })
+    table
 }
 
 /// Most of Kafka's settings have no effect, and are shown only when they are set.
@@ -99,30 +142,49 @@ fn is_always_listed(key: &str) -> bool {
         || FixedSetting::ALL.iter().any(|fixed| fixed.name == key)
 }
 
-/// Also appends the lines for a pipe to `plain`.
-fn partition_table(partitions: &[MetadataResponsePartition], plain: &mut String) -> Table<4> {
-    let mut table = Table::new(["partition", "leader", "replicas", "error"]);
-    for partition in partitions {
+/// An offline partition has no leader.
+fn leader(partition: &MetadataResponsePartition) -> Option<i32> {
+    Some(partition.leader_id.0).filter(|id| *id >= 0)
+}
+
+fn partition_line(partition: &MetadataResponsePartition) -> String {
+    let replicas = partition.replica_nodes.iter().map(|id| id.0.to_string());
+    let error = ResponseError::try_from_code(partition.error_code);
+    format!(
+        "partition {}\tleader {}\treplicas {}{}\n",
+        partition.partition_index,
+        leader(partition).map_or("none".to_owned(), |id| id.to_string()),
+        replicas.collect::<Vec<_>>().join(","),
+        error.map_or(String::new(), |error| format!("\t{error}")),
+    )
+}
+
+fn partition_table(partitions: &[MetadataResponsePartition], usage: &Usage) -> Table<7> {
+    let rows = partitions.iter().map(|partition| {
         let index = partition.partition_index;
         let replicas: Vec<_> = partition.replica_nodes.iter().map(|id| id.0).collect();
-        // An offline partition has no leader.
-        let leader = Some(partition.leader_id.0).filter(|id| *id >= 0);
         let error = ResponseError::try_from_code(partition.error_code);
-        let _ = writeln!(
-            plain,
-            "partition {index}\tleader {}\treplicas {}{}",
-            leader.map_or("none".to_owned(), |id| id.to_string()),
-            replicas
-                .iter()
-                .map(i32::to_string)
-                .collect::<Vec<_>>()
-                .join(","),
-            error.map_or(String::new(), |error| format!("\t{error}")),
-        );
-        let error = error.map(|error| error.to_string());
-        table.row([index.into(), leader.into(), replicas.into(), error.into()]);
-    }
-    table
+        [
+            index.into(),
+            leader(partition).into(),
+            replicas.into(),
+            usage.starts.get(&index).copied().into(),
+            usage.ends.get(&index).copied().into(),
+            Cell::bytes(usage.sizes.get(&index).copied()),
+            Cell::from(error.map(|error| error.to_string()))
+                .readable(|_| error.map(|error| explain(error.code()))),
+        ]
+    });
+    let header = [
+        "partition",
+        "leader",
+        "replicas",
+        "start_offset",
+        "end_offset",
+        "size_bytes",
+        "error",
+    ];
+    Table::new(header).with_rows(rows)
 }
 
 async fn settings(

@@ -1,6 +1,8 @@
-//! `sq topic`: creates, lists, describes, alters and deletes topics.
+//! `sq topic`: creates, lists, describes, alters, trims and deletes topics.
 
 mod describe;
+mod trim;
+mod usage;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -24,6 +26,12 @@ use super::cluster_client::{
 };
 use super::output::{Format, FormatFlag};
 use super::{finish, key_value};
+pub use describe::DescribeTopicArgs;
+pub use trim::TrimArgs;
+
+/// `ListOffsets` timestamps for the start and the end of a partition.
+pub(crate) const EARLIEST: i64 = -2;
+pub(crate) const LATEST: i64 = -1;
 
 /// The `ConfigResource` type of a topic.
 const TOPIC: i8 = 2;
@@ -51,7 +59,7 @@ pub enum TopicCommand {
         #[command(flatten)]
         broker: Broker,
     },
-    /// Show a topic's partitions and settings.
+    /// Show a topic's partitions with their offsets and sizes, its settings and its groups.
     Describe {
         /// The topic.
         name: String,
@@ -104,7 +112,9 @@ impl TopicCommand {
                 format.done("created", &name)
             }
             Self::List { broker } => describe::list(&broker, format).await?,
-            Self::Describe { name, broker } => describe::describe(&name, &broker, format).await?,
+            Self::Describe { name, broker } => {
+                describe::describe(&name, &broker, format, false).await?
+            }
             Self::Delete { name, broker } => {
                 delete(&name, &broker).await?;
                 format.done("deleted", &name)
