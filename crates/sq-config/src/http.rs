@@ -8,6 +8,7 @@ pub(super) const KEYS: &[Key] = &[
     key!("http.listen" => http.listen = Some(address())),
     key!("http.tls" => http.tls = boolean()),
     key!("http.max_series" => http.max_series = whole(0, 1_000_000)),
+    key!("http.browse_records" => http.browse_records = Some(boolean())),
 ];
 
 /// Settings for health checks, metrics and the console.
@@ -20,6 +21,9 @@ pub struct HttpSettings {
     pub tls: bool,
     /// The most series of each metric that is labelled by topic or group.
     pub max_series: usize,
+    /// Whether the console shows records. By default it does with a login or on loopback.
+    #[doc(hidden)]
+    pub browse_records: Option<bool>,
 }
 
 impl HttpSettings {
@@ -41,6 +45,7 @@ impl Default for HttpSettings {
             listen: None,
             tls: false,
             max_series: 1000,
+            browse_records: None,
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::topics::Topics;
 /// The source of a setting, with the protocol's numbering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i8)]
-pub(super) enum Source {
+pub(crate) enum Source {
     /// Set on the topic.
     Topic = 1,
     /// In the broker's file.
@@ -34,13 +34,13 @@ pub(super) enum Source {
 
 /// A setting in the response.
 #[derive(Clone, Debug)]
-pub(super) struct Described {
-    pub(super) name: &'static str,
-    pub(super) value: String,
-    pub(super) source: Source,
+pub(crate) struct Described {
+    pub(crate) name: &'static str,
+    pub(crate) value: String,
+    pub(crate) source: Source,
     pub(super) read_only: bool,
     type_code: i8,
-    documentation: &'static str,
+    pub(crate) documentation: &'static str,
     /// The value at each source, in order of precedence.
     synonyms: Vec<(&'static str, String, Source)>,
 }
@@ -141,7 +141,7 @@ fn describe<F: FileSystem>(
 }
 
 /// The settings of a topic, by name.
-pub(super) fn describe_topic<F: FileSystem>(
+pub(crate) fn describe_topic<F: FileSystem>(
     topics: &Topics<F>,
     overrides: &TopicOverrides,
     factor: usize,

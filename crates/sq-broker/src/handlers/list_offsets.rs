@@ -264,6 +264,16 @@ async fn greatest_in<F: FileSystem>(
     found.unwrap_or(last)
 }
 
+/// The offset of the first record at or after a time.
+pub(crate) async fn offset_at_time<F: FileSystem>(
+    broker: &Broker<F>,
+    reader: &PartitionReader<F>,
+    timestamp: i64,
+) -> Result<Option<u64>, ReadError> {
+    let found = Box::pin(first_since(broker, reader, timestamp)).await?;
+    Ok(found.offset.try_into().ok())
+}
+
 /// The first record at or after a time.
 async fn first_since<F: FileSystem>(
     broker: &Broker<F>,

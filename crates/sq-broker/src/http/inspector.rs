@@ -18,7 +18,11 @@ use sq_roll::RollRecord;
 use sq_sim::{FileSystem, Instant};
 
 use super::health::ClusterView;
+use super::scan::{SEARCH_TIMEOUT, Scanner};
+use super::search::Search;
+use super::{transactions, within};
 use crate::broker::Broker;
+use crate::metrics::throughput::Traffic;
 use crate::metrics::{micros, trigger_name};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,7 +30,8 @@ const MAX_ROLLS: usize = 200;
 /// Sizes may need directory listings, so they are reused for this multiple of the time they took.
 const USAGE_REUSE_FACTOR: u32 = 100;
 
-#[derive(Debug, Serialize, Deserialize)]
+/// A broker answers a query that it does not know with an empty message.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Query {
     /// The [`Offsets`] of these topics' partitions that the broker leads.
     Offsets(BTreeSet<String>),
@@ -40,6 +45,31 @@ pub(super) enum Query {
     Timeline(String, u32),
     /// The [`Backlogs`] of these topics' partitions that the broker leads.
     Backlogs(BTreeSet<String>),
+    /// The ids of the groups that it coordinates and that have offsets in this topic.
+    GroupIdsOf(String),
+    /// The recent [`Traffic`] of a topic or of the broker. Null without an HTTP port.
+    Throughput(Option<String>),
+    /// The transactional ids that it coordinates and that match this filter.
+    Transactions(String),
+    /// A page of records from partitions that it leads.
+    Search(Search),
+}
+
+impl Query {
+    fn timeout(&self) -> Duration {
+        match self {
+            Self::Search(_) => SEARCH_TIMEOUT,
+            _ => QUERY_TIMEOUT,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Unanswered {
+    /// The broker is unreachable or slow, or cannot answer now.
+    Silent,
+    /// The broker runs an older release, or has not finished starting.
+    Unsupported,
 }
 
 /// The compaction state, by topic and partition.
@@ -83,6 +113,7 @@ pub(crate) struct Inspector<F: FileSystem> {
     pub(super) broker: Arc<Broker<F>>,
     /// The last result and when it expires.
     usage: tokio::sync::Mutex<(Usage, Instant)>,
+    scanner: Scanner,
 }
 
 impl<F: FileSystem> Inspector<F> {
@@ -91,6 +122,7 @@ impl<F: FileSystem> Inspector<F> {
         let inspector = Arc::new(Self {
             broker: Arc::clone(broker),
             usage: (Usage::default(), broker.clock.now()).into(),
+            scanner: Scanner::new(&broker.decoding),
         });
         if let Some(replicator) = broker.replicator() {
             replicator.set_query_handler(Arc::new(PeerHandler(Arc::downgrade(&inspector))));
@@ -104,32 +136,41 @@ impl<F: FileSystem> Inspector<F> {
         to: BrokerId,
         query: &Query,
     ) -> Option<T> {
-        let query = encode(query);
+        self.try_ask(to, query).await.ok()
+    }
+
+    pub(super) async fn try_ask<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        to: BrokerId,
+        query: &Query,
+    ) -> Result<T, Unanswered> {
         let answer = match self.broker.replicator() {
             Some(replicator) if to != self.broker.meta.broker() => {
-                self.in_time(replicator.query(to, query)).await?.ok()?
+                let call = replicator.query(to, encode(query));
+                let answer = within(&*self.broker.clock, query.timeout(), call).await;
+                answer.and_then(Result::ok)
             }
-            // A task, so that a slow answer still fills the cache.
-            _ => self
-                .in_time(tokio::spawn(Arc::clone(self).answer(query)))
-                .await?
-                .ok()??,
+            _ => self.answer_in_time(query.clone()).await,
         };
-        serde_json::from_slice(&answer).ok()
+        match answer {
+            Some(answer) if answer.is_empty() => Err(Unanswered::Unsupported),
+            Some(answer) => serde_json::from_slice(&answer).map_err(|_| Unanswered::Silent),
+            None => Err(Unanswered::Silent),
+        }
     }
 
     /// Asks every live broker.
     pub(super) async fn ask_all<T: DeserializeOwned>(
         self: &Arc<Self>,
         query: &Query,
-    ) -> BTreeMap<BrokerId, Option<T>> {
+    ) -> BTreeMap<BrokerId, Result<T, Unanswered>> {
         let cluster = ClusterView::of(&self.broker);
         let mut ids: BTreeSet<_> = cluster
             .brokers()
             .filter(|id| cluster.is_alive(*id))
             .collect();
         ids.insert(self.broker.meta.broker());
-        let answers = join_all(ids.iter().map(|id| self.ask(*id, query))).await;
+        let answers = join_all(ids.iter().map(|id| self.try_ask(*id, query))).await;
         ids.into_iter().zip(answers).collect()
     }
 
@@ -149,15 +190,18 @@ impl<F: FileSystem> Inspector<F> {
     }
 
     pub(super) async fn in_time<T>(&self, future: impl Future<Output = T>) -> Option<T> {
-        tokio::select! {
-            biased;
-            output = future => Some(output),
-            () = self.broker.clock.sleep(QUERY_TIMEOUT) => None,
-        }
+        within(&*self.broker.clock, QUERY_TIMEOUT, future).await
     }
 
-    async fn answer(self: Arc<Self>, query: Bytes) -> Option<Bytes> {
-        Some(match serde_json::from_slice(&query).ok()? {
+    async fn answer_in_time(self: &Arc<Self>, query: Query) -> Option<Bytes> {
+        let timeout = query.timeout();
+        // A task, so that a slow answer still fills the cache.
+        let task = tokio::spawn(Arc::clone(self).answer(query));
+        within(&*self.broker.clock, timeout, task).await?.ok()?
+    }
+
+    async fn answer(self: Arc<Self>, query: Query) -> Option<Bytes> {
+        Some(match query {
             Query::Offsets(topics) => encode(&self.local_offsets(topics)),
             Query::Backlogs(topics) => encode(&self.local_backlogs(&topics)),
             Query::Usage => encode(&self.local_usage().await),
@@ -172,6 +216,22 @@ impl<F: FileSystem> Inspector<F> {
             Query::Timeline(topic, partition) => {
                 encode(&self.local_timeline(&topic, partition).await?)
             }
+            Query::GroupIdsOf(topic) => {
+                let groups = self.local_groups(None).await.into_iter();
+                let groups = groups.filter(|group| group.offsets.contains_key(&topic));
+                encode(&groups.map(|group| group.id).collect::<Vec<_>>())
+            }
+            Query::Throughput(topic) => encode(&self.local_throughput(topic.as_deref())),
+            Query::Transactions(filter) => encode(&transactions::list(&*self.broker, filter).await),
+            Query::Search(search) => encode(&self.scanner.search(&*self.broker, search).await),
+        })
+    }
+
+    fn local_throughput(&self, name: Option<&str>) -> Option<Vec<Traffic>> {
+        let (metrics, topics) = (self.broker.metrics.as_ref()?, self.broker.topics.current());
+        Some(match name.map(|name| topics.by_name(name)) {
+            Some(None) => Vec::new(),
+            topic => metrics.throughput(topic.flatten().map(|topic| topic.record.id)),
         })
     }
 
@@ -309,11 +369,8 @@ impl<F: FileSystem> Handler for PeerHandler<F> {
     fn handle(&self, _from: BrokerId, query: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
         let inspector = self.0.upgrade();
         let answer = async move {
-            let inspector = inspector?;
-            inspector
-                .in_time(tokio::spawn(Arc::clone(&inspector).answer(query)))
-                .await?
-                .ok()?
+            let (inspector, query) = (inspector?, serde_json::from_slice::<Query>(&query).ok()?);
+            inspector.answer_in_time(query).await
         };
         Box::pin(async move { answer.await.into_iter().collect() })
     }

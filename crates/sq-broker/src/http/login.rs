@@ -45,9 +45,23 @@ impl<F: FileSystem> Viewer<'_, F> {
         self.sees_group(&group.id)
     }
 
-    fn sees(&self, resource: Resource<'_>) -> bool {
-        self.broker
-            .authorize(&self.session, Operation::Describe, resource)
+    /// Whether the topic's records may be read. Logs and counts a denial, as a fetch does.
+    pub(super) fn check_read(&self, topic: &str) -> bool {
+        let (operation, resource) = (Operation::Read, Resource::Topic(topic));
+        let is_allowed = self.may(operation, resource);
+        if !is_allowed {
+            let security = &self.broker.security;
+            security.record_denial(&self.session, operation, resource);
+        }
+        is_allowed
+    }
+
+    pub(super) fn sees(&self, resource: Resource<'_>) -> bool {
+        self.may(Operation::Describe, resource)
+    }
+
+    pub(super) fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
+        self.broker.authorize(&self.session, operation, resource)
     }
 }
 

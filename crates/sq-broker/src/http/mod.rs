@@ -1,20 +1,27 @@
 //! The HTTP port: health checks, metrics and the console.
 //!
 //! `listener` accepts connections and `routes` dispatches them. `scrape` and `views` read the state
-//! of all brokers through `inspector`, limited to what the `login` may see.
+//! of all brokers through `inspector`, limited to what the `login` may see. `search` describes how
+//! records are browsed.
 
+mod browse;
 mod health;
 mod inspector;
 mod listener;
 mod login;
 mod routes;
+mod scan;
 mod scrape;
+mod search;
+mod transactions;
 mod views;
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use axum::http::StatusCode;
 use sq_sim::{Clock, FileSystem};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -26,6 +33,13 @@ use sq_security::tls::Acceptor;
 
 use crate::metrics::Exposition;
 use routes::App;
+
+type Failure = (StatusCode, &'static str);
+
+const NOT_FOUND: Failure = (
+    StatusCode::NOT_FOUND,
+    "it does not exist, is unavailable, or is hidden by ACLs\n",
+);
 
 /// Serves until it is dropped. It starts before the broker, to answer health checks meanwhile.
 pub(crate) struct HttpServer<F: FileSystem> {
@@ -75,6 +89,9 @@ impl<F: FileSystem> HttpServer<F> {
         if !self.app.is_loopback {
             if !settings.is_secured() {
                 tracing::warn!(%address, "the HTTP port shows topic and group names without a login");
+                if settings.http.browse_records == Some(true) {
+                    tracing::warn!(%address, "http.browse_records shows all records without a login");
+                }
             } else if !settings.http.tls {
                 tracing::warn!(%address, "console passwords are sent unencrypted; set http.tls");
             }
@@ -85,5 +102,17 @@ impl<F: FileSystem> HttpServer<F> {
 
     pub(crate) fn url(&self) -> &str {
         &self.url
+    }
+}
+
+async fn within<T>(
+    clock: &dyn Clock,
+    time: Duration,
+    future: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        output = future => Some(output),
+        () = clock.sleep(time) => None,
     }
 }

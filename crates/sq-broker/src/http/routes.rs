@@ -11,20 +11,22 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router, middleware};
 use serde_json::{Value, json};
+use sq_config::Settings;
 use sq_sim::FileSystem;
 
 use super::health::Readiness;
 use super::inspector::Inspector;
 use super::login::Logins;
-use super::scrape;
+use super::search::Page;
 use super::views::{Params, View};
+use super::{Failure, NOT_FOUND, browse, scrape};
 use crate::metrics::Exposition;
 
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 const CONTENT_POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-const ASSETS: [(&str, &str, &str); 7] = [
+const ASSETS: [(&str, &str, &str); 10] = [
     (
         "/",
         "text/html; charset=utf-8",
@@ -36,13 +38,23 @@ const ASSETS: [(&str, &str, &str); 7] = [
         "image/svg+xml",
         include_str!("console/icon.svg"),
     ),
+    ("/admin.js", JAVASCRIPT, include_str!("console/admin.js")),
     ("/app.js", JAVASCRIPT, include_str!("console/app.js")),
     ("/charts.js", JAVASCRIPT, include_str!("console/charts.js")),
+    (
+        "/payload.js",
+        JAVASCRIPT,
+        include_str!("console/payload.js"),
+    ),
+    (
+        "/records.js",
+        JAVASCRIPT,
+        include_str!("console/records.js"),
+    ),
     ("/pages.js", JAVASCRIPT, include_str!("console/pages.js")),
     ("/ui.js", JAVASCRIPT, include_str!("console/ui.js")),
 ];
 
-type Failure = (StatusCode, &'static str);
 type Exporter = Box<dyn Fn(&mut Exposition) + Send + Sync>;
 
 const UNAUTHORIZED: Failure = (
@@ -83,6 +95,29 @@ impl<F: FileSystem> App<F> {
     }
 }
 
+/// Why this port shows no records, if it does not.
+fn browsing_refusal(
+    settings: &Settings,
+    is_loopback: bool,
+    has_own_host: bool,
+) -> Option<&'static str> {
+    match settings.http.browse_records {
+        Some(false) => Some(
+            "Browsing is off, because http.browse_records is false. Set it to true and restart the broker.\n",
+        ),
+        _ if settings.is_secured() => None,
+        None if !is_loopback => Some(
+            "Browsing is off, because this port needs no login and is not on loopback. \
+             Turn on authentication, or set http.browse_records = true to show all records to anyone who can reach the port.\n",
+        ),
+        // Through DNS rebinding, any web page could read them from outside the network.
+        _ if !has_own_host => Some(
+            "Without a login, records are shown only at localhost, an IP address, the advertised host or the host of http.listen.\n",
+        ),
+        _ => None,
+    }
+}
+
 fn is_own_host(header: &HeaderValue, configured: &str) -> bool {
     Authority::try_from(header.as_bytes()).is_ok_and(|authority| {
         let host = authority.host().trim_matches(['[', ']']);
@@ -98,6 +133,7 @@ pub(super) fn router<F: FileSystem>(app: Arc<App<F>>) -> Router {
         .route("/readyz", get(ready::<F>))
         .route("/metrics", get(metrics::<F>))
         .route("/api/session", post(log_in::<F>).delete(log_out::<F>))
+        .route("/api/search", get(search::<F>))
         .route("/api/{view}", get(view::<F>))
         .fallback((
             StatusCode::NOT_FOUND,
@@ -193,8 +229,45 @@ async fn view<F: FileSystem>(
         .await
         .ok_or(UNAUTHORIZED)?;
     let body = View::new(inspector, viewer, params).render(&name).await;
-    body.map(Json).ok_or((
-        StatusCode::NOT_FOUND,
-        "it does not exist, is unavailable, or is hidden by ACLs\n",
-    ))
+    body.map(Json).ok_or(NOT_FOUND)
+}
+
+async fn search<F: FileSystem>(
+    State(app): State<Arc<App<F>>>,
+    Extension(peer): Extension<SocketAddr>,
+    Query(request): Query<browse::Request>,
+    headers: HeaderMap,
+) -> Result<Json<Page>, Failure> {
+    let inspector = app.inspector_for(&headers)?;
+    let (broker, settings) = (&inspector.broker, &inspector.broker.settings);
+    let viewer = app.logins.viewer(broker, &headers, peer).await;
+    let viewer = viewer.ok_or(UNAUTHORIZED)?;
+    let has_own_host = headers.get(header::HOST).is_none_or(|host| {
+        let listen = settings.http.listen.iter();
+        let mut own = listen.chain([&broker.identity.advertised]);
+        own.any(|address| is_own_host(host, &address.host))
+    });
+    if let Some(reason) = browsing_refusal(settings, app.is_loopback, has_own_host) {
+        return Err((StatusCode::FORBIDDEN, reason));
+    }
+    browse::search(inspector, &viewer, &request).await.map(Json)
+}
+
+#[test]
+fn browsing_needs_a_login_loopback_or_the_setting() {
+    // Loopback, another address, and another address under a foreign host name.
+    let ports = [(true, true), (false, true), (false, false)];
+    for (is_secured, setting, expected) in [
+        (false, None, [true, false, false]),
+        (false, Some(true), [true, true, false]),
+        (false, Some(false), [false; 3]),
+        (true, None, [true; 3]),
+        (true, Some(false), [false; 3]),
+    ] {
+        let mut settings = Settings::default();
+        settings.security.authorization = is_secured;
+        settings.http.browse_records = setting;
+        let refusals = ports.map(|(loopback, own)| browsing_refusal(&settings, loopback, own));
+        assert_eq!(refusals.map(|refusal| refusal.is_none()), expected);
+    }
 }

@@ -1,5 +1,8 @@
 //! The JSON behind each console page. It is private to the console and may change in any release.
 
+mod admin;
+mod topic;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use sq_meta::{BrokerId, PartitionId};
 use sq_sim::FileSystem;
 
 use super::health::{ClusterView, Health};
-use super::inspector::{Backlog, Backlogs, Inspector, Offsets, Query, Usage};
+use super::inspector::{Backlog, Backlogs, Inspector, Offsets, Query, Unanswered, Usage};
 use super::login::Viewer;
 use crate::handlers::cluster_admin;
 use crate::topics::{Topic, TopicMap};
@@ -40,6 +43,8 @@ pub(super) struct View<'a, F: FileSystem> {
     topics: Arc<TopicMap<F>>,
     /// Live brokers that did not answer.
     silent: BTreeSet<u32>,
+    /// Live brokers that did not know a query.
+    older: BTreeSet<u32>,
     paging: Value,
 }
 
@@ -58,6 +63,7 @@ impl<'a, F: FileSystem> View<'a, F> {
             topics: broker.topics.current(),
             cluster: ClusterView::of(broker),
             silent: BTreeSet::new(),
+            older: BTreeSet::new(),
             paging: Value::Null,
         }
     }
@@ -69,8 +75,17 @@ impl<'a, F: FileSystem> View<'a, F> {
             "topics" => self.topics().await,
             "topic" => self.topic().await?,
             "partition" => self.partition().await?,
-            "groups" => self.groups().await,
+            "groups" => self.groups(None).await,
             "group" => self.group().await?,
+            "records" => self.records()?,
+            "settings" => self.settings()?,
+            "consumers" => {
+                let topic = self.named_topic()?.record.name.to_string();
+                self.groups(Some(topic)).await
+            }
+            "transactions" => self.transactions().await,
+            "users" => self.users(),
+            "acls" => self.acls(),
             _ => return None,
         };
         Some(json!({
@@ -78,24 +93,26 @@ impl<'a, F: FileSystem> View<'a, F> {
             "user": self.viewer.user,
             "has_controller": self.cluster.has_controller(),
             "silent_brokers": self.silent,
+            "older_brokers": self.older,
             "paging": self.paging,
             "data": data,
         }))
     }
 
     async fn overview(&mut self) -> Value {
-        let status = if self.viewer.sees_cluster() {
+        let (status, throughput) = if self.viewer.sees_cluster() {
             let mut status = cluster_admin::status(&self.inspector.broker).await;
             status.hide_topics(|name| self.viewer.sees_topic(name));
-            Some(status)
+            (Some(status), Some(self.throughput(None).await))
         } else {
-            None
+            (None, None)
         };
         let usage = self.usage().await;
         let disks: BTreeMap<_, _> = usage.iter().map(|(id, usage)| (id.0, usage.disk)).collect();
         let topics = self.visible_topics();
         let health = self.count_health(&topics);
-        json!({ "status": status, "disks": disks, "health": health, "topics": self.topic_rows(topics, &usage).await })
+        let topics = self.topic_rows(topics, &usage).await;
+        json!({ "status": status, "disks": disks, "health": health, "topics": topics, "throughput": throughput })
     }
 
     async fn topics(&mut self) -> Value {
@@ -140,6 +157,7 @@ impl<'a, F: FileSystem> View<'a, F> {
 
     async fn topic(&mut self) -> Option<Value> {
         let topic = self.named_topic()?;
+        let throughput = self.throughput(Some(self.params.name.clone())).await;
         let offsets = self
             .inspector
             .offsets([self.params.name.clone()].into())
@@ -175,9 +193,12 @@ impl<'a, F: FileSystem> View<'a, F> {
             }))
         });
         let rows: Value = rows.collect();
-        Some(
-            json!({ "partitions": rows, "replicas": topic.replicas.wanted, "health": self.count_health(&[topic]) }),
-        )
+        Some(json!({
+            "partitions": rows,
+            "replicas": topic.replicas.wanted,
+            "health": self.count_health(&[topic]),
+            "throughput": throughput,
+        }))
     }
 
     async fn partition(&mut self) -> Option<Value> {
@@ -215,16 +236,21 @@ impl<'a, F: FileSystem> View<'a, F> {
         }))
     }
 
-    async fn groups(&mut self) -> Value {
-        let answers = self.ask_all::<Vec<String>>(&Query::GroupIds).await;
+    /// All groups, or those with offsets in a topic and their lag in it.
+    async fn groups(&mut self, topic: Option<String>) -> Value {
+        let query = topic.clone().map_or(Query::GroupIds, Query::GroupIdsOf);
+        let answers = self.ask_all::<Vec<String>>(&query).await;
         let mut ids: BTreeSet<_> = answers.into_values().flatten().collect();
         ids.retain(|id| self.matches(id) && self.viewer.sees_group(id));
         let ids = self.page(ids.into_iter().collect());
         let (groups, offsets) = self.load_groups(ids).await;
-        groups
-            .values()
-            .map(|group| self.group_row(group, &offsets))
-            .collect()
+        let rows = groups.into_values().map(|mut group| {
+            if let Some(topic) = &topic {
+                group.offsets.retain(|name, _| name == topic);
+            }
+            self.group_row(&group, &offsets)
+        });
+        rows.collect()
     }
 
     async fn group(&mut self) -> Option<Value> {
@@ -321,17 +347,15 @@ impl<'a, F: FileSystem> View<'a, F> {
     }
 
     async fn ask_all<T: DeserializeOwned>(&mut self, query: &Query) -> BTreeMap<BrokerId, T> {
-        let answers = self.inspector.ask_all(query).await;
-        self.silent.extend(
-            answers
-                .iter()
-                .filter(|(_, answer)| answer.is_none())
-                .map(|(id, _)| id.0),
-        );
+        let mut answers = BTreeMap::new();
+        for (id, answer) in self.inspector.ask_all::<T>(query).await {
+            match answer {
+                Ok(answer) => answers.insert(id, answer).is_none(),
+                Err(Unanswered::Silent) => self.silent.insert(id.0),
+                Err(Unanswered::Unsupported) => self.older.insert(id.0),
+            };
+        }
         answers
-            .into_iter()
-            .filter_map(|(id, answer)| Some((id, answer?)))
-            .collect()
     }
 
     fn named_topic(&self) -> Option<Arc<Topic<F>>> {

@@ -4,6 +4,7 @@ mod disk;
 mod exposition;
 mod requests;
 mod rolls;
+pub(crate) mod throughput;
 mod timeline;
 
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use kafka_protocol::ResponseError;
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
-use sq_meta::PartitionId;
+use sq_meta::{PartitionId, TopicId};
 use sq_roll::Node;
 
 pub(crate) use disk::{DiskMetrics, MeteredFileSystem};
@@ -25,6 +26,7 @@ pub(crate) use timeline::Bucket;
 use requests::RequestMetrics;
 use rolls::RollMetrics;
 use sq_config::HttpSettings;
+use throughput::{Throughput, Traffic};
 use timeline::Timelines;
 
 /// A broker's recorded metrics. They exist only while `http.listen` is set.
@@ -42,6 +44,8 @@ struct ProduceMetrics {
     bytes: u64,
     errors: BTreeMap<i16, u64>,
     timelines: Timelines,
+    /// Also counts fetched bytes. It is here so that a batch takes one lock.
+    throughput: Throughput,
 }
 
 /// The destination and size of a produced batch.
@@ -75,7 +79,12 @@ impl Metrics {
     }
 
     pub(crate) fn finish_request(&self, start: RequestStart, response_bytes: usize) {
-        self.requests.record(start, self.now(), response_bytes);
+        let now = self.now();
+        self.requests.record(start, now, response_bytes);
+        if start.is_fetch() {
+            let traffic = [0, 0, response_bytes as u64];
+            self.produce.lock().throughput.record(None, now, traffic);
+        }
     }
 
     /// Counts a client connection until the result is dropped.
@@ -87,6 +96,8 @@ impl Metrics {
         let (now, mut produce) = (self.now(), self.produce.lock());
         produce.records += batch.records;
         produce.bytes += batch.bytes;
+        let (topic, traffic) = (batch.partition.topic, [batch.records, batch.bytes, 0]);
+        produce.throughput.record(Some(topic), now, traffic);
         produce
             .timelines
             .record(batch.partition, now, now.saturating_sub(arrived));
@@ -99,6 +110,11 @@ impl Metrics {
     /// A partition's recent latencies. Starts recording them if necessary.
     pub(crate) fn timeline(&self, partition: PartitionId) -> Vec<Bucket> {
         self.produce.lock().timelines.view(partition, self.now())
+    }
+
+    /// The recent traffic of a topic or of this broker, newest first.
+    pub(crate) fn throughput(&self, topic: Option<TopicId>) -> Vec<Traffic> {
+        self.produce.lock().throughput.view(topic, self.now())
     }
 
     pub(crate) fn export(&self, out: &mut Exposition) {

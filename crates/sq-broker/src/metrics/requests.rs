@@ -26,6 +26,10 @@ impl RequestStart {
             at,
         })
     }
+
+    pub(super) fn is_fetch(self) -> bool {
+        self.api_key == ApiId::Fetch.key()
+    }
 }
 
 #[derive(Debug)]

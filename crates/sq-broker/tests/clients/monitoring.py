@@ -9,24 +9,19 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 
-from confluent_kafka import Consumer, Producer, TopicPartition
-from playwright.sync_api import Locator, Page, expect
+from confluent_kafka import Consumer, Producer
+from playwright.sync_api import expect
 
+import browsing
 from suite.clients import ROOT
 from suite.cluster import Cluster
 from suite.deployment import TIMEOUT, Deployment, wait_until
 from suite.jobs import argument_parser, run_jobs
 from suite.secured import ADMIN, Secured
-from suite.web import RULES, Http, browser, consoles, prometheus, query
+from suite.web import HTTP, MARKUP, RULES, Http, browser, commit, consoles, follow, prometheus, query, run, tile
 
 MANUAL = (ROOT / "sq/docs/monitoring.md").read_text()
-HTTP = "--http=127.0.0.1:0"
 SMALL_SEGMENTS = "[topic]\nsegment.bytes = 19500\n"
-MARKUP = '<img src=x onerror="alert(1)">&amp;\\ ü/?#%'
-
-
-def run(*command: object) -> str:
-    return subprocess.check_output(list(map(str, command)), text=True, timeout=TIMEOUT)
 
 
 def produce(bootstrap: str, topic: str, records: int, size: int = 1000) -> None:
@@ -38,21 +33,8 @@ def produce(bootstrap: str, topic: str, records: int, size: int = 1000) -> None:
         assert producer.flush(TIMEOUT) == 0
 
 
-def commit(settings: dict[str, str], group: str, **offsets: int) -> None:
-    with closing(Consumer(settings | {"group.id": group})) as consumer:
-        consumer.commit(offsets=[TopicPartition(topic, 0, at) for topic, at in offsets.items()], asynchronous=False)
-
-
 def is_positive(http: Http, metric: str) -> bool:
     return http.metrics()[metric] > 0
-
-
-def tile(page: Page, name: str) -> Locator:
-    return page.locator(f"dt:text-is('{name}') + dd")
-
-
-def follow(page: Page, name: str) -> None:
-    page.get_by_role("link", name=name, exact=True).first.click()
 
 
 def test_alerts(_sq: Path, _directory: Path) -> None:
@@ -302,6 +284,15 @@ def check_browser_login(secured: Secured, anonymous: Http) -> None:
         log_in("pä:ss")
         expect(tile(page, "Topics")).to_have_text("1")
         assert anonymous.get("/api/topics")[0] == 401
+        follow(page, "Security")
+        expect(page.get_by_role("row", name="prometheus")).to_contain_text("iterations")
+        page.get_by_role("row", name="prometheus").get_by_role("link").click()
+        expect(page.locator("tbody td:nth-child(4)")).to_have_text(["Topic", "Group", "Cluster"])
+        page.goto(f"{anonymous.url}/#/records?name=open")
+        expect(page.get_by_text("Records require Read on the topic.")).to_be_visible()
+        secured.shell(f"sq acl add --allow-principal User:checkout --operation read --topic open {ADMIN}")
+        page.get_by_role("button", name="Search").click()
+        expect(browsing.column(page, "Value")).to_have_text(list("54321"))
         secured.shell(f"sq user delete checkout {ADMIN}")
         expect(page.get_by_label("Password")).to_be_visible()
         expect(page.locator("main")).to_be_empty()
@@ -318,36 +309,49 @@ def test_login(sq: Path, directory: Path) -> None:
         secured.shell(f"""sq() {{ command sq "$@" {ADMIN}; }}
             echo pä:ss > checkout.password
             sq user add checkout --password-file checkout.password
-            {allow} --topic open --group open
+            {allow} --topic open --group open --transactional-id open
             seq 5 | sq produce open
             seq 9 | sq produce secret
             {commands}""")
         for group in ("open", "secret"):
             commit(secured.login(), group, open=1, secret=1)
+        for name in ("open", "secret"):
+            producer = Producer(secured.login() | {"transactional.id": name, "log_level": 0})
+            producer.init_transactions(TIMEOUT)
+            producer.begin_transaction()
+            browsing.send(producer, "secret", {"value": "pending"})
         assert anonymous.get("/healthz")[0] == anonymous.get("/readyz")[0] == 200
-        for view in ("overview", "topics", "topic", "partition", "groups", "group"):
+        named = ("topic", "partition", "group", "records", "consumers", "settings")
+        for view in ("overview", "topics", "groups", "transactions", "users", "acls", *named):
             assert anonymous.get(f"/api/{view}?name=open")[0] == 401
             assert "secret" not in checkout.body(f"/api/{view}?name=open")
-        for view in ("topic", "partition", "group"):
+        for view in (*named, "search"):
             assert checkout.get(f"/api/{view}?name=secret") == checkout.get(f"/api/{view}?name=missing")
+        assert [http.get("/api/search?name=open")[0] for http in (anonymous, checkout)] == [401, 403]
+        assert [checkout.api(view, name="open") for view in ("settings", "users", "acls")] == [None] * 3
+        assert [(row["id"], row["topics"]) for row in checkout.api("transactions")["rows"]] == [("open", {})]
         overview = checkout.api("overview")
+        assert overview["throughput"] is None
         assert (overview["status"], overview["disks"], overview["health"]) == (None, {}, {"online": 1})
         assert [group["lag"] for group in checkout.api("groups")] == [4]
         assert [http.get("/metrics")[0] for http in (anonymous, wrong, checkout)] == [401, 401, 403]
         secured.shell(f"{allow} --cluster {ADMIN}")
         assert "secret" not in checkout.body("/metrics")
+        assert {key for user in checkout.api("users") for key in user} == {"name", "iterations", "acls"}
         assert checkout.metrics()["sq_authentication_failures_total"] == 1
         with prometheus(directory, anonymous, job_settings) as server:
-            wait_until(lambda: query(server, "sum(sq_group_lag_records)") == [24], "Prometheus sees every group")
+            wait_until(lambda: query(server, "sum(sq_group_lag_records)") == [28], "Prometheus sees every group")
         check_browser_login(secured, anonymous)
 
 
 def test_guards(sq: Path, directory: Path) -> None:
-    with Deployment(sq, directory, flags=(HTTP,)), ExitStack() as stack:
+    with Deployment(sq, directory, config="http.browse_records = false", flags=(HTTP,)), ExitStack() as stack:
         http = consoles(directory / "sq.out")[0]
         for host, status in {"LocalHost:1": 200, "[::1]:1": 200, "127.0.0.1": 200, "localhost.example": 403}.items():
             http.headers = {"Host": host}
             assert [http.get(path)[0] for path in ("/metrics", "/api/topics", "/healthz")] == [status, status, 200]
+            code, reason = http.get("/api/search?name=any")
+            assert code == 403 and ("http.browse_records is false" if status == 200 else "Host header") in reason
         address = ("127.0.0.1", int(http.url.rsplit(":", 1)[1]))
         idle = [stack.enter_context(socket.create_connection(address, TIMEOUT)) for _ in range(64)]
         assert http.body("/healthz") == "ok\n" and idle[0].recv(1) == b""
@@ -377,8 +381,12 @@ def test_startup(sq: Path, directory: Path) -> None:
 
 
 def main() -> int:
-    options = argument_parser(__doc__, jobs=2).parse_args()
-    tests = {name.removeprefix("test_"): test for name, test in globals().items() if name.startswith("test_")}
+    parser = argument_parser(__doc__, jobs=2)
+    parser.add_argument("--released", type=Path, help="a released binary, for the test of a mixed cluster")
+    options, names = parser.parse_args(), globals() | vars(browsing)
+    tests = {name.removeprefix("test_"): test for name, test in names.items() if name.startswith("test_")}
+    if options.released:
+        tests["records_of_an_older_leader"] = partial(browsing.check_older_leader, options.released)
     return run_jobs({name: partial(test, options.sq.resolve()) for name, test in tests.items()}, options)
 
 

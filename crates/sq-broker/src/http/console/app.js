@@ -1,10 +1,18 @@
 // Routing, polling and login. URLs are relative, so the console works behind a path prefix.
 
-import * as pages from './pages.js'
-import { amend, empty, html, link, patch, route, title } from './ui.js'
+import * as admin from './admin.js'
+import * as core from './pages.js'
+import { listen, poll, records } from './records.js'
+import { amend, authorization, empty, get, html, link, patch, route, title } from './ui.js'
 
-const TIMEOUT_MS = 20_000
-const SECTIONS = { overview: '#/', topic: '#/topics', partition: '#/topics', group: '#/groups' }
+const pages = { ...core, ...admin, records }
+const SECTIONS = {
+  overview: '#/',
+  ...Object.fromEntries(['topic', 'partition', 'records', 'consumers', 'settings'].map((view) => [view, '#/topics'])),
+  group: '#/groups',
+  acls: '#/users',
+}
+const REFRESH_MS = { partition: 500, records: 1000 }
 /** The padding and border on both sides of a card. */
 const CARD_INSET = 34
 const MIN_CHART_WIDTH = 240
@@ -13,9 +21,6 @@ const [main, notice, login, logout, pause, identity] =
   ['main', '#notice', '#login', '#logout', '#pause', '#identity'].map((selector) => document.querySelector(selector))
 let timer, request, shown
 let isPaused = false
-
-// No header without a token: it would replace the credentials for a reverse proxy.
-const authorization = () => (sessionStorage.token ? { Authorization: `Bearer ${sessionStorage.token}` } : {})
 
 function notify(message) {
   notice.hidden = !message
@@ -27,26 +32,33 @@ function draw() {
   const { view, params, body } = shown
   const width = main.clientWidth - 2 * parseFloat(getComputedStyle(main).paddingLeft) - CARD_INSET
   patch(main, html('main', {}, pages[view](body, params, Math.max(MIN_CHART_WIDTH, width))))
-  const filter = main.querySelector('input')
+  const filter = main.querySelector('[type=search]')
   if (filter && filter !== document.activeElement) filter.value = params.filter ?? ''
 }
 
 function clear(...content) {
   shown = null
+  poll(null, draw)
   notify('')
   main.replaceChildren(...content)
 }
 
 function show(view, params, body) {
-  if (shown?.view !== view) scrollTo(0, 0)
+  // An input must not keep its text when it is patched into another page's.
+  if (shown?.view !== view) {
+    main.replaceChildren()
+    scrollTo(0, 0)
+  }
   shown = { view, params, body }
   document.title = `${params.name ?? view} · sq`
   identity.textContent = `${body.user ?? 'Connected'} via broker ${body.broker}`
   logout.hidden = body.user == null
   if (!body.has_controller) notify('This broker cannot reach a controller. What it shows may be out of date.')
   else if (body.silent_brokers.length) notify(`No answer from broker ${body.silent_brokers.join(', ')}. Some data is missing.`)
+  else if (body.older_brokers.length) notify(`Broker ${body.older_brokers.join(', ')} runs an older release or is still starting. Some data is missing.`)
   else notify('')
   draw()
+  poll(view === 'records' && params, draw)
 }
 
 function askForLogin() {
@@ -58,8 +70,7 @@ function askForLogin() {
 }
 
 async function load(view, params, signal) {
-  const url = `api/${encodeURIComponent(view)}?${new URLSearchParams(params)}`
-  const response = await fetch(url, { headers: authorization(), signal })
+  const response = await get(view, view === 'records' ? { name: params.name } : params, signal)
   login.hidden = response.status !== 401
   pause.hidden = !login.hidden
   if (response.ok) return show(view, params, await response.json())
@@ -73,16 +84,16 @@ async function refresh() {
   request?.abort()
   const { signal } = (request = new AbortController())
   const { view, params } = route()
-  for (const tab of document.querySelectorAll('nav a')) {
+  for (const tab of document.querySelectorAll('header nav a')) {
     tab.ariaCurrent = tab.hash === (SECTIONS[view] ?? `#/${view}`) ? 'page' : null
   }
   try {
-    await load(view, params, AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]))
+    await load(view, params, signal)
   } catch (error) {
     if (!signal.aborted) notify(`Cannot refresh (${error.message}). Retrying.`)
   }
   if (!signal.aborted && !isPaused && !document.hidden && login.hidden) {
-    timer = setTimeout(refresh, view === 'partition' ? 500 : 2000)
+    timer = setTimeout(refresh, REFRESH_MS[view] ?? 2000)
   }
 }
 
@@ -114,7 +125,10 @@ pause.addEventListener('click', () => {
   else refresh()
 })
 
-main.addEventListener('input', ({ target }) => location.replace(amend({ filter: target.value || null, page: null })))
+main.addEventListener('input', ({ target }) => {
+  if (target.type === 'search') location.replace(amend({ filter: target.value || null, page: null }))
+})
+listen(main)
 document.addEventListener('visibilitychange', () => document.hidden || isPaused || !login.hidden || refresh())
 addEventListener('hashchange', refresh)
 addEventListener('resize', draw)

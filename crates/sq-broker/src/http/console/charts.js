@@ -1,4 +1,4 @@
-// The segment chain and the latency timeline. Coordinates are CSS pixels.
+// The segment chain, the latency timeline and throughput. Coordinates are CSS pixels.
 
 import { count, duration, svg } from './ui.js'
 
@@ -117,4 +117,24 @@ export function timelineChart({ latency, rolls }, span, width) {
     strokes.length
       ? svg('path', { class: 'latency', d: strokes.join(''), 'stroke-width': strokes.length < width / 10 ? 6 : 3.5 })
       : text((LEFT + width) / 2, 50, 'No appends recorded in this period', { 'text-anchor': 'middle' }))
+}
+
+/** `rates` has a value for each step, newest first. `base` is the factor between the units of `format`. */
+export function rateChart(label, rates, stepSeconds, { format, base }, width) {
+  const [top, bottom, seconds] = [8, 108, 300]
+  const peak = Math.max(2, ...rates)
+  const unit = base ** Math.floor(Math.log(peak) / Math.log(base))
+  const limit = unit * [1, 2, 4, 6, 10, 20, 40, 60, 100, 200, 400, 600, 1000, 1024].find((n) => n * unit >= peak)
+  const x = (age) => width - (age / seconds) * (width - LEFT)
+  const y = (rate) => bottom - (rate / limit) * (bottom - top)
+  const points = rates.map((rate, index) => `${x(index * stepSeconds).toFixed(1)} ${y(rate).toFixed(1)}`).join('L')
+  const ages = width < 330 ? [240, 120] : [240, 180, 120, 60]
+  return chart(label, width, bottom + 22,
+    [0, limit / 2, limit].map((rate) => [gridLine(y(rate), width), text(0, y(rate), format(rate))]),
+    ages.map((age) => text(x(age), bottom + 14, `−${age / 60} min`, { 'text-anchor': 'middle' })),
+    text(width, bottom + 14, 'now', { 'text-anchor': 'end' }),
+    rates.length > 0 && [
+      svg('path', { class: 'area', d: `M${points}V${bottom}H${width}z` }),
+      svg('path', { class: 'rate', d: `M${points}` }),
+    ])
 }

@@ -1,9 +1,9 @@
 // One function per page. Each takes the response of /api/VIEW, the parameters and the chart width.
 
-import { chainChart, timelineChart, visibleSegments } from './charts.js'
+import { chainChart, rateChart, timelineChart, visibleSegments } from './charts.js'
 import {
-  UNKNOWN, amend, badge, button, bytes, card, count, duration, empty, filterBox, html, link, pager, sum, table, tiles,
-  title,
+  NO_MATCH, UNKNOWN, amend, amount, badge, button, bytes, card, count, duration, elapsed, empty, filterBox, href, html,
+  link, pager, sum, table, tiles, title, topicHeader,
 } from './ui.js'
 
 const SECOND = 1e6
@@ -22,7 +22,15 @@ const REASONS = {
   assignment: 'Manual assignment',
   balance: 'Disk balance',
 }
-const NO_MATCH = 'Nothing matches the filter.'
+const BYTE_RATE = { format: (rate) => `${bytes(rate)}/s`, base: 1024 }
+/** In the order of the API. */
+const TRAFFIC = [
+  ['Records in', { format: (rate) => `${amount(rate)}/s`, base: 1000 }],
+  ['Bytes in', BYTE_RATE],
+  ['Bytes out', BYTE_RATE],
+]
+const CHART_GAP = 32
+const SOURCES = { Topic: ['Topic', 'accent'], Broker: ['Broker', 'neutral'], Default: ['Default', 'neutral'] }
 
 const healthBadge = ({ health }) => health && badge(...HEALTH[health])
 const groupBadge = ({ state }) => badge(state, { Stable: 'good', Empty: 'neutral' }[state] ?? 'warn')
@@ -101,7 +109,20 @@ function topicsTable(rows, user, filter) {
   }, filter ? NO_MATCH : user ? 'There are no topics that you may describe.' : hint)
 }
 
-export function overview({ data, paging, user }) {
+function throughputCard({ steps, step_seconds, unrecorded_brokers }, series, width) {
+  const columns = width < series * 300 ? 1 : series
+  const figure = ([name, unit], index) => {
+    const rates = steps.map((step) => step[index] / step_seconds)
+    return html('div', {},
+      html('dl', {}, html('dt', {}, name), html('dd', {}, rates.length ? unit.format(rates[0]) : UNKNOWN)),
+      rateChart(`${name} per second`, rates, step_seconds, unit, (width - CHART_GAP * (columns - 1)) / columns))
+  }
+  const hint = unrecorded_brokers.length > 0 && `Start broker ${unrecorded_brokers.join(', ')} with --http to include its traffic.`
+  return card({ name: 'Throughput', hint },
+    html('div', { class: columns > 1 ? 'figures across' : 'figures' }, TRAFFIC.slice(0, series).map(figure)))
+}
+
+export function overview({ data, paging, user }, _, width) {
   const brokers = data.status?.controller != null && data.status.brokers
   return [
     title('Overview'),
@@ -110,6 +131,7 @@ export function overview({ data, paging, user }) {
       'Topics': count(paging.total),
       ...healthTiles(data.health),
     }),
+    data.throughput && throughputCard(data.throughput, 3, width),
     brokersCard(data),
     movesCard(data),
     card({ name: 'Topics' }, topicsTable(data.topics, user), pager(paging)),
@@ -121,11 +143,12 @@ export const topics = ({ data, paging, user }, { filter }) => [
   card({ name: 'All topics', controls: filterBox('Filter by name') }, topicsTable(data, user, filter), pager(paging)),
 ]
 
-export function topic({ data, paging }, { name }) {
+export function topic({ data, paging }, { name }, width) {
   const hint = 'Open a partition to see its segment chain and rolls. Unhealthy partitions come first.'
   return [
-    title(link('Topics', 'topics'), name),
+    topicHeader(name, 'topic'),
     tiles({ ...healthTiles(data.health), 'Replication factor': data.replicas }),
+    throughputCard(data.throughput, 2, width),
     card({ name: 'Partitions', hint, controls: filterBox('Partition number') }, table(data.partitions, {
       'Partition': (row) => link(`Partition ${row.partition}`, 'partition', { name, partition: row.partition }),
       'State': stateBadges,
@@ -142,6 +165,29 @@ export function topic({ data, paging }, { name }) {
     }, NO_MATCH), pager(paging)),
   ]
 }
+
+function readable({ name, value }) {
+  const format = { ms: elapsed, bytes }[name.split('.').at(-1)]
+  if (format && (value === '-1' || Number(value) >= 2 ** 62)) return 'unlimited'
+  return format && Number(value) >= 1000 && format(Number(value))
+}
+
+/** Sorts the settings that exist only for Kafka's tools last. */
+const isInert = ({ source, documentation }) => source === 'Default' && documentation.includes('has no effect')
+
+export const settings = ({ data }, { name }) => [
+  topicHeader(name, 'settings'),
+  !data ? card({ name: 'Settings' }, empty('Settings require DescribeConfigs on the topic.')) : card({
+    name: 'Settings',
+    hint: ['Change them with ', html('code', {}, `sq topic alter ${name} --config KEY=VALUE`)],
+    controls: filterBox('Filter by name'),
+  }, table(data.toSorted((a, b) => isInert(a) - isInert(b)), {
+    'Setting': (row) => row.name,
+    'Value': (row) => [row.value, readable(row) && html('span', { class: 'neutral' }, ` (${readable(row)})`)],
+    'Set by': ({ source }) => badge(...SOURCES[source]),
+    'Description': (row) => html('p', { class: 'wrapped description' }, row.documentation),
+  }, NO_MATCH)),
+]
 
 function chainCard(data, skip, width) {
   const segments = visibleSegments(data.segments, width)
@@ -206,7 +252,9 @@ export function partition({ data }, params, width) {
   const total = (field) => sum(latency?.buckets.map((bucket) => bucket[field]) ?? [])
   const topicLink = link(params.name, 'topic', { name: params.name })
   return [
-    title(link('Topics', 'topics'), topicLink, [`Partition ${params.partition ?? 0} `, stateBadges(data)]),
+    html('div', { class: 'heading page' },
+      title(link('Topics', 'topics'), topicLink, [`Partition ${params.partition ?? 0} `, stateBadges(data)]),
+      html('a', { class: 'button', href: href('records', { name: params.name, partition: params.partition ?? 0 }) }, 'Browse records')),
     tiles({
       'Leader': leaderName(data),
       'Start offset': count(offsets?.[0]),
@@ -222,21 +270,26 @@ export function partition({ data }, params, width) {
   ]
 }
 
-export function groups({ data, paging, user }, { filter }) {
-  const hint = user ? 'There are no groups that you may describe.' : 'No consumer has joined a group or committed yet.'
-  return [
-    title('Groups'),
-    card({ name: 'Consumer groups', controls: filterBox('Filter by id') }, table(data, {
-      'Group': ({ id }) => link(id || '(empty id)', 'group', { name: id }),
-      'State': groupBadge,
-      '#Lag': (row) => count(row.lag),
-      '#Members': (row) => count(row.members),
-      '#Topics': (row) => count(row.topics),
-      '#Protocol': (row) => row.protocol,
-      '#Coordinator': (row) => brokerName(row.coordinator),
-    }, filter ? NO_MATCH : hint), pager(paging)),
-  ]
-}
+const groupsCard = ({ data, paging, user }, filter, hint, ifEmpty) =>
+  card({ name: 'Consumer groups', hint, controls: filterBox('Filter by id') }, table(data, {
+    'Group': ({ id }) => link(id || '(empty id)', 'group', { name: id }),
+    'State': groupBadge,
+    '#Lag': (row) => count(row.lag),
+    '#Members': (row) => count(row.members),
+    ...(!hint && { '#Topics': (row) => count(row.topics) }),
+    '#Protocol': (row) => row.protocol,
+    '#Coordinator': (row) => brokerName(row.coordinator),
+  }, filter ? NO_MATCH : user ? 'There are no groups that you may describe.' : ifEmpty), pager(paging))
+
+export const groups = (body, { filter }) => [
+  title('Groups'),
+  groupsCard(body, filter, null, 'No consumer has joined a group or committed yet.'),
+]
+
+export const consumers = (body, { name, filter }) => [
+  topicHeader(name, 'consumers'),
+  groupsCard(body, filter, 'The groups that have committed offsets in this topic, and their lag in it.', 'No group has committed yet.'),
+]
 
 export function group({ data: { summary, offsets, members }, paging }, { filter }) {
   const field = (index) => (member) => html('span', { title: member[index] }, member[index])

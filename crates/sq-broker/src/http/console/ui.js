@@ -1,4 +1,6 @@
-// DOM helpers, formats and shared components. Strings always become text nodes, never markup.
+// DOM and request helpers, formats and shared components. Strings always become text nodes, never markup.
+
+const TIMEOUT_MS = 20_000
 
 function fill(node, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
@@ -29,8 +31,18 @@ export function route() {
   return { view: view || 'overview', params: Object.fromEntries(new URLSearchParams(query)) }
 }
 
+const encode = (params) => String(new URLSearchParams(Object.entries(params).filter(([, value]) => value != null)))
+
+// No header without a token: it would replace the credentials for a reverse proxy.
+export const authorization = () => (sessionStorage.token ? { Authorization: `Bearer ${sessionStorage.token}` } : {})
+
+export const get = (view, params, ...signals) => fetch(`api/${encodeURIComponent(view)}?${encode(params)}`, {
+  headers: authorization(),
+  signal: AbortSignal.any([...signals, AbortSignal.timeout(TIMEOUT_MS)]),
+})
+
 export function href(view, params = {}) {
-  const query = String(new URLSearchParams(Object.entries(params).filter(([, value]) => value != null)))
+  const query = encode(params)
   return `#/${view}${query && '?'}${query}`
 }
 
@@ -38,6 +50,7 @@ export function href(view, params = {}) {
 export const amend = (changes) => href(route().view, { ...route().params, ...changes })
 
 export const UNKNOWN = '–'
+export const NO_MATCH = 'Nothing matches the filter.'
 export const count = (value) => value?.toLocaleString('en-US') ?? UNKNOWN
 export const sum = (values) => values.reduce((total, value) => total + value, 0)
 
@@ -50,6 +63,18 @@ function scaled(value, step, units) {
 
 export const bytes = (value) => scaled(value, 1024, ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'])
 export const duration = (micros) => scaled(micros, 1000, ['µs', 'ms', 's'])
+export const amount = (value) => scaled(value, 1000, ['', 'k', 'M', 'G']).trim()
+
+export function elapsed(ms) {
+  const [unit, name] = [[86_400_000, 'd'], [3_600_000, 'h'], [60_000, 'min']].find(([unit]) => ms >= unit) ?? []
+  return unit ? `${Number((ms / unit).toFixed(1))} ${name}` : duration(ms && ms * 1000)
+}
+
+/** Local time. A producer can set a timestamp that is no date. */
+export function dateTime(ms) {
+  const local = new Date(ms - new Date(ms).getTimezoneOffset() * 60_000)
+  return local.toJSON()?.replace('T', ' ').slice(0, -1) ?? String(ms)
+}
 
 export const link = (text, view, params) => html('a', { href: href(view, params), title: text }, text)
 export const badge = (text, tone) => html('span', { class: `badge ${tone}` }, text)
@@ -60,6 +85,14 @@ export const title = (...parts) =>
 /** A link that changes parameters; disabled without `changes`. */
 export const button = (text, changes, isCurrent) =>
   html(changes ? 'a' : 'span', { class: 'button', href: changes && amend(changes), 'aria-current': isCurrent }, text)
+
+export const tabs = (names, current, params) => html('nav', { class: 'tabs' }, Object.entries(names).map(([view, text]) =>
+  html('a', { href: href(view, params), 'aria-current': view === current && 'page' }, text)))
+
+export const topicHeader = (name, view) => [
+  title(link('Topics', 'topics'), name),
+  tabs({ topic: 'Partitions', records: 'Records', consumers: 'Consumer groups', settings: 'Settings' }, view, { name }),
+]
 
 export function tiles(values) {
   const tile = ([name, value]) => html('div', { class: 'card' }, html('dt', {}, name), html('dd', {}, value))

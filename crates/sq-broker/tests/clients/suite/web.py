@@ -7,19 +7,22 @@ import shutil
 import ssl
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError, URLError
 from urllib.parse import urlencode
 from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 
-from playwright.sync_api import Page, expect, sync_playwright
+from confluent_kafka import Consumer, TopicPartition
+from playwright.sync_api import Locator, Page, expect, sync_playwright
 
 from .clients import ROOT
 from .deployment import TIMEOUT, CheckFailed, reserve_ports, wait_until
 
 RULES = ROOT / "sq/monitoring"
+HTTP = "--http=127.0.0.1:0"
+MARKUP = '<img src=x onerror="alert(1)">&amp;\\ ü/?#%'
 
 
 class Http:
@@ -46,8 +49,28 @@ class Http:
     def api(self, view: str, **params: object) -> Any:
         return json.loads(self.body(f"/api/{view}?{urlencode(params)}"))["data"]
 
+    def search(self, **params: object) -> Any:
+        return json.loads(self.body(f"/api/search?{urlencode(params)}"))
+
     def metrics(self) -> dict[str, float]:
         return {name: float(value) for name, value in re.findall(r"(?m)^(sq_.*) (\S+)$", self.body("/metrics"))}
+
+
+def run(*command: object) -> str:
+    return subprocess.check_output(list(map(str, command)), text=True, timeout=TIMEOUT)
+
+
+def commit(settings: dict[str, str], group: str, **offsets: int) -> None:
+    with closing(Consumer(settings | {"group.id": group})) as consumer:
+        consumer.commit(offsets=[TopicPartition(topic, 0, at) for topic, at in offsets.items()], asynchronous=False)
+
+
+def tile(page: Page, name: str) -> Locator:
+    return page.locator(f"dt:text-is('{name}') + dd")
+
+
+def follow(page: Page, name: str) -> None:
+    page.get_by_role("link", name=name, exact=True).first.click()
 
 
 def consoles(output: Path) -> list[Http]:
