@@ -28,6 +28,11 @@ const OTHER_UNITS: [(Range<i64>, &str, &str); 3] = [
     ),
 ];
 
+/// Whether these milliseconds are more likely a time in another unit.
+pub(crate) fn is_other_unit(ms: i64) -> bool {
+    OTHER_UNITS.iter().any(|(all, ..)| all.contains(&ms))
+}
+
 /// Parses a time to Unix milliseconds, in any letter case.
 pub(crate) fn parse_time_ms(text: &str) -> Result<i64, String> {
     parse_at(text, SystemClock.wall_ms().cast_signed())
@@ -65,16 +70,23 @@ fn unix_time(text: &str) -> Option<Result<i64, String>> {
     if !fraction.bytes().all(|digit| digit.is_ascii_digit()) {
         return None;
     }
+    // From 1973 to 2286. Outside, the number was probably in another unit.
+    let plausible = |ms| match ms {
+        0 | 100_000_000_000..10_000_000_000_000 => Ok(ms),
+        _ => Err(format!(
+            "{text} is not between 1973 and 2286; check the unit"
+        )),
+    };
     Some(match unit {
         "" if let Some(mistake) = likely_mistake(text, whole) => Err(mistake),
         "" if !fraction.is_empty() => return None,
         "" | "ms" => Ok(whole),
-        "us" | "µs" | "μs" => Ok(whole / 1000),
-        "ns" => Ok(whole / 1_000_000),
+        "us" | "µs" | "μs" => plausible(whole / 1000),
+        "ns" => plausible(whole / 1_000_000),
         // A small number of seconds is more likely a duration than a time before 1973.
         "s" if whole == 0 || whole >= 100_000_000 => {
             let ms: i64 = format!("{fraction:0<3.3}").parse().ok()?;
-            Ok(whole.checked_mul(1000)?.checked_add(ms)?)
+            plausible(whole.checked_mul(1000)?.checked_add(ms)?)
         }
         _ => {
             Unit::Millis.parse(text).ok()?;
@@ -90,7 +102,7 @@ fn likely_mistake(text: &str, number: i64) -> Option<String> {
             "this looks like Unix {name}; write {text}{unit}, {or_millis}"
         ));
     }
-    let is_date = matches!(text.len(), 8 | 14)
+    let is_date = matches!(text.len(), 8 | 12 | 14)
         && text.starts_with("20")
         && NaiveDate::parse_from_str(text.get(..8)?, "%Y%m%d").is_ok();
     is_date.then(|| format!("this looks like a date; write it like 2026-01-31, {or_millis}"))
@@ -168,6 +180,9 @@ mod tests {
             ("1700000000000000", "Unix microseconds"),
             ("1700000000000000000", "Unix nanoseconds"),
             ("20231114", "looks like a date"),
+            ("202311141200", "looks like a date"),
+            ("1700000000000s", "check the unit"),
+            ("1700000000000us", "check the unit"),
             ("30s", "write -30s"),
             ("1h", "write -1h"),
             ("-1", "needs a unit"),

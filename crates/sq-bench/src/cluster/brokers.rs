@@ -119,7 +119,7 @@ impl Cluster {
             .brokers
             .values()
             .map(|(_, dir)| dir.join("data/@segments"));
-        dirs.map(|dir| Ok(std::fs::read_dir(dir)?.count())).sum()
+        dirs.map(|dir| Ok(crate::machine::files(&dir)?.len())).sum()
     }
 
     pub(crate) fn bootstrap(&self) -> String {

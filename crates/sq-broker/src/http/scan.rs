@@ -274,13 +274,9 @@ impl Cursor {
             return;
         }
         let (mut found, mut next) = (VecDeque::new(), batch.base_offset.max(self.rest.start));
-        let result = self.decode(batch, &mut found, &mut next);
+        let result = self.decode(batch, state, &mut found, &mut next);
         let codec = batch.header().and_then(|h| h.attributes.compression());
-        let row = |record: &Record| Row {
-            compression: codec.map(|codec| codec.to_string()),
-            ..self.search.row(self.partition, record, state)
-        };
-        let mut rows: Vec<_> = found.iter().map(row).collect();
+        let mut rows = Vec::from(found);
         if let Err(error) = result
             && next < self.rest.end
         {
@@ -289,9 +285,12 @@ impl Cursor {
                 offset: next,
                 timestamp_ms: batch.max_timestamp_ms,
                 error: Some(format!("Cannot show offsets {next} to {last}: {error}.")),
-                ..row(&Record::default())
+                ..self.search.row(self.partition, &Record::default(), state)
             });
             self.spent_bytes += self.max_batch_bytes;
+        }
+        for row in &mut rows {
+            row.compression = codec.map(|codec| codec.to_string());
         }
         if self.search.is_backward {
             rows.reverse();
@@ -304,7 +303,8 @@ impl Cursor {
     fn decode(
         &mut self,
         batch: &StoredBatch,
-        found: &mut VecDeque<Record>,
+        state: State,
+        found: &mut VecDeque<Row>,
         next: &mut u64,
     ) -> Result<(), RecordError> {
         let room = self.search.max_rows().saturating_sub(self.rows.len());
@@ -321,7 +321,8 @@ impl Cursor {
                 if found.len() > room {
                     found.pop_front();
                 }
-                found.push_back(record);
+                // A row is bounded, unlike a record's decoded headers.
+                found.push_back(self.search.row(self.partition, &record, state));
             }
             if *next >= self.rest.end || found.len() > room && !self.search.is_backward {
                 break;

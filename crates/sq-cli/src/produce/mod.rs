@@ -94,7 +94,7 @@ impl ProduceArgs {
         let mut producer = Producer::start(client, &self.topic).await?;
         let mut input = Input::new(input, &self.delimiter, self.raw);
         let mut unkeyed = i32::try_from(producer.id.rem_euclid(count.into()))?;
-        let mut checks_line_ends = !self.raw && !self.json && *self.delimiter == *b"\n";
+        let mut has_warned = false;
         let result = loop {
             // Send before any read that could block.
             if !input.has_line() && !producer.pending.is_empty() {
@@ -107,15 +107,19 @@ impl ProduceArgs {
                 end => break end.map(drop),
             };
             let number = input.number;
-            if checks_line_ends && line.ends_with(b"\r") {
-                checks_line_ends = false;
-                note(format_args!(
-                    "line {number} ends in CRLF, and its record keeps the carriage return; \
-                     pass -D '\\r\\n' to drop it, or --raw to keep it without this warning"
-                ));
-            }
+            let mut warn = |warning: Option<&str>| {
+                if let Some(warning) = warning.filter(|_| !has_warned) {
+                    has_warned = true;
+                    note(format_args!("line {number} {warning}"));
+                }
+            };
+            warn(self.line_end_warning(&line));
             match self.record(line, count) {
                 Ok(record) => {
+                    let is_odd = record.timestamp_ms.is_some_and(crate::time::is_other_unit);
+                    warn(is_odd.then_some(
+                        "has a timestamp_ms that looks like another unit; it is written as it is",
+                    ));
                     let by_key = |key| (murmur2(key) & i32::MAX) % count;
                     let partition = record.partition.or(record.key.as_deref().map(by_key));
                     let lines = producer.pending.entry(partition.unwrap_or(unkeyed));
@@ -130,6 +134,21 @@ impl ProduceArgs {
             1 => anyhow!("line 1: {error}"),
             number => anyhow!("line {number}: {error} (the lines before it were written)"),
         })
+    }
+
+    fn line_end_warning(&self, line: &[u8]) -> Option<&'static str> {
+        match &*self.delimiter {
+            _ if self.raw || self.json => None,
+            b"\n" if line.ends_with(b"\r") => Some(
+                "ends in CRLF, and its record keeps the carriage return; \
+                 pass -D '\\r\\n' to drop it, or --raw to keep it without this warning",
+            ),
+            b"\r\n" if line.contains(&b'\n') => Some(
+                "has a line feed without a carriage return, which does not end its record; \
+                 pass --raw to keep it without this warning",
+            ),
+            _ => None,
+        }
     }
 
     fn record(&self, mut line: Vec<u8>, partition_count: i32) -> Result<Record, CommandError> {
