@@ -766,7 +766,10 @@ fn a_creation_whose_directory_can_not_be_synced_loses_nothing() {
 #[test]
 fn limits_match_the_manual() {
     sq_util::testing::assert_limit("Partitions per topic", super::MAX_PARTITIONS_PER_TOPIC);
-    sq_util::testing::assert_limit("Partitions per broker", super::MAX_PARTITIONS);
+    sq_util::testing::assert_limit(
+        "Partitions of a standalone broker, or of a whole cluster",
+        super::MAX_PARTITIONS,
+    );
     sq_util::testing::assert_limit(
         "Topic name length",
         (1..999)

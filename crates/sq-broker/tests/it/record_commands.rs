@@ -101,7 +101,12 @@ fn text_is_read_as_it_was_saved() {
         (r"-K\", b"k\\v\n", b"k\tv|", ""),
         ("-K:", b"\xef\xbb\xbf", b"", ""),
         ("-K:", b"a\nb\r\n", b"\ta|\tb\r|", "line 2 ends in CRLF"),
-        (r"-D\r\n", b"a\nb\r\n\r\nc", b"\ta\nb|\t|\tc|", ""),
+        (
+            r"-D\r\n",
+            b"a\nb\r\n\r\nc",
+            b"\ta\nb|\t|\tc|",
+            "line 1 has a line feed",
+        ),
         ("--raw", b"\xef\xbb\xbfa\r\n", b"\t\xef\xbb\xbfa\r|", ""),
         (
             "--raw --delimiter=",
