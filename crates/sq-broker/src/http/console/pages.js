@@ -58,7 +58,7 @@ function brokerBadge({ alive, state }) {
 
 function brokersCard({ status, disks }) {
   if (!status) return card({ name: 'Brokers' }, empty('Broker details require Describe on the cluster.'))
-  const role = ({ id, voter }) => (id === status.controller ? 'Controller' : { true: 'Voter', false: 'Observer' }[voter])
+  const role = ({ id, voter }) => (id === status.controller ? 'Controller' : { true: 'Voter', false: 'Learner' }[voter])
   const hint = `Cluster ${status.cluster_id}. Counts include the internal partitions that store groups and transactions.`
   return card({ name: 'Brokers', hint }, table(status.brokers, {
     'Broker': (broker) => brokerName(broker.id),
