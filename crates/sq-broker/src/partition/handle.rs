@@ -376,7 +376,7 @@ impl<F: FileSystem> Partition<F> {
         }
     }
 
-    pub(super) fn waiters(&self) -> &Waiters {
+    fn waiters(&self) -> &Waiters {
         match &self.0 {
             Backend::Local(p) => &p.waiters,
             Backend::Replicated(p) => &p.state.waiters,

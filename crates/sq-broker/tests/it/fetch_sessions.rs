@@ -183,7 +183,9 @@ fn an_idle_partition_is_checked_against_new_settings() {
         let (mut client, mut admin) = (broker.client_with("t").await, broker.client().await);
         let idle = poll((0, -1), &[(0, 0)]).with_max_wait_ms(50);
         let mut error_code = async || summary(&client.call(9, &idle).await)[0].1;
-        assert_eq!(error_code().await, 0);
+        // Opening the partition wakes the first fetch, which makes the second look it up again.
+        admin.end("t").await;
+        assert_eq!([error_code().await, error_code().await], [0, 0]);
         let setting = AlterableConfig::default()
             .with_name("compression.type".into())
             .with_value(Some("zstd".into()));
