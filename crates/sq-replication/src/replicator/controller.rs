@@ -16,6 +16,8 @@ use crate::model::segment::SegmentKey;
 const FAILOVER_INTERVAL: Duration = Duration::from_millis(250);
 /// Leaders move only after every broker's health has been stable for this long.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a partition must have been busy before its rate moves it. A burst is over by then.
+const SUSTAINED: Duration = Duration::from_mins(1);
 /// How long a busy partition that has moved stays where it is, whatever its rate.
 const REST: Duration = Duration::from_mins(5);
 const CONCURRENT_TRANSFERS: usize = 64;
@@ -53,13 +55,13 @@ pub(super) async fn replace_dead_leaders(context: Arc<Context>) {
 
 pub(super) async fn balance_leaders(context: Arc<Context>) {
     let mut changes = context.health.subscribe();
-    let mut moved_at = BTreeMap::new();
+    let mut rests_until = BTreeMap::new();
     // The revision at which a cluster without busy partitions needed no transfer.
     let mut settled = None;
     loop {
         let news = context.within(BALANCE_INTERVAL, changes.changed()).await;
         if news.is_some() || !context.cluster.is_controller() {
-            moved_at.clear();
+            rests_until.clear();
             settled = None;
             continue;
         }
@@ -74,8 +76,11 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
             continue;
         }
         let now = context.node.now();
-        moved_at.retain(|_, at| now < *at + REST);
-        let is_resting = |id| moved_at.contains_key(&id);
+        rests_until.retain(|id, until| now < *until || rates.contains_key(id));
+        for id in rates.keys() {
+            rests_until.entry(*id).or_insert(now + SUSTAINED);
+        }
+        let is_resting = |id| rests_until.get(&id).is_some_and(|until| now < *until);
         let transfers = rebalance(
             &context.cluster.state(),
             &context.health(),
@@ -84,7 +89,7 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
         );
         settled = idle_at.filter(|_| transfers.is_empty());
         let busy = transfers.iter().filter(|(id, _)| rates.contains_key(id));
-        moved_at.extend(busy.map(|(id, _)| (*id, now)));
+        rests_until.extend(busy.map(|(id, _)| (*id, now + REST)));
         for group in transfers.chunks(CONCURRENT_TRANSFERS) {
             if changes.has_changed().unwrap_or(true) {
                 break;

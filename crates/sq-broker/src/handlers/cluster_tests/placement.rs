@@ -120,18 +120,22 @@ async fn a_busy_leader_is_unloaded_unless_balancing_is_paused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn busy_partitions_get_leaders_of_their_own() {
+async fn partitions_that_stay_busy_get_leaders_of_their_own() {
     let cluster = Cluster::of(2, "", "").await;
     cluster.create(4, 1, &[]).await;
     pass(11).await;
     let leader = |partition| cluster.chain(partition).leader.0;
     let busy: Vec<_> = (0..4).filter(|partition| leader(*partition) == 1).collect();
     assert_eq!(busy.len(), 2);
-    for partition in busy.iter().cycle().take(16) {
-        let index = i32::try_from(*partition).unwrap();
-        cluster.append(1, index, batch(None, 1, 200_000)).await;
+    for _ in 0..5 {
+        for partition in busy.iter().cycle().take(12) {
+            let index = i32::try_from(*partition).unwrap();
+            cluster.append(1, index, batch(None, 1, 200_000)).await;
+        }
+        pass(11).await;
+        assert_eq!((leader(busy[0]), leader(busy[1])), (1, 1));
     }
-    pass(11).await;
+    pass(21).await;
     assert_ne!(leader(busy[0]), leader(busy[1]));
     assert_eq!(
         (0..4).filter(|partition| leader(*partition) == 1).count(),

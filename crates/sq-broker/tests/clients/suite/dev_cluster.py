@@ -20,6 +20,8 @@ class DevCluster(Broker):
 
     def start(self, *_: Any, **__: Any) -> Self:
         self._deployment.start()
+        # The cells require the exact order, which a producer without idempotence loses when its leader moves.
+        self.tool("cluster", "balance", "pause", "--bootstrap", self.address)
         return self
 
     def stop(self, *_: Any, **__: Any) -> None:
