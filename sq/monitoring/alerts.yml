@@ -57,7 +57,7 @@ groups:
         annotations:
           summary: Segments are in fewer racks than they could be
       - alert: SqDamagedData
-        expr: sq_scrub_damage_total > 0 or sq_damaged_replicas > 0
+        expr: sq_scrub_damage_total > 0 or sq_damaged_replicas > 0 or rate(sq_remote_damaged_reads_total[15m]) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -95,6 +95,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Compaction keeps failing, so partitions grow; the console and the broker's log give the error
+      # Three times the default remote.upload_interval_ms.
+      - alert: SqUploadsBehind
+        expr: sq_remote_upload_lag_seconds > 15 * 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Records are not reaching the bucket, so they are not backed up and the disks fill; see the broker's log
+      - alert: SqBucketFailing
+        expr: sq_remote_failing_partitions + sq_remote_manifest_failing > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Uploads or manifests keep failing; `sq backup` and the broker's log give the error
       # Above transaction.max_timeout_ms, by which a coordinator has aborted any transaction that it knows.
       - alert: SqTransactionOpenTooLong
         expr: sq_transaction_oldest_open_seconds > 20 * 60

@@ -25,6 +25,9 @@ tests:
       - {series: 'sq_disk_sync_seconds_bucket{le="+Inf"}', values: 0+9x30}
       - {series: 'sq_roll_stall_seconds_sum', values: 0+0.01x30}
       - {series: 'sq_compaction_failing_partitions', values: 0x25 1x4}
+      - {series: 'sq_remote_upload_lag_seconds', values: 300x30}
+      - {series: 'sq_remote_failing_partitions', values: 0x27 1x2}
+      - {series: 'sq_remote_manifest_failing', values: 0x30}
       - {series: 'sq_transaction_oldest_open_seconds', values: 0x15 60+60x14}
       - {series: 'sq_group_lag_records', values: 90000-100x30}
     promql_expr_test:
@@ -55,6 +58,9 @@ tests:
       - {series: 'sq_disk_sync_seconds_bucket{le="+Inf"}', values: 0+9x30}
       - {series: 'sq_roll_stall_seconds_sum', values: 0+1x30}
       - {series: 'sq_compaction_failing_partitions', values: 1x30}
+      - {series: 'sq_remote_upload_lag_seconds', values: 0+60x30}
+      - {series: 'sq_remote_failing_partitions', values: 0x30}
+      - {series: 'sq_remote_manifest_failing', values: 1x30}
       - {series: 'sq_transaction_oldest_open_seconds', values: 0+60x30}
       - {series: 'sq_group_lag_records', values: 20000+100x30}
     promql_expr_test:
@@ -77,5 +83,7 @@ tests:
           - {labels: '{alertname="SqSlowSyncs"}', value: 1}
           - {labels: '{alertname="SqRollsStallAppends"}', value: 1}
           - {labels: '{alertname="SqCompactionFailing"}', value: 1}
+          - {labels: '{alertname="SqUploadsBehind"}', value: 1}
+          - {labels: '{alertname="SqBucketFailing"}', value: 1}
           - {labels: '{alertname="SqTransactionOpenTooLong"}', value: 1}
           - {labels: '{alertname="SqConsumerLagGrowing"}', value: 1}

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use sq_remote::{Bucket, Patience};
 use sq_replication::membership::{Cluster, SESSION_TIMEOUT};
 use sq_roll::Node;
 use sq_sim::{Clock, FileSystem, Network, TcpNetwork};
@@ -35,11 +36,12 @@ use crate::cluster::metadata::{self, Metadata, OpenError};
 use crate::cluster::producer_ids::ProducerIds;
 use crate::compaction::{self, CompactionStatus};
 use crate::coordinator::{GroupCoordinator, TransactionCoordinator};
-use crate::data_dir::{DataDir, DataDirError};
+use crate::data_dir::{DataDir, DataDirError, restoring};
 use crate::metrics::Metrics;
 use crate::partition::local::inline_flush::InlineFlushPolicy;
 use crate::partition::state::producers::ProducerLimits;
 use crate::partition::{Appends, PartitionEnv, PartitionLimits};
+use crate::tiering::Tiering;
 use crate::topics::{self, ReplicaDefaults, Topics, TopicsError};
 
 /// Former name of [`BrokerEnv`].
@@ -107,6 +109,8 @@ pub struct Broker<F: FileSystem> {
     pub(crate) coordinator: Arc<GroupCoordinator>,
     pub(crate) transactions: Arc<TransactionCoordinator>,
     pub(crate) compaction: Arc<CompactionStatus>,
+    /// `None` without a bucket.
+    pub(crate) tiering: Option<Arc<Tiering<F>>>,
 }
 
 /// A failed start. No data was deleted.
@@ -182,12 +186,25 @@ impl<F: FileSystem> Broker<F> {
         surroundings: BrokerEnv<F>,
         network: Arc<dyn Network>,
     ) -> Result<Arc<Self>, StartError> {
+        let bucket = open_bucket(&settings)?;
+        Self::start_with_bucket(settings, advertised, surroundings, network, bucket).await
+    }
+
+    /// Like [`start_on`](Self::start_on), with a bucket in place of the configured one.
+    #[doc(hidden)]
+    pub async fn start_with_bucket(
+        settings: Settings,
+        advertised: HostPort,
+        surroundings: BrokerEnv<F>,
+        network: Arc<dyn Network>,
+        bucket: Option<Arc<dyn Bucket>>,
+    ) -> Result<Arc<Self>, StartError> {
         let (unheard, _) = oneshot::channel();
         Box::pin(Self::start_reporting(
             settings,
             advertised,
             surroundings,
-            network,
+            (network, bucket),
             unheard,
         ))
         .await
@@ -198,7 +215,7 @@ impl<F: FileSystem> Broker<F> {
         settings: Settings,
         advertised: HostPort,
         surroundings: BrokerEnv<F>,
-        network: Arc<dyn Network>,
+        (network, bucket): (Arc<dyn Network>, Option<Arc<dyn Bucket>>),
         waiting: oneshot::Sender<Waiting>,
     ) -> Result<Arc<Self>, StartError> {
         let config = settings.config.clone();
@@ -232,19 +249,9 @@ impl<F: FileSystem> Broker<F> {
         let report =
             |c: &_| drop(waiting.send(Waiting::new(c, &settings, password.clone(), &clock)));
         let meta = membership.open(&data_dir, setup, topic_wal, report).await?;
-        let env = Arc::new(PartitionEnv {
-            fs,
-            appends,
-            clock: Arc::clone(&clock),
-            limits: partition_limits(&settings),
-            wal,
-            metadata: Some(meta.clone()),
-            roll: config.roll.clone(),
-            node: Node::new(Arc::clone(&clock), config.roll.preparations),
-            opening: Semaphore::new(OPENING_AT_A_TIME),
-            full: LogThrottle::default(),
-            runtime: Handle::current(),
-        });
+        let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
+        meta.set_bucket(bucket, &cluster_id, &settings.remote, &clock);
+        let env = partition_env(&settings, (fs, appends), &clock, wal, &meta);
         start_replication(&meta, &env, &data_dir, &settings).await?;
         time_a_commit(&meta, &env);
         let metrics = Metrics::start(&settings.http, &env.node);
@@ -256,7 +263,6 @@ impl<F: FileSystem> Broker<F> {
         }
         let topics = topics?;
         let mut background = BackgroundTasks::start(&topics, &clock, &settings);
-        let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
         let security = security::start(&settings, password, &cluster_id, meta.watch(), &clock);
         let decoding = decoding(&settings);
         let (id, group) = (meta.broker().0.cast_signed(), settings.group.clone());
@@ -266,10 +272,12 @@ impl<F: FileSystem> Broker<F> {
         let (compaction, rng) = (Arc::default(), StdRng::from_rng(&mut rng));
         let compactor = compaction::run(&topics, &clock, &settings, &decoding, &compaction, rng);
         background.spawn(compactor);
+        let tiering = Tiering::start(&topics, &coordinator, &clock, &decoding, &mut background);
         let transaction = settings.transaction.clone();
         Ok(Arc::new(Self {
             transactions: TransactionCoordinator::start(&topics, &coordinator, transaction),
             compaction,
+            tiering,
             coordinator,
             security,
             background,
@@ -377,6 +385,13 @@ impl<F: FileSystem> Broker<F> {
     }
 }
 
+pub(crate) fn open_bucket(settings: &Settings) -> Result<Option<Arc<dyn Bucket>>, StartError> {
+    sq_remote::open(&settings.remote, Patience::Short).map_err(|error| {
+        let (path, error) = ("remote.url".into(), io::Error::other(error));
+        OpenError::Io { path, error }.into()
+    })
+}
+
 /// Opens the data directory and builds the WAL settings that all partitions share.
 async fn open_storage<F: FileSystem>(
     config: &Config,
@@ -385,6 +400,10 @@ async fn open_storage<F: FileSystem>(
     clock: &Arc<dyn Clock>,
     rng: &mut StdRng,
 ) -> Result<(DataDir<F>, WalConfig), StartError> {
+    if let Err(error) = restoring::refuse(&**fs, &config.data_dir).await {
+        let path = config.data_dir.clone();
+        return Err(DataDirError::Io { path, error }.into());
+    }
     let new_cluster_id = uuid::Builder::from_random_bytes(rng.random()).into_uuid();
     let data_dir = DataDir::open_at(
         Arc::clone(fs),
@@ -405,6 +424,29 @@ async fn open_storage<F: FileSystem>(
         ..WalConfig::new(data_dir.path())
     };
     Ok((data_dir, wal))
+}
+
+fn partition_env<F: FileSystem>(
+    settings: &Settings,
+    (fs, appends): (Arc<F>, Appends<F>),
+    clock: &Arc<dyn Clock>,
+    wal: WalConfig,
+    meta: &Metadata<F>,
+) -> Arc<PartitionEnv<F>> {
+    let config = &settings.config;
+    Arc::new(PartitionEnv {
+        fs,
+        appends,
+        clock: Arc::clone(clock),
+        limits: partition_limits(settings),
+        wal,
+        metadata: Some(meta.clone()),
+        roll: config.roll.clone(),
+        node: Node::new(Arc::clone(clock), config.roll.preparations),
+        opening: Semaphore::new(OPENING_AT_A_TIME),
+        full: LogThrottle::default(),
+        runtime: Handle::current(),
+    })
 }
 
 fn decoding(settings: &Settings) -> Decoding {
@@ -476,7 +518,7 @@ fn partition_limits(settings: &Settings) -> PartitionLimits {
 }
 
 /// Formats an id as Kafka does: 22 characters of unpadded URL-safe base64.
-fn kafka_text(id: Uuid) -> String {
+pub(crate) fn kafka_text(id: Uuid) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let bits = id.as_u128();
     // 22 digits hold 132 bits, so the low four bits of the last are padding.

@@ -29,6 +29,7 @@ pub mod security;
 pub mod server;
 #[cfg(test)]
 mod testing;
+mod tiering;
 pub mod topics;
 pub mod util;
 
@@ -40,6 +41,9 @@ pub use partition::fuzz::fuzz_partition_state;
 pub use sq_coordinator::fuzz::{fuzz_group_parsers, fuzz_subscription_pattern};
 #[cfg(fuzzing)]
 pub use sq_security::sasl::fuzz::fuzz_sasl_parsers;
+
+#[doc(hidden)]
+pub use tiering::restore::{Restore, Restored};
 
 // Former paths.
 pub use crate::batch::decoding;

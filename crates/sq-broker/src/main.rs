@@ -8,10 +8,12 @@ use std::time::Duration;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use sq_broker::cli::{
     AclArgs, AlterTopicArgs, ClusterArgs, CompletionsArgs, ConfigArgs, ConsumeArgs, DevArgs,
-    FormatFlag, GroupCommand, LogFormat, LogLines, ProduceArgs, RecoverQuorumArgs, RollCommand,
-    SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand, UserArgs,
+    FormatFlag, GroupCommand, LogFormat, LogLines, ProduceArgs, RecoverQuorumArgs, RestoreArgs,
+    RollCommand, SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand, UserArgs,
 };
-use sq_cli::{ClientCommand, DescribeTopicArgs, RecoverArgs, TransactionCommand, TrimArgs};
+use sq_cli::{
+    BackupArgs, ClientCommand, DescribeTopicArgs, RecoverArgs, TransactionCommand, TrimArgs,
+};
 use sq_sim::OsFileSystem;
 use tracing_subscriber::EnvFilter;
 
@@ -86,6 +88,10 @@ enum Command {
     User(UserArgs),
     /// Add, list and remove ACLs.
     Acl(AclArgs),
+    /// Upload everything acknowledged so far to the bucket, and wait for it.
+    Backup(BackupArgs),
+    /// Build a new data directory from the backup in a bucket.
+    Restore(RestoreArgs),
     /// Inspect segment files.
     Segment(WithFormat<SegmentCommand>),
     /// Print a shell completion script.
@@ -238,6 +244,8 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         }
         Command::RecoverQuorum(args) => return args.run().await,
         Command::Completions(args) => return args.run(command_line()),
+        Command::Restore(args) => return args.run().await,
+        Command::Backup(args) => ClientCommand::Backup(args),
         Command::Cluster(args) => ClientCommand::Cluster(args),
         Command::Topic(args) => match args.command {
             TopicSubcommand::Basic(command) => ClientCommand::Topic(command, args.format),

@@ -5,14 +5,15 @@ use std::process::ExitCode;
 use futures_util::future::LocalBoxFuture;
 
 use crate::{
-    AclArgs, AlterTopicArgs, ClusterArgs, ConsumeArgs, DescribeTopicArgs, FormatFlag, GroupCommand,
-    ProduceArgs, RecoverArgs, RollCommand, SegmentsArgs, TopicCommand, TransactionCommand,
-    TrimArgs, UserArgs,
+    AclArgs, AlterTopicArgs, BackupArgs, ClusterArgs, ConsumeArgs, DescribeTopicArgs, FormatFlag,
+    GroupCommand, ProduceArgs, RecoverArgs, RollCommand, SegmentsArgs, TopicCommand,
+    TransactionCommand, TrimArgs, UserArgs,
 };
 
 pub enum ClientCommand {
     Acl(AclArgs),
     AlterTopic(AlterTopicArgs),
+    Backup(BackupArgs),
     Cluster(ClusterArgs),
     Consume(ConsumeArgs),
     DescribeTopic(DescribeTopicArgs, FormatFlag),
@@ -35,6 +36,7 @@ impl ClientCommand {
         match self {
             Self::Acl(args) => Box::pin(args.run()),
             Self::AlterTopic(args) => Box::pin(args.run()),
+            Self::Backup(args) => Box::pin(args.run()),
             Self::Cluster(args) => Box::pin(args.run()),
             Self::Consume(args) => Box::pin(args.run()),
             Self::DescribeTopic(args, format) => Box::pin(args.run(format)),

@@ -9,6 +9,7 @@
 )]
 
 mod acl;
+mod backup;
 mod bootstrap;
 mod client;
 mod cluster;
@@ -37,6 +38,7 @@ use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
 pub use acl::AclArgs;
+pub use backup::BackupArgs;
 pub use client::{Client, ClientError};
 pub use cluster::{ClusterArgs, RecoverArgs, SegmentsArgs};
 pub use cluster_client::{Broker, TopicError};

@@ -35,6 +35,8 @@ pub struct Settings {
     pub compaction: super::CompactionSettings,
     #[doc(hidden)]
     pub transaction: super::TransactionSettings,
+    #[doc(hidden)]
+    pub remote: super::RemoteSettings,
 }
 
 impl Default for Settings {
@@ -52,6 +54,7 @@ impl Default for Settings {
             producer_state_bytes: 256 << 20,
             compaction: super::CompactionSettings::default(),
             transaction: super::TransactionSettings::default(),
+            remote: super::RemoteSettings::default(),
         }
     }
 }
@@ -84,6 +87,7 @@ impl Settings {
         self.listeners.validate(&self.config)?;
         self.cluster.validate()?;
         self.security.validate()?;
+        self.remote.validate(&self.config.data_dir)?;
         self.http.validate(&self.listeners.tls)?;
         if self.cluster.requires_cluster() {
             self.validate_member()?;

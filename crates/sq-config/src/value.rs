@@ -110,7 +110,8 @@ pub(super) fn boolean(key: &'static str, value: &Value) -> Parsed<bool> {
 pub(super) fn integer(key: &'static str, value: &Value) -> Parsed<i64> {
     let text = string(key, value).map_err(|_| wrong_type(key, "an integer", value))?;
     let is_retention = matches!(
-        key.trim_start_matches("topic."),
+        key.trim_start_matches("topic.")
+            .trim_start_matches("local."),
         "retention.ms" | "retention.bytes"
     );
     if ["unlimited", "infinite", "forever"].contains(&text.to_ascii_lowercase().as_str()) {

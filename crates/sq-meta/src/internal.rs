@@ -11,6 +11,7 @@ pub use crate::state::archive::{Archive, ArchiveChange, Archived};
 pub use crate::state::feed::Changes;
 pub use crate::state::lineage::{Lineage, Recovery};
 pub use crate::state::placement::Assignment;
+pub use crate::state::tier::{Backups, Tier, TierChange, TierObject};
 
 /// The highest feature level that this build supports.
 ///
@@ -20,7 +21,10 @@ pub use crate::state::placement::Assignment;
 /// | 1 | [`Change`], snapshot version 4, and leader epochs that outlive their topic |
 /// | 2 | [`Change::Archive`], snapshot version 5, compaction and transactions |
 /// | 3 | Manual assignments, balancing, snapshot version 6, chains without empty segments, and the [`Lineage`] |
-pub const FEATURE_LEVEL: u32 = 3;
+/// | 4 | [`Change::Tier`], [`Change::Backups`] and snapshot version 7 |
+pub const FEATURE_LEVEL: u32 = 4;
+/// The level that tiered storage needs.
+pub const TIER_LEVEL: u32 = 4;
 
 /// The level that archives, compaction and transactions need.
 pub const ARCHIVE_LEVEL: u32 = 2;
@@ -67,6 +71,17 @@ pub enum Change {
     /// Applies the operation, and keeps the leader and replicas of each partition that it creates
     /// as that partition's [`Assignment`]. Needs [`PLACEMENT_LEVEL`].
     Assigned(Box<Operation>),
+    /// Changes a partition's tier. Needs [`TIER_LEVEL`].
+    Tier {
+        /// The partition.
+        partition: PartitionId,
+        /// The elected leader's epoch.
+        epoch: u32,
+        /// The change.
+        change: TierChange,
+    },
+    /// Records the use of the bucket. The manifest number never falls. Needs [`TIER_LEVEL`].
+    Backups(Backups),
     /// Pauses or resumes balancing. Needs [`PLACEMENT_LEVEL`].
     PauseBalancing(bool),
     /// Adds a progress mark to the [`Lineage`]. Needs [`LINEAGE_LEVEL`].

@@ -46,6 +46,14 @@ pub enum AdminCommand {
         partition: u32,
         dry_run: bool,
     },
+    /// Starts the uploads of what this broker leads. Returns [`Uploads`](crate::backup::Uploads).
+    Upload {
+        request: u64,
+    },
+    /// Returns [`Backup`](crate::backup::Backup).
+    WriteManifest {
+        take_over: bool,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -144,13 +152,16 @@ pub struct PartitionSegments {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SegmentStatus {
     pub id: String,
-    /// `archived`, `sealed`, `active` or `prepared`.
+    /// `tiered` for an object in the bucket, or else `archived`, `sealed`, `active` or `prepared`.
     pub state: String,
     pub base_offset: Option<u64>,
     /// Exclusive.
     pub end_offset: Option<u64>,
     pub epoch: u32,
     pub replicas: Vec<u32>,
+    /// The bucket has its records below this offset.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uploaded_offset: Option<u64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

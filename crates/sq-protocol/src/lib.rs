@@ -15,6 +15,8 @@
 )]
 
 pub mod api;
+#[doc(hidden)]
+pub mod backup;
 pub mod batch;
 mod chunks;
 pub mod cluster_admin;

@@ -30,6 +30,8 @@ pub enum Mutant {
     /// Compaction drops a tombstone before the value that it deletes.
     #[doc(hidden)]
     EarlyTombstoneDrop,
+    /// Local retention deletes records that the bucket does not have yet.
+    DeleteBeforeUpload,
 }
 
 thread_local! {

@@ -12,3 +12,5 @@ pub mod request_memory;
 pub mod testing;
 #[doc(hidden)]
 pub mod text;
+#[doc(hidden)]
+pub mod throttle;

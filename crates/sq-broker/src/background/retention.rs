@@ -90,8 +90,10 @@ impl<F: FileSystem> Check<'_, F> {
     async fn retain(&self, topic: &Topic<F>, partition: &Partition<F>, may_roll: bool) {
         let current = self.topics.upgrade().map(|topics| topics.current());
         let latest = current.as_ref().and_then(|c| c.by_id(topic.record.id));
-        let retention = latest.map_or(topic, |t| &**t).config.retention();
-        partition.retain(retention, may_roll).await;
+        let topic = latest.map_or(topic, |t| &**t);
+        partition
+            .retain_with(topic.config.retention(), topic.tiering, may_roll)
+            .await;
     }
 
     /// Returns whether `work` finished in time.

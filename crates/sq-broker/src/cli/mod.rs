@@ -7,6 +7,7 @@ mod http_flags;
 mod log_lines;
 mod open_files;
 mod recover_quorum;
+mod restore;
 mod security_checks;
 mod segment;
 mod serve;
@@ -24,6 +25,8 @@ pub use dev::DevArgs;
 pub use log_lines::{LogFormat, LogLines};
 #[doc(hidden)]
 pub use recover_quorum::RecoverQuorumArgs;
+#[doc(hidden)]
+pub use restore::RestoreArgs;
 pub use segment::{SegmentCommand, SegmentError};
 pub use serve::{ServeArgs, ServeError};
 

@@ -49,6 +49,9 @@ pub(super) async fn dry_run(settings: &Settings) -> Result<()> {
             .await?
             .check(SystemClock.wall_ms())?;
     }
+    if let Some(bucket) = crate::broker::open_bucket(settings)? {
+        bucket.folders().await?;
+    }
     let failed = |path: &Path, error: io::Error| anyhow!("{}: {error}", path.display());
     if let Some(path) = &settings.security.bootstrap_password_file {
         read_password(&fs, path)

@@ -21,7 +21,7 @@ use super::cluster_flags::{self, ClusterFlags};
 use super::http_flags::{self, HttpFlags};
 use super::open_files::{self, DescriptorBudget};
 use super::{LogLines, security_checks};
-use crate::broker::{Broker, BrokerEnv, StartError};
+use crate::broker::{Broker, BrokerEnv, StartError, open_bucket};
 use crate::data_dir::DataDirError;
 use crate::http::Inspector;
 use crate::metrics::{DiskMetrics, MeteredFileSystem};
@@ -194,8 +194,8 @@ impl ServeArgs {
         .with_journal();
         let may_wait = cluster_flags::waits_for_peers(&settings).await;
         let (report, waiting) = oneshot::channel();
-        let network = Arc::new(TcpNetwork);
-        let starting = Broker::start_reporting(settings, advertised.clone(), env, network, report);
+        let remotes = (Arc::new(TcpNetwork) as _, open_bucket(&settings)?);
+        let starting = Broker::start_reporting(settings, advertised.clone(), env, remotes, report);
         let answering = async { Some(server.serve_waiting(waiting.await.ok()?).await) };
         let broker = tokio::select! {
             biased;
@@ -374,6 +374,13 @@ fn greet(server: &Server, advertised: &HostPort, settings: &Settings) {
         ),
         format!("data is in {}", settings.config.data_dir.display()),
     ];
+    lines.extend(
+        settings
+            .remote
+            .url
+            .iter()
+            .map(|url| format!("the bucket is {url}")),
+    );
     lines.extend(settings.listeners.iter().map(|l| {
         format!(
             "listener {}: {} on {}, advertised as {}",

@@ -21,6 +21,8 @@ pub(super) struct Filter {
     pub(super) deadline_ms: u64,
     /// The batch that ends here, with the log, gets no deadline. Some readers wait for its last record.
     pub(super) log_end: Option<u64>,
+    /// False for a copy from the bucket, whose compaction starts over.
+    pub(super) keeps_deadlines: bool,
     pub(super) max_decompressed_bytes: usize,
 }
 
@@ -59,6 +61,8 @@ impl Filter {
             return Ok(None);
         }
         if batch.base_offset.max(self.start) >= self.limit {
+            known.deadline_ms.take_if(|_| !self.keeps_deadlines);
+            batch.archived = Some(known);
             return Ok(Some(batch));
         }
         let is_expired = known.deadline_ms.is_some_and(|ms| ms <= self.now_ms);

@@ -23,6 +23,7 @@ use sq_meta::PartitionId;
 use sq_protocol::batch::decoding::Decoding;
 use sq_roll::internal::ExpiryClock;
 use sq_sim::{Clock, FileSystem, Instant};
+use sq_util::throttle::Throttle;
 use tokio::sync::Notify;
 
 use crate::partition::{Partition, PartitionReader, ReadError};
@@ -65,8 +66,7 @@ struct Env<F: FileSystem> {
     max_aborted_ranges: usize,
     status: Arc<CompactionStatus>,
     rng: Mutex<StdRng>,
-    /// The throttle lets the bytes so far through by this time.
-    paid_until: Mutex<Instant>,
+    throttle: Throttle,
 }
 
 /// The settings of the topic changed during a pass.
@@ -97,7 +97,7 @@ pub(crate) fn run<F: FileSystem>(
         max_aborted_ranges: settings.transaction.max_aborted_ranges,
         status: Arc::clone(status),
         rng: Mutex::new(rng),
-        paid_until: Mutex::new(clock.now()),
+        throttle: Throttle::new(clock, settings.compaction.bytes_per_second),
     };
     async move {
         let checked = Notify::new();
@@ -205,7 +205,9 @@ impl<F: FileSystem> Env<F> {
             .as_ref()
             .and_then(|current| current.by_id(topic.record.id));
         latest
-            .filter(|latest| latest.compaction == topic.compaction)
+            .filter(|latest| {
+                (latest.compaction, latest.tiering) == (topic.compaction, topic.tiering)
+            })
             .map(drop)
             .ok_or(Reconfigured)
     }
@@ -220,9 +222,16 @@ impl<F: FileSystem> Env<F> {
             partition.try_readable()?,
             &partition.archive().ok_or(ReadError::NotLeader)?.view,
         );
-        let (live, start) = (reader.live_segments().await?, reader.start_offset());
-        let stable_offset = reader.stable_offset(start, reader.high_watermark());
-        let layout = Layout::new(
+        let (live, start) = (reader.live_segments().await?, reader.local_start_offset());
+        let stable = reader.stable_offset(start, reader.high_watermark());
+        let tier = view.tier().unwrap_or_default();
+        // A value may go only once the bucket has what replaces it.
+        let stable_offset = if topic.tiering.uploads() || !tier.objects.is_empty() {
+            stable.min(tier.end()).max(start)
+        } else {
+            stable
+        };
+        let mut layout = Layout::new(
             &view.current().unwrap_or_default(),
             live,
             start,
@@ -249,9 +258,11 @@ impl<F: FileSystem> Env<F> {
                 boundaries.push(stable_offset);
             }
             let end = old_enough(&reader, &boundaries, policy.min_lag_ms, now_ms).await?;
-            work = layout.work(policy, end.unwrap_or(layout.cleaned), is_overdue, now_ms);
+            work = plan::download(&tier, start, topic.config.segment_bytes)
+                .or_else(|| layout.work(policy, end.unwrap_or(layout.cleaned), is_overdue, now_ms));
         }
         if work.is_none() && self.has_many_aborts(partition) {
+            layout.stable_offset = stable;
             work = layout.offload();
         }
         Ok((layout, work))
@@ -314,6 +325,7 @@ impl<F: FileSystem> Env<F> {
                 (Work::Expire(done), Some(Work::Expire(more))) if more.start >= done.end => {
                     Some(Work::Expire(more))
                 }
+                (Work::Download(_), next) => next,
                 _ => None,
             };
         }

@@ -13,21 +13,21 @@
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use rand::RngExt;
 use sq_config::CompactionPolicy;
 use sq_meta::internal::{ArchiveChange, Archived};
-use sq_meta::{NewSegment, SealedSegment};
+use sq_meta::{NewSegment, SealedSegment, Segment};
 use sq_replication::Entry;
-use sq_sim::{FileSystem, Instant};
+use sq_sim::FileSystem;
 
 use super::Env;
 use super::filter::Filter;
 use super::key_map::KeyMap;
 use super::plan::{Input, Layout, MAX_JOB_BYTES, Work, is_complete};
-use crate::partition::archive::{PartitionArchive, entry};
+use crate::partition::archive::PartitionArchive;
+use crate::partition::archive::output::Output;
 use crate::partition::{DeleteTo, Partition, ReadError, StoredBatch};
 use crate::topics::Topic;
 
@@ -41,50 +41,6 @@ pub(super) struct Pass<'a, F: FileSystem> {
     /// The metadata rejects this pass's changes in any other epoch.
     pub(super) epoch: u32,
 }
-
-/// The segment being written.
-struct Output {
-    summary: Archived,
-    unwritten: Vec<Entry>,
-    /// The leader epoch and latest time of the last input batch, for a trailing gap.
-    last: (i32, u64),
-}
-
-impl Output {
-    fn push(&mut self, batch: &StoredBatch) {
-        while batch.base_offset.saturating_sub(self.summary.sealed.end) > entry::MAX_GAP {
-            self.push_gap(batch.base_offset);
-        }
-        let (summary, known) = (&mut self.summary, batch.archived.unwrap_or_default());
-        let encoded = entry::encode(summary.sealed.end, batch);
-        summary.sealed.end = batch.end_offset;
-        summary.bytes += (encoded.payload.len() + ENTRY_OVERHEAD_BYTES) as u64;
-        summary.max_timestamp_ms = summary.max_timestamp_ms.max(batch.max_timestamp_ms);
-        summary.newest_ms = summary.newest_ms.max(batch.retention_time_ms());
-        summary.deadline_ms = summary
-            .deadline_ms
-            .into_iter()
-            .chain(known.deadline_ms)
-            .min();
-        self.unwritten.push(encoded);
-    }
-
-    fn push_gap(&mut self, end: u64) {
-        let newest_ms = self.summary.newest_ms;
-        self.push(&entry::gap(
-            self.summary.sealed.end..end,
-            self.last.0,
-            self.last.1,
-        ));
-        // Retention goes by the surviving records, if there are any.
-        if newest_ms > 0 {
-            self.summary.newest_ms = newest_ms;
-        }
-    }
-}
-
-const ENTRY_OVERHEAD_BYTES: usize =
-    sq_storage::frame::FRAME_HEADER_LEN + sq_replication::ENVELOPE_LEN;
 
 impl<F: FileSystem> Pass<'_, F> {
     pub(super) async fn run(&self, layout: &Layout, work: &Work) -> Result<()> {
@@ -104,6 +60,7 @@ impl<F: FileSystem> Pass<'_, F> {
                 (filter, start..end)
             }
             Work::Expire(offsets) => (self.filter(layout, layout.cleaned, policy), offsets.clone()),
+            Work::Download(offsets) => return self.download(layout, offsets).await,
             Work::Offload { end } => {
                 let archived = self
                     .archive
@@ -130,6 +87,31 @@ impl<F: FileSystem> Pass<'_, F> {
         }
         self.env.status.passes.fetch_add(1, Relaxed);
         Ok(())
+    }
+
+    /// Copies records that only the bucket has to the front of the archive.
+    async fn download(&self, layout: &Layout, offsets: &Range<u64>) -> Result<()> {
+        let filter = Filter {
+            start: offsets.start,
+            limit: 0,
+            keeps_deadlines: false,
+            ..self.filter(layout, layout.cleaned, None)
+        };
+        let input = Input {
+            offsets: offsets.clone(),
+            bytes: 0,
+            deadline_ms: None,
+            is_archived: false,
+            is_sealed: true,
+        };
+        let segment = self
+            .write_output(&Arc::new(filter), &mut [input].as_slice())
+            .await?;
+        self.env.check_unchanged(self.topic)?;
+        Ok(self
+            .archive
+            .change(self.epoch, ArchiveChange::Prepend(segment))
+            .await?)
     }
 
     /// Deletes from the live log what the archive holds or has trimmed.
@@ -169,6 +151,7 @@ impl<F: FileSystem> Pass<'_, F> {
             log_end: policy
                 .is_some_and(|p| p.max_lag_ms.is_none())
                 .then_some(layout.stable_offset),
+            keeps_deadlines: true,
             max_decompressed_bytes: env.max_decompressed_bytes,
         }
     }
@@ -198,7 +181,7 @@ impl<F: FileSystem> Pass<'_, F> {
     /// Writes a pending segment from the first of `inputs`, and removes those from the list.
     async fn write_output(&self, filter: &Arc<Filter>, inputs: &mut &[Input]) -> Result<Archived> {
         let base = inputs.first().map_or(0, |first| first.offsets.start);
-        let mut output = self.begin(base).await?;
+        let (segment, mut output) = (self.begin().await?, Output::new(base));
         let (target, mut read_bytes) = (self.topic.config.segment_bytes.min(MAX_JOB_BYTES), 0);
         while let Some(input) = inputs.split_off_first() {
             let mut next = input.offsets.start.max(filter.start);
@@ -206,10 +189,11 @@ impl<F: FileSystem> Pass<'_, F> {
                 let entries = std::mem::take(&mut output.unwritten);
                 let filtering = async {
                     let batches = self.read(next..input.offsets.end).await?;
-                    let last = batches.last().ok_or(ReadError::OutOfRange(next))?;
-                    let epoch = last.header().map_or(-1, |header| header.leader_epoch);
-                    let time_ms = last.append_time_ms.max(last.retention_time_ms());
-                    let (end, last) = (last.end_offset, (epoch, time_ms));
+                    let last = batches
+                        .last()
+                        .map(|last| (last.end_offset, Output::stamp_of(last)));
+                    let (end, last) = last.unwrap_or((input.offsets.end, output.last));
+                    let end = end.min(input.offsets.end);
                     let filter = Arc::clone(filter);
                     let kept = batches.into_iter().map(move |batch| filter.apply(batch));
                     Ok((
@@ -222,22 +206,29 @@ impl<F: FileSystem> Pass<'_, F> {
                 };
                 let kept;
                 ((), (kept, next, output.last)) =
-                    tokio::try_join!(biased; self.write(&output.summary, entries), filtering)?;
+                    tokio::try_join!(biased; self.write(&segment, base, entries), filtering)?;
                 kept.iter().flatten().for_each(|batch| output.push(batch));
             }
             read_bytes += input.bytes;
-            let is_last = |next| {
-                read_bytes >= MAX_JOB_BYTES || is_complete(output.summary.bytes, next, target)
-            };
+            let is_last =
+                |next| read_bytes >= MAX_JOB_BYTES || is_complete(output.bytes, next, target);
             if inputs.first().is_none_or(is_last) {
-                while output.summary.sealed.end < input.offsets.end {
-                    output.push_gap(input.offsets.end);
-                }
+                output.skip_to(input.offsets.end);
                 break;
             }
         }
-        self.write(&output.summary, output.unwritten).await?;
-        Ok(output.summary)
+        self.write(&segment, base, output.unwritten).await?;
+        Ok(Archived {
+            sealed: SealedSegment {
+                segment,
+                base,
+                end: output.end,
+            },
+            bytes: output.bytes,
+            max_timestamp_ms: output.max_timestamp_ms,
+            newest_ms: output.newest_ms,
+            deadline_ms: output.deadline_ms,
+        })
     }
 
     async fn check_replicas(&self) -> Result<()> {
@@ -246,7 +237,7 @@ impl<F: FileSystem> Pass<'_, F> {
         Ok(())
     }
 
-    async fn begin(&self, base: u64) -> Result<Output> {
+    async fn begin(&self) -> Result<Segment> {
         self.check_replicas().await?;
         let (metadata, view) = (&self.archive.metadata, &self.archive.view);
         let id = metadata.new_segment().id;
@@ -260,24 +251,9 @@ impl<F: FileSystem> Pass<'_, F> {
             .begin_archive(self.archive, self.epoch, new)
             .await?;
         let segment = view.current().and_then(|archive| archive.pending.clone());
-        let segment = segment
+        Ok(segment
             .filter(|pending| pending.id == id)
-            .ok_or(ReadError::NotLeader)?;
-        Ok(Output {
-            summary: Archived {
-                sealed: SealedSegment {
-                    segment,
-                    base,
-                    end: base,
-                },
-                bytes: 0,
-                max_timestamp_ms: -1,
-                newest_ms: 0,
-                deadline_ms: None,
-            },
-            unwritten: Vec::new(),
-            last: (-1, 0),
-        })
+            .ok_or(ReadError::NotLeader)?)
     }
 
     async fn read(&self, offsets: Range<u64>) -> Result<Vec<StoredBatch>> {
@@ -290,22 +266,22 @@ impl<F: FileSystem> Pass<'_, F> {
             .await?;
         let bytes: usize = batches.iter().map(StoredBatch::size_bytes).sum();
         self.env.status.read_bytes.fetch_add(bytes as u64, Relaxed);
-        self.env.throttle(bytes).await;
+        self.env.throttle.pass(bytes).await;
         Ok(batches)
     }
 
-    async fn write(&self, output: &Archived, entries: Vec<Entry>) -> Result<()> {
+    async fn write(&self, segment: &Segment, base: u64, entries: Vec<Entry>) -> Result<()> {
         let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
         if bytes > 0 {
-            let (store, sealed) = (self.archive.metadata.archive_store().await?, &output.sealed);
+            let store = self.archive.metadata.archive_store().await?;
             store
-                .append(self.archive.view.id, &sealed.segment, sealed.base, entries)
+                .append(self.archive.view.id, segment, base, entries)
                 .await?;
             self.env
                 .status
                 .written_bytes
                 .fetch_add(bytes as u64, Relaxed);
-            self.env.throttle(bytes).await;
+            self.env.throttle.pass(bytes).await;
         }
         Ok(())
     }
@@ -318,19 +294,5 @@ impl<F: FileSystem> Env<F> {
         work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
         self.decoding.run(work).await.context("the job panicked")?
-    }
-
-    async fn throttle(&self, bytes: usize) {
-        let Some(micros) = (bytes as u64 * 1_000_000).checked_div(self.settings.bytes_per_second)
-        else {
-            return;
-        };
-        let now = self.clock.now();
-        let until: Instant = {
-            let mut paid_until = self.paid_until.lock();
-            *paid_until = (*paid_until).max(now) + Duration::from_micros(micros);
-            *paid_until
-        };
-        self.clock.sleep(until - now).await;
     }
 }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use sq_config::CompactionPolicy;
-use sq_meta::internal::Archive;
+use sq_meta::internal::{Archive, Tier};
 use sq_replication::internal::LiveSegment;
 
 /// The largest size that an output aims for, and the most that is read for one.
@@ -28,6 +28,8 @@ pub(super) enum Work {
     Expire(Range<u64>),
     /// Archives the offsets below `end` unchanged, so that their aborted ranges can be pruned.
     Offload { end: u64 },
+    /// Archives these offsets, which only the bucket has and which end where the brokers' copy starts.
+    Download(Range<u64>),
 }
 
 /// A partition's segments, in order and without gaps.
@@ -162,6 +164,23 @@ impl Layout {
         };
         self.inputs.iter().filter(overlaps).map(cut).collect()
     }
+}
+
+/// The last objects below `local_start`, up to about one segment. A pass must see every old value of a key.
+pub(super) fn download(tier: &Tier, local_start: u64, segment_bytes: u64) -> Option<Work> {
+    let mut bytes = 0;
+    let below = tier
+        .objects
+        .iter()
+        .rev()
+        .filter(|object| object.base < local_start);
+    let first = below.take_while(|object| {
+        let has_room = bytes < segment_bytes.min(MAX_JOB_BYTES);
+        bytes = object.bytes.saturating_add(bytes);
+        has_room
+    });
+    let offsets = first.last()?.base.max(tier.start)..local_start;
+    (!offsets.is_empty()).then_some(Work::Download(offsets))
 }
 
 /// Whether an output is complete, rather than taking `next` too. It ends up between half a segment

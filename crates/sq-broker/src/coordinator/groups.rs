@@ -32,6 +32,9 @@ use super::state_log::InlineFlush;
 use super::{Coordinator, Queued};
 use crate::topics::Topics;
 
+/// The kind of the internal topic that holds the groups.
+pub(crate) const GROUPS_KIND: &str = "groups";
+
 pub(crate) type GroupCoordinator = Coordinator<GroupMachine>;
 
 pub(crate) struct Shared {
@@ -250,7 +253,7 @@ impl GroupCoordinator {
     ) -> Self {
         Self::on(
             Arc::new(BrokerHost {
-                kind: "groups",
+                kind: GROUPS_KIND,
                 level: 0,
                 topics: Arc::downgrade(topics),
                 security: Some(Arc::clone(security)),
@@ -309,6 +312,21 @@ impl GroupCoordinator {
         let pattern = pattern.filter(|text| (1..=MAX_ID_BYTES).contains(&text.len()))?;
         let matches = Arc::clone(&self.env.shared.matcher).start(pattern.to_owned());
         Some(matches.await.map_err(|error| error.to_string()))
+    }
+
+    /// A page of the committed offsets in one partition of the state log. `None` after the last.
+    pub(crate) async fn offsets_page(
+        &self,
+        partition: u32,
+        after: Option<String>,
+    ) -> Result<Option<(String, Vec<Vec<u8>>)>, ResponseError> {
+        let shard = self.shards().get(partition as usize);
+        let (job, response) = durable(move |groups, _| groups.offsets_page(after.as_deref()));
+        let sent = shard
+            .ok_or(ResponseError::CoordinatorNotAvailable)?
+            .send(job)
+            .await;
+        Queued(sent.map(|()| response)).response().await
     }
 
     /// The groups that this broker coordinates.

@@ -17,7 +17,7 @@ mod transactions;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-pub(crate) use groups::GroupCoordinator;
+pub(crate) use groups::{GROUPS_KIND, GroupCoordinator};
 use kafka_protocol::ResponseError;
 use lifecycle::ShardHandle;
 use rand::SeedableRng;

@@ -25,6 +25,9 @@ const MAX_SECONDS: i32 = 2_000_000_000;
 /// Added for a copied directory, since quick restarts may have taken the original ahead of the clock.
 const RESTORE_MARGIN: i32 = 120;
 
+/// For the epochs that a cluster used after its last backup.
+const BACKUP_MARGIN: i32 = 1 << 20;
+
 /// Whether `name` is an epoch file of any version.
 pub(super) fn is_one(name: &str) -> bool {
     name.starts_with(PREFIX)
@@ -71,6 +74,25 @@ pub(super) async fn raise<F: FileSystem>(
         let _ = async { fs.open(&next).await?.write_at(0, &[fingerprint]).await }.await;
     }
     Ok(floor + 1)
+}
+
+/// Replaces the `stored` epoch by one far above both `highest` and the clock.
+pub(super) async fn skip<F: FileSystem>(
+    fs: &F,
+    dir: &Path,
+    stored: i32,
+    highest: u32,
+    now_ms: u64,
+) -> io::Result<()> {
+    let floor = i32::try_from(highest)
+        .ok()
+        .map(|highest| highest.max(clock_floor(now_ms, false)));
+    let next = floor
+        .and_then(|floor| floor.checked_add(BACKUP_MARGIN))
+        .filter(|next| *next < MAX_SECONDS);
+    let next = next.ok_or_else(|| io::Error::other("the leader epochs are used up"))?;
+    fs.rename(&dir.join(encode(stored)), &dir.join(encode(next)))
+        .await
 }
 
 /// The highest epoch that another copy of the directory may have used by now.

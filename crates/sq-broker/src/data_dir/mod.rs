@@ -14,6 +14,7 @@
 //! | `@raft` | The metadata log |
 //! | `@segments` | The replicas of a cluster member |
 //! | `@import-cleanup`, `@imported` | The standalone logs were imported as replicas |
+//! | `@restoring` | A restore has not finished |
 //! | `@meta` | Legacy metadata, until it is migrated |
 //! | `@deleted-{id}` | A deleted topic that is being removed |
 //! | `@orphans/{n}` | A quarantined topic or partition directory |
@@ -26,6 +27,7 @@ mod import;
 pub(crate) mod layout;
 pub(crate) mod offline;
 mod remove;
+pub(crate) mod restoring;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -234,6 +236,20 @@ impl<F: FileSystem> DataDir<F> {
         Ok(())
     }
 
+    /// Makes the next start use leader epochs far above `highest`, and above those of any broker
+    /// that has run until now.
+    pub(crate) async fn skip_leader_epochs(&self, highest: u32, now_ms: u64) -> io::Result<()> {
+        epoch::skip(
+            &*self.fs,
+            &self.path,
+            self.leader_epoch() + 1,
+            highest,
+            now_ms,
+        )
+        .await?;
+        self.fs.sync_dir(&self.path).await
+    }
+
     /// The path of the disk reserve file.
     pub fn reserve_path(&self) -> PathBuf {
         self.path.join(RESERVE_FILE)
@@ -314,7 +330,14 @@ fn counts_as_data(entry: &DirEntry) -> bool {
     let Some(name) = entry.name.to_str() else {
         return false;
     };
-    let is_ours_and_empty = [LOCK_FILE, STAMP_FILE, RESERVE_FILE, JOURNAL_DIR].contains(&name);
+    let is_ours_and_empty = [
+        LOCK_FILE,
+        STAMP_FILE,
+        RESERVE_FILE,
+        JOURNAL_DIR,
+        restoring::FILE,
+    ]
+    .contains(&name);
     if is_ours_and_empty || epoch::is_one(name) || name.ends_with(TEMPORARY_SUFFIX) {
         return false;
     }

@@ -160,7 +160,11 @@ pub(crate) fn describe_topic<F: FileSystem>(
                 let replicas = topics.replica_defaults.with_factor(factor);
                 (replicas.least.to_string(), set)
             }
-            _ => (option.value.to_owned(), set),
+            name => {
+                let remote = topics.metadata().tiering();
+                let default = remote.and_then(|remote| remote.topic_default(name));
+                (default.unwrap_or_else(|| option.value.to_owned()), set)
+            }
         };
         let mut described = setting(
             option.name,

@@ -172,8 +172,11 @@ async fn answer<F: FileSystem>(
     };
     match asked.timestamp {
         LATEST => Ok(Found::at(end())),
-        EARLIEST | EARLIEST_LOCAL => Ok(Found::at(reader.start_offset())),
-        LATEST_TIERED => Ok(Found::NOTHING),
+        EARLIEST => Ok(Found::at(reader.start_offset())),
+        EARLIEST_LOCAL => Ok(Found::at(reader.local_start_offset())),
+        LATEST_TIERED => Ok(reader
+            .tiered_end()
+            .map_or(Found::NOTHING, |end| Found::at(end - 1))),
         timestamp => {
             let found = by_time(broker, partition, &reader, timestamp).await?;
             Ok(if found.offset < wire_offset(end()) {

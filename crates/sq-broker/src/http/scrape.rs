@@ -50,6 +50,7 @@ pub(super) async fn collect<F: FileSystem>(
     scrape.partitions();
     scrape.balancing();
     scrape.compaction();
+    scrape.tiering();
     if let Some((open, oldest_ms)) = transactions {
         scrape.transactions(open, oldest_ms);
     }
@@ -239,6 +240,83 @@ impl<F: FileSystem> Scrape<'_, F> {
             "Replicas that this broker is copying",
             u8::from(usage.is_some_and(|usage| usage.copying.is_some())),
         );
+    }
+
+    fn tiering(&mut self) {
+        let (tiering, out) = (self.broker.tiering.as_ref(), &mut self.out);
+        let (summary, zero) = (
+            tiering.map(|t| t.summary()).unwrap_or_default(),
+            sq_remote::Counters::default(),
+        );
+        let counters = tiering.map_or(&zero, |tiering| &tiering.remote.counters);
+        let cached_bytes = tiering.map_or(0, |tiering| tiering.remote.cached_bytes());
+        for (name, help, value) in [
+            (
+                "remote_upload_lag_seconds",
+                "Age of the oldest record of a tiered partition led here that is not uploaded",
+                summary.lag.as_secs(),
+            ),
+            (
+                "remote_failing_partitions",
+                "Led partitions whose last upload failed",
+                summary.failing_partitions as u64,
+            ),
+            (
+                "remote_manifest_failing",
+                "Whether the last manifest or collection of garbage failed",
+                summary.is_manifest_failing.into(),
+            ),
+            (
+                "remote_stored_bytes",
+                "Size of the objects of the tiered partitions led here",
+                summary.stored_bytes,
+            ),
+            (
+                "remote_cache_bytes",
+                "Size of the cached blocks of objects",
+                cached_bytes as u64,
+            ),
+        ] {
+            out.gauge(name, help, value);
+        }
+        let requests = [
+            ("get", &counters.gets),
+            ("put", &counters.puts),
+            ("list", &counters.lists),
+            ("delete", &counters.deletes),
+        ];
+        let requests =
+            requests.map(|(operation, count)| ([operation.to_owned()], count.load(Relaxed)));
+        out.counters(
+            "remote_operations",
+            "Operations on the bucket",
+            ["operation"],
+            requests,
+        );
+        for (name, help, counter) in [
+            (
+                "remote_failed_operations",
+                "Operations on the bucket that failed",
+                &counters.failures,
+            ),
+            (
+                "remote_damaged_reads",
+                "Downloads that found an object missing or corrupt",
+                &counters.damaged,
+            ),
+            (
+                "remote_uploaded_bytes",
+                "Bytes written to the bucket",
+                &counters.uploaded_bytes,
+            ),
+            (
+                "remote_downloaded_bytes",
+                "Bytes read from the bucket",
+                &counters.downloaded_bytes,
+            ),
+        ] {
+            out.counter(name, help, counter.load(Relaxed));
+        }
     }
 
     fn compaction(&mut self) {

@@ -229,6 +229,7 @@ impl<'a, F: FileSystem> View<'a, F> {
             "epoch": chain.epoch,
             "alive": alive,
             "segment_count": total,
+            "is_tiered": topic.tiering.uploads(),
             "segments": cluster_admin::describe_chain(&self.cluster.state, partition.id, chain, positions),
             "timeline": timeline,
             "compaction": compaction(&backlogs, &topic, index..index + 1),

@@ -1,4 +1,6 @@
-//! Read access to the committed batches of a partition: its archive, and then its live log.
+//! Read access to the committed batches of a partition: its tier, its archive, and then its live log.
+
+mod tiered;
 
 use std::sync::Arc;
 
@@ -39,10 +41,20 @@ type Resolved<'a, F> = (&'a PartitionArchive<F>, Arc<Archive>);
 impl<F: FileSystem> PartitionReader<F> {
     /// The first readable offset. It may lie inside a batch.
     pub fn start_offset(&self) -> u64 {
+        self.start_offsets().0
+    }
+
+    /// The first offset that a read finds on the brokers.
+    pub(crate) fn local_start_offset(&self) -> u64 {
+        self.start_offsets().1
+    }
+
+    fn start_offsets(&self) -> (u64, u64) {
         // The live start is read first, because it moves only after the archive has.
         let live_start = self.live.start_offset();
-        self.resolve().map_or(live_start, |(_, current)| {
-            current.partition_start(live_start)
+        let archive = self.archive.as_ref();
+        archive.map_or((live_start, live_start), |archive| {
+            archive.view.start_offsets(live_start)
         })
     }
 
@@ -71,8 +83,11 @@ impl<F: FileSystem> PartitionReader<F> {
         self.live.segments().await
     }
 
-    /// Whether a read at `offset` needs another broker.
+    /// Whether a read at `offset` needs another broker or a download.
     pub(crate) fn is_remote(&self, offset: u64) -> bool {
+        if let Some(tiered) = self.tiered().filter(|tiered| offset < tiered.local_start) {
+            return !tiered.archive.is_cached(&tiered.tier, offset);
+        }
         matches!(&self.live, LiveLog::Replicated(log) if log.is_remote(offset))
     }
 
@@ -123,7 +138,8 @@ impl<F: FileSystem> PartitionReader<F> {
         Ok(batches)
     }
 
-    async fn read_segment(
+    /// Reads from one segment on the brokers.
+    async fn read_local(
         &self,
         offset: u64,
         max_bytes: usize,
@@ -196,6 +212,7 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// Reads batches from `offset` up to `end`, which is stable, with their archive annotations.
+    /// There are none if compaction has removed them all.
     pub(crate) async fn read_annotated(
         &self,
         offset: u64,
@@ -203,10 +220,11 @@ impl<F: FileSystem> PartitionReader<F> {
         max_bytes: usize,
     ) -> Result<Vec<StoredBatch>, ReadError> {
         let mut batches = self.read_segment(offset, max_bytes).await?;
+        let is_readable = !batches.is_empty();
         batches.retain(|batch| batch.base_offset < end);
         let aborted = self
             .aborted_ranges(offset, &batches)
-            .filter(|_| !batches.is_empty());
+            .filter(|_| is_readable);
         let mut aborted = aborted.ok_or(ReadError::OutOfRange(offset))?;
         aborted.sort_unstable_by_key(|range| (range.producer_id, range.marker_offset));
         for batch in batches.iter_mut().filter(|batch| batch.archived.is_none()) {
@@ -233,11 +251,7 @@ impl<F: FileSystem> PartitionReader<F> {
         self.live.skip_damage(offset).await
     }
 
-    /// Finds the first batch whose max timestamp is at least `timestamp_ms`.
-    ///
-    /// # Errors
-    /// The log cannot be read.
-    pub async fn find_by_timestamp(
+    async fn find_local_by_timestamp(
         &self,
         timestamp_ms: i64,
     ) -> Result<Option<StoredBatch>, ReadError> {
@@ -259,11 +273,7 @@ impl<F: FileSystem> PartitionReader<F> {
         }
     }
 
-    /// Finds the first batch with the largest max timestamp, among those that end after `from`.
-    ///
-    /// # Errors
-    /// The log cannot be read.
-    pub async fn find_max_timestamp(&self, from: u64) -> Result<Option<StoredBatch>, ReadError> {
+    async fn find_local_max_timestamp(&self, from: u64) -> Result<Option<StoredBatch>, ReadError> {
         loop {
             let resolved = self.resolve();
             let found = async {

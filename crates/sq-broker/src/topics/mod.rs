@@ -38,7 +38,7 @@ pub const MAX_PARTITIONS_PER_TOPIC: u32 = 10_000;
 pub const MAX_PARTITIONS: u64 = 100_000;
 
 /// The config key that marks an internal topic; its value is the kind. Clients cannot set it.
-const INTERNAL_KEY: &str = "sq.internal";
+pub(crate) const INTERNAL_KEY: &str = "sq.internal";
 
 /// A topic that is served.
 #[derive(Debug)]
@@ -57,6 +57,7 @@ pub struct Topic<F: FileSystem> {
     pub compression: CompressionType,
     /// `None` unless the topic is compacted.
     pub(crate) compaction: Option<sq_config::CompactionPolicy>,
+    pub(crate) tiering: sq_config::Tiering,
     pub(crate) replicas: sq_meta::placement::ReplicaCount,
     /// The factor up to which the topic follows the cluster, if it does.
     max_factor: Option<usize>,
@@ -79,7 +80,7 @@ impl<F: FileSystem> Topic<F> {
         self.partitions.iter().all(Partition::is_closed)
     }
 
-    fn internal_kind(&self) -> Option<&str> {
+    pub(crate) fn internal_kind(&self) -> Option<&str> {
         self.record.configs.get(INTERNAL_KEY).map(String::as_str)
     }
 
@@ -262,6 +263,11 @@ impl<F: FileSystem> Topics<F> {
                 "quarantined a directory that belongs to no partition");
         }
         Ok(())
+    }
+
+    /// The leader epoch of a standalone broker's partitions.
+    pub(crate) fn leader_epoch(&self) -> i32 {
+        self.data_dir.leader_epoch()
     }
 
     pub(crate) fn expiry_clock(&self) -> &sq_roll::internal::ExpiryClock {

@@ -5,12 +5,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_config::TopicConfigError;
+use sq_config::{Tiering, TopicConfigError, TopicOverrides};
 use sq_meta::MetaState;
 use sq_sim::FileSystem;
 
 use super::factor::{ReplicaDefaults, max_factor};
-use super::{Changes, Topic, Topics, overrides_of, wal_config};
+use super::{Changes, INTERNAL_KEY, Topic, Topics, overrides_of, wal_config};
 use crate::cluster::metadata::TopicRecord;
 use crate::partition::{Partition, PartitionId};
 
@@ -86,7 +86,8 @@ impl<F: FileSystem> Topics<F> {
         for id in ids {
             match (current.by_id.get(&id), state.topic(id)) {
                 (Some(served), Some(wanted))
-                    if served.serves(&state, wanted, self.replica_defaults) => {}
+                    if served.serves(&state, wanted, self.replica_defaults)
+                        && served.tiering == self.tiering(&served.record, &served.overrides) => {}
                 (_, Some(wanted)) => outdated.push(Arc::clone(wanted)),
                 (served, None) => deleted.extend(served.cloned()),
             }
@@ -153,9 +154,9 @@ impl<F: FileSystem> Topics<F> {
         let name = record.name.clone();
         match self.open(record, served.map_or(&[], |topic| topic.partitions())) {
             Ok(topic) => {
-                let retention = topic.config.retention();
+                let retention = (topic.config.retention(), topic.tiering);
                 self.edit(|map| map.add(topic));
-                if served.is_some_and(|old| old.config.retention() != retention) {
+                if served.is_some_and(|old| (old.config.retention(), old.tiering) != retention) {
                     self.retention_changed.notify_one();
                 }
             }
@@ -164,6 +165,15 @@ impl<F: FileSystem> Topics<F> {
                 *self.reconciled.lock() = None;
             }
         }
+    }
+
+    /// A state log's records are not tiered.
+    fn tiering(&self, record: &TopicRecord, overrides: &TopicOverrides) -> Tiering {
+        overrides.tiering(
+            self.meta
+                .tiering()
+                .filter(|_| !record.configs.contains_key(INTERNAL_KEY)),
+        )
     }
 
     /// Builds a topic from its `running` partitions, reconfiguring them and starting the rest.
@@ -211,6 +221,7 @@ impl<F: FileSystem> Topics<F> {
             timestamp_type: overrides.timestamp_type(),
             timestamp_before_max_ms: overrides.timestamp_before_max_ms(),
             compression: overrides.compression(),
+            tiering: self.tiering(&record, &overrides),
             record: Arc::new(record),
             max_factor: max_factor(&stored.configs),
             compaction,

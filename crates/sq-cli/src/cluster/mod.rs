@@ -12,8 +12,10 @@ use anyhow::{Result, anyhow, ensure};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::json;
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterStatus, TopicSegments};
+use serde_json::{Value, json};
+use sq_protocol::cluster_admin::{
+    AdminCommand, ClusterAdminRequest, ClusterStatus, SegmentStatus, TopicSegments,
+};
 use sq_sim::{Clock, SystemClock};
 
 use super::cluster_client::{Broker, ClusterClient, Route};
@@ -161,18 +163,26 @@ impl SegmentsArgs {
     }
 }
 
+pub(crate) async fn call_admin<T: DeserializeOwned>(
+    client: &mut ClusterClient,
+    route: Route<'_>,
+    command: &AdminCommand,
+) -> Result<T> {
+    let request = ClusterAdminRequest::of(command);
+    let response = client.call(route, 0, &request, |_| 0).await?;
+    response.result().map_err(|error| {
+        if error.to_string().starts_with("unknown variant") {
+            anyhow!("the broker is too old for this command; upgrade it")
+        } else {
+            error
+        }
+    })
+}
+
 impl Options {
     async fn call<T: DeserializeOwned>(&self, command: &AdminCommand) -> Result<T> {
         let mut client = ClusterClient::connect(&self.broker).await?;
-        let request = ClusterAdminRequest::of(command);
-        let response = client.call(Route::Any, 0, &request, |_| 0).await?;
-        response.result().map_err(|error| {
-            if error.to_string().starts_with("unknown variant") {
-                anyhow!("the broker is too old for this command; upgrade it")
-            } else {
-                error
-            }
-        })
+        call_admin(&mut client, Route::Any, command).await
     }
 
     fn print(&self, value: &impl Serialize, text: &str) -> Result<()> {
@@ -227,6 +237,16 @@ async fn wait_until_drained(options: &Options, id: u32) -> Result<()> {
     }
 }
 
+/// The brokers, then `bucket` if that has the whole segment, or `bucket<N` if it has the offsets below N.
+fn locations(segment: &SegmentStatus) -> Vec<Value> {
+    let bucket = segment.uploaded_offset.map(|end| match segment.end_offset {
+        Some(whole) if whole == end => "bucket".to_owned(),
+        _ => format!("bucket<{end}"),
+    });
+    let brokers = segment.replicas.iter().map(|id| Value::from(*id));
+    brokers.chain(bucket.map(Value::from)).collect()
+}
+
 fn segments_table(topic: &TopicSegments, format: Format) -> String {
     let rows = topic.partitions.iter().flat_map(|partition| {
         partition.segments.iter().map(|segment| {
@@ -238,7 +258,7 @@ fn segments_table(topic: &TopicSegments, format: Format) -> String {
                 Cell::from(segment.base_offset),
                 Cell::from(segment.end_offset),
                 segment.epoch.into(),
-                segment.replicas.as_slice().into(),
+                locations(segment).into(),
             ]
         })
     });

@@ -3,6 +3,7 @@
 //! [`Groups`] holds the groups of one state log partition. A transition takes time, topics and
 //! randomness from a [`Context`] and leaves its log records and delayed responses there.
 
+mod backup;
 mod classic;
 mod consumer;
 mod context;

@@ -6,6 +6,7 @@
 //!     1 begin    start 8, new segment 1 (+ id 8, replicas)
 //!     2 commit   archived, cleaned 8
 //!     3 trim     start 8
+//!     4 prepend  archived (level 4)
 //!   table      count 4, then for each, sorted: topic 16, partition 4, start 8, cleaned 8,
 //!              pending 1 (+ segment), count 4, each archived
 //! ```
@@ -24,6 +25,7 @@ use crate::state::SealedSegment;
 const BEGIN: u8 = 1;
 const COMMIT: u8 = 2;
 const TRIM: u8 = 3;
+const PREPEND: u8 = 4;
 
 type Table = BTreeMap<PartitionId, Arc<Archive>>;
 
@@ -38,6 +40,10 @@ pub(super) fn put_change(out: &mut BytesMut, change: &ArchiveChange) {
             out.put_u8(COMMIT);
             put_archived(out, segment);
             out.put_u64(*cleaned);
+        }
+        ArchiveChange::Prepend(segment) => {
+            out.put_u8(PREPEND);
+            put_archived(out, segment);
         }
         ArchiveChange::Trim(start) => {
             out.put_u8(TRIM);
@@ -56,6 +62,7 @@ pub(super) fn read_change(reader: &mut Reader<'_>) -> Result<ArchiveChange, Dama
             segment: read_archived(reader)?,
             cleaned: reader.u64()?,
         },
+        PREPEND => ArchiveChange::Prepend(read_archived(reader)?),
         TRIM => ArchiveChange::Trim(reader.u64()?),
         _ => return Err(Damage::Content("unknown kind of archive change")),
     })

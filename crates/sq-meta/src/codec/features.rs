@@ -9,6 +9,8 @@
 //!     5 archive (level 2)     topic 16, partition 4, epoch 4, then a change as in `archive.rs`
 //!     6 assigned (level 3)    the operation
 //!     7 pause balancing       paused 1 (level 3)
+//!     8 tier (level 4)        topic 16, partition 4, epoch 4, then a change as in `tier.rs`
+//!     9 backups (level 4)     as in `tier.rs`
 //!    16 mark progress         broker 4, stored marks 8 (level 3)
 //!   table      level 4, first epoch 4, required protection 1, count 4, each broker 4 and protection 1, sorted
 //! ```
@@ -19,7 +21,7 @@ use bytes::{BufMut, BytesMut};
 
 use super::command::{put_configs, read_configs};
 use super::snapshot::{insert, put_broker_ids, read_broker_ids};
-use super::{Damage, Reader, archive, operation, put_bool, put_count, put_topic_id};
+use super::{Damage, Reader, archive, operation, put_bool, put_count, put_topic_id, tier};
 use crate::ids::BrokerId;
 use crate::internal::{Change, Guard, Protection};
 use crate::state::Features;
@@ -31,6 +33,8 @@ const REPORT_PROTECTION: u8 = 4;
 const ARCHIVE: u8 = 5;
 const ASSIGNED: u8 = 6;
 const PAUSE_BALANCING: u8 = 7;
+const TIER: u8 = 8;
+const BACKUPS: u8 = 9;
 const MARK_PROGRESS: u8 = 16;
 
 pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
@@ -82,6 +86,20 @@ pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
             out.put_u32(broker.0);
             out.put_u64(*stored);
         }
+        Change::Tier {
+            partition,
+            epoch,
+            change,
+        } => {
+            out.put_u8(TIER);
+            archive::put_partition_id(out, *partition);
+            out.put_u32(*epoch);
+            tier::put_change(out, change);
+        }
+        Change::Backups(backups) => {
+            out.put_u8(BACKUPS);
+            tier::put_backups(out, *backups);
+        }
         Change::PauseBalancing(paused) => {
             out.put_u8(PAUSE_BALANCING);
             put_bool(out, *paused);
@@ -121,6 +139,12 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
             broker: BrokerId(reader.u32()?),
             stored: reader.u64()?,
         },
+        TIER => Change::Tier {
+            partition: archive::read_partition_id(reader)?,
+            epoch: reader.u32()?,
+            change: tier::read_change(reader)?,
+        },
+        BACKUPS => Change::Backups(tier::read_backups(reader)?),
         PAUSE_BALANCING => Change::PauseBalancing(reader.bool()?),
         _ => return Err(Damage::Content("unknown kind of change")),
     })

@@ -10,6 +10,7 @@ mod lineage;
 pub mod operation;
 mod placement;
 pub mod snapshot;
+mod tier;
 
 use bytes::{Buf, BufMut, BytesMut};
 use sq_storage::TopicName;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 to 6      2
+//!   4  version = 1 to 7      2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -28,6 +28,7 @@
 //!   …  archives (v5)             as in `archive.rs`
 //!   …  placement (v6)            as in `placement.rs`
 //!   …  lineage (v6)              as in `lineage.rs`
+//!   …  tiers (v7)                as in `tier.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -40,10 +41,10 @@ use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
     Damage, Reader, access, archive, features, lineage, placement, put_bool, put_count, put_option,
-    put_replicas, put_text, put_topic_id,
+    put_replicas, put_text, put_topic_id, tier,
 };
 use crate::ids::{BrokerId, SegmentId};
-use crate::internal::{Lineage, PLACEMENT_LEVEL};
+use crate::internal::{Backups, Lineage, PLACEMENT_LEVEL};
 use crate::state::placement::Placement;
 use crate::state::{
     AccessControl, ActiveSegment, Broker, Deleted, Features, Member, MetaState, Partition,
@@ -57,6 +58,7 @@ const SECURITY_VERSION: u16 = 3;
 const FEATURES_VERSION: u16 = 4;
 const ARCHIVE_VERSION: u16 = 5;
 const PLACEMENT_VERSION: u16 = 6;
+const TIER_VERSION: u16 = 7;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -104,6 +106,9 @@ pub fn encode(state: &MetaState) -> Bytes {
         placement::put_table(&mut out, &state.placement);
         lineage::put_table(&mut out, &state.lineage);
     }
+    if version_for(state) >= TIER_VERSION {
+        tier::put_table(&mut out, state);
+    }
     let crc = crc32fast::hash(&out);
     out.put_u32(crc);
     out.freeze()
@@ -111,7 +116,9 @@ pub fn encode(state: &MetaState) -> Bytes {
 
 fn version_for(state: &MetaState) -> u16 {
     let has_listeners = state.members().any(|member| !member.listeners.is_empty());
-    if state.features.level >= PLACEMENT_LEVEL
+    if !state.tiers.is_empty() || state.backups != Backups::default() {
+        TIER_VERSION
+    } else if state.features.level >= PLACEMENT_LEVEL
         || state.placement != Placement::default()
         || state.lineage != Lineage::default()
     {
@@ -208,7 +215,7 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
         return Err(Damage::Magic);
     }
     let version = reader.u16()?;
-    if !matches!(version, STANDALONE_VERSION..=PLACEMENT_VERSION) {
+    if !matches!(version, STANDALONE_VERSION..=TIER_VERSION) {
         return Err(Damage::Version(version));
     }
     let (stored, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(content));
@@ -237,6 +244,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     if version >= PLACEMENT_VERSION {
         state.placement = placement::read_table(&mut reader)?;
         state.lineage = lineage::read_table(&mut reader)?;
+    }
+    if version >= TIER_VERSION {
+        tier::read_table(&mut reader, &mut state)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

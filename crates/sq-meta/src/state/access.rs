@@ -211,7 +211,8 @@ impl AccessControl {
     }
 
     /// The changes that rebuild this state, in canonical order.
-    pub(crate) fn to_changes(&self) -> Vec<AccessChange> {
+    #[doc(hidden)]
+    pub fn to_changes(&self) -> Vec<AccessChange> {
         let credentials = self
             .credentials
             .iter()

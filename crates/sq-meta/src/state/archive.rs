@@ -19,7 +19,7 @@ use crate::operation::Rejection;
 /// The archive of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Archive {
-    /// The offsets below this are deleted.
+    /// The brokers have deleted the offsets below this. The tier may still have them.
     pub start: u64,
     /// The offsets below this are compacted.
     pub cleaned: u64,
@@ -63,6 +63,9 @@ pub enum ArchiveChange {
     },
     /// Raises the start offset and drops the segments below it.
     Trim(u64),
+    /// Lists the pending segment, which was read from the tier and ends at the start offset, as the
+    /// first. Compaction starts over.
+    Prepend(Archived),
 }
 
 impl Archive {
@@ -146,8 +149,18 @@ impl MetaState {
     /// The start offset of a partition whose live log starts at `live_start`.
     #[doc(hidden)]
     pub fn start_offset(&self, id: PartitionId, live_start: u64) -> u64 {
-        self.archive(id)
-            .map_or(live_start, |archive| archive.partition_start(live_start))
+        self.start_offsets(id, live_start).0
+    }
+
+    /// The start offset, and the first offset that the brokers have.
+    #[doc(hidden)]
+    pub fn start_offsets(&self, id: PartitionId, live_start: u64) -> (u64, u64) {
+        let archive = self.archive(id);
+        let local = archive.map_or(live_start, |archive| archive.partition_start(live_start));
+        let start = self
+            .tier(id)
+            .map_or(local, |tier| tier.partition_start(local));
+        (start, local.max(start))
     }
 
     pub(super) fn change_archive(
@@ -182,6 +195,18 @@ impl MetaState {
                 archive.replace(segment);
             }
             ArchiveChange::Trim(start) => archive.trim(*start),
+            ArchiveChange::Prepend(segment) => {
+                let sealed = &segment.sealed;
+                if archive.pending_in(chain) != Some(&sealed.segment) || sealed.end != archive.start
+                {
+                    return archive
+                        .find(sealed.segment.id)
+                        .map(drop)
+                        .ok_or(Rejection::Conflict);
+                }
+                (archive.pending, archive.start, archive.cleaned) = (None, sealed.base, 0);
+                archive.segments.insert(0, segment.clone());
+            }
         }
         archive.check().map_err(|_| Rejection::Conflict)?;
         if before != Some(&archive) {

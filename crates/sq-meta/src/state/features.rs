@@ -64,6 +64,12 @@ impl MetaState {
                 epoch,
                 change,
             } => self.change_archive(*partition, *epoch, change)?,
+            Change::Tier {
+                partition,
+                epoch,
+                change,
+            } => self.change_tier(*partition, *epoch, change)?,
+            Change::Backups(backups) => self.change_backups(*backups),
             Change::Assigned(operation) => return self.execute_assigned(operation),
             Change::MarkProgress { broker, stored } => self.mark_progress(*broker, *stored),
             Change::PauseBalancing(paused) => self.pause_balancing(*paused),

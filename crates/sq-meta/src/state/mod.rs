@@ -16,6 +16,7 @@ mod recovery;
 mod repair;
 mod retention;
 mod roll;
+pub(crate) mod tier;
 mod topic;
 mod validate;
 
@@ -54,6 +55,8 @@ pub struct MetaState {
     pub(crate) access: Arc<AccessControl>,
     pub(crate) features: Features,
     pub(crate) archives: BTreeMap<PartitionId, Arc<archive::Archive>>,
+    pub(crate) tiers: BTreeMap<PartitionId, Arc<tier::Tier>>,
+    pub(crate) backups: tier::Backups,
     pub(crate) placement: placement::Placement,
     pub(crate) lineage: lineage::Lineage,
     /// The topics by name, derived from `topics`.

@@ -234,10 +234,12 @@ impl MetaState {
         self.forget_assignments(id);
         for (chain, partition) in topic.partitions.iter().zip(0..) {
             self.loads.remove(chain);
-            self.archives.remove(&PartitionId {
+            let id = PartitionId {
                 topic: id,
                 partition,
-            });
+            };
+            self.archives.remove(&id);
+            self.tiers.remove(&id);
         }
         // Any broker may still have files of a segment that has left the chain.
         let deleted = Deleted {

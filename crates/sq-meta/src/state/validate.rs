@@ -60,20 +60,24 @@ impl MetaState {
                     })?;
             }
         }
-        self.archives.keys().try_for_each(|id| {
-            self.check_archive(*id).map_err(|broken| Violation {
-                partition: Some(*id),
-                broken,
+        self.archives
+            .keys()
+            .chain(self.tiers.keys())
+            .try_for_each(|id| {
+                self.check_archive(*id).map_err(|broken| Violation {
+                    partition: Some(*id),
+                    broken,
+                })
             })
-        })
     }
 
     fn check_archive(&self, id: PartitionId) -> Result<(), &'static str> {
         let mut replicas = self.archived(id).flat_map(|s| s.segment.replicas.iter());
         rules! {
-            self.partition(id).is_some(), "an archive belongs to a partition";
+            self.partition(id).is_some(), "an archive or tier belongs to a partition";
             replicas.all(|b| self.brokers.contains_key(&b)), "every replica is a known broker";
         }
+        self.tier(id).map_or(Ok(()), |tier| tier.check())?;
         self.archive(id).map_or(Ok(()), |archive| archive.check())
     }
 

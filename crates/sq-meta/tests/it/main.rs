@@ -25,4 +25,5 @@ mod placement;
 mod quorum;
 mod roll;
 mod support;
+mod tier;
 mod topics;

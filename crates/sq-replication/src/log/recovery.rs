@@ -267,7 +267,7 @@ async fn plan<'a>(log: &Shared, chain: &'a Partition, mut answers: Vec<Answer>) 
     let no_segment = SegmentKey::new(log.id, chain.epoch, SegmentId(0));
     let brokers = health.brokers.keys();
     answers.extend(join_all(brokers.map(|broker| ask(log, chain, no_segment, *broker))).await);
-    let archive_end = state.archive(log.id).map_or(0, |archive| archive.end());
+    let archive_end = state.archived_end(log.id);
     Plan::new(chain, archive_end, &answers)
 }
 

@@ -9,16 +9,18 @@ mod source;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use sq_config::RemoteSettings;
 use sq_meta::{
     Applied, Broker, BrokerId, Command, MetaLog, MetaState, NewPartition, NewSegment, NewTopic,
     Operation, Outcome, PartitionId, ProposeError, Refusal, ReplicaSet, SegmentId,
 };
+use sq_remote::{Bucket, Remote};
 use sq_replication::Replicator;
 pub(crate) use sq_replication::internal::FeatureUnavailable;
 use sq_replication::membership::{Cluster, Quorum};
-use sq_sim::FileSystem;
+use sq_sim::{Clock, FileSystem};
 use sq_storage::{SegmentIds, TopicName};
 use tokio::sync::OnceCell;
 
@@ -136,6 +138,7 @@ struct Inner {
     segment_ids: SegmentIds,
     /// Set once the broker is known to the metadata under its present address.
     registered: OnceCell<()>,
+    remote: OnceLock<Arc<Remote>>,
 }
 
 impl<F: FileSystem> Clone for Metadata<F> {
@@ -156,6 +159,7 @@ impl<F: FileSystem> Metadata<F> {
                 broker,
                 segment_ids,
                 registered: OnceCell::new(),
+                remote: OnceLock::new(),
             }),
         }
     }
@@ -170,6 +174,7 @@ impl<F: FileSystem> Metadata<F> {
                 },
                 segment_ids,
                 registered: OnceCell::from(()),
+                remote: OnceLock::new(),
             }),
             backend: Arc::new(Backend::Clustered(cluster, OnceCell::new())),
         }
@@ -194,6 +199,32 @@ impl<F: FileSystem> Metadata<F> {
     pub(crate) fn set_replicator(&self, replicator: Replicator<F>) {
         if let Backend::Clustered(_, slot) = &*self.backend {
             let _ = slot.set(Arc::new(replicator));
+        }
+    }
+
+    /// The bucket, if the broker has one. Set before the topics start.
+    pub(crate) fn remote(&self) -> Option<&Arc<Remote>> {
+        self.inner.remote.get()
+    }
+
+    /// The bucket's settings, once every member supports it.
+    pub(crate) fn tiering(&self) -> Option<&RemoteSettings> {
+        let settings = &self.remote()?.settings;
+        (self.feature_level() >= sq_meta::internal::TIER_LEVEL).then_some(settings)
+    }
+
+    pub(crate) fn set_bucket(
+        &self,
+        bucket: Option<Arc<dyn Bucket>>,
+        cluster_id: &str,
+        settings: &RemoteSettings,
+        clock: &Arc<dyn Clock>,
+    ) {
+        if let Some(bucket) = bucket {
+            let _ =
+                self.inner
+                    .remote
+                    .set(Remote::new(bucket, cluster_id, settings, Arc::clone(clock)));
         }
     }
 

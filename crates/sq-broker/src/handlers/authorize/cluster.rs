@@ -91,6 +91,8 @@ pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict 
             | AdminCommand::Decommission { .. }
             | AdminCommand::PauseBalancing { .. }
             | AdminCommand::OfflinePartitions
+            | AdminCommand::Upload { .. }
+            | AdminCommand::WriteManifest { .. }
             | AdminCommand::Recover { .. },
         )
         | Err(_) => auth.check(Alter, Cluster),

@@ -20,6 +20,7 @@ pub(crate) use status::status;
 
 const STANDALONE: &str =
     "the broker is standalone; restart it with --bootstrap-cluster to form a cluster";
+const NO_BUCKET: &str = "the broker has no bucket; set remote.url and restart it";
 /// How many topics the refusal of a drain names.
 const NAMED_TOPICS: usize = 3;
 const MAX_COMMAND_BYTES: usize = 4096;
@@ -71,6 +72,7 @@ async fn execute<F: FileSystem>(
 ) -> anyhow::Result<ClusterAdminResponse> {
     let cluster = || this.cluster().context(STANDALONE);
     let replicator = || this.replicator().context(STANDALONE);
+    let tiering = || this.tiering.as_ref().context(NO_BUCKET);
     let (broker, state, force) = match parse(request)? {
         AdminCommand::Status => return Ok(success(status(this).await)),
         AdminCommand::PeerAddress => return Ok(success(cluster()?.peer_address())),
@@ -84,6 +86,11 @@ async fn execute<F: FileSystem>(
                 .await?;
             tracing::info!(paused, "changed the state of balancing");
             return Ok(success(()));
+        }
+        AdminCommand::Upload { request } => return Ok(success(tiering()?.flush(request))),
+        AdminCommand::WriteManifest { take_over } => {
+            let backup = tiering()?.back_up(take_over, &this.identity.cluster_id);
+            return Box::pin(backup).await.map(success);
         }
         AdminCommand::OfflinePartitions => {
             return recovery::list(this, replicator()?).await.map(success);

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use anyhow::{Context, ensure};
+use sq_meta::internal::TierObject;
 use sq_meta::{LinkState, MetaState, Partition, PartitionId, Topic};
 use sq_protocol::cluster_admin::{PartitionSegments, SegmentStatus, TopicSegments};
 use sq_storage::TopicName;
@@ -62,15 +63,27 @@ fn count_replaced(state: &MetaState, id: PartitionId, chain: &Partition) -> usiz
     })
 }
 
-/// The number of a partition's archive, sealed and active segments.
+/// The objects below the first segment, and that segment's base offset.
+fn tiered<'a>(state: &'a MetaState, id: PartitionId, chain: &Partition) -> (&'a [TierObject], u64) {
+    let first = state.archived(id).chain(&chain.sealed).next();
+    let base = first.map_or(chain.active.base, |first| first.base);
+    let tier = state.tier(id).filter(|tier| tier.start < base);
+    let objects = tier.map_or(&[][..], |tier| &tier.objects);
+    let count = objects.partition_point(|object| object.base < base);
+    (objects.get(..count).unwrap_or_default(), base)
+}
+
+/// The number of a partition's tiered, archive, sealed and active segments.
 pub(crate) fn count_segments(state: &MetaState, id: PartitionId, chain: &Partition) -> usize {
     let archived = state
         .archive(id)
         .map_or(0, |archive| archive.segments.len());
-    archived + chain.sealed.len() - count_replaced(state, id, chain) + 1
+    tiered(state, id, chain).0.len() + archived + chain.sealed.len()
+        - count_replaced(state, id, chain)
+        + 1
 }
 
-/// The segments at `positions` among a partition's archive segments and then its live ones.
+/// The segments at `positions` among those that only the bucket has, the archived and the live ones.
 pub(crate) fn describe_chain(
     state: &MetaState,
     id: PartitionId,
@@ -91,18 +104,34 @@ pub(crate) fn describe_chain(
         LinkState::Active { base } => (link.segment, "active", Some(base), None),
         LinkState::Prepared => (link.segment, "prepared", None, None),
     });
-    let wanted = archived
+    let tier = state.tier(id).filter(|tier| !tier.objects.is_empty());
+    let local = archived
         .chain(live)
+        .map(|(segment, state, base_offset, end_offset)| {
+            let uploaded = tier.map(|tier| tier.end().min(end_offset.unwrap_or(u64::MAX)));
+            SegmentStatus {
+                id: segment.id.to_string(),
+                state: state.to_owned(),
+                base_offset,
+                end_offset,
+                epoch: segment.writer_epoch,
+                replicas: segment.replicas.iter().map(|id| id.0).collect(),
+                uploaded_offset: uploaded.filter(|end| base_offset.is_some_and(|base| base < *end)),
+            }
+        });
+    let (objects, local_base) = tiered(state, id, chain);
+    let objects = objects.iter().map(|object| SegmentStatus {
+        id: sq_meta::SegmentId(object.id).to_string(),
+        state: "tiered".to_owned(),
+        base_offset: Some(object.base),
+        end_offset: Some(object.end.min(local_base)),
+        epoch: 0,
+        replicas: Vec::new(),
+        uploaded_offset: Some(object.end.min(local_base)),
+    });
+    objects
+        .chain(local)
         .take(positions.end)
-        .skip(positions.start);
-    wanted
-        .map(|(segment, state, base_offset, end_offset)| SegmentStatus {
-            id: segment.id.to_string(),
-            state: state.to_owned(),
-            base_offset,
-            end_offset,
-            epoch: segment.writer_epoch,
-            replicas: segment.replicas.iter().map(|id| id.0).collect(),
-        })
+        .skip(positions.start)
         .collect()
 }

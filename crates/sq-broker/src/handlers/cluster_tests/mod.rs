@@ -6,6 +6,7 @@ mod network;
 mod placement;
 mod recovery;
 mod slow_reads;
+mod tiering;
 mod wakeups;
 
 use std::collections::BTreeMap;
@@ -55,6 +56,8 @@ struct Cluster {
     /// A letter for each broker, or nothing.
     racks: &'static str,
     settings: &'static str,
+    bucket: Option<sq_remote::MemoryBucket>,
+    is_standalone: bool,
 }
 
 impl Cluster {
@@ -79,8 +82,8 @@ impl Cluster {
             settings.cluster.rack = self.racks.chars().nth(id as usize - 1).map(String::from);
             settings.config.data_dir = DIR.into();
             settings.inline_decoding = true;
-            settings.cluster.peer_listen = Some(peer(id));
-            settings.cluster.bootstrap = id == 1;
+            settings.cluster.peer_listen = (!self.is_standalone).then(|| peer(id));
+            settings.cluster.bootstrap = id == 1 && !self.is_standalone;
             settings.cluster.join.extend((id > 1).then(|| peer(1)));
             let executor = Executor::Runtime(tokio::runtime::Handle::current());
             let env = BrokerEnv {
@@ -91,8 +94,10 @@ impl Cluster {
                 rng: StdRng::seed_from_u64(self.starts),
             };
             let (address, network) = (HostPort::new("localhost", 9092), self.network.clone());
+            let bucket = self.bucket.clone().map(|bucket| Arc::new(bucket) as _);
             starting.push(async move {
-                let started = Broker::start_on(settings, address, env, Arc::new(network));
+                let started =
+                    Broker::start_with_bucket(settings, address, env, Arc::new(network), bucket);
                 (id, started.await.unwrap())
             });
         }
@@ -119,7 +124,7 @@ impl Cluster {
         topic.partitions = partitions;
         self.brokers[&1].topics.create(topic).await.unwrap();
         pass(1).await;
-        for partition in 0..partitions {
+        for partition in (0..partitions).filter(|_| !self.is_standalone) {
             self.transfer(partition, leader).await;
         }
     }

@@ -1,6 +1,6 @@
 //! Reads that outlive their fetch, so that a slow one delays only its own partition.
 //!
-//! 1. A **fetch** starts a read that needs another broker here, and goes on to its other partitions.
+//! 1. A **fetch** starts a read that needs another broker or the bucket here, and goes on to its other partitions.
 //! 2. The **task** of the read keeps the result, with its fetch memory, and wakes a waiting fetch.
 //! 3. That fetch or a later one on the connection returns the result, and removes it.
 //!

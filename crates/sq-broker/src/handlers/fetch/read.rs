@@ -174,7 +174,7 @@ impl Pass {
         let mut place = wanted
             .place(offset, room)
             .ok_or_else(|| wanted.error_code())?;
-        let found = if partition.is_replicated() {
+        let found = if partition.is_replicated() || reader.has_objects() {
             self.read_replicated(broker, ahead, &reader, &mut place, deadline)
                 .await
         } else {

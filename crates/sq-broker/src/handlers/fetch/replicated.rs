@@ -1,4 +1,4 @@
-//! A pass's read of a replicated partition, which may need another broker.
+//! A pass's read of a replicated or tiered partition, which may need another broker or the bucket.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -25,24 +25,29 @@ export function visibleSegments(segments, width) {
   return segments.slice(-Math.max(1, columns))
 }
 
-function describeSegment({ id, state, base_offset, end_offset, replicas }) {
+function describeSegment({ id, state, base_offset, end_offset, replicas, uploaded_offset }) {
   const range = base_offset == null ? '' : `\nOffsets from ${count(base_offset)}`
   const size = end_offset == null ? '' : `, ${count(end_offset - base_offset)} offsets`
-  return `Segment ${id} (${state})${range}${size}\nBrokers ${replicas.join(', ')}`
+  const brokers = replicas.length ? `\nBrokers ${replicas.join(', ')}` : ''
+  const bucket = uploaded_offset == null ? '' : `\nIn the bucket below offset ${count(uploaded_offset)}`
+  return `Segment ${id} (${state})${range}${size}${brokers}${bucket}`
 }
 
-/** One row per broker and one column per segment. Lines follow each replica to the next segment. */
-export function chainChart(segments, { alive, leader }, width) {
+/** One row per broker, one for the bucket, and one column per segment. Lines follow each replica to the next segment. */
+export function chainChart(segments, { alive, leader, is_tiered }, width) {
   const known = [...Object.keys(alive).map(Number), ...segments.flatMap((segment) => segment.replicas)]
   const brokers = [...new Set(known)].sort((a, b) => a - b)
   const column = (width - LEFT) / Math.max(2, Math.floor((width - LEFT) / MIN_COLUMN))
-  const [gap, bottom] = [20, brokers.length * BROKER_HEIGHT]
+  const hasBucket = is_tiered || segments.some((segment) => segment.uploaded_offset != null)
+  const [gap, bottom] = [20, (brokers.length + hasBucket) * BROKER_HEIGHT]
+  const bucketY = bottom - BROKER_HEIGHT / 2
   const y = (broker) => (brokers.indexOf(broker) + 0.5) * BROKER_HEIGHT
   const labelWidth = 8 * Math.max(...segments.map((segment) => count(segment.base_offset).length))
   const rows = brokers.map((id) => [
     gridLine(y(id), width),
     text(0, y(id), `Broker ${id}${id === leader ? ' ★' : ''}`, { class: alive[id] ? 'strong' : 'bad' }),
   ])
+  if (hasBucket) rows.push([gridLine(bucketY, width), text(0, bucketY, 'Bucket', { class: 'strong' })])
   const columns = segments.map((segment, index) => {
     const x = LEFT + gap / 2 + index * column
     const before = segments[index - 1]?.replicas ?? []
@@ -55,6 +60,10 @@ export function chainChart(segments, { alive, leader }, width) {
         svg('rect', { x, y: y(id) - 10, width: column - gap, height: 20, rx: 5, class: !alive[id] && 'down' }),
       ]
     })
+    const share = segment.uploaded_offset === segment.end_offset ? 1 : 0.5
+    if (segment.uploaded_offset != null) {
+      replicas.push(svg('rect', { x, y: bucketY - 10, width: (column - gap) * share, height: 20, rx: 5, class: 'uploaded' }))
+    }
     const hasLabel = index % Math.ceil(labelWidth / column) === 0 && x + labelWidth <= width + gap / 2
     const label = hasLabel && text(x, bottom + 12, segment.base_offset == null ? 'next' : count(segment.base_offset))
     return svg('g', { class: `segment ${segment.state}` }, svg('title', {}, describeSegment(segment)), replicas, label)

@@ -193,7 +193,8 @@ function chainCard(data, skip, width) {
   const segments = visibleSegments(data.segments, width)
   const hint = 'Each column is a segment, drawn on the brokers that store it. ★ marks the leader.'
   const controls = [
-    segments[0].state === 'archived' && html('span', { class: 'key archived' }, 'Archived'),
+    segments.some((segment) => segment.uploaded_offset != null) && html('span', { class: 'key uploaded' }, 'In the bucket'),
+    segments.some((segment) => segment.state === 'archived') && html('span', { class: 'key archived' }, 'Archived'),
     ['Sealed', 'Active', 'Prepared'].map((state) => html('span', { class: `key ${state.toLowerCase()}` }, state)),
     Object.values(data.alive).includes(false) && html('span', { class: 'key down' }, 'Broker down'),
     html('div', { class: 'controls' },

@@ -1,12 +1,14 @@
-//! Deletion and retention across the archive and the live log.
+//! Deletion and retention across the tier, the archive and the live log.
 
 use std::time::Duration;
 
-use sq_meta::internal::{Archive, ArchiveChange};
+use sq_config::Tiering;
+use sq_meta::internal::{Archive, ArchiveChange, TierChange};
 use sq_meta::{NewSegment, ProposeError};
 use sq_sim::FileSystem;
 use sq_storage::Retention;
 use sq_storage::wal::retention::{Candidate, MAX_TIMESTAMP_AHEAD_MS};
+use tokio::sync::MutexGuard;
 
 use super::PartitionArchive;
 use crate::partition::{DeleteError, DeleteTo, Partition, PartitionReader, ReadError, StoredBatch};
@@ -36,7 +38,7 @@ impl<F: FileSystem> Partition<F> {
             return self.delete_live(to, "request").await;
         };
         let _guard = archive.deleting.lock().await;
-        if archive.view.current().is_none() {
+        if archive.view.current().is_none() && archive.view.tier().is_none() {
             return self.delete_live(to, "request").await;
         }
         let failed = |error: &dyn ToString| DeleteError::Storage(error.to_string().into());
@@ -45,7 +47,11 @@ impl<F: FileSystem> Partition<F> {
         Box::pin(self.sync())
             .await
             .map_err(|error| failed(&error))?;
-        if let Err(error) = Box::pin(archive.trim(offset)).await {
+        let trimming = async {
+            archive.trim_tier(offset).await?;
+            archive.trim(offset).await
+        };
+        if let Err(error) = Box::pin(trimming).await {
             self.try_readable()?;
             return Err(failed(&error));
         }
@@ -57,11 +63,32 @@ impl<F: FileSystem> Partition<F> {
 
     /// Applies retention if the log is open. An expired active segment is emptied and, if
     /// `may_roll`, a roll is requested.
-    pub async fn retain(&self, mut retention: Retention, may_roll: bool) {
+    pub async fn retain(&self, retention: Retention, may_roll: bool) {
+        self.retain_with(retention, Tiering::Unconfigured, may_roll)
+            .await;
+    }
+
+    pub(crate) async fn retain_with(
+        &self,
+        mut retention: Retention,
+        tiering: Tiering,
+        may_roll: bool,
+    ) {
         let Some(archive) = self.archive() else {
             return self.retain_live(retention, may_roll).await;
         };
         let _guard = archive.deleting.lock().await;
+        if tiering.uploads()
+            || archive
+                .view
+                .tier()
+                .is_some_and(|tier| !tier.objects.is_empty())
+        {
+            if let Err(error) = Box::pin(self.retain_tier(archive, retention, tiering)).await {
+                tracing::warn!(id = %self.id(), %error, "retention failed; the next check retries");
+            }
+            retention = Retention::default();
+        }
         if let Some(current) = archive.view.current() {
             if let Ok(reader) = self.try_readable()
                 && retention != Retention::default()
@@ -82,6 +109,18 @@ impl<F: FileSystem> Partition<F> {
         self.retain_live(retention, may_roll).await;
     }
 
+    /// Keeps the start offset where it is.
+    pub(super) async fn exclude_deletions<'a>(
+        &self,
+        archive: &'a PartitionArchive<F>,
+    ) -> MutexGuard<'a, ()> {
+        let guard = archive.deleting.lock().await;
+        if let Ok(local) = self.local() {
+            local.finish_deleting().await;
+        }
+        guard
+    }
+
     /// Names the pending segment of the archive, or abandons it.
     pub(crate) async fn begin_archive(
         &self,
@@ -89,11 +128,8 @@ impl<F: FileSystem> Partition<F> {
         epoch: u32,
         segment: Option<NewSegment>,
     ) -> anyhow::Result<()> {
-        let _guard = archive.deleting.lock().await;
-        if let Ok(local) = self.local() {
-            local.finish_deleting().await;
-        }
-        let start = self.try_readable()?.start_offset();
+        let _guard = self.exclude_deletions(archive).await;
+        let start = self.try_readable()?.local_start_offset();
         // After a power loss the log must still hold what the job reads.
         self.sync().await?;
         Ok(archive
@@ -103,7 +139,15 @@ impl<F: FileSystem> Partition<F> {
 }
 
 impl<F: FileSystem> PartitionArchive<F> {
-    async fn trim(&self, start: u64) -> Result<(), ProposeError> {
+    pub(super) async fn trim_tier(&self, start: u64) -> Result<(), ProposeError> {
+        if self.view.tier().is_none_or(|tier| start <= tier.start) {
+            return Ok(());
+        }
+        self.change_tier(self.view.epoch(), TierChange::Trim(start))
+            .await
+    }
+
+    pub(super) async fn trim(&self, start: u64) -> Result<(), ProposeError> {
         if self
             .view
             .current()

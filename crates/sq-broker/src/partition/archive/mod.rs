@@ -5,16 +5,19 @@
 //!
 //! Invariants:
 //! - Only synced records below the last stable offset are archived.
-//! - While the archive has segments, its start is the partition's.
+//! - While the archive has segments, its start is that of the brokers' copy. The [`tier`] may reach further back.
 //! - Deleted records never return: a deletion trims the archive before the live log, and retention
 //!   leaves the live log alone while the archive has a segment or is about to get one.
 
 mod deletion;
 pub(crate) mod entry;
+pub(crate) mod output;
+pub(crate) mod tier;
+mod tier_retention;
 
 use std::sync::Arc;
 
-use sq_meta::internal::{Archive, ArchiveChange, Change};
+use sq_meta::internal::{Archive, ArchiveChange, Change, Tier};
 use sq_meta::{MetaState, ProposeError};
 use sq_replication::internal::ArchiveStore;
 use sq_replication::{Entry, ReplicaError};
@@ -53,6 +56,15 @@ impl ArchiveView {
 
     pub(super) fn start_offset(&self, live_start: u64) -> u64 {
         self.states.borrow().start_offset(self.id, live_start)
+    }
+
+    /// The partition's start offset, and that of the brokers' copy.
+    pub(super) fn start_offsets(&self, live_start: u64) -> (u64, u64) {
+        self.states.borrow().start_offsets(self.id, live_start)
+    }
+
+    pub(crate) fn tier(&self) -> Option<Arc<Tier>> {
+        self.states.borrow().tier(self.id).cloned()
     }
 
     /// The epoch in which the metadata accepts changes. Standalone it is not the clients' epoch.

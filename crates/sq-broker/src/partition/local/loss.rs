@@ -38,7 +38,7 @@ impl Evidence {
         let known = env.metadata.as_ref().and_then(|metadata| {
             let id = metadata.partition_id(&id.topic, id.partition)?;
             let state = metadata.state();
-            let archived = state.archive(id).map_or(0, |archive| archive.end());
+            let archived = state.archived_end(id);
             Some((id, state.partition(id)?.active.base.max(archived)))
         });
         let Some((id, sealed)) = known else {

@@ -1,0 +1,90 @@
+//! Fetches and the segment chain of tiered partitions.
+
+use sq_protocol::cluster_admin::TopicSegments;
+use sq_remote::{Faults, MemoryBucket};
+
+use super::*;
+use crate::testing::batch;
+
+/// Partition 0 has ten records, of which the first are only in the bucket.
+async fn tiered(brokers: u32) -> (Cluster, MemoryBucket) {
+    let bucket = MemoryBucket::new(0, Arc::new(SystemClock));
+    let mut cluster = Cluster {
+        settings: "retention_check_interval_ms = 500\nremote.upload_interval_ms = 1000",
+        bucket: Some(bucket.clone()),
+        is_standalone: brokers == 1,
+        ..Cluster::default()
+    };
+    for id in 1..=brokers {
+        cluster.boot(&[id]).await;
+    }
+    cluster
+        .create(
+            2,
+            1,
+            &[("segment.bytes", "4096"), ("local.retention.bytes", "0")],
+        )
+        .await;
+    for _ in 0..10 {
+        cluster.append(1, 0, batch(None, 1, 1000)).await;
+    }
+    pass(3).await;
+    (cluster, bucket)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_bucket_delays_no_other_partition() {
+    for brokers in [1, 2] {
+        let (cluster, bucket) = tiered(brokers).await;
+        bucket.set_faults(Faults {
+            max_delay: Duration::from_secs(20),
+            ..Faults::default()
+        });
+        cluster.append(1, 1, batch(None, 1, 10)).await;
+        let (consumer, began) = (cluster.consumer(), SystemClock.now());
+        assert_eq!(
+            consumer.fetch(500, &[(0, 0), (1, 0)]).await,
+            [vec![], vec![1]]
+        );
+        assert!(SystemClock.now() - began < Duration::from_millis(100));
+        assert_eq!(
+            consumer.fetch(60_000, &[(0, 0), (1, 1)]).await[0][..2],
+            [1, 2]
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_chain_shows_what_the_bucket_has() {
+    for brokers in [1, 2] {
+        let (cluster, _) = tiered(brokers).await;
+        let command = AdminCommand::Segments {
+            topic: "t".into(),
+            partition: Some(0),
+        };
+        let mut chain = cluster
+            .admin::<TopicSegments>(&command)
+            .await
+            .unwrap()
+            .partitions
+            .remove(0);
+        chain.segments.retain(|segment| segment.state != "prepared");
+        let (active, older) = chain.segments.split_last().unwrap();
+        assert!(
+            older
+                .iter()
+                .all(|s| s.state == "tiered" && s.replicas.is_empty()),
+            "{older:?}"
+        );
+        assert_eq!((chain.log_start_offset, older[0].base_offset), (0, Some(0)));
+        assert!(
+            chain
+                .segments
+                .is_sorted_by(|a, b| a.end_offset == b.base_offset)
+        );
+        assert_eq!(
+            (&*active.state, active.uploaded_offset),
+            ("active", Some(10))
+        );
+    }
+}

@@ -1,0 +1,262 @@
+//! Tiered storage and backup.
+//!
+//! Each **leader** uploads its partitions ([`upload`]), when [`plan`] says so. The **controller**
+//! writes manifests and deletes the objects that nothing lists ([`manifests`]). [`restore`] builds a
+//! data directory from a manifest.
+
+mod manifests;
+mod plan;
+pub(crate) mod restore;
+#[cfg(test)]
+mod tests;
+mod upload;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use sq_meta::PartitionId;
+use sq_protocol::backup::{UploadStatus, Uploads};
+use sq_protocol::batch::decoding::Decoding;
+use sq_remote::Remote;
+use sq_sim::{Clock, FileSystem};
+use sq_util::log_throttle::LogThrottle;
+use sq_util::throttle::Throttle;
+use tokio::sync::{Notify, Semaphore};
+
+use crate::background::BackgroundTasks;
+use crate::cluster::metadata::Metadata;
+use crate::coordinator::{GROUPS_KIND, GroupCoordinator};
+use crate::partition::Partition;
+use crate::topics::{Topic, TopicMap, Topics};
+use manifests::ManifestState;
+use plan::{Job, Log, Progress};
+
+const MAX_UPLOADS: usize = 16;
+/// Uploads past their first mebibyte. Each holds a few parts in memory.
+const MAX_LARGE_UPLOADS: usize = 3;
+
+/// A broker's work on its bucket.
+#[derive(Debug)]
+pub(crate) struct Tiering<F: FileSystem> {
+    pub(crate) remote: Arc<Remote>,
+    topics: Weak<Topics<F>>,
+    meta: Metadata<F>,
+    groups: Weak<GroupCoordinator>,
+    clock: Arc<dyn Clock>,
+    /// The partitions that this broker leads and uploads.
+    partitions: Mutex<BTreeMap<PartitionId, Progress>>,
+    wake: Notify,
+    large_uploads: Semaphore,
+    throttle: Throttle,
+    errors: LogThrottle,
+    manifests: ManifestState,
+    /// Encodes and decodes manifests.
+    decoding: Decoding,
+}
+
+/// What the metrics show.
+#[derive(Debug, Default)]
+pub(crate) struct Summary {
+    /// The age of the oldest record that only the brokers have.
+    pub(crate) lag: Duration,
+    pub(crate) failing_partitions: usize,
+    pub(crate) stored_bytes: u64,
+    pub(crate) is_manifest_failing: bool,
+}
+
+fn is_offsets<F: FileSystem>(topic: &Topic<F>) -> bool {
+    topic.internal_kind() == Some(GROUPS_KIND)
+}
+
+/// The topics whose records or offsets are uploaded.
+fn uploaded<F: FileSystem>(topics: &TopicMap<F>) -> impl Iterator<Item = &Arc<Topic<F>>> {
+    topics
+        .all()
+        .filter(|topic| topic.tiering.uploads() || is_offsets(topic))
+}
+
+impl<F: FileSystem> Tiering<F> {
+    /// `None` without a bucket.
+    pub(crate) fn start(
+        topics: &Arc<Topics<F>>,
+        groups: &Arc<GroupCoordinator>,
+        clock: &Arc<dyn Clock>,
+        decoding: &Decoding,
+        background: &mut BackgroundTasks,
+    ) -> Option<Arc<Self>> {
+        let remote = topics.metadata().remote()?;
+        let tiering = Arc::new(Self {
+            remote: Arc::clone(remote),
+            topics: Arc::downgrade(topics),
+            meta: topics.metadata().clone(),
+            groups: Arc::downgrade(groups),
+            clock: Arc::clone(clock),
+            partitions: Mutex::default(),
+            wake: Notify::new(),
+            large_uploads: Semaphore::new(MAX_LARGE_UPLOADS),
+            throttle: Throttle::new(clock, remote.settings.upload_bytes_per_second),
+            errors: LogThrottle::default(),
+            manifests: ManifestState::default(),
+            decoding: decoding.with_own_limit(1),
+        });
+        background.spawn(Arc::clone(&tiering).upload_all());
+        background.spawn(Arc::clone(&tiering).maintain());
+        Some(tiering)
+    }
+
+    /// Checks the partitions, and runs their jobs in turn. Ends when the broker does.
+    async fn upload_all(self: Arc<Self>) {
+        let interval = self.remote.settings.upload_interval / 10;
+        let interval = interval.clamp(Duration::from_millis(50), Duration::from_secs(2));
+        let (mut queue, mut running) = (VecDeque::new(), FuturesUnordered::new());
+        while let Some(topics) = self.topics.upgrade().map(|topics| topics.current()) {
+            self.check_all(&topics, &mut queue);
+            drop(topics);
+            let mut pause = self.clock.sleep(interval);
+            loop {
+                let room = (MAX_UPLOADS - running.len()).min(queue.len());
+                running.extend(queue.drain(..room).map(|id| Box::pin(self.work_on(id))));
+                tokio::select! {
+                    biased;
+                    () = &mut pause => break,
+                    () = self.wake.notified() => break,
+                    Some(again) = running.next() => queue.extend(again),
+                }
+            }
+        }
+    }
+
+    fn check_all(&self, topics: &TopicMap<F>, queue: &mut VecDeque<PartitionId>) {
+        if self.meta.tiering().is_none() {
+            return;
+        }
+        // The first manifest claims the cluster's place in the bucket.
+        let (is_ready, mut seen) = (self.meta.state().backups().manifest > 0, Vec::new());
+        for topic in uploaded(topics) {
+            for partition in topic.partitions() {
+                self.with_progress(topic, partition, |id, progress, log| {
+                    seen.push(id);
+                    if progress.next_job(log).is_some() && is_ready && !progress.is_queued {
+                        progress.is_queued = true;
+                        queue.push_back(id);
+                    }
+                });
+            }
+        }
+        seen.sort_unstable();
+        let mut partitions = self.partitions.lock();
+        partitions.retain(|id, progress| progress.is_queued || seen.binary_search(id).is_ok());
+    }
+
+    /// `None` unless this broker serves the partition.
+    fn with_progress<T>(
+        &self,
+        topic: &Topic<F>,
+        partition: &Partition<F>,
+        action: impl FnOnce(PartitionId, &mut Progress, &Log) -> T,
+    ) -> Option<T> {
+        let (reader, view) = (partition.try_readable().ok()?, &partition.archive()?.view);
+        let (start, high_watermark) = (reader.start_offset(), reader.high_watermark());
+        let log = Log {
+            now: self.clock.now(),
+            now_ms: self.clock.wall_ms(),
+            interval: self.remote.settings.upload_interval,
+            is_offsets: is_offsets(topic),
+            object_bytes: plan::object_bytes(&topic.config),
+            object_ms: topic.config.segment_ms,
+            tier: view.tier().unwrap_or_default(),
+            archive: view.current(),
+            start,
+            stable_offset: reader.stable_offset(start, high_watermark),
+            high_watermark,
+            appended_bytes: partition.appended_bytes(),
+        };
+        Some(action(
+            view.id,
+            self.partitions.lock().entry(view.id).or_default(),
+            &log,
+        ))
+    }
+
+    /// Runs a partition's next job. Returns the partition if it needs another turn.
+    async fn work_on(&self, id: PartitionId) -> Option<PartitionId> {
+        let again = self.run_next_job(id).await.map(|()| id);
+        if let Some(progress) = self.partitions.lock().get_mut(&id) {
+            progress.is_queued = again.is_some();
+        }
+        again
+    }
+
+    async fn run_next_job(&self, id: PartitionId) -> Option<()> {
+        let topics = self.topics.upgrade()?.current();
+        let offsets = topics
+            .internal(GROUPS_KIND)
+            .filter(|topic| topic.record.id == id.topic);
+        let tiered = topics
+            .by_id(id.topic)
+            .filter(|topic| topic.tiering.uploads());
+        let topic = Arc::clone(offsets.or(tiered)?);
+        drop(topics);
+        let partition = topic.partition(id.partition.cast_signed())?;
+        let job: Job =
+            self.with_progress(&topic, partition, |_, progress, log| progress.next_job(log))??;
+        let outcome = self.run(&topic, partition, &job).await?;
+        if let Err(failure) = &outcome
+            && let Some(suppressed) = self.errors.should_log(self.clock.now())
+        {
+            tracing::error!(id = %partition.id(), error = failure.reason, suppressed,
+                "an upload failed and will be retried; the brokers keep the records");
+        }
+        let succeeded = outcome.is_ok();
+        self.with_progress(&topic, partition, |_, progress, log| {
+            progress.finish(log, &job, outcome);
+        });
+        succeeded.then_some(())
+    }
+
+    /// Uploads what the partitions led here have acknowledged, and says how far that is. A call with
+    /// the same `request` waits for the same offsets.
+    pub(crate) fn flush(&self, request: u64) -> Uploads {
+        let mut uploads = Uploads::default();
+        let Some(topics) = self.topics.upgrade().map(|topics| topics.current()) else {
+            return uploads;
+        };
+        for topic in uploaded(&topics) {
+            let name = topic.record.name.to_string();
+            for partition in topic.partitions() {
+                let status =
+                    self.with_progress(topic, partition, |id, progress, log| UploadStatus {
+                        topic: name.clone(),
+                        partition: id.partition,
+                        acknowledged: progress.flush(log, request),
+                        stable: log.stable_offset,
+                        uploaded: log.uploaded(),
+                        error: progress.upload_error(),
+                    });
+                uploads.led.extend(status);
+            }
+            uploads.topics.push((name, topic.record.partitions));
+        }
+        self.wake.notify_one();
+        uploads
+    }
+
+    pub(crate) fn summary(&self) -> Summary {
+        let (state, now) = (self.meta.state(), self.clock.now());
+        let mut summary = Summary {
+            is_manifest_failing: self.manifests.is_failing(),
+            ..Summary::default()
+        };
+        for (id, progress) in self.partitions.lock().iter() {
+            let objects = state.tier(*id).into_iter().flat_map(|tier| &tier.objects);
+            summary.stored_bytes += objects.map(|object| object.bytes).sum::<u64>();
+            summary.lag = summary.lag.max(progress.lag(now));
+            summary.failing_partitions += usize::from(progress.is_failing());
+        }
+        summary
+    }
+}

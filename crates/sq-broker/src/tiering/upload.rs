@@ -1,0 +1,261 @@
+//! Writes one object of a partition. Its **leader**:
+//!
+//! 1. creates the tier, so that every later deletion trims it;
+//! 2. reads synced, stable batches as a consumer would, and uploads them under a new id;
+//! 3. commits the object to the **metadata**.
+//!
+//! After a failure, a crash or a change of leader, the object is either listed or an orphan.
+
+use std::ops::Range;
+
+use anyhow::{Context, Result};
+use bytes::Bytes;
+use sq_meta::internal::{TierChange, TierObject};
+use sq_meta::{ProposeError, Rejection};
+use sq_remote::ObjectUpload;
+use sq_replication::Entry;
+use sq_sim::FileSystem;
+
+use super::Tiering;
+use super::plan::{Failure, Job, object_bytes};
+use crate::partition::archive::output::Output;
+use crate::partition::archive::tier::digest;
+use crate::partition::archive::{PartitionArchive, entry};
+use crate::partition::{Partition, ReadError};
+use crate::topics::Topic;
+
+/// Small, because encoding it keeps a network thread from its clients.
+const CHUNK_BYTES: usize = 256 << 10;
+const LARGE_BYTES: u64 = 1 << 20;
+
+/// Compaction changed the input of a rewrite.
+#[derive(Debug, thiserror::Error)]
+#[error("the archive has changed")]
+struct Outdated;
+
+struct Upload<'a, F: FileSystem> {
+    tiering: &'a Tiering<F>,
+    topic: &'a Topic<F>,
+    partition: &'a Partition<F>,
+    archive: &'a PartitionArchive<F>,
+    /// The metadata rejects the commit in any other epoch.
+    epoch: u32,
+}
+
+impl<F: FileSystem> Tiering<F> {
+    /// `None` if the job was overtaken by a deletion, compaction or another leader.
+    pub(super) async fn run(
+        &self,
+        topic: &Topic<F>,
+        partition: &Partition<F>,
+        job: &Job,
+    ) -> Option<Result<(), Failure>> {
+        let archive = partition.archive()?;
+        let epoch = archive.view.epoch();
+        let upload = Upload {
+            tiering: self,
+            topic,
+            partition,
+            archive,
+            epoch,
+        };
+        let Err(error) = Box::pin(upload.run(job)).await else {
+            return Some(Ok(()));
+        };
+        let is_overtaken = error.is::<Outdated>()
+            || matches!(error.downcast_ref(), Some(ReadError::OutOfRange(_)))
+            || matches!(
+                error.downcast_ref(),
+                Some(ProposeError::Rejected(Rejection::Conflict))
+            )
+            || partition.try_readable().is_err()
+            || archive.view.epoch() != epoch;
+        (!is_overtaken).then(|| {
+            Err(Failure {
+                is_damage: matches!(error.downcast_ref(), Some(ReadError::Damaged(_))),
+                reason: format!("{error:#}"),
+            })
+        })
+    }
+}
+
+impl<'a, F: FileSystem> Upload<'a, F> {
+    async fn run(&self, job: &Job) -> Result<()> {
+        self.tiering.check_owner().await?;
+        let view = &self.archive.view;
+        if view.tier().is_none() {
+            self.archive
+                .change_tier(self.epoch, TierChange::Trim(0))
+                .await?;
+        }
+        // After a power loss the log must still hold what the bucket has.
+        self.partition.sync().await?;
+        let before = view.current().unwrap_or_default();
+        let mut object = match job {
+            Job::Offsets(end) => return self.upload_offsets(*end).await,
+            Job::Append {
+                offsets,
+                skips_damage,
+            } => self.copy(offsets, true, *skips_damage).await?,
+            Job::Rewrite(offsets) => {
+                let object = self.copy(offsets, false, false).await?;
+                // An earlier object may now hold a value whose tombstone this one lacks.
+                let now = view.current().unwrap_or_default();
+                anyhow::ensure!(
+                    digest(&before, 0..object.end) == digest(&now, 0..object.end),
+                    Outdated
+                );
+                object
+            }
+        };
+        object.source = digest(&before, object.base..object.end);
+        self.partition
+            .commit_object(self.archive, self.epoch, object)
+            .await
+    }
+
+    fn begin(&self, base: u64) -> ObjectUpload<'a> {
+        let sequence = self.archive.view.tier().map_or(0, |tier| tier.sequence);
+        let object = TierObject::empty(self.tiering.meta.new_segment().id.0, sequence, base);
+        self.tiering.remote.upload(self.archive.view.id, object)
+    }
+
+    /// Uploads `offsets`, or if it `may_stop` as much of them as suits one object.
+    async fn copy(
+        &self,
+        offsets: &Range<u64>,
+        may_stop: bool,
+        skips_damage: bool,
+    ) -> Result<TierObject> {
+        let reader = self.partition.try_readable()?;
+        let offsets = offsets.start.max(reader.start_offset())..offsets.end;
+        anyhow::ensure!(!offsets.is_empty(), ReadError::OutOfRange(offsets.start));
+        let (mut upload, mut output) = (self.begin(offsets.start), Output::new(offsets.start));
+        let (mut next, mut oldest_ms, mut permit) = (offsets.start, None, None);
+        output.last.1 = self.tiering.clock.wall_ms();
+        let chunk_bytes = usize::try_from(object_bytes(&self.topic.config)).unwrap_or(usize::MAX);
+        while next < offsets.end {
+            let batches = match reader
+                .read_annotated(next, offsets.end, chunk_bytes.min(CHUNK_BYTES))
+                .await
+            {
+                Err(ReadError::Damaged(_)) if may_stop && next > offsets.start => break,
+                Err(ReadError::Damaged(_)) if skips_damage => {
+                    next = self.skip_damage(next..offsets.end, &mut output).await?;
+                    break;
+                }
+                read => read?,
+            };
+            next = batches
+                .last()
+                .map_or(u64::MAX, |last| last.end_offset)
+                .min(offsets.end);
+            for batch in batches.iter().filter(|batch| !batch.is_empty()) {
+                output.last = Output::stamp_of(batch);
+                output.push(batch);
+                oldest_ms.get_or_insert(batch.append_time_ms);
+            }
+            if permit.is_none() && output.bytes > LARGE_BYTES {
+                permit = Some(self.tiering.large_uploads.acquire().await?);
+            }
+            self.write(&mut upload, &std::mem::take(&mut output.unwritten))
+                .await?;
+            let newest_ms = batches.last().map_or(0, |last| last.append_time_ms);
+            let span_ms = newest_ms.saturating_sub(oldest_ms.unwrap_or(newest_ms));
+            if may_stop
+                && self.is_complete(
+                    output.bytes,
+                    span_ms,
+                    (next - offsets.start, offsets.end - next),
+                )
+            {
+                break;
+            }
+        }
+        output.skip_to(next);
+        self.write(&mut upload, &output.unwritten).await?;
+        Ok(TierObject {
+            oldest_ms: oldest_ms.unwrap_or(output.newest_ms),
+            newest_ms: output.newest_ms,
+            ..upload.finish().await?
+        })
+    }
+
+    /// An object grows past its size, to at most twice that, rather than leave a small remainder.
+    fn is_complete(&self, bytes: u64, span_ms: u64, (done, left): (u64, u64)) -> bool {
+        let target = object_bytes(&self.topic.config);
+        bytes >= 2 * target
+            || bytes >= target && left >= done / 2
+            || span_ms > self.topic.config.segment_ms
+    }
+
+    /// Records the unreadable start of `offsets` as lost, and returns its end.
+    async fn skip_damage(&self, offsets: Range<u64>, output: &mut Output) -> Result<u64> {
+        let (reader, mut next) = (self.partition.try_readable()?, offsets.start);
+        let end = offsets.end.min(offsets.start + entry::MAX_GAP);
+        loop {
+            next = reader
+                .skip_damage(next)
+                .await
+                .unwrap_or(0)
+                .clamp(next + 1, end);
+            if next == end
+                || !matches!(
+                    reader.read_annotated(next, end, 1).await,
+                    Err(ReadError::Damaged(_))
+                )
+            {
+                break;
+            }
+        }
+        tracing::error!(id = %self.partition.id(), start = offsets.start, end = next,
+            "uploads continue past damaged records, which the bucket will not have");
+        output.unwritten.push(Entry::new(
+            Bytes::new(),
+            u32::try_from(next - offsets.start)?,
+            -1,
+        ));
+        (output.end, output.newest_ms) = (next, output.last.1);
+        Ok(next)
+    }
+
+    async fn write(&self, upload: &mut ObjectUpload<'_>, entries: &[Entry]) -> Result<()> {
+        upload.write(entries).await?;
+        let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
+        self.tiering.throttle.pass(bytes).await;
+        // A read from the tail cache never waits.
+        tokio::task::yield_now().await;
+        Ok(())
+    }
+
+    /// Each entry is a record value of the state log. The first is empty, so that there is one.
+    async fn upload_offsets(&self, log_end: u64) -> Result<()> {
+        let (mut upload, index) = (self.begin(0), self.archive.view.id.partition);
+        let mut page = Some((None, vec![Vec::new()]));
+        while let Some((after, values)) = page {
+            let entries = values
+                .into_iter()
+                .map(|value| Entry::new(value.into(), 1, -1));
+            self.write(&mut upload, &entries.collect::<Vec<_>>())
+                .await?;
+            let groups = self
+                .tiering
+                .groups
+                .upgrade()
+                .context("the broker is stopping")?;
+            let next = groups
+                .offsets_page(index, after)
+                .await
+                .context("cannot read the group offsets")?;
+            page = next.map(|(last, values)| (Some(last), values));
+        }
+        let object = TierObject {
+            source: log_end,
+            ..upload.finish().await?
+        };
+        Ok(self
+            .archive
+            .change_tier(self.epoch, TierChange::CommitState(object))
+            .await?)
+    }
+}

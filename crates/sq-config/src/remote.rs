@@ -1,0 +1,245 @@
+//! The `[remote]` section of `sq.toml`, and a topic's tiering settings.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use sq_storage::Retention;
+use toml::Value;
+
+use super::key::{Key, key};
+use super::value::{MAX_BYTES, Show, boolean, millis, string, text, whole};
+use super::{ConfigError, TopicOverrides};
+
+pub(super) const KEYS: &[Key] = &[
+    key!("remote.url" => remote.url = Some(url())),
+    key!("remote.endpoint" => remote.endpoint = Some(endpoint())),
+    key!("remote.region" => remote.region = Some(string())),
+    key!("remote.upload_interval_ms" => remote.upload_interval = millis()),
+    key!("remote.upload_bytes_per_second" => remote.upload_bytes_per_second = whole(0, MAX_BYTES)),
+    key!("remote.manifest_interval_ms" => remote.manifest_interval = millis()),
+    key!("remote.delete_delay_ms" => remote.delete_delay = millis()),
+    key!("remote.cache_bytes" => remote.cache_bytes = whole(1024, MAX_BYTES)),
+    key!("topic.remote.storage.enable" => remote.is_default = boolean()),
+    key!("topic.local.retention.ms" => remote.local_retention_ms = whole(-2, i64::MAX)),
+    key!("topic.local.retention.bytes" => remote.local_retention_bytes = whole(-2, i64::MAX)),
+];
+
+const ENABLE: &str = "remote.storage.enable";
+const LOCAL_MS: &str = "local.retention.ms";
+const LOCAL_BYTES: &str = "local.retention.bytes";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RemoteSettings {
+    pub url: Option<BucketUrl>,
+    pub endpoint: Option<String>,
+    pub region: Option<String>,
+    pub upload_interval: Duration,
+    /// 0 for no limit.
+    pub upload_bytes_per_second: u64,
+    pub manifest_interval: Duration,
+    pub delete_delay: Duration,
+    pub cache_bytes: usize,
+    /// Whether a topic is tiered unless it says otherwise.
+    pub is_default: bool,
+    pub local_retention_ms: i64,
+    pub local_retention_bytes: i64,
+}
+
+impl Default for RemoteSettings {
+    fn default() -> Self {
+        Self {
+            url: None,
+            endpoint: None,
+            region: None,
+            upload_interval: Duration::from_mins(5),
+            upload_bytes_per_second: 0,
+            manifest_interval: Duration::from_mins(1),
+            delete_delay: Duration::from_hours(1),
+            cache_bytes: 256 << 20,
+            is_default: true,
+            local_retention_ms: -2,
+            local_retention_bytes: -2,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BucketUrl {
+    Directory(PathBuf),
+    S3 { bucket: String, prefix: String },
+}
+
+impl fmt::Display for BucketUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(path) if path.is_absolute() => write!(f, "file://{}", path.display()),
+            Self::Directory(path) => write!(f, "{}", path.display()),
+            Self::S3 { bucket, prefix } if prefix.is_empty() => write!(f, "s3://{bucket}"),
+            Self::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
+        }
+    }
+}
+
+impl Show for BucketUrl {
+    fn show(&self) -> Option<Value> {
+        Some(self.to_string().into())
+    }
+}
+
+/// The error does not repeat the value, which may hold a secret.
+fn url(key: &'static str, value: &Value) -> Result<BucketUrl, ConfigError> {
+    let text = text(key, value)?;
+    let found = match text.split_once(':') {
+        Some((scheme, rest)) if !scheme.contains('/') => {
+            let is_name = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+            match (&*scheme.to_ascii_lowercase(), rest.strip_prefix("//")) {
+                ("file", Some(path)) if path.starts_with('/') => {
+                    return Ok(BucketUrl::Directory(path.into()));
+                }
+                ("file", _) => "a file URL without an absolute path",
+                ("s3" | "s3a", Some(rest)) if rest.contains(['@', '?']) => {
+                    "credentials or options, which belong in the AWS_* variables"
+                }
+                ("s3" | "s3a", Some(rest)) => match rest.split_once('/').unwrap_or((rest, "")) {
+                    (bucket, prefix) if !bucket.is_empty() && bucket.chars().all(is_name) => {
+                        let (bucket, prefix) = (bucket.into(), prefix.trim_matches('/').into());
+                        return Ok(BucketUrl::S3 { bucket, prefix });
+                    }
+                    _ => "no valid bucket name",
+                },
+                ("http" | "https", _) => "a server's address, which belongs in remote.endpoint",
+                _ => "another kind of URL",
+            }
+        }
+        _ if text.is_empty() => "nothing",
+        _ => return Ok(BucketUrl::Directory(text.into())),
+    };
+    let wanted = "s3://BUCKET/PREFIX, file:///PATH or a directory";
+    Err(ConfigError::WrongType { key, wanted, found })
+}
+
+/// Fails with a description of what is expected.
+pub fn check_endpoint(text: &str) -> Result<(), &'static str> {
+    let rest = text
+        .strip_prefix("https://")
+        .or(text.strip_prefix("http://"));
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".-_:/[]".contains(c);
+    rest.filter(|rest| !rest.is_empty() && rest.chars().all(is_allowed))
+        .map(drop)
+        .ok_or("http://HOST:PORT or https://HOST:PORT, without credentials")
+}
+
+fn endpoint(key: &'static str, value: &Value) -> Result<String, ConfigError> {
+    let (text, found) = (text(key, value)?, "something else");
+    check_endpoint(text).map_err(|wanted| ConfigError::WrongType { key, wanted, found })?;
+    Ok(text.to_owned())
+}
+
+/// What a broker does about a topic's objects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Tiering {
+    /// Nothing, because it has no bucket.
+    #[default]
+    Unconfigured,
+    /// It uploads, and deletes its own copy by this retention.
+    On(Retention),
+    /// It drops the objects once the brokers have all that they hold, or at once if it `deletes`.
+    Off { deletes: bool },
+}
+
+impl Tiering {
+    pub fn uploads(self) -> bool {
+        matches!(self, Self::On(_))
+    }
+}
+
+impl RemoteSettings {
+    /// A broker would take a bucket inside its data directory for a stray topic.
+    pub(super) fn validate(&self, data_dir: &Path) -> Result<(), ConfigError> {
+        let absolute = |path| std::path::absolute(path).ok();
+        if let Some(BucketUrl::Directory(path)) = &self.url
+            && let Some((path, data_dir)) = absolute(path.as_path()).zip(absolute(data_dir))
+            && path.starts_with(data_dir)
+        {
+            return Err(ConfigError::WrongType {
+                key: "remote.url",
+                wanted: "a directory outside data_dir",
+                found: "one inside it",
+            });
+        }
+        Ok(())
+    }
+
+    /// This broker's default for a topic setting, if it has one.
+    pub fn topic_default(&self, name: &str) -> Option<String> {
+        match name {
+            ENABLE => Some(self.is_default.to_string()),
+            LOCAL_MS => Some(self.local_retention_ms.to_string()),
+            LOCAL_BYTES => Some(self.local_retention_bytes.to_string()),
+            _ => None,
+        }
+    }
+}
+
+impl TopicOverrides {
+    /// `remote` is `None` without a usable bucket.
+    #[doc(hidden)]
+    pub fn tiering(&self, remote: Option<&RemoteSettings>) -> Tiering {
+        let flag = |name| self.option(name).map(|value| value == "true");
+        let is_enabled = flag(ENABLE).or(remote.map(|remote| remote.is_default));
+        if is_enabled == Some(false) || flag("remote.log.copy.disable") == Some(true) {
+            let deletes =
+                flag(ENABLE) == Some(false) && flag("remote.log.delete.on.disable") == Some(true);
+            return Tiering::Off { deletes };
+        }
+        let Some(remote) = remote else {
+            return Tiering::Unconfigured;
+        };
+        // A negative value leaves the deletion to the topic's own retention.
+        let limit = |name, default: i64| {
+            let own = self.option(name).and_then(|value| value.parse().ok());
+            u64::try_from(own.unwrap_or(default))
+                .ok()
+                .filter(|_| !self.has_policy("compact"))
+        };
+        Tiering::On(Retention {
+            max_bytes: limit(LOCAL_BYTES, remote.local_retention_bytes),
+            max_age: limit(LOCAL_MS, remote.local_retention_ms).map(Duration::from_millis),
+        })
+    }
+}
+
+#[test]
+fn a_url_is_parsed_or_refused_without_being_repeated() {
+    let parse = |text: &str| url("remote.url", &text.into()).map(|url| url.to_string());
+    for (text, shown) in [
+        ("s3://b", "s3://b"),
+        ("S3://b/p/q/", "s3://b/p/q"),
+        ("file:///a b", "file:///a b"),
+        ("/a:b", "file:///a:b"),
+        ("bucket", "bucket"),
+    ] {
+        assert_eq!(parse(text).as_deref(), Ok(shown));
+    }
+    for text in [
+        "s3://key:hidden/x@b",
+        "s3://b?key=hidden",
+        "s3:/hidden",
+        "https://hidden",
+        "gs://hidden",
+        "file://hidden",
+        "",
+    ] {
+        assert!(!parse(text).unwrap_err().to_string().contains("hidden"));
+    }
+    assert!(check_endpoint("http://key:hidden@host").is_err());
+    let inside = "data_dir = 'data'\nremote.url = './data/bucket'";
+    assert!(
+        super::Settings::from_toml(inside)
+            .unwrap()
+            .validate()
+            .is_err()
+    );
+}

@@ -1,0 +1,56 @@
+//! What sq needs from an object store.
+
+use std::fmt::Debug;
+use std::ops::Range;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error("{0} is missing from the bucket")]
+    Missing(String),
+    #[error("{key} in the bucket is damaged: {reason}")]
+    Damaged { key: String, reason: String },
+    /// The request may still have taken effect.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl Error {
+    pub(crate) fn damaged(key: &str, reason: &(impl ToString + ?Sized)) -> Self {
+        let (key, reason) = (key.to_owned(), reason.to_string());
+        Self::Damaged { key, reason }
+    }
+}
+
+/// Selects the keys that a listing returns, so that it need not hold them all.
+pub type Filter = Box<dyn Fn(&str) -> bool + Send + Sync>;
+
+/// A store of immutable objects. One appears whole or not at all, and is durable once written.
+#[async_trait]
+pub trait Bucket: Debug + Send + Sync {
+    fn upload(&self, key: &str) -> Box<dyn Upload>;
+
+    /// The whole object, or the part of `range` that it has.
+    async fn get(&self, key: &str, range: Option<Range<u64>>) -> Result<Bytes, Error>;
+
+    /// The keys at any depth below `folder`, in any order.
+    async fn list(&self, folder: &str, filter: Filter) -> Result<Vec<String>, Error>;
+
+    /// The names of the folders at the top.
+    async fn folders(&self) -> Result<Vec<String>, Error>;
+
+    async fn copy(&self, from: &str, to: &str) -> Result<(), Error>;
+
+    /// Ignores keys that do not exist.
+    async fn delete(&self, keys: Vec<String>) -> Result<(), Error>;
+}
+
+/// An object being written. Dropping this abandons it.
+#[async_trait]
+pub trait Upload: Send {
+    async fn write(&mut self, bytes: Bytes) -> Result<(), Error>;
+
+    async fn finish(self: Box<Self>) -> Result<(), Error>;
+}

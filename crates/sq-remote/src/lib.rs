@@ -1,0 +1,34 @@
+//! Object storage: access to a bucket, the names and formats of what sq keeps there, and cached reads.
+//!
+//! This crate is internal.
+
+#![expect(
+    missing_docs,
+    clippy::missing_errors_doc,
+    reason = "the items are public only for other sq crates"
+)]
+
+mod bucket;
+mod cache;
+#[cfg(any(test, fuzzing))]
+mod fuzz;
+mod keys;
+mod manifest;
+#[cfg(any(test, feature = "simulation"))]
+mod memory;
+mod object;
+mod read;
+mod remote;
+mod store;
+#[cfg(test)]
+mod tests;
+
+pub use bucket::{Bucket, Error, Filter, Upload};
+#[cfg(any(test, fuzzing))]
+pub use fuzz::check_any_bytes;
+pub use keys::{Keys, ObjectKey};
+pub use manifest::Manifest;
+#[cfg(any(test, feature = "simulation"))]
+pub use memory::{Faults, MemoryBucket};
+pub use remote::{Counters, ObjectUpload, Remote};
+pub use store::{Patience, open};

@@ -1,0 +1,267 @@
+//! Reads of objects, one block at a time and through the cache.
+//!
+//! An object of one block takes one request. Others take one for the index and one for each block.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use sq_meta::PartitionId;
+use sq_meta::internal::TierObject;
+use sq_replication::Entry;
+
+use crate::bucket::Error;
+use crate::cache::{Download, Key};
+use crate::keys::ObjectKey;
+use crate::object::{Block, Damage, decode_index, index_bytes};
+use crate::remote::Remote;
+
+/// How many blocks are downloaded ahead of a consumer.
+const READ_AHEAD_BLOCKS: usize = 3;
+/// A smaller read is a lookup, and starts no read-ahead.
+const MIN_SEQUENTIAL_BYTES: usize = 16 << 10;
+
+/// What one request downloads.
+#[derive(Clone)]
+struct Piece {
+    partition: PartitionId,
+    object: TierObject,
+    /// `None` for the index, which comes with the block if that is the only one.
+    block: Option<Block>,
+}
+
+impl Piece {
+    fn index(partition: PartitionId, object: &TierObject) -> Self {
+        Self {
+            partition,
+            object: object.clone(),
+            block: None,
+        }
+    }
+
+    /// The piece of the same object that holds `block`.
+    fn with(&self, block: &Block) -> Self {
+        Self {
+            block: (self.object.blocks > 1).then(|| block.clone()),
+            ..self.clone()
+        }
+    }
+
+    fn range(&self) -> Range<u64> {
+        match &self.block {
+            Some(block) => block.bytes.clone(),
+            None if self.object.blocks == 1 => 0..self.object.bytes,
+            None => index_bytes(&self.object),
+        }
+    }
+
+    fn key(&self) -> Key {
+        (self.object.id, self.range().start)
+    }
+
+    fn len(&self) -> usize {
+        length(&self.range())
+    }
+
+    fn verify(&self, bytes: &Bytes) -> Result<(), Damage> {
+        if bytes.len() != self.len() {
+            return Err("it is truncated");
+        }
+        match &self.block {
+            Some(block) => block.verify(bytes),
+            None => match &decode_index(&self.object, bytes)?[..] {
+                [only] => only.verify(&bytes.slice(..length(&only.bytes))),
+                _ => Ok(()),
+            },
+        }
+    }
+}
+
+fn length(range: &Range<u64>) -> usize {
+    usize::try_from(range.end - range.start).unwrap_or(usize::MAX)
+}
+
+impl Remote {
+    /// Reads up to `max_bytes` from the first of `objects`, but at least the entry that holds `offset`.
+    pub async fn read(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        objects: &[TierObject],
+        offset: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<Entry>, Error> {
+        let Some((object, later)) = objects.split_first() else {
+            return Ok(Vec::new());
+        };
+        let index = Piece::index(partition, object);
+        let blocks = self.blocks(&index).await?;
+        let first = blocks.partition_point(|block| block.offsets.end <= offset);
+        let Some([block, next @ ..]) = blocks.get(first..) else {
+            return Ok(Vec::new());
+        };
+        let (piece, mut entries, mut bytes) = (index.with(block), Vec::new(), 0);
+        let content = self.content(&piece, block).await?;
+        if max_bytes >= MIN_SEQUENTIAL_BYTES {
+            self.read_ahead(&index, next, later);
+        }
+        for entry in block
+            .entries(content)
+            .skip_while(|entry| entry.end() <= offset)
+        {
+            bytes += entry.payload.len();
+            if bytes > max_bytes && !entries.is_empty() {
+                return Ok(detach(entries));
+            }
+            entries.push(entry);
+        }
+        self.cache.finish(piece.key());
+        Ok(detach(entries))
+    }
+
+    /// Whether a read at `offset` needs no request.
+    pub fn is_cached(&self, partition: PartitionId, object: &TierObject, offset: u64) -> bool {
+        let index = Piece::index(partition, object);
+        let mut blocks = self.cached_blocks(&index).into_iter().flatten();
+        let block = blocks.find(|block| block.offsets.end > offset);
+        block.is_some_and(|block| self.cache.peek(index.with(&block).key()).is_some())
+    }
+
+    /// The first entry within `offsets` whose timestamp is at least `timestamp_ms`.
+    pub async fn find_by_timestamp(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        object: &TierObject,
+        offsets: &Range<u64>,
+        timestamp_ms: i64,
+    ) -> Result<Option<Entry>, Error> {
+        let index = Piece::index(partition, object);
+        for block in self.blocks(&index).await? {
+            if block.max_timestamp_ms >= timestamp_ms && overlaps(&block.offsets, offsets) {
+                let mut entries = self.scan(&index, &block, offsets).await?;
+                if let Some(found) = entries.find(|entry| entry.max_timestamp_ms >= timestamp_ms) {
+                    return Ok(detach(vec![found]).pop());
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// The largest timestamp within `offsets`, or -1.
+    pub async fn max_timestamp(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        object: &TierObject,
+        offsets: &Range<u64>,
+    ) -> Result<i64, Error> {
+        let is_within = |part: &Range<u64>| offsets.start <= part.start && part.end <= offsets.end;
+        if is_within(&(object.base..object.end)) {
+            return Ok(object.max_timestamp_ms);
+        }
+        let (index, mut largest) = (Piece::index(partition, object), -1);
+        for block in self.blocks(&index).await? {
+            if is_within(&block.offsets) {
+                largest = block.max_timestamp_ms.max(largest);
+            } else if overlaps(&block.offsets, offsets) && block.max_timestamp_ms > largest {
+                let entries = self.scan(&index, &block, offsets).await?;
+                largest = entries
+                    .map(|entry| entry.max_timestamp_ms)
+                    .fold(largest, i64::max);
+            }
+        }
+        Ok(largest)
+    }
+
+    /// The entries of a block within `offsets`, for a lookup.
+    async fn scan(
+        self: &Arc<Self>,
+        index: &Piece,
+        block: &Block,
+        offsets: &Range<u64>,
+    ) -> Result<impl Iterator<Item = Entry> + use<>, Error> {
+        let (piece, offsets) = (index.with(block), offsets.clone());
+        let entries = block.entries(self.content(&piece, block).await?);
+        self.cache.finish(piece.key());
+        Ok(entries.filter(move |entry| overlaps(&(entry.offset..entry.end()), &offsets)))
+    }
+
+    async fn blocks(self: &Arc<Self>, index: &Piece) -> Result<Vec<Block>, Error> {
+        let bytes = self.load(index).await?;
+        decode_index(&index.object, &bytes)
+            .map_err(|damage| Error::damaged(&self.key_of(index), damage))
+    }
+
+    fn cached_blocks(&self, index: &Piece) -> Option<Vec<Block>> {
+        decode_index(&index.object, &self.cache.peek(index.key())?).ok()
+    }
+
+    async fn content(self: &Arc<Self>, piece: &Piece, block: &Block) -> Result<Bytes, Error> {
+        let mut bytes = self.load(piece).await?;
+        bytes.truncate(length(&block.bytes));
+        Ok(bytes)
+    }
+
+    async fn load(self: &Arc<Self>, piece: &Piece) -> Result<Bytes, Error> {
+        let download = || self.download(piece.clone());
+        self.cache.get(piece.key(), piece.len(), download).await
+    }
+
+    /// Starts on the `next` blocks of an object, and then on the `later` objects.
+    fn read_ahead(self: &Arc<Self>, index: &Piece, next: &[Block], later: &[TierObject]) {
+        let later = later.iter().flat_map(|object| {
+            let index = Piece::index(index.partition, object);
+            match self.cached_blocks(&index) {
+                Some(blocks) => blocks.iter().map(|block| index.with(block)).collect(),
+                None => vec![index],
+            }
+        });
+        let pieces = next.iter().map(|block| index.with(block)).chain(later);
+        for piece in pieces.take(READ_AHEAD_BLOCKS) {
+            self.cache
+                .prefetch(piece.key(), piece.len(), || self.download(piece));
+        }
+    }
+
+    fn key_of(&self, piece: &Piece) -> String {
+        self.keys
+            .object(ObjectKey::of(piece.partition, &piece.object))
+    }
+
+    fn download(self: &Arc<Self>, piece: Piece) -> Download {
+        let remote = Arc::clone(self);
+        let download = async move {
+            let key = remote.key_of(&piece);
+            let verified = remote
+                .get(&key, Some(piece.range()))
+                .await
+                .and_then(|bytes| {
+                    piece
+                        .verify(&bytes)
+                        .map_err(|damage| Error::damaged(&key, damage))?;
+                    Ok(bytes)
+                });
+            let is_damaged = matches!(verified, Err(Error::Damaged { .. } | Error::Missing(_)));
+            remote
+                .counters
+                .damaged
+                .fetch_add(is_damaged.into(), Relaxed);
+            verified
+        };
+        download.boxed()
+    }
+}
+
+fn overlaps(a: &Range<u64>, b: &Range<u64>) -> bool {
+    a.start < b.end && b.start < a.end
+}
+
+/// Copies the payloads, so that a response does not keep an evicted block in memory.
+fn detach(mut entries: Vec<Entry>) -> Vec<Entry> {
+    let payloads: Vec<_> = entries.iter().map(|entry| &entry.payload[..]).collect();
+    let mut all = Bytes::from(payloads.concat());
+    for entry in &mut entries {
+        entry.payload = all.split_to(entry.payload.len());
+    }
+    entries
+}

@@ -1,0 +1,157 @@
+//! A cluster's part of a bucket.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use bytes::Bytes;
+use sq_config::RemoteSettings;
+use sq_meta::PartitionId;
+use sq_meta::internal::TierObject;
+use sq_replication::Entry;
+use sq_sim::Clock;
+
+use crate::bucket::{Bucket, Error, Filter, Upload};
+use crate::cache::Cache;
+use crate::keys::{Keys, ObjectKey};
+use crate::object::{BLOCK_BYTES, Encoder};
+
+/// Totals since the start. A listing, a deletion or an upload counts once, whatever its size.
+#[derive(Debug, Default)]
+pub struct Counters {
+    pub gets: AtomicU64,
+    pub puts: AtomicU64,
+    pub lists: AtomicU64,
+    pub deletes: AtomicU64,
+    pub failures: AtomicU64,
+    pub damaged: AtomicU64,
+    pub downloaded_bytes: AtomicU64,
+    pub uploaded_bytes: AtomicU64,
+}
+
+impl Counters {
+    fn count<T>(&self, counter: &AtomicU64, outcome: Result<T, Error>) -> Result<T, Error> {
+        counter.fetch_add(1, Relaxed);
+        self.failures.fetch_add(outcome.is_err().into(), Relaxed);
+        outcome
+    }
+}
+
+#[derive(Debug)]
+pub struct Remote {
+    pub settings: RemoteSettings,
+    pub keys: Keys,
+    pub counters: Counters,
+    bucket: Arc<dyn Bucket>,
+    pub(crate) cache: Cache,
+    pub(crate) block_bytes: usize,
+}
+
+impl Remote {
+    pub fn new(
+        bucket: Arc<dyn Bucket>,
+        cluster_id: &str,
+        settings: &RemoteSettings,
+        clock: Arc<dyn Clock>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            settings: settings.clone(),
+            keys: Keys::new(cluster_id),
+            counters: Counters::default(),
+            bucket,
+            cache: Cache::new(settings.cache_bytes, clock),
+            // A small cache must still hold a few blocks.
+            block_bytes: BLOCK_BYTES.min(settings.cache_bytes / 4),
+        })
+    }
+
+    pub fn cached_bytes(&self) -> usize {
+        self.cache.used_bytes()
+    }
+
+    pub async fn get(&self, key: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+        let counters = &self.counters;
+        let bytes = counters.count(&counters.gets, self.bucket.get(key, range).await)?;
+        counters
+            .downloaded_bytes
+            .fetch_add(bytes.len() as u64, Relaxed);
+        Ok(bytes)
+    }
+
+    pub async fn put(&self, key: &str, bytes: Bytes) -> Result<(), Error> {
+        self.complete(self.bucket.upload(key), bytes).await
+    }
+
+    async fn write(&self, upload: &mut dyn Upload, bytes: Bytes) -> Result<(), Error> {
+        let (counters, len) = (&self.counters, bytes.len() as u64);
+        if let Err(error) = upload.write(bytes).await {
+            return counters.count(&counters.puts, Err(error));
+        }
+        counters.uploaded_bytes.fetch_add(len, Relaxed);
+        Ok(())
+    }
+
+    async fn complete(&self, mut upload: Box<dyn Upload>, last: Bytes) -> Result<(), Error> {
+        self.write(&mut *upload, last).await?;
+        self.counters
+            .count(&self.counters.puts, upload.finish().await)
+    }
+
+    pub async fn list(&self, folder: &str, filter: Filter) -> Result<Vec<String>, Error> {
+        let listed = self.bucket.list(folder, filter).await;
+        self.counters.count(&self.counters.lists, listed)
+    }
+
+    pub async fn delete(&self, keys: Vec<String>) -> Result<(), Error> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let deleted = self.bucket.delete(keys).await;
+        self.counters.count(&self.counters.deletes, deleted)
+    }
+
+    /// The numbers of the stored manifests, in order.
+    pub async fn manifests(&self) -> Result<Vec<u64>, Error> {
+        let keys = self
+            .list(&self.keys.manifests(), Box::new(|_| true))
+            .await?;
+        let mut numbers: Vec<_> = keys
+            .iter()
+            .filter_map(|key| self.keys.parse_manifest(key))
+            .collect();
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
+    /// Begins to write `object`, which is empty.
+    pub fn upload(&self, partition: PartitionId, object: TierObject) -> ObjectUpload<'_> {
+        let key = self.keys.object(ObjectKey::of(partition, &object));
+        ObjectUpload {
+            remote: self,
+            upload: self.bucket.upload(&key),
+            encoder: Encoder::new(object, self.block_bytes),
+        }
+    }
+}
+
+/// An object being written. Dropping this abandons it.
+pub struct ObjectUpload<'a> {
+    remote: &'a Remote,
+    upload: Box<dyn Upload>,
+    encoder: Encoder,
+}
+
+impl ObjectUpload<'_> {
+    /// Adds entries that continue the object's offsets.
+    pub async fn write(&mut self, entries: &[Entry]) -> Result<(), Error> {
+        let bytes = self.encoder.encode(entries);
+        self.remote.write(&mut *self.upload, bytes).await
+    }
+
+    /// Returns once the object is durable, with its end, sizes and largest timestamp.
+    pub async fn finish(self) -> Result<TierObject, Error> {
+        let (last, object) = self.encoder.finish();
+        self.remote.complete(self.upload, last).await?;
+        Ok(object)
+    }
+}

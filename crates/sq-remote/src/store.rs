@@ -1,0 +1,350 @@
+//! Buckets in S3 and in directories, through the `object_store` crate.
+//!
+//! Requests run on threads of their own, because signing and encrypting a part takes milliseconds.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use object_store::buffered::BufWriter;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{ObjectStore, ObjectStoreExt};
+use sq_config::{BucketUrl, RemoteSettings};
+use tokio::io::AsyncWriteExt;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::bucket::{Bucket, Error, Filter, Upload};
+
+/// A larger object is a multipart upload.
+const PART_BYTES: usize = 8 << 20;
+const MAX_MESSAGE_CHARS: usize = 400;
+
+/// How long a request may take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Patience {
+    /// For a broker, which repeats what fails.
+    Short,
+    /// For a restore, where one request copies a whole object.
+    Long,
+}
+
+/// Prepares access to the configured bucket, without a request. `None` if there is none.
+pub fn open(
+    settings: &RemoteSettings,
+    patience: Patience,
+) -> Result<Option<Arc<dyn Bucket>>, Error> {
+    let Some(url) = &settings.url else {
+        return Ok(None);
+    };
+    let invalid = |error: &dyn fmt::Display| Error::Failed(format!("cannot use {url}: {error}"));
+    let store: Arc<dyn ObjectStore> = match url {
+        BucketUrl::Directory(path) => {
+            let path = std::path::absolute(path).map_err(|error| invalid(&error))?;
+            let prefix = Path::from_absolute_path(path).map_err(|error| invalid(&error))?;
+            let files = LocalFileSystem::new().with_fsync(true);
+            Arc::new(PrefixStore::new(files, prefix))
+        }
+        BucketUrl::S3 { bucket, prefix } => {
+            let prefix = Path::parse(prefix).map_err(|error| invalid(&error))?;
+            let store = s3(settings, bucket, patience).map_err(|error| invalid(&error))?;
+            Arc::new(PrefixStore::new(store, prefix))
+        }
+    };
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(2)
+        .thread_name("sq-remote")
+        .on_thread_start(yield_to_clients)
+        .enable_all()
+        .build()
+        .map_err(|error| invalid(&error))?;
+    Ok(Some(Arc::new(Store {
+        url: url.to_string().into(),
+        objects: store,
+        handle: runtime.handle().clone(),
+        runtime: Some(runtime),
+    })))
+}
+
+/// Only Linux has a priority for each thread.
+fn yield_to_clients() {
+    if cfg!(target_os = "linux") {
+        let _ = rustix::process::nice(10);
+    }
+}
+
+#[cfg(feature = "s3")]
+fn s3(
+    settings: &RemoteSettings,
+    bucket: &str,
+    patience: Patience,
+) -> Result<Box<dyn ObjectStore>, String> {
+    use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
+    use object_store::{ClientConfigKey, RetryConfig};
+
+    // Fails if the program has already chosen one.
+    #[expect(deprecated, reason = "ring is already built for the listeners")]
+    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+    let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
+    if let Some(endpoint) = &settings.endpoint {
+        builder = builder.with_config(Key::S3Endpoint, endpoint);
+    }
+    if let Some(region) = &settings.region {
+        builder = builder.with_region(region);
+    }
+    let endpoint = builder.get_config_value(&Key::S3Endpoint);
+    if let Some(endpoint) = endpoint.or_else(|| builder.get_config_value(&Key::Endpoint)) {
+        sq_config::check_endpoint(&endpoint)
+            .map_err(|wanted| format!("the endpoint must be {wanted}"))?;
+        builder = builder.with_allow_http(endpoint.starts_with("http://"));
+    }
+    let mut retry = RetryConfig::default();
+    match patience {
+        Patience::Short => retry.max_retries = 2,
+        Patience::Long => {
+            builder = builder.with_config(Key::Client(ClientConfigKey::Timeout), "10m");
+            retry.max_retries = 5;
+        }
+    }
+    let store = builder.with_retry(retry).build();
+    Ok(Box::new(store.map_err(|error| explain(&error))?))
+}
+
+#[cfg(not(feature = "s3"))]
+fn s3(_: &RemoteSettings, _: &str, _: Patience) -> Result<Box<dyn ObjectStore>, String> {
+    Err("sq was built without the s3 feature".to_owned())
+}
+
+struct Store {
+    url: Arc<str>,
+    objects: Arc<dyn ObjectStore>,
+    handle: Handle,
+    runtime: Option<Runtime>,
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.url)
+    }
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Store {
+    async fn run<
+        T: Send + 'static,
+        R: Future<Output = object_store::Result<T>> + Send + 'static,
+    >(
+        &self,
+        (action, key): (&str, &str),
+        request: impl FnOnce(Arc<dyn ObjectStore>, Path) -> R,
+    ) -> Result<T, Error> {
+        let task = self
+            .handle
+            .spawn(request(Arc::clone(&self.objects), key.into()));
+        match AbortOnDropHandle::new(task).await {
+            Ok(Ok(value)) => Ok(value),
+            Ok(Err(error)) if is_missing(&error) => Err(Error::Missing(key.to_owned())),
+            Ok(Err(error)) => Err(failed(&self.url, action, key, &error)),
+            Err(error) => Err(failed(&self.url, action, key, &error)),
+        }
+    }
+}
+
+#[async_trait]
+impl Bucket for Store {
+    fn upload(&self, key: &str) -> Box<dyn Upload> {
+        let writer = BufWriter::with_capacity(Arc::clone(&self.objects), key.into(), PART_BYTES);
+        let (chunks, received) = mpsc::channel(1);
+        Box::new(StoreUpload {
+            url: Arc::clone(&self.url),
+            key: key.to_owned(),
+            chunks,
+            task: self
+                .handle
+                .spawn(send(writer.with_max_concurrency(2), received)),
+        })
+    }
+
+    async fn get(&self, key: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+        let Some(range) = range else {
+            let get =
+                async |store: Arc<dyn ObjectStore>, path| store.get(&path).await?.bytes().await;
+            return self.run(("read", key), get).await;
+        };
+        self.run(("read", key), |store, path| async move {
+            let read = store.get_range(&path, range.clone()).await;
+            // Stores differ in how they refuse a range beyond a truncated object.
+            let is_refused = |error: &object_store::Error| {
+                ["ange", "416"]
+                    .iter()
+                    .any(|word| explain(error).contains(word))
+            };
+            if read.as_ref().is_err_and(is_refused) && store.head(&path).await?.size <= range.start
+            {
+                return Ok(Bytes::new());
+            }
+            read
+        })
+        .await
+    }
+
+    async fn list(&self, folder: &str, filter: Filter) -> Result<Vec<String>, Error> {
+        self.run(("list", folder), |store, path| async move {
+            let (mut listing, mut keys) = (store.list(Some(&path)), Vec::new());
+            while let Some(object) = listing.try_next().await? {
+                keys.extend(Some(object.location.into()).filter(|key: &String| filter(key)));
+            }
+            Ok(keys)
+        })
+        .await
+    }
+
+    async fn folders(&self) -> Result<Vec<String>, Error> {
+        self.run(("list", ""), |store, _| async move {
+            let folders = store.list_with_delimiter(None).await?.common_prefixes;
+            Ok(folders.into_iter().map(String::from).collect())
+        })
+        .await
+    }
+
+    async fn copy(&self, from: &str, to: &str) -> Result<(), Error> {
+        let to = Path::from(to);
+        let copy = |store: Arc<dyn ObjectStore>, from| async move { store.copy(&from, &to).await };
+        self.run(("copy", from), copy).await
+    }
+
+    async fn delete(&self, keys: Vec<String>) -> Result<(), Error> {
+        self.run(("delete from", ""), |store, _| async move {
+            let paths = stream::iter(keys).map(|key| Ok(key.into()));
+            let mut outcomes = store.delete_stream(paths.boxed());
+            while let Some(outcome) = outcomes.next().await {
+                if !outcome.as_ref().is_err_and(is_missing) {
+                    outcome?;
+                }
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+struct StoreUpload {
+    url: Arc<str>,
+    key: String,
+    /// `None` completes the object.
+    chunks: mpsc::Sender<Option<Bytes>>,
+    /// Outlives a dropped upload, to remove its parts.
+    task: JoinHandle<std::io::Result<()>>,
+}
+
+async fn send(
+    mut writer: BufWriter,
+    mut chunks: mpsc::Receiver<Option<Bytes>>,
+) -> std::io::Result<()> {
+    let outcome = loop {
+        match chunks.recv().await {
+            Some(Some(chunk)) => {
+                if let Err(error) = writer.put(chunk).await {
+                    break Err(error.into());
+                }
+            }
+            Some(None) => return writer.shutdown().await,
+            None => break Ok(()),
+        }
+    };
+    let _ = writer.abort().await;
+    outcome
+}
+
+impl StoreUpload {
+    async fn outcome(&mut self) -> Result<(), Error> {
+        let outcome = (&mut self.task)
+            .await
+            .unwrap_or_else(|error| Err(error.into()));
+        outcome.map_err(|error| failed(&self.url, "write", &self.key, &error))
+    }
+}
+
+#[async_trait]
+impl Upload for StoreUpload {
+    async fn write(&mut self, bytes: Bytes) -> Result<(), Error> {
+        match self.chunks.send(Some(bytes)).await {
+            Ok(()) => Ok(()),
+            Err(_) => self.outcome().await,
+        }
+    }
+
+    async fn finish(mut self: Box<Self>) -> Result<(), Error> {
+        let _ = self.chunks.send(None).await;
+        self.outcome().await
+    }
+}
+
+/// S3 answers 404 for a missing bucket too, which says nothing about the object.
+fn is_missing(error: &object_store::Error) -> bool {
+    matches!(error, object_store::Error::NotFound { .. })
+        && !error.to_string().contains("NoSuchBucket")
+}
+
+fn failed(url: &str, action: &str, key: &str, error: &dyn std::error::Error) -> Error {
+    Error::Failed(format!("cannot {action} {url}/{key}: {}", explain(error)))
+}
+
+/// Keeps only the code and message of an S3 error, whose other fields may repeat the session token.
+fn explain(error: &dyn std::error::Error) -> String {
+    let text = error.to_string();
+    let element = |name: &str| {
+        let (_, rest) = text.split_once(&format!("<{name}>"))?;
+        rest.split('<').next()
+    };
+    let explained = if let Some(code) = element("Code") {
+        let remedy = match code {
+            "InvalidAccessKeyId" => " Check AWS_ACCESS_KEY_ID.",
+            "SignatureDoesNotMatch" => " Check AWS_SECRET_ACCESS_KEY.",
+            "NoSuchBucket" => " Create it, or check remote.url.",
+            "PermanentRedirect" | "AuthorizationHeaderMalformed" => " Check remote.region.",
+            _ => "",
+        };
+        let message = element("Message").unwrap_or_default().trim_end_matches('.');
+        format!("{code}: {message}.{remedy}")
+    } else {
+        let outer = text.split('<').next().unwrap_or_default();
+        let causes = std::iter::successors(error.source(), |cause| cause.source());
+        match causes.last().map(ToString::to_string) {
+            _ if outer.contains("/latest/api/token") => {
+                "no credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+                    .to_owned()
+            }
+            Some(root) if !text.contains(&root) => format!("{root} ({outer})"),
+            _ => outer.to_owned(),
+        }
+    };
+    let printable = explained
+        .chars()
+        .map(|c| if c.is_control() { ' ' } else { c });
+    printable.take(MAX_MESSAGE_CHARS).collect()
+}
+
+#[test]
+fn an_s3_error_keeps_only_its_code_and_message() {
+    let body = "403 Forbidden: <?xml?><Error><Code>SignatureDoesNotMatch</Code><Message>No\nmatch.</Message>\
+        <CanonicalRequest>x-amz-security-token:hidden</CanonicalRequest></Error>";
+    assert_eq!(
+        explain(&std::io::Error::other(body)),
+        "SignatureDoesNotMatch: No match. Check AWS_SECRET_ACCESS_KEY."
+    );
+}

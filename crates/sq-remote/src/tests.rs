@@ -1,0 +1,227 @@
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use sq_config::{BucketUrl, RemoteSettings};
+use sq_meta::internal::TierObject;
+use sq_meta::{PartitionId, TopicId};
+use sq_replication::Entry;
+use sq_sim::{Clock, SystemClock};
+
+use super::*;
+
+fn partition() -> PartitionId {
+    PartitionId {
+        topic: TopicId::from_random(7),
+        partition: 3,
+    }
+}
+
+fn remote(bucket: Arc<dyn Bucket>, cache_bytes: usize) -> Arc<Remote> {
+    let mut settings = RemoteSettings::default();
+    settings.cache_bytes = cache_bytes;
+    Remote::new(bucket, "c", &settings, Arc::new(SystemClock))
+}
+
+fn memory() -> Arc<MemoryBucket> {
+    Arc::new(MemoryBucket::new(0, Arc::new(SystemClock)))
+}
+
+/// Entries from offset 100, with timestamps out of order.
+fn entries(count: u64, payload_bytes: usize) -> Vec<Entry> {
+    let (mut rng, mut next) = (StdRng::seed_from_u64(count), 100);
+    let entry = |n: u64| {
+        let payload = vec![n.to_le_bytes()[0]; payload_bytes];
+        let mut entry = Entry::new(
+            payload.into(),
+            rng.random_range(1..4),
+            rng.random_range(0..1000),
+        );
+        (entry.offset, entry.append_time_ms) = (next, n);
+        next = entry.end();
+        entry
+    };
+    (0..count).map(entry).collect()
+}
+
+async fn upload(remote: &Remote, id: u64, entries: &[Entry]) -> TierObject {
+    let mut upload = remote.upload(partition(), TierObject::empty(id, 0, entries[0].offset));
+    for chunk in entries.chunks(7) {
+        upload.write(chunk).await.unwrap();
+    }
+    upload.finish().await.unwrap()
+}
+
+async fn read_all(
+    remote: &Arc<Remote>,
+    object: &TierObject,
+    max_bytes: usize,
+) -> Result<Vec<Entry>, Error> {
+    let (mut all, objects) = (Vec::<Entry>::new(), [object.clone()]);
+    while let next = all.last().map_or(object.base, Entry::end)
+        && next < object.end
+    {
+        all.extend(remote.read(partition(), &objects, next, max_bytes).await?);
+        SystemClock.sleep(Duration::from_millis(1)).await;
+    }
+    Ok(all)
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_and_lookups_match_what_was_written() {
+    for count in [1, 5, 60] {
+        let (remote, written) = (remote(memory(), 4096), entries(count, 100));
+        let object = upload(&remote, 1, &written).await;
+        assert_eq!(object.blocks > 1, count == 60);
+        assert_eq!(read_all(&remote, &object, 250).await.unwrap(), written);
+        for (from, time) in (object.base..object.end).zip((0..1000).step_by(37).cycle()) {
+            let offsets = from..object.end.min(from + 40);
+            let within = || {
+                written
+                    .iter()
+                    .filter(|e| e.end() > offsets.start && e.offset < offsets.end)
+            };
+            let found = remote
+                .find_by_timestamp(partition(), &object, &offsets, time)
+                .await;
+            assert_eq!(
+                found.unwrap().as_ref(),
+                within().find(|e| e.max_timestamp_ms >= time)
+            );
+            let largest = remote.max_timestamp(partition(), &object, &offsets).await;
+            assert_eq!(largest.ok(), within().map(|e| e.max_timestamp_ms).max());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_flipped_bit_and_truncation_of_an_object_is_damage() {
+    for count in [1, 4] {
+        let bucket = memory();
+        let object = upload(&remote(bucket.clone(), 128), 1, &entries(count, 4)).await;
+        let (key, intact) = bucket.with_objects(|all| all.pop_first().unwrap());
+        for at in 0..intact.len() {
+            let mut flipped = intact.to_vec();
+            flipped[at] ^= 1 << (at % 8);
+            for damaged in [flipped.into(), intact.slice(..at)] {
+                bucket.with_objects(|all| all.insert(key.clone(), damaged));
+                let read = read_all(&remote(bucket.clone(), 1 << 20), &object, 1).await;
+                assert!(matches!(read, Err(Error::Damaged { .. })), "{at}: {read:?}");
+            }
+            check_any_bytes(&[&[2, 1], &intact[..at]].concat());
+        }
+    }
+}
+
+#[test]
+fn a_manifest_round_trips_and_detects_damage() {
+    let manifest = Manifest {
+        time_ms: 5,
+        leader_epoch: 9,
+        state: Arc::default(),
+    };
+    let bytes = manifest.encode();
+    assert_eq!(Manifest::decode(&bytes), Ok(manifest));
+    for at in 0..bytes.len() {
+        let mut flipped = bytes.to_vec();
+        flipped[at] ^= 1;
+        assert!(Manifest::decode(&flipped).is_err() && Manifest::decode(&bytes[..at]).is_err());
+    }
+}
+
+#[test]
+fn only_the_keys_of_this_cluster_are_parsed() {
+    let (keys, key) = (
+        Keys::new("c"),
+        ObjectKey::of(partition(), &TierObject::empty(9, 2, 5)),
+    );
+    let text = keys.object(key);
+    assert_eq!(keys.parse_object(&text), Some(key));
+    assert_eq!(keys.parse_object(&format!("{text}-copy")), None);
+    assert_eq!(Keys::new("d").parse_object(&text), None);
+    assert_eq!(keys.parse_manifest(&keys.manifest(4)), Some(4));
+    assert_eq!(keys.parse_manifest("c/manifests/4"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn more_consumers_than_the_cache_has_room_for_download_each_block_about_once() {
+    let (bucket, written, capacity) = (memory(), entries(32, 32 << 10), 512 << 10);
+    let remote = remote(bucket.clone(), capacity);
+    let objects = join_all((0..12).map(|id| upload(&remote, id, &written))).await;
+    bucket.set_faults(Faults {
+        max_delay: Duration::from_millis(20),
+        ..Faults::default()
+    });
+    let consume = async |object| {
+        assert_eq!(read_all(&remote, object, 32 << 10).await.unwrap(), written);
+        assert!(remote.cached_bytes() <= capacity);
+    };
+    join_all(objects.iter().map(consume)).await;
+    let stored: u64 = objects.iter().map(|object| object.bytes).sum();
+    assert!(remote.counters.downloaded_bytes.load(Relaxed) < stored + stored / 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_consumer_finds_the_next_block_downloaded_and_a_failure_is_not_repeated_at_once() {
+    let (bucket, written) = (memory(), entries(64, 32 << 10));
+    let object = upload(&remote(bucket.clone(), 512 << 10), 1, &written).await;
+    let (remote, objects) = (remote(bucket.clone(), 64 << 20), [object.clone()]);
+    remote
+        .read(partition(), &objects, 100, 1 << 20)
+        .await
+        .unwrap();
+    SystemClock.sleep(Duration::from_millis(1)).await;
+    let is_cached = |index: usize| remote.is_cached(partition(), &object, written[index].offset);
+    assert_eq!([15, 16].map(is_cached), [true, false]);
+
+    bucket.set_faults(Faults {
+        errors: 1.0,
+        ..Faults::default()
+    });
+    let (before, last) = (bucket.requests(), object.end - 1);
+    for _ in 0..3 {
+        remote
+            .read(partition(), &objects, last, 1)
+            .await
+            .unwrap_err();
+    }
+    assert_eq!(bucket.requests(), before + 1);
+    bucket.set_faults(Faults::default());
+    SystemClock.sleep(Duration::from_secs(1)).await;
+    remote.read(partition(), &objects, last, 1).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_directory_is_a_bucket() {
+    let (dir, mut settings) = (tempfile::tempdir().unwrap(), RemoteSettings::default());
+    settings.url = Some(BucketUrl::Directory(dir.path().join("new bucket")));
+    let bucket = open(&settings, Patience::Short).unwrap().unwrap();
+    assert_eq!(bucket.folders().await, Ok(Vec::new()));
+    let remote = remote(Arc::clone(&bucket), 256 << 20);
+    let written = entries(9, 1 << 20);
+    let object = upload(&remote, 1, &written).await;
+    assert!(read_all(&remote, &object, 4 << 20).await.unwrap() == written);
+
+    remote.put("c/a", Bytes::from("abc")).await.unwrap();
+    bucket.copy("c/a", "d/b").await.unwrap();
+    assert_eq!(bucket.get("d/b", Some(1..9)).await.unwrap(), "bc");
+    assert_eq!(bucket.get("d/b", Some(5..9)).await.unwrap(), "");
+    assert_eq!(bucket.list("d", Box::new(|_| true)).await.unwrap(), ["d/b"]);
+    assert_eq!(bucket.folders().await.unwrap().len(), 2);
+    bucket
+        .delete(vec!["d/x".into(), "d/b".into()])
+        .await
+        .unwrap();
+    assert_eq!(
+        bucket.get("d/b", None).await,
+        Err(Error::Missing("d/b".into()))
+    );
+    assert_eq!(
+        bucket.copy("d/b", "d/c").await,
+        Err(Error::Missing("d/b".into()))
+    );
+}
