@@ -19,12 +19,12 @@ use crate::bucket::Error;
 
 /// A range that has not been read for this long is abandoned.
 const IDLE: Duration = Duration::from_secs(2);
-/// After this a download evicts a range that is in use, so that slow consumers starve nobody.
-const MAX_WAIT: Duration = Duration::from_secs(5);
+/// After this the next download evicts a range that is in use, so that slow consumers starve nobody.
+const MAX_WAIT: Duration = Duration::from_secs(2);
 /// Consumers retry at once, and must not cause a download each time.
 const KEEP_ERRORS: Duration = Duration::from_secs(1);
-/// Bounds the number of ranges.
-const MIN_CHARGE_BYTES: usize = 32 << 10;
+/// An eviction scans them all.
+const MAX_RANGES: usize = 4096;
 
 /// An object's id, and the position of the range in it.
 pub(crate) type Key = (u64, u64);
@@ -93,6 +93,10 @@ impl Cache {
         }
     }
 
+    fn charge(&self, bytes: usize) -> usize {
+        bytes.max(self.capacity_bytes / MAX_RANGES)
+    }
+
     pub(crate) fn used_bytes(&self) -> usize {
         self.slots.lock().bytes
     }
@@ -110,7 +114,7 @@ impl Cache {
         bytes: usize,
         download: impl Fn() -> Download,
     ) -> Result<Bytes, Error> {
-        let (began, mut turn) = (self.clock.now(), None);
+        let mut turn = None;
         let content = loop {
             {
                 let (mut slots, now) = (self.slots.lock(), self.clock.now());
@@ -124,11 +128,9 @@ impl Cache {
                     }
                     slots.remove(key);
                 }
-                let most = self
-                    .capacity_bytes
-                    .saturating_sub(bytes.max(MIN_CHARGE_BYTES));
+                let most = self.capacity_bytes.saturating_sub(self.charge(bytes));
                 let is_loaded = |slot: &Slot| slot.content.peek().is_some();
-                if turn.is_some()
+                if let Some((_, began)) = turn
                     && (slots.shrink_to(most, |slot| slot.is_spare(now))
                         || now >= began + MAX_WAIT && slots.shrink_to(most, is_loaded))
                 {
@@ -137,7 +139,7 @@ impl Cache {
                 }
             }
             if turn.is_none() {
-                turn = Some(self.turn.lock().await);
+                turn = Some((self.turn.lock().await, self.clock.now()));
             } else {
                 tokio::select! {
                     biased;
@@ -157,7 +159,7 @@ impl Cache {
             return;
         }
         let in_use = slots.by_key.values().filter(|slot| !slot.is_spare(now));
-        let charge = bytes.max(MIN_CHARGE_BYTES);
+        let charge = self.charge(bytes);
         if in_use.map(|slot| slot.bytes).sum::<usize>() + charge <= self.capacity_bytes / 2
             && slots.shrink_to(self.capacity_bytes - charge, |slot| slot.is_spare(now))
         {
@@ -183,7 +185,7 @@ impl Cache {
         tokio::spawn(running.map(move |_| freed.notify_one()));
         let slot = Slot {
             content,
-            bytes: bytes.max(MIN_CHARGE_BYTES),
+            bytes: self.charge(bytes),
             used_at: self.clock.now(),
             is_finished: false,
         };

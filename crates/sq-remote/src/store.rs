@@ -46,6 +46,7 @@ pub fn open(
     };
     let invalid = |error: &dyn fmt::Display| Error::Failed(format!("cannot use {url}: {error}"));
     let store: Arc<dyn ObjectStore> = match url {
+        BucketUrl::Directory(path) if path.is_file() => return Err(invalid(&"it is a file")),
         BucketUrl::Directory(path) => {
             let path = std::path::absolute(path).map_err(|error| invalid(&error))?;
             let prefix = Path::from_absolute_path(path).map_err(|error| invalid(&error))?;

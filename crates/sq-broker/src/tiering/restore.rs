@@ -62,7 +62,7 @@ pub struct Restore<F> {
     pub bucket: Arc<dyn Bucket>,
     /// The cluster to restore, if the bucket has several.
     pub cluster_id: Option<String>,
-    /// The manifest to restore, if not the newest intact one.
+    /// The manifest to restore, if not the newest.
     pub manifest: Option<u64>,
     pub allows_missing: bool,
 }
@@ -228,24 +228,29 @@ impl<F: FileSystem> Restore<F> {
 
     async fn read_manifest(&self, source: &Remote) -> Result<(u64, Manifest)> {
         let stored = source.manifests().await?;
-        for &number in stored
-            .iter()
-            .rev()
-            .filter(|n| self.manifest.is_none_or(|wanted| wanted == **n))
-        {
-            match Manifest::decode(&source.get(&source.keys.manifest(number), None).await?) {
-                Ok(manifest) => return Ok((number, manifest)),
-                Err(Damage::Version(_)) => {
-                    bail!("manifest {number} is from a later version; upgrade sq")
-                }
-                Err(damage) => tracing::warn!(number, %damage, "skipping a damaged manifest"),
+        let (first, last) = stored
+            .first()
+            .zip(stored.last())
+            .context("the cluster has no manifest")?;
+        let (number, range) = (
+            self.manifest.unwrap_or(*last),
+            format!("; the bucket has {first} to {last}"),
+        );
+        ensure!(
+            stored.contains(&number),
+            "there is no manifest {number}{range}"
+        );
+        let key = source.keys.manifest(number);
+        let bytes = source.get(&key, None).await?;
+        match Manifest::decode(&bytes) {
+            Ok(manifest) => Ok((number, manifest)),
+            Err(Damage::Version(_)) => {
+                bail!("manifest {number} is from a later version; upgrade sq")
             }
-        }
-        match stored.first().zip(stored.last()) {
-            Some((first, last)) => {
-                bail!("found no such intact manifest; the bucket has numbers {first} to {last}")
-            }
-            None => bail!("the cluster has no manifest"),
+            // An older one has fewer records, so that is the operator's choice.
+            Err(damage) => bail!(
+                "{key} is damaged: {damage}; try again, or choose another with --manifest{range}"
+            ),
         }
     }
 

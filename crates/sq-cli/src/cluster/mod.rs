@@ -257,7 +257,7 @@ fn segments_table(topic: &TopicSegments, format: Format) -> String {
                 segment.state.as_str().into(),
                 Cell::from(segment.base_offset),
                 Cell::from(segment.end_offset),
-                segment.epoch.into(),
+                Cell::from((!segment.replicas.is_empty()).then_some(segment.epoch)),
                 locations(segment).into(),
             ]
         })

@@ -209,7 +209,8 @@ impl MetaState {
                 i64::try_from(*start).is_ok(),
             ),
             TierChange::Commit { object, start } => (
-                tier.from(object.base).first() == Some(object),
+                tier.from(object.base).first() == Some(object)
+                    || object.sequence < tier.sequence && object.end <= tier.start,
                 self.accepts(tier, object)
                     && tier.fits(object, *start)
                     && i64::try_from(*start).is_ok(),

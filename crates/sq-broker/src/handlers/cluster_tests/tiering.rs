@@ -18,6 +18,8 @@ async fn tiered(brokers: u32) -> (Cluster, MemoryBucket) {
     for id in 1..=brokers {
         cluster.boot(&[id]).await;
     }
+    let pause = AdminCommand::PauseBalancing { paused: true };
+    assert_eq!(cluster.admin::<()>(&pause).await.is_ok(), brokers > 1);
     cluster
         .create(
             2,
