@@ -1,7 +1,7 @@
 //! Runs the broker as a subprocess.
 
 use std::fs::{self, File};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -128,6 +128,10 @@ impl Broker {
         self.process.0.wait()?;
         Ok(())
     }
+}
+
+pub(crate) fn free_address() -> Result<SocketAddr> {
+    Ok(TcpListener::bind(ANY_PORT)?.local_addr()?)
 }
 
 /// The log output of the broker that was started with settings in `dir`.

@@ -12,6 +12,7 @@ mod groups;
 mod librdkafka;
 mod machine;
 mod metrics;
+mod pairs;
 mod produce;
 mod roll;
 mod run;
@@ -22,6 +23,7 @@ mod stats;
 mod subprocess;
 mod table;
 mod tail;
+mod tiering;
 mod time;
 mod tls;
 mod validate;
@@ -58,6 +60,8 @@ enum Command {
     Cluster(cluster::Args),
     /// How costs grow with the number of partitions, topics, users, ACLs and segments.
     Scale(scale::Args),
+    /// Tiered storage: producer latency, catch-up reads, idle requests and memory.
+    Tiering(tiering::Args),
     /// The storage engine compared with the raw disk and other logs.
     Wal(wal::Args),
     /// TLS throughput compared with plaintext.
@@ -85,6 +89,7 @@ fn main() -> Result<()> {
         Command::State(args) => state::run(&args),
         Command::Cluster(args) => cluster::run(&args),
         Command::Scale(args) => scale::run(&args),
+        Command::Tiering(args) => tiering::run(&args),
         Command::Wal(args) => wal::run(&args),
         Command::Tls(args) => tls::run(&args),
         Command::Validate => validate::run(),

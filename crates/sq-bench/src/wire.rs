@@ -20,6 +20,8 @@ use kafka_protocol::protocol::{Decodable, Encodable as _, HeaderVersion, Request
 pub(crate) const PREFIX: usize = 4;
 const PRODUCE_VERSION: i16 = 8;
 const FETCH_VERSION: i16 = 4;
+const LATEST: i64 = -1;
+const EARLIEST_LOCAL: i64 = -4;
 const TOPIC_RESOURCE: i8 = 2;
 const BATCH_HEADER_BYTES: usize = 61;
 /// The batch attribute of a transaction marker.
@@ -143,16 +145,31 @@ impl Connection {
 
     /// The offset that a partition's next record will get.
     pub(crate) fn end_offset(&mut self, topic: &str, partition: i32) -> Result<u64> {
+        self.list_offset(topic, partition, LATEST, 2)
+    }
+
+    /// The offset below which only the bucket has a partition's records.
+    pub(crate) fn local_start_offset(&mut self, topic: &str, partition: i32) -> Result<u64> {
+        self.list_offset(topic, partition, EARLIEST_LOCAL, 8)
+    }
+
+    fn list_offset(
+        &mut self,
+        topic: &str,
+        partition: i32,
+        timestamp: i64,
+        version: i16,
+    ) -> Result<u64> {
         let partition = ListOffsetsPartition::default()
             .with_partition_index(partition)
-            .with_timestamp(-1);
+            .with_timestamp(timestamp);
         let of_topic = ListOffsetsTopic::default()
             .with_name(topic_name(topic))
             .with_partitions(vec![partition]);
         let request = ListOffsetsRequest::default()
             .with_replica_id(BrokerId(-1))
             .with_topics(vec![of_topic]);
-        let response = self.call(&request, 2)?;
+        let response = self.call(&request, version)?;
         let answer = response
             .topics
             .first()
@@ -193,16 +210,32 @@ impl Connection {
         most: i32,
         isolation: Isolation,
     ) -> Result<Fetched> {
-        let partition = FetchPartition::default()
-            .with_fetch_offset(i64::try_from(offset)?)
-            .with_partition_max_bytes(most);
+        let mut all = self.fetch_partitions(topic, &[(0, offset)], most, most, isolation)?;
+        all.pop().context("the response lacks the partition")
+    }
+
+    /// Fetches each partition from its offset.
+    pub(crate) fn fetch_partitions(
+        &mut self,
+        topic: &str,
+        offsets: &[(i32, u64)],
+        partition_max_bytes: i32,
+        max_bytes: i32,
+        isolation: Isolation,
+    ) -> Result<Vec<Fetched>> {
+        let partitions = offsets.iter().map(|&(index, offset)| {
+            Ok(FetchPartition::default()
+                .with_partition(index)
+                .with_fetch_offset(i64::try_from(offset)?)
+                .with_partition_max_bytes(partition_max_bytes))
+        });
         let of_topic = FetchTopic::default()
             .with_topic(topic_name(topic))
-            .with_partitions(vec![partition]);
+            .with_partitions(partitions.collect::<Result<_>>()?);
         let request = FetchRequest::default()
             .with_max_wait_ms(1_000)
             .with_min_bytes(1)
-            .with_max_bytes(most)
+            .with_max_bytes(max_bytes)
             .with_isolation_level(isolation as i8)
             .with_topics(vec![of_topic]);
         self.correlation_id += 1;
@@ -211,9 +244,10 @@ impl Connection {
     }
 }
 
-/// A summary of a fetch response.
+/// A summary of one partition of a fetch response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fetched {
+    pub(crate) partition: i32,
     pub(crate) bytes: u64,
     /// Records for the application: markers and compacted offsets are not counted.
     pub(crate) records: u64,
@@ -221,16 +255,20 @@ pub(crate) struct Fetched {
     pub(crate) next_offset: Option<u64>,
 }
 
-/// Parses the batch headers of a version 4 fetch response for one partition.
-fn fetched(mut answer: &[u8]) -> Result<Fetched> {
+/// Parses the batch headers of a version 4 fetch response for one topic.
+fn fetched(mut answer: &[u8]) -> Result<Vec<Fetched>> {
     let from = &mut answer;
     let _correlation_id = from.try_get_i32()?;
     let _throttle_time_ms = from.try_get_i32()?;
     ensure!(from.try_get_i32()? == 1, "expected one topic");
     let name = usize::try_from(from.try_get_i16()?)?;
     *from = from.get(name..).context("no name")?;
-    ensure!(from.try_get_i32()? == 1, "expected one partition");
-    let _index = from.try_get_i32()?;
+    let partitions = from.try_get_i32()?;
+    (0..partitions).map(|_| fetched_partition(from)).collect()
+}
+
+fn fetched_partition(from: &mut &[u8]) -> Result<Fetched> {
+    let partition = from.try_get_i32()?;
     let error = from.try_get_i16()?;
     ensure!(error == 0, "fetch failed with error {error}");
     let _high_watermark = from.try_get_i64()?;
@@ -238,8 +276,9 @@ fn fetched(mut answer: &[u8]) -> Result<Fetched> {
     let aborted = from.try_get_i32()?;
     ensure!(aborted <= 0, "unexpected aborted transactions");
     let length = usize::try_from(from.try_get_i32()?.max(0))?;
-    let batches = batches(from.get(..length).context("no batches")?)?;
+    let batches = batches(from.split_off(..length).context("no batches")?)?;
     Ok(Fetched {
+        partition,
         bytes: length as u64,
         records: batches.iter().map(|batch| batch.data_records).sum(),
         next_offset: batches
@@ -349,7 +388,8 @@ mod tests {
         }
         let bytes = records.len() as u64;
         let partition = PartitionData::default().with_records(Some(records.freeze()));
-        let topic = FetchableTopicResponse::default().with_partitions(vec![partition]);
+        let empty = PartitionData::default().with_partition_index(3);
+        let topic = FetchableTopicResponse::default().with_partitions(vec![partition, empty]);
         let response = FetchResponse::default().with_responses(vec![topic]);
         let mut answer = BytesMut::new();
         answer.put_i32(1);
@@ -357,11 +397,20 @@ mod tests {
         let next_offset = Some(12);
         assert_eq!(
             fetched(&answer).unwrap(),
-            Fetched {
-                bytes,
-                records: 5,
-                next_offset
-            }
+            [
+                Fetched {
+                    partition: 0,
+                    bytes,
+                    records: 5,
+                    next_offset
+                },
+                Fetched {
+                    partition: 3,
+                    bytes: 0,
+                    records: 0,
+                    next_offset: None
+                }
+            ]
         );
         let cut = Bytes::copy_from_slice(&answer[..40]);
         fetched(&cut).unwrap_err();

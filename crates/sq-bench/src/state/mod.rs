@@ -4,17 +4,16 @@ mod compaction;
 mod plain;
 mod transactions;
 
-use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{ValueEnum, value_parser};
 use tempfile::TempDir;
 
-use crate::broker::{self, ANY_PORT, Broker};
+use crate::broker::{self, Broker, free_address};
+use crate::pairs::Pairs;
 use crate::run::{self, Run};
-use crate::stats::median;
-use crate::table::{Row, Table, Target, Unit};
+use crate::table::{Row, Table};
 use crate::time::now;
 use crate::wire::{Connection, Isolation};
 
@@ -121,41 +120,6 @@ impl Bench<'_> {
         let dir = tempfile::tempdir_in(self.run.dir())?;
         let broker = Broker::start_with(sq, dir.path(), settings)?;
         Ok(LocalBroker { broker, dir })
-    }
-}
-
-fn free_address() -> Result<SocketAddr> {
-    Ok(TcpListener::bind(ANY_PORT)?.local_addr()?)
-}
-
-/// Figures of a subject and of its baseline that were measured next to each other.
-#[derive(Default)]
-struct Pairs(Vec<(f64, f64)>);
-
-impl Pairs {
-    /// Measures both sides. They take turns to go first.
-    fn measure<T>(
-        &mut self,
-        [subject, baseline]: [T; 2],
-        mut figure: impl FnMut(T) -> Result<f64>,
-    ) -> Result<()> {
-        let pair = if self.0.len().is_multiple_of(2) {
-            (figure(subject)?, figure(baseline)?)
-        } else {
-            let baseline = figure(baseline)?;
-            (figure(subject)?, baseline)
-        };
-        self.0.push(pair);
-        Ok(())
-    }
-
-    /// The medians of both sides and of their ratios.
-    fn row(&self, name: &str, unit: Unit, target: Target) -> Row {
-        let of = |get: fn(&(f64, f64)) -> f64| median(self.0.iter().map(get));
-        Row::new(name)
-            .figure(of(|pair| pair.0), unit)
-            .beside(of(|pair| pair.1), unit)
-            .judge(of(|pair| pair.0 / pair.1), Unit::Times, target)
     }
 }
 
