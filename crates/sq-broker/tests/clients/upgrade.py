@@ -54,7 +54,7 @@ def check_mixed(cluster: Cluster, upgraded: int, old: set[int]) -> None:
 
 
 def check_upgraded(cluster: Cluster, released: Path) -> None:
-    wait_until(lambda: all(feature_level(cluster, broker) == 3 for broker in cluster.live), "the feature level is 3")
+    wait_until(lambda: all(feature_level(cluster, broker) == 4 for broker in cluster.live), "the feature level is 4")
     with Connection(cluster.port) as connection:
         if error := connection.create_with_new_setting():
             raise CheckFailed(f"after the upgrade, {NEW_SETTING[0]} got: {error}")

@@ -1,0 +1,150 @@
+"""A MinIO server on loopback with one bucket, and the few S3 requests that the tests make."""
+
+import hashlib
+import hmac
+import http.client
+import secrets
+import shlex
+import signal
+import subprocess
+import time
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import quote, urlencode
+from xml.etree import ElementTree
+
+from .deployment import TIMEOUT, CheckFailed, reserve_ports, wait_until
+
+BUCKET = "tiered"
+PREFIX = "some/prefix"
+URL = f"s3://{BUCKET}/{PREFIX}"
+REGION = "us-east-1"
+# The most keys that S3 returns for one request.
+PAGE_KEYS = 1000
+
+
+class Credentials(NamedTuple):
+    access_key: str
+    secret: str
+    token: str = ""
+
+
+class S3Server:
+    """Keys are relative to `PREFIX`."""
+
+    def __init__(self, minio: Path, directory: Path) -> None:
+        self._minio, self._directory = minio.resolve(), directory
+        self._port, self._guard = reserve_ports()
+        self._address = f"127.0.0.1:{self._port}"
+        self.endpoint = f"http://{self._address}"
+        self._process: subprocess.Popen[bytes] | None = None
+        self.root = Credentials("tester", secrets.token_hex(20))
+
+    def close(self) -> None:
+        self.kill()
+        self._guard.close()
+
+    def start(self) -> None:
+        home, log_path = self._directory / "minio", self._directory / "minio.txt"
+        variables = {"HOME": str(home), "MINIO_ROOT_USER": self.root.access_key}
+        variables |= {"MINIO_ROOT_PASSWORD": self.root.secret}
+        variables |= dict.fromkeys(("MINIO_BROWSER", "MINIO_UPDATE", "MINIO_CALLHOME_ENABLE"), "off")
+        (home / "data").mkdir(parents=True, exist_ok=True)
+        command = [str(self._minio), "server", f"--address={self._address}", str(home / "data")]
+        with log_path.open("ab") as log:
+            process = subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self._process = process
+
+        def has_bucket() -> bool:
+            if process.poll() is not None:
+                raise CheckFailed(f"minio exited with code {process.returncode}\n{log_path.read_text()[-1500:]}")
+            try:
+                return self._send("PUT", f"/{BUCKET}")[0] in (http.client.OK, http.client.CONFLICT)
+            except ConnectionError:
+                return False
+
+        wait_until(has_bucket, "the S3 server has its bucket")
+
+    def kill(self) -> None:
+        if self._process:
+            self._process.kill()
+            self._process.wait()
+
+    def pause(self) -> None:
+        if self._process:
+            self._process.send_signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        if self._process:
+            self._process.send_signal(signal.SIGCONT)
+
+    def temporary_credentials(self) -> Credentials:
+        """Credentials with a session token, from the server's own STS."""
+        answer = ElementTree.fromstring(self._call("POST", "/", body=b"Action=AssumeRole&Version=2011-06-15"))
+        fields = ("AccessKeyId", "SecretAccessKey", "SessionToken")
+        return Credentials(*(answer.findtext(f".//{{*}}{field}", "") for field in fields))
+
+    def wrap(self, sq: Path, credentials: Credentials) -> Path:
+        """Returns a script that runs `sq` with only these credentials and this endpoint in its environment.
+
+        sq would otherwise inherit a proxy, or look for credentials on the network.
+        """
+        variables = [f"AWS_ACCESS_KEY_ID={credentials.access_key}", f"AWS_SECRET_ACCESS_KEY={credentials.secret}"]
+        variables += [f"AWS_SESSION_TOKEN={credentials.token}"] if credentials.token else []
+        variables += [f"SQ_REMOTE_ENDPOINT={self.endpoint}"]
+        script = f'#!/bin/sh\nexec env -i {shlex.join([*variables, str(sq.resolve())])} "$@"\n'
+        path = self._directory / f"sq-{secrets.token_hex(4)}"
+        # If this process wrote the file, another thread's fork could keep it open and make it fail to run.
+        subprocess.run(["sh", "-c", 'cat >"$0" && chmod +x "$0"', path], input=script.encode(), check=True)
+        return path
+
+    def put(self, key: str) -> None:
+        self._call("PUT", f"/{BUCKET}/{PREFIX}/{key}", body=b"x")
+
+    def list_page(self, folder: str, after: str = "") -> dict[str, str]:
+        """The ETags of one page of a listing, by key."""
+        query = {"list-type": "2", "prefix": f"{PREFIX}/{folder}"}
+        query |= {"start-after": f"{PREFIX}/{after}"} if after else {}
+        objects = ElementTree.fromstring(self._call("GET", f"/{BUCKET}", query)).iterfind("{*}Contents")
+        return {
+            each.findtext("{*}Key", "").removeprefix(f"{PREFIX}/"): each.findtext("{*}ETag", "").strip('"')
+            for each in objects
+        }
+
+    def list_all(self, folder: str) -> dict[str, str]:
+        objects: dict[str, str] = {}
+        while page := self.list_page(folder, max(objects, default="")):
+            objects |= page
+        return objects
+
+    def _call(self, method: str, path: str, query: dict[str, str] | None = None, body: bytes = b"") -> bytes:
+        status, answer = self._send(method, path, query, body)
+        if status != http.client.OK:
+            raise CheckFailed(f"{method} {path}: status {status}: {answer[:500]!r}")
+        return answer
+
+    def _send(
+        self, method: str, path: str, query: dict[str, str] | None = None, body: bytes = b""
+    ) -> tuple[int, bytes]:
+        """Signs with AWS Signature Version 4. Only STS is called with POST."""
+        stamp, digest = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), hashlib.sha256(body).hexdigest()
+        scope = f"{stamp[:8]}/{REGION}/{'sts' if method == 'POST' else 's3'}/aws4_request"
+        headers = {"content-type": "application/x-www-form-urlencoded"} if method == "POST" else {}
+        headers |= {"host": self._address, "x-amz-content-sha256": digest, "x-amz-date": stamp}
+        arguments, names = urlencode(sorted((query or {}).items()), quote_via=quote), ";".join(headers)
+        request = "\n".join([method, path, arguments, *map(":".join, headers.items()), "", names, digest])
+        text = f"AWS4-HMAC-SHA256\n{stamp}\n{scope}\n{hashlib.sha256(request.encode()).hexdigest()}"
+        signature = f"AWS4{self.root.secret}".encode()
+        for part in (*scope.split("/"), text):
+            signature = hmac.digest(signature, part.encode(), "sha256")
+        headers["authorization"] = (
+            f"AWS4-HMAC-SHA256 Credential={self.root.access_key}/{scope}, "
+            f"SignedHeaders={names}, Signature={signature.hex()}"
+        )
+        connection = http.client.HTTPConnection(self._address, timeout=TIMEOUT)
+        try:
+            connection.request(method, f"{path}?{arguments}" if arguments else path, body, headers)
+            response = connection.getresponse()
+            return response.status, response.read()
+        finally:
+            connection.close()
