@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Writes the data directory fixtures that `tests/it/upgrade.rs` opens.
 
-Each archive holds `expected.json`, and `data/` or a `broker-N/` for each member. The file lists what was sent and
-acknowledged; no record in it is read back from the broker.
+Each archive holds `expected.json`, and `data/` or a `broker-N/` for each member. A tiered broker also has `bucket/`.
+The file lists what was sent and acknowledged; no record in it is read back from the broker.
 """
 
 import argparse
@@ -277,11 +277,42 @@ def write_state(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": {}, "groups": {}}
 
 
+def write_tiered(binary: Path, directory: Path) -> dict[str, Any]:
+    """Leaves a backup of everything. The records of `rolled` and `trimmed` are only in the bucket."""
+    config = f'{CONFIG}{AUTHORIZATION}remote.url = "{directory}/bucket"\ngroup.log_partitions = 2\n'
+    config += "retention_check_interval_ms = 100\nspare_segment_bytes = 0\n"
+    with Deployment(binary, directory, config=config) as sq:
+
+        def run(*words: str) -> None:
+            subprocess.run([binary, *words, f"--bootstrap={sq.bootstrap}"], check=True)
+
+        def is_on_broker(topic: str) -> bool:
+            try:
+                return any(f"{topic}-".encode() in path.read_bytes() for path in sq.data_dir.glob(f"{topic}/*/*.wal"))
+            except FileNotFoundError:
+                return True
+
+        workload = Workload(sq)
+        workload.write_logs()
+        workload.write_altered_topic()
+        workload.write_groups()
+        workload.write_idempotent()
+        workload.write_user_and_acl()
+        for topic in ("rolled", "trimmed"):
+            run("topic", "alter", topic, "--config=local.retention.ms=1")
+            workload.topics[topic]["configs"]["local.retention.ms"] = "1"
+        run("backup")
+        wait_until(lambda: not any(map(is_on_broker, ("rolled", "trimmed"))), "local retention has run")
+    return {"topics": workload.topics, "groups": workload.groups}
+
+
 def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> None:
     if kind == "four-brokers":
         expected = write_four_brokers(binary, directory)
     elif kind == "state":
         expected = write_state(binary, directory)
+    elif kind == "tiered":
+        expected = write_tiered(binary, directory)
     else:
         expected = write_one_broker(binary, version, kind, directory)
     expected["written_at_ms"] = time.time_ns() // 1_000_000
@@ -297,7 +328,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--sq", type=Path, required=True, help="binary that writes the fixtures")
     parser.add_argument("--version", type=int, required=True, help="directory version that the binary writes")
-    parser.add_argument("kinds", nargs="+", choices=("clean", "killed", "cluster", "four-brokers", "state"))
+    parser.add_argument("kinds", nargs="+", choices=("clean", "killed", "cluster", "four-brokers", "state", "tiered"))
     options = parser.parse_args()
     for kind in options.kinds:
         with tempfile.TemporaryDirectory() as directory:

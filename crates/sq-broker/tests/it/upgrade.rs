@@ -1,6 +1,7 @@
 //! Opens the data directories in `tests/fixtures`, which earlier versions wrote.
 
 mod cluster;
+mod tiered;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,9 +20,19 @@ use kafka_protocol::messages::{
     OffsetFetchRequest,
 };
 use kafka_protocol::protocol::Request;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 use serde::Deserialize;
+use sq_broker::broker::{Broker, Surroundings};
+use sq_broker::config::Settings;
+use sq_broker::in_place::InPlace;
+use sq_broker::partition::Appends;
 use sq_broker::protocol::ResponseError;
-use sq_sim::{Clock, Instant, SystemClock};
+use sq_broker::server::Server;
+use sq_sim::{Clock, Instant, Network, OsFileSystem, SystemClock};
+use sq_storage::log::{AppendThreads, Executor};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 use crate::commands;
 use crate::process::{Process, serve};
@@ -188,6 +199,35 @@ async fn open(fixture: &str) -> (TestBroker, Expected) {
         verify(&config.data_dir);
     });
     (broker.await, expected)
+}
+
+/// Starts a broker with authorization. Its task returns how many partitions were not durable at the stop.
+async fn start_broker(
+    mut settings: Settings,
+    network: Arc<dyn Network>,
+    now_ms: u64,
+    seed: u64,
+    stopped: watch::Receiver<bool>,
+) -> (SocketAddr, JoinHandle<usize>) {
+    settings.config.reserve_bytes = 0;
+    settings.security.authorization = true;
+    settings.security.super_users = vec!["User:ANONYMOUS".into()];
+    let env = Surroundings {
+        fs: Arc::new(OsFileSystem::blocking_pool()),
+        appends: Appends {
+            fs: Arc::new(OsFileSystem::inline()),
+            executor: Executor::Threads(AppendThreads::start(2).unwrap()),
+        },
+        in_place: InPlace::never(),
+        clock: Arc::new(FixtureClock(now_ms)),
+        rng: StdRng::seed_from_u64(seed),
+    };
+    let server = Server::bind("127.0.0.1:0").await.unwrap();
+    let address = server.address();
+    let advertised = address.to_string().parse().unwrap();
+    let broker = Broker::start_on(settings, advertised, env.with_journal(), network);
+    let broker = Box::pin(broker).await.unwrap();
+    (address, tokio::spawn(server.run(broker, stopped)))
 }
 
 async fn check_metadata(client: &mut Client, expected: &Expected) {

@@ -9,19 +9,12 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use rand::SeedableRng;
-use rand::rngs::StdRng;
-use sq_broker::broker::{Broker, Surroundings};
 use sq_broker::config::Settings;
-use sq_broker::in_place::InPlace;
-use sq_broker::partition::Appends;
-use sq_broker::server::Server;
 use sq_meta::{MetaLog, PartitionId, StoreConfig};
 use sq_sim::{Listener, Network, OsFileSystem, Stream, TcpNetwork};
-use sq_storage::log::{AppendThreads, Executor};
 use tokio::sync::watch;
 
-use super::{Expected, FixtureClock, check_and_extend, check_user_and_acl, unpack, verify};
+use super::{Expected, check_and_extend, check_user_and_acl, start_broker, unpack, verify};
 use crate::support::block_on;
 
 /// Maps the peer addresses that the fixture has stored to free ports.
@@ -50,27 +43,10 @@ async fn run_cluster(dir: &Path, expected: &mut Expected, seed: u64) {
     let start = async |(id, peer): (u64, &String)| {
         let mut settings = Settings::default();
         settings.config.data_dir = dir.join(format!("broker-{id}"));
-        settings.config.reserve_bytes = 0;
         settings.cluster.peer_listen = Some(peer.parse().unwrap());
         settings.cluster.peer_advertise = Some(peer.parse().unwrap());
-        settings.security.authorization = true;
-        settings.security.super_users = vec!["User:ANONYMOUS".into()];
-        let env = Surroundings {
-            fs: Arc::new(OsFileSystem::blocking_pool()),
-            appends: Appends {
-                fs: Arc::new(OsFileSystem::inline()),
-                executor: Executor::Threads(AppendThreads::start(2).unwrap()),
-            },
-            in_place: InPlace::never(),
-            clock: Arc::new(FixtureClock(expected.written_at_ms)),
-            rng: StdRng::seed_from_u64(10 * seed + id),
-        };
-        let server = Server::bind("127.0.0.1:0").await.unwrap();
-        let address = server.address();
-        let advertised = address.to_string().parse().unwrap();
-        let broker = Broker::start_on(settings, advertised, env.with_journal(), network.clone());
-        let broker = Box::pin(broker).await.unwrap();
-        (address, tokio::spawn(server.run(broker, stopped.clone())))
+        let (now_ms, seed) = (expected.written_at_ms, 10 * seed + id);
+        start_broker(settings, network.clone(), now_ms, seed, stopped.clone()).await
     };
     let started = join_all((1..).zip(&expected.peers).map(start)).await;
     let (addresses, tasks): (Vec<_>, Vec<_>) = started.into_iter().unzip();
