@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use bytes::Bytes;
 use sq_config::RemoteSettings;
@@ -43,6 +43,7 @@ pub struct Remote {
     pub keys: Keys,
     pub counters: Counters,
     bucket: Arc<dyn Bucket>,
+    is_foreign: AtomicBool,
     pub(crate) cache: Cache,
     pub(crate) block_bytes: usize,
 }
@@ -59,6 +60,7 @@ impl Remote {
             keys: Keys::new(cluster_id),
             counters: Counters::default(),
             bucket,
+            is_foreign: AtomicBool::new(false),
             cache: Cache::new(settings.cache_bytes, clock),
             // A small cache must still hold a few blocks.
             block_bytes: BLOCK_BYTES.min(settings.cache_bytes / 4),
@@ -108,6 +110,28 @@ impl Remote {
         }
         let deleted = self.bucket.delete(keys).await;
         self.counters.count(&self.counters.deletes, deleted)
+    }
+
+    /// Marks the bucket as the one that this cluster uses.
+    pub async fn claim(&self) -> Result<(), Error> {
+        self.put(&self.keys.owner(), "sq\n".into()).await?;
+        self.is_foreign.store(false, Relaxed);
+        Ok(())
+    }
+
+    /// Whether the bucket has that mark. One that was emptied or unmounted has not.
+    pub async fn is_claimed(&self) -> Result<bool, Error> {
+        let is_claimed = match self.get(&self.keys.owner(), None).await {
+            Err(Error::Missing(_)) => false,
+            found => found.map(|_| true)?,
+        };
+        self.is_foreign.store(!is_claimed, Relaxed);
+        Ok(is_claimed)
+    }
+
+    /// Whether the last check did not find the mark.
+    pub fn is_foreign(&self) -> bool {
+        self.is_foreign.load(Relaxed)
     }
 
     /// The numbers of the stored manifests, in order.

@@ -316,6 +316,7 @@ fn explain(error: &dyn std::error::Error) -> String {
         let remedy = match code {
             "InvalidAccessKeyId" => " Check AWS_ACCESS_KEY_ID.",
             "SignatureDoesNotMatch" => " Check AWS_SECRET_ACCESS_KEY.",
+            "InvalidToken" | "InvalidTokenId" | "ExpiredToken" => " Check AWS_SESSION_TOKEN.",
             "NoSuchBucket" => " Create it, or check remote.url.",
             "PermanentRedirect" | "AuthorizationHeaderMalformed" => " Check remote.region.",
             _ => "",

@@ -36,7 +36,7 @@ pub struct RestoreArgs {
     /// Restore this manifest instead of the newest.
     #[arg(long, value_name = "NUMBER")]
     manifest: Option<u64>,
-    /// Go on if objects are missing. Their offsets are unreadable.
+    /// Go on if objects are missing. Consumers skip their offsets.
     #[arg(long)]
     allow_missing: bool,
     /// Configuration file (TOML).

@@ -83,11 +83,8 @@ impl<F: FileSystem> PartitionReader<F> {
         self.live.segments().await
     }
 
-    /// Whether a read at `offset` needs another broker or a download.
+    /// Whether a read at `offset` needs another broker.
     pub(crate) fn is_remote(&self, offset: u64) -> bool {
-        if let Some(tiered) = self.tiered().filter(|tiered| offset < tiered.local_start) {
-            return !tiered.archive.is_cached(&tiered.tier, offset);
-        }
         matches!(&self.live, LiveLog::Replicated(log) if log.is_remote(offset))
     }
 

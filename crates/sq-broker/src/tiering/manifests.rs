@@ -9,12 +9,13 @@
 //! - The metadata numbers a manifest before it is written. A higher number in the bucket shows that
 //!   another copy of the cluster has moved on, and then this one writes and deletes nothing.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use sq_meta::internal::{Backups, Change, TIER_LEVEL};
+use anyhow::{Context, Result, ensure};
+use sq_meta::internal::{Backups, Change, TIER_LEVEL, TierChange};
 use sq_meta::{MetaState, PartitionId};
 use sq_protocol::backup::{BackedUpPartition, BackedUpTopic, Backup};
 use sq_remote::Manifest;
@@ -25,13 +26,14 @@ use super::{Tiering, restore};
 
 const SUPERSEDED: &str = "the bucket has a later backup than this cluster knows of, so another copy of the cluster \
     has used it; if that copy is gone for good, run `sq backup --take-over`";
+const FOREIGN: &str = "this is not the bucket that the cluster has been using, or it was emptied; give every broker \
+    the same remote.url, or run `sq backup --take-over` to go on with this one";
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct ManifestState {
     writing: tokio::sync::Mutex<()>,
-    has_seen_owner: AtomicBool,
     is_failing: AtomicBool,
 }
 
@@ -78,7 +80,7 @@ impl<F: FileSystem> Tiering<F> {
             let was_failing = self.manifests.is_failing.swap(outcome.is_err(), Relaxed);
             if let Err(error) = outcome {
                 pause = pause.min(RETRY_INTERVAL);
-                if !was_failing || self.errors.should_log(self.clock.now()).is_some() {
+                if self.errors.should_log(self.clock.now()).is_some() || !was_failing {
                     tracing::error!(
                         error = format!("{error:#}"),
                         "cannot update the backup in the bucket; will retry"
@@ -92,15 +94,63 @@ impl<F: FileSystem> Tiering<F> {
     /// Checks that this broker's bucket is the one that the cluster has been using.
     pub(super) async fn check_owner(&self) -> Result<()> {
         ensure!(!self.meta.state().backups().is_superseded, SUPERSEDED);
-        if !self.manifests.has_seen_owner.load(Relaxed) {
-            match self.remote.get(&self.remote.keys.owner(), None).await {
-                Err(sq_remote::Error::Missing(key)) => bail!(
-                    "this is not the bucket that the cluster has been using: it lacks {key}; give every broker \
-                     the same remote.url, or run `sq backup --take-over` to go on with this one"
-                ),
-                found => drop(found?),
+        ensure!(self.remote.is_claimed().await?, FOREIGN);
+        Ok(())
+    }
+
+    /// Drops the tiers that lack an object, so that they are uploaded again. Fails instead if one
+    /// has records that the brokers have deleted.
+    async fn clear_incomplete_tiers(&self) -> Result<()> {
+        let (remote, state) = (&self.remote, self.meta.state());
+        let stored = remote.list(&remote.keys.data(), Box::new(|_| true)).await?;
+        let stored: BTreeSet<_> = stored
+            .iter()
+            .filter_map(|key| Some(remote.keys.parse_object(key)?.id))
+            .collect();
+        let topics = self
+            .topics
+            .upgrade()
+            .context("the broker is stopping")?
+            .current();
+        let mut clears = Vec::new();
+        for partition in topics.all().flat_map(|topic| topic.partitions()) {
+            let id = partition.archive().map(|archive| archive.view.id);
+            let Some((id, tier, chain)) =
+                id.and_then(|id| Some((id, state.tier(id)?, state.partition(id)?)))
+            else {
+                continue;
+            };
+            if tier
+                .objects
+                .iter()
+                .chain(&tier.state)
+                .all(|object| stored.contains(&object.id))
+            {
+                continue;
             }
-            self.manifests.has_seen_owner.store(true, Relaxed);
+            let live_start = if partition.is_replicated() {
+                chain.log_start
+            } else {
+                partition.readable().await?.live_start_offset()
+            };
+            let (start, local_start) = state.start_offsets(id, live_start);
+            ensure!(
+                start == local_start,
+                "the bucket lacks objects of {}, whose offsets below {local_start} are not on the brokers; copy the \
+                 objects there, or give those offsets up with `sq topic trim`",
+                partition.id()
+            );
+            clears.push(
+                Change::Tier {
+                    partition: id,
+                    epoch: chain.epoch,
+                    change: TierChange::Clear,
+                }
+                .into(),
+            );
+        }
+        for chunk in clears.chunks(1000) {
+            super::propose_all(&self.meta, chunk).await?;
         }
         Ok(())
     }
@@ -132,13 +182,14 @@ impl<F: FileSystem> Tiering<F> {
         let (_guard, remote) = (self.manifests.writing.lock().await, &self.remote);
         let stored = if takes_over {
             self.meta.settle().await?;
+            self.clear_incomplete_tiers().await?;
             remote.manifests().await?
         } else {
             self.own_manifests().await?
         };
         let known = self.meta.state().backups().manifest;
         if known == 0 || takes_over {
-            remote.put(&remote.keys.owner(), "sq\n".into()).await?;
+            remote.claim().await?;
         } else {
             self.check_owner().await?;
         }
@@ -166,27 +217,34 @@ impl<F: FileSystem> Tiering<F> {
 
     async fn collect(&self, term: &mut Term) -> Result<()> {
         let remote = &self.remote;
-        if let Some((number, garbage)) = term.garbage.take() {
-            // After a failure the next round starts anew.
-            let (written, listed) = (term.written.take(), term.listed.take());
-            let bytes = remote.get(&remote.keys.manifest(number), None).await?;
-            let verified = self
-                .decoding
-                .run(move || Manifest::decode(&bytes).map(drop))
-                .await;
-            verified
-                .context("decoding panicked")?
-                .with_context(|| format!("manifest {number} is damaged"))?;
-            let older = self
-                .own_manifests()
-                .await?
-                .into_iter()
-                .filter(|stored| *stored < number);
-            remote
-                .delete(older.map(|stored| remote.keys.manifest(stored)).collect())
-                .await?;
-            remote.delete(garbage).await?;
-            (term.written, term.listed) = (written, listed);
+        if let Some((number, garbage)) = &term.garbage {
+            let is_intact = match remote.get(&remote.keys.manifest(*number), None).await {
+                Err(sq_remote::Error::Missing(_)) => None,
+                bytes => {
+                    let bytes = bytes?;
+                    self.decoding
+                        .run(move || Manifest::decode(&bytes).is_ok())
+                        .await
+                }
+            };
+            if is_intact == Some(true) {
+                let older = self
+                    .own_manifests()
+                    .await?
+                    .into_iter()
+                    .filter(|stored| stored < number);
+                remote
+                    .delete(older.map(|stored| remote.keys.manifest(stored)).collect())
+                    .await?;
+                remote.delete(garbage.clone()).await?;
+            } else {
+                tracing::warn!(
+                    number,
+                    "a manifest is missing or damaged; writing another before deleting anything"
+                );
+                term.listed = None;
+            }
+            term.garbage = None;
         }
         if term.listed == term.written {
             return Ok(());

@@ -18,7 +18,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use sq_meta::PartitionId;
+use sq_meta::{Operation, Outcome, PartitionId};
 use sq_protocol::backup::{UploadStatus, Uploads};
 use sq_protocol::batch::decoding::Decoding;
 use sq_remote::Remote;
@@ -68,6 +68,19 @@ pub(crate) struct Summary {
     pub(crate) is_manifest_failing: bool,
 }
 
+/// Commits operations together. Fails if one is rejected.
+async fn propose_all<F: FileSystem>(
+    meta: &Metadata<F>,
+    operations: &[Operation],
+) -> anyhow::Result<()> {
+    if let Outcome::Batch(outcomes) = meta.propose(Operation::Batch(operations.to_vec())).await? {
+        outcomes
+            .into_iter()
+            .try_for_each(|outcome| outcome.map(drop))?;
+    }
+    Ok(())
+}
+
 fn is_offsets<F: FileSystem>(topic: &Topic<F>) -> bool {
     topic.internal_kind() == Some(GROUPS_KIND)
 }
@@ -88,7 +101,14 @@ impl<F: FileSystem> Tiering<F> {
         decoding: &Decoding,
         background: &mut BackgroundTasks,
     ) -> Option<Arc<Self>> {
-        let remote = topics.metadata().remote()?;
+        let Some(remote) = topics.metadata().remote() else {
+            if topics.metadata().state().backups().manifest > 0 {
+                tracing::warn!(
+                    "the cluster has used a bucket, but remote.url is not set; set it, or turn tiering off for each topic"
+                );
+            }
+            return None;
+        };
         let tiering = Arc::new(Self {
             remote: Arc::clone(remote),
             topics: Arc::downgrade(topics),
@@ -114,7 +134,7 @@ impl<F: FileSystem> Tiering<F> {
         let interval = interval.clamp(Duration::from_millis(50), Duration::from_secs(2));
         let (mut queue, mut running) = (VecDeque::new(), FuturesUnordered::new());
         while let Some(topics) = self.topics.upgrade().map(|topics| topics.current()) {
-            self.check_all(&topics, &mut queue);
+            self.check_all(&topics, &mut queue).await;
             drop(topics);
             let mut pause = self.clock.sleep(interval);
             loop {
@@ -130,7 +150,7 @@ impl<F: FileSystem> Tiering<F> {
         }
     }
 
-    fn check_all(&self, topics: &TopicMap<F>, queue: &mut VecDeque<PartitionId>) {
+    async fn check_all(&self, topics: &TopicMap<F>, queue: &mut VecDeque<PartitionId>) {
         if self.meta.tiering().is_none() {
             return;
         }
@@ -145,6 +165,7 @@ impl<F: FileSystem> Tiering<F> {
                         queue.push_back(id);
                     }
                 });
+                tokio::task::coop::consume_budget().await;
             }
         }
         seen.sort_unstable();

@@ -20,10 +20,10 @@ use rand::rngs::StdRng;
 use sq_config::{REPLICATION_FACTOR, RemoteSettings};
 use sq_coordinator::group::Record;
 use sq_meta::codec::Damage;
-use sq_meta::internal::{Change, TierChange, TierObject};
+use sq_meta::internal::{Backups, Change, TierChange, TierObject};
 use sq_meta::{
-    BrokerId, Command, MetaState, NewPartition, NewTopic, Operation, Outcome, Partition,
-    PartitionId, Topic, TopicId,
+    BrokerId, Command, MetaState, NewPartition, NewTopic, Operation, Partition, PartitionId, Topic,
+    TopicId,
 };
 use sq_protocol::batch::{BatchBuilder, assign};
 use sq_remote::{Bucket, Keys, Manifest, ObjectKey, Remote};
@@ -34,6 +34,7 @@ use crate::broker::{BROKER_ID, kafka_text};
 use crate::cluster::metadata::{self, MAX_FACTOR_KEY, Metadata};
 use crate::coordinator::GROUPS_KIND;
 use crate::data_dir::{DataDir, restoring};
+use crate::partition::archive::output::Output;
 use crate::topics::INTERNAL_KEY;
 
 const CONCURRENCY: usize = 16;
@@ -136,6 +137,36 @@ fn renumbered(objects: &[TierObject]) -> impl Iterator<Item = TierObject> {
     })
 }
 
+/// Replaces each missing object by one without records, so that consumers and compaction pass it.
+async fn fill_gaps(
+    (source, target): (&Keys, &Remote),
+    planned: &mut [Planned],
+    missing: &[String],
+    rng: &mut StdRng,
+) -> Result<()> {
+    let missing: BTreeSet<_> = missing
+        .iter()
+        .filter_map(|key| Some(source.parse_object(key)?.id))
+        .collect();
+    for (id, _, objects) in planned.iter_mut().flat_map(|topic| &mut topic.partitions) {
+        for (sequence, object) in (0..)
+            .zip(objects)
+            .filter(|(_, object)| missing.contains(&object.id))
+        {
+            let mut output = Output::new(object.base);
+            output.skip_to(object.end);
+            let mut upload =
+                target.upload(*id, TierObject::empty(rng.random(), sequence, object.base));
+            upload.write(&output.unwritten).await?;
+            *object = TierObject {
+                newest_ms: object.newest_ms,
+                ..upload.finish().await?
+            };
+        }
+    }
+    Ok(())
+}
+
 impl<F: FileSystem> Restore<F> {
     /// Restores into `path`. `report` gets the bytes copied so far, and their total.
     ///
@@ -150,7 +181,7 @@ impl<F: FileSystem> Restore<F> {
         let source_cluster_id = self.choose_cluster().await?;
         let source = self.remote(&source_cluster_id);
         let (number, manifest) = self.read_manifest(&source).await?;
-        let planned = plan(&manifest.state);
+        let mut planned = plan(&manifest.state);
         let random_id = uuid::Builder::from_random_bytes(rng.random()).into_uuid();
         let id = restoring::begin(&*self.fs, path, random_id).await;
         let id = id.with_context(|| path.display().to_string())?;
@@ -164,8 +195,17 @@ impl<F: FileSystem> Restore<F> {
             topics: planned.iter().filter(|topic| !topic.is_offsets).count(),
             ..Restored::default()
         };
+        let target = self.remote(&restored.cluster_id);
         self.copy_objects(&source.keys, &planned, &mut restored, report)
             .await?;
+        fill_gaps(
+            (&source.keys, &target),
+            &mut planned,
+            &restored.missing_objects,
+            &mut rng,
+        )
+        .await?;
+        target.claim().await?;
 
         let wal = WalConfig {
             segment_ids: SegmentIds::seeded(rng.random()),
@@ -338,12 +378,12 @@ impl<F: FileSystem> Restore<F> {
             commit_delay: Duration::ZERO,
         };
         let meta = metadata::open(dir, setup, |_| wal.clone()).await?;
-        let written = self.propose_all(&meta, old, planned).await;
+        let written = self.commit_metadata(&meta, old, planned).await;
         meta.close().await;
         written
     }
 
-    async fn propose_all(
+    async fn commit_metadata(
         &self,
         meta: &Metadata<F>,
         old: &MetaState,
@@ -357,6 +397,14 @@ impl<F: FileSystem> Restore<F> {
             next => next.saturating_add(SKIPPED_PRODUCER_IDS),
         };
         let mut operations: Vec<Operation> = vec![Command::SkipProducerIds { below }.into()];
+        // As if it had a manifest, the broker then refuses any other bucket.
+        operations.push(
+            Change::Backups(Backups {
+                manifest: 1,
+                is_superseded: false,
+            })
+            .into(),
+        );
         let access = old.access().to_changes().into_iter();
         operations.extend(access.map(|change| Operation::ChangeAccess(vec![change])));
         for Planned {
@@ -394,12 +442,7 @@ impl<F: FileSystem> Restore<F> {
             }
         }
         for chunk in operations.chunks(OPERATIONS_PER_COMMIT) {
-            if let Outcome::Batch(outcomes) = meta.propose(Operation::Batch(chunk.to_vec())).await?
-            {
-                outcomes
-                    .into_iter()
-                    .try_for_each(|outcome| outcome.map(drop))?;
-            }
+            super::propose_all(meta, chunk).await?;
         }
         Ok(())
     }

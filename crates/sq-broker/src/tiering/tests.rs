@@ -98,13 +98,22 @@ async fn restore(
     bucket: &MemoryBucket,
     seed: u64,
 ) -> anyhow::Result<Restored> {
+    restore_with(disk, bucket, seed, false).await
+}
+
+async fn restore_with(
+    disk: &InMemoryFileSystem,
+    bucket: &MemoryBucket,
+    seed: u64,
+    allows_missing: bool,
+) -> anyhow::Result<Restored> {
     let restore = Restore {
         fs: Arc::new(disk.for_this_process()),
         clock: Arc::new(SystemClock),
         bucket: Arc::new(bucket.clone()),
         cluster_id: None,
         manifest: None,
-        allows_missing: false,
+        allows_missing,
     };
     Box::pin(restore.run(DIR.as_ref(), StdRng::seed_from_u64(seed), &|_, _| {})).await
 }
@@ -652,4 +661,96 @@ async fn the_bucket_follows_compaction_and_a_restore_at_any_time_gives_the_right
         );
         assert!(fixture.tiering().summary().stored_bytes < 6000);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_emptied_bucket_fails_the_backup_until_the_records_are_uploaded_again() {
+    let mut fixture = Fixture::new(11, &[]).await;
+    fixture.append(20).await;
+    pass(5).await;
+    fixture.bucket.with_objects(BTreeMap::clear);
+    let error = fixture.tiering().back_up(false, "").await.unwrap_err();
+    assert!(error.to_string().contains("emptied"), "{error}");
+    fixture.alter(&[EVICT]).await;
+    pass(5).await;
+    assert_eq!(fixture.local().await, 0..40);
+    fixture.tiering().back_up(true, "").await.unwrap();
+    pass(5).await;
+    assert!(fixture.local().await.start > 0);
+    fixture.lose_everything().await;
+    fixture.assert_holds(0).await;
+
+    fixture.bucket.with_objects(BTreeMap::clear);
+    for (takes_over, reason) in [(false, "emptied"), (true, "lacks objects of t/0")] {
+        let error = fixture.tiering().back_up(takes_over, "").await.unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restore_passes_a_missing_object_only_on_request_and_compaction_goes_on() {
+    let mut fixture = Fixture::new(12, &[]).await;
+    fixture.append(40).await;
+    pass(6).await;
+    let (lost, key) = (
+        fixture.tier().objects[1].clone(),
+        fixture.keys("/data/").remove(1),
+    );
+    fixture.disk.process_crash();
+    fixture.bucket.with_objects(|all| all.remove(&key));
+    fixture.disk = new_disk(0);
+    let error = restore(&fixture.disk, &fixture.bucket, 0)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains(&key) && error.contains("--allow-missing"),
+        "{error}"
+    );
+    let restored = restore_with(&fixture.disk, &fixture.bucket, 1, true)
+        .await
+        .unwrap();
+    assert_eq!(restored.missing_objects, [key]);
+    fixture.restart(POWER).await;
+    fixture
+        .written
+        .retain(|offset, _| !(lost.base..lost.end).contains(offset));
+    assert_eq!(fixture.try_read().await.unwrap(), fixture.written);
+    fixture.alter(&COMPACT).await;
+    pass(10).await;
+    let found = fixture.try_read().await.unwrap();
+    assert!(found.len() <= 10 && Fixture::table(&found) == Fixture::table(&fixture.written));
+}
+
+#[tokio::test(start_paused = true)]
+async fn retention_expires_the_old_keys_of_a_compacted_topic() {
+    let settings = [
+        ("cleanup.policy", "compact,delete"),
+        ("min.cleanable.dirty.ratio", "0"),
+        ("segment.bytes", "20000"),
+        ("retention.ms", "10000"),
+    ];
+    let fixture = Fixture::new(13, &settings).await;
+    // The wall clock stands still in virtual time, so the records carry their age.
+    for key in 0..20_u8 {
+        let (mut builder, age_ms) = (
+            BatchBuilder::new(),
+            if key < 10 { 3_600_000 } else { -3_600_000 },
+        );
+        builder.push(
+            SystemClock.wall_ms().cast_signed() - age_ms,
+            Some(&[key]),
+            Some(b"v"),
+            &[],
+        );
+        fixture.partition().append(builder.finish()).await.unwrap();
+    }
+    pass(2).await;
+    fixture
+        .partition()
+        .append(crate::testing::batch(None, 1, 20_000))
+        .await
+        .unwrap();
+    pass(10).await;
+    assert_eq!(fixture.reader().await.start_offset(), 10);
 }

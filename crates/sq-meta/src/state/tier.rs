@@ -219,7 +219,7 @@ impl MetaState {
                 tier.state.as_ref() == Some(object),
                 self.accepts(tier, object) && object.is_valid(),
             ),
-            TierChange::Clear => (tier.objects.is_empty(), true),
+            TierChange::Clear => (tier.objects.is_empty() && tier.state.is_none(), true),
         };
         if is_done || !is_allowed {
             return is_done.then_some(()).ok_or(Rejection::Conflict);
@@ -237,7 +237,7 @@ impl MetaState {
                 }
             }
             TierChange::CommitState(object) => tier.state = Some(object.clone()),
-            TierChange::Clear => tier.objects.clear(),
+            TierChange::Clear => (tier.objects, tier.state) = (Vec::new(), None),
         }
         tier.sequence += u64::from(!matches!(change, TierChange::Trim(_)));
         self.revise_partition(id);

@@ -90,7 +90,8 @@ async fn execute<F: FileSystem>(
         AdminCommand::Upload { request } => return Ok(success(tiering()?.flush(request))),
         AdminCommand::WriteManifest { take_over } => {
             let backup = tiering()?.back_up(take_over, &this.identity.cluster_id);
-            return Box::pin(backup).await.map(success);
+            let failed = |error| anyhow::anyhow!("broker {}: {error:#}", this.identity.broker_id);
+            return Box::pin(backup).await.map(success).map_err(failed);
         }
         AdminCommand::OfflinePartitions => {
             return recovery::list(this, replicator()?).await.map(success);

@@ -207,3 +207,40 @@ async fn compaction_continues() {
     let fetched = cluster.consumer().fetch(0, &[(0, 0)]).await;
     assert_eq!(fetched, [[next.cast_signed() + 1]]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn records_in_the_bucket_outlive_a_recovery_and_a_merge() {
+    let mut cluster = Cluster {
+        settings: "remote.upload_interval_ms = 200",
+        bucket: Some(sq_remote::MemoryBucket::new(
+            0,
+            std::sync::Arc::new(sq_sim::SystemClock),
+        )),
+        ..Cluster::default()
+    };
+    for id in 1..=3 {
+        cluster.boot(&[id]).await;
+    }
+    cluster.create(1, 3, &[SINGLE]).await;
+    cluster.append(3, 0, batch(None, 1, 10)).await;
+    pass(1).await;
+    cluster.kill(&[3]).await;
+    cluster.decommission(3).await;
+    cluster.recover("t", false).await.unwrap();
+    cluster.transfer(0, 1).await;
+    for _ in 0..8 {
+        assert_eq!(cluster.consumer().fetch(500, &[(0, 0)]).await[0][0], 1);
+        cluster.append(1, 0, batch(None, 1, 10)).await;
+        pass(1).await;
+    }
+    let tier = cluster
+        .partition(1, 0)
+        .archive()
+        .unwrap()
+        .view
+        .tier()
+        .unwrap();
+    assert!(tier.objects[0].end > SKIPPED.cast_unsigned());
+    let read = &cluster.consumer().fetch(500, &[(0, 0)]).await[0];
+    assert_eq!(read[..2], [1, SKIPPED + 2]);
+}

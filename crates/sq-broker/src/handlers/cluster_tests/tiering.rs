@@ -48,6 +48,8 @@ async fn a_slow_bucket_delays_no_other_partition() {
             consumer.fetch(500, &[(0, 0), (1, 0)]).await,
             [vec![], vec![1]]
         );
+        let memory = &consumer.broker.fetch_memory;
+        assert_eq!(memory.free_bytes(), memory.total_bytes());
         assert!(SystemClock.now() - began < Duration::from_millis(100));
         assert_eq!(
             consumer.fetch(60_000, &[(0, 0), (1, 1)]).await[0][..2],

@@ -228,6 +228,7 @@ impl Pass {
         if next < readable_end
             && self.max_bytes == fetch.max_bytes
             && ReadAhead::is_worth_it(bytes, place.room)
+            && !reader.needs_download(next)
         {
             place.offset = next;
             let clock = Arc::clone(&broker.clock);

@@ -35,7 +35,8 @@ impl Pass {
         deadline: Instant,
     ) -> Result<Found, ReadError> {
         let (background, is_first) = (&ahead.background, self.bytes == 0);
-        let (is_remote, room) = (reader.is_remote(place.offset), place.room);
+        let (is_download, room) = (reader.needs_download(place.offset), place.room);
+        let is_remote = is_download || reader.is_remote(place.offset);
         if is_remote {
             place.room = room.min(self.remote_bytes(broker));
         }
@@ -50,7 +51,7 @@ impl Pass {
         }
         let (place, planned) = (*place, ahead.claim(*place));
         let mut held = None;
-        if planned.is_none() {
+        if planned.is_none() && !is_download {
             // The memory may be held by this connection's own reads, which only a response frees.
             let has_others = is_remote && !background.is_empty();
             let (bytes, waits) = (place.room.max(1), is_first && !has_others);
@@ -69,6 +70,10 @@ impl Pass {
                 && let Ok(ready) = planned.await
             {
                 return Ok(ready);
+            }
+            if is_download {
+                // Fills the cache first, so that a slow bucket holds no fetch memory.
+                source.read(place.offset, 1).await?;
             }
             let held = match held {
                 Some(held) => held,

@@ -168,6 +168,18 @@ impl<F: FileSystem> PartitionArchive<F> {
         if current.segments.is_empty() {
             return Ok(());
         }
+        let (start, scanned) = self.expire(current, reader, retention).await?;
+        self.trim(start).await?;
+        Ok(scanned?)
+    }
+
+    /// The start offset after `retention`, and whether the scan for a later one failed.
+    pub(super) async fn expire(
+        &self,
+        current: &Archive,
+        reader: &PartitionReader<F>,
+        retention: Retention,
+    ) -> Result<(u64, Result<(), ReadError>), ReadError> {
         let now_ms = self.clock.earliest_ms();
         let age = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
         let candidate = |end_offset, bytes, age: Option<Duration>| Candidate {
@@ -198,8 +210,7 @@ impl<F: FileSystem> PartitionArchive<F> {
             }
             None => Ok(()),
         };
-        self.trim(start).await?;
-        Ok(scanned?)
+        Ok((start, scanned))
     }
 
     async fn skip_expired(

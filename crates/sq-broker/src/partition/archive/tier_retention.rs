@@ -50,10 +50,21 @@ impl<F: FileSystem> Partition<F> {
             local: &local,
             now_ms: archive.clock.earliest_ms(),
         };
-        let start = copies.start(retention);
+        // Objects that follow compaction may be out of date, and span any time.
+        let (start, scanned) = if !current.segments.is_empty() && local_start <= tier.start {
+            archive.expire(&current, &reader, retention).await?
+        } else {
+            (copies.start(retention), Ok(()))
+        };
+        let start = start.min(tier.end());
         let uploaded = stale(&tier, &current, 0)
             .first()
             .map_or(tier.end(), |object| object.base);
+        let is_lost = archive
+            .metadata
+            .remote()
+            .is_some_and(|remote| remote.is_foreign());
+        let uploaded = if is_lost { 0 } else { uploaded };
         #[cfg(feature = "mutants")]
         let uploaded = if sq_replication::mutants::Mutant::DeleteBeforeUpload.is_planted() {
             u64::MAX
@@ -74,7 +85,7 @@ impl<F: FileSystem> Partition<F> {
                 .drop_deleted_segments(epoch, reader.live_start_offset())
                 .await?;
         }
-        Ok(())
+        Ok(scanned?)
     }
 }
 

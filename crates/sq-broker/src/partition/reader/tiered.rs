@@ -11,10 +11,10 @@ use crate::partition::archive::tier::stale;
 use crate::partition::{ReadError, StoredBatch};
 
 /// A tier with objects, at one moment.
-pub(super) struct Tiered<'a, F: FileSystem> {
-    pub(super) archive: &'a PartitionArchive<F>,
-    pub(super) tier: Arc<Tier>,
-    pub(super) local_start: u64,
+struct Tiered<'a, F: FileSystem> {
+    archive: &'a PartitionArchive<F>,
+    tier: Arc<Tier>,
+    local_start: u64,
 }
 
 impl<F: FileSystem> Tiered<'_, F> {
@@ -26,6 +26,39 @@ impl<F: FileSystem> Tiered<'_, F> {
         .await
     }
 
+    /// Replaces what a `local` read lacks by the bucket's copy: unreadable records, and those that a
+    /// recovery gave up.
+    async fn complete(
+        &self,
+        local: Result<Vec<StoredBatch>, ReadError>,
+        offset: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        let mut batches = match local {
+            Err(ReadError::Damaged(_) | ReadError::Storage(_)) if self.has_copy(offset) => {
+                return self.read(offset, max_bytes).await.or(local);
+            }
+            local => local?,
+        };
+        // The gaps in the archive are compaction's.
+        let is_given_up = |batch: &StoredBatch| {
+            let first = batch.base_offset.max(offset);
+            batch.is_empty()
+                && self
+                    .archive
+                    .view
+                    .current()
+                    .is_none_or(|archive| first >= archive.end())
+                && self.has_copy(first)
+        };
+        match batches.iter().position(is_given_up) {
+            Some(0) => return self.read(offset, max_bytes).await,
+            Some(intact) => batches.truncate(intact),
+            None => {}
+        }
+        Ok(batches)
+    }
+
     /// Whether an object has the same records at `offset` as the brokers.
     fn has_copy(&self, offset: u64) -> bool {
         let archive = self.archive.view.current().unwrap_or_default();
@@ -35,7 +68,7 @@ impl<F: FileSystem> Tiered<'_, F> {
 }
 
 impl<F: FileSystem> PartitionReader<F> {
-    pub(super) fn tiered(&self) -> Option<Tiered<'_, F>> {
+    fn tiered(&self) -> Option<Tiered<'_, F>> {
         let archive = self.archive.as_deref()?;
         archive.view.tier()?;
         // Read before the tier, which is committed first.
@@ -54,6 +87,12 @@ impl<F: FileSystem> PartitionReader<F> {
     /// Whether a read may need the bucket.
     pub(crate) fn has_objects(&self) -> bool {
         self.tiered().is_some()
+    }
+
+    /// Whether a read at `offset` has to wait for the bucket.
+    pub(crate) fn needs_download(&self, offset: u64) -> bool {
+        let tiered = self.tiered().filter(|tiered| offset < tiered.local_start);
+        tiered.is_some_and(|tiered| !tiered.archive.is_cached(&tiered.tier, offset))
     }
 
     /// The offset after the last record in the bucket, if that has any.
@@ -89,14 +128,12 @@ impl<F: FileSystem> PartitionReader<F> {
             let tiered = self.tiered();
             let read = match &tiered {
                 Some(tiered) if offset < tiered.local_start => tiered.read(offset, max_bytes).await,
-                _ => match (self.read_local(offset, max_bytes).await, &tiered) {
-                    (Err(damage @ ReadError::Damaged(_)), Some(tiered))
-                        if tiered.has_copy(offset) =>
-                    {
-                        tiered.read(offset, max_bytes).await.or(Err(damage))
-                    }
-                    (read, _) => read,
-                },
+                Some(tiered) => {
+                    tiered
+                        .complete(self.read_local(offset, max_bytes).await, offset, max_bytes)
+                        .await
+                }
+                None => self.read_local(offset, max_bytes).await,
             };
             if read.is_ok() || !self.is_outdated(tiered.as_ref(), &read) {
                 return read;
