@@ -302,7 +302,8 @@ pub(crate) async fn verify_compacted(
     writer.write(&[Content::Value { key: 0 }; 2], Ok).await?;
     // Appends seal the active segment. With a maximum lag, compaction must also do without them.
     let is_idle = table == TABLE && !had_wrong_clock && rng.random_ratio(1, 3);
-    let mut fillers = (KEYS..).map(|key| Content::Value { key });
+    let unused = workload.history.borrow().next_key(table).max(KEYS);
+    let mut fillers = (unused..).map(|key| Content::Value { key });
     if !is_idle {
         let segment: Vec<_> = fillers.by_ref().take(SEGMENT_BYTES / 28).collect();
         writer.write(&segment, Ok).await?;

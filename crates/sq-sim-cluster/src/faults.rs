@@ -10,6 +10,7 @@ use rand::seq::IndexedRandom;
 use sq_sim::{Effect, Errno, Fault, Keep, OpKind, Stop, SyncFailure};
 
 use crate::applications;
+use crate::bucket::SharedBucket;
 use crate::host::{Host, SEGMENTS, name};
 use crate::world::World;
 
@@ -191,8 +192,9 @@ impl World {
         }
     }
 
-    pub(crate) fn heal(&self) {
+    pub(crate) fn heal(&mut self) {
         tracing::info!("healing");
+        self.bucket.iter_mut().for_each(SharedBucket::heal);
         for (a, host) in self.hosts.iter().enumerate() {
             host.disk.borrow().clear_faults();
             host.free_disk();

@@ -120,6 +120,12 @@ impl History {
         known.next_back().map_or(0, |((_, last), _)| last + 1)
     }
 
+    /// The key after the highest that was written.
+    pub(crate) fn next_key(&self, partition: TopicPartition) -> i64 {
+        let mut known = self.by_key.range((partition, 0)..(partition, i64::MAX));
+        known.next_back().map_or(0, |((_, last), _)| last + 1)
+    }
+
     /// The known offsets in a range.
     pub(crate) fn offsets(&self, partition: TopicPartition, range: Range<i64>) -> Vec<i64> {
         let from = (partition, range.start.min(range.end));

@@ -12,14 +12,18 @@ use async_trait::async_trait;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
+use sq_broker::Restore;
 use sq_broker::broker::{Broker, BrokerEnv};
 use sq_broker::config::{HostPort, Settings};
 use sq_broker::partition::Appends;
 use sq_broker::partition::local::inline_flush::InlineFlushPolicy;
+use sq_remote::Bucket;
 use sq_sim::{Clock, InMemoryFileSystem, Instant, Listener, Network, Stream, SystemClock};
-use sq_storage::journal::JournaledFileSystem;
+use sq_storage::journal::{Journal, JournaledFileSystem};
 use sq_storage::log::Executor;
 use tokio::sync::{Notify, watch};
+
+use crate::bucket::SharedBucket;
 
 pub(crate) const CLIENT_PORT: u16 = 9092;
 const FIRST_PEER_PORT: u16 = 9093;
@@ -29,7 +33,6 @@ const SETTINGS: &str = r#"
 data_dir = "/data"
 reserve_bytes = 0
 auto_create_topics = false
-retention_check_interval_ms = 2000
 topic.retention.ms = -1
 group.log_partitions = 1
 cluster.secret_file = "/secret"
@@ -38,11 +41,15 @@ scrub.pause_ms = 10000
 "#;
 
 /// The settings of a cluster's brokers. The small values make rare paths run.
-pub(crate) fn settings(seed: u64) -> String {
+pub(crate) fn settings(seed: u64, bucket: Option<&mut SharedBucket>) -> String {
+    let retention = bucket.map_or(
+        "retention_check_interval_ms = 2000".into(),
+        SharedBucket::settings,
+    );
     let mut rng = StdRng::seed_from_u64(!seed);
     let mut either = |a: u32, b: u32| if rng.random() { a } else { b };
     format!(
-        "{SETTINGS}
+        "{SETTINGS}{retention}
 compaction.check_interval_ms = {}
 compaction.memory_bytes = {}
 compaction.bytes_per_second = {}
@@ -96,9 +103,12 @@ pub(crate) struct Host {
     pub(crate) broker: RefCell<Weak<Broker<JournaledFileSystem>>>,
     /// Whether the simulation has destroyed durable data here.
     pub(crate) lost_data: Cell<bool>,
+    /// Whether the next process runs a restore instead of a broker.
+    pub(crate) is_restoring: Cell<bool>,
     pub(crate) sigterm: Notify,
     pub(crate) clock: Arc<HostClock>,
     settings: String,
+    bucket: Option<Arc<dyn Bucket>>,
     index: usize,
     layout: Rc<Layout>,
     /// The free space that a fault has taken away.
@@ -117,7 +127,13 @@ fn empty_disk(seed: u64, bytes: Option<u64>) -> InMemoryFileSystem {
 }
 
 impl Host {
-    pub(crate) fn new(index: usize, layout: Rc<Layout>, settings: String, seed: u64) -> Self {
+    pub(crate) fn new(
+        index: usize,
+        layout: Rc<Layout>,
+        settings: String,
+        bucket: Option<Arc<dyn Bucket>>,
+        seed: u64,
+    ) -> Self {
         Self {
             name: name(index),
             disk: RefCell::new(empty_disk(seed, layout.disk_bytes.get(index).copied())),
@@ -126,6 +142,8 @@ impl Host {
             sigterm: Notify::new(),
             clock: Arc::default(),
             settings,
+            bucket,
+            is_restoring: Cell::new(false),
             index,
             layout,
             withheld_bytes: Cell::new(0),
@@ -173,9 +191,30 @@ impl Host {
 
     /// One process. It may fail to start under faults; the simulation then restarts it.
     pub(crate) async fn run(self: Rc<Self>) -> turmoil::Result {
-        if let Err(error) = Box::pin(self.serve()).await {
+        if let Some(bucket) = self.bucket.clone().filter(|_| self.is_restoring.get()) {
+            if let Err(error) = Box::pin(self.restore(bucket)).await {
+                tracing::warn!("the restore failed: {error:#}");
+            }
+        } else if let Err(error) = Box::pin(self.serve()).await {
             tracing::warn!("broker exited: {error:#}");
         }
+        Ok(())
+    }
+
+    async fn restore(&self, bucket: Arc<dyn Bucket>) -> anyhow::Result<()> {
+        let fs = Arc::new(self.disk.borrow().for_this_process());
+        let restore = Restore {
+            fs: Arc::new(Journal::default().wrap(fs)),
+            clock: self.clock.clone(),
+            bucket,
+            cluster_id: None,
+            manifest: None,
+            allows_missing: false,
+        };
+        let rng = StdRng::seed_from_u64(self.rng.borrow_mut().random());
+        let restored = restore.run("/data".as_ref(), rng, &|_, _| {}).await?;
+        tracing::info!("{restored:?}");
+        self.is_restoring.set(false);
         Ok(())
     }
 
@@ -210,8 +249,9 @@ impl Host {
             rng: StdRng::seed_from_u64(self.rng.borrow_mut().random()),
         };
         let advertised = HostPort::new(&self.name, CLIENT_PORT);
+        let (env, bucket) = (env.with_journal(), self.bucket.clone());
         let broker =
-            Broker::start_on(settings, advertised, env.with_journal(), Arc::new(Turmoil)).await?;
+            Broker::start_with_bucket(settings, advertised, env, Arc::new(Turmoil), bucket).await?;
         self.broker.replace(Arc::downgrade(&broker));
         let listener = turmoil::net::TcpListener::bind(("0.0.0.0", CLIENT_PORT)).await?;
         let (stop, stopped) = watch::channel(false);

@@ -78,17 +78,20 @@ impl Invariants {
     }
 }
 
-/// The committed segments of all archives.
-pub(crate) fn archived(state: &MetaState) -> impl Iterator<Item = &SealedSegment> {
-    let partitions = state.topics().flat_map(|topic| {
+pub(crate) fn partitions(state: &MetaState) -> impl Iterator<Item = PartitionId> {
+    state.topics().flat_map(|topic| {
         (0..)
             .zip(&topic.partitions)
             .map(|(partition, _)| PartitionId {
                 topic: topic.id,
                 partition,
             })
-    });
-    partitions.flat_map(|id| state.archived(id))
+    })
+}
+
+/// The committed segments of all archives.
+pub(crate) fn archived(state: &MetaState) -> impl Iterator<Item = &SealedSegment> {
+    partitions(state).flat_map(|id| state.archived(id))
 }
 
 fn frames(mut bytes: Bytes) -> impl Iterator<Item = Frame> {

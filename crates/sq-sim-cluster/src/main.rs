@@ -2,6 +2,7 @@
 //! sets the build flag that makes a seed reproducible.
 
 mod applications;
+mod bucket;
 mod client;
 mod consumer;
 mod faults;
@@ -11,6 +12,7 @@ mod invariants;
 mod producer;
 mod scenarios;
 mod spread;
+mod tiering;
 mod trace;
 mod workload;
 mod world;
@@ -24,7 +26,7 @@ use sq_sim::{Clock, SystemClock};
 
 const FULL_LOG: &str = "info,openraft=off,turmoil=off,sq_sim_cluster=debug";
 /// Planted bugs, with the first seed and the step of the seeds that look for each.
-const BUGS: [(Mutant, u64, usize); 9] = [
+const BUGS: [(Mutant, u64, usize); 10] = [
     (Mutant::ReadLocalEnd, 3, 7),
     (Mutant::EarlyDuplicateAck, 3, 7),
     (Mutant::SealAtSwitch, 3, 7),
@@ -34,6 +36,7 @@ const BUGS: [(Mutant, u64, usize); 9] = [
     (Mutant::ForgetAbortedRanges, 4, 7),
     (Mutant::StaleMarkerEnds, 25, 50),
     (Mutant::EarlyTombstoneDrop, 4, 7),
+    (Mutant::DeleteBeforeUpload, 8, 7),
 ];
 
 #[derive(Parser)]

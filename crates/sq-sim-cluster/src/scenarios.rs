@@ -7,6 +7,7 @@ use rand::RngExt;
 use sq_sim::Stop;
 
 use crate::applications;
+use crate::bucket::SharedBucket;
 use crate::client::Version;
 use crate::history::{PARTITIONS, TABLE, TRIMMED_TABLE};
 use crate::host::{Layout, name};
@@ -34,8 +35,14 @@ pub(crate) fn run(seed: u64) -> Result<(usize, usize, usize)> {
     Ok((records, invariants.sealed_segments(), invariants.moves))
 }
 
+/// One in three of the seeds with random faults. None of them looks for a bug outside tiering.
+fn bucket(seed: u64) -> Option<SharedBucket> {
+    (matches!(seed % 7, 1 | 2) || seed % 21 == 6).then(|| SharedBucket::new(seed))
+}
+
 fn plain_clients(seed: u64) -> Result<World> {
-    let mut world = World::start(seed, 3 + (seed % 3) as usize, 2, 3)?;
+    let layout = Layout::new(seed, 3 + (seed % 3) as usize);
+    let mut world = World::start_on(seed, &layout, bucket(seed), 2, 3)?;
     for partition in [0, 0, 1] {
         let pause = Duration::from_millis(10) + world.millis(200);
         world.spawn(|workload| workload.produce(partition, pause));
@@ -44,13 +51,11 @@ fn plain_clients(seed: u64) -> Result<World> {
         world.spawn(|workload| workload.consume(partition));
     }
     world.spawn(Workload::commit);
-    random_faults(&mut world)?;
-    verify(&mut world, 2)?;
-    verify_repair(&mut world, seed).map(|()| world)
+    run_with_faults(&mut world, seed, 2).map(|()| world)
 }
 
 fn transactions_and_compaction(seed: u64) -> Result<World> {
-    let mut world = with_applications(seed, 3 + (seed % 2) as usize)?;
+    let mut world = with_applications(seed, 3 + (seed % 2) as usize, bucket(seed))?;
     if seed % 50 == 37 {
         // Retention once took the markers and gaps that such a leader stamped for expired.
         let (_, chain) = world.chain(TRIMMED_TABLE).context("no such partition")?;
@@ -69,27 +74,44 @@ fn transactions_and_compaction(seed: u64) -> Result<World> {
         world.spawn_application(|workload, rng| applications::consume(workload, rng, partition));
     }
     world.spawn_application(applications::delete_records);
-    random_faults(&mut world)?;
-    verify(&mut world, 1)?;
-    verify_repair(&mut world, seed).map(|()| world)
+    run_with_faults(&mut world, seed, 1).map(|()| world)
 }
 
-fn with_applications(seed: u64, hosts: usize) -> Result<World> {
-    let mut world = World::start(seed, hosts, 1, 3)?;
+fn with_applications(seed: u64, hosts: usize, bucket: Option<SharedBucket>) -> Result<World> {
+    let mut world = World::start_on(seed, &Layout::new(seed, hosts), bucket, 1, 3)?;
     world.has_applications = true;
     world.spawn(applications::create);
     world.join("the creation of the applications' topics")?;
     Ok(world)
 }
 
-fn random_faults(world: &mut World) -> Result<()> {
+fn run_with_faults(world: &mut World, seed: u64, partitions: i32) -> Result<()> {
+    if world.bucket.is_some() {
+        world.spawn_application(Workload::reread);
+    }
+    random_faults(world, 8)?;
+    verify(world, partitions)?;
+    verify_repair(world, seed)?;
+    let Some(bucket) = &world.bucket else {
+        return Ok(());
+    };
+    if bucket.restores {
+        world.restore()?;
+        random_faults(world, 2)?;
+        verify(world, partitions)?;
+    }
+    world.verify_tiering()
+}
+
+fn random_faults(world: &mut World, count: usize) -> Result<()> {
     world.run_for(SECOND / 2)?;
-    for _ in 0..8 {
+    for _ in 0..count {
         // Short gaps put the next fault into the middle of a roll or a failover.
         let most = if world.rng.random() { 100 } else { 2000 };
         let gap = world.millis(most);
         world.run_for(gap)?;
         world.inject()?;
+        world.inject_into_bucket();
     }
     world.run_for(SECOND / 2)
 }
@@ -223,7 +245,7 @@ fn a_leaders_disk_hangs(seed: u64) -> Result<World> {
 }
 
 fn a_marker_arrives_in_the_next_transaction(seed: u64) -> Result<World> {
-    let mut world = with_applications(seed, 5)?;
+    let mut world = with_applications(seed, 5, None)?;
     world.spawn_application(applications::delay_a_marker);
     world.join("two transactions")?;
     verify(&mut world, 1).map(|()| world)
@@ -232,7 +254,7 @@ fn a_marker_arrives_in_the_next_transaction(seed: u64) -> Result<World> {
 /// The first brokers to join, and so the first voters, share the rack that is lost.
 fn a_rack_is_lost_and_returns(seed: u64) -> Result<World> {
     let layout = Layout::with("aabcb", vec![64 << 20; 5]);
-    let mut world = World::start_on(seed, &layout, 2, 3)?;
+    let mut world = World::start_on(seed, &layout, None, 2, 3)?;
     for partition in [0, 1] {
         world.spawn(|workload| workload.produce(partition, SECOND / 20));
     }

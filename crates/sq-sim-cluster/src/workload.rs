@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use rand::RngExt;
+use rand::rngs::StdRng;
 use sq_broker::batch::{BatchBuilder, BatchHeader, records};
+use sq_meta::MetaState;
 use sq_sim::Clock;
 
 use crate::client::{Client, SEGMENT_BYTES, TOPIC, events, retry};
@@ -15,6 +18,15 @@ use crate::history::History;
 use crate::host::Turmoil;
 
 type Position = (i32, i64);
+
+/// The cluster that a restore has replaced.
+#[derive(Clone, Copy)]
+struct Source {
+    last_producer_id: i64,
+    last_epoch: u32,
+    /// The end of partition 0, to which the restore lowers group offsets.
+    end: i64,
+}
 
 /// Everything that clients were told.
 #[derive(Default)]
@@ -30,6 +42,8 @@ pub(crate) struct Workload {
     deleted: RefCell<BTreeMap<i32, i64>>,
     /// The number of acknowledged commits; commit `n` stores offset `n` in group `n`.
     commits: Cell<i64>,
+    last_producer_id: Cell<i64>,
+    source: Cell<Option<Source>>,
 }
 
 impl Workload {
@@ -61,6 +75,14 @@ impl Workload {
             .map_or(0, |((_, last), _)| last + 1)
     }
 
+    pub(crate) fn note_restore(&self, state: &MetaState) {
+        self.source.set(Some(Source {
+            last_producer_id: (state.next_producer_id() - 1).max(self.last_producer_id.get()),
+            last_epoch: state.highest_epoch(),
+            end: self.end(0),
+        }));
+    }
+
     /// An offset has one value (I2, I3) and a value has one offset, for every observer.
     fn observe(&self, position: Position, value: &Bytes) -> Result<()> {
         let before = self.values.borrow_mut().insert(position, value.clone());
@@ -88,6 +110,13 @@ impl Workload {
     pub(crate) async fn produce(self: Rc<Self>, partition: i32, pause: Duration) -> Result<()> {
         let mut client = self.client();
         let id = retry!(client.producer_id());
+        ensure!(
+            self.source
+                .get()
+                .is_none_or(|old| id > old.last_producer_id),
+            "safety: producer id {id} is not above those before the restore"
+        );
+        self.last_producer_id.update(|last| last.max(id));
         for sequence in (0..).step_by(2) {
             let values = [sequence, sequence + 1].map(|n| Bytes::from(format!("{id}/{n:<100}")));
             let mut batch = BatchBuilder::new();
@@ -130,8 +159,30 @@ impl Workload {
 
     /// Reads from the log start until stopped and past everything observed so far.
     pub(crate) async fn consume(self: Rc<Self>, partition: i32) -> Result<()> {
-        let (mut client, mut next) = (self.client(), 0);
-        while !self.stopped.get() || next < self.end(partition) {
+        let goes_on = |next| !self.stopped.get() || next < self.end(partition);
+        self.read(&mut self.client(), partition, 0, goes_on).await
+    }
+
+    /// Reads from random offsets until stopped, and so from the bucket during the faults.
+    pub(crate) async fn reread(self: Rc<Self>, mut rng: StdRng) -> Result<()> {
+        let mut client = self.client();
+        while !self.stopped.get() {
+            let from = rng.random_range(0..=self.end(0));
+            let goes_on = |next| next < self.end(0).min(from + 20);
+            self.read(&mut client, 0, from, goes_on).await?;
+            Turmoil.sleep(Duration::from_millis(200)).await;
+        }
+        Ok(())
+    }
+
+    async fn read(
+        &self,
+        client: &mut Client,
+        partition: i32,
+        mut next: i64,
+        goes_on: impl Fn(i64) -> bool,
+    ) -> Result<()> {
+        while goes_on(next) {
             let mut batches = retry!(client.fetch(events(partition), {
                 next = next.max(self.start(partition));
                 next
@@ -150,6 +201,13 @@ impl Workload {
                 ensure!(
                     before.is_none_or(|epoch| epoch == header.leader_epoch),
                     "safety: the leader epoch at {position:?} changed"
+                );
+                ensure!(
+                    self.source.get().is_none_or(|old| {
+                        header.producer_id <= old.last_producer_id
+                            || header.leader_epoch > old.last_epoch.cast_signed()
+                    }),
+                    "safety: the leader epoch at {position:?} is not above those before the restore"
                 );
                 for record in records(&batch, usize::MAX)? {
                     let record = record?;
@@ -190,9 +248,10 @@ impl Workload {
         let mut client = self.client();
         // A commit proves that this coordinator is current.
         retry!(client.commit("last", 0));
+        let end = self.source.get().map_or(i64::MAX, |old| old.end);
         for n in 0..self.commits.get() {
             ensure!(
-                retry!(client.committed(&n.to_string())) == Some(n),
+                retry!(client.committed(&n.to_string())) == Some(n.min(end)),
                 "safety: acknowledged commit {n} is lost"
             );
         }

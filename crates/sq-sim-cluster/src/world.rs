@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -12,10 +13,12 @@ use sq_meta::{BrokerId, MetaState, Partition, PartitionId};
 use sq_sim::Stop;
 use tokio::sync::mpsc;
 
+use crate::bucket::SharedBucket;
 use crate::client::{TOPIC, TopicPartition, events};
 use crate::history::PARTITIONS;
 use crate::host::{Host, Layout, name, settings};
 use crate::invariants::{Invariants, check_roll};
+use crate::tiering::Checked;
 use crate::workload::Workload;
 
 const TICK: Duration = Duration::from_millis(4);
@@ -31,7 +34,10 @@ pub(crate) struct World {
     pub(crate) workload: Rc<Workload>,
     /// The newest metadata that any broker has applied.
     pub(crate) state: Arc<MetaState>,
+    pub(crate) cluster_id: String,
     pub(crate) invariants: Invariants,
+    pub(crate) bucket: Option<SharedBucket>,
+    pub(crate) checked: Checked,
     /// Whether the scenario runs transactions and compaction.
     pub(crate) has_applications: bool,
     /// When each host starts again if its process has ended.
@@ -44,12 +50,13 @@ pub(crate) struct World {
 impl World {
     /// Starts a cluster and creates the topic.
     pub(crate) fn start(seed: u64, count: usize, partitions: i32, factor: i16) -> Result<Self> {
-        Self::start_on(seed, &Layout::new(seed, count), partitions, factor)
+        Self::start_on(seed, &Layout::new(seed, count), None, partitions, factor)
     }
 
     pub(crate) fn start_on(
         seed: u64,
         layout: &Rc<Layout>,
+        mut bucket: Option<SharedBucket>,
         partitions: i32,
         factor: i16,
     ) -> Result<Self> {
@@ -64,12 +71,14 @@ impl World {
             .tcp_capacity(4096)
             .simulation_duration(Duration::MAX)
             .build();
+        let settings = settings(seed, bucket.as_mut());
         let hosts: Vec<_> = (0..count)
             .map(|index| {
                 Rc::new(Host::new(
                     index,
                     Rc::clone(layout),
-                    settings(seed),
+                    settings.clone(),
+                    bucket.as_ref().map(|bucket| bucket.connect(index)),
                     rng.random(),
                 ))
             })
@@ -90,7 +99,10 @@ impl World {
             hosts,
             workload: Workload::new(count),
             state: Arc::default(),
+            cluster_id: String::new(),
             invariants: Invariants::default(),
+            bucket,
+            checked: Checked::default(),
             has_applications: false,
             restart_at: vec![None; count],
             jobs,
@@ -152,6 +164,7 @@ impl World {
         self.sim.step().map_err(|error| anyhow!("{error}"))?;
         let now = self.sim.elapsed();
         crate::trace::set_now(now);
+        self.crash_at_request()?;
         for index in 0..self.hosts.len() {
             let host = self.host(index)?;
             match self.restart_at.get_mut(index).context("no such host")? {
@@ -171,9 +184,12 @@ impl World {
             if let Some(state) = state.filter(|state| state.revision() > self.state.revision()) {
                 self.invariants.check(&state, &self.hosts)?;
                 self.state = state;
+                let broker = host.broker().context("no broker")?;
+                self.cluster_id.clone_from(&broker.identity.cluster_id);
                 self.check_retention()?;
             }
         }
+        self.check_bucket()?;
         self.failure.take().map_or(Ok(()), Err)
     }
 
@@ -185,7 +201,7 @@ impl World {
             let Some((id, chain)) = self.chain(partition) else {
                 continue;
             };
-            // The live log also loses what was moved to the archive.
+            // The live log also loses what was moved to the archive or the bucket.
             let start = self.state.start_offset(id, chain.log_start);
             ensure!(
                 start.cast_signed() <= deleted,
@@ -209,6 +225,25 @@ impl World {
         stop.strike(&host.disk.borrow());
         let at = self.restart_at.get_mut(index).context("no such host")?;
         *at = (*at).max(Some(self.sim.elapsed().saturating_add(down_for)));
+        Ok(())
+    }
+
+    /// Starts a crashed host now, also one that was lost for good.
+    pub(crate) fn restart(&mut self, index: usize) -> Result<()> {
+        *self.restart_at.get_mut(index).context("no such host")? = Some(Duration::ZERO);
+        Ok(())
+    }
+
+    /// Replaces every host by one that is off, with an empty disk and a correct clock.
+    pub(crate) fn destroy_cluster(&mut self) -> Result<()> {
+        for index in 0..self.hosts.len() {
+            self.crash(index, Stop::Process, Duration::MAX)?;
+            let host = self.host(index)?;
+            host.replace_disk(self.rng.random());
+            host.lost_data.set(false);
+            host.clock.error_ms.store(0, Relaxed);
+        }
+        self.state = Arc::default();
         Ok(())
     }
 

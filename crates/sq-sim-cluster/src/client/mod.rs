@@ -11,6 +11,8 @@ use bytes::{Bytes, BytesMut};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
+use sq_protocol::backup::{Backup, Uploads};
+use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest};
 use sq_sim::Clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use turmoil::net::TcpStream;
@@ -343,6 +345,16 @@ impl Client {
                 .context("no partition")?
                 .error_code,
         )
+    }
+
+    pub(crate) async fn upload(&mut self) -> Result<Uploads> {
+        let request = ClusterAdminRequest::of(&AdminCommand::Upload { request: 0 });
+        self.call(0, request).await?.result()
+    }
+
+    pub(crate) async fn write_manifest(&mut self) -> Result<Backup> {
+        let request = ClusterAdminRequest::of(&AdminCommand::WriteManifest { take_over: false });
+        self.call(0, request).await?.result()
     }
 
     pub(crate) async fn find_coordinator(&mut self) -> Result<()> {
