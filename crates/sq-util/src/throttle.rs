@@ -1,6 +1,7 @@
 //! A limit on the byte rate of background work.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -10,7 +11,7 @@ use sq_sim::{Clock, Instant};
 #[derive(Debug)]
 pub struct Throttle {
     clock: Arc<dyn Clock>,
-    bytes_per_second: u64,
+    bytes_per_second: AtomicU64,
     /// The bytes so far are let through by this time.
     paid_until: Mutex<Instant>,
 }
@@ -20,14 +21,21 @@ impl Throttle {
     pub fn new(clock: &Arc<dyn Clock>, bytes_per_second: u64) -> Self {
         Self {
             clock: Arc::clone(clock),
-            bytes_per_second,
+            bytes_per_second: bytes_per_second.into(),
             paid_until: Mutex::new(clock.now()),
         }
     }
 
+    /// Changes the rate for the bytes to come.
+    pub fn set_rate(&self, bytes_per_second: u64) {
+        self.bytes_per_second.store(bytes_per_second, Relaxed);
+    }
+
     /// Waits for as long as `bytes` take.
     pub async fn pass(&self, bytes: usize) {
-        let Some(micros) = (bytes as u64 * 1_000_000).checked_div(self.bytes_per_second) else {
+        let Some(micros) =
+            (bytes as u64 * 1_000_000).checked_div(self.bytes_per_second.load(Relaxed))
+        else {
             return;
         };
         let now = self.clock.now();

@@ -118,7 +118,7 @@ impl<F: FileSystem> Tiering<F> {
             partitions: Mutex::default(),
             wake: Notify::new(),
             large_uploads: Semaphore::new(MAX_LARGE_UPLOADS),
-            throttle: Throttle::new(clock, remote.settings.upload_bytes_per_second),
+            throttle: Throttle::new(clock, 0),
             errors: LogThrottle::default(),
             manifests: ManifestState::default(),
             decoding: decoding.with_own_limit(1),
@@ -133,8 +133,14 @@ impl<F: FileSystem> Tiering<F> {
         let interval = self.remote.settings.upload_interval / 10;
         let interval = interval.clamp(Duration::from_millis(50), Duration::from_secs(2));
         let (mut queue, mut running) = (VecDeque::new(), FuturesUnordered::new());
+        let mut checked_at = self.clock.now();
         while let Some(topics) = self.topics.upgrade().map(|topics| topics.current()) {
-            self.check_all(&topics, &mut queue).await;
+            let (appended, is_urgent) = self.check_all(&topics, &mut queue).await;
+            let now = self.clock.now();
+            let elapsed = now - std::mem::replace(&mut checked_at, now);
+            let limit = self.remote.settings.upload_bytes_per_second;
+            self.throttle
+                .set_rate(plan::pace((appended, elapsed), is_urgent, limit));
             drop(topics);
             let mut pause = self.clock.sleep(interval);
             loop {
@@ -150,9 +156,16 @@ impl<F: FileSystem> Tiering<F> {
         }
     }
 
-    async fn check_all(&self, topics: &TopicMap<F>, queue: &mut VecDeque<PartitionId>) {
+    /// Queues the partitions that have a job. Returns the bytes appended since the last check, and
+    /// whether an upload is urgent.
+    async fn check_all(
+        &self,
+        topics: &TopicMap<F>,
+        queue: &mut VecDeque<PartitionId>,
+    ) -> (u64, bool) {
+        let (mut appended, mut is_urgent) = (0, false);
         if self.meta.tiering().is_none() {
-            return;
+            return (appended, is_urgent);
         }
         // The first manifest claims the cluster's place in the bucket.
         let (is_ready, mut seen) = (self.meta.state().backups().manifest > 0, Vec::new());
@@ -164,6 +177,8 @@ impl<F: FileSystem> Tiering<F> {
                         progress.is_queued = true;
                         queue.push_back(id);
                     }
+                    appended += progress.take_appended(log);
+                    is_urgent |= progress.is_urgent(log);
                 });
                 tokio::task::coop::consume_budget().await;
             }
@@ -171,6 +186,7 @@ impl<F: FileSystem> Tiering<F> {
         seen.sort_unstable();
         let mut partitions = self.partitions.lock();
         partitions.retain(|id, progress| progress.is_queued || seen.binary_search(id).is_ok());
+        (appended, is_urgent)
     }
 
     /// `None` unless this broker serves the partition.

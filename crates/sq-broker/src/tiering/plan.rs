@@ -16,6 +16,23 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Repair or an operator has this long to restore damaged records, before uploads pass them.
 const DAMAGE_PATIENCE: Duration = Duration::from_hours(1);
 
+/// An upload that has been due for this long lifts the pace.
+const HURRY_AFTER: Duration = Duration::from_mins(1);
+/// Above this range, pauses are too short for a timer.
+const PACES: Range<u64> = 32 << 20..128 << 20;
+
+/// The rate of a broker's uploads, or 0 for no limit. A burst would delay producers, so they run at
+/// twice the rate of the `appended` bytes unless one `is_urgent`.
+pub(super) fn pace((appended, elapsed): (u64, Duration), is_urgent: bool, limit: u64) -> u64 {
+    let twice = u128::from(appended) * 2000 / elapsed.as_millis().max(1);
+    let pace = u64::try_from(twice).unwrap_or(u64::MAX).max(PACES.start);
+    if is_urgent || pace >= PACES.end || (1..pace).contains(&limit) {
+        limit
+    } else {
+        pace
+    }
+}
+
 /// The size that an object aims for. S3 copies at most 5 GB in one request.
 pub(super) fn object_bytes(config: &TopicConfig) -> u64 {
     config.segment_bytes.min(1 << 30)
@@ -75,6 +92,7 @@ pub(super) struct Progress {
     goal: Option<(u64, Instant)>,
     /// The appended bytes at the last goal. Unknown to a new leader, which uploads at once.
     appended_bytes: Option<u64>,
+    counted_bytes: Option<u64>,
     /// The last backup request, and the offset that it waits for.
     flush: Option<(u64, u64)>,
     upload: Option<Failing>,
@@ -211,6 +229,21 @@ impl Progress {
         self.flush.get_or_insert((request, log.high_watermark)).1
     }
 
+    /// The bytes appended since the last call.
+    pub(super) fn take_appended(&mut self, log: &Log) -> u64 {
+        let before = self.counted_bytes.replace(log.appended_bytes);
+        before.map_or(0, |before| log.appended_bytes.saturating_sub(before))
+    }
+
+    /// Whether a backup waits for this partition, or its upload is late.
+    pub(super) fn is_urgent(&self, log: &Log) -> bool {
+        self.flush
+            .is_some_and(|(_, offset)| offset > log.uploaded())
+            || self
+                .goal
+                .is_some_and(|(_, at)| log.now >= at + HURRY_AFTER.min(log.interval))
+    }
+
     pub(super) fn upload_error(&self) -> Option<String> {
         Some(self.upload.as_ref()?.last.reason.clone())
     }
@@ -262,4 +295,21 @@ fn small_uploads_end_as_few_objects_and_are_rewritten_few_times() {
     assert_eq!(log.tier.end(), 10_000);
     assert!(log.tier.objects.len() < 40, "{}", log.tier.objects.len());
     assert!(written < 80_000, "{written}");
+}
+
+#[test]
+fn uploads_follow_the_write_rate_within_the_limit_unless_they_are_urgent() {
+    let mib = |written: u64, is_urgent, limit: u64| {
+        pace(
+            (written << 21, Duration::from_secs(2)),
+            is_urgent,
+            limit << 20,
+        ) >> 20
+    };
+    assert_eq!(
+        [0, 20, 63, 64].map(|written| mib(written, false, 0)),
+        [32, 40, 126, 0]
+    );
+    assert_eq!([0, 10, 50].map(|limit| mib(20, false, limit)), [40, 10, 40]);
+    assert_eq!([0, 10, 50].map(|limit| mib(20, true, limit)), [0, 10, 50]);
 }

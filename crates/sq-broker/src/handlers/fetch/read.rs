@@ -228,7 +228,8 @@ impl Pass {
         if next < readable_end
             && self.max_bytes == fetch.max_bytes
             && ReadAhead::is_worth_it(bytes, place.room)
-            && !reader.needs_download(next)
+            // The bucket has a read-ahead of its own, which a discarded read would mislead.
+            && next >= reader.local_start_offset()
         {
             place.offset = next;
             let clock = Arc::clone(&broker.clock);
