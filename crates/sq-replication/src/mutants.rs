@@ -31,6 +31,7 @@ pub enum Mutant {
     #[doc(hidden)]
     EarlyTombstoneDrop,
     /// Local retention deletes records that the bucket does not have yet.
+    #[doc(hidden)]
     DeleteBeforeUpload,
 }
 

@@ -54,7 +54,8 @@ impl<F: FileSystem> PartitionReader<F> {
         let live_start = self.live.start_offset();
         let archive = self.archive.as_ref();
         archive.map_or((live_start, live_start), |archive| {
-            archive.view.start_offsets(live_start)
+            let is_replicated = matches!(self.live, LiveLog::Replicated(_));
+            archive.view.start_offsets(live_start, is_replicated)
         })
     }
 

@@ -526,6 +526,9 @@ async fn an_old_copy_of_a_broker_leaves_the_bucket_alone_until_it_takes_over() {
     fixture.restart(Stop::Process).await;
     pass(1).await;
     let before = fixture.keys("");
+    fixture.alter(&[EVICT]).await;
+    pass(5).await;
+    assert_eq!(fixture.local().await, 0..40);
     fixture
         .partition()
         .delete_records(DeleteTo::End)

@@ -59,6 +59,30 @@ async fn a_slow_bucket_delays_no_other_partition() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn records_stay_readable_at_the_moment_that_they_leave_the_brokers() {
+    for brokers in [1, 2] {
+        let (cluster, _) = tiered(brokers).await;
+        let (broker, mut readers) = (cluster.consumer().broker, tokio::task::JoinSet::new());
+        let partition = broker.topics.current().by_name("t").unwrap().partitions()[0].clone();
+        // Some of them see a change of the metadata before the log's leader does.
+        for _ in 0..16 {
+            let (reader, mut states) = (partition.try_readable().unwrap(), broker.meta.watch());
+            readers.spawn(async move {
+                while reader.local_start_offset() < 30 {
+                    states.changed().await.unwrap();
+                    reader.read(reader.local_start_offset(), 1).await.unwrap();
+                }
+            });
+        }
+        for _ in 0..30 {
+            cluster.append(1, 0, batch(None, 1, 1000)).await;
+            pass(1).await;
+        }
+        readers.join_all().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_chain_shows_what_the_bucket_has() {
     for brokers in [1, 2] {
         let (cluster, _) = tiered(brokers).await;

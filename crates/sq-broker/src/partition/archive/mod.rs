@@ -59,8 +59,15 @@ impl ArchiveView {
     }
 
     /// The partition's start offset, and that of the brokers' copy.
-    pub(super) fn start_offsets(&self, live_start: u64) -> (u64, u64) {
-        self.states.borrow().start_offsets(self.id, live_start)
+    pub(super) fn start_offsets(&self, mut live_start: u64, is_replicated: bool) -> (u64, u64) {
+        let state = self.states.borrow();
+        // A replicated log's reads follow the metadata at once, and its published start later.
+        // Meanwhile the records must come from the tier.
+        if is_replicated && state.tier(self.id).is_some() {
+            let committed = state.partition(self.id).map_or(0, |chain| chain.log_start);
+            live_start = live_start.max(committed);
+        }
+        state.start_offsets(self.id, live_start)
     }
 
     pub(crate) fn tier(&self) -> Option<Arc<Tier>> {

@@ -60,10 +60,10 @@ impl<F: FileSystem> Partition<F> {
         let uploaded = stale(&tier, &current, 0)
             .first()
             .map_or(tier.end(), |object| object.base);
-        let is_lost = archive
-            .metadata
-            .remote()
-            .is_some_and(|remote| remote.is_foreign());
+        // The listed objects may be gone if the bucket is another, or a later state has used it.
+        let remote = archive.metadata.remote();
+        let is_lost = remote.is_some_and(|remote| remote.is_foreign())
+            || archive.metadata.state().backups().is_superseded;
         let uploaded = if is_lost { 0 } else { uploaded };
         #[cfg(feature = "mutants")]
         let uploaded = if sq_replication::mutants::Mutant::DeleteBeforeUpload.is_planted() {

@@ -240,7 +240,8 @@ class Reader:
         def is_done() -> bool:
             self._brokers.check_alive()
             for message in self.consumer.consume(100_000, 0):
-                expect(message.error(), None, "a consumer's error")
+                if error := message.error():
+                    raise CheckFailed(f"a consumer of {message.topic()}-{message.partition()} got {error}")
                 self._read[message.topic(), message.partition()].append(Record.of(message))
             return all(self._read[each] and self._read[each][-1].offset >= end - 1 for each, end in limits.items())
 
