@@ -78,6 +78,15 @@ pub(super) enum Route<'a> {
     TransactionCoordinator(&'a str),
 }
 
+impl Route<'_> {
+    /// A leader may not have heard of a new topic yet. If the topic is gone, the next lookup of its
+    /// leader says so.
+    fn is_transient(self, code: i16) -> bool {
+        let is_unknown = code == ResponseError::UnknownTopicOrPartition.code();
+        is_transient(code) || is_unknown && matches!(self, Self::Leader(..))
+    }
+}
+
 /// Kafka's isolation levels, with their codes in the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[repr(i8)]
@@ -155,7 +164,7 @@ impl ClusterClient {
                 Err(error) => Err(error),
             };
             is_retry = match &result {
-                Ok(response) => is_transient(error_code(response)),
+                Ok(response) => route.is_transient(error_code(response)),
                 Err(TopicError::Refused { error, .. }) => is_transient(error.code()),
                 Err(TopicError::Client(
                     ClientError::NotKafka { .. } | ClientError::NoCommonVersion { .. },
@@ -409,4 +418,14 @@ pub(super) fn topic_name(name: &str) -> TopicName {
 
 pub(super) fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
+}
+
+#[test]
+fn only_a_leader_is_asked_again_about_an_unknown_topic() {
+    let unknown = ResponseError::UnknownTopicOrPartition.code();
+    let routes = [Route::Leader("t", 0), Route::Any, Route::Controller];
+    assert_eq!(
+        routes.map(|route| route.is_transient(unknown)),
+        [true, false, false]
+    );
 }
