@@ -45,6 +45,8 @@ pub struct RemoteSettings {
     pub is_default: bool,
     pub local_retention_ms: i64,
     pub local_retention_bytes: i64,
+    /// Tells the data directory from a copy of it, if the file system can. No key sets it.
+    pub directory_id: Option<u64>,
 }
 
 impl Default for RemoteSettings {
@@ -61,6 +63,7 @@ impl Default for RemoteSettings {
             is_default: true,
             local_retention_ms: -2,
             local_retention_bytes: -2,
+            directory_id: None,
         }
     }
 }

@@ -8,6 +8,7 @@ use crate::operation::Operation;
 pub use crate::raft::StoredLog;
 pub use crate::state::access::AclVersion;
 pub use crate::state::archive::{Archive, ArchiveChange, Archived};
+pub use crate::state::claims::{Claim, Claims};
 pub use crate::state::feed::Changes;
 pub use crate::state::lineage::{Lineage, Recovery};
 pub use crate::state::placement::Assignment;
@@ -22,7 +23,10 @@ pub use crate::state::tier::{Backups, Tier, TierChange, TierObject};
 /// | 2 | [`Change::Archive`], snapshot version 5, compaction and transactions |
 /// | 3 | Manual assignments, balancing, snapshot version 6, chains without empty segments, and the [`Lineage`] |
 /// | 4 | [`Change::Tier`], [`Change::Backups`] and snapshot version 7 |
-pub const FEATURE_LEVEL: u32 = 4;
+/// | 5 | The bucket's [`Claims`], [`Change::RecordDefaults`] and snapshot version 8 |
+pub const FEATURE_LEVEL: u32 = 5;
+/// The level that claims and recorded defaults need.
+pub const EVIDENCE_LEVEL: u32 = 5;
 /// The level that tiered storage needs.
 pub const TIER_LEVEL: u32 = 4;
 
@@ -82,6 +86,12 @@ pub enum Change {
     },
     /// Records the use of the bucket. The manifest number never falls. Needs [`TIER_LEVEL`].
     Backups(Backups),
+    /// Announces a claim before it is written to the bucket. Needs [`EVIDENCE_LEVEL`].
+    AttemptClaim(Claim),
+    /// Makes an announced claim the current one. Needs [`EVIDENCE_LEVEL`].
+    ConfirmClaim(Claim),
+    /// Replaces the recorded values of the settings that decide deletions. Needs [`EVIDENCE_LEVEL`].
+    RecordDefaults(BTreeMap<String, String>),
     /// Pauses or resumes balancing. Needs [`PLACEMENT_LEVEL`].
     PauseBalancing(bool),
     /// Adds a progress mark to the [`Lineage`]. Needs [`LINEAGE_LEVEL`].

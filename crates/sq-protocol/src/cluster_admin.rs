@@ -54,6 +54,8 @@ pub enum AdminCommand {
     WriteManifest {
         take_over: bool,
     },
+    Restore(crate::restore::RestoreCommand),
+    Damage(crate::damage::DamageCommand),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

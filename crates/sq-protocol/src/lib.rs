@@ -20,6 +20,8 @@ pub mod backup;
 pub mod batch;
 mod chunks;
 pub mod cluster_admin;
+#[doc(hidden)]
+pub mod damage;
 pub mod extended;
 pub mod fetch;
 mod fit;
@@ -28,6 +30,8 @@ mod legacy;
 pub mod message;
 pub mod request;
 pub mod response;
+#[doc(hidden)]
+pub mod restore;
 pub mod rolls;
 pub mod schema;
 mod schemas;

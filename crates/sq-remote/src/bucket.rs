@@ -1,5 +1,6 @@
 //! What sq needs from an object store.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::Range;
 
@@ -27,6 +28,9 @@ impl Error {
 /// Selects the keys that a listing returns, so that it need not hold them all.
 pub type Filter = Box<dyn Fn(&str) -> bool + Send + Sync>;
 
+/// Keys, and the sizes of their objects.
+pub type Listing = BTreeMap<String, u64>;
+
 /// A store of immutable objects. One appears whole or not at all, and is durable once written.
 #[async_trait]
 pub trait Bucket: Debug + Send + Sync {
@@ -35,8 +39,8 @@ pub trait Bucket: Debug + Send + Sync {
     /// The whole object, or the part of `range` that it has.
     async fn get(&self, key: &str, range: Option<Range<u64>>) -> Result<Bytes, Error>;
 
-    /// The keys at any depth below `folder`, in any order.
-    async fn list(&self, folder: &str, filter: Filter) -> Result<Vec<String>, Error>;
+    /// The objects at any depth below `folder`.
+    async fn list(&self, folder: &str, filter: Filter) -> Result<Listing, Error>;
 
     /// The names of the folders at the top.
     async fn folders(&self) -> Result<Vec<String>, Error>;

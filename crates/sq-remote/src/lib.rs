@@ -23,7 +23,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-pub use bucket::{Bucket, Error, Filter, Upload};
+pub use bucket::{Bucket, Error, Filter, Listing, Upload};
 #[cfg(any(test, fuzzing))]
 pub use fuzz::check_any_bytes;
 pub use keys::{Keys, ObjectKey};

@@ -28,6 +28,9 @@ pub struct Manifest {
 }
 
 impl Manifest {
+    /// The size of the header with its checksum.
+    pub(crate) const HEADER_BYTES: u64 = HEADER_LEN as u64 + 4;
+
     pub fn encode(&self) -> Bytes {
         let mut out = MAGIC.to_vec();
         out.put_u16(VERSION);
@@ -39,20 +42,43 @@ impl Manifest {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
-        let (header, mut rest) = bytes.split_at_checked(HEADER_LEN).ok_or(Damage::TooShort)?;
-        let mut fields = header.strip_prefix(MAGIC).ok_or(Damage::Magic)?;
-        let stored = rest.try_get_u32().map_err(|_| Damage::TooShort)?;
-        let computed = crc32fast::hash(header);
-        if stored != computed {
-            return Err(Damage::Checksum { stored, computed });
-        }
-        match fields.get_u16() {
-            VERSION => Ok(Self {
-                time_ms: fields.get_u64(),
-                leader_epoch: fields.get_u32(),
-                state: Arc::new(snapshot::decode(rest)?),
-            }),
-            version => Err(Damage::Version(version)),
-        }
+        let (time_ms, leader_epoch, rest) = decode_header(bytes)?;
+        let state = match snapshot::decode(rest) {
+            // The snapshot's version is read before its checksum.
+            Err(Damage::Version(_)) if !has_checksum(rest) => {
+                return Err(Damage::Content("the checksum does not match"));
+            }
+            state => Arc::new(state?),
+        };
+        Ok(Self {
+            time_ms,
+            leader_epoch,
+            state,
+        })
+    }
+
+    /// Reads the time from the first [`HEADER_BYTES`](Self::HEADER_BYTES).
+    pub(crate) fn time_ms(header: &[u8]) -> Result<u64, Damage> {
+        Ok(decode_header(header)?.0)
+    }
+}
+
+fn has_checksum(bytes: &[u8]) -> bool {
+    let parts = bytes.split_last_chunk();
+    parts.is_some_and(|(content, crc)| crc32fast::hash(content) == u32::from_be_bytes(*crc))
+}
+
+/// The time, the leader epoch and the bytes after the header.
+fn decode_header(bytes: &[u8]) -> Result<(u64, u32, &[u8]), Damage> {
+    let (header, mut rest) = bytes.split_at_checked(HEADER_LEN).ok_or(Damage::TooShort)?;
+    let mut fields = header.strip_prefix(MAGIC).ok_or(Damage::Magic)?;
+    let stored = rest.try_get_u32().map_err(|_| Damage::TooShort)?;
+    let computed = crc32fast::hash(header);
+    if stored != computed {
+        return Err(Damage::Checksum { stored, computed });
+    }
+    match fields.get_u16() {
+        VERSION => Ok((fields.get_u64(), fields.get_u32(), rest)),
+        version => Err(Damage::Version(version)),
     }
 }

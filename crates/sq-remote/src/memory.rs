@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_sim::Clock;
 
-use crate::bucket::{Bucket, Error, Filter, Upload};
+use crate::bucket::{Bucket, Error, Filter, Listing, Upload};
 
 /// What goes wrong with requests. The numbers are probabilities.
 #[derive(Clone, Copy, Debug, Default)]
@@ -131,12 +131,16 @@ impl Bucket for MemoryBucket {
         .await
     }
 
-    async fn list(&self, folder: &str, filter: Filter) -> Result<Vec<String>, Error> {
+    async fn list(&self, folder: &str, filter: Filter) -> Result<Listing, Error> {
         let prefix = format!("{folder}/");
-        let mut keys: Vec<_> = self
-            .request(|state| Ok(state.objects.keys().cloned().collect()))
-            .await?;
-        keys.retain(|key: &String| key.starts_with(&prefix) && filter(key));
+        let sizes = |state: &mut State| {
+            let objects = state.objects.iter();
+            Ok(objects
+                .map(|(key, bytes)| (key.clone(), bytes.len() as u64))
+                .collect())
+        };
+        let mut keys: Listing = self.request(sizes).await?;
+        keys.retain(|key, _| key.starts_with(&prefix) && filter(key));
         Ok(keys)
     }
 

@@ -230,25 +230,50 @@ impl Remote {
 
     fn download(self: &Arc<Self>, piece: Piece) -> Download {
         let remote = Arc::clone(self);
-        let download = async move {
-            let key = remote.key_of(&piece);
-            let verified = remote
-                .get(&key, Some(piece.range()))
-                .await
-                .and_then(|bytes| {
-                    piece
-                        .verify(&bytes)
-                        .map_err(|damage| Error::damaged(&key, damage))?;
-                    Ok(bytes)
-                });
-            let is_damaged = matches!(verified, Err(Error::Damaged { .. } | Error::Missing(_)));
-            remote
-                .counters
-                .damaged
-                .fetch_add(is_damaged.into(), Relaxed);
-            verified
-        };
-        download.boxed()
+        async move { remote.get_verified(&piece).await }.boxed()
+    }
+
+    async fn get_verified(&self, piece: &Piece) -> Result<Bytes, Error> {
+        let key = self.key_of(piece);
+        let verified = self.get(&key, Some(piece.range())).await.and_then(|bytes| {
+            let verified = piece.verify(&bytes).map(|()| bytes);
+            verified.map_err(|damage| Error::damaged(&key, damage))
+        });
+        let is_damaged = matches!(verified, Err(Error::Damaged { .. } | Error::Missing(_)));
+        self.counters.damaged.fetch_add(is_damaged.into(), Relaxed);
+        verified
+    }
+
+    /// Downloads and checks the index and the blocks that overlap `offsets`, bypassing the cache.
+    pub async fn verify(
+        &self,
+        partition: PartitionId,
+        object: &TierObject,
+        offsets: &Range<u64>,
+    ) -> Result<(), Error> {
+        self.verify_paced(partition, object, offsets, |_| async {})
+            .await
+    }
+
+    /// Like [`verify`](Self::verify), and awaits `pause` with the size of each download.
+    pub async fn verify_paced<P: Future<Output = ()>>(
+        &self,
+        partition: PartitionId,
+        object: &TierObject,
+        offsets: &Range<u64>,
+        pause: impl Fn(usize) -> P,
+    ) -> Result<(), Error> {
+        let index = Piece::index(partition, object);
+        let blocks = decode_index(object, &self.get_verified(&index).await?)
+            .map_err(|damage| Error::damaged(&self.key_of(&index), damage))?;
+        pause(index.len()).await;
+        for block in blocks.iter().filter(|_| object.blocks > 1) {
+            if overlaps(&block.offsets, offsets) {
+                let bytes = self.get_verified(&index.with(block)).await?.len();
+                pause(bytes).await;
+            }
+        }
+        Ok(())
     }
 }
 

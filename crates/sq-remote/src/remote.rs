@@ -7,13 +7,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use bytes::Bytes;
 use sq_config::RemoteSettings;
 use sq_meta::PartitionId;
+use sq_meta::codec::Damage;
 use sq_meta::internal::TierObject;
 use sq_replication::Entry;
 use sq_sim::Clock;
 
-use crate::bucket::{Bucket, Error, Filter, Upload};
+use crate::bucket::{Bucket, Error, Filter, Listing, Upload};
 use crate::cache::Cache;
 use crate::keys::{Keys, ObjectKey};
+use crate::manifest::Manifest;
 use crate::object::{BLOCK_BYTES, Encoder};
 
 /// Totals since the start. A listing, a deletion or an upload counts once, whatever its size.
@@ -99,7 +101,7 @@ impl Remote {
             .count(&self.counters.puts, upload.finish().await)
     }
 
-    pub async fn list(&self, folder: &str, filter: Filter) -> Result<Vec<String>, Error> {
+    pub async fn list(&self, folder: &str, filter: Filter) -> Result<Listing, Error> {
         let listed = self.bucket.list(folder, filter).await;
         self.counters.count(&self.counters.lists, listed)
     }
@@ -140,11 +142,24 @@ impl Remote {
             .list(&self.keys.manifests(), Box::new(|_| true))
             .await?;
         let mut numbers: Vec<_> = keys
-            .iter()
+            .keys()
             .filter_map(|key| self.keys.parse_manifest(key))
             .collect();
         numbers.sort_unstable();
         Ok(numbers)
+    }
+
+    /// Downloads and decodes a manifest. One of a later format is [`Error::Failed`], not damaged.
+    pub async fn manifest(&self, number: u64) -> Result<Manifest, Error> {
+        let key = self.keys.manifest(number);
+        Manifest::decode(&self.get(&key, None).await?).map_err(|damage| undecodable(&key, &damage))
+    }
+
+    /// When a manifest was written. Downloads only its header.
+    pub async fn manifest_time_ms(&self, number: u64) -> Result<u64, Error> {
+        let key = self.keys.manifest(number);
+        let header = self.get(&key, Some(0..Manifest::HEADER_BYTES)).await?;
+        Manifest::time_ms(&header).map_err(|damage| undecodable(&key, &damage))
     }
 
     /// Begins to write `object`, which is empty.
@@ -155,6 +170,13 @@ impl Remote {
             upload: self.bucket.upload(&key),
             encoder: Encoder::new(object, self.block_bytes),
         }
+    }
+}
+
+fn undecodable(key: &str, damage: &Damage) -> Error {
+    match damage {
+        Damage::Version(_) => Error::Failed(format!("{key} is from a later version; upgrade sq")),
+        _ => Error::damaged(key, damage),
     }
 }
 

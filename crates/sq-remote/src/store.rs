@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::bucket::{Bucket, Error, Filter, Upload};
+use crate::bucket::{Bucket, Error, Filter, Listing, Upload};
 
 /// A larger object is a multipart upload.
 const PART_BYTES: usize = 8 << 20;
@@ -203,11 +203,13 @@ impl Bucket for Store {
         .await
     }
 
-    async fn list(&self, folder: &str, filter: Filter) -> Result<Vec<String>, Error> {
+    async fn list(&self, folder: &str, filter: Filter) -> Result<Listing, Error> {
         self.run(("list", folder), |store, path| async move {
-            let (mut listing, mut keys) = (store.list(Some(&path)), Vec::new());
+            let (mut listing, mut keys) = (store.list(Some(&path)), Listing::new());
             while let Some(object) = listing.try_next().await? {
-                keys.extend(Some(object.location.into()).filter(|key: &String| filter(key)));
+                if filter(object.location.as_ref()) {
+                    keys.insert(object.location.into(), object.size);
+                }
             }
             Ok(keys)
         })

@@ -210,7 +210,8 @@ async fn a_directory_is_a_bucket() {
     bucket.copy("c/a", "d/b").await.unwrap();
     assert_eq!(bucket.get("d/b", Some(1..9)).await.unwrap(), "bc");
     assert_eq!(bucket.get("d/b", Some(5..9)).await.unwrap(), "");
-    assert_eq!(bucket.list("d", Box::new(|_| true)).await.unwrap(), ["d/b"]);
+    let listed = bucket.list("d", Box::new(|_| true)).await.unwrap();
+    assert_eq!(listed.keys().collect::<Vec<_>>(), ["d/b"]);
     assert_eq!(bucket.folders().await.unwrap().len(), 2);
     bucket
         .delete(vec!["d/x".into(), "d/b".into()])

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};
-use sq_remote::{Bucket, Error, Faults, Filter, MemoryBucket, Upload};
+use sq_remote::{Bucket, Error, Faults, Filter, Listing, MemoryBucket, Upload};
 
 use crate::host::Turmoil;
 
@@ -208,7 +208,7 @@ impl Bucket for Connection {
         send(self.host, Request::Get, self.objects.get(key, range)).await
     }
 
-    async fn list(&self, folder: &str, filter: Filter) -> Result<Vec<String>, Error> {
+    async fn list(&self, folder: &str, filter: Filter) -> Result<Listing, Error> {
         send(self.host, Request::List, self.objects.list(folder, filter)).await
     }
 

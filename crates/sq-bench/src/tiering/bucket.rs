@@ -94,7 +94,8 @@ impl Folder<'_> {
         let Location {
             bucket, runtime, ..
         } = self.location;
-        Ok(runtime.block_on(bucket.list(&self.name, Box::new(|_| true)))?)
+        let listed = runtime.block_on(bucket.list(&self.name, Box::new(|_| true)))?;
+        Ok(listed.into_keys().collect())
     }
 
     /// The keys of the objects that hold records.
@@ -164,6 +165,7 @@ mod tests {
         }
         drop(dropped);
         let all = location.bucket.list("", Box::new(|_| true));
-        assert_eq!(location.runtime.block_on(all).unwrap(), [key(&kept.name)]);
+        let all = location.runtime.block_on(all).unwrap();
+        assert_eq!(all, [(key(&kept.name), 0)].into());
     }
 }

@@ -92,7 +92,7 @@ impl<F: FileSystem> Tiering<F> {
     }
 
     /// Checks that this broker's bucket is the one that the cluster has been using.
-    pub(super) async fn check_owner(&self) -> Result<()> {
+    pub(crate) async fn check_writer(&self) -> Result<()> {
         ensure!(!self.meta.state().backups().is_superseded, SUPERSEDED);
         ensure!(self.remote.is_claimed().await?, FOREIGN);
         Ok(())
@@ -104,7 +104,7 @@ impl<F: FileSystem> Tiering<F> {
         let (remote, state) = (&self.remote, self.meta.state());
         let stored = remote.list(&remote.keys.data(), Box::new(|_| true)).await?;
         let stored: BTreeSet<_> = stored
-            .iter()
+            .keys()
             .filter_map(|key| Some(remote.keys.parse_object(key)?.id))
             .collect();
         let topics = self
@@ -191,7 +191,7 @@ impl<F: FileSystem> Tiering<F> {
         if known == 0 || takes_over {
             remote.claim().await?;
         } else {
-            self.check_owner().await?;
+            self.check_writer().await?;
         }
         let number = stored.into_iter().fold(known, u64::max).saturating_add(1);
         let backups = Backups {
@@ -217,6 +217,9 @@ impl<F: FileSystem> Tiering<F> {
 
     async fn collect(&self, term: &mut Term) -> Result<()> {
         let remote = &self.remote;
+        let Ok(_guard) = self.deleting.try_write() else {
+            return Ok(());
+        };
         if let Some((number, garbage)) = &term.garbage {
             let is_intact = match remote.get(&remote.keys.manifest(*number), None).await {
                 Err(sq_remote::Error::Missing(_)) => None,
@@ -256,11 +259,11 @@ impl<F: FileSystem> Tiering<F> {
                 .is_some_and(|key| key.is_garbage(&states.borrow()))
         };
         let began = self.meta.state().revision();
-        let mut garbage = remote
+        let garbage = remote
             .list(&remote.keys.data(), Box::new(is_garbage.clone()))
             .await?;
         self.meta.settle().await?;
-        garbage.retain(|key| is_garbage(key));
+        let garbage = garbage.into_keys().filter(|key| is_garbage(key)).collect();
         let state = self.write_manifest(false).await?;
         term.written = Some(state.revision());
         // Numbering the manifest is one revision.

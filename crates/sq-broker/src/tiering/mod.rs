@@ -25,7 +25,7 @@ use sq_remote::Remote;
 use sq_sim::{Clock, FileSystem};
 use sq_util::log_throttle::LogThrottle;
 use sq_util::throttle::Throttle;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, RwLock, RwLockReadGuard, Semaphore};
 
 use crate::background::BackgroundTasks;
 use crate::cluster::metadata::Metadata;
@@ -54,6 +54,9 @@ pub(crate) struct Tiering<F: FileSystem> {
     throttle: Throttle,
     errors: LogThrottle,
     manifests: ManifestState,
+    /// Held exclusively during a round of deletions.
+    deleting: RwLock<()>,
+    pub(crate) restores: restore::Restores,
     /// Encodes and decodes manifests.
     decoding: Decoding,
 }
@@ -121,11 +124,18 @@ impl<F: FileSystem> Tiering<F> {
             throttle: Throttle::new(clock, 0),
             errors: LogThrottle::default(),
             manifests: ManifestState::default(),
+            deleting: RwLock::default(),
+            restores: restore::Restores::default(),
             decoding: decoding.with_own_limit(1),
         });
         background.spawn(Arc::clone(&tiering).upload_all());
         background.spawn(Arc::clone(&tiering).maintain());
         Some(tiering)
+    }
+
+    /// Keeps this broker from deleting in the bucket. Only the controller deletes there.
+    pub(crate) async fn hold_deletions(&self) -> RwLockReadGuard<'_, ()> {
+        self.deleting.read().await
     }
 
     /// Checks the partitions, and runs their jobs in turn. Ends when the broker does.

@@ -47,6 +47,8 @@ pub(super) enum Job {
     },
     /// Replaces the objects with these offsets by one.
     Rewrite(Range<u64>),
+    /// Rewrites the object with these offsets, without the damaged ones that follow.
+    GiveUp(Range<u64>, Vec<Range<u64>>),
     /// Uploads the group offsets, which include the state log up to here.
     Offsets(u64),
 }

@@ -303,7 +303,7 @@ impl<F: FileSystem> Restore<F> {
     ) -> Result<()> {
         let target = Keys::new(&restored.cluster_id);
         let stored = self.bucket.list(&target.data(), Box::new(|_| true)).await?;
-        let mut extra: BTreeSet<_> = stored.into_iter().collect();
+        let mut extra: BTreeSet<_> = stored.into_keys().collect();
         let mut copies = Vec::new();
         for (id, _, objects) in planned.iter().flat_map(|topic| &topic.partitions) {
             for (old, new) in objects.iter().zip(renumbered(objects)) {
@@ -532,3 +532,7 @@ impl<F: FileSystem> Restore<F> {
         Ok(())
     }
 }
+
+/// The topic restores of a broker.
+#[derive(Debug, Default)]
+pub(crate) struct Restores {}

@@ -42,7 +42,42 @@ struct Upload<'a, F: FileSystem> {
     epoch: u32,
 }
 
+/// What a copy does about records that no store can serve.
+#[derive(Clone, Copy)]
+enum OnDamage<'a> {
+    Fail,
+    /// Records them as lost, and ends the object there.
+    RecordLoss,
+    /// Leaves a gap for those within these offsets.
+    GiveUp(&'a [Range<u64>]),
+}
+
 impl<F: FileSystem> Tiering<F> {
+    /// Rewrites the objects that overlap `damaged`, with gaps for those offsets. Every offset in
+    /// these ranges must read as damaged; damage elsewhere in the objects is an error.
+    pub(crate) async fn give_up_damage(
+        &self,
+        topic: &Topic<F>,
+        partition: &Partition<F>,
+        damaged: &[Range<u64>],
+    ) -> Result<()> {
+        let Some(tier) = partition.archive().and_then(|archive| archive.view.tier()) else {
+            return Ok(());
+        };
+        for object in &tier.objects {
+            if damaged
+                .iter()
+                .any(|d| d.start < object.end && object.base < d.end)
+            {
+                let job = Job::GiveUp(object.base..object.end, damaged.to_vec());
+                let outcome = self.run(topic, partition, &job).await;
+                let outcome = outcome.context("the partition's objects changed; try again")?;
+                outcome.map_err(|failure| anyhow::anyhow!(failure.reason))?;
+            }
+        }
+        Ok(())
+    }
+
     /// `None` if the job was overtaken by a deletion, compaction or another leader.
     pub(super) async fn run(
         &self,
@@ -81,7 +116,7 @@ impl<F: FileSystem> Tiering<F> {
 
 impl<'a, F: FileSystem> Upload<'a, F> {
     async fn run(&self, job: &Job) -> Result<()> {
-        self.tiering.check_owner().await?;
+        self.tiering.check_writer().await?;
         let view = &self.archive.view;
         if view.tier().is_none() {
             self.archive
@@ -96,9 +131,20 @@ impl<'a, F: FileSystem> Upload<'a, F> {
             Job::Append {
                 offsets,
                 skips_damage,
-            } => self.copy(offsets, true, *skips_damage).await?,
-            Job::Rewrite(offsets) => {
-                let object = self.copy(offsets, false, false).await?;
+            } => {
+                let on_damage = if *skips_damage {
+                    OnDamage::RecordLoss
+                } else {
+                    OnDamage::Fail
+                };
+                self.copy(offsets, true, on_damage).await?
+            }
+            Job::Rewrite(offsets) | Job::GiveUp(offsets, _) => {
+                let on_damage = match job {
+                    Job::GiveUp(_, damaged) => OnDamage::GiveUp(damaged),
+                    _ => OnDamage::Fail,
+                };
+                let object = self.copy(offsets, false, on_damage).await?;
                 // An earlier object may now hold a value whose tombstone this one lacks.
                 let now = view.current().unwrap_or_default();
                 anyhow::ensure!(
@@ -125,7 +171,7 @@ impl<'a, F: FileSystem> Upload<'a, F> {
         &self,
         offsets: &Range<u64>,
         may_stop: bool,
-        skips_damage: bool,
+        on_damage: OnDamage<'_>,
     ) -> Result<TierObject> {
         let reader = self.partition.try_readable()?;
         let offsets = offsets.start.max(reader.start_offset())..offsets.end;
@@ -140,7 +186,14 @@ impl<'a, F: FileSystem> Upload<'a, F> {
                 .await
             {
                 Err(ReadError::Damaged(_)) if may_stop && next > offsets.start => break,
-                Err(ReadError::Damaged(_)) if skips_damage => {
+                Err(ReadError::Damaged(_))
+                    if let OnDamage::GiveUp(damaged) = on_damage
+                        && let Some(lost) = damaged.iter().find(|lost| lost.contains(&next)) =>
+                {
+                    next = lost.end.min(offsets.end);
+                    continue;
+                }
+                Err(ReadError::Damaged(_)) if matches!(on_damage, OnDamage::RecordLoss) => {
                     next = self.skip_damage(next..offsets.end, &mut output).await?;
                     break;
                 }

@@ -11,6 +11,9 @@
 //!     7 pause balancing       paused 1 (level 3)
 //!     8 tier (level 4)        topic 16, partition 4, epoch 4, then a change as in `tier.rs`
 //!     9 backups (level 4)     as in `tier.rs`
+//!    10 attempt claim (level 5)   a claim as in `claims.rs`
+//!    11 confirm claim (level 5)   a claim
+//!    12 record defaults (level 5) settings
 //!    16 mark progress         broker 4, stored marks 8 (level 3)
 //!   table      level 4, first epoch 4, required protection 1, count 4, each broker 4 and protection 1, sorted
 //! ```
@@ -21,7 +24,7 @@ use bytes::{BufMut, BytesMut};
 
 use super::command::{put_configs, read_configs};
 use super::snapshot::{insert, put_broker_ids, read_broker_ids};
-use super::{Damage, Reader, archive, operation, put_bool, put_count, put_topic_id, tier};
+use super::{Damage, Reader, archive, claims, operation, put_bool, put_count, put_topic_id, tier};
 use crate::ids::BrokerId;
 use crate::internal::{Change, Guard, Protection};
 use crate::state::Features;
@@ -35,6 +38,9 @@ const ASSIGNED: u8 = 6;
 const PAUSE_BALANCING: u8 = 7;
 const TIER: u8 = 8;
 const BACKUPS: u8 = 9;
+const ATTEMPT_CLAIM: u8 = 10;
+const CONFIRM_CLAIM: u8 = 11;
+const RECORD_DEFAULTS: u8 = 12;
 const MARK_PROGRESS: u8 = 16;
 
 pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
@@ -100,6 +106,18 @@ pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
             out.put_u8(BACKUPS);
             tier::put_backups(out, *backups);
         }
+        Change::AttemptClaim(claim) => {
+            out.put_u8(ATTEMPT_CLAIM);
+            claims::put_claim(out, *claim);
+        }
+        Change::ConfirmClaim(claim) => {
+            out.put_u8(CONFIRM_CLAIM);
+            claims::put_claim(out, *claim);
+        }
+        Change::RecordDefaults(defaults) => {
+            out.put_u8(RECORD_DEFAULTS);
+            put_configs(out, defaults);
+        }
         Change::PauseBalancing(paused) => {
             out.put_u8(PAUSE_BALANCING);
             put_bool(out, *paused);
@@ -145,6 +163,9 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
             change: tier::read_change(reader)?,
         },
         BACKUPS => Change::Backups(tier::read_backups(reader)?),
+        ATTEMPT_CLAIM => Change::AttemptClaim(claims::read_claim(reader)?),
+        CONFIRM_CLAIM => Change::ConfirmClaim(claims::read_claim(reader)?),
+        RECORD_DEFAULTS => Change::RecordDefaults(read_configs(reader)?),
         PAUSE_BALANCING => Change::PauseBalancing(reader.bool()?),
         _ => return Err(Damage::Content("unknown kind of change")),
     })

@@ -4,6 +4,7 @@
 
 mod access;
 mod archive;
+mod claims;
 pub mod command;
 mod features;
 mod lineage;

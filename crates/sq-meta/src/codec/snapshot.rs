@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 to 7      2
+//!   4  version = 1 to 8      2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -29,6 +29,8 @@
 //!   …  placement (v6)            as in `placement.rs`
 //!   …  lineage (v6)              as in `lineage.rs`
 //!   …  tiers (v7)                as in `tier.rs`
+//!   …  claims (v8)               as in `claims.rs`
+//!   …  defaults (v8)         4   then each key 4 + n and value 4 + n, sorted by key
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -40,11 +42,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
-    Damage, Reader, access, archive, features, lineage, placement, put_bool, put_count, put_option,
-    put_replicas, put_text, put_topic_id, tier,
+    Damage, Reader, access, archive, claims, features, lineage, placement, put_bool, put_count,
+    put_option, put_replicas, put_text, put_topic_id, tier,
 };
 use crate::ids::{BrokerId, SegmentId};
-use crate::internal::{Backups, Lineage, PLACEMENT_LEVEL};
+use crate::internal::{Backups, Claims, Lineage, PLACEMENT_LEVEL};
 use crate::state::placement::Placement;
 use crate::state::{
     AccessControl, ActiveSegment, Broker, Deleted, Features, Member, MetaState, Partition,
@@ -59,6 +61,7 @@ const FEATURES_VERSION: u16 = 4;
 const ARCHIVE_VERSION: u16 = 5;
 const PLACEMENT_VERSION: u16 = 6;
 const TIER_VERSION: u16 = 7;
+const EVIDENCE_VERSION: u16 = 8;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -109,6 +112,10 @@ pub fn encode(state: &MetaState) -> Bytes {
     if version_for(state) >= TIER_VERSION {
         tier::put_table(&mut out, state);
     }
+    if version_for(state) >= EVIDENCE_VERSION {
+        claims::put_table(&mut out, &state.claims);
+        put_configs(&mut out, &state.defaults);
+    }
     let crc = crc32fast::hash(&out);
     out.put_u32(crc);
     out.freeze()
@@ -116,7 +123,9 @@ pub fn encode(state: &MetaState) -> Bytes {
 
 fn version_for(state: &MetaState) -> u16 {
     let has_listeners = state.members().any(|member| !member.listeners.is_empty());
-    if !state.tiers.is_empty() || state.backups != Backups::default() {
+    if state.claims != Claims::default() || !state.defaults.is_empty() {
+        EVIDENCE_VERSION
+    } else if !state.tiers.is_empty() || state.backups != Backups::default() {
         TIER_VERSION
     } else if state.features.level >= PLACEMENT_LEVEL
         || state.placement != Placement::default()
@@ -215,7 +224,7 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
         return Err(Damage::Magic);
     }
     let version = reader.u16()?;
-    if !matches!(version, STANDALONE_VERSION..=TIER_VERSION) {
+    if !matches!(version, STANDALONE_VERSION..=EVIDENCE_VERSION) {
         return Err(Damage::Version(version));
     }
     let (stored, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(content));
@@ -247,6 +256,10 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= TIER_VERSION {
         tier::read_table(&mut reader, &mut state)?;
+    }
+    if version >= EVIDENCE_VERSION {
+        state.claims = claims::read_table(&mut reader)?;
+        state.defaults = read_configs(&mut reader)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

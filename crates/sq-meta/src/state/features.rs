@@ -41,6 +41,12 @@ impl MetaState {
         reported.copied().unwrap_or_default()
     }
 
+    /// The recorded values of the settings that decide deletions, by key.
+    #[doc(hidden)]
+    pub fn defaults(&self) -> &BTreeMap<String, String> {
+        &self.defaults
+    }
+
     pub(super) fn execute_change(&mut self, change: &Change) -> Result<Outcome, Rejection> {
         match change {
             Change::RaiseFeatureLevel {
@@ -70,6 +76,12 @@ impl MetaState {
                 change,
             } => self.change_tier(*partition, *epoch, change)?,
             Change::Backups(backups) => self.change_backups(*backups),
+            Change::AttemptClaim(claim) => self.attempt_claim(*claim)?,
+            Change::ConfirmClaim(claim) => self.confirm_claim(*claim)?,
+            Change::RecordDefaults(defaults) => {
+                self.revision += u64::from(self.defaults != *defaults);
+                self.defaults.clone_from(defaults);
+            }
             Change::Assigned(operation) => return self.execute_assigned(operation),
             Change::MarkProgress { broker, stored } => self.mark_progress(*broker, *stored),
             Change::PauseBalancing(paused) => self.pause_balancing(*paused),

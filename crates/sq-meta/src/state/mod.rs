@@ -4,6 +4,7 @@
 
 pub(crate) mod access;
 pub(crate) mod archive;
+pub(crate) mod claims;
 mod failover;
 mod features;
 pub(crate) mod feed;
@@ -57,6 +58,8 @@ pub struct MetaState {
     pub(crate) archives: BTreeMap<PartitionId, Arc<archive::Archive>>,
     pub(crate) tiers: BTreeMap<PartitionId, Arc<tier::Tier>>,
     pub(crate) backups: tier::Backups,
+    pub(crate) claims: claims::Claims,
+    pub(crate) defaults: BTreeMap<String, String>,
     pub(crate) placement: placement::Placement,
     pub(crate) lineage: lineage::Lineage,
     /// The topics by name, derived from `topics`.

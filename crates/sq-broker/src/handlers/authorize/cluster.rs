@@ -93,6 +93,8 @@ pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict 
             | AdminCommand::OfflinePartitions
             | AdminCommand::Upload { .. }
             | AdminCommand::WriteManifest { .. }
+            | AdminCommand::Restore(_)
+            | AdminCommand::Damage(_)
             | AdminCommand::Recover { .. },
         )
         | Err(_) => auth.check(Alter, Cluster),

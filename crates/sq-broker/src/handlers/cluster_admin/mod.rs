@@ -1,6 +1,8 @@
 //! `ClusterAdmin`: the commands behind `sq cluster`, `sq topic segments` and `sq topic recover`.
 
+mod damage;
 mod recovery;
+mod restore;
 mod segments;
 mod status;
 
@@ -93,6 +95,8 @@ async fn execute<F: FileSystem>(
             let failed = |error| anyhow::anyhow!("broker {}: {error:#}", this.identity.broker_id);
             return Box::pin(backup).await.map(success).map_err(failed);
         }
+        AdminCommand::Restore(command) => return Box::pin(restore::execute(this, command)).await,
+        AdminCommand::Damage(command) => return Box::pin(damage::execute(this, command)).await,
         AdminCommand::OfflinePartitions => {
             return recovery::list(this, replicator()?).await.map(success);
         }
