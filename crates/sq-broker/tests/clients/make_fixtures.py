@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Writes the data directory fixtures that `tests/it/upgrade.rs` opens.
 
-Each archive holds `expected.json`, and `data/` or a `broker-N/` for each member. A tiered broker also has `bucket/`.
+Each archive holds `expected.json`, and `data/` or a `broker-N/` for each member. A tiered fixture also has `bucket/`.
 The file lists what was sent and acknowledged; no record in it is read back from the broker.
 """
 
@@ -27,12 +27,15 @@ from suite.cluster import Cluster
 from suite.deployment import CheckFailed, Deployment, wait_until
 from suite.lines import Record
 from suite.routing import follow_leader
+from suite.tiered import EARLIEST_LOCAL, LATEST
+from suite.tiered import Connection as OffsetsConnection
 
 # No reserve file keeps the archive small; frequent recovery points put some in it.
 CONFIG = "reserve_bytes = 0\nrecovery_point_bytes = 4096\n"
 AUTHORIZATION = 'security.authorization = true\nsecurity.super_users = ["User:ANONYMOUS"]\n'
 RECORDS_PER_BATCH = 3
 NO_PRODUCER = (-1, -1, -1)
+KINDS = ("clean", "killed", "cluster", "four-brokers", "state", "tiered", "backup", "backup-cluster")
 
 
 class Connection(wire.Connection):
@@ -306,6 +309,81 @@ def write_tiered(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": workload.topics, "groups": workload.groups}
 
 
+def write_backup(sq: Deployment | Cluster) -> dict[str, Any]:
+    """Leaves transactions over `ledger`, the compacted topic `t` and group `g`, both in a backup and after it.
+
+    The records of `ledger` and `rolled` that the backup has are only in the bucket.
+    """
+
+    def run(line: str) -> str:
+        return subprocess.check_output([sq.sq, *line.split(), f"--bootstrap=127.0.0.1:{sq.port}"], text=True)
+
+    def is_only_in_bucket(topic: str) -> bool:
+        with OffsetsConnection(sq.port) as connection:
+            return connection.list_offset_v9(topic, 0, EARLIEST_LOCAL) == connection.list_offset_v9(topic, 0, LATEST)
+
+    workload = Workload(sq)
+    workload.create("rolled", partitions=3)
+    workload.fill("rolled", 8)
+    workload.create("trimmed")
+    workload.fill("trimmed", 3)
+    workload.trim("trimmed", 4)
+    workload.create("idempotent")
+    workload.write_idempotent()
+    workload.write_groups()
+    workload.write_user_and_acl()
+    run("topic alter rolled --config=local.retention.ms=1")
+    workload.topics["rolled"]["configs"]["local.retention.ms"] = "1"
+    run("topic create ledger --config=retention.ms=-1 --config=local.retention.ms=1")
+    # A restore runs at today's date, when the tombstone must still be there.
+    settings = ("cleanup.policy=compact", "segment.bytes=2048", "min.cleanable.dirty.ratio=0")
+    run("topic create t " + " ".join(f"--config={each}" for each in (*settings, f"delete.retention.ms={2**50}")))
+
+    client: dict[str, Any] = {"bootstrap.servers": sq.bootstrap, "log_level": 0}
+    group = Consumer(client | {"group.id": "g"}).consumer_group_metadata()
+    producer = Producer(client | {"transactional.id": "p", "transaction.timeout.ms": 900_000})
+    producer.init_transactions()
+
+    def send(number: int, outcome: str, **records: str | None) -> None:
+        producer.begin_transaction()
+        producer.produce("ledger", outcome, str(number))
+        for key, value in records.items():
+            producer.produce("t", value, key)
+        producer.flush()
+        producer.send_offsets_to_transaction([TopicPartition("t", 0, number)], group)
+        if outcome != "open":
+            (producer.commit_transaction if outcome == "committed" else producer.abort_transaction)()
+
+    send(1, "committed", a="1", b="1", c="1")
+    send(2, "aborted", a="aborted")
+    send(3, "committed", a="2", b=None)
+    send(4, "committed", seal="." * 2048)
+    send(5, "aborted", c="aborted")
+    # Compaction waits for the uploads, and the second backup has its result.
+    run("backup")
+    wait_until(lambda: run("consume t -n 1 --print offset") == "2\n", "the first segment is compacted")
+    wait_until(lambda: all(map(is_only_in_bucket, ("rolled", "ledger"))), "local retention has run")
+    run("backup")
+    send(6, "committed", d="1")
+    send(7, "aborted", d="aborted")
+    send(8, "open", e="open")
+    return {"topics": workload.topics, "groups": workload.groups, "transactional": ["ledger", "t", "g"]}
+
+
+def write_backup_of(binary: Path, is_cluster: bool, directory: Path) -> dict[str, Any]:
+    config = f'{CONFIG}{AUTHORIZATION}remote.url = "{directory}/bucket"\nspare_segment_bytes = 0\n'
+    config += "retention_check_interval_ms = 100\ncompaction.check_interval_ms = 50\n"
+    config += "group.log_partitions = 1\ntransaction.log_partitions = 1\n"
+    if not is_cluster:
+        with Deployment(binary, directory, config=config) as sq:
+            return write_backup(sq)
+    (directory / "secret").write_text("the secret of the fixture")
+    with closing(Cluster(binary, directory, f'{config}cluster.secret_file = "{directory}/secret"\n')) as cluster:
+        brokers = [cluster.add() for _ in range(3)]
+        cluster.wait_healthy()
+        return write_backup(cluster) | {"peers": list(map(cluster.peer_address, brokers))}
+
+
 def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> None:
     if kind == "four-brokers":
         expected = write_four_brokers(binary, directory)
@@ -313,6 +391,8 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_state(binary, directory)
     elif kind == "tiered":
         expected = write_tiered(binary, directory)
+    elif kind in ("backup", "backup-cluster"):
+        expected = write_backup_of(binary, kind == "backup-cluster", directory)
     else:
         expected = write_one_broker(binary, version, kind, directory)
     expected["written_at_ms"] = time.time_ns() // 1_000_000
@@ -328,7 +408,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--sq", type=Path, required=True, help="binary that writes the fixtures")
     parser.add_argument("--version", type=int, required=True, help="directory version that the binary writes")
-    parser.add_argument("kinds", nargs="+", choices=("clean", "killed", "cluster", "four-brokers", "state", "tiered"))
+    parser.add_argument("kinds", nargs="+", choices=KINDS)
     options = parser.parse_args()
     for kind in options.kinds:
         with tempfile.TemporaryDirectory() as directory:

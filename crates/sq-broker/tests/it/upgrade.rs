@@ -2,6 +2,7 @@
 
 mod cluster;
 mod tiered;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -52,6 +53,15 @@ struct Expected {
     /// The peer addresses of a cluster's brokers, in the order of their ids.
     #[serde(default)]
     peers: Vec<String>,
+    /// The topics and the group that `transactions` checks.
+    #[serde(default)]
+    transactional: BTreeSet<String>,
+}
+
+impl Expected {
+    fn is_transactional(&self, name: &str) -> bool {
+        self.transactional.contains(name)
+    }
 }
 
 /// A group with one committed offset, for partition 0 of `rolled`.
@@ -132,6 +142,11 @@ struct Clients {
 }
 
 impl Clients {
+    async fn connect(brokers: &[SocketAddr]) -> Self {
+        let all = join_all(brokers.iter().copied().map(Client::connect)).await;
+        Self { all, current: 0 }
+    }
+
     /// Tries the brokers in turn while `error_code` says that another one leads, or that none does yet.
     async fn call<R: Request>(
         &mut self,
@@ -201,6 +216,15 @@ async fn open(fixture: &str) -> (TestBroker, Expected) {
     (broker.await, expected)
 }
 
+/// The default settings, with the fixture's bucket if it has one.
+fn settings(dir: &Path, data_dir: &str) -> Settings {
+    let bucket = dir.join("bucket");
+    let url = format!("remote.url = '{}'", bucket.display());
+    let mut settings = Settings::from_toml(if bucket.exists() { &url } else { "" }).unwrap();
+    settings.config.data_dir = dir.join(data_dir);
+    settings
+}
+
 /// Starts a broker with authorization. Its task returns how many partitions were not durable at the stop.
 async fn start_broker(
     mut settings: Settings,
@@ -233,7 +257,8 @@ async fn start_broker(
 async fn check_metadata(client: &mut Client, expected: &Expected) {
     let mut listed = client.call(METADATA, &metadata(None)).await.topics;
     listed.retain(|topic| !topic.is_internal);
-    let names: BTreeSet<_> = listed.into_iter().filter_map(|topic| topic.name).collect();
+    let mut names: BTreeSet<_> = listed.into_iter().filter_map(|topic| topic.name).collect();
+    names.retain(|name| !expected.is_transactional(name));
     assert_eq!(names, expected.topics.keys().map(|key| name(key)).collect());
     for (topic, expected) in &expected.topics {
         let found = client.describe(topic).await;
@@ -336,6 +361,7 @@ async fn check_groups(clients: &mut Clients, expected: &Expected) {
             listed.extend(
                 groups
                     .into_iter()
+                    .filter(|group| !expected.is_transactional(&group.group_id))
                     .map(|group| (group.group_id.clone(), group)),
             );
         }
@@ -370,8 +396,7 @@ async fn extend(
 }
 
 async fn check_and_extend(brokers: &[SocketAddr], expected: &mut Expected) {
-    let all = join_all(brokers.iter().copied().map(Client::connect)).await;
-    let clients = &mut Clients { all, current: 0 };
+    let clients = &mut Clients::connect(brokers).await;
     check_groups(clients, expected).await;
     check_time_lookups(clients, expected).await;
     let producer = check_producers(clients, expected).await;

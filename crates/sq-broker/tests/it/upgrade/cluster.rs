@@ -1,4 +1,4 @@
-//! Opens the fixtures of four-broker clusters.
+//! Opens the fixtures of clusters.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,12 +9,11 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use sq_broker::config::Settings;
 use sq_meta::{MetaLog, PartitionId, StoreConfig};
 use sq_sim::{Listener, Network, OsFileSystem, Stream, TcpNetwork};
 use tokio::sync::watch;
 
-use super::{Expected, check_and_extend, check_user_and_acl, start_broker, unpack, verify};
+use super::{check_and_extend, check_user_and_acl, settings, start_broker, unpack, verify};
 use crate::support::block_on;
 
 /// Maps the peer addresses that the fixture has stored to free ports.
@@ -36,25 +35,35 @@ impl Network for Remapped {
     }
 }
 
-/// Starts every broker, checks and extends the data, and stops them.
-async fn run_cluster(dir: &Path, expected: &mut Expected, seed: u64) {
+/// Runs `check` against the fixture's brokers, and stops them.
+pub(super) fn with_cluster(
+    dir: &Path,
+    peers: &[String],
+    now_ms: u64,
+    seed: u64,
+    check: impl AsyncFnOnce(&[SocketAddr]),
+) {
     let network = Arc::new(Remapped::default());
     let (stop, stopped) = watch::channel(false);
     let start = async |(id, peer): (u64, &String)| {
-        let mut settings = Settings::default();
-        settings.config.data_dir = dir.join(format!("broker-{id}"));
+        let mut settings = settings(dir, &format!("broker-{id}"));
         settings.cluster.peer_listen = Some(peer.parse().unwrap());
         settings.cluster.peer_advertise = Some(peer.parse().unwrap());
-        let (now_ms, seed) = (expected.written_at_ms, 10 * seed + id);
+        let seed = 10 * seed + id;
         start_broker(settings, network.clone(), now_ms, seed, stopped.clone()).await
     };
-    let started = join_all((1..).zip(&expected.peers).map(start)).await;
-    let (addresses, tasks): (Vec<_>, Vec<_>) = started.into_iter().unzip();
-    check_and_extend(&addresses, expected).await;
-    check_user_and_acl(addresses[3]);
-    stop.send_replace(true);
-    for not_durable in join_all(tasks).await {
-        assert_eq!(not_durable.unwrap(), 0);
+    block_on(Box::pin(async {
+        let started = join_all((1..).zip(peers).map(start)).await;
+        let (addresses, tasks): (Vec<_>, Vec<_>) = started.into_iter().unzip();
+        check(&addresses).await;
+        check_user_and_acl(*addresses.last().unwrap());
+        stop.send_replace(true);
+        for not_durable in join_all(tasks).await {
+            assert_eq!(not_durable.unwrap(), 0);
+        }
+    }));
+    for id in 1..=peers.len() {
+        verify(&dir.join(format!("broker-{id}")));
     }
 }
 
@@ -84,12 +93,12 @@ fn opens_four_brokers_of_version_6_after_a_kill() {
 fn check_cluster_fixture(name: &str) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let mut expected = unpack(name, dir.path());
+    let (peers, now_ms) = (expected.peers.clone(), expected.written_at_ms);
     // The second start reads what the upgrade wrote.
     for seed in 0..2 {
-        block_on(Box::pin(run_cluster(dir.path(), &mut expected, seed)));
-        for id in 1..=4 {
-            verify(&dir.path().join(format!("broker-{id}")));
-        }
+        with_cluster(dir.path(), &peers, now_ms, seed, async |brokers| {
+            check_and_extend(brokers, &mut expected).await;
+        });
     }
     dir
 }

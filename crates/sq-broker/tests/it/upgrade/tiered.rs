@@ -1,4 +1,4 @@
-//! Opens and restores the fixture of a standalone broker with a bucket.
+//! Opens and restores the fixtures that have a bucket.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -7,28 +7,28 @@ use std::sync::Arc;
 
 use kafka_protocol::messages::ListOffsetsRequest;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
-use sq_broker::config::Settings;
 use sq_sim::{Clock, SystemClock, TcpNetwork};
 use tokio::sync::watch;
 
+use super::cluster::with_cluster;
+use super::transactions::{self, BACKED_UP, OPEN};
 use super::{
     Clients, Expected, check_and_extend, check_groups, check_metadata, check_records,
-    check_time_lookups, check_user_and_acl, run, start_broker, unpack, verify,
+    check_time_lookups, check_user_and_acl, run, settings, start_broker, unpack, verify,
 };
-use crate::support::{Batch, Client, LIST_OFFSETS, block_on, name};
+use crate::commands;
+use crate::support::{Batch, LIST_OFFSETS, block_on, name};
 
 const EARLIEST_LOCAL: i64 = -4;
 
 /// Runs `check` against a broker on the fixture's `data` and `bucket`, and stops it.
-fn with_broker(dir: &Path, now_ms: u64, seed: u64, check: impl AsyncFnOnce(SocketAddr)) {
-    let config = format!("remote.url = '{}'", dir.join("bucket").display());
-    let mut settings = Settings::from_toml(&config).unwrap();
-    settings.config.data_dir = dir.join("data");
+fn with_broker(dir: &Path, now_ms: u64, seed: u64, check: impl AsyncFnOnce(&[SocketAddr])) {
+    let settings = settings(dir, "data");
     block_on(Box::pin(async {
         let (stop, stopped) = watch::channel(false);
         let (address, task) =
             start_broker(settings, Arc::new(TcpNetwork), now_ms, seed, stopped).await;
-        check(address).await;
+        check(&[address]).await;
         check_user_and_acl(address);
         stop.send_replace(true);
         assert_eq!(task.await.unwrap(), 0);
@@ -36,7 +36,7 @@ fn with_broker(dir: &Path, now_ms: u64, seed: u64, check: impl AsyncFnOnce(Socke
     verify(&dir.join("data"));
 }
 
-async fn check_only_in_bucket(broker: SocketAddr, expected: &Expected) {
+async fn check_only_in_bucket(clients: &mut Clients, expected: &Expected) {
     let partition = ListOffsetsPartition::default().with_timestamp(EARLIEST_LOCAL);
     let topic = ListOffsetsTopic::default()
         .with_name(name("rolled"))
@@ -44,9 +44,10 @@ async fn check_only_in_bucket(broker: SocketAddr, expected: &Expected) {
     let request = ListOffsetsRequest::default()
         .with_replica_id((-1).into())
         .with_topics(vec![topic]);
-    let found = Client::connect(broker)
-        .await
-        .call(LIST_OFFSETS, &request)
+    let found = clients
+        .call(LIST_OFFSETS, &request, |r| {
+            r.topics[0].partitions[0].error_code
+        })
         .await;
     let last = expected.topics["rolled"].partitions[0]
         .batches
@@ -55,40 +56,64 @@ async fn check_only_in_bucket(broker: SocketAddr, expected: &Expected) {
     assert!(found.topics[0].partitions[0].offset > last.offset);
 }
 
-#[test]
-fn opens_version_7_with_its_bucket_after_a_kill() {
+/// Opens the fixture twice, and appends and backs up each time. The bucket must then restore everything.
+fn check_opens(fixture: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let mut expected = unpack("v7-tiered", dir.path());
-    verify(&dir.path().join("data"));
+    let mut expected = unpack(fixture, dir.path());
+    let (peers, now_ms) = (expected.peers.clone(), expected.written_at_ms);
+    if peers.is_empty() {
+        verify(&dir.path().join("data"));
+    }
     // The second start reads what the upgrade wrote.
     for seed in 0..2 {
-        with_broker(dir.path(), expected.written_at_ms, seed, async |broker| {
-            check_only_in_bucket(broker, &expected).await;
-            check_and_extend(&[broker], &mut expected).await;
-        });
+        let check = async |brokers: &[SocketAddr]| {
+            let clients = &mut Clients::connect(brokers).await;
+            check_only_in_bucket(clients, &expected).await;
+            check_and_extend(brokers, &mut expected).await;
+            if !expected.transactional.is_empty() {
+                if seed == 0 {
+                    transactions::abort_open(clients).await;
+                }
+                transactions::check(clients, OPEN).await;
+            }
+            commands::sq(brokers[0], "backup", "").unwrap();
+        };
+        if peers.is_empty() {
+            with_broker(dir.path(), now_ms, seed, check);
+        } else {
+            with_cluster(dir.path(), &peers, now_ms, seed, check);
+        }
     }
+    check_restore(dir.path(), expected, OPEN);
 }
 
-#[test]
-fn restores_the_bucket_of_version_7() {
+/// Restores the bucket as the release left it.
+fn check_restores(fixture: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let mut expected = unpack("v7-tiered", dir.path());
-    run(Command::new("rm").args(["-r", "data"]).current_dir(&dir));
+    let expected = unpack(fixture, dir.path());
+    check_restore(dir.path(), expected, BACKED_UP);
+}
+
+/// Restores a standalone broker, which must have the transactions up to `last_transaction`.
+fn check_restore(dir: &Path, mut expected: Expected, last_transaction: usize) {
+    run(Command::new("rm").args(["-rf", "data"]).current_dir(dir));
     run(Command::new(env!("CARGO_BIN_EXE_sq"))
         .args(["restore", "bucket", "--data-dir", "data"])
-        .current_dir(&dir));
+        .current_dir(dir));
     // A backup holds the offsets of a group, but not its members.
     for group in expected.groups.values_mut() {
         (group.protocol, group.state) = ("classic".into(), "Empty".into());
     }
-    for seed in 0..2 {
-        with_broker(dir.path(), SystemClock.wall_ms(), seed, async |broker| {
-            let all = vec![Client::connect(broker).await];
-            let clients = &mut Clients { all, current: 0 };
-            check_only_in_bucket(broker, &expected).await;
+    for seed in 2..4 {
+        with_broker(dir, SystemClock.wall_ms(), seed, async |brokers| {
+            let clients = &mut Clients::connect(brokers).await;
+            check_only_in_bucket(clients, &expected).await;
             check_metadata(&mut clients.all[0], &expected).await;
             check_groups(clients, &expected).await;
             check_time_lookups(clients, &expected).await;
+            if !expected.transactional.is_empty() {
+                transactions::check(clients, last_transaction).await;
+            }
             for (name, topic) in &mut expected.topics {
                 for (index, partition) in (0..).zip(&mut topic.partitions) {
                     check_records(clients, name, index, partition).await;
@@ -97,6 +122,37 @@ fn restores_the_bucket_of_version_7() {
                     partition.end += 1;
                 }
             }
+            commands::sq(brokers[0], "backup", "").unwrap();
         });
     }
+}
+
+#[test]
+fn opens_version_7_with_its_bucket_after_a_kill() {
+    check_opens("v7-tiered");
+}
+
+#[test]
+fn restores_the_bucket_of_version_7() {
+    check_restores("v7-tiered");
+}
+
+#[test]
+fn opens_a_broker_of_release_0_1_1_and_goes_on_backing_up() {
+    check_opens("v7-backup");
+}
+
+#[test]
+fn opens_a_cluster_of_release_0_1_1_and_goes_on_backing_up() {
+    check_opens("v7-backup-cluster");
+}
+
+#[test]
+fn restores_the_bucket_of_a_broker_of_release_0_1_1() {
+    check_restores("v7-backup");
+}
+
+#[test]
+fn restores_the_bucket_of_a_cluster_of_release_0_1_1() {
+    check_restores("v7-backup-cluster");
 }
