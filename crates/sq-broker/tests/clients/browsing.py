@@ -2,7 +2,8 @@
 
 import base64
 import re
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -182,19 +183,34 @@ def test_records_in_a_cluster(sq: Path, directory: Path) -> None:
         assert len(page["rows"]) == 30 and "broker 3" in page["partitions"][str(leaders[3])]["error"]
 
 
-def check_older_leader(released: Path, sq: Path, directory: Path) -> None:
+@contextmanager
+def console_beside(released: Path, sq: Path, directory: Path) -> Iterator[Page]:
+    """Opens the console of a new broker. A released one leads the topic `orders`, which has one record."""
     with closing(Cluster(released, directory, LISTEN)) as cluster:
         cluster.add()
         cluster.run("topic", "create", "orders")
+        send(producer(cluster.bootstrap), "orders", {"key": "order-0"})
         cluster.sq = sq
         cluster.add()
         [http] = consoles(directory / "broker-2.out")
         wait_until(lambda: is_online(http), "the new broker knows the topic")
         with browser(http.url) as page:
-            expect(page.get_by_role("status")).to_contain_text("Broker 1 runs an older release")
-            follow(page, "orders")
-            follow(page, "Records")
-            expect(page.locator(".note")).to_contain_text("Partition 0: The leader, broker 1, runs an older release")
+            yield page
+
+
+def check_released_leader(released: Path, sq: Path, directory: Path) -> None:
+    with console_beside(released, sq, directory) as page:
+        follow(page, "orders")
+        follow(page, "Records")
+        expect(column(page, "Key")).to_have_text(["order-0"])
+
+
+def check_older_leader(oldest: Path, sq: Path, directory: Path) -> None:
+    with console_beside(oldest, sq, directory) as page:
+        expect(page.get_by_role("status")).to_contain_text("Broker 1 runs an older release")
+        follow(page, "orders")
+        follow(page, "Records")
+        expect(page.locator(".note")).to_contain_text("Partition 0: The leader, broker 1, runs an older release")
 
 
 def is_online(http: Http) -> bool:

@@ -382,11 +382,14 @@ def test_startup(sq: Path, directory: Path) -> None:
 
 def main() -> int:
     parser = argument_parser(__doc__, jobs=2)
-    parser.add_argument("--released", type=Path, help="a released binary, for the test of a mixed cluster")
+    parser.add_argument("--released", type=Path, help="binary of the last release, for a test of a mixed cluster")
+    parser.add_argument("--oldest", type=Path, help="binary of version 0.1.0, for another")
     options, names = parser.parse_args(), globals() | vars(browsing)
     tests = {name.removeprefix("test_"): test for name, test in names.items() if name.startswith("test_")}
     if options.released:
-        tests["records_of_an_older_leader"] = partial(browsing.check_older_leader, options.released)
+        tests["records_of_a_released_leader"] = partial(browsing.check_released_leader, options.released)
+    if options.oldest:
+        tests["records_of_an_older_leader"] = partial(browsing.check_older_leader, options.oldest)
     return run_jobs({name: partial(test, options.sq.resolve()) for name, test in tests.items()}, options)
 
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Upgrades a cluster of the last release one broker at a time, under checked load. See README.md."""
+"""Upgrades a cluster of each release one broker at a time, under checked load. See README.md."""
 
 import argparse
 import json
@@ -8,20 +8,43 @@ import shutil
 import struct
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-from suite import wire
+from confluent_kafka import TopicPartition
+
+from suite import tiered, wire
 from suite.cluster import Cluster
 from suite.deployment import TIMEOUT, CheckFailed, wait_until
 from suite.jobs import argument_parser, run_jobs
-from suite.traffic import Traffic
+from suite.tiered import Ledger, Load, Reader, expect
+from suite.traffic import PARTITIONS, TOPIC, Traffic
+from tiering import TOPICS, check_all_readers, check_compacted, snapshot, wait_only_in_bucket
 
-# The released broker cannot apply this setting.
+OLDEST_LEVEL, RELEASED_LEVEL, CURRENT_LEVEL = 0, 4, 5
+# Version 0.1.0 cannot apply this setting.
 NEW_SETTING = ("compression.zstd.level", "5")
 # More than a segment, so that every mix of versions rolls.
 RECORDS_PER_STEP = 300
+ROUNDS_PER_STEP = 20
+TIERING = """
+reserve_bytes = 0
+retention_check_interval_ms = 300
+compaction.check_interval_ms = 300
+group.log_partitions = 2
+transaction.log_partitions = 1
+remote.upload_interval_ms = 1000
+remote.manifest_interval_ms = 500
+remote.delete_delay_ms = 2000
+"""
+
+
+class Brokers(tiered.Brokers):
+    def start(self, *brokers: int, flags: tuple[str, ...] = ()) -> None:
+        """Starts them without the SASL listener and the HTTP port, and also waits at a restart."""
+        Cluster.start(self, *brokers, flags=flags)
 
 
 class Connection(wire.Connection):
@@ -38,7 +61,7 @@ def feature_level(cluster: Cluster, broker: int) -> int:
     return int(json.loads(cluster.run("cluster", "status", "--json", broker=broker))["feature_level"])
 
 
-def check_mixed(cluster: Cluster, upgraded: int, old: set[int]) -> None:
+def check_refuses_new_setting(cluster: Cluster, upgraded: int, old: set[int]) -> None:
     def names_old_brokers() -> bool:
         with Connection(cluster.ports[upgraded]) as connection:
             error = connection.create_with_new_setting()
@@ -49,12 +72,13 @@ def check_mixed(cluster: Cluster, upgraded: int, old: set[int]) -> None:
         return set(map(int, names[1].split(", "))) == old
 
     wait_until(names_old_brokers, f"the error names brokers {old}")
-    if level := feature_level(cluster, upgraded):
-        raise CheckFailed(f"the feature level is {level} with old brokers {old}")
 
 
 def check_upgraded(cluster: Cluster, released: Path) -> None:
-    wait_until(lambda: all(feature_level(cluster, broker) == 4 for broker in cluster.live), "the feature level is 4")
+    def has_risen() -> bool:
+        return all(feature_level(cluster, broker) == CURRENT_LEVEL for broker in cluster.live)
+
+    wait_until(has_risen, f"the feature level is {CURRENT_LEVEL}")
     with Connection(cluster.port) as connection:
         if error := connection.create_with_new_setting():
             raise CheckFailed(f"after the upgrade, {NEW_SETTING[0]} got: {error}")
@@ -68,58 +92,148 @@ def check_upgraded(cluster: Cluster, released: Path) -> None:
         raise CheckFailed(f"after a refused join, the members are {members}")
 
 
-def check_old_copy(cluster: Cluster, released: Path, broker: int, backup: Path) -> None:
-    """The released binary cannot tell that its directory is an old copy, so its peers must."""
+def check_old_copy(cluster: Cluster, released: Path, broker: int) -> None:
+    """Version 0.1.0 cannot tell that its directory is an old copy, so its peers must."""
     cluster.stop(broker)
     command = [str(released), "serve", "--listen=127.0.0.1:0", f"--peer-listen={cluster.peer_address(broker)}"]
-    logs = [cluster.data_dir(each).with_suffix(".log") for each in cluster.live]
-    with subprocess.Popen([*command, f"--data-dir={backup}"], stderr=subprocess.DEVNULL) as process:
+    command += [f"--data-dir={cluster.directory / 'copy'}", f"--config={cluster.directory / 'sq.toml'}"]
+    logs = [cluster.directory / "copy.log", *(cluster.data_dir(each).with_suffix(".log") for each in cluster.live)]
+    with logs[0].open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
         try:
-            wait_until(lambda: any("is an old copy" in log.read_text() for log in logs), "a peer refuses the copy")
-            brokers = json.loads(cluster.run("cluster", "status", "--json"))["brokers"]
-            if any(each["alive"] for each in brokers if each["id"] == broker):
-                raise CheckFailed(f"an old copy of broker {broker} counts as alive")
+            wait_until(lambda: any("is an old copy" in log.read_text() for log in logs), "the copy is refused")
+            wait_until(lambda: not is_alive(cluster, broker), f"an old copy of broker {broker} counts as down")
         finally:
             process.kill()
 
 
-def upgrade(controller_first: bool, options: argparse.Namespace, directory: Path) -> None:
-    with closing(Cluster(options.released, directory)) as cluster:
-        old = {cluster.add() for _ in range(options.nodes)}
+def is_alive(cluster: Cluster, broker: int) -> bool:
+    brokers = json.loads(cluster.run("cluster", "status", "--json"))["brokers"]
+    return any(each["alive"] for each in brokers if each["id"] == broker)
+
+
+def start(cluster: Cluster, nodes: int) -> None:
+    for _ in range(nodes):
+        cluster.add()
+    cluster.wait_healthy()
+
+
+def replace_brokers(
+    cluster: Cluster, traffic: Traffic, sq: Path, controller_first: bool
+) -> Iterator[tuple[int, set[int]]]:
+    """Yields each upgraded broker, with those that are still old. Leaves the last one's old directory in `copy`."""
+    old = set(cluster.live)
+    traffic.wait_progress(RECORDS_PER_STEP)
+    cluster.sq = sq.resolve()
+    while old:
+        controller = cluster.wait_healthy()
+        broker = min(old, key=lambda each: (each == controller) != controller_first)
+        traffic.commit()
+        cluster.stop(broker)
+        if len(old) == 1:
+            shutil.copytree(cluster.data_dir(broker), cluster.directory / "copy")
+        traffic.wait_progress()
+        cluster.start(broker)
+        old.remove(broker)
         cluster.wait_healthy()
+        traffic.wait_progress(RECORDS_PER_STEP)
+        traffic.check_commit()
+        yield broker, old
+
+
+def upgrade_oldest(controller_first: bool, options: argparse.Namespace, directory: Path) -> None:
+    with closing(Cluster(options.oldest, directory)) as cluster:
+        start(cluster, options.nodes)
         with closing(Traffic(cluster, subscribe=True)) as traffic:
-            traffic.wait_progress(RECORDS_PER_STEP)
-            cluster.sq = options.sq.resolve()
-            while old:
-                controller = cluster.wait_healthy()
-                broker = min(old, key=lambda each: (each == controller) != controller_first)
-                traffic.commit()
-                cluster.stop(broker)
-                if len(old) == 1:
-                    shutil.copytree(cluster.data_dir(broker), directory / "backup")
-                traffic.wait_progress()
-                cluster.start(broker)
-                old.remove(broker)
-                cluster.wait_healthy()
-                traffic.wait_progress(RECORDS_PER_STEP)
-                traffic.check_commit()
+            for broker, old in replace_brokers(cluster, traffic, options.sq, controller_first):
                 if old:
-                    check_mixed(cluster, broker, old)
-            check_upgraded(cluster, options.released)
+                    check_refuses_new_setting(cluster, broker, old)
+                    expect(feature_level(cluster, broker), OLDEST_LEVEL, f"the feature level with old brokers {old}")
+            check_upgraded(cluster, options.oldest)
             traffic.wait_progress(RECORDS_PER_STEP)
             traffic.finish()
-        check_old_copy(cluster, options.released, broker, directory / "backup")
+        check_old_copy(cluster, options.oldest, broker)
+
+
+def back_up(cluster: Brokers, ledger: Ledger, sq: Path, broker: int) -> None:
+    """Runs `sq backup` of the given binary against `broker`. The backup must have all that was written before."""
+    ends = tiered.ends(ledger.logs("plain", "transactional", "compacted"))
+    command = [str(sq), "backup", "--json", f"--bootstrap={cluster.address(broker)}"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    if result.returncode:
+        raise CheckFailed(f"{' '.join(command)}: {result.stderr}")
+    topics = json.loads(result.stdout)["topics"]
+    found = {
+        (topic["topic"], each["partition"]): each["end_offset"] for topic in topics for each in topic["partitions"]
+    }
+    expect({each: end for each, end in ends.items() if found[each] < end}, {}, "ends that the backup lacks")
+
+
+def check_tiering(cluster: Brokers, ledger: Ledger, load: Load) -> None:
+    """New records leave the brokers, and all are read from the bucket."""
+    load.wait_rounds(ROUNDS_PER_STEP)
+    committed, uncommitted = snapshot(ledger)
+    wait_only_in_bucket(cluster, uncommitted)
+    check_all_readers(cluster, committed, uncommitted)
+
+
+def read_traffic(cluster: Brokers) -> tuple[tiered.Logs, int]:
+    """The records of the traffic, and its group's offset."""
+    ends = cluster.offsets([(TOPIC, each) for each in PARTITIONS], tiered.LATEST)
+    with closing(Reader(cluster, {"group.id": TOPIC})) as reader:
+        (committed,) = reader.consumer.committed([TopicPartition(TOPIC, 0)], TIMEOUT)
+        reader.assign(dict.fromkeys(ends, 0))
+        return reader.read_to(ends), committed.offset
+
+
+def upgrade_released(controller_first: bool, options: argparse.Namespace, directory: Path) -> None:
+    ledger, bucket = Ledger(), directory / "bucket"
+    config = f'{TIERING}remote.url = "{bucket}"\n'
+    with closing(Brokers(options.released, directory / "source", config)) as cluster:
+        start(cluster, options.nodes)
+        for topic, settings in TOPICS.items():
+            cluster.create(topic, len(tiered.PARTITIONS), *settings)
+        with closing(Traffic(cluster, subscribe=True)) as traffic, closing(Load(cluster, ledger)) as load:
+            check_tiering(cluster, ledger, load)
+            for broker, old in replace_brokers(cluster, traffic, options.sq, controller_first):
+                if old:
+                    check_tiering(cluster, ledger, load)
+                    back_up(cluster, ledger, options.sq, min(old))
+                    back_up(cluster, ledger, options.released, broker)
+                    expect(feature_level(cluster, broker), RELEASED_LEVEL, f"the feature level with old brokers {old}")
+            check_upgraded(cluster, options.released)
+            check_tiering(cluster, ledger, load)
+            back_up(cluster, ledger, options.released, broker)
+            traffic.finish()
+        wait_until(lambda: check_compacted(cluster, ledger.logs("compacted")), "every partition is compacted")
+        sent = read_traffic(cluster)
+        back_up(cluster, ledger, options.sq, broker)
+        check_old_copy(cluster, options.released, broker)
+    with closing(Brokers(options.sq, directory / "restored", config)) as restored:
+        command = [options.sq, "restore", bucket, f"--data-dir={restored.data_dir(1)}"]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+        expect(result.returncode, 0, f"the exit code of sq restore ({result.stderr})")
+        start(restored, 3)
+        check_all_readers(restored, *snapshot(ledger))
+        check_compacted(restored, ledger.logs("compacted"))
+        expect(read_traffic(restored), sent, "the traffic after the restore")
 
 
 def main() -> int:
     parser = argument_parser(__doc__, jobs=2)
-    parser.add_argument("--released", type=Path, required=True, help="binary of release d767419")
+    parser.add_argument("--released", type=Path, required=True, help="binary of the last release, 7521971")
+    parser.add_argument("--oldest", type=Path, help="binary of d767419, to upgrade version 0.1.0 as well")
     parser.set_defaults(nodes=4)
     options = parser.parse_args()
     if options.nodes < 3:
         parser.error("needs at least 3 nodes")
+    releases = {"released": upgrade_released} | ({"oldest": upgrade_oldest} if options.oldest else {})
     orders = {"controller first": True, "controller last": False}
-    return run_jobs({name: partial(upgrade, first, options) for name, first in orders.items()}, options)
+    jobs = {
+        f"{release} {order}": partial(upgrade, first, options)
+        for order, first in orders.items()
+        for release, upgrade in releases.items()
+    }
+    return run_jobs(jobs, options)
 
 
 if __name__ == "__main__":

@@ -152,7 +152,8 @@ def read_all(port, topic, partition=0, start=0, decode=True):
     with Connection(port) as connection:
         end = connection.list_offset(topic, partition, -1)
         while start < end:
-            _, data = connection.fetch(topic, partition, start)
+            # A leader may have to fetch an old segment from another broker.
+            _, data = connection.fetch(topic, partition, start, max_wait_ms=10_000)
             got = split(data, decode)
             if not got:
                 raise WireError(f"{topic}-{partition}: nothing at {start}, yet the log ends at {end}")
