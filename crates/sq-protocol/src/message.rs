@@ -167,7 +167,7 @@ impl RequestHead {
 }
 
 /// A frame that passed [`RequestHead::check`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct RequestFrame {
     head: RequestHead,
     frame: Sensitive<Bytes>,

@@ -5,6 +5,7 @@
 pub mod atomic_file;
 pub mod budget;
 mod compat;
+pub mod listing_memory;
 pub mod log_throttle;
 pub mod quote;
 pub mod request_memory;

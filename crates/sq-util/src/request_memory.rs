@@ -5,18 +5,24 @@
 //! - The reserve pool grants a large request its full size at once when the common pool is full.
 //!   Otherwise partly read requests could deadlock.
 //! - The element pool holds decoded elements until the response is sent.
+//!
+//! A large response keeps the memory of its request until it is written. Listings have pools of their own.
 
 use std::time::Duration;
 
 use sq_sim::Clock;
 
 use crate::budget::{Budget, MemoryPermit};
+use crate::listing_memory::ListingMemory;
 
 /// Requests up to this size fit the connection's buffer and are charged only once complete.
 pub const SMALL_BYTES: usize = 64 * 1024;
 
 /// The element pool's share of the memory, as a divisor.
 const SHARE_OF_ELEMENTS: usize = 4;
+
+/// The size of each pool for listings, as a divisor. They come on top of the total.
+const SHARE_OF_LISTINGS: usize = 4;
 
 /// The share reserved for small requests, as a divisor.
 const SHARE_OF_SMALL: usize = 8;
@@ -31,6 +37,7 @@ pub struct RequestMemory {
     /// For large requests when the common pool is full.
     reserve: Budget,
     elements: Budget,
+    listings: ListingMemory,
 }
 
 impl RequestMemory {
@@ -42,7 +49,13 @@ impl RequestMemory {
             common: Budget::new(total - elements - reserve),
             reserve: Budget::new(reserve),
             elements: Budget::new(elements),
+            listings: ListingMemory::new(total / SHARE_OF_LISTINGS),
         }
+    }
+
+    #[doc(hidden)]
+    pub const fn listings(&self) -> &ListingMemory {
+        &self.listings
     }
 
     /// Grows `held` to cover the first `bytes` of a request of `length` bytes, waiting if needed.

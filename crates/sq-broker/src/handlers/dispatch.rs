@@ -36,7 +36,8 @@ pub(crate) struct RequestContext {
     pub(crate) is_closed_loop: bool,
     /// Turns true when the client disconnects or the broker stops.
     pub(crate) respond_now: watch::Receiver<bool>,
-    /// The request's share of the node's request memory, held until the handler ends.
+    /// The request's share of the node's request memory, held until the handler ends. Empty if
+    /// the connection holds it.
     pub(crate) memory: MemoryPermit,
 }
 

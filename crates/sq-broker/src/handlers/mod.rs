@@ -24,6 +24,7 @@ mod find_coordinator;
 mod group;
 mod init_producer_id;
 pub(crate) mod list_offsets;
+mod listing;
 mod metadata;
 mod offset_for_leader_epoch;
 mod operations;
@@ -44,6 +45,7 @@ pub(crate) use dispatch::{
 };
 pub use embedded::{Answer, Begun, begin, finish, is_a_change};
 pub use fetch::{FetchCursor, ReadAhead};
+pub(crate) use listing::{as_listing, releases_request_early};
 pub use produce::{ProduceFailed, Produced};
 
 use sq_protocol::ResponseError;

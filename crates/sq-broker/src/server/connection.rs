@@ -22,9 +22,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use super::lease::{Admission, Expiry, Lease};
+use super::listing::Repeatable;
 use super::login::{self, LoginEnv, LoginError, Renewal};
 use super::reply::{PendingResponse, Reply, ReplyError, Responder};
-use super::response_queue::{InFlight, ResponseQueue};
+use super::response_queue::{InFlight, RequestPermits, ResponseQueue};
 use super::timeouts::ProgressTimeout;
 use crate::broker::Broker;
 use crate::handlers::authorize::{self, Authorizer, Verdict};
@@ -80,6 +81,8 @@ pub(super) enum ConnectionError {
     /// The idle timeout expired.
     #[error("idle for {} s", MAX_IDLE.as_secs())]
     Idle,
+    #[error("gave up a listing, because the client has left or the broker is stopping")]
+    Abandoned,
     /// A failure that no response can report.
     #[error(transparent)]
     Reply(#[from] ReplyError),
@@ -120,7 +123,7 @@ impl ConnectionError {
                     // Many TLS clients leave without a `close_notify`.
                     | io::ErrorKind::UnexpectedEof
             ),
-            Self::Idle => true,
+            Self::Idle | Self::Abandoned => true,
             _ => false,
         }
     }
@@ -130,17 +133,28 @@ impl ConnectionError {
 struct Arrived {
     frame: Result<RequestFrame, RequestError>,
     start: Option<RequestStart>,
-    bytes: MemoryPermit,
-    memory: (MemoryPermit, MemoryPermit),
+    memory: RequestPermits,
+}
+
+impl Arrived {
+    /// The memory that the handler releases. The connection keeps that of a large request, because
+    /// its response may be as large.
+    fn memory_for_handler(&mut self) -> MemoryPermit {
+        let is_kept = |frame: &RequestFrame| !handlers::releases_request_early(frame.head().api);
+        if self.memory.bytes.bytes() > SMALL_BYTES && self.frame.as_ref().is_ok_and(is_kept) {
+            return MemoryPermit::nothing();
+        }
+        std::mem::replace(&mut self.memory.bytes, MemoryPermit::nothing())
+    }
 }
 
 /// State shared by a connection's reader and writer.
-struct Connection<F: FileSystem> {
-    broker: Arc<Broker<F>>,
+pub(super) struct Connection<F: FileSystem> {
+    pub(super) broker: Arc<Broker<F>>,
     session: Arc<Session>,
     expiry: Expiry,
     /// Ends the waits of all requests in flight.
-    respond_now: watch::Sender<bool>,
+    pub(super) respond_now: watch::Sender<bool>,
     cursor: Arc<Mutex<FetchCursor>>,
     ahead: Arc<ReadAhead>,
     /// Bytes of this connection's requests in flight.
@@ -324,16 +338,17 @@ impl<F: FileSystem> Connection<F> {
                 next = self.next_length(&mut reader, buffer) => next?,
             };
             let Some(length) = next else { return Ok(None) };
-            let Arrived {
-                frame,
-                start,
-                bytes,
-                memory,
-            } = tokio::select! {
+            let mut arrived = tokio::select! {
                 biased;
                 arrived = self.read_request(&mut reader, buffer, length) => arrived?,
                 _ = stop.wait_for(|stop| *stop) => return Ok(None),
             };
+            let bytes = arrived.memory_for_handler();
+            let Arrived {
+                frame,
+                start,
+                memory,
+            } = arrived;
             let is_unpipelined =
                 self.responses.is_settled() && buffer.is_empty() && length <= SMALL_BYTES;
             unpipelined_requests = if is_unpipelined {
@@ -345,13 +360,13 @@ impl<F: FileSystem> Connection<F> {
             let is_handshake =
                 matches!(&frame, Ok(frame) if frame.head().api == ApiId::SaslHandshake);
             let admission = self.expiry.admit(is_handshake, || self.broker.clock.now());
-            let pending = match (admission, frame) {
+            let (pending, listing) = match (admission, frame) {
                 (Admission::Close, _) => {
                     return Err(ConnectionError::Expired(self.session.principal.clone()));
                 }
                 (Admission::Reauthenticate, Ok(frame)) => return Ok(Some(frame)),
                 (_, Ok(frame)) => self.begin(frame, bytes, is_closed_loop, &mut stop).await?,
-                (_, Err(error)) => self.refuse(error)?,
+                (_, Err(error)) => (self.refuse(error)?, None),
             };
             let mut room = std::pin::pin!(self.responses.room());
             let has_room = tokio::select! {
@@ -367,6 +382,7 @@ impl<F: FileSystem> Connection<F> {
             self.responses.push(InFlight {
                 pending,
                 start,
+                listing,
                 memory,
             });
         }
@@ -399,7 +415,7 @@ impl<F: FileSystem> Connection<F> {
         buffer: &mut BytesMut,
         length: usize,
     ) -> Result<Arrived, ConnectionError> {
-        let own = self.memory.take(length).await;
+        let mut own = self.memory.take(length).await;
         let (node, clock) = (&self.broker.request_memory, &*self.broker.clock);
         let mut bytes = MemoryPermit::nothing();
         let mut part = length.min(SMALL_BYTES);
@@ -416,22 +432,20 @@ impl<F: FileSystem> Connection<F> {
         let frame = RequestFrame::new(frame);
         let weight = frame.as_ref().map_or(0, RequestFrame::weight);
         let elements = node.take_for_elements(weight).await;
-        if weight == 0 {
-            return Ok(Arrived {
-                frame,
-                start,
-                bytes,
-                memory: (own, elements),
-            });
+        if weight > 0 {
+            // Only this connection uses this budget, so the wait depends only on its own responses.
+            drop(own);
+            own = self.memory.take(length.saturating_add(weight)).await;
         }
-        // Only this connection uses this budget, so the wait depends only on its own responses.
-        drop(own);
-        let own = self.memory.take(length.saturating_add(weight)).await;
+        let memory = RequestPermits {
+            own,
+            bytes,
+            elements,
+        };
         Ok(Arrived {
             frame,
             start,
-            bytes,
-            memory: (own, elements),
+            memory,
         })
     }
 
@@ -474,15 +488,17 @@ impl<F: FileSystem> Connection<F> {
     }
 
     /// Decodes, authorizes and starts a request.
-    async fn begin(
+    pub(super) async fn begin(
         &self,
         frame: RequestFrame,
         memory: MemoryPermit,
         is_closed_loop: bool,
         stop: &mut watch::Receiver<bool>,
-    ) -> Result<PendingResponse<F>, ConnectionError> {
+    ) -> Result<(PendingResponse<F>, Option<Repeatable>), ConnectionError> {
         let (broker, head) = (&self.broker, frame.head());
+        let copy = (!handlers::releases_request_early(head.api)).then(|| frame.clone());
         let (header, mut request) = frame.decode()?;
+        let listing = handlers::as_listing(head.api, &request).zip(copy);
         if !handlers::is_served_in_isolation(head.api) && broker.is_isolated() {
             return Err(io::Error::other("this broker has lost contact with its cluster").into());
         }
@@ -497,7 +513,10 @@ impl<F: FileSystem> Connection<F> {
             Verdict::Allow => {}
             Verdict::Filter(filter) => responder.filter = Some(filter),
             Verdict::Deny(body) => {
-                return Ok(PendingResponse::new(responder, Started::Ready(body), None)?);
+                return Ok((
+                    PendingResponse::new(responder, Started::Ready(body), None)?,
+                    None,
+                ));
             }
         }
         let context = RequestContext {
@@ -516,25 +535,29 @@ impl<F: FileSystem> Connection<F> {
             ahead: Arc::clone(&self.ahead),
         };
         let started = handlers::dispatch(Arc::clone(broker), context, request, caller, stop).await;
-        Ok(PendingResponse::new(responder, started, turn)?)
+        Ok((PendingResponse::new(responder, started, turn)?, listing))
     }
 
     async fn write_all<W: AsyncWrite + Unpin>(&self, mut writer: W) -> Result<(), ConnectionError> {
         while let Some(InFlight {
             pending,
             start,
+            listing,
             memory,
         }) = self.responses.pop().await
         {
-            let reply = pending.reply().await?;
-            // Released before the write, so that a slow client does not hold request memory.
-            drop(memory);
+            let reply = match listing {
+                Some(listing) => Box::pin(self.list(pending, listing)).await?,
+                None => pending.reply().await?,
+            };
+            // The rest is released before the write, so that a slow client does not hold it.
+            let kept = memory.keep_for(reply.as_ref().map_or(0, Reply::uncharged_bytes));
             self.responses.answered();
             if let (Some(metrics), Some(start)) = (&self.broker.metrics, start) {
                 metrics.finish_request(start, reply.as_ref().map_or(0, |r| r.encoded.len()));
             }
             let Some(reply) = reply else { continue };
-            self.deliver(&mut writer, &reply).await?;
+            self.deliver(&mut writer, &reply, kept).await?;
             self.ahead.go();
         }
         Ok(())
@@ -544,6 +567,7 @@ impl<F: FileSystem> Connection<F> {
         &self,
         writer: &mut W,
         reply: &Reply,
+        kept: Option<RequestPermits>,
     ) -> Result<(), ConnectionError> {
         let clock = &self.broker.clock;
         let mut unsent = Unsent::of(&reply.encoded);
@@ -556,8 +580,9 @@ impl<F: FileSystem> Connection<F> {
             }
             let (now, sent) = (clock.now(), unsent.sent_bytes());
             // Later requests may hold memory until this response is sent.
-            let blocks_others = reply.holds_memory() && self.broker.fetch_memory.is_wanted()
-                || !self.responses.is_empty() && self.broker.request_memory.is_wanted();
+            let holds_requests = kept.is_some() || !self.responses.is_empty();
+            let blocks_others = reply.blocks_others(&self.broker.fetch_memory)
+                || holds_requests && self.broker.request_memory.is_wanted();
             if pace.is_over(now, sent, blocks_others) {
                 return Err(ConnectionError::Delivery {
                     length: reply.encoded.len(),

@@ -4,7 +4,10 @@ mod connection;
 mod endpoint;
 mod lease;
 mod listener;
+mod listing;
 mod login;
+#[cfg(test)]
+mod memory_tests;
 mod reply;
 mod response_queue;
 mod timeouts;

@@ -4,7 +4,7 @@ use sq_protocol::Encoded;
 use sq_protocol::message::{RequestHead, UnencodableResponse};
 use sq_protocol::table::AnyResponse;
 use sq_sim::FileSystem;
-use sq_util::budget::MemoryPermit;
+use sq_util::budget::{Budget, MemoryPermit};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -16,6 +16,8 @@ use crate::handlers::{ProduceFailed, Produced, ResponseFuture, Started};
 pub(super) struct Reply {
     pub(super) encoded: Encoded,
     memory: MemoryPermit,
+    /// The source of `memory`, unless that is the fetch memory.
+    pool: Option<Budget>,
 }
 
 /// A failure that no response can report. The connection must be closed.
@@ -35,9 +37,30 @@ pub(super) enum ReplyError {
 }
 
 impl Reply {
-    /// Whether it holds fetch memory.
-    pub(super) fn holds_memory(&self) -> bool {
-        self.memory.bytes() > 0
+    fn new(encoded: Encoded, memory: MemoryPermit) -> Self {
+        Self {
+            encoded,
+            memory,
+            pool: None,
+        }
+    }
+
+    pub(super) fn charged_to(self, pool: &Budget, memory: MemoryPermit) -> Self {
+        Self {
+            encoded: self.encoded,
+            memory,
+            pool: Some(pool.clone()),
+        }
+    }
+
+    /// The part of the response that its own memory does not cover.
+    pub(super) fn uncharged_bytes(&self) -> usize {
+        self.encoded.len().saturating_sub(self.memory.bytes())
+    }
+
+    /// Whether others wait for the memory that it holds.
+    pub(super) fn blocks_others(&self, fetch_memory: &Budget) -> bool {
+        self.memory.bytes() > 0 && self.pool.as_ref().unwrap_or(fetch_memory).is_wanted()
     }
 }
 
@@ -54,7 +77,7 @@ impl Responder {
             filter(&mut body);
         }
         let encoded = self.head.encode_response(body)?;
-        Ok(Reply { encoded, memory })
+        Ok(Reply::new(encoded, memory))
     }
 }
 
@@ -102,7 +125,7 @@ impl<F: FileSystem> PendingResponse<F> {
     pub(super) async fn reply(self) -> Result<Option<Reply>, ReplyError> {
         let memory = MemoryPermit::nothing();
         let reply = match self.0 {
-            Kind::Ready(encoded) => Reply { encoded, memory },
+            Kind::Ready(encoded) => Reply::new(encoded, memory),
             Kind::Deferred(responder, response) => responder.reply(response.await, memory)?,
             Kind::Queued(responder, produced) => {
                 let is_silent = produced.is_silent();

@@ -6,7 +6,9 @@ use std::task::Poll;
 use parking_lot::Mutex;
 use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
+use sq_util::request_memory::SMALL_BYTES;
 
+use super::listing::Repeatable;
 use super::reply::PendingResponse;
 use crate::metrics::RequestStart;
 
@@ -15,8 +17,30 @@ pub(super) struct InFlight<F: FileSystem> {
     pub(super) pending: PendingResponse<F>,
     /// Set if metrics are enabled.
     pub(super) start: Option<RequestStart>,
-    /// Permits for the connection's budget and the node's element pool.
-    pub(super) memory: (MemoryPermit, MemoryPermit),
+    pub(super) listing: Option<Repeatable>,
+    pub(super) memory: RequestPermits,
+}
+
+/// The memory that the connection holds for one request.
+pub(super) struct RequestPermits {
+    /// From the connection's budget.
+    pub(super) own: MemoryPermit,
+    /// From the node's pools.
+    pub(super) bytes: MemoryPermit,
+    pub(super) elements: MemoryPermit,
+}
+
+impl RequestPermits {
+    /// Releases all but what covers a large response, which repeats names and elements of its request.
+    pub(super) fn keep_for(mut self, response_bytes: usize) -> Option<Self> {
+        if response_bytes <= SMALL_BYTES {
+            return None;
+        }
+        self.own = MemoryPermit::nothing();
+        self.bytes.shrink_to(response_bytes);
+        self.elements.shrink_to(response_bytes - self.bytes.bytes());
+        (self.bytes.bytes() + self.elements.bytes() > 0).then_some(self)
+    }
 }
 
 /// The queue between a connection's reader and writer.

@@ -1,0 +1,43 @@
+//! Says how the memory of a request and of its response is charged.
+
+use sq_protocol::cluster_admin::AdminCommand;
+use sq_protocol::table::{AnyRequest as R, ApiId};
+use sq_util::listing_memory::Listing;
+
+use super::cluster_admin;
+
+/// Whether the handler drops the request long before it responds, and releases its memory then.
+pub(crate) const fn releases_request_early(api: ApiId) -> bool {
+    matches!(
+        api,
+        ApiId::Produce | ApiId::Fetch | ApiId::JoinGroup | ApiId::SyncGroup
+    )
+}
+
+/// `Some` for a read whose response or work can be far larger than the request. The server may
+/// cancel it or run it again, and `dispatch` must not start it before its turn.
+pub(crate) fn as_listing(api: ApiId, request: &R) -> Option<Listing> {
+    match request {
+        R::Metadata(_) | R::OffsetFetch(_) | R::ListOffsets(_) => Some(Listing::Client),
+        R::DescribeConfigs(_)
+        | R::DescribeRolls(_)
+        | R::DescribeTopicPartitions(_)
+        | R::DescribeAcls(_)
+        | R::DescribeUserScramCredentials(_) => Some(Listing::Admin),
+        R::ListTransactions(_)
+        | R::DescribeTransactions(_)
+        | R::DescribeProducers(_)
+        | R::ListGroups(_)
+        | R::DescribeGroups(_)
+        | R::ConsumerGroupDescribe(_)
+        | R::DescribeLogDirs(_) => Some(Listing::AdminInParts(api as i16)),
+        R::ClusterAdmin(request) => match cluster_admin::parse(request).ok()? {
+            AdminCommand::Status | AdminCommand::Segments { .. } | AdminCommand::Upload { .. } => {
+                Some(Listing::Admin)
+            }
+            AdminCommand::OfflinePartitions => Some(Listing::AdminInParts(api as i16)),
+            _ => None,
+        },
+        _ => None,
+    }
+}

@@ -1,0 +1,160 @@
+//! The memory of responses that their clients do not read.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::{
+    AddPartitionsToTxnRequest, InitProducerIdRequest, ListTransactionsRequest, MetadataRequest,
+    RequestHeader,
+};
+use kafka_protocol::protocol::{Encodable, Request, StrBytes};
+use sq_sim::VirtualClock;
+use sq_util::listing_memory::Listing;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::serve_connection;
+use crate::testing::{self, TestBroker, block_on, disk, pass};
+
+const MIB: usize = 1 << 20;
+/// Twenty of these make a response that fits a pool once, but not twice.
+const NAME_BYTES: usize = 30_000;
+
+struct Client {
+    stream: DuplexStream,
+    served: JoinHandle<std::io::Result<()>>,
+}
+
+fn frame<R: Request>(version: i16, request: &R) -> Bytes {
+    let header = RequestHeader::default()
+        .with_request_api_key(R::KEY)
+        .with_request_api_version(version);
+    let mut body = BytesMut::new();
+    header
+        .encode(&mut body, R::header_version(version))
+        .unwrap();
+    request.encode(&mut body, version).unwrap();
+    let length = u32::try_from(body.len()).unwrap().to_be_bytes();
+    [&length[..], &body[..]].concat().into()
+}
+
+fn long_name(number: usize) -> StrBytes {
+    format!("{number:0NAME_BYTES$}").into()
+}
+
+impl Client {
+    /// Connects and sends a request. The stream buffers little.
+    fn send(broker: &TestBroker, request: Bytes) -> Self {
+        let ((stream, theirs), broker) = (duplex(4_096), TestBroker::clone(broker));
+        let served = tokio::spawn(async move {
+            let ((reader, writer), (_running, stop)) = (split(theirs), watch::channel(false));
+            let (reader, peer) = (
+                std::io::Cursor::new(request).chain(reader),
+                ([127, 0, 0, 1], 1),
+            );
+            serve_connection(&broker, peer.into(), reader, writer, stop).await
+        });
+        Self { stream, served }
+    }
+
+    /// The length of a response that has begun.
+    fn peek(&mut self) -> Option<u32> {
+        self.stream.read_u32().now_or_never().map(Result::unwrap)
+    }
+
+    /// Reads a response, whose length may have been read before.
+    async fn receive(&mut self, length: Option<u32>) -> usize {
+        let length = match length {
+            Some(length) => length,
+            None => self.stream.read_u32().await.unwrap(),
+        };
+        let mut body = vec![0; length as usize];
+        self.stream.read_exact(&mut body).await.unwrap()
+    }
+}
+
+/// A broker with twenty long transactional ids.
+async fn start() -> (TestBroker, VirtualClock) {
+    let clock = VirtualClock::new();
+    let broker = testing::broker(&disk(1).await, &clock, |config| {
+        config.limits.max_frame_bytes = MIB;
+        config.limits.connection_in_flight_bytes = MIB;
+        config.limits.node_in_flight_bytes = 4 * MIB;
+    })
+    .await;
+    for number in 0..20 {
+        let request = InitProducerIdRequest::default()
+            .with_transactional_id(Some(long_name(number).into()))
+            .with_transaction_timeout_ms(1_000);
+        Client::send(&broker, frame(4, &request))
+            .receive(None)
+            .await;
+    }
+    (broker, clock)
+}
+
+/// Sends a request on ten connections. Returns how many responses begin while none is read, after
+/// checking that other clients are served and that all responses arrive in the end.
+async fn count_unread(broker: &TestBroker, clock: &VirtualClock, request: &Bytes) -> usize {
+    let mut clients: Vec<_> = (0..10)
+        .map(|_| Client::send(broker, request.clone()))
+        .collect();
+    pass(clock, Duration::from_secs(5)).await;
+    let lengths: Vec<_> = clients.iter_mut().map(Client::peek).collect();
+    let few = ListTransactionsRequest::default().with_producer_id_filters(vec![(-1).into()]);
+    for other in [frame(0, &few), frame(9, &MetadataRequest::default())] {
+        Client::send(broker, other).receive(None).await;
+    }
+    let reads = clients.iter_mut().zip(&lengths);
+    let sizes = join_all(reads.map(|(client, length)| client.receive(*length))).await;
+    assert!(
+        sizes.iter().all(|size| *size > 20 * NAME_BYTES),
+        "{sizes:?}"
+    );
+    lengths.iter().flatten().count()
+}
+
+#[test]
+fn unread_listings_wait_for_memory() {
+    block_on(async {
+        let (broker, clock) = start().await;
+        let request = frame(0, &ListTransactionsRequest::default());
+        assert_eq!(count_unread(&broker, &clock, &request).await, 1);
+        let pool = broker.request_memory.listings().pool(Listing::Admin);
+        assert_eq!(pool.free_bytes(), MIB);
+    });
+}
+
+#[test]
+fn an_unread_response_keeps_the_memory_of_its_request() {
+    block_on(async {
+        let (broker, clock) = start().await;
+        let topic = |number| AddPartitionsToTxnTopic::default().with_name(long_name(number).into());
+        let request = AddPartitionsToTxnRequest::default()
+            .with_v3_and_below_topics((0..20).map(topic).collect());
+        let unread = count_unread(&broker, &clock, &frame(3, &request)).await;
+        assert!((1..=4).contains(&unread), "{unread}");
+    });
+}
+
+#[test]
+fn a_listing_ends_with_its_client_and_a_stalled_reader_makes_room() {
+    block_on(async {
+        let (broker, clock) = start().await;
+        let request = frame(0, &ListTransactionsRequest::default());
+        let stalled = Client::send(&broker, request.clone());
+        pass(&clock, Duration::from_secs(2)).await;
+        let [mut leaving, mut waiting] = [0, 1].map(|_| Client::send(&broker, request.clone()));
+        leaving.stream.shutdown().await.unwrap();
+        pass(&clock, Duration::from_secs(10)).await;
+        assert!(leaving.served.is_finished() && !stalled.served.is_finished());
+        assert_eq!(waiting.peek(), None);
+        pass(&clock, Duration::from_secs(25)).await;
+        assert!(stalled.served.is_finished());
+        assert!(waiting.receive(None).await > 20 * NAME_BYTES);
+    });
+}
