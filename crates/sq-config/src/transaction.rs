@@ -19,7 +19,8 @@ pub struct TransactionSettings {
     pub max_timeout_ms: u64,
     /// How long an unused transactional id is kept.
     pub id_expiry_ms: u64,
-    /// The limit on the estimated memory of all transactional ids on this broker.
+    /// The limit on the estimated memory of all transactional ids on this broker. At the limit, the
+    /// least recently used idle ones are evicted.
     pub memory_bytes: usize,
     /// A partition that remembers more aborted transactions moves them to its archive.
     pub max_aborted_ranges: usize,

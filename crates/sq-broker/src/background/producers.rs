@@ -7,7 +7,7 @@ use sq_sim::{Clock, FileSystem};
 use sq_util::log_throttle::LogThrottle;
 
 use crate::partition::Partition;
-use crate::topics::Topics;
+use crate::topics::{TopicMap, Topics};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -17,12 +17,31 @@ const MIN_TRANSACTION_MEMORY_MS: u64 = 900_000;
 /// Estimated memory of one producer on one partition, including map and allocator overhead.
 const ENTRY_BYTES: usize = 320;
 
+/// The same for what a partition remembers of a producer's transactions.
+const TRANSACTIONAL_BYTES: usize = 128;
+
+/// Transactional producers get half of the limit, but at least this much, so that a low limit does
+/// not stop transactions.
+const MIN_TRANSACTIONAL_SHARE_BYTES: usize = 16 << 20;
+
 /// At up to 100 bytes each, this many producers fit the 256 MiB limit of a state snapshot.
 const MAX_PER_PARTITION: usize = 2_500_000;
 
 /// The most producers of one partition, given `limits.producer_state_bytes`.
 pub(crate) fn max_per_partition(limit_bytes: usize) -> usize {
     (limit_bytes / ENTRY_BYTES).min(MAX_PER_PARTITION)
+}
+
+/// The estimated memory of all producers on all partitions.
+pub(crate) fn used_bytes<F: FileSystem>(topics: &TopicMap<F>) -> usize {
+    let partitions = topics.all().flat_map(|topic| topic.partitions());
+    let sizes = partitions.filter_map(|partition| {
+        partition.with_state(|state, _| {
+            let transactional = state.transactions.producers().len();
+            state.producers.len() * ENTRY_BYTES + transactional * TRANSACTIONAL_BYTES
+        })
+    });
+    sizes.sum()
 }
 
 pub(super) async fn run<F: FileSystem>(
@@ -32,6 +51,7 @@ pub(super) async fn run<F: FileSystem>(
     max_transaction_ms: u64,
 ) {
     let (throttle, mut evicted, mut last) = (LogThrottle::default(), 0, None);
+    let crowding = LogThrottle::default();
     loop {
         clock.sleep(CHECK_INTERVAL).await;
         let Some((current, now_ms)) = topics
@@ -48,15 +68,25 @@ pub(super) async fn run<F: FileSystem>(
                 transactions.expire(now_ms, idle_ms, |id| table.contains(id));
                 table.expire(now_ms);
                 table.shrink();
-                table.len()
+                (table.len(), transactions.producers().len())
             })
         };
         let partitions = current.all().flat_map(|topic| topic.partitions());
         let (partitions, sizes): (Vec<_>, Vec<_>) = partitions
-            .filter_map(|p| Some((p, expire(p).filter(|size| *size > 0)?)))
+            .map(|partition| (partition, expire(partition).unwrap_or_default()))
             .unzip();
-        let cap = fair_cap(sizes, limit_bytes / ENTRY_BYTES);
-        for partition in partitions {
+        let (cap, transactional_cap) = caps(&sizes, limit_bytes);
+        for (partition, (size, transactional)) in partitions.into_iter().zip(sizes) {
+            let is_crowded = transactional >= transactional_cap;
+            partition.set_crowded(is_crowded);
+            if is_crowded && transactional > 0 && crowding.should_log(clock.now()).is_some() {
+                tracing::warn!(id = %partition.id(), producers = transactional, limit_bytes,
+                    "new transactional producers wait until older ones expire; \
+                     raise limits.producer_state_bytes or reuse transactional ids");
+            }
+            if size == 0 {
+                continue;
+            }
             partition.with_state(|state, _| {
                 let table = &mut state.producers;
                 table.evict_to(cap, |id| state.transactions.has_open(id));
@@ -73,6 +103,24 @@ pub(super) async fn run<F: FileSystem>(
             evicted = 0;
         }
     }
+}
+
+/// Given each partition's idempotent and transactional producers: how many of the former it may keep,
+/// and with how many of the latter it takes no more.
+fn caps(sizes: &[(usize, usize)], limit_bytes: usize) -> (usize, usize) {
+    let (mut idempotent, mut transactional): (Vec<_>, Vec<_>) = sizes.iter().copied().unzip();
+    idempotent.retain(|size| *size > 0);
+    transactional.retain(|size| *size > 0);
+    let used = transactional.iter().sum::<usize>() * TRANSACTIONAL_BYTES;
+    let rest = limit_bytes - used.min(limit_bytes / 2);
+    let share = (limit_bytes / 2).max(MIN_TRANSACTIONAL_SHARE_BYTES);
+    // The large tables do not shrink while the small ones catch up.
+    let transactional_cap = if used / 2 >= share {
+        0
+    } else {
+        fair_cap(transactional, share / TRANSACTIONAL_BYTES)
+    };
+    (fair_cap(idempotent, rest / ENTRY_BYTES), transactional_cap)
 }
 
 /// The largest per-partition size that keeps the total within `budget`. Only the largest tables
@@ -108,6 +156,18 @@ mod tests {
             last = partition.enqueue(NewBatch::new(bytes, &header)).await.ok();
         }
         last.unwrap().outcome().await.unwrap().base_offset
+    }
+
+    #[test]
+    fn transactional_producers_share_the_node_limit() {
+        const ANY: usize = usize::MAX;
+        // Room for a million idempotent producers, or half of them and 1,250,000 transactional ones.
+        let caps = |sizes: &[_]| caps(sizes, 1_000_000 * ENTRY_BYTES);
+        assert_eq!(caps(&[(1_000_000, 0)]), (ANY, ANY));
+        assert_eq!(caps(&[(1_000_000, 250_000)]), (900_000, ANY));
+        assert_eq!(caps(&[(600_000, 1_300_000), (0, 10)]), (500_000, 1_249_990));
+        assert_eq!(caps(&[(0, 1_250_000), (0, 1_250_000)]), (ANY, 0));
+        assert_eq!(super::caps(&[(1, 10_000)], 1024), (ANY, ANY));
     }
 
     #[test]

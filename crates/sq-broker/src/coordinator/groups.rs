@@ -331,7 +331,11 @@ impl GroupCoordinator {
 
     /// The groups that this broker coordinates.
     pub(crate) async fn list(&self) -> Result<Vec<ListedGroup>, ResponseError> {
-        self.collect(|| durable(|groups, _| groups.list())).await
+        let mut listed = Vec::new();
+        for shard in self.listed_shards() {
+            listed.extend(Self::list_on(shard, durable(|groups, _| groups.list())).await?);
+        }
+        Ok(listed)
     }
 
     /// Reads from every shard that is loaded here, without waiting for the state log.

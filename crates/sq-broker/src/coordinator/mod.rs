@@ -3,6 +3,7 @@
 //! Each hashes its keys to the partitions of an internal topic, its state log. The leader of a
 //! partition coordinates that partition's keys in a [`Shard`].
 
+mod eviction;
 mod groups;
 mod host;
 mod lifecycle;
@@ -15,6 +16,7 @@ mod tests;
 mod transactions;
 
 use std::fmt;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 pub(crate) use groups::{GROUPS_KIND, GroupCoordinator};
@@ -91,6 +93,11 @@ impl<M: Machine> Coordinator<M> {
         }
     }
 
+    /// The estimated memory of the shards that are loaded here.
+    pub(crate) fn used_bytes(&self) -> usize {
+        self.env.used_bytes.load(Relaxed)
+    }
+
     /// The hash is part of the stored format.
     fn shard(&self, key: &str) -> Option<&ShardHandle<M>> {
         let shards = self.shards();
@@ -121,35 +128,29 @@ impl<M: Machine> Coordinator<M> {
         Queued(sent.map(|()| response))
     }
 
-    /// Runs a job on every shard that this broker leads, and joins the lists that they return.
-    async fn collect<T>(
-        &self,
-        job: impl Fn() -> (Job<M>, oneshot::Receiver<Vec<T>>),
-    ) -> Result<Vec<T>, ResponseError> {
-        let mut listed = Vec::new();
-        for shard in self.shards() {
-            if shard
-                .leader()
-                .is_some_and(|leader| leader != self.env.broker_id)
-            {
-                continue;
-            }
-            let (job, response) = job();
-            match Queued(shard.send(job).await.map(|()| response))
-                .response()
-                .await
-            {
-                // Clients do not retry a listing after `NOT_COORDINATOR`.
-                Err(ResponseError::NotCoordinator) => {
-                    return Err(ResponseError::CoordinatorNotAvailable);
-                }
-                items => listed.extend(items?),
-            }
-        }
-        Ok(listed)
+    /// The shards that a listing covers: those that no other broker leads.
+    fn listed_shards(&self) -> Vec<&ShardHandle<M>> {
+        let is_own = |leader| leader == self.env.broker_id;
+        let shards = self.shards().iter();
+        shards
+            .filter(|shard| shard.leader().is_none_or(is_own))
+            .collect()
     }
 
-    /// Reads from every shard that is loaded here, without waiting for the state log.
+    /// Runs one job of a listing.
+    async fn list_on<T>(
+        shard: &ShardHandle<M>,
+        (job, response): (Job<M>, oneshot::Receiver<T>),
+    ) -> Result<T, ResponseError> {
+        let queued = Queued(shard.send(job).await.map(|()| response));
+        queued.response().await.map_err(|error| match error {
+            // Clients do not retry a listing after `NOT_COORDINATOR`.
+            ResponseError::NotCoordinator => ResponseError::CoordinatorNotAvailable,
+            other => other,
+        })
+    }
+
+    /// Runs a job on every shard that is loaded here, without waiting for the state log.
     async fn inspect_shards<T: Send + 'static>(
         &self,
         read: impl Fn(&mut Shard<M>) -> Vec<T> + Clone + Send + 'static,
@@ -160,7 +161,11 @@ impl<M: Machine> Coordinator<M> {
                 continue;
             }
             let (read, (reply, response)) = (read.clone(), oneshot::channel());
-            let job = move |shard: &mut Shard<M>| drop(reply.send(read(shard)));
+            let job = move |shard: &mut Shard<M>| {
+                if !reply.is_closed() {
+                    drop(reply.send(read(shard)));
+                }
+            };
             if shard.send(Box::new(job)).await.is_ok() {
                 all.extend(response.await.unwrap_or_default());
             }

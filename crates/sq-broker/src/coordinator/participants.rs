@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use prost::Message;
 use sq_coordinator::transaction::{Answer, Call, Markers, Participant};
 use sq_meta::{BrokerId, TopicId};
 use sq_protocol::batch::Marker;
 use sq_sim::{Clock, FileSystem};
+use tokio::sync::Semaphore;
 
 use super::GroupCoordinator;
 use crate::partition::Partition;
@@ -19,6 +21,8 @@ use crate::topics::Topics;
 
 /// The time limit of one attempt to reach a participant or a coordinator.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The markers that a broker writes at once. A write takes far more memory than its participant.
+pub(super) const MAX_MARKER_WRITES: usize = 16_384;
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 const WARN_INTERVAL: Duration = Duration::from_mins(1);
@@ -38,6 +42,7 @@ pub(super) struct BrokerParticipants<F: FileSystem> {
     pub(super) topics: Weak<Topics<F>>,
     pub(super) groups: Arc<GroupCoordinator>,
     pub(super) clock: Arc<dyn Clock>,
+    pub(super) writes: Semaphore,
 }
 
 pub(super) async fn within<T>(
@@ -73,16 +78,15 @@ impl<F: FileSystem> BrokerParticipants<F> {
 
     async fn write_one(&self, participant: &Participant, marker: Marker) -> Option<()> {
         let Some(group_id) = &participant.group_id else {
-            let partition = self.partition(participant)?;
+            let partition = self.partition(participant);
+            let partition = partition.filter(|p| p.has_room_for(marker.producer_id))?;
             // Retention goes by this time, and this broker's clock may be behind.
             let now_ms = self.topics.upgrade()?.expiry_clock().latest_ms();
             return partition.write_marker(marker, now_ms).await.ok();
         };
         let id = group_id.clone();
         let queued = self.groups.submit_job(group_id, move |shard, reply| {
-            if shard
-                .transition(|groups, cx| groups.end_transaction(cx, &id, marker))
-                .is_some()
+            if shard.transition(|groups, cx| groups.end_transaction(cx, &id, marker)) == Some(true)
             {
                 // A repeat writes nothing, and its original may not be synced.
                 shard.confirm();
@@ -145,14 +149,26 @@ impl<F: FileSystem> Participants for BrokerParticipants<F> {
     }
 
     async fn write(&self, markers: &Markers) -> Vec<bool> {
-        let write = |participant| async move {
-            let written = self.write_one(participant, markers.marker());
-            within(&*self.clock, CALL_TIMEOUT, written)
-                .await
-                .flatten()
-                .is_some()
+        let mut accepted = vec![false; markers.participants.len()];
+        let admit = |index: usize| async move { (index, self.writes.acquire().await) };
+        let writes =
+            stream::iter(0..accepted.len())
+                .then(admit)
+                .map(|(index, permit)| async move {
+                    let (_permit, participant) = (permit, markers.participants.get(index)?);
+                    self.write_one(participant, markers.marker()).await?;
+                    Some(index)
+                });
+        let mut writes = writes.buffer_unordered(MAX_MARKER_WRITES).boxed();
+        let writing = async {
+            while let Some(written) = writes.next().await {
+                if let Some(accepted) = written.and_then(|index| accepted.get_mut(index)) {
+                    *accepted = true;
+                }
+            }
         };
-        join_all(markers.participants.iter().map(write)).await
+        within(&*self.clock, CALL_TIMEOUT, writing).await;
+        accepted
     }
 
     async fn deliver(&self, mut markers: Markers) {

@@ -143,7 +143,7 @@ impl<M: Machine> Shard<M> {
                 timer.set(sleep_until(deadline_ms));
             }
             // Sessions must not expire while heartbeats are held back.
-            let has_room = self.log.queued_bytes() < MAX_QUEUED_BYTES;
+            let has_room = self.has_room();
             tokio::select! {
                 biased;
                 result = self.log.progress() => match result {
@@ -152,8 +152,9 @@ impl<M: Machine> Shard<M> {
                 },
                 () = &mut timer, if has_room => {
                     timer_ms = None;
-                    self.run_queued(&mut jobs);
-                    M::expire(&mut self);
+                    if self.run_queued(&mut jobs) {
+                        M::expire(&mut self);
+                    }
                 }
                 Some(job) = jobs.recv(), if has_room => {
                     job(&mut self);
@@ -164,10 +165,22 @@ impl<M: Machine> Shard<M> {
         }
     }
 
-    fn run_queued(&mut self, jobs: &mut mpsc::Receiver<Job<M>>) {
-        for job in (0..jobs.len()).map_while(|_| jobs.try_recv().ok()) {
-            job(self);
+    /// Whether the log may take more records. A small request can write a large one.
+    pub(super) fn has_room(&self) -> bool {
+        self.log.queued_bytes() < MAX_QUEUED_BYTES
+    }
+
+    /// Runs the jobs that are queued now. Returns false if some have to wait for the log.
+    fn run_queued(&mut self, jobs: &mut mpsc::Receiver<Job<M>>) -> bool {
+        for _ in 0..jobs.len() {
+            if !self.has_room() {
+                return false;
+            }
+            if let Ok(job) = jobs.try_recv() {
+                job(self);
+            }
         }
+        true
     }
 
     pub(super) fn now_ms(&self) -> u64 {

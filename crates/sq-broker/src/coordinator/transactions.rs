@@ -12,16 +12,21 @@ use kafka_protocol::ResponseError;
 use prost::Message;
 use rand::rngs::StdRng;
 use sq_config::TransactionSettings;
-use sq_coordinator::transaction::{Answer, Call, Context, Effects, Record, Transactions, Verify};
+use sq_coordinator::transaction::{
+    Answer, Call, Context, Effects, Record, Refusal, Transactions, Verify,
+};
 use sq_meta::BrokerId;
 use sq_meta::internal::ARCHIVE_LEVEL;
 use sq_replication::peer::Handler;
 use sq_sim::FileSystem;
 use sq_util::log_throttle::LogThrottle;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
+use super::eviction::Evictions;
 use super::host::BrokerHost;
-use super::participants::{BrokerParticipants, CALL_TIMEOUT, Participants, within};
+use super::participants::{
+    BrokerParticipants, CALL_TIMEOUT, MAX_MARKER_WRITES, Participants, within,
+};
 use super::shard::{Env, Job, LogSettings, Machine, Shard};
 use super::{Coordinator, GroupCoordinator};
 use crate::topics::Topics;
@@ -37,16 +42,20 @@ pub(crate) type TransactionCoordinator = Coordinator<TransactionMachine>;
 
 type Verdict = Result<Answer, ResponseError>;
 
+/// The caller owns the request, so that it takes no memory once the caller has given up.
+type Verifying = (Weak<Verify>, oneshot::Sender<Result<Answer, Refusal>>);
+
 pub(crate) struct Shared {
     config: TransactionSettings,
     participants: Arc<dyn Participants>,
+    pub(super) evictions: Evictions,
 }
 
 #[derive(Default)]
 pub(crate) struct TransactionMachine {
-    transactions: Transactions,
+    pub(super) transactions: Transactions,
     /// The requests that wait for an id's transaction to complete.
-    waiting: BTreeMap<String, Vec<(Verify, oneshot::Sender<Verdict>)>>,
+    waiting: BTreeMap<String, Vec<Verifying>>,
 }
 
 impl Machine for TransactionMachine {
@@ -87,7 +96,10 @@ impl Machine for TransactionMachine {
 }
 
 impl Shard<TransactionMachine> {
-    fn transition<T>(&mut self, step: impl FnOnce(&mut Transactions, &mut Context<'_>) -> T) -> T {
+    pub(super) fn transition<T>(
+        &mut self,
+        step: impl FnOnce(&mut Transactions, &mut Context<'_>) -> T,
+    ) -> T {
         let mut cx = Context {
             config: &self.env.shared.config,
             now_ms: self.now_ms(),
@@ -118,20 +130,24 @@ impl Shard<TransactionMachine> {
     fn complete(&mut self, id: &str, number: u32) {
         self.transition(|transactions, cx| transactions.complete(cx, id, number));
         for (request, reply) in self.machine.waiting.remove(id).unwrap_or_default() {
-            self.verify(request, reply);
+            if self.has_room() {
+                self.verify((request, reply));
+            } else {
+                drop(reply.send(Err(ResponseError::ConcurrentTransactions.into())));
+            }
         }
     }
 
-    fn verify(&mut self, request: Verify, reply: oneshot::Sender<Verdict>) {
-        if reply.is_closed() {
+    fn verify(&mut self, (request, reply): Verifying) {
+        let Some(request) = request.upgrade() else {
             return;
-        }
+        };
         let verdict = self.transition(|transactions, cx| transactions.verify(cx, &request));
         match &verdict {
-            Err(ResponseError::ConcurrentTransactions) => {
+            Err(Refusal::Error(ResponseError::ConcurrentTransactions)) => {
                 let waiting = self.machine.waiting.entry(request.id.clone()).or_default();
                 waiting.retain(|(_, reply)| !reply.is_closed());
-                return waiting.push((request, reply));
+                return waiting.push((Arc::downgrade(&request), reply));
             }
             // A stale number opens nothing that its marker will not end.
             Ok(answer) if !answer.accepted.contains(&false) && self.log.has_lease() => {}
@@ -151,6 +167,7 @@ impl TransactionCoordinator {
         let participants = BrokerParticipants {
             topics: Arc::downgrade(topics),
             groups: Arc::clone(groups),
+            writes: Semaphore::new(MAX_MARKER_WRITES),
             clock: Arc::clone(&groups.env.clock),
         };
         let env = Env {
@@ -171,6 +188,7 @@ impl TransactionCoordinator {
             shared: Shared {
                 config,
                 participants: Arc::new(participants),
+                evictions: Evictions::default(),
             },
             used_bytes: 0.into(),
             memory_warnings: LogThrottle::default(),
@@ -199,10 +217,21 @@ impl TransactionCoordinator {
 
     /// Verifies or adds participants, if this broker is the coordinator.
     pub(crate) async fn verify_here(&self, request: Verify) -> Verdict {
-        let (id, clock) = (request.id.clone(), &*self.env.clock);
+        let (request, clock) = (Arc::new(request), &*self.env.clock);
         let verifying = async {
-            let queued = self.submit_job(&id, |shard, reply| shard.verify(request, reply));
-            queued.await.response().await?
+            loop {
+                let weak = Arc::downgrade(&request);
+                let queued =
+                    self.submit_job(&request.id, |shard, reply| shard.verify((weak, reply)));
+                match queued.await.response().await? {
+                    Ok(answer) => return Ok(answer),
+                    Err(Refusal::Error(error)) => return Err(error),
+                    Err(Refusal::NeedsMemory(bytes)) => self.make_room(&request.id, bytes).await?,
+                    Err(Refusal::NeedsProducerId) => {
+                        return Err(ResponseError::InvalidProducerIdMapping);
+                    }
+                }
+            }
         };
         within(clock, COMPLETION_WAIT, verifying)
             .await
@@ -239,25 +268,31 @@ impl TransactionCoordinator {
         queued.await.response().await
     }
 
-    /// What `select` returns for the ids that this broker coordinates.
+    /// What `select` returns for the ids that this broker coordinates. It reads them a page at a time,
+    /// so that producers are served in between and a cancelled listing stops.
     pub(crate) async fn list<T: Send + 'static>(
         &self,
         select: impl Fn(&Record) -> Option<T> + Clone + Send + 'static,
     ) -> Result<Vec<T>, ResponseError> {
-        let job = move || {
-            let (select, (reply, response)) = (select.clone(), oneshot::channel());
-            let job = move |shard: &mut Shard<TransactionMachine>| {
-                let listed = shard
-                    .machine
-                    .transactions
-                    .iter(None)
-                    .filter_map(select)
-                    .collect();
-                shard.respond(reply, listed);
-            };
-            (Box::new(job) as Job<_>, response)
-        };
-        self.collect(job).await
+        let mut listed = Vec::new();
+        for shard in self.listed_shards() {
+            let mut after = None::<String>;
+            loop {
+                let (select, (reply, response)) = (select.clone(), oneshot::channel());
+                let job = move |shard: &mut Shard<TransactionMachine>| {
+                    let (all, mut page) = (&shard.machine.transactions, Vec::new());
+                    let last = all.page(after.as_deref(), |record| page.extend(select(record)));
+                    shard.respond(reply, (page, last));
+                };
+                let (page, last) = Self::list_on(shard, (Box::new(job), response)).await?;
+                listed.extend(page);
+                after = last;
+                if after.is_none() {
+                    break;
+                }
+            }
+        }
+        Ok(listed)
     }
 
     /// When each open transaction that this broker coordinates began.

@@ -1,6 +1,7 @@
 //! The partition handle used by request handlers and background tasks.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use sq_meta::placement::ReplicaCount;
 use sq_protocol::batch::{BatchHeader, Marker};
@@ -31,6 +32,8 @@ use super::{
 pub struct Partition<F: FileSystem>(
     Backend<Arc<LocalPartition<F>>, Arc<ReplicatedPartition>>,
     Option<Arc<PartitionArchive<F>>>,
+    /// Whether its transactional producers have used up their share of the memory.
+    Arc<AtomicBool>,
 );
 
 #[derive(Clone, Debug)]
@@ -41,7 +44,7 @@ enum Backend<L, R> {
 
 impl<F: FileSystem> Clone for Partition<F> {
     fn clone(&self) -> Self {
-        Self(self.0.clone(), self.1.clone())
+        Self(self.0.clone(), self.1.clone(), Arc::clone(&self.2))
     }
 }
 
@@ -57,7 +60,7 @@ impl<F: FileSystem> Partition<F> {
     ) -> Self {
         let archive = PartitionArchive::new(&env, ArchiveView::named(&env, &id));
         let local = LocalPartition::start(env, id, config, leader_epoch);
-        Self(Backend::Local(local), archive)
+        Self(Backend::Local(local), archive, Arc::default())
     }
 
     /// Starts this broker's side of a replicated partition. Call it once per partition and replicator.
@@ -73,7 +76,11 @@ impl<F: FileSystem> Partition<F> {
             ReplicatedPartition::start(env.as_ref(), replicator, id, meta_id, config, replicas);
         let view = ArchiveView::new(replicator.cluster().watch(), meta_id);
         let archive = PartitionArchive::new(env.as_ref(), Some(view));
-        Self(Backend::Replicated(Arc::new(partition)), archive)
+        Self(
+            Backend::Replicated(Arc::new(partition)),
+            archive,
+            Arc::default(),
+        )
     }
 
     /// Whether the partition belongs to a cluster.
@@ -236,6 +243,18 @@ impl<F: FileSystem> Partition<F> {
             .committed()
             .await?;
         self.sync().await
+    }
+
+    pub(crate) fn set_crowded(&self, is_crowded: bool) {
+        self.2.store(is_crowded, Relaxed);
+    }
+
+    /// Whether a transactional producer's batches and markers may be written. A crowded partition
+    /// makes new producers wait, because it cannot safely forget the others early.
+    pub(crate) fn has_room_for(&self, producer_id: i64) -> bool {
+        !self.2.load(Relaxed)
+            || self.with_state(|state, _| state.transactions.producers().contains_key(&producer_id))
+                == Some(true)
     }
 
     /// Runs `action` on the state and the live log's start offset, if the log is open. The state

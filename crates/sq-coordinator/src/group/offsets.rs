@@ -229,7 +229,7 @@ impl Groups {
     }
 
     /// Only growth counts, so running consumers can still commit when the memory is used up.
-    pub(super) fn check_memory(
+    fn check_memory(
         &self,
         cx: &Context<'_>,
         id: &str,

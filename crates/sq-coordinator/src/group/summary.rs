@@ -22,6 +22,18 @@ impl Groups {
         self.by_id.keys().cloned().collect()
     }
 
+    /// The groups that have an offset in a topic.
+    pub fn ids_with_offsets_in(&self, cx: &Context<'_>, topic: &str) -> Vec<String> {
+        let Some(topic) = cx.topics.named(topic) else {
+            return Vec::new();
+        };
+        let found = self.by_id.iter().filter(|(_, group)| {
+            let mut offsets = group.offsets.range((topic.id, 0)..=(topic.id, i32::MAX));
+            offsets.any(|(_, committed)| committed.offset >= 0)
+        });
+        found.map(|(id, _)| id.clone()).collect()
+    }
+
     /// Summarizes those of `ids` that exist here, or all groups.
     pub fn summarize(&self, cx: &Context<'_>, ids: Option<&[String]>) -> Vec<GroupSummary> {
         let summarize = |(id, group): (&String, &Group)| group.summarize(cx, id);

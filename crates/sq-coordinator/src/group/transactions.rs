@@ -19,7 +19,7 @@ use sq_protocol::batch::Marker;
 use super::context::{ITEM_BYTES, TopicPartition, wire};
 use super::offsets::{Change, to_records};
 use super::record::{Committed, Progress, Record, TransactionRecord};
-use super::{Context, Groups};
+use super::{Context, Groups, group_bytes};
 
 /// How long an ended transaction's number is kept. Only a request in flight needs it.
 const ENDED_RETENTION_MS: u64 = 3_600_000;
@@ -139,6 +139,39 @@ impl Groups {
             .any(|(_, transaction)| transaction.has_pending())
     }
 
+    /// The memory that a producer's first record in a group takes.
+    fn entry_growth(&self, id: &str, producer_id: i64) -> usize {
+        match self.by_id.get(id) {
+            Some(group) if group.transactions.contains_key(&producer_id) => 0,
+            Some(_) => ITEM_BYTES,
+            None => ITEM_BYTES + group_bytes(id),
+        }
+    }
+
+    /// The memory that pending offsets take. A partition's only one counts as replacing its committed
+    /// offset, so that running applications go on when the memory is used up.
+    fn pending_growth(
+        &self,
+        id: &str,
+        producer_id: i64,
+        offsets: &BTreeMap<TopicPartition, Committed>,
+    ) -> usize {
+        let own = self.transaction(id, producer_id);
+        let replaced = offsets.keys().filter_map(|key| {
+            if self
+                .transactions(id)
+                .any(|(_, t)| t.pending.contains_key(key))
+            {
+                own?.pending.get(key)
+            } else {
+                self.by_id.get(id)?.offsets.get(key)
+            }
+        });
+        let freed: usize = replaced.map(Committed::bytes).sum();
+        let needed: usize = offsets.values().map(Committed::bytes).sum();
+        self.entry_growth(id, producer_id) + needed.saturating_sub(freed)
+    }
+
     pub fn commit_in_transaction(
         &mut self,
         cx: &mut Context<'_>,
@@ -163,7 +196,9 @@ impl Groups {
                 // The marker came first. The retry is verified again, and gets the final answer.
                 return Err(ResponseError::CoordinatorLoadInProgress);
             }
-            groups.check_memory(cx, id, &offsets)?;
+            if groups.pending_growth(id, commit.producer_id, &offsets) > cx.free_bytes {
+                return Err(ResponseError::InvalidCommitOffsetSize);
+            }
             let pending: Vec<_> = offsets
                 .into_iter()
                 .map(|(key, mut offset)| {
@@ -185,12 +220,16 @@ impl Groups {
         })
     }
 
-    /// Applies a transaction's marker, unless it is a repeat.
-    pub fn end_transaction(&mut self, cx: &mut Context<'_>, id: &str, marker: Marker) {
+    /// Applies a transaction's marker, unless it is a repeat. Returns false if it must be sent again,
+    /// because the producer has nothing in the group and there is no memory to remember its number.
+    pub fn end_transaction(&mut self, cx: &mut Context<'_>, id: &str, marker: Marker) -> bool {
         let producer_id = marker.producer_id;
         let Some(number) = marker.number.filter(|n| !self.is_past(id, producer_id, *n)) else {
-            return;
+            return true;
         };
+        if self.entry_growth(id, producer_id) > cx.free_bytes {
+            return false;
+        }
         let open = self.transaction(id, producer_id);
         if let Some(open) = open.filter(|open| marker.is_commit && open.progress.number == number) {
             // Written before the end, so that a crash in between repeats them.
@@ -208,6 +247,7 @@ impl Groups {
             updated_ms: cx.wall_ms,
         };
         self.write_all(cx, records(id, producer_id, Some(progress), []));
+        true
     }
 
     /// Drops each partition's pending offsets that come before the given order.

@@ -13,6 +13,7 @@
 //! has already ended, so a deposed coordinator needs no fence.
 
 mod call;
+mod eviction;
 mod record;
 mod requests;
 #[cfg(test)]
@@ -22,10 +23,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 pub use call::{Answer, Call, Markers, Verify};
+pub use eviction::IdleId;
 pub use record::{Participant, Phase, Producer, Record};
 pub use requests::{End, Init, Refusal};
 use sq_config::TransactionSettings;
 use sq_util::quote::quote;
+
+/// A page of a listing ends after this much state.
+const PAGE_BYTES: usize = 4 << 20;
 
 /// The environment of one transition.
 #[derive(Debug)]
@@ -79,6 +84,17 @@ impl Transactions {
         all.map(|(_, (record, _))| record)
     }
 
+    /// Visits some of the ids after `after`. Returns the last one if more may follow.
+    pub fn page(&self, after: Option<&str>, mut visit: impl FnMut(&Record)) -> Option<String> {
+        let mut bytes = 0;
+        let last = self.iter(after).find(|record| {
+            visit(record);
+            bytes += record.bytes();
+            bytes >= PAGE_BYTES
+        });
+        last.map(|record| record.id.clone())
+    }
+
     /// The transactions that are not complete.
     pub fn open(&self) -> impl Iterator<Item = &Record> {
         self.open.iter().filter_map(|id| self.get(id))
@@ -92,7 +108,8 @@ impl Transactions {
     /// Starts the timers and repeats the markers of decided transactions. With `has_gaps`, records
     /// were lost.
     pub fn resume(&mut self, cx: &mut Context<'_>, has_gaps: bool) {
-        for mut record in self.iter(None).cloned().collect::<Vec<_>>() {
+        let replayed = std::mem::take(self).by_id;
+        for (mut record, _) in replayed.into_values() {
             record.is_retired |= has_gaps;
             if record.phase().is_preparing() {
                 send_markers(cx, &record);
@@ -172,7 +189,7 @@ impl Transactions {
         self.put(record, timer_ms);
     }
 
-    fn put(&mut self, record: Record, timer_ms: u64) {
+    fn put(&mut self, mut record: Record, timer_ms: u64) {
         if let Some((old, at)) = self.by_id.remove(&record.id) {
             self.bytes -= old.bytes();
             self.open.remove(&old.id);
@@ -181,6 +198,8 @@ impl Transactions {
         if record.phase() == Phase::Dead {
             return;
         }
+        // The estimate does not count the room that duplicates have left.
+        record.participants.shrink_to_fit();
         self.bytes += record.bytes();
         if record.phase().is_open() {
             self.open.insert(record.id.clone());

@@ -53,7 +53,7 @@ pub enum Phase {
     PrepareAbort = 3,
     CompleteCommit = 4,
     CompleteAbort = 5,
-    /// The id has expired.
+    /// The id has expired or was evicted.
     Dead = 6,
 }
 
@@ -101,11 +101,13 @@ impl Record {
         }
     }
 
-    /// Estimated memory. The id is stored three times.
+    /// Estimated memory. An idle id is stored three times. An open transaction has two more copies
+    /// of it, and its markers have one of the participants.
     pub(super) fn bytes(&self) -> usize {
         let groups = self.participants.iter().flat_map(|p| &p.group_id);
         let names: usize = groups.map(String::len).sum();
-        384 + 3 * self.id.len() + size_of_val(self.participants.as_slice()) + names
+        let copies = if self.participants.is_empty() { 3 } else { 5 };
+        384 + copies * self.id.len() + 2 * (size_of_val(self.participants.as_slice()) + names)
     }
 }
 

@@ -9,10 +9,8 @@ use sq_protocol::batch::Marker;
 use super::{Answer, Context, Phase, Producer, Record, Transactions, Verify};
 use crate::group::MAX_ID_BYTES;
 
-/// Keeps a record within the log's batch size. It holds about 300,000 partitions.
-const MAX_RECORD_BYTES: usize = 16 << 20;
-/// A known id may grow to this beyond the memory limit, so that running producers can go on.
-const ALLOWED_RECORD_BYTES: usize = 16 << 10;
+/// Keeps a record within the log's batch size. The estimate counts about 300,000 partitions twice.
+const MAX_RECORD_BYTES: usize = 32 << 20;
 
 /// Why a request was not carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +18,8 @@ pub enum Refusal {
     Error(ResponseError),
     /// Repeat the request with an unused producer id.
     NeedsProducerId,
+    /// Repeat the request once this many bytes are free.
+    NeedsMemory(usize),
 }
 
 impl From<ResponseError> for Refusal {
@@ -118,7 +118,8 @@ impl Transactions {
         Ok(producer)
     }
 
-    /// The state of an unknown id. A producer whose id has expired may continue under a new one.
+    /// The state of an unknown id. The producer of an expired or evicted id may continue under a new
+    /// producer id.
     fn create(
         &self,
         cx: &Context<'_>,
@@ -131,28 +132,25 @@ impl Transactions {
             is_retired: true,
             ..Record::default()
         };
-        self.check_memory(cx, &record)
-            .map(|()| record)
-            .map_err(Refusal::from)
+        self.check_memory(cx, &record).map(|()| record)
     }
 
-    fn check_memory(&self, cx: &Context<'_>, record: &Record) -> Result<(), ResponseError> {
-        let room = self.get(&record.id).map_or(cx.free_bytes, |known| {
-            let room = known.bytes().saturating_add(cx.free_bytes);
-            room.clamp(ALLOWED_RECORD_BYTES, MAX_RECORD_BYTES)
-        });
-        if record.bytes() > room {
-            return Err(PolicyViolation);
+    fn check_memory(&self, cx: &Context<'_>, record: &Record) -> Result<(), Refusal> {
+        let (bytes, before) = (
+            record.bytes(),
+            self.get(&record.id).map_or(0, Record::bytes),
+        );
+        match bytes.saturating_sub(before) {
+            _ if bytes > MAX_RECORD_BYTES.min(cx.config.memory_bytes) => {
+                Err(PolicyViolation.into())
+            }
+            growth if growth > cx.free_bytes => Err(Refusal::NeedsMemory(growth)),
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     /// Verifies or adds participants.
-    pub fn verify(
-        &mut self,
-        cx: &mut Context<'_>,
-        request: &Verify,
-    ) -> Result<Answer, ResponseError> {
+    pub fn verify(&mut self, cx: &mut Context<'_>, request: &Verify) -> Result<Answer, Refusal> {
         let record = self.get(&request.id).filter(|record| !record.is_retired);
         let record = record.ok_or(InvalidProducerIdMapping)?;
         record.check_producer(request.producer)?;
@@ -164,7 +162,7 @@ impl Transactions {
             return Ok(Answer::new(record.number, accepted));
         }
         if record.phase().is_preparing() {
-            return Err(ConcurrentTransactions);
+            return Err(ConcurrentTransactions.into());
         }
         let mut record = record.clone();
         if !is_ongoing {

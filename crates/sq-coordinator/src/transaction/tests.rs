@@ -46,17 +46,22 @@ impl Fixture {
                 Ok(producer) => return Ok(producer),
                 Err(Refusal::Error(error)) => return Err(error),
                 Err(Refusal::NeedsProducerId) => self.last_id += 1,
+                Err(Refusal::NeedsMemory(bytes)) => panic!("needs {bytes} bytes"),
             }
             assert!(unused.replace(self.last_id).is_none());
         }
     }
 
     fn init(&mut self, current: Option<Producer>) -> Result<Producer, ResponseError> {
+        self.init_as("t", current)
+    }
+
+    fn init_as(&mut self, id: &str, current: Option<Producer>) -> Result<Producer, ResponseError> {
         let request = Init {
             timeout_ms: TIMEOUT_MS,
             current,
         };
-        self.with_id(|state, cx, unused| state.init(cx, "t", request, unused))
+        self.with_id(|state, cx, unused| state.init(cx, id, request, unused))
     }
 
     fn verify(
@@ -71,8 +76,31 @@ impl Fixture {
             participants: vec![Participant::partition(Uuid::max(), partition)],
             adds,
         };
-        let answer = self.run(|state, cx| state.verify(cx, &request))?;
-        Ok(answer.accepted[0].then_some(answer.number))
+        match self.run(|state, cx| state.verify(cx, &request)) {
+            Ok(answer) => Ok(answer.accepted[0].then_some(answer.number)),
+            Err(Refusal::Error(error)) => Err(error),
+            Err(other) => panic!("{other:?}"),
+        }
+    }
+
+    fn add(&mut self, producer: Producer, partitions: &[i32]) -> Result<(), Refusal> {
+        let participant = |index: &i32| Participant::partition(Uuid::max(), *index);
+        let request = Verify {
+            id: "t".to_owned(),
+            producer,
+            participants: partitions.iter().map(participant).collect(),
+            adds: true,
+        };
+        self.run(|state, cx| state.verify(cx, &request)).map(drop)
+    }
+
+    fn idle(&self, keep: &str, bytes: usize) -> Vec<String> {
+        let idle = self.state.oldest_idle(keep, bytes);
+        idle.into_iter().map(|idle| idle.id).collect()
+    }
+
+    fn evict(&mut self, chosen: &[IdleId]) -> usize {
+        self.run(|state, cx| chosen.iter().filter(|idle| state.evict(cx, idle)).count())
     }
 
     fn end(
@@ -258,10 +286,89 @@ fn limits_refuse_a_new_id() {
 }
 
 #[test]
-fn a_known_id_grows_only_a_little_beyond_the_memory_limit() {
+fn a_transaction_grows_only_into_free_memory() {
     let mut f = Fixture::default();
+    f.init_as("other", None).unwrap();
     let producer = f.init(None).unwrap();
     f.config.memory_bytes = f.state.bytes();
-    let added = (0..1000).take_while(|n| f.verify(producer, *n, true).is_ok());
-    assert!((300..400).contains(&added.count()));
+    let Err(Refusal::NeedsMemory(bytes)) = f.add(producer, &[0, 1]) else {
+        panic!("the limit is exceeded");
+    };
+    f.config.memory_bytes += bytes;
+    assert_eq!(f.add(producer, &[0, 1]), Ok(()));
+    assert_eq!(f.state.bytes(), f.config.memory_bytes);
+    // No eviction could make room for these.
+    let many: Vec<_> = (0..100).collect();
+    assert_eq!(f.add(producer, &many), Err(PolicyViolation.into()));
+    f.end(producer, true, 2).unwrap();
+    assert!(f.complete().1);
+}
+
+#[test]
+fn repeated_participants_take_no_memory() {
+    let mut f = Fixture::default();
+    let producer = f.init(None).unwrap();
+    f.add(producer, &vec![0; 10_000]).unwrap();
+    assert_eq!(f.state.get("t").unwrap().participants.capacity(), 1);
+}
+
+#[test]
+fn only_idle_ids_are_evicted_in_order_of_use_and_stay_so() {
+    let mut f = Fixture::default();
+    let producer = f.init(None).unwrap();
+    f.add(producer, &[0]).unwrap();
+    for id in ["a", "c", "b", "a"] {
+        f.pass(1);
+        f.init_as(id, None).unwrap();
+    }
+    assert_eq!(f.idle("", usize::MAX), ["c", "b", "a"]);
+    f.end(producer, true, 1).unwrap();
+    f.reload(false);
+    assert_eq!(f.idle("", usize::MAX), ["c", "b", "a"]);
+    assert_eq!(f.idle("c", 1), ["b"]);
+
+    let chosen = IdleId::oldest(f.state.oldest_idle("", usize::MAX), 500);
+    f.pass(1);
+    f.init_as("b", None).unwrap();
+    assert_eq!((chosen.len(), f.evict(&chosen)), (2, 1));
+    let bytes = f.state.bytes();
+    f.reload(false);
+    assert_eq!(f.idle("", usize::MAX), ["a", "b"]);
+    assert_eq!(f.state.bytes(), bytes);
+}
+
+#[test]
+fn an_evicted_id_has_one_producer_at_a_time() {
+    for is_replaced in [false, true] {
+        let mut f = Fixture::default();
+        let (fenced, evicted) = (f.init(None).unwrap(), f.init(None).unwrap());
+        assert_eq!(f.evict(&f.state.oldest_idle("", 1)), 1);
+        for old in [fenced, evicted] {
+            assert_eq!(f.verify(old, 0, true), Err(InvalidProducerIdMapping));
+            assert_eq!(f.end(old, true, 2), Err(InvalidProducerIdMapping));
+        }
+        let owner = f.init((!is_replaced).then_some(evicted)).unwrap();
+        assert_ne!(owner.id, evicted.id);
+        assert_eq!(f.verify(owner, 0, true), Ok(Some(1)));
+        for old in [fenced, evicted] {
+            assert_eq!(f.init(Some(old)), Err(ProducerFenced));
+            assert_eq!(f.verify(old, 0, true), Err(InvalidProducerIdMapping));
+        }
+    }
+}
+
+#[test]
+fn pages_visit_every_id_once() {
+    let mut f = Fixture::default();
+    for number in 0..100 {
+        f.init_as(&format!("{number:030000}"), None).unwrap();
+    }
+    let (mut after, mut pages, mut seen) = (None, 0, Vec::new());
+    while pages == 0 || after.is_some() {
+        after = f
+            .state
+            .page(after.as_deref(), |record| seen.push(record.producer.id));
+        pages += 1;
+    }
+    assert_eq!((pages, seen), (3, (1..=100).collect()));
 }

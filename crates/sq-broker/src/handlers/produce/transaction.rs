@@ -23,8 +23,9 @@ const ADDS_PARTITIONS_SINCE: i16 = 12;
 /// The partitions whose batches must not be appended.
 pub(super) type Refusals = BTreeMap<(TopicId, i32), Rejection>;
 
-/// Notes the transaction's number on each verified partition. One whose coordinator is unreachable
-/// is left as it is, and refuses the batch in order with a retriable error.
+/// Notes the transaction's number on each verified partition. One whose coordinator is unreachable,
+/// or that has no room for the producer, is left as it is, and refuses the batch in order with a
+/// retriable error.
 pub(super) async fn verify<F: FileSystem>(
     broker: &Broker<F>,
     current: &TopicMap<F>,
@@ -54,6 +55,7 @@ pub(super) async fn verify<F: FileSystem>(
                 "the transactional batches of a request must have one producer id and epoch";
             refusals.insert(key, Rejection::new(ResponseError::InvalidRecord, message));
         } else if !partition.is_unavailable()
+            && partition.has_room_for(own.0)
             && partition.with_state(|state, _| state.transactions.is_open(own.0, own.1))
                 != Some(true)
         {

@@ -50,7 +50,7 @@ pub(super) fn verification_error(
     }
 }
 
-/// Runs a transition, and again with a new producer id if it asks for one.
+/// Runs a transition, and again with a new producer id or free memory if it asks for that.
 pub(super) async fn with_producer_id<F: FileSystem>(
     broker: &Broker<F>,
     id: &str,
@@ -70,6 +70,7 @@ pub(super) async fn with_producer_id<F: FileSystem>(
             Ok(producer) => return Ok(producer),
             Err(Refusal::Error(error)) => return Err(error),
             Err(Refusal::NeedsProducerId) => unused_id = Some(allocate(broker).await?),
+            Err(Refusal::NeedsMemory(bytes)) => broker.transactions.make_room(id, bytes).await?,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Transactions through crashes, on a broker that syncs by interval.
+//! Transactions through crashes, on a broker that syncs by interval, and at its memory limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -158,4 +158,92 @@ async fn crash_at(stop: sq_sim::Stop, at: u64) -> bool {
         "{stop:?} at {at}: {counts:?} after {acknowledged} commits"
     );
     has_crashed
+}
+
+async fn init(broker: &TestBroker, id: &str) -> Result<Producer, ResponseError> {
+    let request = InitProducerIdRequest::default()
+        .with_transactional_id(Some(text(id).into()))
+        .with_transaction_timeout_ms(900_000);
+    let response = init_producer_id::handle(broker, 5, &request).await;
+    let producer = Producer::new(response.producer_id.0, response.producer_epoch);
+    ResponseError::try_from_code(response.error_code).map_or(Ok(producer), Err)
+}
+
+async fn ids(broker: &TestBroker) -> Vec<String> {
+    let listed = broker.transactions.list(|record| Some(record.id.clone()));
+    let mut ids = listed.await.unwrap();
+    ids.sort();
+    ids
+}
+
+#[test]
+fn the_oldest_idle_ids_of_all_shards_make_room() {
+    const LIMIT: usize = 4_096;
+    block_on(async {
+        let (fs, clock) = (disk(1).await, VirtualClock::new());
+        let start = async |seed| {
+            let mut settings = Settings::from_toml("reserve_bytes = 0").unwrap();
+            (settings.config.data_dir, settings.transaction.memory_bytes) = (DIR.into(), LIMIT);
+            let started = try_start_on(&fs, seed, Arc::new(clock.clone()), settings);
+            Box::pin(started).await.unwrap()
+        };
+        let begin = async |broker: &TestBroker, id: &str| {
+            let producer = init(broker, id).await?;
+            add(broker, 3, id, producer, vec![Participant::group("g")]).await
+        };
+        let broker = start(1).await;
+        begin(&broker, "open").await.unwrap();
+        for number in 10..50 {
+            for id in [&format!("sink-{number}"), "busy"] {
+                clock.advance(Duration::from_millis(1));
+                init(&broker, id).await.unwrap();
+                assert!(broker.transactions.used_bytes() <= LIMIT);
+            }
+        }
+        let kept = ids(&broker).await;
+        let newest = (52 - kept.len()..50).map(|number| format!("sink-{number}"));
+        assert_eq!(kept[..2], ["busy", "open"]);
+        assert!(
+            kept.len() > 7 && newest.eq(kept[2..].iter().cloned()),
+            "{kept:?}"
+        );
+        assert_eq!(broker.transactions.evictions().0, 42 - kept.len() as u64);
+
+        drop(broker);
+        fs.process_crash();
+        let broker = start(2).await;
+        assert_eq!(in_time(&clock, ids(&broker)).await, kept);
+        // Only open transactions can fill the memory.
+        let mut outcomes = Vec::new();
+        for number in 0..8 {
+            outcomes.push(begin(&broker, &format!("app-{number}")).await);
+        }
+        assert_eq!(outcomes[..6], [Ok(()); 6]);
+        assert_eq!(outcomes[7], Err(ResponseError::PolicyViolation));
+        assert!(broker.transactions.used_bytes() <= LIMIT);
+    });
+}
+
+#[test]
+fn a_crowded_partition_makes_only_new_producers_wait() {
+    block_on(async {
+        let (fs, clock) = (disk(1).await, VirtualClock::new());
+        let broker = start(&fs, &clock, 1).await;
+        let mut partitions = Vec::new();
+        for name in TOPICS {
+            let topic = broker.topics.create(new_topic(name)).await.unwrap();
+            partitions.push(topic.partitions()[0].clone());
+        }
+        let producer = init(&broker, "p").await.unwrap();
+        partitions[0].set_crowded(true);
+        assert_eq!(transact(&broker, producer).await, None);
+        partitions[0].set_crowded(false);
+        let producer = transact(&broker, producer).await.unwrap();
+        partitions[0].set_crowded(true);
+        transact(&broker, producer).await.unwrap();
+        pass(&clock, Duration::from_secs(2)).await;
+        assert_eq!(committed(&broker).await, [2; 3]);
+        // The broker's own check has found room.
+        assert!(partitions[0].has_room_for(-1));
+    });
 }

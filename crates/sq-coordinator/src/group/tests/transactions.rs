@@ -15,14 +15,14 @@ impl World {
         E::try_from_code(response.topics[0].partitions[0].error_code)
     }
 
-    fn end(&mut self, producer_id: i64, number: u32, is_commit: bool) {
+    fn end(&mut self, producer_id: i64, number: u32, is_commit: bool) -> bool {
         let marker = Marker {
             producer_id,
             producer_epoch: 0,
             is_commit,
             number: Some(number),
         };
-        self.run(|groups, cx| groups.end_transaction(cx, "g", marker));
+        self.run(|groups, cx| groups.end_transaction(cx, "g", marker))
     }
 
     /// The stable offsets after a reload from a snapshot; -88 for an unstable one.
@@ -115,4 +115,27 @@ fn a_former_member_is_fenced_and_pending_offsets_keep_their_group() {
     assert_eq!(w.stable_offsets(), [1, 2]);
     w.pass(7_200_000);
     assert_eq!((w.state(), w.groups.bytes()), ("Dead", 0));
+}
+
+#[test]
+fn pending_offsets_and_markers_stay_within_the_memory_limit() {
+    let mut w = World::new();
+    w.config.memory_bytes = 100;
+    assert!(!w.end(7, 1, false));
+    assert_eq!(w.groups.bytes(), 0);
+    w.config.memory_bytes = 10_000;
+    w.commit(&commit("t", 0, 1)).unwrap();
+    assert!(w.end(7, 1, false) && w.end(8, 1, false));
+
+    w.config.memory_bytes = w.groups.bytes();
+    assert_eq!(w.send(7, 2, commit("t", 0, 2)), None);
+    assert_eq!(w.send(7, 2, commit("t", 0, 3)), None);
+    for other in [8, 9] {
+        let refused = w.send(other, 2, commit("t", 0, 4));
+        assert_eq!(refused, Some(E::InvalidCommitOffsetSize));
+    }
+    assert!(!w.end(9, 2, false));
+    assert!(w.end(7, 2, true));
+    assert_eq!(w.groups.bytes(), w.config.memory_bytes);
+    assert_eq!(w.stable_offsets(), [3]);
 }
