@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,7 @@ use sq_meta::{BrokerId, PartitionId};
 use sq_replication::peer::Handler;
 use sq_roll::RollRecord;
 use sq_sim::{FileSystem, Instant};
+use tokio::sync::Semaphore;
 
 use super::health::ClusterView;
 use super::scan::{SEARCH_TIMEOUT, Scanner};
@@ -26,6 +28,10 @@ use crate::metrics::throughput::Traffic;
 use crate::metrics::{micros, trigger_name};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Queries that read the groups or transactions of this broker at once.
+const MAX_COORDINATOR_QUERIES: usize = 2;
+/// Pages that hold the group ids of all brokers at once.
+const MAX_GROUP_PAGES: usize = 4;
 const MAX_ROLLS: usize = 200;
 /// Sizes may need directory listings, so they are reused for this multiple of the time they took.
 const USAGE_REUSE_FACTOR: u32 = 100;
@@ -61,6 +67,13 @@ impl Query {
             Self::Search(_) => SEARCH_TIMEOUT,
             _ => QUERY_TIMEOUT,
         }
+    }
+
+    fn reads_coordinator(&self) -> bool {
+        matches!(
+            self,
+            Self::GroupIds | Self::Groups(_) | Self::GroupIdsOf(_) | Self::Transactions(_)
+        )
     }
 }
 
@@ -112,7 +125,9 @@ pub(super) struct Usage {
 pub(crate) struct Inspector<F: FileSystem> {
     pub(super) broker: Arc<Broker<F>>,
     /// The last result and when it expires.
-    usage: tokio::sync::Mutex<(Usage, Instant)>,
+    usage: Arc<tokio::sync::Mutex<(Usage, Instant)>>,
+    coordinator_queries: Semaphore,
+    pub(super) group_pages: Semaphore,
     scanner: Scanner,
 }
 
@@ -121,7 +136,9 @@ impl<F: FileSystem> Inspector<F> {
     pub(crate) fn start(broker: &Arc<Broker<F>>) -> Arc<Self> {
         let inspector = Arc::new(Self {
             broker: Arc::clone(broker),
-            usage: (Usage::default(), broker.clock.now()).into(),
+            usage: Arc::new((Usage::default(), broker.clock.now()).into()),
+            coordinator_queries: Semaphore::new(MAX_COORDINATOR_QUERIES),
+            group_pages: Semaphore::new(MAX_GROUP_PAGES),
             scanner: Scanner::new(&broker.decoding),
         });
         if let Some(replicator) = broker.replicator() {
@@ -195,16 +212,19 @@ impl<F: FileSystem> Inspector<F> {
 
     async fn answer_in_time(self: &Arc<Self>, query: Query) -> Option<Bytes> {
         let timeout = query.timeout();
-        // A task, so that a slow answer still fills the cache.
-        let task = tokio::spawn(Arc::clone(self).answer(query));
-        within(&*self.broker.clock, timeout, task).await?.ok()?
+        within(&*self.broker.clock, timeout, self.answer(query).boxed()).await?
     }
 
-    async fn answer(self: Arc<Self>, query: Query) -> Option<Bytes> {
+    async fn answer(self: &Arc<Self>, query: Query) -> Option<Bytes> {
+        let _turn = if query.reads_coordinator() {
+            self.coordinator_queries.acquire().await.ok()
+        } else {
+            None
+        };
         Some(match query {
             Query::Offsets(topics) => encode(&self.local_offsets(topics)),
             Query::Backlogs(topics) => encode(&self.local_backlogs(&topics)),
-            Query::Usage => encode(&self.local_usage().await),
+            Query::Usage => encode(&Arc::clone(self).local_usage().await?),
             Query::GroupIds => encode(
                 &self
                     .broker
@@ -217,9 +237,9 @@ impl<F: FileSystem> Inspector<F> {
                 encode(&self.local_timeline(&topic, partition).await?)
             }
             Query::GroupIdsOf(topic) => {
-                let groups = self.local_groups(None).await.into_iter();
-                let groups = groups.filter(|group| group.offsets.contains_key(&topic));
-                encode(&groups.map(|group| group.id).collect::<Vec<_>>())
+                let coordinator = &self.broker.coordinator;
+                let ids = coordinator.inspect(move |all, cx| all.ids_with_offsets_in(cx, &topic));
+                encode(&ids.await)
             }
             Query::Throughput(topic) => encode(&self.local_throughput(topic.as_deref())),
             Query::Transactions(filter) => encode(&transactions::list(&*self.broker, filter).await),
@@ -279,8 +299,15 @@ impl<F: FileSystem> Inspector<F> {
         found
     }
 
-    async fn local_usage(&self) -> Usage {
-        let (broker, mut cached) = (&self.broker, self.usage.lock().await);
+    async fn local_usage(self: Arc<Self>) -> Option<Usage> {
+        let mut cached = Arc::clone(&self.usage).lock_owned().await;
+        // A task, so that a slow answer still fills the cache. The lock allows only one.
+        let task = tokio::spawn(async move { self.refresh_usage(&mut cached).await });
+        task.await.ok()
+    }
+
+    async fn refresh_usage(&self, cached: &mut (Usage, Instant)) -> Usage {
+        let broker = &self.broker;
         let started = broker.clock.now();
         if started >= cached.1 {
             let usage = Usage {

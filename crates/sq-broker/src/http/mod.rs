@@ -9,6 +9,7 @@ mod health;
 mod inspector;
 mod listener;
 mod login;
+mod memory;
 mod routes;
 mod scan;
 mod scrape;
@@ -24,7 +25,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use sq_sim::{Clock, FileSystem};
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use inspector::Inspector;
@@ -63,6 +64,7 @@ impl<F: FileSystem> HttpServer<F> {
             storage_metrics: OnceLock::new(),
             readiness: health::Readiness::new(stopping),
             logins: login::Logins::default(),
+            scrapes: Semaphore::new(routes::MAX_SCRAPES),
         });
         let scheme = if tls.is_some() { "https" } else { "http" };
         let task = tokio::spawn(listener::run(

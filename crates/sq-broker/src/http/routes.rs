@@ -13,14 +13,18 @@ use axum::{Extension, Json, Router, middleware};
 use serde_json::{Value, json};
 use sq_config::Settings;
 use sq_sim::FileSystem;
+use tokio::sync::Semaphore;
 
 use super::health::Readiness;
 use super::inspector::Inspector;
 use super::login::Logins;
 use super::search::Page;
 use super::views::{Params, View};
-use super::{Failure, NOT_FOUND, browse, scrape};
+use super::{Failure, NOT_FOUND, browse, memory, scrape};
 use crate::metrics::Exposition;
+
+/// Each scrape holds a summary of all groups.
+pub(super) const MAX_SCRAPES: usize = 4;
 
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
@@ -68,6 +72,7 @@ pub(super) struct App<F: FileSystem> {
     pub(super) storage_metrics: OnceLock<Exporter>,
     pub(super) readiness: Readiness,
     pub(super) logins: Logins,
+    pub(super) scrapes: Semaphore,
 }
 
 impl<F: FileSystem> App<F> {
@@ -187,7 +192,9 @@ async fn metrics<F: FileSystem>(
             "metrics require Describe on the cluster\n",
         ));
     }
+    let _turn = app.scrapes.acquire().await;
     let mut out = scrape::collect(inspector, &viewer).await;
+    memory::export(&inspector.broker, &mut out);
     out.gauge(
         "ready",
         "Whether /readyz succeeds",

@@ -240,10 +240,12 @@ impl<'a, F: FileSystem> View<'a, F> {
     /// All groups, or those with offsets in a topic and their lag in it.
     async fn groups(&mut self, topic: Option<String>) -> Value {
         let query = topic.clone().map_or(Query::GroupIds, Query::GroupIdsOf);
+        let turn = self.inspector.group_pages.acquire().await;
         let answers = self.ask_all::<Vec<String>>(&query).await;
         let mut ids: BTreeSet<_> = answers.into_values().flatten().collect();
         ids.retain(|id| self.matches(id) && self.viewer.sees_group(id));
         let ids = self.page(ids.into_iter().collect());
+        drop(turn);
         let (groups, offsets) = self.load_groups(ids).await;
         let rows = groups.into_values().map(|mut group| {
             if let Some(topic) = &topic {

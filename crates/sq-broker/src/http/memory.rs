@@ -1,0 +1,61 @@
+//! The metrics of the broker's memory limits.
+
+use sq_sim::FileSystem;
+use sq_util::budget::Budget;
+use sq_util::listing_memory::Listing;
+
+use crate::background::producers;
+use crate::broker::Broker;
+use crate::metrics::Exposition;
+
+pub(super) fn export<F: FileSystem>(broker: &Broker<F>, out: &mut Exposition) {
+    let (settings, listings) = (&broker.settings, broker.request_memory.listings());
+    let usage = |budget: &Budget| {
+        (
+            budget.total_bytes() - budget.free_bytes(),
+            budget.total_bytes(),
+        )
+    };
+    let producer_bytes = producers::used_bytes(&broker.topics.current());
+    let pools = [
+        (
+            "transactions",
+            (
+                broker.transactions.used_bytes(),
+                settings.transaction.memory_bytes,
+            ),
+        ),
+        (
+            "groups",
+            (broker.coordinator.used_bytes(), settings.group.memory_bytes),
+        ),
+        ("producers", (producer_bytes, settings.producer_state_bytes)),
+        ("fetches", usage(&broker.fetch_memory)),
+        ("fetch_sessions", usage(&broker.fetch_session_memory)),
+        ("client_listings", usage(listings.pool(Listing::Client))),
+        ("admin_listings", usage(listings.pool(Listing::Admin))),
+    ];
+    out.gauges(
+        "memory_used_bytes",
+        "Estimated memory that counts toward a limit",
+        ["pool"],
+        pools.map(|(name, (used, _))| ([name.to_owned()], used as u64)),
+    );
+    out.gauges(
+        "memory_limit_bytes",
+        "The limit on a pool's memory",
+        ["pool"],
+        pools.map(|(name, (_, limit))| ([name.to_owned()], limit as u64)),
+    );
+    let (evictions, idle) = broker.transactions.evictions();
+    out.counter(
+        "transactional_id_evictions",
+        "Idle transactional ids that were removed to free memory",
+        evictions,
+    );
+    out.gauge(
+        "transactional_id_evicted_idle_seconds",
+        "How long the last evicted transactional id had been idle",
+        idle.as_secs(),
+    );
+}
