@@ -1,5 +1,6 @@
 //! Broker start-up and the state shared by all connections.
 
+mod defaults;
 mod journal;
 mod replication;
 mod security;
@@ -154,6 +155,10 @@ pub struct BrokerEnv<F: FileSystem> {
 impl<F: FileSystem> Broker<F> {
     /// Opens the data directory and starts the partitions. Clients connect to `advertised`.
     ///
+    /// A retention that `config` leaves at its default gives way to a longer one that the directory
+    /// has recorded. To return to the default, name the key in [`Settings::from_toml`] and use
+    /// [`start_with`](Self::start_with).
+    ///
     /// # Errors
     /// [`StartError`].
     pub async fn start(
@@ -212,13 +217,13 @@ impl<F: FileSystem> Broker<F> {
 
     /// Like [`start_on`](Self::start_on). A cluster member reports itself before it waits for a quorum.
     pub(crate) async fn start_reporting(
-        settings: Settings,
+        mut settings: Settings,
         advertised: HostPort,
         surroundings: BrokerEnv<F>,
         (network, bucket): (Arc<dyn Network>, Option<Arc<dyn Bucket>>),
         waiting: oneshot::Sender<Waiting>,
     ) -> Result<Arc<Self>, StartError> {
-        let config = settings.config.clone();
+        let config = &settings.config;
         let BrokerEnv {
             fs,
             appends,
@@ -227,7 +232,7 @@ impl<F: FileSystem> Broker<F> {
             mut rng,
         } = surroundings;
         let password = security::bootstrap_password(&*fs, &settings.security).await?;
-        let (data_dir, wal) = open_storage(&config, &fs, &appends.fs, &clock, &mut rng).await?;
+        let (data_dir, wal) = open_storage(config, &fs, &appends.fs, &clock, &mut rng).await?;
         let journal = start_journal(&settings, &appends, &wal, &clock).await?;
         let cluster_id = kafka_text(data_dir.stamp().cluster_id);
         let setup = metadata::Setup {
@@ -245,10 +250,12 @@ impl<F: FileSystem> Broker<F> {
             protection: settings.protection(),
             cluster_id: cluster_id.clone(),
         };
-        let topic_wal = |topic: &_| topic_wal(&wal, &config, topic);
+        let topic_wal = |topic: &_| topic_wal(&wal, config, topic);
         let report =
             |c: &_| drop(waiting.send(Waiting::new(c, &settings, password.clone(), &clock)));
         let meta = membership.open(&data_dir, setup, topic_wal, report).await?;
+        Box::pin(defaults::load(&mut settings, &meta, &*clock)).await;
+        let config = settings.config.clone();
         let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
         meta.set_bucket(bucket, &cluster_id, &settings.remote, &clock);
         let env = partition_env(&settings, (fs, appends), &clock, wal, &meta);
@@ -263,6 +270,8 @@ impl<F: FileSystem> Broker<F> {
         }
         let topics = topics?;
         let mut background = BackgroundTasks::start(&topics, &clock, &settings);
+        let following = defaults::run(Arc::downgrade(&topics), settings.clone(), clock.clone());
+        background.spawn(async { Box::pin(following).await.unwrap_or_default() });
         let security = security::start(&settings, password, &cluster_id, meta.watch(), &clock);
         let decoding = decoding(&settings);
         let (id, group) = (meta.broker().0.cast_signed(), settings.group.clone());

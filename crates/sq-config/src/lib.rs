@@ -28,6 +28,7 @@ mod loader;
 mod manual;
 mod nearest;
 mod properties;
+mod recorded;
 mod remote;
 mod sasl;
 mod security;

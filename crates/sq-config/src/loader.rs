@@ -20,7 +20,7 @@ impl Loader {
     pub fn file(&mut self, text: &str) -> Result<(), ConfigError> {
         for (key, value) in file::entries(text)? {
             (key.set)(&mut self.settings, key.name, &value)?;
-            self.sources.insert(key.name, "file");
+            self.note_source(key.name, "file");
         }
         Ok(())
     }
@@ -62,7 +62,7 @@ impl Loader {
         debug_assert!(keys::find(key).is_some(), "{key} is not declared");
         if let Some(value) = value {
             set(&mut self.settings, value);
-            self.sources.insert(key, "flag");
+            self.note_source(key, "flag");
         }
     }
 
@@ -80,8 +80,13 @@ impl Loader {
         if (key.get)(&self.settings) == Some(REDACTED.into()) {
             (key.set)(&mut self.settings, key.name, &text.into())?;
         }
-        self.sources.insert(key.name, source);
+        self.note_source(key.name, source);
         Ok(())
+    }
+
+    fn note_source(&mut self, key: &'static str, source: &'static str) {
+        self.sources.insert(key, source);
+        self.settings.origins.given.insert(key);
     }
 }
 

@@ -37,6 +37,8 @@ pub struct Settings {
     pub transaction: super::TransactionSettings,
     #[doc(hidden)]
     pub remote: super::RemoteSettings,
+    #[doc(hidden)]
+    pub origins: super::recorded::Origins,
 }
 
 impl Default for Settings {
@@ -55,6 +57,7 @@ impl Default for Settings {
             compaction: super::CompactionSettings::default(),
             transaction: super::TransactionSettings::default(),
             remote: super::RemoteSettings::default(),
+            origins: super::recorded::Origins::default(),
         }
     }
 }

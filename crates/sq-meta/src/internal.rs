@@ -9,6 +9,7 @@ pub use crate::raft::StoredLog;
 pub use crate::state::access::AclVersion;
 pub use crate::state::archive::{Archive, ArchiveChange, Archived};
 pub use crate::state::claims::{Claim, Claims};
+pub use crate::state::defaults::amount_kept;
 pub use crate::state::feed::Changes;
 pub use crate::state::lineage::{Lineage, Recovery};
 pub use crate::state::placement::Assignment;
@@ -23,7 +24,7 @@ pub use crate::state::tier::{Backups, Tier, TierChange, TierObject};
 /// | 2 | [`Change::Archive`], snapshot version 5, compaction and transactions |
 /// | 3 | Manual assignments, balancing, snapshot version 6, chains without empty segments, and the [`Lineage`] |
 /// | 4 | [`Change::Tier`], [`Change::Backups`] and snapshot version 7 |
-/// | 5 | The bucket's [`Claims`], [`Change::RecordDefaults`] and snapshot version 8 |
+/// | 5 | The bucket's [`Claims`], [`Change::RecordDefaults`], [`Change::ReportDefaults`] and snapshot version 8 |
 pub const FEATURE_LEVEL: u32 = 5;
 /// The level that claims and recorded defaults need.
 pub const EVIDENCE_LEVEL: u32 = 5;
@@ -92,6 +93,14 @@ pub enum Change {
     ConfirmClaim(Claim),
     /// Replaces the recorded values of the settings that decide deletions. Needs [`EVIDENCE_LEVEL`].
     RecordDefaults(BTreeMap<String, String>),
+    /// Sets each of these keys in that record to the value that keeps the most among the members'
+    /// last reports. Needs [`EVIDENCE_LEVEL`].
+    ReportDefaults {
+        /// The broker.
+        broker: BrokerId,
+        /// The values that it started with.
+        values: BTreeMap<String, String>,
+    },
     /// Pauses or resumes balancing. Needs [`PLACEMENT_LEVEL`].
     PauseBalancing(bool),
     /// Adds a progress mark to the [`Lineage`]. Needs [`LINEAGE_LEVEL`].

@@ -146,7 +146,7 @@ pub(crate) fn describe_topic<F: FileSystem>(
     overrides: &TopicOverrides,
     factor: usize,
 ) -> Vec<Described> {
-    let defaults = topics.defaults();
+    let defaults = &topics.defaults_in_force();
     let own = TopicKey::ALL.into_iter();
     let own = own.map(|key| {
         broker_key(key, defaults).for_topic(key.name(), overrides.get(key).map(|v| v.to_string()))
@@ -212,8 +212,10 @@ fn describe_rows(rows: &[kafka_names::Row], settings: &Settings) -> Vec<Describe
 }
 
 fn describe_broker<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
-    let mut all = Vec::from(TopicKey::ALL.map(|key| broker_key(key, &broker.config.topic)));
-    all.extend(describe_rows(kafka_names::BROKER, &broker.settings));
+    let mut settings = broker.settings.clone();
+    settings.config.topic = broker.topics.defaults_in_force();
+    let mut all = Vec::from(TopicKey::ALL.map(|key| broker_key(key, &settings.config.topic)));
+    all.extend(describe_rows(kafka_names::BROKER, &settings));
     let Identity { broker_id, .. } = &broker.identity;
     all.extend(["broker.id", "node.id"].map(|name| {
         setting(

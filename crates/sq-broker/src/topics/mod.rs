@@ -102,6 +102,8 @@ pub struct Topics<F: FileSystem> {
     meta: Metadata<F>,
     data_dir: DataDir<F>,
     defaults: TopicConfig,
+    /// `defaults`, with any longer retention that another broker has recorded since the start.
+    defaults_in_force: RwLock<TopicConfig>,
     pub(crate) replica_defaults: ReplicaDefaults,
     rng: Mutex<StdRng>,
     current: RwLock<Arc<TopicMap<F>>>,
@@ -197,6 +199,7 @@ impl<F: FileSystem> Topics<F> {
             env,
             meta,
             data_dir,
+            defaults_in_force: RwLock::new(defaults.clone()),
             defaults,
             replica_defaults,
             rng: Mutex::new(rng),
@@ -284,9 +287,23 @@ impl<F: FileSystem> Topics<F> {
         Arc::clone(&self.current.read())
     }
 
-    /// The broker's topic defaults.
+    /// The topic defaults that the broker started with.
     pub fn defaults(&self) -> &TopicConfig {
         &self.defaults
+    }
+
+    pub(crate) fn defaults_in_force(&self) -> TopicConfig {
+        self.defaults_in_force.read().clone()
+    }
+
+    /// Applies defaults to all topics. Returns whether they are new.
+    pub(crate) async fn set_defaults(self: &Arc<Self>, defaults: TopicConfig) -> bool {
+        let is_new = self.defaults_in_force() != defaults;
+        if is_new {
+            *self.defaults_in_force.write() = defaults;
+            self.reconcile().await;
+        }
+        is_new
     }
 
     /// Closes all partitions and stops accepting changes. Returns the number of partitions with

@@ -83,10 +83,12 @@ impl<F: FileSystem> Topics<F> {
                 .collect(),
         };
         let (mut deleted, mut outdated) = (Vec::new(), Vec::new());
+        let defaults = self.defaults_in_force();
         for id in ids {
             match (current.by_id.get(&id), state.topic(id)) {
                 (Some(served), Some(wanted))
                     if served.serves(&state, wanted, self.replica_defaults)
+                        && served.config == served.overrides.over(&defaults)
                         && served.tiering == self.tiering(&served.record, &served.overrides) => {}
                 (_, Some(wanted)) => outdated.push(Arc::clone(wanted)),
                 (served, None) => deleted.extend(served.cloned()),
@@ -184,7 +186,7 @@ impl<F: FileSystem> Topics<F> {
     ) -> Result<Arc<Topic<F>>, TopicConfigError> {
         let record = TopicRecord::of(stored);
         let overrides = overrides_of(&record)?;
-        let config = overrides.over(&self.defaults);
+        let config = overrides.over(&self.defaults_in_force());
         let mut wal = wal_config(&self.env.wal, &config);
         wal.sync = overrides.sync_policy(wal.sync);
         let compaction = overrides.compaction();

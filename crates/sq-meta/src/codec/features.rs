@@ -14,6 +14,7 @@
 //!    10 attempt claim (level 5)   a claim as in `claims.rs`
 //!    11 confirm claim (level 5)   a claim
 //!    12 record defaults (level 5) settings
+//!    13 report defaults (level 5) broker 4, settings
 //!    16 mark progress         broker 4, stored marks 8 (level 3)
 //!   table      level 4, first epoch 4, required protection 1, count 4, each broker 4 and protection 1, sorted
 //! ```
@@ -41,6 +42,7 @@ const BACKUPS: u8 = 9;
 const ATTEMPT_CLAIM: u8 = 10;
 const CONFIRM_CLAIM: u8 = 11;
 const RECORD_DEFAULTS: u8 = 12;
+const REPORT_DEFAULTS: u8 = 13;
 const MARK_PROGRESS: u8 = 16;
 
 pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
@@ -118,6 +120,11 @@ pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
             out.put_u8(RECORD_DEFAULTS);
             put_configs(out, defaults);
         }
+        Change::ReportDefaults { broker, values } => {
+            out.put_u8(REPORT_DEFAULTS);
+            out.put_u32(broker.0);
+            put_configs(out, values);
+        }
         Change::PauseBalancing(paused) => {
             out.put_u8(PAUSE_BALANCING);
             put_bool(out, *paused);
@@ -166,6 +173,10 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
         ATTEMPT_CLAIM => Change::AttemptClaim(claims::read_claim(reader)?),
         CONFIRM_CLAIM => Change::ConfirmClaim(claims::read_claim(reader)?),
         RECORD_DEFAULTS => Change::RecordDefaults(read_configs(reader)?),
+        REPORT_DEFAULTS => Change::ReportDefaults {
+            broker: BrokerId(reader.u32()?),
+            values: read_configs(reader)?,
+        },
         PAUSE_BALANCING => Change::PauseBalancing(reader.bool()?),
         _ => return Err(Damage::Content("unknown kind of change")),
     })

@@ -31,6 +31,7 @@
 //!   …  tiers (v7)                as in `tier.rs`
 //!   …  claims (v8)               as in `claims.rs`
 //!   …  defaults (v8)         4   then each key 4 + n and value 4 + n, sorted by key
+//!   …  reports (v8)          4   then for each, sorted by broker: broker 4, defaults as above
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -115,6 +116,11 @@ pub fn encode(state: &MetaState) -> Bytes {
     if version_for(state) >= EVIDENCE_VERSION {
         claims::put_table(&mut out, &state.claims);
         put_configs(&mut out, &state.defaults);
+        put_count(&mut out, state.reported_defaults.len());
+        for (broker, values) in &state.reported_defaults {
+            out.put_u32(broker.0);
+            put_configs(&mut out, values);
+        }
     }
     let crc = crc32fast::hash(&out);
     out.put_u32(crc);
@@ -123,7 +129,8 @@ pub fn encode(state: &MetaState) -> Bytes {
 
 fn version_for(state: &MetaState) -> u16 {
     let has_listeners = state.members().any(|member| !member.listeners.is_empty());
-    if state.claims != Claims::default() || !state.defaults.is_empty() {
+    let has_defaults = !state.defaults.is_empty() || !state.reported_defaults.is_empty();
+    if state.claims != Claims::default() || has_defaults {
         EVIDENCE_VERSION
     } else if !state.tiers.is_empty() || state.backups != Backups::default() {
         TIER_VERSION
@@ -260,6 +267,10 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     if version >= EVIDENCE_VERSION {
         state.claims = claims::read_table(&mut reader)?;
         state.defaults = read_configs(&mut reader)?;
+        for _ in 0..reader.count(4 + 4)? {
+            let (broker, values) = (BrokerId(reader.u32()?), read_configs(&mut reader)?);
+            insert(&mut state.reported_defaults, broker, values)?;
+        }
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

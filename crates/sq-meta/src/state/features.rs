@@ -41,12 +41,6 @@ impl MetaState {
         reported.copied().unwrap_or_default()
     }
 
-    /// The recorded values of the settings that decide deletions, by key.
-    #[doc(hidden)]
-    pub fn defaults(&self) -> &BTreeMap<String, String> {
-        &self.defaults
-    }
-
     pub(super) fn execute_change(&mut self, change: &Change) -> Result<Outcome, Rejection> {
         match change {
             Change::RaiseFeatureLevel {
@@ -78,10 +72,8 @@ impl MetaState {
             Change::Backups(backups) => self.change_backups(*backups),
             Change::AttemptClaim(claim) => self.attempt_claim(*claim)?,
             Change::ConfirmClaim(claim) => self.confirm_claim(*claim)?,
-            Change::RecordDefaults(defaults) => {
-                self.revision += u64::from(self.defaults != *defaults);
-                self.defaults.clone_from(defaults);
-            }
+            Change::RecordDefaults(values) => self.record_defaults(values),
+            Change::ReportDefaults { broker, values } => self.report_defaults(*broker, values)?,
             Change::Assigned(operation) => return self.execute_assigned(operation),
             Change::MarkProgress { broker, stored } => self.mark_progress(*broker, *stored),
             Change::PauseBalancing(paused) => self.pause_balancing(*paused),

@@ -5,6 +5,7 @@
 pub(crate) mod access;
 pub(crate) mod archive;
 pub(crate) mod claims;
+pub(crate) mod defaults;
 mod failover;
 mod features;
 pub(crate) mod feed;
@@ -60,6 +61,7 @@ pub struct MetaState {
     pub(crate) backups: tier::Backups,
     pub(crate) claims: claims::Claims,
     pub(crate) defaults: BTreeMap<String, String>,
+    pub(crate) reported_defaults: BTreeMap<BrokerId, BTreeMap<String, String>>,
     pub(crate) placement: placement::Placement,
     pub(crate) lineage: lineage::Lineage,
     /// The topics by name, derived from `topics`.

@@ -9,6 +9,7 @@
 mod access;
 mod archive;
 mod bytes;
+mod defaults;
 mod election;
 mod failover;
 mod features;

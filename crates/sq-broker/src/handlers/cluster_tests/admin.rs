@@ -1,5 +1,8 @@
 //! Drains and the state of balancing.
 
+mod defaults;
+mod start;
+
 use sq_config::TopicOverrides;
 use sq_protocol::cluster_admin::{AdminCommand, ClusterStatus};
 

@@ -1,0 +1,94 @@
+//! Keeps the settings that decide deletions in the metadata, so that a lost configuration shortens
+//! no retention. Every **broker**:
+//!
+//! 1. Takes the recorded values that keep more than a setting that it was not given, before it opens
+//!    a partition.
+//! 2. Reports the values that it starts with, as soon as the feature level allows.
+//! 3. Follows the recorded topic defaults, which another broker may raise.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use sq_config::Settings;
+use sq_meta::internal::{Change, EVIDENCE_LEVEL};
+use sq_sim::{Clock, FileSystem};
+
+use crate::cluster::metadata::Metadata;
+use crate::topics::Topics;
+
+/// A metadata log that cannot commit must not keep a broker from serving.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Applies the record to `settings`. Waits for the report only if stored records depend on it.
+pub(super) async fn load<F: FileSystem>(
+    settings: &mut Settings,
+    meta: &Metadata<F>,
+    clock: &dyn Clock,
+) {
+    let record = meta.state().defaults().clone();
+    warn_of(&settings.inherit(&record));
+    let mut unconfigured = Settings::default();
+    unconfigured.inherit(&record);
+    let keeps_more = !unconfigured
+        .inherit(&settings.values_to_record())
+        .is_empty();
+    let has_topics = meta.state().topics().next().is_some();
+    if keeps_more && has_topics && meta.feature_level() >= EVIDENCE_LEVEL {
+        tokio::select! {
+            biased;
+            _ = report(meta, settings) => {}
+            () = clock.sleep(START_TIMEOUT) => {}
+        }
+    }
+}
+
+/// Reports `settings`, and then follows the record. Ends when the broker does.
+pub(super) async fn run<F: FileSystem>(
+    topics: Weak<Topics<F>>,
+    settings: Settings,
+    clock: Arc<dyn Clock>,
+) -> Option<()> {
+    let meta = || Some(topics.upgrade()?.metadata().clone());
+    let mut states = meta()?.watch();
+    while meta()?.feature_level() < EVIDENCE_LEVEL {
+        states.changed().await.ok()?;
+    }
+    while !report(&meta()?, &settings).await {
+        clock.sleep(RETRY_INTERVAL).await;
+    }
+    loop {
+        let record = states.borrow_and_update().defaults().clone();
+        let mut followed = settings.clone();
+        let mut taken = followed.inherit(&record);
+        if topics.upgrade()?.set_defaults(followed.config.topic).await {
+            // The coordinators read their settings only at a start.
+            taken.retain(|(key, _)| key.starts_with("topic."));
+            warn_of(&taken);
+        }
+        let changed = states.wait_for(|state| *state.defaults() != record);
+        changed.await.map(drop).ok()?;
+    }
+}
+
+/// Returns whether the metadata has the values.
+async fn report<F: FileSystem>(meta: &Metadata<F>, settings: &Settings) -> bool {
+    let (broker, values) = (meta.broker(), settings.values_to_record());
+    if meta.state().has_reported(broker, &values) {
+        return true;
+    }
+    let report = Change::ReportDefaults { broker, values };
+    let reported = meta.propose(report.into()).await;
+    if let Err(error) = &reported {
+        tracing::warn!(%error, "cannot record this broker's retention settings in the metadata; will retry");
+    }
+    reported.is_ok()
+}
+
+fn warn_of(inherited: &[(&str, String)]) {
+    for (key, value) in inherited {
+        tracing::warn!(
+            "{key} is not set on this broker, so the recorded value {value} stays in force, because it keeps more than the built-in one; set {key} to confirm or change it"
+        );
+    }
+}

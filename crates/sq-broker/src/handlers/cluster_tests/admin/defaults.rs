@@ -1,0 +1,121 @@
+//! A lost configuration shortens no retention.
+
+use kafka_protocol::messages::DescribeConfigsRequest;
+use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use sq_sim::VirtualClock;
+
+use super::*;
+use crate::handlers::admin::{BROKER, TOPIC};
+use crate::handlers::describe_configs;
+use crate::testing::{Logged, batch, disk, try_start_with};
+
+const UNLIMITED: &str = "topic.retention.ms = -1";
+const WEEK: &str = "topic.retention.ms = 604800000";
+
+impl Cluster {
+    async fn restart_with(&mut self, id: u32, retention: &str) {
+        self.kill(&[id]).await;
+        self.try_boot(id, retention).await.unwrap();
+    }
+
+    fn start_offset(&self, leader: u32) -> u64 {
+        let reader = self.partition(leader, 0).try_readable().unwrap();
+        reader.start_offset()
+    }
+
+    fn recorded_retention(&self) -> String {
+        self.brokers[&1].meta.state().defaults()["topic.retention.ms"].clone()
+    }
+
+    async fn describe(&self, id: u32, resource_type: i8, key: &str) -> String {
+        let name = if resource_type == TOPIC {
+            "t".to_owned()
+        } else {
+            id.to_string()
+        };
+        let resource = DescribeConfigsResource::default()
+            .with_resource_type(resource_type)
+            .with_resource_name(text(name))
+            .with_configuration_keys(Some(vec![text(key)]));
+        let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
+        let response = describe_configs::handle(&self.brokers[&id], request).await;
+        let value = response.results[0].configs[0].value.as_ref();
+        value.unwrap().to_string()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn recorded_settings_stay_in_force_until_they_are_given() {
+    for is_standalone in [true, false] {
+        let mut cluster = Cluster {
+            is_standalone,
+            ..Cluster::default()
+        };
+        let long = format!("{UNLIMITED}\ngroup.offsets_retention_ms = '30d'");
+        cluster.try_boot(1, &long).await.unwrap();
+        cluster.create(1, 1, &[]).await;
+        cluster.append(1, 0, batch(None, 3, 0)).await;
+        for _ in 0..2 {
+            let logged = Logged::begin();
+            cluster.restart_with(1, "").await;
+            assert_eq!(logged.lines_with("stays in force").len(), 2);
+            assert_eq!(cluster.start_offset(1), 0);
+            assert_eq!(cluster.describe(1, TOPIC, "retention.ms").await, "-1");
+            let offsets = cluster.describe(1, BROKER, "offsets.retention.minutes");
+            assert_eq!(offsets.await, "43200");
+        }
+        for retention in [WEEK, ""] {
+            cluster.restart_with(1, retention).await;
+            assert_eq!(cluster.start_offset(1), 3);
+            assert_eq!(cluster.recorded_retention(), "604800000");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broker_that_lost_its_settings_keeps_the_longest_of_those_that_disagree() {
+    let mut cluster = Cluster::default();
+    for (id, retention) in [(1, UNLIMITED), (2, WEEK), (3, WEEK)] {
+        cluster.try_boot(id, retention).await.unwrap();
+    }
+    for (id, retention) in [(2, WEEK), (1, ""), (3, WEEK)] {
+        cluster.restart_with(id, retention).await;
+        assert_eq!(cluster.recorded_retention(), "-1");
+    }
+    assert_eq!(cluster.describe(1, BROKER, "log.retention.ms").await, "-1");
+    let explicit = cluster.describe(2, BROKER, "log.retention.ms").await;
+    assert_eq!(explicit, "604800000");
+    cluster.restart_with(1, WEEK).await;
+    assert_eq!(cluster.recorded_retention(), "604800000");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_broker_without_the_setting_follows_the_record() {
+    let mut cluster = Cluster::default();
+    cluster.try_boot(1, "").await.unwrap();
+    cluster.create(1, 1, &[]).await;
+    cluster.try_boot(2, UNLIMITED).await.unwrap();
+    cluster.append(1, 0, batch(None, 3, 0)).await;
+    pass(5).await;
+    assert_eq!(cluster.start_offset(1), 0);
+    assert_eq!(cluster.describe(1, TOPIC, "retention.ms").await, "-1");
+    assert_eq!(
+        cluster.describe(1, BROKER, "log.retention.hours").await,
+        "-1"
+    );
+}
+
+#[tokio::test]
+async fn a_longer_retention_is_recorded_before_an_embedded_broker_serves() {
+    let (fs, clock) = (disk(1).await, Arc::new(VirtualClock::new()));
+    let broker = try_start_with(&fs, 1, clock.clone(), |_| {}).await.unwrap();
+    broker.topics.create(new_topic("t")).await.unwrap();
+    broker.close().await;
+    drop(broker);
+    let longer = try_start_with(&fs, 2, clock.clone(), |c| c.topic.retention_ms = None).await;
+    fs.power_loss(sq_sim::Keep::None);
+    drop(longer.unwrap());
+    let broker = try_start_with(&fs, 3, clock, |_| {}).await.unwrap();
+    assert_eq!(broker.topics.defaults().retention_ms, None);
+    assert_eq!(broker.config.topic.retention_ms, None);
+}

@@ -1,0 +1,135 @@
+//! The settings that decide deletions. The metadata records them, so that a broker that lost its
+//! configuration deletes nothing that it would have kept.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sq_meta::internal::amount_kept;
+
+use super::key::Key;
+use super::{Settings, keys};
+
+/// Local retention is not among them: it deletes no last copy, and by default keeps the most.
+const RECORDED: [&str; 6] = [
+    "group.offsets_retention_ms",
+    "producer_id_expiry_ms",
+    "remote.delete_delay_ms",
+    "topic.retention.bytes",
+    "topic.retention.ms",
+    "transaction.id_expiry_ms",
+];
+
+/// Where values came from. No part of the settings' own value.
+#[derive(Clone, Debug, Default)]
+pub struct Origins {
+    /// The keys that a file, a variable or a flag named.
+    pub(super) given: BTreeSet<&'static str>,
+    /// The values that were taken from the record.
+    inherited: BTreeMap<&'static str, String>,
+}
+
+impl PartialEq for Origins {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+fn recorded_keys() -> impl Iterator<Item = &'static Key> {
+    keys::all().filter(|key| RECORDED.contains(&key.name))
+}
+
+impl Settings {
+    /// The values to record, by key, as plain numbers.
+    #[doc(hidden)]
+    pub fn values_to_record(&self) -> BTreeMap<String, String> {
+        let values = recorded_keys().map(|key| (key.name.to_owned(), self.text_of(key)));
+        values.collect()
+    }
+
+    /// Takes each recorded value that keeps more than a setting that nobody gave. Returns those.
+    #[doc(hidden)]
+    pub fn inherit(&mut self, record: &BTreeMap<String, String>) -> Vec<(&'static str, String)> {
+        let mut taken = Vec::new();
+        for key in recorded_keys() {
+            if let Some(recorded) = record.get(key.name)
+                && !self.is_explicit(key)
+                && amount_kept(recorded) > amount_kept(&self.text_of(key))
+                && (key.set)(self, key.name, &recorded.as_str().into()).is_ok()
+            {
+                let value = self.text_of(key);
+                self.origins.inherited.insert(key.name, value.clone());
+                taken.push((key.name, value));
+            }
+        }
+        taken
+    }
+
+    /// A program that assigns a field leaves no trace but the value.
+    fn is_explicit(&self, key: &Key) -> bool {
+        let inherited = self.origins.inherited.get(key.name).cloned();
+        self.origins.given.contains(key.name)
+            || self.text_of(key) != inherited.unwrap_or_else(|| Self::default().text_of(key))
+    }
+
+    /// Only a value too large for the key has no text, and that is as good as unlimited.
+    fn text_of(&self, key: &Key) -> String {
+        let number = (key.get)(self).and_then(|value| value.as_integer());
+        number.unwrap_or(i64::MAX).to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Config, EXAMPLE, Loader};
+
+    const LONG: &str = "topic.retention.ms = -1
+        topic.retention.bytes = 1000
+        group.offsets_retention_ms = '30d'
+        transaction.id_expiry_ms = '30d'
+        producer_id_expiry_ms = '30d'
+        remote.delete_delay_ms = '30d'";
+
+    fn record() -> BTreeMap<String, String> {
+        Settings::from_toml(LONG).unwrap().values_to_record()
+    }
+
+    #[test]
+    fn settings_that_nobody_gave_take_the_recorded_values_that_keep_more() {
+        assert_eq!(record().len(), RECORDED.len());
+        assert_eq!(record()["remote.delete_delay_ms"], "2592000000");
+        let mut expected = Settings::from_toml(LONG).unwrap();
+        expected.config.topic.retention_bytes = None;
+        let example = Settings::from_toml(EXAMPLE).unwrap();
+        for mut settings in [Config::default().into(), example] {
+            assert_eq!(settings.inherit(&record()).len(), 5);
+            assert_eq!(settings, expected);
+            assert_eq!(settings.inherit(&record()), []);
+        }
+    }
+
+    #[test]
+    fn an_explicit_setting_wins_even_at_the_built_in_value() {
+        let mut loaders: [Loader; 3] = Default::default();
+        loaders[0].file("topic.retention.ms = '7d'").unwrap();
+        loaders[1].set("topic.retention.ms", "7d").unwrap();
+        let variable = loaders[2].variable("SQ_TOPIC_RETENTION_MS", "7d".into());
+        variable.unwrap();
+        for Loader { mut settings, .. } in loaders {
+            settings.inherit(&record());
+            assert_eq!(settings.config.topic, Config::default().topic);
+        }
+    }
+
+    #[test]
+    fn an_assigned_field_is_explicit_and_an_inherited_one_is_not() {
+        let month = BTreeMap::from([("topic.retention.ms".into(), "2592000000".into())]);
+        let mut inherited = Settings::default();
+        inherited.inherit(&month);
+        let mut assigned = inherited.clone();
+        assigned.config.topic.retention_ms = Some(5);
+        for (mut settings, expected) in [(inherited, None), (assigned, Some(5))] {
+            settings.inherit(&record());
+            assert_eq!(settings.config.topic.retention_ms, expected);
+        }
+    }
+}

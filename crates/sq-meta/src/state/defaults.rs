@@ -1,0 +1,67 @@
+//! The record of the broker settings that decide deletions, such as the default retention.
+//!
+//! Each **broker** reports the values that it started with. The record holds, for each setting, the
+//! reported value that keeps the most. It therefore does not depend on the order of the starts, and
+//! falls only when every broker has reported a lower value.
+
+use std::collections::BTreeMap;
+
+use super::MetaState;
+use crate::ids::BrokerId;
+use crate::operation::Rejection;
+
+type Values = BTreeMap<String, String>;
+
+/// How much a value keeps. A negative one is unlimited.
+pub fn amount_kept(value: &str) -> u64 {
+    value.parse().unwrap_or(u64::MAX)
+}
+
+impl MetaState {
+    /// The recorded values of the settings that decide deletions, by key.
+    #[doc(hidden)]
+    pub fn defaults(&self) -> &BTreeMap<String, String> {
+        &self.defaults
+    }
+
+    /// Whether a broker's report of these values would change nothing.
+    #[doc(hidden)]
+    pub fn has_reported(&self, broker: BrokerId, values: &Values) -> bool {
+        self.reported_defaults.get(&broker) == Some(values) && self.merged(values) == self.defaults
+    }
+
+    pub(super) fn record_defaults(&mut self, values: &Values) {
+        self.revision += u64::from(self.defaults != *values);
+        self.defaults.clone_from(values);
+    }
+
+    pub(super) fn report_defaults(
+        &mut self,
+        broker: BrokerId,
+        values: &Values,
+    ) -> Result<(), Rejection> {
+        if self.is_removed(broker) {
+            return Err(Rejection::MemberRemoved(broker));
+        }
+        if !self.has_reported(broker, values) {
+            self.reported_defaults.insert(broker, values.clone());
+            self.defaults = self.merged(values);
+            self.revision += 1;
+        }
+        Ok(())
+    }
+
+    /// The record, with the keys of `values` derived again from the current members' reports.
+    fn merged(&self, values: &Values) -> Values {
+        let mut record = self.defaults.clone();
+        for key in values.keys() {
+            let reports = self.reported_defaults.iter();
+            let most = reports
+                .filter(|(broker, _)| !self.is_removed(**broker))
+                .filter_map(|(_, reported)| reported.get(key))
+                .max_by_key(|value| amount_kept(value));
+            record.extend(most.map(|value| (key.clone(), value.clone())));
+        }
+        record
+    }
+}
