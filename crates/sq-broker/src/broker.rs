@@ -254,6 +254,8 @@ impl<F: FileSystem> Broker<F> {
         let report =
             |c: &_| drop(waiting.send(Waiting::new(c, &settings, password.clone(), &clock)));
         let meta = membership.open(&data_dir, setup, topic_wal, report).await?;
+        // Lost changes may have lengthened a retention, which the operator must be able to repeat.
+        let may_expire = !Box::pin(meta.adopt(&data_dir)).await?;
         Box::pin(defaults::load(&mut settings, &meta, &*clock)).await;
         let config = settings.config.clone();
         let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
@@ -264,12 +266,16 @@ impl<F: FileSystem> Broker<F> {
         let metrics = Metrics::start(&settings.http, &env.node);
         let defaults = (config.topic.clone(), ReplicaDefaults::of(&settings.cluster));
         let topic_rng = StdRng::from_rng(&mut rng);
+        let marking = meta.marking_task(&data_dir, &clock);
         let topics = Topics::start_with(env, meta.clone(), data_dir, defaults, topic_rng).await;
         if topics.is_err() {
             meta.close().await;
         }
         let topics = topics?;
-        let mut background = BackgroundTasks::start(&topics, &clock, &settings);
+        let mut background = BackgroundTasks::start(&topics, &clock, &settings, may_expire);
+        if let Some(marking) = marking {
+            background.spawn(marking);
+        }
         let following = defaults::run(Arc::downgrade(&topics), settings.clone(), clock.clone());
         background.spawn(async { Box::pin(following).await.unwrap_or_default() });
         let security = security::start(&settings, password, &cluster_id, meta.watch(), &clock);
@@ -280,7 +286,9 @@ impl<F: FileSystem> Broker<F> {
         let (coordinator, limits) = (Arc::new(groups), &config.limits);
         let (compaction, rng) = (Arc::default(), StdRng::from_rng(&mut rng));
         let compactor = compaction::run(&topics, &clock, &settings, &decoding, &compaction, rng);
-        background.spawn(compactor);
+        if may_expire {
+            background.spawn(compactor);
+        }
         let tiering = Tiering::start(&topics, &coordinator, &clock, &decoding, &mut background);
         let transaction = settings.transaction.clone();
         Ok(Arc::new(Self {
@@ -335,6 +343,15 @@ impl<F: FileSystem> Broker<F> {
     /// The number of damaged ranges that the scrub has found since start-up.
     pub fn damage_found(&self) -> u64 {
         self.background.damage_found()
+    }
+
+    /// The number of replicas and directories that the metadata did not list, and that wait in
+    /// `@segments/@unlisted*` and `@orphans` for an operator. `None` if the disk fails.
+    #[doc(hidden)]
+    pub async fn set_aside_count(&self) -> Option<usize> {
+        let recoveries = self.meta.state().lineage().recoveries();
+        let counted = self.topics.data_dir().count_set_aside(recoveries);
+        counted.await.ok()
     }
 
     /// The number of open transactions that this broker coordinates, and the age in milliseconds of

@@ -26,6 +26,7 @@ impl BackgroundTasks {
         topics: &Arc<Topics<F>>,
         clock: &Arc<dyn Clock>,
         settings: &Settings,
+        may_expire: bool,
     ) -> Self {
         let retention_changed = Arc::clone(&topics.retention_changed);
         let is_standalone = !topics.is_clustered();
@@ -42,12 +43,15 @@ impl BackgroundTasks {
             let sweep = sweep::run(topics(), clock(), Arc::clone(&damage_found));
             tasks.spawn(async { sweep.await.unwrap_or_default() });
         }
-        tasks.spawn(retention::run(
-            topics(),
-            clock(),
-            config.retention_check_interval,
-            retention_changed,
-        ));
+        if may_expire {
+            let interval = config.retention_check_interval;
+            tasks.spawn(retention::run(
+                topics(),
+                clock(),
+                interval,
+                retention_changed,
+            ));
+        }
         tasks.spawn(scrub::run(
             topics(),
             clock(),

@@ -61,7 +61,11 @@ impl Membership<'_> {
             }
             return Ok(meta);
         }
-        let config = self.config(dir, &setup).await?;
+        let mut config = self.config(dir, &setup).await?;
+        let marks = data_dir.revision_marks();
+        let required = marks.required().await;
+        let required = required.map_err(|error| failed(error.into()))?;
+        config.required_revision = required;
         let (broker, segment_ids) = (setup.broker.clone(), setup.segment_ids.clone());
         match config.mode {
             _ if is_member => {}
@@ -79,7 +83,10 @@ impl Membership<'_> {
         }
         let cluster = Box::pin(Cluster::start_reporting(fs, config, on_waiting))
             .await
-            .map_err(failed)?;
+            .map_err(|error| match error {
+                StartError::Outdated(stored) => failed(marks.refusal(stored, required).into()),
+                error => failed(error),
+            })?;
         Ok(Metadata::clustered(cluster, broker, segment_ids))
     }
 

@@ -14,7 +14,7 @@ use super::remove::{Throttle, remove_tree};
 use super::{DataDir, end_offset_record, layout};
 
 const DELETED_PREFIX: &str = "@deleted-";
-const ORPHANS: &str = "@orphans";
+pub(super) const ORPHANS: &str = "@orphans";
 
 impl<F: FileSystem> DataDir<F> {
     /// The directory of a topic.

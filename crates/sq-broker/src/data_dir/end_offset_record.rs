@@ -6,6 +6,7 @@
 //! Integers are big-endian. A record names only durable offsets, so an old or missing one is
 //! safe. It is therefore not synced, and a damaged one is ignored.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -56,6 +57,16 @@ pub(crate) async fn read_all<F: FileSystem>(
         }
     }
     Ok(all)
+}
+
+/// Returns the name of every topic that has a record.
+pub(super) async fn topic_names<F: FileSystem>(
+    fs: &F,
+    data_dir: &Path,
+) -> io::Result<BTreeSet<TopicName>> {
+    let all = read_all(fs, data_dir).await?;
+    let name = |dir: &Path| TopicName::new(dir.parent()?.file_name()?.to_str()?).ok();
+    Ok(all.iter().filter_map(|(dir, _)| name(dir)).collect())
 }
 
 impl EndOffsetRecord {

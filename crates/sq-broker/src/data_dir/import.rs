@@ -32,6 +32,12 @@ impl<F: FileSystem> DataDir<F> {
         self.fs.sync_dir(&self.path).await?;
         remove_tree(&*self.fs, &self.path.join(end_offset_record::DIR), None).await?;
         for topic in state.topics() {
+            // Only the partitions that the metadata lists were imported.
+            let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
+            for path in self.quarantine_partitions(&topic.name, count).await? {
+                tracing::warn!(name = %topic.name, path = %path.display(),
+                    "quarantined a directory that belongs to no partition");
+            }
             remove_tree(&*self.fs, &self.topic_path(&topic.name), None).await?;
         }
         self.fs.sync_dir(&self.path).await?;

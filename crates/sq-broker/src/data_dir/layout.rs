@@ -10,13 +10,16 @@ use sq_sim::{DirEntry, EntryKind, FileSystem};
 use sq_storage::TopicName;
 use sq_storage::wal::manifest::MANIFEST_NAME;
 
+/// The directory of the metadata log, in the data directory.
+pub(crate) const META_LOG_DIR: &str = "@raft";
+
 /// Holds the replicas of a cluster member.
 pub(crate) const SEGMENTS_DIR: &str = "@segments";
 
 /// Found at the root of a mounted file system, and usually readable only by root.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
-/// An operator creates this file in a partition directory to resume without the lost records.
+/// An operator creates this file in a log's directory to resume without what was lost.
 pub(crate) const ACCEPT_LOSS_FILE: &str = "accept-data-loss";
 
 /// Whether an entry is a directory or link with a valid topic name.

@@ -12,6 +12,8 @@
 //! | `@reserve` | Space released when the disk is full |
 //! | `@journal`, `@journal-in-use` | The shared journal |
 //! | `@raft` | The metadata log |
+//! | `@raft-{revision}` | The metadata log as it was before a quorum recovery |
+//! | `@revision` | How far the metadata has come |
 //! | `@segments` | The replicas of a cluster member |
 //! | `@import-cleanup`, `@imported` | The standalone logs were imported as replicas |
 //! | `@restoring` | A restore has not finished |
@@ -28,6 +30,8 @@ pub(crate) mod layout;
 pub(crate) mod offline;
 mod remove;
 pub(crate) mod restoring;
+pub(crate) mod revision;
+mod unlisted;
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -203,7 +203,7 @@ impl<F: FileSystem> Topics<F> {
     }
 
     /// Finishes a deletion whose directory could not be moved, and quarantines a stray directory of this name.
-    async fn free_name(&self, name: &TopicName) -> Result<(), CreateTopicError> {
+    pub(super) async fn free_name(&self, name: &TopicName) -> Result<(), CreateTopicError> {
         let state = self.meta.state();
         for (id, deleted) in state.deleted().filter(|(_, deleted)| deleted.name == *name) {
             if self.is_clustered() {

@@ -323,6 +323,10 @@ impl<F: FileSystem> Topics<F> {
         not_durable
     }
 
+    pub(crate) fn data_dir(&self) -> &DataDir<F> {
+        &self.data_dir
+    }
+
     pub(crate) fn metadata(&self) -> &Metadata<F> {
         &self.meta
     }

@@ -13,6 +13,7 @@
 //! Invariant: a peer that has seen mark `n` proves that the member's log once held mark `n - 1`.
 //! A committed entry never leaves that log, so no crash causes a refusal.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -24,6 +25,7 @@ use sq_meta::{BrokerId, MetaState, ProposeError};
 use sq_sim::FileSystem;
 use tokio::sync::watch;
 
+use super::old_log::OldLog;
 use super::stall::write_probe;
 use super::{Cluster, TICK};
 use crate::peer::{Claim, Gate, timeout};
@@ -87,16 +89,34 @@ pub(super) struct Admission {
     pub(super) applied: OnceLock<watch::Receiver<Arc<MetaState>>>,
     pub(super) is_started: AtomicBool,
     exclusion: watch::Sender<Option<Exclusion>>,
+    /// `None` for a broker without metadata.
+    old_log: Option<OldLog>,
+    /// Whether a peer has reported a recovery that the stored log lacks.
+    has_missed_recovery: AtomicBool,
 }
 
 impl Admission {
-    pub(super) fn new(me: BrokerId, stored: Option<&MetaState>) -> Self {
+    pub(super) fn new(me: BrokerId, stored: Option<&MetaState>, old_log: Option<OldLog>) -> Self {
         Self {
             me,
             stored: stored.map(MetaState::lineage).cloned().unwrap_or_default(),
             applied: OnceLock::new(),
             is_started: AtomicBool::new(false),
             exclusion: watch::Sender::default(),
+            old_log,
+            has_missed_recovery: AtomicBool::new(false),
+        }
+    }
+
+    /// Call it before Raft gets a peer's message, which may replace the log with a recovered one.
+    pub(super) async fn keep_old_log(&self) -> io::Result<()> {
+        match &self.old_log {
+            Some(log) if self.has_missed_recovery.load(Ordering::Acquire) => {
+                log.set_aside().await.inspect_err(|error| {
+                    tracing::error!(%error, "cannot copy the metadata aside, so this broker cannot join the recovered quorum yet");
+                })
+            }
+            _ => Ok(()),
         }
     }
 
@@ -147,6 +167,9 @@ impl Gate for Admission {
         }
         let is_started = self.is_started.load(Ordering::Acquire);
         let Some(exclusion) = self.exclusion().or(judge(me, &own, is_started, claim)) else {
+            let is_missed = claim.recoveries > self.stored.recoveries();
+            self.has_missed_recovery
+                .fetch_or(is_missed, Ordering::AcqRel);
             return Ok(());
         };
         // Of two rivals, the one that already serves clients stays.

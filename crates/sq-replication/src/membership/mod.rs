@@ -19,6 +19,7 @@ mod discovery;
 pub(crate) mod features;
 mod identity;
 mod messages;
+mod old_log;
 mod proposer;
 pub(crate) mod recovery;
 mod service;

@@ -2,10 +2,10 @@
 //!
 //! The **source** is the **survivor** with the newest metadata log. All survivors are stopped.
 //!
-//! 1. Offline, the source's log is replaced: the lost members are removed, every counter skips
-//!    ahead, every partition begins a failover, and the source is the only voter.
-//! 2. The source starts and elects itself. The other survivors start, install its snapshot as
-//!    learners, and are promoted as usual.
+//! 1. Offline, the source's log is copied aside and replaced: the lost members are removed, every
+//!    counter skips ahead, every partition begins a failover, and the source is the only voter.
+//! 2. The source starts and elects itself. The other survivors start, copy their own logs aside,
+//!    install its snapshot as learners, and are promoted as usual.
 //! 3. Each survivor sets aside the replicas that the new metadata does not list.
 //! 4. Every handshake with a lost broker is refused, which also stops that broker.
 //!
@@ -22,6 +22,7 @@ use sq_meta::{BrokerId, MetaState, OpenError, PartitionId, Rejection, Segment, S
 use sq_sim::FileSystem;
 
 use super::identity::Identity;
+use super::old_log::OldLog;
 use crate::model::leadership::partitions;
 
 /// Why a quorum cannot be recovered from a directory.
@@ -87,7 +88,8 @@ impl RecoveryPlan {
         })
     }
 
-    /// Replaces the metadata log. After a failure or a crash, make a new plan and apply that.
+    /// Copies the metadata log aside and replaces it. After a failure or a crash, make a new plan
+    /// and apply that.
     ///
     /// # Errors
     /// [`QuorumRecoveryError::Write`].
@@ -96,6 +98,9 @@ impl RecoveryPlan {
         fs: Arc<F>,
         store: &StoreConfig,
     ) -> Result<(), QuorumRecoveryError> {
+        let old = OldLog::new(fs.clone(), &store.dir, self.log.state.revision());
+        let copied = old.set_aside().await;
+        copied.map_err(|error| QuorumRecoveryError::Write(error.to_string()))?;
         let replaced = self.log.replace(fs, store, self.source, &self.recovered);
         let replaced = Box::pin(replaced).await;
         replaced.map_err(|error| QuorumRecoveryError::Write(error.to_string()))

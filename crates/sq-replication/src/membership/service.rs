@@ -87,7 +87,10 @@ impl<F: FileSystem> Service<F> {
             _ if from == UNASSIGNED => return Err("the sender has not joined the cluster".into()),
             Request::FeatureLevel(()) => Response::FeatureLevel(FEATURE_LEVEL),
             _ if self.has_left(from).await => Response::Removed(()),
-            Request::Raft(request) => Response::Raft(self.log.receive(&request).await?),
+            Request::Raft(request) => {
+                self.cluster.inner.admission.keep_old_log().await?;
+                Response::Raft(self.log.receive(&request).await?)
+            }
             Request::Forward(Forward {
                 session,
                 sequence,

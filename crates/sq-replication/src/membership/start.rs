@@ -38,6 +38,7 @@ use super::discovery::{SEARCH_AFTER, Seeds};
 use super::features::OwnProtection;
 use super::identity::Identity;
 use super::messages::{self, Join, Joined, Request, Response};
+use super::old_log::OldLog;
 use super::service::{RaftTransport, Service};
 use super::{Cluster, Inner, PROPOSE_TIMEOUT, TICK, proposer};
 use crate::peer::{Endpoint, Local, PeerError, Secret, UNASSIGNED, timeout};
@@ -95,6 +96,9 @@ pub struct ClusterConfig {
     /// Addresses at which to look for the other members, in any mode.
     #[doc(hidden)]
     pub seeds: Vec<String>,
+    /// A revision that the stored metadata is known to have reached.
+    #[doc(hidden)]
+    pub required_revision: u64,
 }
 
 impl ClusterConfig {
@@ -120,6 +124,7 @@ impl ClusterConfig {
             link_delay: Duration::ZERO,
             protection: OwnProtection::default(),
             seeds: Vec::new(),
+            required_revision: 0,
         }
     }
 
@@ -174,6 +179,9 @@ pub enum StartError {
     #[doc(hidden)]
     #[error(transparent)]
     Excluded(#[from] Exclusion),
+    #[doc(hidden)]
+    #[error("the metadata log has lost changes; it is at revision {0}")]
+    Outdated(u64),
 }
 
 impl Cluster {
@@ -211,7 +219,9 @@ impl Cluster {
         if stored.is_none() && identity.has_registered {
             return Err(StartError::StateLost);
         }
-        let admission = Arc::new(Admission::new(local.id, stored.as_deref()));
+        let revision = stored.as_ref().map(|state| state.revision());
+        let old_log = revision.map(|n| OldLog::new(fs.clone(), &config.log.store.dir, n));
+        let admission = Arc::new(Admission::new(local.id, stored.as_deref(), old_log));
         local.gate = Some(admission.clone());
         let endpoint = Endpoint::new(local);
         let stop_on_drop = endpoint.stop.clone().drop_guard();
@@ -220,9 +230,11 @@ impl Cluster {
         if let Some(stored) = &stored {
             Box::pin(meet_members(&endpoint, &config, stored)).await;
         }
-        if let Some(exclusion) = admission.exclusion() {
+        let outdated = Some(revision.unwrap_or(0)).filter(|n| *n < config.required_revision);
+        let excluded = admission.exclusion().map(StartError::from);
+        if let Some(error) = excluded.or(outdated.map(StartError::Outdated)) {
             endpoint.shut_down().await;
-            return Err(exclusion.into());
+            return Err(error);
         }
         let log = open_log(&fs, &config, &endpoint, &identity).await?;
         let cluster = Self::spawn(endpoint, admission, log, stored, &config);

@@ -7,7 +7,8 @@
 //! 2. Catches up with the metadata log.
 //! 3. Checks each one again, and deletes it.
 //!
-//! Invariant: only what current metadata does not list is deleted.
+//! Invariant: only what current metadata does not list is deleted. A broker does not start with
+//! metadata that is older than its replicas, so the metadata has dropped them or can never list them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

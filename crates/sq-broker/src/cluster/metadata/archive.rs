@@ -10,12 +10,15 @@ use tokio::sync::OnceCell;
 
 use super::{Backend, Metadata};
 use crate::data_dir::layout;
+use crate::data_dir::revision::RevisionMarks;
 
-/// A standalone broker's replica store. It is opened, and its directory created, on first use.
+/// A standalone broker's revision marks and replica store. The store is opened, and its directory
+/// created, on first use.
 #[derive(Debug)]
 pub(super) struct LocalStore<F: FileSystem> {
     setup: OnceLock<(Arc<F>, Arc<dyn Clock>, WalConfig)>,
     sweeper: OnceCell<Sweeper<F>>,
+    pub(super) marks: OnceLock<RevisionMarks<F>>,
 }
 
 impl<F: FileSystem> Default for LocalStore<F> {
@@ -23,6 +26,7 @@ impl<F: FileSystem> Default for LocalStore<F> {
         Self {
             setup: OnceLock::new(),
             sweeper: OnceCell::new(),
+            marks: OnceLock::new(),
         }
     }
 }

@@ -3,6 +3,7 @@
 //! [`Metadata`] wraps a standalone [`MetaLog`] or a [`Cluster`].
 
 mod archive;
+mod marks;
 mod open;
 pub mod reconcile;
 mod source;
@@ -379,8 +380,8 @@ impl<F: FileSystem> Metadata<F> {
     /// # Errors
     /// [`ProposeError`].
     pub async fn propose(&self, operation: Operation) -> Result<Outcome, ProposeError> {
-        let log = match &*self.backend {
-            Backend::Standalone(log, _) => log,
+        let (log, store) = match &*self.backend {
+            Backend::Standalone(log, store) => (log, store),
             Backend::Clustered(cluster, _) => return cluster.propose(operation).await,
         };
         let mut doubt = None;
@@ -390,7 +391,17 @@ impl<F: FileSystem> Metadata<F> {
                 (Err(ProposeError::Unavailable(error)), Some(reason)) => {
                     return Err(ProposeError::Unknown(format!("{reason}; then: {error}")));
                 }
-                (result, _) => return result,
+                (result, _) => {
+                    // Before the caller acts on the change or reports it.
+                    if let Some(marks) = store.marks.get()
+                        && result.is_ok()
+                        && marks::needs_mark(&operation)
+                    {
+                        let revision = self.state().revision();
+                        Box::pin(marks.raise(revision)).await;
+                    }
+                    return result;
+                }
             }
         }
         Err(ProposeError::Unknown(doubt.unwrap_or_default()))

@@ -14,11 +14,11 @@ use sq_sim::{Clock, FileSystem};
 use sq_storage::{Reserve, SegmentIds, SegmentInfo, WalConfig, WalWriter};
 
 use super::{MetaError, Metadata, TopicRecord};
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, layout};
 use crate::migrate::metadata_v1::{self, MetaImage};
 
 /// The directory of the metadata log, in the data directory.
-pub const META_LOG_DIR: &str = "@raft";
+pub const META_LOG_DIR: &str = layout::META_LOG_DIR;
 
 /// Why the metadata could not be opened. No topic's data was changed.
 #[derive(Debug, thiserror::Error)]
@@ -97,6 +97,12 @@ pub async fn open<F: FileSystem>(
     if must_be_there && is_missing(&*fs, &dir).await? {
         return Err(OpenError::Missing(dir));
     }
+    let io = |error| OpenError::Io {
+        path: data_dir.path().to_owned(),
+        error,
+    };
+    let marks = data_dir.revision_marks();
+    let required = marks.required().await.map_err(io)?;
     let mut config = MetaLogConfig::new(setup.broker.id, &dir);
     config.store = StoreConfig {
         segment_ids: setup.segment_ids.clone(),
@@ -111,6 +117,11 @@ pub async fn open<F: FileSystem>(
     if must_be_there && metadata.state().brokers().len() == 0 {
         metadata.close().await;
         return Err(OpenError::Lost(dir));
+    }
+    let stored = metadata.state().revision();
+    if stored < required {
+        metadata.close().await;
+        return Err(io(marks.refusal(stored, required)));
     }
     if let Some(before) = before {
         let taken_over = take_over(&metadata, &fs, data_dir, &before, wal).await;

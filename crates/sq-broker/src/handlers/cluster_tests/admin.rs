@@ -1,6 +1,7 @@
 //! Drains and the state of balancing.
 
 mod defaults;
+mod outdated;
 mod start;
 
 use sq_config::TopicOverrides;

@@ -4,7 +4,9 @@ use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use sq_meta::MetaState;
 use sq_sim::FileSystem;
 use sq_storage::{WalConfig, WalWriter};
 use sq_util::atomic_file;
@@ -27,6 +29,17 @@ pub(super) struct Evidence {
     recorded_end: Option<u64>,
     /// Every lower offset was acknowledged, according to the end offset record or the metadata.
     end_offset: u64,
+    /// The log must not start after this offset, where its archive ends.
+    latest_start: Option<u64>,
+    is_accepted: AtomicBool,
+}
+
+/// `None` if the log may start anywhere. Opening a log records its start in the metadata, so a
+/// recorded start after the archive's end is a loss that an operator has accepted.
+fn latest_start(state: &MetaState, id: sq_meta::PartitionId) -> Option<u64> {
+    let (chain, archive) = (state.partition(id)?, state.archive(id)?);
+    let is_in_use = !archive.segments.is_empty() || archive.pending_in(chain).is_some();
+    (is_in_use && chain.log_start <= archive.end()).then(|| archive.end())
 }
 
 impl Evidence {
@@ -39,9 +52,10 @@ impl Evidence {
             let id = metadata.partition_id(&id.topic, id.partition)?;
             let state = metadata.state();
             let archived = state.archived_end(id);
-            Some((id, state.partition(id)?.active.base.max(archived)))
+            let sealed = state.partition(id)?.active.base.max(archived);
+            Some((id, sealed, latest_start(&state, id)))
         });
-        let Some((id, sealed)) = known else {
+        let Some((id, sealed, latest_start)) = known else {
             return Ok(Self::default());
         };
         let path = end_offset_record::path(data_dir, id);
@@ -52,6 +66,8 @@ impl Evidence {
             record_path: Some(path),
             recorded_end,
             end_offset: sealed.max(recorded_end.unwrap_or(0)),
+            latest_start,
+            is_accepted: AtomicBool::new(false),
         })
     }
 
@@ -65,6 +81,16 @@ impl Evidence {
         if end < proven {
             return Some(format!(
                 "acknowledged records are missing from {}: the log ends at offset {end}, but had reached {proven}",
+                dir.display()
+            ));
+        }
+        let start = log.reader().start_offset();
+        if let Some(archived) = self.latest_start.filter(|archived| *archived < start)
+            && !self.is_accepted.load(Ordering::Relaxed)
+        {
+            return Some(format!(
+                "offsets {archived}..{start} are neither in {} nor in the archive that the metadata lists: \
+                 segments are missing, or the metadata is out of date",
                 dir.display()
             ));
         }
@@ -132,7 +158,12 @@ impl Evidence {
         };
         let next_offset = log.next_offset().max(self.end_offset).max(requested);
         log.skip_to(next_offset).await?;
+        if self.latest_start.is_some() {
+            // The metadata can record a start offset only up to the active segment's base.
+            log.close_active_segment().await?;
+        }
         log.close().await?;
+        self.is_accepted.store(true, Ordering::Relaxed);
         env.fs.remove_file(&path).await?;
         env.fs.sync_dir(dir).await?;
         tracing::warn!(%id, next_offset, "data loss accepted; the partition resumes after the lost offsets");

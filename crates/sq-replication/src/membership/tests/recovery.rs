@@ -131,3 +131,28 @@ async fn a_wrong_list_of_lost_brokers_changes_nothing() {
     let plan = world.recover(2, &[0]).await.unwrap();
     assert!(plan.keeps_majority() && plan.log.state.lineage().recovery.is_none());
 }
+
+#[tokio::test(start_paused = true)]
+async fn every_survivor_keeps_a_copy_of_its_metadata() {
+    let mut world = World::of(4).await;
+    world.kill(2).await;
+    // Only survivor 3 knows of this change.
+    allocate(world.node(0)).await;
+    sleep(1000).await;
+    let newest = world.node(3).state().revision();
+    world.kill_all().await;
+    let plan = world.recover(2, &[0, 1]).await.unwrap();
+    let oldest = plan.log.state.revision();
+    assert!(oldest < newest);
+    for host in [2, 3] {
+        world.start(host).await.unwrap();
+    }
+    world.kill_all().await;
+    for (host, revision) in [(2, oldest), (3, newest)] {
+        let fs = Arc::new(world.disks[&host].for_this_process());
+        let copy = StoreConfig::new(format!("/data/@raft-{revision}"));
+        let state = sq_meta::MetaLog::inspect(fs, &copy).await.unwrap().unwrap();
+        assert_eq!(state.revision(), revision);
+        assert_eq!(state.lineage().recoveries(), 0);
+    }
+}

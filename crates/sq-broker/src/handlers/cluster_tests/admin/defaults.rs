@@ -4,7 +4,7 @@ use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use sq_sim::VirtualClock;
 
-use super::*;
+use super::super::*;
 use crate::handlers::admin::{BROKER, TOPIC};
 use crate::handlers::describe_configs;
 use crate::testing::{Logged, batch, disk, try_start_with};

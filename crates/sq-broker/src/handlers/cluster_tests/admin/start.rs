@@ -1,6 +1,6 @@
 //! Starts that may fail, and whose retention settings differ.
 
-use super::*;
+use super::super::*;
 use crate::broker::StartError;
 
 impl Cluster {

@@ -1,0 +1,61 @@
+//! Keeps the data directory's [revision marks](crate::data_dir::revision) up with the metadata.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sq_meta::{Command, Operation};
+use sq_sim::{Clock, FileSystem};
+
+use super::{Backend, Metadata, OpenError};
+use crate::data_dir::DataDir;
+
+/// The shortest time between a member's marks.
+const INTERVAL: Duration = Duration::from_millis(20);
+
+/// Whether the loss of a standalone broker's operation could cost records. The chain of segments is
+/// rebuilt from the log, and producer ids follow the clock.
+pub(super) fn needs_mark(operation: &Operation) -> bool {
+    match operation {
+        Operation::Command(command) => matches!(
+            command,
+            Command::CreateTopic(_) | Command::DeleteTopic { .. }
+        ),
+        _ => true,
+    }
+}
+
+impl<F: FileSystem> Metadata<F> {
+    /// Sets aside the files that this metadata may not know, and lets a standalone broker raise the
+    /// marks. Returns whether the metadata has just lost changes, and closes it on failure.
+    pub(crate) async fn adopt(&self, data_dir: &DataDir<F>) -> Result<bool, OpenError> {
+        let adopted = data_dir
+            .set_aside_unknown(&self.state(), self.broker())
+            .await;
+        if adopted.is_err() {
+            self.close().await;
+        }
+        if let Backend::Standalone(_, store) = &*self.backend {
+            let _ = store.marks.set(data_dir.revision_marks());
+        }
+        let path = data_dir.path().to_owned();
+        adopted.map_err(|error| OpenError::Io { path, error })
+    }
+
+    /// The task that raises a member's marks, since most changes come from other brokers.
+    pub(crate) fn marking_task(
+        &self,
+        data_dir: &DataDir<F>,
+        clock: &Arc<dyn Clock>,
+    ) -> Option<impl Future<Output = ()> + Send + use<F>> {
+        let mut states = self.cluster()?.watch();
+        let (marks, clock) = (data_dir.revision_marks(), Arc::clone(clock));
+        states.mark_changed();
+        Some(async move {
+            while states.changed().await.is_ok() {
+                let revision = states.borrow_and_update().revision();
+                marks.raise(revision).await;
+                clock.sleep(INTERVAL).await;
+            }
+        })
+    }
+}

@@ -1,0 +1,84 @@
+//! Keeps a copy of a survivor's metadata log before a quorum recovery replaces it. It may know
+//! changes that the recovered metadata lacks.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use sq_sim::{EntryKind, FileSystem};
+use tokio::sync::OnceCell;
+
+const CHUNK_BYTES: u64 = 1 << 20;
+
+/// A metadata log as it was stored when the process began.
+#[derive(Debug)]
+pub(super) struct OldLog {
+    fs: Arc<dyn FileSystem>,
+    dir: PathBuf,
+    revision: u64,
+    copied: OnceCell<()>,
+}
+
+impl OldLog {
+    pub(super) fn new(fs: Arc<dyn FileSystem>, dir: &Path, revision: u64) -> Self {
+        Self {
+            fs,
+            dir: dir.to_owned(),
+            revision,
+            copied: OnceCell::new(),
+        }
+    }
+
+    /// Durably copies the log's directory to `{dir}-{revision}`, unless that exists. Safe to repeat.
+    pub(super) async fn set_aside(&self) -> io::Result<()> {
+        let copy = || Box::pin(self.copy());
+        self.copied.get_or_try_init(copy).await.copied()
+    }
+
+    async fn copy(&self) -> io::Result<()> {
+        let with_suffix = |suffix: &str| {
+            let mut path = self.dir.clone().into_os_string();
+            path.push(format!("-{}{suffix}", self.revision));
+            PathBuf::from(path)
+        };
+        let (fs, done, temporary) = (&*self.fs, with_suffix(""), with_suffix("@tmp"));
+        if fs.list_dir(&done).await.is_err() {
+            fs.create_dir_all(&temporary).await?;
+            // The log holds password hashes.
+            fs.restrict_dir(&temporary).await?;
+            copy_tree(fs, &self.dir, &temporary).await?;
+            fs.rename(&temporary, &done).await?;
+            tracing::info!(path = %done.display(), "kept a copy of the metadata from before the quorum recovery");
+        }
+        fs.sync_dir(done.parent().unwrap_or(&done)).await
+    }
+}
+
+async fn copy_tree(fs: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
+    fs.create_dir_all(to).await?;
+    for entry in fs.list_dir(from).await? {
+        let (from, to) = (from.join(&entry.name), to.join(&entry.name));
+        if entry.kind == EntryKind::Directory {
+            Box::pin(copy_tree(fs, &from, &to)).await?;
+        } else {
+            copy_file(fs, &from, &to).await?;
+        }
+    }
+    fs.sync_dir(to).await
+}
+
+async fn copy_file(fs: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
+    match fs.remove_file(to).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        removed => removed?,
+    }
+    let (source, target) = (fs.open_read_only(from).await?, fs.create_new(to).await?);
+    let (mut offset, len) = (0, source.len().await?);
+    while offset < len {
+        let count = CHUNK_BYTES.min(len - offset);
+        let chunk = source.read_at(offset, usize::try_from(count).unwrap_or(0));
+        target.write_at(offset, &[chunk.await?]).await?;
+        offset += count;
+    }
+    target.sync_all().await
+}
