@@ -107,7 +107,41 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Uploads or manifests keep failing; `sq backup` and the broker's log give the error
+          summary: Uploads, manifests or checks of the bucket keep failing; `sq backup` and the broker's log give the error
+      - alert: SqBackupDamaged
+        expr: sq_remote_damaged_objects > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Objects are missing or corrupt and could not be uploaded again; `sq backup` names them
+      - alert: SqBackupPaused
+        expr: sq_remote_paused_partitions > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A topic that was backed up has new records that are not, because its uploads are off
+      - alert: SqBucketContested
+        expr: sq_remote_contested > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A data directory was copied or moved, so nothing is deleted from the bucket; see `sq backup --take-over`
+      - alert: SqFilesSetAside
+        expr: sq_set_aside_directories > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The broker keeps files that its metadata does not list and that may hold records; see Outdated metadata in the operations manual
+      - alert: SqTransactionalIdsEvictedEarly
+        expr: increase(sq_transactional_id_evictions_total[10m]) > 0 and sq_transactional_id_evicted_idle_seconds < 24 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: Transactional ids that were used within a day are being evicted; raise transaction.memory_bytes
+      - alert: SqMemoryLimitNear
+        expr: sq_memory_used_bytes{pool=~"groups|producers"} / sq_memory_limit_bytes > 0.9
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A memory limit is nearly reached; raise group.memory_bytes or limits.producer_state_bytes
       # Above transaction.max_timeout_ms, by which a coordinator has aborted any transaction that it knows.
       - alert: SqTransactionOpenTooLong
         expr: sq_transaction_oldest_open_seconds > 20 * 60

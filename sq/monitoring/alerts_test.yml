@@ -28,6 +28,9 @@ tests:
       - {series: 'sq_remote_upload_lag_seconds', values: 300x30}
       - {series: 'sq_remote_failing_partitions', values: 0x27 1x2}
       - {series: 'sq_remote_manifest_failing', values: 0x30}
+      - {series: 'sq_remote_damaged_objects', values: 0x27 1x2}
+      - {series: 'sq_remote_paused_partitions', values: 0x27 1x2}
+      - {series: 'sq_remote_contested', values: 0x30}
       - {series: 'sq_transaction_oldest_open_seconds', values: 0x15 60+60x14}
       - {series: 'sq_group_lag_records', values: 90000-100x30}
     promql_expr_test:
@@ -61,6 +64,9 @@ tests:
       - {series: 'sq_remote_upload_lag_seconds', values: 0+60x30}
       - {series: 'sq_remote_failing_partitions', values: 0x30}
       - {series: 'sq_remote_manifest_failing', values: 1x30}
+      - {series: 'sq_remote_damaged_objects', values: 1x30}
+      - {series: 'sq_remote_paused_partitions', values: 1x30}
+      - {series: 'sq_remote_contested', values: 1x30}
       - {series: 'sq_transaction_oldest_open_seconds', values: 0+60x30}
       - {series: 'sq_group_lag_records', values: 20000+100x30}
     promql_expr_test:
@@ -85,5 +91,8 @@ tests:
           - {labels: '{alertname="SqCompactionFailing"}', value: 1}
           - {labels: '{alertname="SqUploadsBehind"}', value: 1}
           - {labels: '{alertname="SqBucketFailing"}', value: 1}
+          - {labels: '{alertname="SqBackupDamaged"}', value: 1}
+          - {labels: '{alertname="SqBackupPaused"}', value: 1}
+          - {labels: '{alertname="SqBucketContested"}', value: 1}
           - {labels: '{alertname="SqTransactionOpenTooLong"}', value: 1}
           - {labels: '{alertname="SqConsumerLagGrowing"}', value: 1}

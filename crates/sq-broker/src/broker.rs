@@ -259,7 +259,8 @@ impl<F: FileSystem> Broker<F> {
         Box::pin(defaults::load(&mut settings, &meta, &*clock)).await;
         let config = settings.config.clone();
         let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
-        meta.set_bucket(bucket, &cluster_id, &settings.remote, &clock);
+        let remote = crate::tiering::complete_settings(&settings, &*fs).await;
+        meta.set_bucket(bucket, &cluster_id, &remote, &clock);
         let env = partition_env(&settings, (fs, appends), &clock, wal, &meta);
         start_replication(&meta, &env, &data_dir, &settings).await?;
         time_a_commit(&meta, &env);

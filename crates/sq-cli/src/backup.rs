@@ -1,12 +1,13 @@
-//! `sq backup`: has every leader upload what it has acknowledged, and then writes a manifest.
+//! `sq backup`: compares the brokers' buckets, has every leader upload what it has acknowledged and
+//! check its objects, and then writes a manifest.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
-use sq_protocol::backup::{Backup, UploadStatus, Uploads};
+use sq_protocol::backup::{Backup, BucketStatus, Standing, UploadStatus, Uploads};
 use sq_protocol::cluster_admin::AdminCommand;
 use sq_sim::{Clock, SystemClock};
 
@@ -24,7 +25,11 @@ pub struct BackupArgs {
     /// How long to wait for the uploads. What is uploaded by then is backed up.
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = flags::duration_ms)]
     wait: i64,
+    /// Also read back and check every object. This goes on past --wait for as long as it advances.
+    #[arg(long)]
+    verify: bool,
     /// Use the bucket although it is another than before, or another copy of this cluster has used it.
+    /// Implies --verify.
     #[arg(long)]
     take_over: bool,
     #[command(flatten)]
@@ -63,6 +68,19 @@ impl Waiting {
         }
     }
 
+    /// The objects that cannot be uploaded again.
+    fn lost(&self) -> impl Iterator<Item = &String> {
+        self.0.values().flatten().flat_map(|status| &status.lost)
+    }
+
+    /// Whether waiting longer would change nothing.
+    fn is_settled(&self) -> bool {
+        let is_lost = |status: &UploadStatus| !status.is_checking && !status.lost.is_empty();
+        self.0
+            .values()
+            .all(|status| status.as_ref().is_some_and(is_lost))
+    }
+
     /// Describes the partition that is most likely to be stuck.
     fn describe(&self) -> Option<String> {
         let reasons = self.0.iter().map(|(key, status)| match status {
@@ -70,6 +88,7 @@ impl Waiting {
                 error: Some(error), ..
             }) => (0, key, error.as_str()),
             None => (1, key, "no leader has answered"),
+            Some(status) if status.is_checking => (3, key, "its objects are being checked"),
             Some(status) if status.stable < status.acknowledged => {
                 (2, key, "a transaction is open")
             }
@@ -93,13 +112,25 @@ impl BackupArgs {
     async fn execute(&self, output: &mut String) -> Result<()> {
         let mut client = ClusterClient::connect(&self.broker).await?;
         let write = |take_over| AdminCommand::WriteManifest { take_over };
-        // Finds a wrong bucket or key at once, and brings this broker's topics up to date.
+        let standing = compare_buckets(&mut client).await?;
+        ensure!(
+            standing.may_write() || self.take_over,
+            "{}; {}",
+            standing.cause(),
+            standing.remedy()
+        );
+        // Brings this broker's topics up to date.
         let first: Backup = call_admin(&mut client, Route::Any, &write(self.take_over)).await?;
-        let missing = self
-            .wait_for_uploads(&mut client, first.manifest)
-            .await?
-            .describe();
+        let waiting = self.wait_for_uploads(&mut client, first.manifest).await?;
+        waiting.lost().for_each(note);
+        let missing = waiting.describe();
+        // Twice, so that one damaged manifest costs nothing.
+        call_admin::<Backup>(&mut client, Route::Any, &write(false)).await?;
         let backup = call_admin(&mut client, Route::Any, &write(false)).await?;
+        if compare_buckets(&mut client).await? == Standing::Contested {
+            let standing = Standing::Contested;
+            note(format_args!("{}; {}", standing.cause(), standing.remedy()));
+        }
         *output = render(&backup, missing.is_none(), self.format.get())?;
         match missing {
             Some(missing) => bail!("the backup is incomplete: {missing}"),
@@ -108,34 +139,63 @@ impl BackupArgs {
     }
 
     async fn wait_for_uploads(&self, client: &mut ClusterClient, request: u64) -> Result<Waiting> {
-        let (command, began) = (AdminCommand::Upload { request }, SystemClock.now());
+        let command = if self.verify || self.take_over {
+            AdminCommand::Verify { request }
+        } else {
+            AdminCommand::Upload { request }
+        };
         let mut waiting = Waiting::new(&call_admin(client, Route::Any, &command).await?);
-        let mut noted_at = began;
+        let (mut advanced_at, mut noted_at) = (SystemClock.now(), SystemClock.now());
+        // What each broker had read back at first, and has now.
+        let mut verified = BTreeMap::new();
         loop {
             let mut topics = BTreeMap::new();
             for (id, route) in client.every_broker().await? {
-                match call_admin::<Uploads>(client, route, &command).await {
-                    Ok(mut uploads) => {
-                        topics.extend(uploads.topics.drain(..));
-                        waiting.update(uploads);
-                    }
+                let mut uploads: Uploads = match call_admin(client, route, &command).await {
+                    Ok(uploads) => uploads,
                     Err(error) if error.is::<crate::TopicError>() => {
                         note(format_args!("broker {id}: {error}"));
+                        continue;
                     }
                     Err(error) => bail!("broker {id}: {error}"),
+                };
+                let bytes = uploads.verified_bytes;
+                let (_, last) = verified.entry(id).or_insert_with(|| {
+                    if bytes.is_none() {
+                        note(format_args!(
+                            "broker {id} is too old to check that its objects are in the bucket"
+                        ));
+                    }
+                    (bytes, bytes)
+                });
+                if std::mem::replace(last, bytes) != bytes
+                    && matches!(command, AdminCommand::Verify { .. })
+                {
+                    advanced_at = SystemClock.now();
                 }
+                topics.extend(uploads.topics.drain(..));
+                waiting.update(uploads);
             }
             // A topic may have been deleted.
             waiting
                 .0
                 .retain(|(topic, _), _| topics.is_empty() || topics.contains_key(topic));
             let now = SystemClock.now();
-            if waiting.0.is_empty()
-                || now - began >= Duration::from_millis(self.wait.unsigned_abs())
-            {
-                return Ok(waiting);
-            }
-            if now >= noted_at + NOTE_INTERVAL {
+            let is_over = waiting.is_settled()
+                || now - advanced_at >= Duration::from_millis(self.wait.unsigned_abs());
+            if is_over || now >= noted_at + NOTE_INTERVAL {
+                let read = verified
+                    .values()
+                    .filter_map(|(first, last)| (*last)?.checked_sub((*first)?));
+                if let bytes @ 1.. = read.sum::<u64>() {
+                    note(format_args!(
+                        "read back {}",
+                        Cell::bytes(bytes).text(Format::Terminal)
+                    ));
+                }
+                if is_over {
+                    return Ok(waiting);
+                }
                 waiting.describe().into_iter().for_each(note);
                 noted_at = now;
             }
@@ -144,12 +204,57 @@ impl BackupArgs {
     }
 }
 
+/// What the brokers find in their bucket. Fails unless that is the same bucket.
+async fn compare_buckets(client: &mut ClusterClient) -> Result<Standing> {
+    let mut found = Vec::new();
+    for (id, route) in client.every_broker().await? {
+        match call_admin(client, route, &AdminCommand::CheckBucket).await {
+            Ok(status) => found.push((id, status)),
+            // A broker that is down or older is checked when it next uses the bucket.
+            Err(error)
+                if error.is::<crate::TopicError>() || error.to_string().contains("too old") => {}
+            Err(error) => bail!("broker {id}: {error}"),
+        }
+    }
+    agree(&found)
+}
+
+fn agree(found: &[(i32, BucketStatus)]) -> Result<Standing> {
+    let all = || found.iter().map(|(_, status)| status);
+    let Some(refused) = all().find(|status| !status.standing.may_write()) else {
+        let is_contested = all().any(|status| status.standing == Standing::Contested);
+        return Ok(if is_contested {
+            Standing::Contested
+        } else {
+            Standing::Own
+        });
+    };
+    let is_alike = |other: &BucketStatus| {
+        (&other.location, other.standing) == (&refused.location, refused.standing)
+    };
+    let lines = found
+        .iter()
+        .map(|(id, BucketStatus { location, standing })| {
+            format!(
+                "\n  broker {id}, {}: {}",
+                location.escape_debug(),
+                standing.cause()
+            )
+        });
+    ensure!(
+        all().all(is_alike),
+        "the brokers do not use the same bucket; give them all the same remote.url, and restart those that change:{}",
+        lines.collect::<String>()
+    );
+    Ok(refused.standing)
+}
+
 fn render(backup: &Backup, is_complete: bool, format: Format) -> Result<String> {
     let untiered = backup.topics.iter().filter(|topic| !topic.tiered);
     let untiered: Vec<_> = untiered.map(|topic| topic.topic.as_str()).collect();
     if !untiered.is_empty() {
         note(format_args!(
-            "the records of these topics are not backed up, because they are not tiered: {}",
+            "new records of these topics are not backed up, because they are not tiered: {}",
             untiered.join(", ")
         ));
     }
@@ -178,4 +283,30 @@ fn render(backup: &Backup, is_complete: bool, format: Format) -> Result<String> 
         backup.url.as_deref().unwrap_or_default(),
     ));
     Ok(table.render(format))
+}
+
+#[test]
+fn a_take_over_is_possible_only_if_every_broker_finds_the_same() {
+    let of = |brokers: [(&str, Standing); 2]| {
+        let status = |(location, standing): (&str, _)| {
+            (
+                1,
+                BucketStatus {
+                    location: location.into(),
+                    standing,
+                },
+            )
+        };
+        agree(&brokers.map(status)).map_err(|error| error.to_string())
+    };
+    let (own, foreign) = (Standing::Own, Standing::Foreign);
+    assert_eq!(of([("/mnt/a", own), ("/srv/a", own)]), Ok(own));
+    assert_eq!(of([("a", foreign), ("a", foreign)]), Ok(foreign));
+    for split in [
+        [("a", own), ("a", foreign)],
+        [("a", foreign), ("b", foreign)],
+    ] {
+        let error = of(split).unwrap_err();
+        assert!(error.contains("same remote.url") && !error.contains("take-over"));
+    }
 }

@@ -19,6 +19,7 @@ pub(super) const KEYS: &[Key] = &[
     key!("remote.upload_bytes_per_second" => remote.upload_bytes_per_second = whole(0, MAX_BYTES)),
     key!("remote.manifest_interval_ms" => remote.manifest_interval = millis()),
     key!("remote.delete_delay_ms" => remote.delete_delay = millis()),
+    key!("remote.scrub_bytes_per_second" => remote.scrub_bytes_per_second = whole(0, MAX_BYTES)),
     key!("remote.cache_bytes" => remote.cache_bytes = whole(1024, MAX_BYTES)),
     key!("topic.remote.storage.enable" => remote.is_default = boolean()),
     key!("topic.local.retention.ms" => remote.local_retention_ms = whole(-2, i64::MAX)),
@@ -40,13 +41,17 @@ pub struct RemoteSettings {
     pub upload_bytes_per_second: u64,
     pub manifest_interval: Duration,
     pub delete_delay: Duration,
+    /// 0 turns the background check off.
+    pub scrub_bytes_per_second: u64,
     pub cache_bytes: usize,
     /// Whether a topic is tiered unless it says otherwise.
     pub is_default: bool,
     pub local_retention_ms: i64,
     pub local_retention_bytes: i64,
-    /// Tells the data directory from a copy of it, if the file system can. No key sets it.
+    /// Tells the data directory from a copy of it. A starting broker takes it from the file system.
     pub directory_id: Option<u64>,
+    /// A starting broker copies this from its `retention_check_interval_ms`.
+    pub retention_check_interval: Duration,
 }
 
 impl Default for RemoteSettings {
@@ -59,11 +64,13 @@ impl Default for RemoteSettings {
             upload_bytes_per_second: 0,
             manifest_interval: Duration::from_mins(1),
             delete_delay: Duration::from_hours(1),
+            scrub_bytes_per_second: 256 << 10,
             cache_bytes: 256 << 20,
             is_default: true,
             local_retention_ms: -2,
             local_retention_bytes: -2,
             directory_id: None,
+            retention_check_interval: Duration::from_mins(5),
         }
     }
 }
@@ -148,7 +155,7 @@ pub enum Tiering {
     Unconfigured,
     /// It uploads, and deletes its own copy by this retention.
     On(Retention),
-    /// It drops the objects once the brokers have all that they hold, or at once if it `deletes`.
+    /// It uploads nothing. The objects stay until retention deletes them, or go at once if it `deletes`.
     Off { deletes: bool },
 }
 

@@ -8,6 +8,8 @@ pub struct Uploads {
     /// Every topic that is uploaded, with its number of partitions. One holds the group offsets.
     pub topics: Vec<(String, u32)>,
     pub led: Vec<UploadStatus>,
+    /// The bytes that the broker has read back since its start. An older broker checks nothing.
+    pub verified_bytes: Option<u64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -17,8 +19,70 @@ pub struct UploadStatus {
     /// The high watermark when this broker first saw the request.
     pub acknowledged: u64,
     pub stable: u64,
+    /// 0 until the objects are known to be in the bucket.
     pub uploaded: u64,
     pub error: Option<String>,
+    /// Whether the objects are still being listed or read back.
+    #[serde(default)]
+    pub is_checking: bool,
+    /// The missing or corrupt objects that cannot be uploaded again, or the first of them.
+    #[serde(default)]
+    pub lost: Vec<String>,
+}
+
+/// What a broker finds in its bucket.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BucketStatus {
+    /// The URL, and the endpoint if there is one.
+    pub location: String,
+    pub standing: Standing,
+}
+
+/// Whether a cluster may use a bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Standing {
+    #[default]
+    Own,
+    /// It may write, but another copy of the cluster may need what it would delete.
+    Contested,
+    /// Another copy of the cluster has written since this one did.
+    Superseded,
+    /// The bucket lacks what the cluster last wrote.
+    Foreign,
+}
+
+impl Standing {
+    pub fn may_write(self) -> bool {
+        matches!(self, Self::Own | Self::Contested)
+    }
+
+    pub fn cause(self) -> &'static str {
+        match self {
+            Self::Own => "this is the bucket that the cluster has been using",
+            Self::Contested => {
+                "a data directory of this cluster was copied or moved, so nothing is deleted from the bucket"
+            }
+            Self::Superseded => {
+                "the bucket has a later backup than this cluster knows of, so another copy of the cluster has used it"
+            }
+            Self::Foreign => {
+                "this is not the bucket that the cluster has been using, or it was emptied or is an older copy"
+            }
+        }
+    }
+
+    /// What to do if every broker finds this in the same bucket.
+    pub fn remedy(self) -> &'static str {
+        match self {
+            Self::Own => "nothing needs to be done",
+            Self::Contested | Self::Superseded => {
+                "once the other copy is gone for good, run `sq backup --take-over`"
+            }
+            Self::Foreign => {
+                "correct remote.url, or if the old bucket is gone for good, run `sq backup --take-over`"
+            }
+        }
+    }
 }
 
 /// What a manifest covers.

@@ -50,6 +50,12 @@ pub enum AdminCommand {
     Upload {
         request: u64,
     },
+    /// Like `Upload`, and also reads back every object.
+    Verify {
+        request: u64,
+    },
+    /// Returns [`BucketStatus`](crate::backup::BucketStatus).
+    CheckBucket,
     /// Returns [`Backup`](crate::backup::Backup).
     WriteManifest {
         take_over: bool,

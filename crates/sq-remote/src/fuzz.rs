@@ -4,15 +4,16 @@ use bytes::{BufMut, Bytes};
 use sq_meta::internal::TierObject;
 
 use crate::object::{Encoder, decode_index, put_footer};
-use crate::{Keys, Manifest};
+use crate::{GarbageList, Keys, Manifest};
 
-/// Decodes `bytes` as a key, a manifest, an index and a block, with the checksums that those need.
+/// Decodes `bytes` as a key, a manifest, a garbage list, an index and a block, with the checksums that those need.
 ///
 /// # Panics
 /// If what was accepted encodes differently.
 pub fn check_any_bytes(bytes: &[u8]) {
     let (keys, text) = (Keys::new("c"), String::from_utf8_lossy(bytes));
     let _ = (keys.parse_manifest(&text), keys.parse_object(&text));
+    let _ = (keys.parse_mark(&text), GarbageList::decode(bytes));
     if let Ok(manifest) = Manifest::decode(bytes) {
         assert_eq!(manifest.encode(), bytes);
     }

@@ -12,6 +12,7 @@ mod bucket;
 mod cache;
 #[cfg(any(test, fuzzing))]
 mod fuzz;
+mod garbage;
 mod keys;
 mod manifest;
 #[cfg(any(test, feature = "simulation"))]
@@ -26,7 +27,8 @@ mod tests;
 pub use bucket::{Bucket, Error, Filter, Listing, Upload};
 #[cfg(any(test, fuzzing))]
 pub use fuzz::check_any_bytes;
-pub use keys::{Keys, ObjectKey};
+pub use garbage::GarbageList;
+pub use keys::{Keys, Mark, ObjectKey};
 pub use manifest::Manifest;
 #[cfg(any(test, feature = "simulation"))]
 pub use memory::{Faults, MemoryBucket};

@@ -239,8 +239,11 @@ impl Remote {
             let verified = piece.verify(&bytes).map(|()| bytes);
             verified.map_err(|damage| Error::damaged(&key, damage))
         });
-        let is_damaged = matches!(verified, Err(Error::Damaged { .. } | Error::Missing(_)));
-        self.counters.damaged.fetch_add(is_damaged.into(), Relaxed);
+        if let Err(error @ (Error::Damaged { .. } | Error::Missing(_))) = &verified {
+            self.counters.damaged.fetch_add(1, Relaxed);
+            let object = (piece.partition, piece.object.id);
+            self.suspects.lock().insert(object, error.to_string());
+        }
         verified
     }
 
@@ -251,29 +254,38 @@ impl Remote {
         object: &TierObject,
         offsets: &Range<u64>,
     ) -> Result<(), Error> {
-        self.verify_paced(partition, object, offsets, |_| async {})
-            .await
+        let verified = self.verify_paced(partition, object, offsets, |_| async {});
+        verified.await.map(drop)
     }
 
-    /// Like [`verify`](Self::verify), and awaits `pause` with the size of each download.
+    /// Like [`verify`](Self::verify), and awaits `pause` with the size of each download. Returns the
+    /// first of `offsets` that the object records as lost before its upload.
     pub async fn verify_paced<P: Future<Output = ()>>(
         &self,
         partition: PartitionId,
         object: &TierObject,
         offsets: &Range<u64>,
         pause: impl Fn(usize) -> P,
-    ) -> Result<(), Error> {
-        let index = Piece::index(partition, object);
-        let blocks = decode_index(object, &self.get_verified(&index).await?)
+    ) -> Result<Option<u64>, Error> {
+        let (index, mut lost) = (Piece::index(partition, object), None);
+        let tail = self.get_verified(&index).await?;
+        let blocks = decode_index(object, &tail)
             .map_err(|damage| Error::damaged(&self.key_of(&index), damage))?;
-        pause(index.len()).await;
-        for block in blocks.iter().filter(|_| object.blocks > 1) {
-            if overlaps(&block.offsets, offsets) {
-                let bytes = self.get_verified(&index.with(block)).await?.len();
-                pause(bytes).await;
-            }
+        let mut only = (object.blocks == 1).then_some(tail);
+        for block in blocks.iter().filter(|b| overlaps(&b.offsets, offsets)) {
+            let mut content = match only.take() {
+                Some(whole) => whole,
+                None => self.get_verified(&index.with(block)).await?,
+            };
+            content.truncate(length(&block.bytes));
+            let is_lost = |entry: &Entry| {
+                entry.payload.is_empty() && overlaps(&(entry.offset..entry.end()), offsets)
+            };
+            let first = block.entries(content).find(is_lost).map(|e| e.offset);
+            lost = lost.or(first.map(|first| first.max(offsets.start)));
+            pause(length(&block.bytes)).await;
         }
-        Ok(())
+        Ok(lost)
     }
 }
 

@@ -1,10 +1,12 @@
 //! A cluster's part of a bucket.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sq_config::RemoteSettings;
 use sq_meta::PartitionId;
 use sq_meta::codec::Damage;
@@ -14,7 +16,7 @@ use sq_sim::Clock;
 
 use crate::bucket::{Bucket, Error, Filter, Listing, Upload};
 use crate::cache::Cache;
-use crate::keys::{Keys, ObjectKey};
+use crate::keys::{Keys, Mark, ObjectKey, number_in};
 use crate::manifest::Manifest;
 use crate::object::{BLOCK_BYTES, Encoder};
 
@@ -45,7 +47,8 @@ pub struct Remote {
     pub keys: Keys,
     pub counters: Counters,
     bucket: Arc<dyn Bucket>,
-    is_foreign: AtomicBool,
+    /// The objects that were found missing or corrupt, by partition and id, with the reason.
+    pub suspects: Mutex<BTreeMap<(PartitionId, u64), String>>,
     pub(crate) cache: Cache,
     pub(crate) block_bytes: usize,
 }
@@ -62,7 +65,7 @@ impl Remote {
             keys: Keys::new(cluster_id),
             counters: Counters::default(),
             bucket,
-            is_foreign: AtomicBool::new(false),
+            suspects: Mutex::default(),
             cache: Cache::new(settings.cache_bytes, clock),
             // A small cache must still hold a few blocks.
             block_bytes: BLOCK_BYTES.min(settings.cache_bytes / 4),
@@ -116,37 +119,41 @@ impl Remote {
 
     /// Marks the bucket as the one that this cluster uses.
     pub async fn claim(&self) -> Result<(), Error> {
-        self.put(&self.keys.owner(), "sq\n".into()).await?;
-        self.is_foreign.store(false, Relaxed);
-        Ok(())
+        self.put(&self.keys.owner(), "sq\n".into()).await
     }
 
     /// Whether the bucket has that mark. One that was emptied or unmounted has not.
     pub async fn is_claimed(&self) -> Result<bool, Error> {
-        let is_claimed = match self.get(&self.keys.owner(), None).await {
-            Err(Error::Missing(_)) => false,
-            found => found.map(|_| true)?,
-        };
-        self.is_foreign.store(!is_claimed, Relaxed);
-        Ok(is_claimed)
+        match self.get(&self.keys.owner(), None).await {
+            Err(Error::Missing(_)) => Ok(false),
+            found => found.map(|_| true),
+        }
     }
 
-    /// Whether the last check did not find the mark.
-    pub fn is_foreign(&self) -> bool {
-        self.is_foreign.load(Relaxed)
+    pub async fn marks(&self) -> Result<BTreeSet<Mark>, Error> {
+        let listed = self.list(&self.keys.writers(), Box::new(|_| true)).await?;
+        let keys = listed.keys();
+        Ok(keys.filter_map(|key| self.keys.parse_mark(key)).collect())
+    }
+
+    pub async fn put_mark(&self, mark: Mark) -> Result<(), Error> {
+        self.put(&self.keys.mark(mark), Bytes::new()).await
     }
 
     /// The numbers of the stored manifests, in order.
     pub async fn manifests(&self) -> Result<Vec<u64>, Error> {
-        let keys = self
-            .list(&self.keys.manifests(), Box::new(|_| true))
-            .await?;
-        let mut numbers: Vec<_> = keys
-            .keys()
-            .filter_map(|key| self.keys.parse_manifest(key))
-            .collect();
-        numbers.sort_unstable();
-        Ok(numbers)
+        self.numbers(&self.keys.manifests()).await
+    }
+
+    /// The numbers of the stored garbage lists, in order.
+    pub async fn garbage_lists(&self) -> Result<Vec<u64>, Error> {
+        self.numbers(&self.keys.garbage_lists()).await
+    }
+
+    async fn numbers(&self, folder: &str) -> Result<Vec<u64>, Error> {
+        let listed = self.list(folder, Box::new(|_| true)).await?;
+        let keys = listed.keys();
+        Ok(keys.filter_map(|key| number_in(folder, key)).collect())
     }
 
     /// Downloads and decodes a manifest. One of a later format is [`Error::Failed`], not damaged.

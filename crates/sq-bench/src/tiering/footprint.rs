@@ -11,20 +11,25 @@ use crate::pairs::Pairs;
 use crate::table::{Row, Target, Unit};
 use crate::time::sleep;
 
-const OPERATIONS: &str = "sq_remote_operations_total";
+/// An idle broker still lists and reads, to notice a lost object or another writer.
+const WRITES: [&str; 2] = [
+    "sq_remote_operations_total{operation=\"put\"}",
+    "sq_remote_operations_total{operation=\"delete\"}",
+];
 const SHORT_INTERVALS: &str = "remote.upload_interval_ms = 100\nremote.manifest_interval_ms = 100\nremote.delete_delay_ms = 200\n";
-/// Several delete delays. Garbage collection has settled after this long without a request.
-const QUIET: Duration = Duration::from_secs(1);
+/// Several delete delays. Garbage collection has settled after this long without a write.
+const QUIET: Duration = Duration::from_secs(2);
 const MAX_QUIET_CHECKS: u32 = 15;
 const MIB: f64 = 1_048_576.0;
 
 pub(super) fn idle(bench: &Bench<'_>) -> Result<Vec<Row>> {
     let mut topic = Topic::tiered(bench, 4, &format!("{NO_LOCAL_COPY}{SHORT_INTERVALS}"))?;
     topic.fill_bucket(bench.scale(2 << 20, 64 << 20))?;
+    let writes = || -> Result<f64> { WRITES.iter().map(|name| topic.metric(name)).sum() };
     let operations_in = |duration| {
-        let before = topic.metric(OPERATIONS)?;
+        let before = writes()?;
         sleep(duration);
-        anyhow::Ok(topic.metric(OPERATIONS)? - before)
+        anyhow::Ok(writes()? - before)
     };
     // A broker that never settles is measured anyway, and misses the target.
     for _ in 0..MAX_QUIET_CHECKS {
@@ -33,9 +38,9 @@ pub(super) fn idle(bench: &Bench<'_>) -> Result<Vec<Row>> {
         }
     }
     let operations = operations_in(bench.period())?;
-    let earlier = topic.metric(OPERATIONS)? - operations;
+    let earlier = writes()? - operations;
     let row = Row::new(format!(
-        "idle for {} s: bucket operations",
+        "idle for {} s: writes and deletions in the bucket",
         bench.period().as_secs()
     ))
     .figure(operations, Unit::Count)

@@ -58,7 +58,7 @@ enum Job {
     Latency,
     /// Reading 1 GB from the bucket with a cold cache, compared with a plain download.
     CatchUp,
-    /// Bucket operations for an idle topic.
+    /// Writes to the bucket for an idle topic.
     Idle,
     /// Resident memory after tiering --gigabytes, compared with 1 GB.
     Memory,

@@ -32,9 +32,10 @@ pub(crate) fn as_listing(api: ApiId, request: &R) -> Option<Listing> {
         | R::ConsumerGroupDescribe(_)
         | R::DescribeLogDirs(_) => Some(Listing::AdminInParts(api as i16)),
         R::ClusterAdmin(request) => match cluster_admin::parse(request).ok()? {
-            AdminCommand::Status | AdminCommand::Segments { .. } | AdminCommand::Upload { .. } => {
-                Some(Listing::Admin)
-            }
+            AdminCommand::Status
+            | AdminCommand::Segments { .. }
+            | AdminCommand::Upload { .. }
+            | AdminCommand::Verify { .. } => Some(Listing::Admin),
             AdminCommand::OfflinePartitions => Some(Listing::AdminInParts(api as i16)),
             _ => None,
         },

@@ -33,11 +33,12 @@ pub(super) async fn collect<F: FileSystem>(
             .collect();
         (inspector.offsets(topics).await, groups)
     };
-    let ((offsets, groups), usage, quorum, transactions) = tokio::join!(
+    let ((offsets, groups), usage, quorum, transactions, set_aside) = tokio::join!(
         groups,
         inspector.ask::<Usage>(broker.meta.broker(), &Query::Usage),
         inspector.in_time(broker.meta.quorum()),
         inspector.in_time(broker.transaction_summary()),
+        inspector.in_time(broker.set_aside_count()),
     );
     let mut scrape = Scrape {
         broker,
@@ -58,6 +59,10 @@ pub(super) async fn collect<F: FileSystem>(
     scrape.groups(&groups, &offsets);
     if let Some(usage) = usage {
         scrape.storage(usage, viewer);
+    }
+    if let Some(count) = set_aside.flatten() {
+        let help = "Replicas and directories that the metadata did not list, and that wait for an operator";
+        scrape.out.gauge("set_aside_directories", help, count);
     }
     scrape.out.gauge(
         "omitted_series",
@@ -245,7 +250,15 @@ impl<F: FileSystem> Scrape<'_, F> {
     fn tiering(&mut self) {
         let (tiering, out) = (self.broker.tiering.as_ref(), &mut self.out);
         let (summary, zero) = (
-            tiering.map(|t| t.summary()).unwrap_or_default(),
+            tiering.map_or_else(
+                || {
+                    crate::tiering::Summary::without_bucket(
+                        &self.broker.meta.state(),
+                        &self.broker.settings,
+                    )
+                },
+                |tiering| tiering.summary(),
+            ),
             sq_remote::Counters::default(),
         );
         let counters = tiering.map_or(&zero, |tiering| &tiering.remote.counters);
@@ -258,13 +271,28 @@ impl<F: FileSystem> Scrape<'_, F> {
             ),
             (
                 "remote_failing_partitions",
-                "Led partitions whose last upload failed",
+                "Led partitions whose last upload or check of an object failed",
                 summary.failing_partitions as u64,
             ),
             (
                 "remote_manifest_failing",
-                "Whether the last manifest or collection of garbage failed",
+                "Whether the last manifest, collection of garbage or check of the bucket failed",
                 summary.is_manifest_failing.into(),
+            ),
+            (
+                "remote_contested",
+                "Whether nothing is deleted from the bucket because a copy of the cluster may need it",
+                summary.is_contested.into(),
+            ),
+            (
+                "remote_damaged_objects",
+                "Missing or corrupt objects of led partitions that are not uploaded again yet",
+                summary.damaged_objects as u64,
+            ),
+            (
+                "remote_paused_partitions",
+                "Led partitions that have objects, and later records that are not being uploaded",
+                summary.paused_partitions as u64,
             ),
             (
                 "remote_stored_bytes",

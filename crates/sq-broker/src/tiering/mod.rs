@@ -1,28 +1,38 @@
 //! Tiered storage and backup.
 //!
-//! Each **leader** uploads its partitions ([`upload`]), when [`plan`] says so. The **controller**
-//! writes manifests and deletes the objects that nothing lists ([`manifests`]). [`restore`] builds a
-//! data directory from a manifest.
+//! Each **leader** uploads its partitions ([`upload`]), checks their objects ([`verify`]) and applies
+//! local retention ([`evict`]), when [`plan`] says so. The **controller** writes [`manifests`] and
+//! deletes the objects that nothing lists ([`garbage`]). All of them first check that the bucket has
+//! no other [`writer`]. [`restore`] builds a data directory or a topic from a manifest.
 
+mod evict;
+mod garbage;
 mod manifests;
 mod plan;
 pub(crate) mod restore;
 #[cfg(test)]
 mod tests;
 mod upload;
+mod verify;
+mod writer;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use anyhow::Context;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use sq_meta::{Operation, Outcome, PartitionId};
+use sq_config::{RemoteSettings, Settings};
+use sq_meta::internal::Tier;
+use sq_meta::{MetaState, Operation, Outcome, PartitionId};
 use sq_protocol::backup::{UploadStatus, Uploads};
 use sq_protocol::batch::decoding::Decoding;
 use sq_remote::Remote;
 use sq_sim::{Clock, FileSystem};
+use sq_storage::Retention;
 use sq_util::log_throttle::LogThrottle;
 use sq_util::throttle::Throttle;
 use tokio::sync::{Notify, RwLock, RwLockReadGuard, Semaphore};
@@ -34,10 +44,16 @@ use crate::partition::Partition;
 use crate::topics::{Topic, TopicMap, Topics};
 use manifests::ManifestState;
 use plan::{Job, Log, Progress};
+use writer::Writer;
 
 const MAX_UPLOADS: usize = 16;
 /// Uploads past their first mebibyte. Each holds a few parts in memory.
 const MAX_LARGE_UPLOADS: usize = 3;
+/// Objects that are read back at once. Each holds a block in memory.
+const MAX_VERIFICATIONS: usize = 4;
+/// How often a task looks whether it has become the controller, or the cluster has begun to use the bucket.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_LIST_INTERVAL: Duration = Duration::from_hours(6);
 
 /// A broker's work on its bucket.
 #[derive(Debug)]
@@ -52,6 +68,10 @@ pub(crate) struct Tiering<F: FileSystem> {
     wake: Notify,
     large_uploads: Semaphore,
     throttle: Throttle,
+    verifications: Semaphore,
+    read_back_throttle: Throttle,
+    verified_bytes: AtomicU64,
+    writer: Writer,
     errors: LogThrottle,
     manifests: ManifestState,
     /// Held exclusively during a round of deletions.
@@ -69,6 +89,35 @@ pub(crate) struct Summary {
     pub(crate) failing_partitions: usize,
     pub(crate) stored_bytes: u64,
     pub(crate) is_manifest_failing: bool,
+    pub(crate) is_contested: bool,
+    pub(crate) damaged_objects: usize,
+    /// Those that have a backup, and later records that are not being uploaded.
+    pub(crate) paused_partitions: usize,
+}
+
+impl Summary {
+    /// A broker that has lost its `remote.url` makes no backups, which only a setting can excuse.
+    pub(crate) fn without_bucket(state: &MetaState, settings: &Settings) -> Self {
+        Self {
+            is_manifest_failing: state.backups().manifest > 0 && settings.remote.is_default,
+            ..Self::default()
+        }
+    }
+}
+
+/// The bucket's settings, with the fields that no `remote.*` key sets.
+pub(crate) async fn complete_settings<F: FileSystem>(
+    settings: &Settings,
+    fs: &F,
+) -> RemoteSettings {
+    // The dot follows a symbolic link.
+    let found = fs.path_info(&settings.config.data_dir.join(".")).await;
+    let id = found.ok().and_then(|info| info.id);
+    let folded = id.and_then(|id| u64::try_from(((id >> 64) ^ id) & u128::from(u64::MAX)).ok());
+    let mut remote = settings.remote.clone();
+    remote.directory_id = remote.directory_id.or(folded);
+    remote.retention_check_interval = settings.config.retention_check_interval;
+    remote
 }
 
 /// Commits operations together. Fails if one is rejected.
@@ -88,11 +137,15 @@ fn is_offsets<F: FileSystem>(topic: &Topic<F>) -> bool {
     topic.internal_kind() == Some(GROUPS_KIND)
 }
 
-/// The topics whose records or offsets are uploaded.
+/// The topics whose records or offsets are uploaded, or were.
 fn uploaded<F: FileSystem>(topics: &TopicMap<F>) -> impl Iterator<Item = &Arc<Topic<F>>> {
-    topics
-        .all()
-        .filter(|topic| topic.tiering.uploads() || is_offsets(topic))
+    let has_objects = |partition: &Partition<F>| {
+        let tier = partition.archive().and_then(|archive| archive.view.tier());
+        tier.is_some_and(|tier| !tier.objects.is_empty())
+    };
+    topics.all().filter(move |topic| {
+        topic.tiering.uploads() || is_offsets(topic) || topic.partitions().iter().any(has_objects)
+    })
 }
 
 impl<F: FileSystem> Tiering<F> {
@@ -107,7 +160,8 @@ impl<F: FileSystem> Tiering<F> {
         let Some(remote) = topics.metadata().remote() else {
             if topics.metadata().state().backups().manifest > 0 {
                 tracing::warn!(
-                    "the cluster has used a bucket, but remote.url is not set; set it, or turn tiering off for each topic"
+                    "the cluster has used a bucket, but remote.url is not set, so nothing is backed up; if that is \
+                     meant, topic.remote.storage.enable=false ends the alert"
                 );
             }
             return None;
@@ -122,6 +176,10 @@ impl<F: FileSystem> Tiering<F> {
             wake: Notify::new(),
             large_uploads: Semaphore::new(MAX_LARGE_UPLOADS),
             throttle: Throttle::new(clock, 0),
+            verifications: Semaphore::new(MAX_VERIFICATIONS),
+            read_back_throttle: Throttle::new(clock, 0),
+            verified_bytes: AtomicU64::new(0),
+            writer: Writer::default(),
             errors: LogThrottle::default(),
             manifests: ManifestState::default(),
             deleting: RwLock::default(),
@@ -130,7 +188,49 @@ impl<F: FileSystem> Tiering<F> {
         });
         background.spawn(Arc::clone(&tiering).upload_all());
         background.spawn(Arc::clone(&tiering).maintain());
+        background.spawn(Arc::clone(&tiering).watch_bucket());
+        if let rate @ 1.. = remote.settings.scrub_bytes_per_second {
+            background.spawn(Arc::clone(&tiering).scrub(rate));
+        }
         Some(tiering)
+    }
+
+    fn topics(&self) -> anyhow::Result<Arc<Topics<F>>> {
+        self.topics.upgrade().context("the broker is stopping")
+    }
+
+    /// How long a restore point is kept. A broker that has lost the setting does not shorten it.
+    fn delete_delay(&self) -> Duration {
+        let state = self.meta.state();
+        let recorded = state.defaults().get("remote.delete_delay_ms");
+        let recorded_ms = recorded.and_then(|ms| ms.parse().ok()).unwrap_or(0);
+        Duration::from_millis(recorded_ms).max(self.remote.settings.delete_delay)
+    }
+
+    /// How often a leader lists the objects of a partition.
+    fn list_interval(&self) -> Duration {
+        let interval = self.remote.settings.delete_delay.saturating_mul(6);
+        interval.clamp(Duration::from_secs(5), MAX_LIST_INTERVAL)
+    }
+
+    /// The ids of the suspect objects of a partition. Forgets those that its tier no longer lists.
+    fn suspects(&self, id: PartitionId, tier: &Tier) -> BTreeMap<u64, String> {
+        let mut all = self.remote.suspects.lock();
+        let mut own: BTreeMap<_, _> = all
+            .extract_if((id, 0)..=(id, u64::MAX), |_, _| true)
+            .collect();
+        if own.is_empty() {
+            return BTreeMap::new();
+        }
+        let objects = tier.objects.iter().chain(&tier.state);
+        let listed = objects.filter_map(|object| Some((object.id, own.remove(&(id, object.id))?)));
+        let listed: BTreeMap<_, _> = listed.collect();
+        all.extend(
+            listed
+                .iter()
+                .map(|(object, reason)| ((id, *object), reason.clone())),
+        );
+        listed
     }
 
     /// Keeps this broker from deleting in the bucket. Only the controller deletes there.
@@ -149,8 +249,9 @@ impl<F: FileSystem> Tiering<F> {
             let now = self.clock.now();
             let elapsed = now - std::mem::replace(&mut checked_at, now);
             let limit = self.remote.settings.upload_bytes_per_second;
-            self.throttle
-                .set_rate(plan::pace((appended, elapsed), is_urgent, limit));
+            let pace = plan::pace((appended, elapsed), is_urgent, limit);
+            self.throttle.set_rate(pace);
+            self.read_back_throttle.set_rate(pace);
             drop(topics);
             let mut pause = self.clock.sleep(interval);
             loop {
@@ -196,6 +297,8 @@ impl<F: FileSystem> Tiering<F> {
         seen.sort_unstable();
         let mut partitions = self.partitions.lock();
         partitions.retain(|id, progress| progress.is_queued || seen.binary_search(id).is_ok());
+        let mut suspects = self.remote.suspects.lock();
+        suspects.retain(|(id, _), _| partitions.contains_key(id));
         (appended, is_urgent)
     }
 
@@ -208,14 +311,23 @@ impl<F: FileSystem> Tiering<F> {
     ) -> Option<T> {
         let (reader, view) = (partition.try_readable().ok()?, &partition.archive()?.view);
         let (start, high_watermark) = (reader.start_offset(), reader.high_watermark());
+        let tier = view.tier().unwrap_or_default();
         let log = Log {
             now: self.clock.now(),
             now_ms: self.clock.wall_ms(),
             interval: self.remote.settings.upload_interval,
+            list_interval: self.list_interval(),
+            retention_interval: self.remote.settings.retention_check_interval,
             is_offsets: is_offsets(topic),
+            is_paused: !topic.tiering.uploads() && !is_offsets(topic),
+            local_retention: match topic.tiering {
+                sq_config::Tiering::On(retention) if !is_offsets(topic) => retention,
+                _ => Retention::default(),
+            },
+            suspects: self.suspects(view.id, &tier),
             object_bytes: plan::object_bytes(&topic.config),
             object_ms: topic.config.segment_ms,
-            tier: view.tier().unwrap_or_default(),
+            tier,
             archive: view.current(),
             start,
             stable_offset: reader.stable_offset(start, high_watermark),
@@ -243,10 +355,7 @@ impl<F: FileSystem> Tiering<F> {
         let offsets = topics
             .internal(GROUPS_KIND)
             .filter(|topic| topic.record.id == id.topic);
-        let tiered = topics
-            .by_id(id.topic)
-            .filter(|topic| topic.tiering.uploads());
-        let topic = Arc::clone(offsets.or(tiered)?);
+        let topic = Arc::clone(offsets.or(topics.by_id(id.topic))?);
         drop(topics);
         let partition = topic.partition(id.partition.cast_signed())?;
         let job: Job =
@@ -256,7 +365,7 @@ impl<F: FileSystem> Tiering<F> {
             && let Some(suppressed) = self.errors.should_log(self.clock.now())
         {
             tracing::error!(id = %partition.id(), error = failure.reason, suppressed,
-                "an upload failed and will be retried; the brokers keep the records");
+                "a request to the bucket failed and will be retried; the brokers keep the records that they have");
         }
         let succeeded = outcome.is_ok();
         self.with_progress(&topic, partition, |_, progress, log| {
@@ -265,25 +374,34 @@ impl<F: FileSystem> Tiering<F> {
         succeeded.then_some(())
     }
 
-    /// Uploads what the partitions led here have acknowledged, and says how far that is. A call with
-    /// the same `request` waits for the same offsets.
-    pub(crate) fn flush(&self, request: u64) -> Uploads {
-        let mut uploads = Uploads::default();
+    /// Uploads what the partitions led here have acknowledged, checks their objects, and says how far
+    /// that is. A call with the same `request` waits for the same offsets. If it `verifies`, every
+    /// object is read back for as long as the calls go on.
+    pub(crate) fn flush(&self, request: u64, verifies: bool) -> Uploads {
+        let mut uploads = Uploads {
+            verified_bytes: Some(self.verified_bytes.load(Relaxed)),
+            ..Uploads::default()
+        };
         let Some(topics) = self.topics.upgrade().map(|topics| topics.current()) else {
             return uploads;
         };
         for topic in uploaded(&topics) {
             let name = topic.record.name.to_string();
             for partition in topic.partitions() {
-                let status =
-                    self.with_progress(topic, partition, |id, progress, log| UploadStatus {
+                let status = self.with_progress(topic, partition, |id, progress, log| {
+                    let flushed = progress.flush(log, request, verifies);
+                    let is_sound = !flushed.is_checking && flushed.lost.is_empty();
+                    UploadStatus {
                         topic: name.clone(),
                         partition: id.partition,
-                        acknowledged: progress.flush(log, request),
+                        acknowledged: flushed.offset,
                         stable: log.stable_offset,
-                        uploaded: log.uploaded(),
-                        error: progress.upload_error(),
-                    });
+                        uploaded: if is_sound { log.uploaded() } else { 0 },
+                        error: flushed.error,
+                        is_checking: flushed.is_checking,
+                        lost: flushed.lost,
+                    }
+                });
                 uploads.led.extend(status);
             }
             uploads.topics.push((name, topic.record.partitions));
@@ -295,7 +413,9 @@ impl<F: FileSystem> Tiering<F> {
     pub(crate) fn summary(&self) -> Summary {
         let (state, now) = (self.meta.state(), self.clock.now());
         let mut summary = Summary {
-            is_manifest_failing: self.manifests.is_failing(),
+            is_manifest_failing: self.manifests.is_failing() || self.writer.is_failing(),
+            is_contested: self.writer.is_contested(),
+            damaged_objects: self.remote.suspects.lock().len(),
             ..Summary::default()
         };
         for (id, progress) in self.partitions.lock().iter() {
@@ -303,6 +423,7 @@ impl<F: FileSystem> Tiering<F> {
             summary.stored_bytes += objects.map(|object| object.bytes).sum::<u64>();
             summary.lag = summary.lag.max(progress.lag(now));
             summary.failing_partitions += usize::from(progress.is_failing());
+            summary.paused_partitions += usize::from(progress.is_falling_behind);
         }
         summary
     }

@@ -1,5 +1,6 @@
-//! Decides when a partition uploads, and which of its objects it rewrites.
+//! Decides when a partition uploads, and which of its objects it rewrites or checks.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use sq_config::TopicConfig;
 use sq_meta::internal::{Archive, Tier, TierObject};
 use sq_sim::Instant;
+use sq_storage::Retention;
 
 use crate::partition::archive::tier::stale;
 
@@ -15,6 +17,12 @@ const MERGE_COUNT: usize = 8;
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Repair or an operator has this long to restore damaged records, before uploads pass them.
 const DAMAGE_PATIENCE: Duration = Duration::from_hours(1);
+
+/// How long an object that cannot be uploaded again is left alone.
+const REPAIR_INTERVAL: Duration = Duration::from_mins(5);
+/// The backups that can wait at once, and how long one counts after its last question.
+const MAX_FLUSHES: usize = 16;
+const FLUSH_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// An upload that has been due for this long lifts the pace.
 const HURRY_AFTER: Duration = Duration::from_mins(1);
@@ -51,6 +59,22 @@ pub(super) enum Job {
     GiveUp(Range<u64>, Vec<Range<u64>>),
     /// Uploads the group offsets, which include the state log up to here.
     Offsets(u64),
+    /// Checks that the bucket lists every object, for this many backups so far.
+    List(u64),
+    /// Reads back the first object from this position.
+    Verify(u64, TierObject),
+    /// Uploads a suspect object again unless it is intact. The log ends at this offset.
+    Repair(TierObject, u64),
+    /// Applies this local retention.
+    Evict(Retention),
+}
+
+/// How a job ended, unless it failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Done {
+    Fully,
+    /// The rest needs another turn.
+    Partly,
 }
 
 #[derive(Clone, Debug)]
@@ -64,7 +88,14 @@ pub(super) struct Log {
     pub(super) now: Instant,
     pub(super) now_ms: u64,
     pub(super) interval: Duration,
+    pub(super) list_interval: Duration,
+    pub(super) retention_interval: Duration,
     pub(super) is_offsets: bool,
+    /// Whether uploads are off. The objects then stay as they are.
+    pub(super) is_paused: bool,
+    pub(super) local_retention: Retention,
+    /// The ids of the objects that were found missing or corrupt, with the reason.
+    pub(super) suspects: BTreeMap<u64, String>,
     pub(super) object_bytes: u64,
     /// The time that an object may span.
     pub(super) object_ms: u64,
@@ -84,10 +115,31 @@ struct Failing {
     retry_at: Instant,
 }
 
+/// How far a partition is with a backup.
+pub(super) struct Flushed {
+    /// The offset that the uploads must reach.
+    pub(super) offset: u64,
+    pub(super) is_checking: bool,
+    pub(super) error: Option<String>,
+    pub(super) lost: Vec<String>,
+}
+
+/// A backup that waits for a partition.
+#[derive(Debug)]
+struct Flush {
+    request: u64,
+    offset: u64,
+    /// For one that verifies: the position up to which the objects were read back.
+    verified: Option<u64>,
+    asked_at: Instant,
+}
+
 /// What a leader remembers of a partition between checks.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     pub(super) is_queued: bool,
+    /// Whether uploads are off, and the partition has records after its objects.
+    pub(super) is_falling_behind: bool,
     /// When the oldest record that is not uploaded was noticed.
     pending_since: Option<Instant>,
     /// The offset that uploads must reach now, and when it was chosen.
@@ -95,10 +147,20 @@ pub(super) struct Progress {
     /// The appended bytes at the last goal. Unknown to a new leader, which uploads at once.
     appended_bytes: Option<u64>,
     counted_bytes: Option<u64>,
-    /// The last backup request, and the offset that it waits for.
-    flush: Option<(u64, u64)>,
+    flushes: VecDeque<Flush>,
+    flush_count: u64,
+    /// When the objects were last listed, and for how many backups.
+    listed: Option<(Instant, u64)>,
+    /// When local retention last had nothing left to do, and its limits then.
+    evicted: Option<(Instant, Retention)>,
+    /// Whether the last job was an upload. Other work then gets a turn.
+    has_uploaded: bool,
     upload: Option<Failing>,
     rewrite: Option<Failing>,
+    check: Option<Failing>,
+    evict: Option<Failing>,
+    /// By object id.
+    repairs: BTreeMap<u64, Failing>,
     /// A merge found damage below this offset.
     merge_from: u64,
 }
@@ -110,6 +172,17 @@ impl Log {
         } else {
             self.tier.end().max(self.start)
         }
+    }
+
+    fn objects(&self) -> impl Iterator<Item = &TierObject> {
+        self.tier.objects.iter().chain(&self.tier.state)
+    }
+
+    /// The next object to read back from `position`, and the position after it.
+    fn unverified(&self, position: u64) -> Option<(&TierObject, u64)> {
+        let state = self.tier.state.as_ref().map(|o| (o, o.source));
+        let next = self.tier.from(position).first().map(|o| (o, o.end));
+        next.or(state).filter(|(_, after)| *after > position)
     }
 
     /// The oldest objects that compaction has outdated. In that order, no value outlives its tombstone.
@@ -151,37 +224,117 @@ impl Log {
     }
 }
 
+impl Failing {
+    fn after(before: Option<Self>, last: Failure, now: Instant) -> Self {
+        let before = before.filter(|before| before.last.is_damage == last.is_damage);
+        let since = before.map_or(now, |before| before.since);
+        Self {
+            last,
+            since,
+            retry_at: now + ((now - since) / 4).min(MAX_BACKOFF),
+        }
+    }
+}
+
+fn may_try(failing: Option<&Failing>, log: &Log) -> bool {
+    failing.is_none_or(|failing| failing.retry_at <= log.now)
+}
+
 impl Progress {
     pub(super) fn next_job(&mut self, log: &Log) -> Option<Job> {
+        self.flushes
+            .retain(|flush| log.now < flush.asked_at + FLUSH_TIMEOUT);
+        self.repairs.retain(|id, _| log.suspects.contains_key(id));
+        self.is_falling_behind =
+            log.is_paused && !log.tier.objects.is_empty() && log.uploaded() < log.high_watermark;
+        let upload = self.upload_job(log);
+        let (check, evict) = (self.check_job(log), self.evict_job(log));
+        let upkeep = self.repair_job(log).or(check).or(evict);
+        let first = if self.has_uploaded {
+            upkeep.or(upload)
+        } else {
+            upload.or(upkeep)
+        };
+        if first.is_some() || self.goal.is_some() {
+            return first;
+        }
+        let rewrite = log.refresh().or_else(|| log.merge(self.merge_from));
+        // A value may leave the bucket only once that has what replaces it.
+        let cleaned = log.archive.as_ref().map_or(0, |archive| archive.cleaned);
+        let rewrite = rewrite.filter(|_| !log.is_paused && cleaned <= log.uploaded());
+        self.rewrite.take_if(|_| rewrite.is_none());
+        rewrite
+            .filter(|_| may_try(self.rewrite.as_ref(), log))
+            .map(Job::Rewrite)
+    }
+
+    fn upload_job(&mut self, log: &Log) -> Option<Job> {
         let uploaded = log.uploaded();
         self.update_goal(log, uploaded);
-        let may_try =
-            |failing: &Option<Failing>| failing.as_ref().is_none_or(|f| f.retry_at <= log.now);
-        if let Some((goal, _)) = self.goal {
-            let skips_damage = self.upload.as_ref().is_some_and(|failing| {
-                failing.last.is_damage && log.now >= failing.since + DAMAGE_PATIENCE
-            });
-            return may_try(&self.upload).then_some(if log.is_offsets {
-                Job::Offsets(log.high_watermark)
-            } else {
-                let offsets = uploaded..goal;
-                Job::Append {
-                    offsets,
-                    skips_damage,
-                }
-            });
+        let Some((goal, _)) = self.goal else {
+            self.upload = None;
+            return None;
+        };
+        let skips_damage = self.upload.as_ref().is_some_and(|failing| {
+            failing.last.is_damage && log.now >= failing.since + DAMAGE_PATIENCE
+        });
+        may_try(self.upload.as_ref(), log).then_some(if log.is_offsets {
+            Job::Offsets(log.high_watermark)
+        } else {
+            Job::Append {
+                offsets: uploaded..goal,
+                skips_damage,
+            }
+        })
+    }
+
+    /// An object behind an outdated one waits for the rewrites, so that no value outlives its tombstone.
+    fn repair_job(&self, log: &Log) -> Option<Job> {
+        log.suspects.first_key_value()?;
+        let outdated = log.refresh().map_or(u64::MAX, |offsets| offsets.start);
+        let is_due = |object: &&TierObject| {
+            log.suspects.contains_key(&object.id) && may_try(self.repairs.get(&object.id), log)
+        };
+        let object = log.objects().find(is_due).filter(|o| o.base < outdated)?;
+        Some(Job::Repair(object.clone(), log.high_watermark))
+    }
+
+    fn check_job(&mut self, log: &Log) -> Option<Job> {
+        let (listed_at, _) = *self.listed.get_or_insert((log.now, 0));
+        if log.objects().next().is_none() {
+            self.listed = Some((log.now, self.flush_count));
         }
-        self.upload = None;
-        let rewrite = log.refresh().or_else(|| log.merge(self.merge_from));
-        self.rewrite.take_if(|_| rewrite.is_none());
-        rewrite.filter(|_| may_try(&self.rewrite)).map(Job::Rewrite)
+        let job = if !self.is_listed() || log.now >= listed_at + log.list_interval {
+            Some(Job::List(self.flush_count))
+        } else {
+            let mut positions = self.flushes.iter().filter_map(|flush| flush.verified);
+            positions.find_map(|at| Some(Job::Verify(at, log.unverified(at)?.0.clone())))
+        };
+        self.check.take_if(|_| job.is_none());
+        job.filter(|_| may_try(self.check.as_ref(), log))
+    }
+
+    fn is_listed(&self) -> bool {
+        self.listed.map_or(0, |(_, count)| count) == self.flush_count
+    }
+
+    fn evict_job(&mut self, log: &Log) -> Option<Job> {
+        let retention = log.local_retention;
+        if retention == Retention::default() || log.tier.objects.is_empty() {
+            self.evict = None;
+            return None;
+        }
+        let is_due = self.evicted.is_none_or(|(at, applied)| {
+            applied != retention || log.now >= at + log.retention_interval
+        });
+        (is_due && may_try(self.evict.as_ref(), log)).then_some(Job::Evict(retention))
     }
 
     fn update_goal(&mut self, log: &Log, uploaded: u64) {
         if let Some((_, chosen_at)) = self.goal.take_if(|(goal, _)| *goal <= uploaded) {
             self.pending_since = Some(chosen_at);
         }
-        if uploaded >= log.high_watermark {
+        if uploaded >= log.high_watermark || log.is_paused {
             (self.pending_since, self.goal) = (None, None);
             self.appended_bytes = Some(log.appended_bytes);
             return;
@@ -190,45 +343,117 @@ impl Progress {
             !log.is_offsets && log.appended_bytes.saturating_sub(before) >= log.object_bytes
         });
         let is_due = log.now >= *self.pending_since.get_or_insert(log.now) + log.interval
-            || self.flush.is_some_and(|(_, offset)| offset > uploaded);
+            || self.flushes.iter().any(|flush| flush.offset > uploaded);
         if self.goal.is_none() && (is_full || is_due) && log.stable_offset > uploaded {
             self.goal = Some((log.stable_offset, log.now));
             self.appended_bytes = Some(log.appended_bytes);
         }
     }
 
-    pub(super) fn finish(&mut self, log: &Log, job: &Job, outcome: Result<(), Failure>) {
+    pub(super) fn finish(&mut self, log: &Log, job: &Job, outcome: Result<Done, Failure>) {
+        self.has_uploaded = matches!(job, Job::Append { .. } | Job::Offsets(_));
+        let is_damage = outcome.as_ref().is_err_and(|failure| failure.is_damage);
+        let is_done = matches!(outcome, Ok(Done::Fully));
         let failing = match job {
-            Job::Rewrite(offsets) => {
-                if outcome.as_ref().is_err_and(|failure| failure.is_damage) {
+            Job::Append { .. } | Job::Offsets(_) => &mut self.upload,
+            Job::Rewrite(offsets) | Job::GiveUp(offsets, _) => {
+                if is_damage {
                     self.merge_from = offsets.end;
                 }
                 &mut self.rewrite
             }
-            _ => &mut self.upload,
+            Job::List(count) => {
+                self.listed = is_done.then_some((log.now, *count)).or(self.listed);
+                &mut self.check
+            }
+            Job::Verify(from, object) => {
+                let after = if log.is_offsets {
+                    object.source
+                } else {
+                    object.end
+                };
+                let positions = self.flushes.iter_mut().filter_map(|f| f.verified.as_mut());
+                for position in positions.filter(|at| is_done && **at == *from) {
+                    *position = after;
+                }
+                &mut self.check
+            }
+            Job::Evict(retention) => {
+                self.evicted = is_done.then_some((log.now, *retention));
+                &mut self.evict
+            }
+            Job::Repair(object, _) => {
+                let before = self.repairs.remove(&object.id);
+                if let Err(failure) = outcome {
+                    let mut failing = Failing::after(before, failure, log.now);
+                    if is_damage {
+                        failing.retry_at = log.now + REPAIR_INTERVAL.min(log.list_interval);
+                    }
+                    self.repairs.insert(object.id, failing);
+                } else if let Some(waiting) = &mut self.evict {
+                    waiting.retry_at = log.now;
+                }
+                return;
+            }
         };
         let before = failing.take();
-        *failing = outcome.err().map(|last| {
-            let before = before.filter(|before| before.last.is_damage == last.is_damage);
-            let since = before.map_or(log.now, |before| before.since);
-            let retry_at = log.now + ((log.now - since) / 4).min(MAX_BACKOFF);
-            Failing {
-                last,
-                since,
-                retry_at,
-            }
-        });
+        *failing = outcome
+            .err()
+            .map(|last| Failing::after(before, last, log.now));
     }
 
-    /// Makes everything acknowledged due, once for each `request`. Returns the offset to wait for.
-    pub(super) fn flush(&mut self, log: &Log, request: u64) -> u64 {
-        if self.flush.is_none_or(|(last, _)| last != request) {
-            self.flush = None;
-            self.upload
-                .iter_mut()
-                .for_each(|failing| failing.retry_at = log.now);
+    /// Makes everything acknowledged due, and has the objects checked, once for each `request`.
+    pub(super) fn flush(&mut self, log: &Log, request: u64, verifies: bool) -> Flushed {
+        let known = self.flushes.iter().position(|f| f.request == request);
+        let known = known.and_then(|at| self.flushes.remove(at));
+        let mut flush = known.unwrap_or_else(|| {
+            self.flush_count += 1;
+            self.repairs.clear();
+            for failing in self.upload.iter_mut().chain(&mut self.check) {
+                failing.retry_at = log.now;
+            }
+            Flush {
+                request,
+                offset: if log.is_paused {
+                    log.uploaded()
+                } else {
+                    log.high_watermark
+                },
+                verified: None,
+                asked_at: log.now,
+            }
+        });
+        (flush.asked_at, flush.verified) = (log.now, flush.verified.or(verifies.then_some(0)));
+        let (offset, verified) = (flush.offset, flush.verified);
+        self.flushes.push_front(flush);
+        self.flushes.truncate(MAX_FLUSHES);
+        let is_checking = !self.is_listed() && log.objects().next().is_some()
+            || verified.is_some_and(|at| log.unverified(at).is_some());
+        let (lost, is_repairing) = self.lost_objects(log);
+        let failing = self
+            .upload
+            .iter()
+            .chain(&self.check)
+            .chain(self.repairs.values());
+        let reasons = failing.map(|failing| &failing.last.reason);
+        Flushed {
+            offset,
+            is_checking: is_checking || is_repairing,
+            error: reasons.chain(log.suspects.values()).next().cloned(),
+            lost,
         }
-        self.flush.get_or_insert((request, log.high_watermark)).1
+    }
+
+    /// Describes the suspect objects that cannot be uploaded again, and says whether there are others.
+    fn lost_objects(&self, log: &Log) -> (Vec<String>, bool) {
+        const MAX_NAMED: usize = 10;
+        let mut suspects = log.suspects.keys().map(|id| {
+            let failure = self.repairs.get(id).map(|failing| &failing.last);
+            failure.filter(|failure| failure.is_damage)
+        });
+        let lost = suspects.clone().flatten().take(MAX_NAMED);
+        let lost = lost.map(|failure| failure.reason.clone()).collect();
+        (lost, suspects.any(|failure| failure.is_none()))
     }
 
     /// The bytes appended since the last call.
@@ -239,19 +464,17 @@ impl Progress {
 
     /// Whether a backup waits for this partition, or its upload is late.
     pub(super) fn is_urgent(&self, log: &Log) -> bool {
-        self.flush
-            .is_some_and(|(_, offset)| offset > log.uploaded())
+        self.flushes
+            .iter()
+            .any(|flush| flush.offset > log.uploaded())
             || self
                 .goal
                 .is_some_and(|(_, at)| log.now >= at + HURRY_AFTER.min(log.interval))
     }
 
-    pub(super) fn upload_error(&self) -> Option<String> {
-        Some(self.upload.as_ref()?.last.reason.clone())
-    }
-
     pub(super) fn is_failing(&self) -> bool {
-        self.upload.is_some() || self.rewrite.is_some()
+        let kinds = [&self.upload, &self.rewrite, &self.check, &self.evict];
+        kinds.iter().any(|failing| failing.is_some()) || !self.repairs.is_empty()
     }
 
     pub(super) fn lag(&self, now: Instant) -> Duration {
@@ -267,7 +490,12 @@ fn small_uploads_end_as_few_objects_and_are_rewritten_few_times() {
         now: sq_sim::VirtualClock::new().now(),
         now_ms: 0,
         interval: Duration::ZERO,
+        list_interval: Duration::from_hours(1),
+        retention_interval: Duration::ZERO,
         is_offsets: false,
+        is_paused: false,
+        local_retention: Retention::default(),
+        suspects: BTreeMap::new(),
         object_bytes: 1000,
         object_ms: 1,
         tier: Arc::default(),

@@ -1,5 +1,7 @@
 //! Tiering, backup and restore of a standalone broker, on a simulated disk and bucket.
 
+mod mistakes;
+
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -69,7 +71,18 @@ async fn start(
     bucket: Option<&MemoryBucket>,
     seed: u64,
 ) -> Result<TestBroker, StartError> {
+    start_with(disk, bucket, seed, Arc::new(SystemClock), |_| {}).await
+}
+
+async fn start_with(
+    disk: &InMemoryFileSystem,
+    bucket: Option<&MemoryBucket>,
+    seed: u64,
+    clock: Arc<dyn Clock>,
+    change: impl FnOnce(&mut Settings),
+) -> Result<TestBroker, StartError> {
     let mut settings = Settings::from_toml(SETTINGS).unwrap();
+    change(&mut settings);
     (settings.config.data_dir, settings.inline_decoding) = (DIR.into(), true);
     let (fs, executor) = (
         Arc::new(disk.for_this_process()),
@@ -79,7 +92,7 @@ async fn start(
         fs: Arc::clone(&fs),
         appends: Appends { fs, executor },
         in_place: InlineFlushPolicy::never(),
-        clock: Arc::new(SystemClock),
+        clock,
         rng: StdRng::seed_from_u64(seed),
     };
     let bucket = bucket.map(|bucket| Arc::new(bucket.clone()) as _);
@@ -357,7 +370,7 @@ async fn while_the_bucket_is_down_appends_go_on_and_nothing_is_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn small_objects_are_merged_garbage_is_collected_and_then_requests_stop() {
+async fn small_objects_are_merged_garbage_is_collected_and_then_writes_stop() {
     let mut fixture = Fixture::new(3, &[("segment.bytes", "1000000")]).await;
     let mut neighbour = Fixture::on(fixture.bucket.clone(), 4, &[EVICT]).await;
     neighbour.append(20).await;
@@ -374,7 +387,7 @@ async fn small_objects_are_merged_garbage_is_collected_and_then_requests_stop() 
         pass(3).await;
     }
     fixture.bucket.set_faults(Faults::default());
-    pass(30).await;
+    pass(45).await;
     let objects = fixture.tier().objects.len();
     assert!(objects < 8 && fixture.tier().end() == 40);
     assert_eq!(
@@ -382,11 +395,11 @@ async fn small_objects_are_merged_garbage_is_collected_and_then_requests_stop() 
             fixture.keys("/data/").len(),
             fixture.keys("/manifests/").len()
         ),
-        (objects + 1, 1)
+        (objects + 1, manifests::COPIES)
     );
-    let requests = fixture.bucket.requests();
+    let keys = fixture.keys("");
     pass(60).await;
-    assert_eq!(fixture.bucket.requests(), requests);
+    assert_eq!(fixture.keys(""), keys);
 
     fixture
         .broker
@@ -420,30 +433,10 @@ async fn crashes_and_faults_lose_nothing_that_was_uploaded() {
             assert!(fixture.local().await.end >= uploaded);
         }
         fixture.bucket.set_faults(Faults::default());
-        pass(20).await;
+        pass(45).await;
         assert_eq!(fixture.keys("/data/").len(), fixture.tier().objects.len());
         fixture.assert_holds(0).await;
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_corrupt_object_is_damage_unless_the_broker_has_the_records() {
-    let mut fixture = Fixture::new(5, &[]).await;
-    fixture.append(20).await;
-    pass(5).await;
-    let key = fixture.keys("/data/").remove(0);
-    fixture.bucket.with_objects(|all| {
-        let object = all.get_mut(&key).unwrap();
-        *object = [&[0xff], &object[1..]].concat().into();
-    });
-    fixture.assert_holds(0).await;
-    fixture.alter(&[EVICT]).await;
-    pass(2).await;
-    let error = fixture.try_read().await.unwrap_err();
-    assert!(
-        matches!(&error, ReadError::Damaged(reason) if reason.contains(&key)),
-        "{error}"
-    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -452,22 +445,27 @@ async fn turning_tiering_off_deletes_records_only_on_request() {
     let mut fixture = Fixture::new(6, &[]).await;
     fixture.append(20).await;
     pass(5).await;
-    fixture.alter(&[off]).await;
-    pass(20).await;
-    assert_eq!(fixture.keys("/data/"), [""; 0]);
+    let uploaded = fixture.keys("/data/");
+    for pause in [off, ("remote.log.copy.disable", "true")] {
+        fixture.alter(&[pause]).await;
+        fixture.append(1).await;
+        pass(30).await;
+        assert_eq!(fixture.keys("/data/"), uploaded);
+        assert_eq!(fixture.tiering().summary().paused_partitions, 1);
+    }
 
     fixture.alter(&[EVICT]).await;
     pass(5).await;
     fixture.alter(&[EVICT, off]).await;
     fixture.append(20).await;
     pass(20).await;
-    assert_eq!(fixture.tier().end(), 40);
+    assert_eq!(fixture.tier().end(), 44);
     fixture.assert_holds(0).await;
     let local = fixture.local().await;
     fixture
         .alter(&[off, ("remote.log.delete.on.disable", "true")])
         .await;
-    pass(20).await;
+    pass(30).await;
     assert_eq!(fixture.keys("/data/"), [""; 0]);
     fixture.assert_holds(local.start).await;
 }
@@ -484,7 +482,13 @@ async fn a_broker_with_another_bucket_or_none_deletes_nothing_and_says_why() {
     fixture.restart(Stop::Process).await;
     fixture.append(20).await;
     pass(20).await;
-    let error = fixture.tiering().flush(0).led.remove(0).error.unwrap();
+    let error = fixture
+        .tiering()
+        .flush(0, false)
+        .led
+        .remove(0)
+        .error
+        .unwrap();
     assert!(
         error.contains("not the bucket that the cluster has been using"),
         "{error}"
@@ -524,7 +528,7 @@ async fn an_old_copy_of_a_broker_leaves_the_bucket_alone_until_it_takes_over() {
         .bucket
         .with_objects(|all| all.insert(later, Bytes::new()));
     fixture.restart(Stop::Process).await;
-    pass(1).await;
+    pass(3).await;
     let before = fixture.keys("");
     fixture.alter(&[EVICT]).await;
     pass(5).await;

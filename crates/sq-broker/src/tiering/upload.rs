@@ -17,9 +17,9 @@ use sq_replication::Entry;
 use sq_sim::FileSystem;
 
 use super::Tiering;
-use super::plan::{Failure, Job, object_bytes};
+use super::plan::{Done, Failure, Job, object_bytes};
 use crate::partition::archive::output::Output;
-use crate::partition::archive::tier::digest;
+use crate::partition::archive::tier::{digest, stale};
 use crate::partition::archive::{PartitionArchive, entry};
 use crate::partition::{Partition, ReadError};
 use crate::topics::Topic;
@@ -31,13 +31,14 @@ const LARGE_BYTES: u64 = 1 << 20;
 /// Compaction changed the input of a rewrite.
 #[derive(Debug, thiserror::Error)]
 #[error("the archive has changed")]
-struct Outdated;
+pub(super) struct Outdated;
 
-struct Upload<'a, F: FileSystem> {
-    tiering: &'a Tiering<F>,
-    topic: &'a Topic<F>,
-    partition: &'a Partition<F>,
-    archive: &'a PartitionArchive<F>,
+/// The leader's work on one partition.
+pub(super) struct Upload<'a, F: FileSystem> {
+    pub(super) tiering: &'a Tiering<F>,
+    pub(super) topic: &'a Topic<F>,
+    pub(super) partition: &'a Partition<F>,
+    pub(super) archive: &'a PartitionArchive<F>,
     /// The metadata rejects the commit in any other epoch.
     epoch: u32,
 }
@@ -84,7 +85,7 @@ impl<F: FileSystem> Tiering<F> {
         topic: &Topic<F>,
         partition: &Partition<F>,
         job: &Job,
-    ) -> Option<Result<(), Failure>> {
+    ) -> Option<Result<Done, Failure>> {
         let archive = partition.archive()?;
         let epoch = archive.view.epoch();
         let upload = Upload {
@@ -94,8 +95,9 @@ impl<F: FileSystem> Tiering<F> {
             archive,
             epoch,
         };
-        let Err(error) = Box::pin(upload.run(job)).await else {
-            return Some(Ok(()));
+        let error = match Box::pin(upload.run(job)).await {
+            Ok(done) => return Some(Ok(done)),
+            Err(error) => error,
         };
         let is_overtaken = error.is::<Outdated>()
             || matches!(error.downcast_ref(), Some(ReadError::OutOfRange(_)))
@@ -115,8 +117,22 @@ impl<F: FileSystem> Tiering<F> {
 }
 
 impl<'a, F: FileSystem> Upload<'a, F> {
-    async fn run(&self, job: &Job) -> Result<()> {
+    async fn run(&self, job: &Job) -> Result<Done> {
+        if let Job::Evict(retention) = job {
+            return Box::pin(self.evict(*retention)).await;
+        }
         self.tiering.check_writer().await?;
+        match job {
+            Job::List(_) => self.list_objects().await?,
+            Job::Verify(_, object) => self.verify(object).await.map(drop)?,
+            Job::Repair(object, log_end) => Box::pin(self.repair(object, *log_end)).await?,
+            _ => self.write_object(job).await?,
+        }
+        Ok(Done::Fully)
+    }
+
+    /// Runs one of the jobs that upload. The caller has checked the bucket.
+    pub(super) async fn write_object(&self, job: &Job) -> Result<()> {
         let view = &self.archive.view;
         if view.tier().is_none() {
             self.archive
@@ -125,36 +141,52 @@ impl<'a, F: FileSystem> Upload<'a, F> {
         }
         // After a power loss the log must still hold what the bucket has.
         self.partition.sync().await?;
-        let before = view.current().unwrap_or_default();
-        let mut object = match job {
+        let (before, tier) = (
+            view.current().unwrap_or_default(),
+            view.tier().unwrap_or_default(),
+        );
+        let (offsets, on_damage) = match job {
             Job::Offsets(end) => return self.upload_offsets(*end).await,
             Job::Append {
                 offsets,
-                skips_damage,
-            } => {
-                let on_damage = if *skips_damage {
-                    OnDamage::RecordLoss
-                } else {
-                    OnDamage::Fail
-                };
-                self.copy(offsets, true, on_damage).await?
+                skips_damage: true,
+            } => (offsets, OnDamage::RecordLoss),
+            Job::Append { offsets, .. } => (offsets, OnDamage::Fail),
+            Job::Rewrite(offsets) => {
+                let first_stale = stale(&tier, &before, 0).first();
+                anyhow::ensure!(first_stale.is_none_or(|o| o.end > offsets.start), Outdated);
+                (offsets, OnDamage::Fail)
             }
-            Job::Rewrite(offsets) | Job::GiveUp(offsets, _) => {
-                let on_damage = match job {
-                    Job::GiveUp(_, damaged) => OnDamage::GiveUp(damaged),
-                    _ => OnDamage::Fail,
-                };
-                let object = self.copy(offsets, false, on_damage).await?;
-                // An earlier object may now hold a value whose tombstone this one lacks.
-                let now = view.current().unwrap_or_default();
-                anyhow::ensure!(
-                    digest(&before, 0..object.end) == digest(&now, 0..object.end),
-                    Outdated
-                );
-                object
-            }
+            Job::GiveUp(offsets, damaged) => (offsets, OnDamage::GiveUp(damaged)),
+            _ => anyhow::bail!("{job:?} writes no object"),
         };
+        let is_append = matches!(job, Job::Append { .. });
+        let replaced = tier
+            .from(offsets.start)
+            .iter()
+            .take_while(|o| o.base < offsets.end);
+        let replaced_ms = replaced.map(|object| object.newest_ms).max();
+        drop(tier);
+        let mut object = Box::pin(self.copy(offsets, is_append, on_damage)).await?;
         object.source = digest(&before, object.base..object.end);
+        if !is_append {
+            // An earlier object may now hold a value whose tombstone this one lacks.
+            let now = view.current().unwrap_or_default();
+            anyhow::ensure!(
+                digest(&before, 0..object.end) == digest(&now, 0..object.end),
+                Outdated
+            );
+        }
+        // The stored times may come from a clock that was behind.
+        let corrected_ms = match replaced_ms {
+            None => {
+                self.partition
+                    .newest_live_ms(object.end - 1, &*self.tiering.clock)
+                    .await
+            }
+            replaced_ms => replaced_ms,
+        };
+        object.newest_ms = object.newest_ms.max(corrected_ms.unwrap_or(0));
         self.partition
             .commit_object(self.archive, self.epoch, object)
             .await
@@ -247,6 +279,7 @@ impl<'a, F: FileSystem> Upload<'a, F> {
         let (reader, mut next) = (self.partition.try_readable()?, offsets.start);
         let end = offsets.end.min(offsets.start + entry::MAX_GAP);
         loop {
+            tokio::task::consume_budget().await;
             next = reader
                 .skip_damage(next)
                 .await

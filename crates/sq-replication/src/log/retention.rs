@@ -134,6 +134,14 @@ impl ReplicatedLog {
         Ok(())
     }
 
+    /// The age by which retention would judge the segment that holds `offset`, if that is known.
+    #[doc(hidden)]
+    pub async fn age_at(&self, offset: u64) -> Option<Duration> {
+        let location = self.locate(offset, 1).ok()?.1.pop()?;
+        let cached = self.summary_if_readable(&location).await.ok()??;
+        (location.offsets.start <= offset).then(|| self.age(cached))
+    }
+
     /// `None` for a segment without an intact replica, which then expires with a later one.
     async fn summary_if_readable(
         &self,

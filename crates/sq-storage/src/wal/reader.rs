@@ -491,6 +491,17 @@ impl<F: FileSystem> LogReader<F> {
         }
     }
 
+    /// The timestamps of the segment that holds `offset`, and when this process last appended to it.
+    #[doc(hidden)]
+    pub async fn last_append(
+        &self,
+        offset: u64,
+    ) -> Option<(super::manifest::SegmentTimes, sq_sim::Instant)> {
+        let segment = self.segment_at(offset)?;
+        let appended_at = segment.appended_at()?;
+        Some((self.times_of(&segment).await?, appended_at))
+    }
+
     /// The segment that holds `offset`: the last that begins at or before it and holds a record.
     fn segment_at(&self, offset: u64) -> Option<Arc<Segment>> {
         let segments = self.state.segments();

@@ -92,6 +92,8 @@ pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict 
             | AdminCommand::PauseBalancing { .. }
             | AdminCommand::OfflinePartitions
             | AdminCommand::Upload { .. }
+            | AdminCommand::Verify { .. }
+            | AdminCommand::CheckBucket
             | AdminCommand::WriteManifest { .. }
             | AdminCommand::Restore(_)
             | AdminCommand::Damage(_)

@@ -89,7 +89,9 @@ async fn execute<F: FileSystem>(
             tracing::info!(paused, "changed the state of balancing");
             return Ok(success(()));
         }
-        AdminCommand::Upload { request } => return Ok(success(tiering()?.flush(request))),
+        AdminCommand::Upload { request } => return Ok(success(tiering()?.flush(request, false))),
+        AdminCommand::Verify { request } => return Ok(success(tiering()?.flush(request, true))),
+        AdminCommand::CheckBucket => return Box::pin(tiering()?.status()).await.map(success),
         AdminCommand::WriteManifest { take_over } => {
             let backup = tiering()?.back_up(take_over, &this.identity.cluster_id);
             let failed = |error| anyhow::anyhow!("broker {}: {error:#}", this.identity.broker_id);

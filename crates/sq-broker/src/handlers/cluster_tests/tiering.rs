@@ -116,3 +116,33 @@ async fn the_chain_shows_what_the_bucket_has() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_broker_that_still_has_the_old_bucket_is_refused_after_a_move() {
+    use sq_protocol::backup::Standing;
+
+    let (mut cluster, old) = tiered(2).await;
+    cluster.kill(&[2]).await;
+    let new = MemoryBucket::new(0, Arc::new(SystemClock));
+    cluster.kill(&[1]).await;
+    let copied = old.with_objects(|all| all.clone());
+    new.with_objects(|all| all.clone_from(&copied));
+    cluster.bucket = Some(new);
+    cluster.boot(&[1]).await;
+    cluster.bucket = Some(old.clone());
+    cluster.boot(&[2]).await;
+    cluster.transfer(0, 2).await;
+    cluster.append(2, 0, batch(None, 1, 1000)).await;
+    pass(5).await;
+    for (id, standing) in [(1, Standing::Own), (2, Standing::Foreign)] {
+        let tiering = cluster.brokers[&id].tiering.as_ref().unwrap();
+        assert_eq!(tiering.status().await.unwrap().standing, standing);
+    }
+    let refused = cluster.brokers[&2].tiering.as_ref().unwrap();
+    let error = refused.flush(1, false).led.remove(0).error.unwrap();
+    assert!(
+        error.contains("same remote.url") && !error.contains("take-over"),
+        "{error}"
+    );
+    assert!(old.with_objects(|all| *all == copied));
+}

@@ -1,23 +1,63 @@
 //! Retention of a tiered partition. The topic's retention deletes objects, and local retention
 //! deletes the brokers' copy of what the objects hold.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use sq_config::Tiering;
 use sq_meta::Command;
-use sq_meta::internal::{Tier, TierChange, TierObject};
+use sq_meta::internal::{Archive, Tier, TierChange, TierObject};
 use sq_replication::internal::LiveSegment;
-use sq_sim::FileSystem;
+use sq_sim::{Clock, FileSystem};
 use sq_storage::Retention;
-use sq_storage::wal::retention::Candidate;
+use sq_storage::wal::retention::{Candidate, Moments};
 
 use super::PartitionArchive;
 use super::tier::stale;
 use crate::cluster::metadata::MetaError;
-use crate::partition::{DeleteTo, Partition};
+use crate::partition::live::LiveLog;
+use crate::partition::{DeleteTo, Partition, PartitionReader, ReadError};
+
+/// Offsets that local retention would delete from the brokers, and the objects that hold them.
+pub(crate) struct Eviction {
+    pub(crate) offsets: Range<u64>,
+    pub(crate) objects: Vec<TierObject>,
+}
+
+/// The segments on the brokers: those of the archive, and then of the live log.
+async fn local_segments<F: FileSystem>(
+    reader: &PartitionReader<F>,
+    archive: &Archive,
+) -> Result<Vec<LiveSegment>, ReadError> {
+    let archived = archive.segments.iter().map(|archived| LiveSegment {
+        offsets: archived.sealed.base..archived.sealed.end,
+        bytes: archived.bytes,
+        is_sealed: true,
+    });
+    let live = reader.live_segments().await?.into_iter();
+    let live = live.filter(|segment| segment.offsets.end > archive.end());
+    Ok(archived.chain(live).collect())
+}
+
+/// The objects that hold `offsets`, if they reach that far and compaction has not outdated them.
+fn holding(tier: &Tier, archive: &Archive, offsets: &Range<u64>) -> Option<Vec<TierObject>> {
+    let objects = tier.from(offsets.start).iter();
+    let objects = objects.take_while(|object| object.base < offsets.end);
+    (offsets.end <= uploaded(tier, archive)).then(|| objects.cloned().collect())
+}
+
+/// The offset below which the objects have the same records as the brokers.
+fn uploaded(tier: &Tier, archive: &Archive) -> u64 {
+    #[cfg(feature = "mutants")]
+    if sq_replication::mutants::Mutant::DeleteBeforeUpload.is_planted() {
+        return u64::MAX;
+    }
+    let first_stale = stale(tier, archive, 0).first();
+    first_stale.map_or(tier.end(), |object| object.base)
+}
 
 impl<F: FileSystem> Partition<F> {
-    /// The caller excludes other deletions.
+    /// Applies the topic's retention. The caller excludes other deletions.
     pub(super) async fn retain_tier(
         &self,
         archive: &PartitionArchive<F>,
@@ -27,23 +67,14 @@ impl<F: FileSystem> Partition<F> {
         let (Ok(reader), Some(tier)) = (self.try_readable(), archive.view.tier()) else {
             return Ok(());
         };
-        let (epoch, local_start) = (archive.view.epoch(), reader.local_start_offset());
-        let local_retention = match tiering {
-            Tiering::On(local_retention) => local_retention,
-            Tiering::Off { deletes } if deletes || local_start <= tier.start => {
-                return Ok(archive.change_tier(epoch, TierChange::Clear).await?);
-            }
-            _ => Retention::default(),
-        };
+        if tiering == (Tiering::Off { deletes: true }) {
+            return Ok(archive
+                .change_tier(archive.view.epoch(), TierChange::Clear)
+                .await?);
+        }
         let (current, mut local) = (archive.view.current().unwrap_or_default(), Vec::new());
-        if retention.max_bytes.is_some() || local_retention != Retention::default() {
-            local.extend(current.segments.iter().map(|archived| LiveSegment {
-                offsets: archived.sealed.base..archived.sealed.end,
-                bytes: archived.bytes,
-                is_sealed: true,
-            }));
-            let live = reader.live_segments().await?.into_iter();
-            local.extend(live.filter(|segment| segment.offsets.end > current.end()));
+        if retention.max_bytes.is_some() {
+            local = local_segments(&reader, &current).await?;
         }
         let copies = Copies {
             tier: &tier,
@@ -51,33 +82,84 @@ impl<F: FileSystem> Partition<F> {
             now_ms: archive.clock.earliest_ms(),
         };
         // Objects that follow compaction may be out of date, and span any time.
-        let (start, scanned) = if !current.segments.is_empty() && local_start <= tier.start {
+        let is_archived = !current.segments.is_empty() && reader.local_start_offset() <= tier.start;
+        let (start, scanned) = if is_archived {
             archive.expire(&current, &reader, retention).await?
         } else {
             (copies.start(retention), Ok(()))
         };
         let start = start.min(tier.end());
-        let uploaded = stale(&tier, &current, 0)
-            .first()
-            .map_or(tier.end(), |object| object.base);
-        // The listed objects may be gone if the bucket is another, or a later state has used it.
-        let remote = archive.metadata.remote();
-        let is_lost = remote.is_some_and(|remote| remote.is_foreign())
-            || archive.metadata.state().backups().is_superseded;
-        let uploaded = if is_lost { 0 } else { uploaded };
-        #[cfg(feature = "mutants")]
-        let uploaded = if sq_replication::mutants::Mutant::DeleteBeforeUpload.is_planted() {
-            u64::MAX
-        } else {
-            uploaded
-        };
-        let local_start = copies.local_start(local_retention, uploaded, reader.high_watermark());
         drop(tier);
         archive.trim_tier(start).await?;
-        let local_start = local_start.max(start);
-        if local_start > current.partition_start(reader.live_start_offset()) {
-            archive.trim(local_start).await?;
-            self.delete_live(DeleteTo::Offset(local_start), "retention")
+        self.delete_local(archive, start).await?;
+        Ok(scanned?)
+    }
+
+    /// The next segments that local `retention` would delete: about `max_bytes`, but at least one.
+    pub(crate) async fn plan_eviction(
+        &self,
+        archive: &PartitionArchive<F>,
+        retention: Retention,
+        max_bytes: u64,
+    ) -> anyhow::Result<Option<Eviction>> {
+        let (reader, current) = (
+            self.try_readable()?,
+            archive.view.current().unwrap_or_default(),
+        );
+        let local = local_segments(&reader, &current).await?;
+        let (tier, start) = (
+            archive.view.tier().unwrap_or_default(),
+            reader.local_start_offset(),
+        );
+        let copies = Copies {
+            tier: &tier,
+            local: &local,
+            now_ms: archive.clock.earliest_ms(),
+        };
+        let mut bytes = 0_u64;
+        let last = local
+            .iter()
+            .filter(|s| s.offsets.end > start)
+            .find(|segment| {
+                bytes = bytes.saturating_add(segment.bytes);
+                bytes >= max_bytes
+            });
+        let limit = last
+            .map_or(u64::MAX, |last| last.offsets.end)
+            .min(uploaded(&tier, &current));
+        let offsets = start..copies.local_start(retention, limit, reader.high_watermark());
+        let objects = holding(&tier, &current, &offsets).filter(|_| !offsets.is_empty());
+        Ok(objects.map(|objects| Eviction { offsets, objects }))
+    }
+
+    /// Deletes the brokers' copy, after the objects were read back. `false` if the tier now has others.
+    pub(crate) async fn evict(
+        &self,
+        archive: &PartitionArchive<F>,
+        eviction: &Eviction,
+    ) -> anyhow::Result<bool> {
+        let _guard = archive.deleting.lock().await;
+        let (view, offsets) = (&archive.view, &eviction.offsets);
+        let objects = holding(
+            &view.tier().unwrap_or_default(),
+            &view.current().unwrap_or_default(),
+            offsets,
+        );
+        // A download for compaction may have put earlier offsets back on the brokers.
+        let is_unchanged = objects.as_ref() == Some(&eviction.objects)
+            && self.try_readable()?.local_start_offset() == offsets.start;
+        if is_unchanged {
+            self.delete_local(archive, offsets.end).await?;
+        }
+        Ok(is_unchanged)
+    }
+
+    async fn delete_local(&self, archive: &PartitionArchive<F>, start: u64) -> anyhow::Result<()> {
+        let (reader, epoch) = (self.try_readable()?, archive.view.epoch());
+        let current = archive.view.current().unwrap_or_default();
+        if start > current.partition_start(reader.live_start_offset()) {
+            archive.trim(start).await?;
+            self.delete_live(DeleteTo::Offset(start), "retention")
                 .await?;
         }
         if !self.is_replicated() {
@@ -85,8 +167,34 @@ impl<F: FileSystem> Partition<F> {
                 .drop_deleted_segments(epoch, reader.live_start_offset())
                 .await?;
         }
-        Ok(scanned?)
+        Ok(())
     }
+
+    /// The time from which the live log's retention counts the age of the segment that holds `offset`.
+    /// Unlike the stored times, it is right even if the clock was wrong at the append.
+    pub(crate) async fn newest_live_ms(&self, offset: u64, clock: &dyn Clock) -> Option<u64> {
+        let (reader, steady) = (self.try_readable().ok()?, &self.archive()?.clock);
+        let age = match &reader.live {
+            LiveLog::Replicated(log) => Box::pin(log.age_at(offset)).await?,
+            LiveLog::Local(log) => {
+                let (times, appended_at) = log.last_append(offset).await?;
+                let since = clock.now().saturating_duration_since(appended_at);
+                let moments = Moments {
+                    opened_ms: steady.steady_ms().saturating_sub(millis(since)),
+                    appended_before_ms: 0,
+                    since_opened: since,
+                    since_append: Some(since),
+                    now_ms: clock.wall_ms(),
+                };
+                moments.age_of(times)
+            }
+        };
+        Some(steady.steady_ms().saturating_sub(millis(age)))
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    duration.as_millis().try_into().unwrap_or(u64::MAX)
 }
 
 impl<F: FileSystem> PartitionArchive<F> {

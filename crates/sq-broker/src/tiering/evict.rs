@@ -1,0 +1,56 @@
+//! Local retention: deletes the brokers' copy of uploaded records. The partition's **leader**:
+//!
+//! 1. finds the segments that have expired and are uploaded;
+//! 2. checks that the bucket is the cluster's, and reads back the objects that hold their records;
+//! 3. deletes the segments, unless the objects or the topic's settings have changed meanwhile.
+
+use anyhow::{Result, ensure};
+use sq_sim::FileSystem;
+use sq_storage::Retention;
+
+use super::plan::{Done, Job, object_bytes};
+use super::upload::{Outdated, Upload};
+
+impl<F: FileSystem> Upload<'_, F> {
+    pub(super) async fn evict(&self, retention: Retention) -> Result<Done> {
+        let (tiering, partition, id) = (self.tiering, self.partition, self.archive.view.id);
+        // More than one upload's worth, so that this keeps up while the two take turns.
+        let max_bytes = 2 * object_bytes(&self.topic.config);
+        let Some(eviction) = partition
+            .plan_eviction(self.archive, retention, max_bytes)
+            .await?
+        else {
+            return Ok(Done::Fully);
+        };
+        tiering.check_writer().await?;
+        for object in &eviction.objects {
+            let permit = tiering.verifications.acquire().await?;
+            let pace = |bytes| tiering.read_back_throttle.pass(bytes);
+            let lost = tiering
+                .remote
+                .verify_paced(id, object, &eviction.offsets, pace)
+                .await?;
+            drop(permit);
+            // Records that were damaged during their upload may have been repaired since.
+            if let Some(offset) = lost
+                && partition
+                    .try_readable()?
+                    .read_annotated(offset, offset + 1, 1)
+                    .await
+                    .is_ok()
+            {
+                self.write_object(&Job::Rewrite(object.base..object.end))
+                    .await?;
+                return Ok(Done::Partly);
+            }
+        }
+        let latest = tiering
+            .topics()?
+            .current()
+            .by_id(id.topic)
+            .map(|topic| topic.tiering);
+        ensure!(latest == Some(self.topic.tiering), Outdated);
+        ensure!(partition.evict(self.archive, &eviction).await?, Outdated);
+        Ok(Done::Partly)
+    }
+}

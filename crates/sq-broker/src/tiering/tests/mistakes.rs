@@ -1,0 +1,296 @@
+//! Buckets that lose objects, copies of a broker, and wrong clocks.
+
+use std::sync::atomic::AtomicU64;
+
+use sq_protocol::backup::Standing;
+
+use super::*;
+
+impl Fixture {
+    async fn uploaded(seed: u64, settings: &[(&str, &str)]) -> Self {
+        let mut fixture = Self::new(seed, settings).await;
+        fixture.append(40).await;
+        pass(6).await;
+        fixture
+    }
+
+    fn flip(&self, key: &str) {
+        self.bucket.with_objects(|all| {
+            let object = all.get_mut(key).unwrap();
+            *object = [&[object[0] ^ 1], &object[1..]].concat().into();
+        });
+    }
+
+    /// What `sq backup` last hears of the partition.
+    async fn back_up(&self, request: u64, verifies: bool) -> UploadStatus {
+        for _ in 0..10 {
+            self.tiering().flush(request, verifies);
+            pass(1).await;
+        }
+        self.tiering().flush(request, verifies).led.remove(0)
+    }
+
+    async fn restart_with(&mut self, clock: Arc<dyn Clock>, change: impl FnOnce(&mut Settings)) {
+        self.disk.process_crash();
+        self.broker.close().await;
+        let seed = self.rng.random();
+        let started = start_with(&self.disk, Some(&self.bucket), seed, clock, change);
+        self.broker = started.await.unwrap();
+    }
+
+    fn copy_disk(&self) -> InMemoryFileSystem {
+        let disk = new_disk(0);
+        for path in self.disk.files() {
+            let content = self.disk.read_file(&path).unwrap();
+            disk.write_file(&path, content).unwrap();
+        }
+        disk
+    }
+
+    /// Starts a broker on a copy of the disk, with the same bucket.
+    async fn copy(&self, directory_id: Option<u64>) -> Self {
+        let disk = self.copy_disk();
+        let identify = |settings: &mut Settings| settings.remote.directory_id = directory_id;
+        let broker = start_with(
+            &disk,
+            Some(&self.bucket),
+            99,
+            Arc::new(SystemClock),
+            identify,
+        );
+        Self {
+            broker: broker.await.unwrap(),
+            disk,
+            bucket: self.bucket.clone(),
+            written: self.written.clone(),
+            rng: StdRng::seed_from_u64(99),
+        }
+    }
+
+    async fn delete_topic(&self) {
+        let id = self.topic().record.id;
+        self.broker.topics.delete(id).await.unwrap();
+    }
+
+    async fn standing(&self) -> Standing {
+        self.tiering().status().await.unwrap().standing
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn local_retention_waits_until_the_bucket_returns_the_records() {
+    for is_emptied in [false, true] {
+        let fixture = Fixture::uploaded(1, &[]).await;
+        if is_emptied {
+            fixture.bucket.with_objects(BTreeMap::clear);
+        } else {
+            fixture.bucket.set_faults(DOWN);
+        }
+        fixture.alter(&[EVICT]).await;
+        pass(20).await;
+        assert_eq!(fixture.local().await, 0..80);
+        assert_eq!(fixture.tiering().summary().failing_partitions, 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn local_retention_first_uploads_a_missing_or_corrupt_object_again() {
+    let fixture = Fixture::uploaded(2, &[]).await;
+    let keys = fixture.keys("/data/");
+    fixture.flip(&keys[0]);
+    fixture.bucket.with_objects(|all| all.remove(&keys[1]));
+    fixture.alter(&[EVICT]).await;
+    pass(10).await;
+    assert!(fixture.local().await.start > fixture.tier().objects[1].end);
+    fixture.assert_holds(0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backup_uploads_missing_objects_again_and_one_that_verifies_also_corrupt_ones() {
+    let mut fixture = Fixture::uploaded(3, &[]).await;
+    let (keys, before) = (fixture.keys("/data/"), fixture.tier());
+    fixture.bucket.with_objects(|all| all.remove(&keys[0]));
+    fixture.flip(&keys[1]);
+    assert_eq!(fixture.tiering().flush(1, false).led[0].uploaded, 0);
+    assert_eq!(fixture.back_up(1, false).await.uploaded, 80);
+    assert_ne!(fixture.tier().objects[0], before.objects[0]);
+    assert_eq!(fixture.tier().objects[1], before.objects[1]);
+    assert_eq!(fixture.back_up(2, true).await.uploaded, 80);
+    fixture.lose_everything().await;
+    fixture.assert_holds(0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_background_check_finds_what_no_read_does() {
+    let mut fixture = Fixture::uploaded(4, &[]).await;
+    fixture.flip(&fixture.keys("/data/")[1]);
+    pass(45).await;
+    fixture.lose_everything().await;
+    fixture.assert_holds(0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_object_that_cannot_be_uploaded_again_fails_the_backup_until_it_is_put_back() {
+    let fixture = Fixture::uploaded(5, &[EVICT]).await;
+    let key = fixture.keys("/data/").remove(0);
+    fixture.flip(&key);
+    let status = fixture.back_up(1, true).await;
+    assert_eq!((status.uploaded, status.is_checking), (0, false));
+    assert!(status.lost[0].contains(&key), "{status:?}");
+    assert_eq!(fixture.tiering().summary().damaged_objects, 1);
+    assert!(matches!(
+        fixture.try_read().await,
+        Err(ReadError::Damaged(_))
+    ));
+    fixture.flip(&key);
+    assert_eq!(fixture.back_up(2, false).await.uploaded, 80);
+    assert_eq!(fixture.tiering().summary().damaged_objects, 0);
+    fixture.assert_holds(0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_of_a_disk_deletes_nothing_that_the_running_original_needs() {
+    let original = Fixture::uploaded(6, &[EVICT]).await;
+    pass(10).await;
+    let copy = original.copy(None).await;
+    copy.delete_topic().await;
+    pass(40).await;
+    assert_eq!(original.standing().await, Standing::Superseded);
+    assert!(original.tiering().summary().is_manifest_failing);
+    assert!(copy.tiering().summary().is_contested);
+    // Not even if it takes the bucket over.
+    copy.tiering().back_up(true, "").await.unwrap();
+    pass(40).await;
+    original.assert_holds(0).await;
+
+    copy.broker.close().await;
+    drop(copy);
+    original.tiering().back_up(true, "").await.unwrap();
+    pass(40).await;
+    assert_eq!(original.standing().await, Standing::Own);
+    assert_eq!(original.back_up(1, true).await.uploaded, 80);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_copy_of_a_disk_does_not_stop_the_backups_of_the_original() {
+    let mut original = Fixture::uploaded(11, &[]).await;
+    let disk = original.copy_disk();
+    original.append(1).await;
+    pass(6).await;
+    let copy = start(&disk, Some(&original.bucket), 99).await.unwrap();
+    original.append(1).await;
+    assert_eq!(original.back_up(1, false).await.uploaded, 84);
+    assert_eq!(original.standing().await, Standing::Contested);
+    assert!(copy.tiering.as_ref().unwrap().summary().is_manifest_failing);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copied_directory_deletes_nothing_until_it_takes_over() {
+    let mut original = Fixture::uploaded(7, &[EVICT]).await;
+    let identify = |settings: &mut Settings| settings.remote.directory_id = Some(1);
+    original.restart_with(Arc::new(SystemClock), identify).await;
+    pass(3).await;
+    original.broker.close().await;
+    let (keys, copy) = (original.keys("/data/"), original.copy(Some(2)).await);
+    drop(original);
+    copy.delete_topic().await;
+    pass(60).await;
+    assert_eq!(copy.keys("/data/"), keys);
+    assert!(copy.tiering().summary().is_contested);
+    copy.tiering().back_up(true, "").await.unwrap();
+    pass(30).await;
+    assert_eq!(copy.keys("/data/"), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_points_stay_for_the_delete_delay_and_restarts_do_not_extend_it() {
+    let mut fixture = Fixture::uploaded(8, &[]).await;
+    // The wall clock of a paused runtime stands still, and after a restart it is all that there is.
+    let clock = Arc::new(SetClock::new());
+    let lengthen = |settings: &mut Settings| {
+        settings.remote.delete_delay = Duration::from_mins(6);
+        settings.remote.upload_interval = Duration::from_mins(1);
+        settings.remote.manifest_interval = Duration::from_secs(10);
+    };
+    fixture.restart_with(clock.clone(), lengthen).await;
+    let (objects, manifests) = (fixture.keys("/data/"), fixture.keys("/manifests/"));
+    fixture.delete_topic().await;
+    for minutes in [5, 10] {
+        pass(5 * 60).await;
+        if minutes < 6 {
+            assert_eq!(fixture.keys("/data/"), objects);
+            assert!(
+                fixture
+                    .keys("/manifests/")
+                    .contains(manifests.last().unwrap())
+            );
+        }
+        fixture.restart_with(clock.clone(), lengthen).await;
+    }
+    assert_eq!(fixture.keys("/data/"), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broker_that_has_lost_its_bucket_setting_reports_failing_backups() {
+    let fixture = Fixture::uploaded(9, &[]).await;
+    let (state, mut settings) = (fixture.broker.meta.state(), Settings::default());
+    assert!(Summary::without_bucket(&state, &settings).is_manifest_failing);
+    assert!(!Summary::without_bucket(&MetaState::default(), &settings).is_manifest_failing);
+    settings.remote.is_default = false;
+    assert!(!Summary::without_bucket(&state, &settings).is_manifest_failing);
+}
+
+/// A wall clock that follows virtual time, and can be set back.
+#[derive(Debug)]
+struct SetClock {
+    began: (sq_sim::Instant, u64),
+    behind_ms: AtomicU64,
+}
+
+impl SetClock {
+    fn new() -> Self {
+        Self {
+            began: (SystemClock.now(), SystemClock.wall_ms()),
+            behind_ms: AtomicU64::new(0),
+        }
+    }
+}
+
+#[async_trait::async_trait]
+impl Clock for SetClock {
+    fn now(&self) -> sq_sim::Instant {
+        SystemClock.now()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        let elapsed_ms = u64::try_from((self.now() - self.began.0).as_millis()).unwrap();
+        self.began.1 + elapsed_ms - self.behind_ms.load(Relaxed)
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        SystemClock.sleep(duration).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_that_a_slow_clock_stamped_do_not_expire_early() {
+    let limits = [("retention.ms", "60000"), ("local.retention.ms", "30000")];
+    let (mut fixture, clock) = (Fixture::new(10, &limits).await, Arc::new(SetClock::new()));
+    fixture.restart_with(clock.clone(), |_| {}).await;
+    clock.behind_ms.store(86_400_000, Relaxed);
+    for _ in 0..10 {
+        let mut builder = BatchBuilder::new();
+        builder.push(clock.wall_ms().cast_signed(), None, Some(&[0; 500]), &[]);
+        fixture.reader().await;
+        fixture.partition().append(builder.finish()).await.unwrap();
+    }
+    clock.behind_ms.store(0, Relaxed);
+    for (seconds, expected) in [(20, (0, 0)), (20, (0, 10)), (30, (10, 10))] {
+        pass(seconds).await;
+        let reader = fixture.reader().await;
+        assert_eq!(
+            (reader.start_offset(), reader.local_start_offset()),
+            expected
+        );
+    }
+}
