@@ -6,7 +6,7 @@
 //!    offsets, high watermark and state snapshot. One intact replica of each segment is enough.
 //! 2. Decide. The *tail* runs from the highest offset known to be committed to the end of the
 //!    longest answer. The old leader may have acknowledged any of it.
-//! 3. Rebuild the state from the newest state snapshot and the entries after it.
+//! 3. Rebuild the state from the newest state snapshot and the readable entries after it.
 //! 4. Copy the tail and a state snapshot to all replicas of a new segment.
 //! 5. Commit `ElectLeader`, which seals the old segments where the tail starts and makes the new
 //!    one active. The chain is unchanged until then, so any step can be repeated.
@@ -36,7 +36,9 @@ use crate::model::segment::{Location, SegmentKey};
 
 /// How long to wait for more live replicas once the answers suffice for a decision.
 const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
-pub(super) const READ_BYTES: u64 = 1 << 20;
+const READ_BYTES: u64 = 1 << 20;
+/// The search for the end of damage advances by this fraction of the distance that it has covered.
+const PROBE_DIVISOR: u64 = 64;
 
 /// Replicas, by segment id and broker, whose tail cannot be read.
 pub(super) type Unreadable = BTreeSet<(u64, BrokerId)>;
@@ -283,21 +285,46 @@ pub(super) async fn replay(
     );
     for location in locations {
         while next < location.offsets.end {
-            match log.context.read(&location, next, READ_BYTES).await {
-                Err(error @ ReplicaError::Damaged(_)) => {
-                    tracing::error!(segment = %location.key, offset = next, %error, "no intact replica; retries of the batches after this offset may be stored twice");
-                    next = location.offsets.end;
-                }
-                entries => {
-                    for entry in entries? {
-                        log.machine.apply(&entry);
-                        next = entry.end();
-                    }
-                }
+            let entries = read_past_damage(log, &location, next).await?;
+            let end = location.offsets.end;
+            let offsets = next..entries.first().map_or(end, |first| first.offset);
+            if !offsets.is_empty() {
+                tracing::error!(segment = %location.key, ?offsets, "no intact replica; retries of the batches at these offsets may be stored twice");
             }
+            for entry in &entries {
+                log.machine.apply(entry);
+            }
+            next = entries.last().map_or(end, Entry::end);
         }
     }
     Ok(())
+}
+
+/// The first readable entries from `from` on. Empty if there are none.
+pub(super) async fn read_past_damage(
+    log: &Shared,
+    location: &Location,
+    from: u64,
+) -> Result<Vec<Entry>, ReplicaError> {
+    let read = async |offset, bytes| match log.context.read(location, offset, bytes).await {
+        Err(ReplicaError::Damaged(_)) => Ok(Vec::new()),
+        entries => entries,
+    };
+    let (mut probe, mut entries) = (from, Vec::new());
+    while entries.is_empty() && probe < location.offsets.end {
+        entries = read(probe, READ_BYTES).await?;
+        // The last offset is always tried, or a step could pass all the entries after the damage.
+        let next = probe + 1 + (probe - from) / PROBE_DIVISOR;
+        probe = next.min(location.offsets.end - 1).max(probe + 1);
+    }
+    // The last step may have passed readable entries.
+    while let Some(first) = entries.first().filter(|first| first.offset > from) {
+        match read(first.offset - 1, 1).await? {
+            earlier if earlier.is_empty() => break,
+            earlier => entries = earlier,
+        }
+    }
+    Ok(entries)
 }
 
 /// Reads the entries that the old leader may or may not have acknowledged.

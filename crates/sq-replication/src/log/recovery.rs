@@ -21,7 +21,7 @@ use sq_roll::Start;
 use tokio::sync::oneshot;
 
 use super::ReplicatedLog;
-use super::failover::{self, READ_BYTES, Unreadable};
+use super::failover::{self, Unreadable, read_past_damage};
 use super::leader::stored_bytes;
 use super::shared::Shared;
 use crate::model::election::Ballot;
@@ -32,8 +32,6 @@ use crate::model::segment::{Location, SegmentKey};
 
 /// The most offsets in one gap entry.
 const MAX_GAP: u32 = i32::MAX.unsigned_abs();
-/// The search for the end of damage advances by this fraction of the distance that it has covered.
-const PROBE_DIVISOR: u64 = 64;
 
 /// The outcome of a recovery, or of a dry run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -299,31 +297,6 @@ async fn salvage<W: Future<Output = Result<(), ReplicaError>>>(
     write(gap(log, next..plan.next, epoch)).await?;
     lost.push(next..plan.next);
     Ok(lost)
-}
-
-/// The first readable entries from `from` on. Empty if there are none.
-async fn read_past_damage(
-    log: &Shared,
-    location: &Location,
-    from: u64,
-) -> Result<Vec<Entry>, ReplicaError> {
-    let read = async |offset, bytes| match log.context.read(location, offset, bytes).await {
-        Err(ReplicaError::Damaged(_)) => Ok(Vec::new()),
-        entries => entries,
-    };
-    let (mut probe, mut entries) = (from, Vec::new());
-    while entries.is_empty() && probe < location.offsets.end {
-        entries = read(probe, READ_BYTES).await?;
-        probe += 1 + (probe - from) / PROBE_DIVISOR;
-    }
-    // The last step may have passed readable entries.
-    while let Some(first) = entries.first().filter(|first| first.offset > from) {
-        match read(first.offset - 1, 1).await? {
-            earlier if earlier.is_empty() => break,
-            earlier => entries = earlier,
-        }
-    }
-    Ok(entries)
 }
 
 fn gap(log: &Shared, offsets: Range<u64>, leader_epoch: u32) -> Vec<Entry> {

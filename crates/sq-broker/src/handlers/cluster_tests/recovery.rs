@@ -1,5 +1,7 @@
 //! What clients see after `sq topic recover`.
 
+mod transactions;
+
 use bytes::Bytes;
 use sq_coordinator::group::testing::{all_offsets, commit};
 use sq_protocol::batch::BatchBuilder;

@@ -1,6 +1,7 @@
 //! One pass over the partitions of a fetch.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use sq_protocol::ResponseError;
@@ -16,6 +17,9 @@ use crate::broker::Broker;
 use crate::handlers::{unavailable, wire_offset};
 use crate::partition::state::leader_epochs::EpochEnd;
 use crate::partition::{Partition, PartitionReader, ReadError, StoredBatch, Unavailable};
+
+/// How long a fetch waits for the search for a marker, which may need the bucket.
+const SEARCH_WAIT: Duration = Duration::from_secs(1);
 
 /// What a read at an offset with data gives.
 pub(super) enum Found {
@@ -198,8 +202,8 @@ impl Pass {
         };
         let mut aborted = Some(Vec::new());
         if fetch.is_committed {
-            batches.retain(|batch| batch.base_offset.max(offset) < limit);
-            aborted = reader.aborted_in(offset, &batches);
+            let cut = cut_for_committed(broker, &reader, (offset, limit), &mut batches);
+            aborted = cut.await.map_err(|error| error_code(partition, &error))?;
         }
         let Some(aborted) = aborted else {
             // The response leaves at once, and the client's next fetch reads again.
@@ -324,6 +328,30 @@ impl Pass {
     }
 }
 
+/// Cuts `batches` to those with a known outcome, and lists the aborted transactions among them.
+/// `None` if the read must be repeated.
+async fn cut_for_committed<F: FileSystem>(
+    broker: &Broker<F>,
+    reader: &PartitionReader<F>,
+    (offset, limit): (u64, u64),
+    batches: &mut Vec<StoredBatch>,
+) -> Result<Option<Vec<AbortedTransaction>>, ReadError> {
+    batches.retain(|batch| batch.base_offset.max(offset) < limit);
+    let doubt = match reader.cut_for_committed(offset, batches) {
+        Ok(aborted) => return Ok(aborted),
+        Err(doubt) => doubt,
+    };
+    let base_offset = batches.first().map_or(offset, |first| first.base_offset);
+    tokio::select! {
+        biased;
+        found = Box::pin(reader.resolve_doubt(doubt.clone(), base_offset)) => found?,
+        () = broker.clock.sleep(SEARCH_WAIT) => {
+            return Err(ReadError::Storage(format!("{doubt}; still looking for the marker").into()));
+        }
+    }
+    Ok(reader.cut_for_committed(offset, batches)?)
+}
+
 /// Detects truncation from the client's last fetched epoch, and returns where that epoch ends.
 fn diverging<F: FileSystem>(
     partition: &Partition<F>,
@@ -373,8 +401,6 @@ fn error_code<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> Res
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
     use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
     use sq_config::Config;

@@ -143,6 +143,7 @@ pub(super) async fn recover<F: FileSystem>(
         writer.advance_start(state.transactions.pruned_to()).await?;
     }
     let live_start = writer.reader().start_offset();
+    state.report_doubts(id, live_start);
     let archive = ArchiveView::named(env, id);
     state
         .epochs

@@ -1,40 +1,141 @@
-//! Tells the batches of aborted transactions from the others.
+//! Tells the batches of aborted transactions from the others, and stops at those in doubt.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sq_protocol::batch::Marker;
 use sq_protocol::fetch::AbortedTransaction;
 use sq_sim::FileSystem;
 
 use super::PartitionReader;
 use crate::partition::archive::entry;
-use crate::partition::state::transactions::AbortedRange;
+use crate::partition::state::transactions::{AbortedRange, Doubt};
 use crate::partition::{ReadError, StoredBatch};
 
+/// The size of each read in the search for a marker.
+const SEARCH_BYTES: usize = 1 << 20;
+
+/// The producer of a batch of transactional records.
+fn data_producer(batch: &StoredBatch) -> Option<i64> {
+    let header = batch.header()?;
+    let is_data = header.attributes.is_transactional() && !header.attributes.is_control();
+    is_data.then_some(header.producer_id)
+}
+
+fn marker(batch: &StoredBatch) -> Option<Marker> {
+    batch.header().filter(|h| h.attributes.is_control())?;
+    Marker::parse(&batch.to_bytes())
+}
+
+/// The aborted transactions that overlap some live batches, by producer and marker offset.
+#[derive(Default)]
+struct Aborted(Vec<AbortedRange>);
+
+impl Aborted {
+    /// The first offset of the transaction of `batch`, if that aborted.
+    fn first_offset(&self, batch: &StoredBatch) -> Option<u64> {
+        if batch.archived.is_some() || self.0.is_empty() {
+            return batch.archived?.aborted_from;
+        }
+        let key = (data_producer(batch)?, batch.base_offset);
+        let is_before = |range: &AbortedRange| (range.producer_id, range.marker_offset) <= key;
+        let range = self.0.get(self.0.partition_point(is_before))?;
+        (range.producer_id == key.0 && range.first_offset <= key.1).then_some(range.first_offset)
+    }
+
+    /// How many of `batches` one response may have. A consumer skips a producer's batches until it
+    /// sees the abort marker, so if that was dropped, the next transaction needs a new response.
+    fn unambiguous_len(&self, batches: &[StoredBatch]) -> usize {
+        let mut skipping = BTreeMap::new();
+        let is_ambiguous = |batch: &StoredBatch| {
+            let first_offset = self.first_offset(batch);
+            if skipping.is_empty() && first_offset.is_none() {
+                return false;
+            }
+            if let Some(marker) = marker(batch) {
+                return skipping.remove(&marker.producer_id).is_some() && marker.is_commit;
+            }
+            let Some(producer_id) = data_producer(batch) else {
+                return false;
+            };
+            match first_offset {
+                Some(first) => *skipping.entry(producer_id).or_insert(first) != first,
+                None => skipping.contains_key(&producer_id),
+            }
+        };
+        let ambiguous = batches.iter().position(is_ambiguous);
+        ambiguous.unwrap_or(batches.len())
+    }
+}
+
 impl<F: FileSystem> PartitionReader<F> {
-    /// The aborted transactions that overlap the live batches among `batches`, which must lie below
-    /// the last stable offset. `None` if that is no longer known, and the read must be repeated.
-    fn aborted_ranges(&self, from: u64, batches: &[StoredBatch]) -> Option<Vec<AbortedRange>> {
+    /// Cuts `batches`, which lie below the last stable offset, before the first one in doubt, and
+    /// returns the aborted transactions. `None` if they are no longer known, and the read must be
+    /// repeated. Fails if the first batch is in doubt.
+    fn aborted_ranges(
+        &self,
+        from: u64,
+        batches: &mut Vec<StoredBatch>,
+    ) -> Result<Option<Aborted>, Doubt> {
         let first = batches.iter().find(|batch| batch.archived.is_none());
         let Some((first, last)) = first.zip(batches.last()) else {
-            return Some(Vec::new());
+            return Ok(Some(Aborted::default()));
         };
         let offsets = first.base_offset.max(from)..last.end_offset;
         #[cfg(feature = "mutants")]
-        if sq_replication::mutants::Mutant::InclusiveStableOffset.is_planted() {
-            return self
-                .state
-                .lock()
-                .aborted_in(&(offsets.start..last.base_offset));
+        let offsets = if sq_replication::mutants::Mutant::InclusiveStableOffset.is_planted() {
+            offsets.start..last.base_offset
+        } else {
+            offsets
+        };
+        // One lock for both questions, because a marker can turn a doubt into an abort.
+        let state = self.state.lock();
+        let Some(ranges) = state.aborted_in(&offsets) else {
+            return Ok(None);
+        };
+        let doubt_of = |(at, batch): (usize, &StoredBatch)| {
+            let producer_id = data_producer(batch).filter(|_| batch.archived.is_none())?;
+            let doubt = state.transactions.doubt_at(producer_id, batch.base_offset);
+            Some((at, doubt?))
+        };
+        let mut doubts = Vec::new();
+        if state.transactions.has_doubts() {
+            doubts.extend(batches.iter().enumerate().filter_map(doubt_of));
         }
-        self.state.lock().aborted_in(&offsets)
+        drop(state);
+        let mut aborted = Aborted(ranges);
+        let order = |range: &AbortedRange| (range.producer_id, range.marker_offset);
+        aborted.0.sort_unstable_by_key(order);
+        // An aborted range can span unread offsets.
+        let is_unknown = |at: usize| {
+            batches
+                .get(at)
+                .is_some_and(|b| aborted.first_offset(b).is_none())
+        };
+        match doubts.into_iter().find(|(at, _)| is_unknown(*at)) {
+            Some((0, doubt)) => return Err(doubt),
+            Some((at, _)) => batches.truncate(at),
+            None => {}
+        }
+        Ok(Some(aborted))
     }
 
-    /// The list that a `read_committed` consumer needs for `batches`, which were read at `from`.
-    /// `None` if the read must be repeated.
-    pub(crate) fn aborted_in(
+    /// Cuts `batches`, which were read at `from`, to what a `read_committed` consumer may get, and
+    /// returns the list that it needs for them. `None` if the read must be repeated.
+    ///
+    /// # Errors
+    /// The first batch is in doubt, which [`resolve_doubt`](Self::resolve_doubt) may change.
+    pub(crate) fn cut_for_committed(
         &self,
         from: u64,
-        batches: &[StoredBatch],
-    ) -> Option<Vec<AbortedTransaction>> {
-        let live = self.aborted_ranges(from, batches)?.into_iter();
+        batches: &mut Vec<StoredBatch>,
+    ) -> Result<Option<Vec<AbortedTransaction>>, Doubt> {
+        let Some(aborted) = self.aborted_ranges(from, batches)? else {
+            return Ok(None);
+        };
+        batches.truncate(aborted.unambiguous_len(batches));
+        let end = batches.last().map_or(0, |last| last.end_offset);
+        let live = aborted.0.iter().filter(|range| range.first_offset < end);
         let live = live.map(|range| (range.first_offset, range.producer_id));
         let archived = batches
             .iter()
@@ -48,11 +149,23 @@ impl<F: FileSystem> PartitionReader<F> {
             .collect();
         list.sort_unstable();
         list.dedup();
-        Some(list)
+        Ok(Some(list))
+    }
+
+    /// The list for `batches`, if a `read_committed` consumer may get them all.
+    #[cfg(test)]
+    pub(crate) fn aborted_in(
+        &self,
+        from: u64,
+        batches: &[StoredBatch],
+    ) -> Option<Vec<AbortedTransaction>> {
+        let mut kept = batches.to_vec();
+        let list = self.cut_for_committed(from, &mut kept).ok()?;
+        list.filter(|_| kept.len() == batches.len())
     }
 
     /// Reads batches from `offset` up to `end`, which is stable, with their archive annotations.
-    /// There are none if compaction has removed them all.
+    /// There are none if compaction has removed them all. A batch in doubt reads as damaged.
     pub(crate) async fn read_annotated(
         &self,
         offset: u64,
@@ -62,32 +175,107 @@ impl<F: FileSystem> PartitionReader<F> {
         let mut batches = self.read_segment(offset, max_bytes).await?;
         let is_readable = !batches.is_empty();
         batches.retain(|batch| batch.base_offset < end);
-        let aborted = self
-            .aborted_ranges(offset, &batches)
-            .filter(|_| is_readable);
-        let mut aborted = aborted.ok_or(ReadError::OutOfRange(offset))?;
-        aborted.sort_unstable_by_key(|range| (range.producer_id, range.marker_offset));
+        let mut aborted = self.aborted_ranges(offset, &mut batches);
+        if let (Err(doubt), Some(first)) = (&aborted, batches.first()) {
+            Box::pin(self.find_marker(doubt, first.base_offset)).await?;
+            aborted = self.aborted_ranges(offset, &mut batches);
+        }
+        let aborted = aborted?.filter(|_| is_readable);
+        let aborted = aborted.ok_or(ReadError::OutOfRange(offset))?;
         for batch in batches.iter_mut().filter(|batch| batch.archived.is_none()) {
-            let header = batch
-                .header()
-                .filter(|header| header.attributes.is_transactional());
-            let aborted_from = header.and_then(|header| {
-                let key = (header.producer_id, batch.base_offset);
-                let next = aborted.partition_point(|r| (r.producer_id, r.marker_offset) <= key);
-                let range = aborted.get(next)?;
-                (range.producer_id == key.0 && range.first_offset <= key.1)
-                    .then_some(range.first_offset)
-            });
             batch.archived = Some(entry::Annotations {
-                aborted_from,
+                aborted_from: aborted.first_offset(batch),
                 deadline_ms: None,
             });
         }
         Ok(batches)
     }
 
-    /// The next offset to try after a read at `offset` found damage.
+    /// The next offset to try after a read at `offset` found damage, or a batch in doubt.
     pub(crate) async fn skip_damage(&self, offset: u64) -> Result<u64, ReadError> {
+        let has_doubts = self.state.lock().transactions.has_doubts();
+        if has_doubts
+            && let Ok(mut batches) = Box::pin(self.read_segment(offset, 1)).await
+            && self.aborted_ranges(offset, &mut batches).is_err()
+            && let Some(first) = batches.first()
+        {
+            return Ok(first.end_offset);
+        }
         self.live.skip_damage(offset).await
+    }
+
+    /// Looks for the marker of the batch in doubt at `offset`. The search goes on if the caller
+    /// stops waiting, and a partition runs one at a time.
+    pub(crate) async fn resolve_doubt(&self, doubt: Doubt, offset: u64) -> Result<(), ReadError> {
+        let lock = Arc::clone(self.state.lock().transactions.search_lock());
+        let (guard, reader) = (lock.lock_owned().await, self.clone());
+        let search = tokio::spawn(async move {
+            let _guard = guard;
+            reader.find_marker(&doubt, offset).await
+        });
+        let failed = |error: tokio::task::JoinError| ReadError::Storage(error.to_string().into());
+        search.await.map_err(failed)?
+    }
+
+    /// Reads on from the batch in doubt at `offset` to its marker, and tells the state of the
+    /// outcomes that it passes. The damage may have been repaired, or the bucket may have a copy.
+    async fn find_marker(&self, doubt: &Doubt, offset: u64) -> Result<(), ReadError> {
+        // Most searches end here, without a read of the whole transaction.
+        if !doubt.is_unread {
+            let unread = self.read_intact(doubt.offsets.end, 1).await?;
+            if unread.first().is_none_or(StoredBatch::is_empty) {
+                return Err(doubt.clone().into());
+            }
+        }
+        // Where each producer's batches in doubt begin, until its next marker.
+        let (mut first_offsets, mut next) = (BTreeMap::new(), offset);
+        loop {
+            let (batches, before) = (self.read_intact(next, SEARCH_BYTES).await?, next);
+            let mut state = self.state.lock();
+            for batch in &batches {
+                // A gap may hide a marker.
+                if batch.base_offset != next || batch.is_empty() {
+                    break;
+                }
+                if let Some(id) = data_producer(batch)
+                    && state.transactions.doubt_at(id, next).is_some()
+                {
+                    first_offsets.entry(id).or_insert(next);
+                } else if let Some(marker) = marker(batch)
+                    && let Some(first) = first_offsets.remove(&marker.producer_id)
+                {
+                    state.note_marker(marker, first..next);
+                }
+                next = batch.end_offset;
+            }
+            if state
+                .transactions
+                .doubt_at(doubt.producer_id, offset)
+                .is_none()
+            {
+                return Ok(());
+            }
+            if next == before {
+                return Err(doubt.clone().into());
+            }
+        }
+    }
+
+    /// Reads nothing where the log is damaged.
+    async fn read_intact(
+        &self,
+        offset: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        match Box::pin(self.read_segment(offset, max_bytes)).await {
+            Err(ReadError::Damaged(_)) => Ok(Vec::new()),
+            read => read,
+        }
+    }
+}
+
+impl From<Doubt> for ReadError {
+    fn from(doubt: Doubt) -> Self {
+        Self::Damaged(doubt.to_string().into())
     }
 }

@@ -46,6 +46,7 @@ impl ReplicatedPartition {
             env.limits.producers,
         );
         state.archive = Some(ArchiveView::new(replicator.cluster().watch(), meta_id));
+        state.id = Some(id.clone());
         let state = Arc::new(state);
         let config = LogConfig::new(replicas, roll_settings(&env.roll, config));
         let log = replicator.log(id.topic.clone(), meta_id, config, state.clone());

@@ -1,4 +1,4 @@
-//! The state machine of a replicated partition: producer sequences and leader epochs.
+//! The state machine of a replicated partition: producer sequences, transactions and leader epochs.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -17,7 +17,7 @@ use crate::partition::archive::ArchiveView;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp};
 use crate::partition::state::{CommittedBatch, Origin, PartitionState, Placement, SharedState};
 use crate::partition::waiters::Waiters;
-use crate::partition::{AppendError, Leadership, WriteError};
+use crate::partition::{AppendError, Leadership, PartitionId, WriteError};
 
 /// How many refused batches a partition remembers, and for how long.
 const MAX_REFUSALS: usize = 1024;
@@ -34,6 +34,7 @@ pub(in crate::partition) struct ReplicatedState {
     /// Complete only on the leader.
     pub(crate) state: SharedState,
     pub(super) archive: Option<ArchiveView>,
+    pub(super) id: Option<PartitionId>,
     /// Batches refused with a retriable error, and when. Locked after `state`.
     refused: Mutex<VecDeque<(ProducerStamp, u64)>>,
     applied_bytes: AtomicU64,
@@ -60,6 +61,7 @@ impl ReplicatedState {
             limits,
             state: Arc::new(Mutex::new(PartitionState::empty(limits))),
             archive: None,
+            id: None,
             refused: Mutex::default(),
             applied_bytes: AtomicU64::new(0),
             appended_bytes: AtomicU64::new(0),
@@ -140,6 +142,10 @@ impl StateMachine for ReplicatedState {
         if entry.payload.len() == HEADER_LEN {
             state.forget_sequences();
         }
+        // An import leaves entries without a payload for the batches that it could not read.
+        if entry.payload.len() <= HEADER_LEN {
+            state.skip_to(entry.end());
+        }
         state.apply(&CommittedBatch {
             offsets: entry.offset..entry.end(),
             leader_epoch: entry.leader_epoch.cast_signed(),
@@ -151,7 +157,10 @@ impl StateMachine for ReplicatedState {
     }
 
     fn snapshot(&self, offset: u64) -> Bytes {
-        self.lock().snapshot(offset)
+        let mut state = self.lock();
+        // A replay may have ended in damage.
+        state.skip_to(offset);
+        state.snapshot(offset)
     }
 
     fn admit(&self, entry: &Entry) -> Result<Option<u64>, Box<dyn Error + Send + Sync>> {
@@ -204,7 +213,11 @@ impl StateMachine for ReplicatedState {
             state.epochs.begin(epoch.cast_signed(), end);
         }
         // The replay skips deleted and damaged entries.
+        state.skip_to(end);
         state.end_offset = end;
+        if let Some(id) = &self.id {
+            state.report_doubts(id, 0);
+        }
     }
 
     fn gap(&self, count: u32) -> Bytes {

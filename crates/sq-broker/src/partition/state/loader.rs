@@ -72,7 +72,8 @@ impl StateLoader {
     pub(crate) fn finish(self, end_offset: u64) -> PartitionState {
         // A snapshot beyond the log end describes batches that were lost.
         let continued = self.continued.filter(|c| c.end_offset <= end_offset);
-        let known = continued.unwrap_or(self.found);
+        let mut known = continued.unwrap_or(self.found);
+        known.skip_to(end_offset);
         PartitionState {
             end_offset,
             ..known

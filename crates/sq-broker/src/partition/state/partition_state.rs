@@ -2,7 +2,8 @@
 //!
 //! A writer calls [`admit`](PartitionState::admit) for each batch in log order, and
 //! [`apply`](PartitionState::apply) once the batch is committed. Restoring a snapshot and applying
-//! the batches after it gives the same state.
+//! the batches after it gives the same state. A replay passes unreadable offsets with
+//! [`skip_to`](PartitionState::skip_to).
 
 use std::ops::Range;
 
@@ -14,7 +15,11 @@ use super::producers::{
     Admission, ProducerLimits, ProducerStamp, ProducerTable, SnapshotDamage, Verdict,
 };
 use super::transactions::{AbortedRange, Transactions};
+use crate::partition::PartitionId;
 use crate::partition::error::{AppendError, WriteError};
+
+/// The most transactions in doubt that the log names when a partition opens.
+const MAX_REPORTED_DOUBTS: usize = 100;
 
 /// Producers, transactions and leader epochs as of `end_offset`, and the batches in flight after it.
 #[derive(Debug)]
@@ -195,10 +200,44 @@ impl PartitionState {
         self.producers.take_evicted();
     }
 
+    /// Moves on to `offset`. The batches up to there, if any, are damaged, lost or deleted.
+    pub(crate) fn skip_to(&mut self, offset: u64) {
+        if offset > self.end_offset {
+            self.transactions.skip(self.end_offset..offset);
+            self.end_offset = offset;
+        }
+    }
+
+    /// Records that `marker`, at `offsets.end`, ends its producer's batches in `offsets`.
+    pub(crate) fn note_marker(&mut self, marker: Marker, offsets: Range<u64>) {
+        // A later marker has yet to be applied.
+        if offsets.end < self.end_offset {
+            self.transactions.note_marker(marker, offsets);
+        }
+    }
+
+    /// Logs the transactions in doubt that reach past `live_start`.
+    pub(crate) fn report_doubts(&self, id: &PartitionId, live_start: u64) {
+        let live = self.transactions.interrupted();
+        let live = live.filter(|(_, offsets)| offsets.end > live_start);
+        for (producer_id, offsets) in live.take(MAX_REPORTED_DOUBTS) {
+            tracing::error!(%id, producer_id, ?offsets,
+                "a transaction is in doubt, because its marker may be among unreadable records; \
+                 read_committed consumers get CORRUPT_MESSAGE at its batches until the marker is found; \
+                 restore the segment or move consumers past these offsets");
+        }
+    }
+
     pub(crate) fn apply(&mut self, batch: &CommittedBatch) {
         let Range { start, end } = batch.offsets;
+        self.skip_to(start);
         self.epochs.see(batch.leader_epoch, start);
         if let Some(producer) = &batch.origin.producer {
+            if self.transactions.has_doubts()
+                && let Some(missing) = self.producers.missing_before(producer)
+            {
+                self.transactions.resume(producer.producer_id, missing);
+            }
             self.producers.record(producer, start, batch.active_ms);
         }
         self.transactions

@@ -169,6 +169,15 @@ impl ProducerTable {
         self.producers.shrink_to(self.len() + self.len() / 4);
     }
 
+    /// How many records lie between the producer's last batch and `batch`, if both have one epoch.
+    pub(crate) fn missing_before(&self, batch: &ProducerStamp) -> Option<u64> {
+        let producer = self.producers.get(&batch.producer_id)?;
+        let expected = producer
+            .expected()
+            .filter(|_| producer.epoch == batch.epoch)?;
+        batch.first_sequence.checked_sub(expected)?.try_into().ok()
+    }
+
     pub(crate) fn contains(&self, producer_id: i64) -> bool {
         self.producers.contains_key(&producer_id)
     }

@@ -6,20 +6,24 @@
 //! 3. The coordinator's marker ends it. One whose number is not later is a duplicate.
 //!
 //! Invariant: every open transaction has a marker still to come, and no marker ends another
-//! transaction than its own.
+//! transaction than its own. After damage, [`doubts`] has those whose marker may be lost.
 
+mod doubts;
 mod snapshot;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
+use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
 use sq_protocol::batch::Marker;
 
 use super::partition_state::{Origin, Placement, Role};
 use crate::partition::{AppendError, WriteError};
+pub(crate) use doubts::Doubt;
+use doubts::{Doubts, Interrupted};
 
 /// With this many aborted transactions, or transactional producers, a partition opens no new ones.
 const MAX_ENTRIES: usize = 1_000_000;
@@ -96,6 +100,7 @@ pub(crate) struct Transactions {
     aborted: VecDeque<AbortedRange>,
     /// `aborted` is complete from this offset on.
     pruned_to: u64,
+    doubts: Doubts,
     /// Producers with batches in flight, as they will be once those commit.
     staged: BTreeMap<i64, TransactionalProducer>,
     verified: BTreeMap<i64, Verified>,
@@ -214,18 +219,97 @@ impl Transactions {
         let was_open = producer.open;
         *producer = producer.after(origin, offset, now_ms);
         match (origin.role, was_open) {
-            (Role::Marker(marker), Some((first_offset, _))) => {
-                self.open.remove(&first_offset);
-                self.aborted
-                    .extend((!marker.is_commit).then_some(AbortedRange {
+            (Role::Marker(marker), _) => {
+                let open = was_open.map(|(first_offset, _)| first_offset);
+                if let Some(first_offset) = open {
+                    self.open.remove(&first_offset);
+                }
+                let first = self.doubts.end(producer_id, marker.number).or(open);
+                if let Some(first_offset) = first.filter(|_| !marker.is_commit) {
+                    self.aborted.push_back(AbortedRange {
                         producer_id,
                         first_offset,
                         marker_offset: offset,
-                    }));
+                    });
+                }
             }
             (Role::Data, None) => drop(self.open.insert(offset, now_ms)),
             _ => {}
         }
+    }
+}
+
+/// Damage.
+impl Transactions {
+    /// Passes offsets that a replay could not read.
+    pub(super) fn skip(&mut self, unread: Range<u64>) {
+        if !std::mem::take(&mut self.open).is_empty() {
+            for (id, producer) in &mut self.producers {
+                let Some((first_offset, _)) = producer.open.take() else {
+                    continue;
+                };
+                // A producer's first transaction has number 1.
+                let number = producer.ended.unwrap_or(0).wrapping_add(1) & Marker::MAX_NUMBER;
+                let part = Interrupted {
+                    end: unread.start,
+                    number: Some(number),
+                };
+                self.doubts.interrupted.insert((*id, first_offset), part);
+            }
+        }
+        self.doubts.add_unread(unread);
+    }
+
+    /// Reopens an interrupted transaction if the `missing` records before its producer's next
+    /// batch leave no room for a marker.
+    pub(super) fn resume(&mut self, producer_id: i64, missing: u64) {
+        let producer = self.producers.get_mut(&producer_id);
+        if let Some(producer) = producer.filter(|producer| producer.open.is_none())
+            && let Some(first_offset) = self.doubts.resume(producer_id, missing)
+        {
+            producer.open = Some((first_offset, producer.active_ms));
+            self.open.extend(producer.open);
+        }
+    }
+
+    /// Records that `marker`, at `offsets.end`, ends its producer's batches in `offsets`.
+    pub(super) fn note_marker(&mut self, marker: Marker, offsets: Range<u64>) {
+        let found = AbortedRange {
+            producer_id: marker.producer_id,
+            first_offset: offsets.start,
+            marker_offset: offsets.end,
+        };
+        self.doubts.note_found(marker.producer_id, offsets);
+        if marker.is_commit {
+            return;
+        }
+        let aborted = &mut self.aborted;
+        let at = aborted.partition_point(|range| range.marker_offset < found.marker_offset);
+        match aborted.get_mut(at) {
+            Some(known) if known.marker_offset == found.marker_offset => {
+                known.first_offset = known.first_offset.min(found.first_offset);
+            }
+            _ => aborted.insert(at, found),
+        }
+    }
+
+    pub(crate) fn has_doubts(&self) -> bool {
+        !self.doubts.is_empty()
+    }
+
+    /// The doubt about a producer's batch at `offset`. An aborted range over it takes precedence.
+    pub(crate) fn doubt_at(&self, producer_id: i64, offset: u64) -> Option<Doubt> {
+        self.doubts.at(producer_id, offset)
+    }
+
+    /// The producer and the offsets of each interrupted transaction.
+    pub(super) fn interrupted(&self) -> impl Iterator<Item = (i64, Range<u64>)> {
+        let parts = self.doubts.interrupted.iter();
+        parts.map(|((producer_id, first_offset), part)| (*producer_id, *first_offset..part.end))
+    }
+
+    pub(crate) fn search_lock(&self) -> &Arc<tokio::sync::Mutex<()>> {
+        &self.doubts.search
     }
 }
 
@@ -242,8 +326,10 @@ impl Transactions {
         self.open.keys().next().copied()
     }
 
+    /// Whether the producer has an open transaction, or an interrupted one that may still be open.
     pub(crate) fn has_open(&self, producer_id: i64) -> bool {
         self.latest(producer_id).open.is_some()
+            || self.doubts.awaiting_marker(producer_id).is_some()
     }
 
     /// When the oldest open transaction began.
@@ -272,14 +358,16 @@ impl Transactions {
             .aborted
             .range(first..)
             .filter(|range| range.first_offset < offsets.end);
-        (offsets.start >= self.pruned_to).then(|| overlapping.copied().collect())
+        let is_complete = offsets.start >= self.pruned_to.max(self.doubts.pruned_to);
+        is_complete.then(|| overlapping.copied().collect())
     }
 
-    /// Forgets the aborted transactions that ended before the live log's start.
+    /// Forgets the aborted transactions and the doubts that end before the live log's start.
     pub(crate) fn prune_below(&mut self, live_start: u64) {
         while let Some(range) = self.aborted.pop_front_if(|r| r.marker_offset < live_start) {
-            self.pruned_to = range.marker_offset + 1;
+            self.pruned_to = self.pruned_to.max(range.marker_offset + 1);
         }
+        self.pruned_to = self.pruned_to.max(self.doubts.prune_below(live_start));
     }
 
     /// Removes the producers that have been idle for `idle_ms`, unless `is_known` keeps them.
