@@ -1,6 +1,41 @@
-//! The `ClusterAdmin` commands behind the remedies for damaged records.
+//! The `ClusterAdmin` commands behind the remedies for damaged records. They go to the partition's leader.
+
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+/// The error of any other broker.
+pub const NOT_LEADER: &str = "the broker does not lead the partition";
+
 #[derive(Debug, Serialize, Deserialize)]
-pub enum DamageCommand {}
+pub enum DamageCommand {
+    /// Starts a job, or asks for its progress. Returns [`DamageReport`].
+    Skip(SkipDamage),
+    /// Like `DeleteRecords`, also for a compacted topic. Returns the new start offset.
+    Trim {
+        topic: String,
+        partition: i32,
+        offset: u64,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SkipDamage {
+    /// The same while a command repeats its request, and higher for a later command.
+    pub id: u64,
+    pub topic: String,
+    pub partition: i32,
+    /// Where to look for damage.
+    pub offsets: Range<u64>,
+    pub dry_run: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DamageReport {
+    pub checked: Range<u64>,
+    /// The end of the requested offsets that exist. A check stops before an open transaction.
+    pub end: u64,
+    /// Empty until the job is done.
+    pub damaged: Vec<Range<u64>>,
+    pub is_done: bool,
+}

@@ -49,6 +49,32 @@ impl Context {
         result
     }
 
+    /// The next offset after the damaged `from` that any replica can read, or the segment's end.
+    /// Every replica must answer.
+    pub(crate) async fn damage_end(
+        self: &Arc<Self>,
+        location: &Location,
+        from: u64,
+    ) -> Result<u64, ReplicaError> {
+        let mut end = location.offsets.end;
+        let call = Call::Read(Read {
+            base: location.offsets.start,
+            from,
+            end,
+            query: Some(Query::Intact(())),
+        });
+        for broker in self.read_order(location) {
+            match self.call(broker, location.key, &call).await {
+                Err(ReplicaError::Damaged(_)) => {}
+                response => end = response?.damage_end(from).map_or(end, |own| own.min(end)),
+            }
+        }
+        match Box::pin(self.new_replicas(location)).await? {
+            Some(_) => Err(ReplicaError::unavailable("the segment has moved")),
+            None => Ok(end),
+        }
+    }
+
     /// The replicas of a sealed segment, if they have changed.
     async fn new_replicas(&self, location: &Location) -> Result<Option<ReplicaSet>, ReplicaError> {
         let listed = || {

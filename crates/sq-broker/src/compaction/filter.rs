@@ -29,28 +29,22 @@ pub(super) struct Filter {
 impl Filter {
     /// Adds the keys of the next dirty batch and raises the limit. Returns false once the map is full.
     pub(super) fn map(&mut self, batch: &StoredBatch) -> Result<bool> {
-        let is_marker = batch.header().is_some_and(|h| h.attributes.is_control());
         let mut full_at = None;
-        if !is_marker
-            && batch
-                .archived
-                .is_none_or(|known| known.aborted_from.is_none())
-        {
-            let mapped = self.unpack(batch).and_then(|records| {
-                records.for_each(|record| {
-                    let offset = record.offset.cast_unsigned();
-                    if let Some(key) = record
-                        .key
-                        .filter(|_| offset >= self.limit && full_at.is_none())
-                    {
-                        full_at = (!self.map.insert(key, offset)).then_some(offset);
-                    }
-                })
-            });
-            mapped.with_context(|| unreadable(batch))?;
-        }
+        let (map, limit) = (&mut self.map, self.limit);
+        for_each_key(batch, self.max_decompressed_bytes, |key, offset| {
+            if offset >= limit && full_at.is_none() {
+                full_at = (!map.insert(key, offset)).then_some(offset);
+            }
+        })?;
         self.limit = full_at.unwrap_or(batch.end_offset);
         Ok(full_at.is_none())
+    }
+
+    /// Marks the mapped records that a batch beyond the limit replaces.
+    pub(super) fn supersede(&mut self, batch: &StoredBatch) -> Result<()> {
+        for_each_key(batch, self.max_decompressed_bytes, |key, _| {
+            self.map.supersede(key);
+        })
     }
 
     /// What is left of a batch.
@@ -109,9 +103,34 @@ impl Filter {
     }
 }
 
+/// Visits the keys and offsets of the records that replace older ones.
+fn for_each_key(
+    batch: &StoredBatch,
+    max_bytes: usize,
+    mut visit: impl FnMut(&[u8], u64),
+) -> Result<()> {
+    let is_marker = batch.header().is_some_and(|h| h.attributes.is_control());
+    if is_marker
+        || batch
+            .archived
+            .is_some_and(|known| known.aborted_from.is_some())
+    {
+        return Ok(());
+    }
+    let visited = Unpacked::new(batch.to_bytes(), max_bytes).and_then(|records| {
+        records.for_each(|record| {
+            if let Some(key) = record.key {
+                visit(key, record.offset.cast_unsigned());
+            }
+        })
+    });
+    visited.with_context(|| unreadable(batch))
+}
+
 fn unreadable(batch: &StoredBatch) -> String {
     format!(
-        "cannot decode the batch at offset {} within limits.max_decompressed_bytes",
-        batch.base_offset
+        "cannot decode the batch at offset {} within limits.max_decompressed_bytes (raise that \
+         limit, or delete the records before offset {} with `sq topic trim`)",
+        batch.base_offset, batch.end_offset
     )
 }

@@ -50,6 +50,14 @@ impl KeyMap {
         true
     }
 
+    /// Makes every mapped record of `key` superseded. Takes no room.
+    pub(super) fn supersede(&mut self, key: &[u8]) {
+        let at = self.probe(key).0;
+        if let Some(slot) = self.slots.get_mut(at).filter(|slot| slot[3] != 0) {
+            slot[3] = u32::MAX;
+        }
+    }
+
     /// Whether the key has a record after `offset`.
     pub(super) fn is_superseded(&self, key: &[u8], offset: u64) -> bool {
         let value = self.slots.get(self.probe(key).0).map_or(0, |slot| slot[3]);

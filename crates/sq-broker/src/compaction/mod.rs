@@ -1,12 +1,15 @@
 //! Compaction, and the other work on archives.
 //!
 //! One task checks every partition that this broker leads and publishes its backlog. Another runs
-//! one throttled [`pass`] at a time, and visits the partitions that need one in turn.
+//! one throttled [`pass`] at a time, and visits the partitions that need one in turn. A third runs the
+//! jobs with which an operator gives up [`damage`].
 
+pub(crate) mod damage;
 mod filter;
 mod key_map;
 mod pass;
 mod plan;
+mod repair;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +33,7 @@ use crate::partition::{Partition, PartitionReader, ReadError};
 use crate::topics::{Topic, Topics};
 use pass::Pass;
 use plan::{Layout, Work};
+use repair::Repair;
 
 /// After repeated failures, a partition waits for up to two to the power of this many checks.
 const MAX_BACKOFF_EXPONENT: u32 = 6;
@@ -43,6 +47,7 @@ pub(crate) struct CompactionStatus {
     pub(crate) written_bytes: AtomicU64,
     /// The partitions led here that are compacted or have other work on their archive.
     pub(crate) partitions: Mutex<BTreeMap<PartitionId, Backlog>>,
+    pub(crate) damage: damage::Jobs,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -105,6 +110,7 @@ pub(crate) fn run<F: FileSystem>(
             biased;
             _ = Box::pin(env.check_all(&checked)) => {}
             _ = Box::pin(env.work_on_all(&checked)) => {}
+            () = Box::pin(env.run_damage_jobs()) => {}
         }
     }
 }
@@ -125,6 +131,7 @@ impl<F: FileSystem> Env<F> {
                         continue;
                     };
                     let is_concerned = topic.compaction.is_some()
+                        || archive.damaged().is_some()
                         || Self::needs_tidying(partition)
                         || self.has_many_aborts(partition);
                     if is_concerned && partition.try_readable().is_ok() {
@@ -218,25 +225,23 @@ impl<F: FileSystem> Env<F> {
         topic: &Topic<F>,
         partition: &Partition<F>,
     ) -> Result<(Layout, Option<Work>)> {
-        let (reader, view) = (
+        let (reader, archive) = (
             partition.try_readable()?,
-            &partition.archive().ok_or(ReadError::NotLeader)?.view,
+            partition.archive().ok_or(ReadError::NotLeader)?,
         );
-        let (live, start) = (reader.live_segments().await?, reader.local_start_offset());
+        let (live, view) = (reader.live_segments().await?, reader.view());
+        let (start, tier) = (view.local_start(), view.tier());
         let stable = reader.stable_offset(start, reader.high_watermark());
-        let tier = view.tier().unwrap_or_default();
         // A value may go only once the bucket has what replaces it.
         let stable_offset = if topic.tiering.uploads() || !tier.objects.is_empty() {
             stable.min(tier.end()).max(start)
         } else {
             stable
         };
-        let mut layout = Layout::new(
-            &view.current().unwrap_or_default(),
-            live,
-            start,
-            stable_offset,
-        );
+        let mut layout = Layout::new(&view, live, stable_offset);
+        if let Some(offsets) = archive.damaged() {
+            return Ok((layout, Some(Work::Repair(offsets))));
+        }
         let mut work = None;
         if let Some(policy) = &topic.compaction {
             let sealed_end = layout
@@ -244,7 +249,7 @@ impl<F: FileSystem> Env<F> {
                 .iter()
                 .rfind(|input| input.is_sealed)
                 .map_or(0, |last| last.offsets.end);
-            self.update(view.id, |backlog| {
+            self.update(archive.view.id, |backlog| {
                 backlog.bytes = layout.bytes_in(&(layout.cleaned..sealed_end));
             });
             let now_ms = self.expiry_clock.earliest_ms();
@@ -258,7 +263,7 @@ impl<F: FileSystem> Env<F> {
                 boundaries.push(stable_offset);
             }
             let end = old_enough(&reader, &boundaries, policy.min_lag_ms, now_ms).await?;
-            work = plan::download(&tier, start, topic.config.segment_bytes)
+            work = plan::download(tier, start, topic.config.segment_bytes)
                 .or_else(|| layout.work(policy, end.unwrap_or(layout.cleaned), is_overdue, now_ms));
         }
         if work.is_none() && self.has_many_aborts(partition) {
@@ -272,12 +277,17 @@ impl<F: FileSystem> Env<F> {
         let Some(archive) = partition.archive() else {
             return;
         };
+        // An operator's job may take long. The next check finds what is still due.
+        let Ok(_guard) = archive.writing.try_lock() else {
+            return self.update(archive.view.id, |backlog| backlog.is_due = false);
+        };
         let pass = Pass {
             env: self,
             topic,
             partition,
             archive,
             epoch: archive.view.epoch(),
+            repair: None,
         };
         let outcome = Box::pin(self.run_passes(&pass)).await;
         if archive.view.has_pending() {
@@ -288,13 +298,14 @@ impl<F: FileSystem> Env<F> {
             error.is::<Reconfigured>()
                 || error.is::<Postponed>()
                 || matches!(error.downcast_ref(), Some(ReadError::OutOfRange(_)))
+                || error.downcast_ref().is_some_and(ReadError::awaits_repair)
                 || partition.try_readable().is_err()
                 || archive.view.epoch() != pass.epoch
         };
         let error = outcome
             .err()
             .filter(|error| !is_interrupted(error))
-            .map(|error| format!("{error:#}"));
+            .map(|error| with_remedy(&error, partition));
         if let Some(error) = &error {
             self.status.failures.fetch_add(1, Relaxed);
             tracing::error!(id = %partition.id(), error, "compaction failed and will be retried; no record is lost");
@@ -316,7 +327,9 @@ impl<F: FileSystem> Env<F> {
         pass.delete_archived().await?;
         let (mut layout, mut next) = self.survey(pass.topic, pass.partition).await?;
         while let Some(work) = next {
-            pass.run(&layout, &work).await?;
+            let repair = matches!(work, Work::Repair(_)).then(Repair::default);
+            let repair = repair.as_ref();
+            Pass { repair, ..*pass }.run(&layout, &work).await?;
             (layout, next) = self.survey(pass.topic, pass.partition).await?;
             next = match (&work, next) {
                 _ if self.is_any_waiting(pass.archive.view.id) => None,
@@ -325,12 +338,29 @@ impl<F: FileSystem> Env<F> {
                 (Work::Expire(done), Some(Work::Expire(more))) if more.start >= done.end => {
                     Some(Work::Expire(more))
                 }
-                (Work::Download(_), next) => next,
+                (Work::Download(_) | Work::Repair(_), next) => next,
                 _ => None,
             };
         }
         Ok(())
     }
+}
+
+/// Describes a failure, and the way out if its input is unreadable.
+fn with_remedy<F: FileSystem>(error: &anyhow::Error, partition: &Partition<F>) -> String {
+    let condition = match error.downcast_ref() {
+        Some(ReadError::Damaged(_)) => "restore what is damaged, or",
+        Some(ReadError::Storage(_)) => {
+            "if one file stays unreadable, move it away while its broker is stopped, and"
+        }
+        _ => return format!("{error:#}"),
+    };
+    let id = partition.id();
+    format!(
+        "{error:#}; {condition} give up the offsets that no store has with \
+         `sq topic skip-damage {} --partition {}`",
+        id.topic, id.partition
+    )
 }
 
 /// The time since the batch at `offset` was appended.
@@ -339,7 +369,7 @@ async fn age_ms<F: FileSystem>(
     offset: u64,
     now_ms: u64,
 ) -> Result<u64, ReadError> {
-    let batches = reader.read(offset, 1).await?;
+    let batches = reader.read_segment(offset, 1).await?;
     Ok(batches
         .first()
         .map_or(0, |batch| now_ms.saturating_sub(batch.append_time_ms)))

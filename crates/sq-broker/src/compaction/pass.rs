@@ -26,12 +26,13 @@ use super::Env;
 use super::filter::Filter;
 use super::key_map::KeyMap;
 use super::plan::{Input, Layout, MAX_JOB_BYTES, Work, is_complete};
+use super::repair::Repair;
 use crate::partition::archive::PartitionArchive;
 use crate::partition::archive::output::Output;
 use crate::partition::{DeleteTo, Partition, ReadError, StoredBatch};
 use crate::topics::Topic;
 
-const CHUNK_BYTES: usize = 1 << 20;
+pub(super) const CHUNK_BYTES: usize = 1 << 20;
 
 pub(super) struct Pass<'a, F: FileSystem> {
     pub(super) env: &'a Env<F>,
@@ -40,11 +41,18 @@ pub(super) struct Pass<'a, F: FileSystem> {
     pub(super) archive: &'a PartitionArchive<F>,
     /// The metadata rejects this pass's changes in any other epoch.
     pub(super) epoch: u32,
+    /// Set if the input may be damaged.
+    pub(super) repair: Option<&'a Repair>,
 }
 
 impl<F: FileSystem> Pass<'_, F> {
     pub(super) async fn run(&self, layout: &Layout, work: &Work) -> Result<()> {
         self.check_replicas().await?;
+        self.archive.remember_version();
+        let unchanged = || Filter {
+            limit: 0,
+            ..self.filter(layout, layout.cleaned, None)
+        };
         let (policy, start) = (self.topic.compaction.as_ref(), layout.start);
         let (filter, offsets) = match work {
             Work::Clean { end } => {
@@ -61,17 +69,14 @@ impl<F: FileSystem> Pass<'_, F> {
             }
             Work::Expire(offsets) => (self.filter(layout, layout.cleaned, policy), offsets.clone()),
             Work::Download(offsets) => return self.download(layout, offsets).await,
+            Work::Repair(offsets) => (unchanged(), offsets.clone()),
             Work::Offload { end } => {
                 let archived = self
                     .archive
                     .view
                     .current()
                     .map_or(0, |archive| archive.end());
-                let filter = Filter {
-                    limit: 0,
-                    ..self.filter(layout, layout.cleaned, None)
-                };
-                (filter, archived.max(start)..*end)
+                (unchanged(), archived.max(start)..*end)
             }
         };
         let (filter, inputs) = (Arc::new(filter), layout.inputs_in(&offsets));
@@ -85,7 +90,8 @@ impl<F: FileSystem> Pass<'_, F> {
             self.archive.change(self.epoch, commit).await?;
             self.delete_archived().await?;
         }
-        self.env.status.passes.fetch_add(1, Relaxed);
+        let count = u64::from(self.repair.is_none());
+        self.env.status.passes.fetch_add(count, Relaxed);
         Ok(())
     }
 
@@ -132,7 +138,12 @@ impl<F: FileSystem> Pass<'_, F> {
     }
 
     /// A filter with room for the keys up to `end`, and none mapped yet.
-    fn filter(&self, layout: &Layout, end: u64, policy: Option<&CompactionPolicy>) -> Filter {
+    pub(super) fn filter(
+        &self,
+        layout: &Layout,
+        end: u64,
+        policy: Option<&CompactionPolicy>,
+    ) -> Filter {
         let (env, keys) = (self.env, end - layout.cleaned);
         let retention_ms = policy.map_or(0, |policy| policy.delete_retention_ms);
         let deadline_ms = env.expiry_clock.latest_ms().saturating_add(retention_ms);
@@ -188,7 +199,7 @@ impl<F: FileSystem> Pass<'_, F> {
             while next < input.offsets.end {
                 let entries = std::mem::take(&mut output.unwritten);
                 let filtering = async {
-                    let batches = self.read(next..input.offsets.end).await?;
+                    let batches = self.read_input(next..input.offsets.end).await?;
                     let last = batches
                         .last()
                         .map(|last| (last.end_offset, Output::stamp_of(last)));
@@ -256,7 +267,7 @@ impl<F: FileSystem> Pass<'_, F> {
             .ok_or(ReadError::NotLeader)?)
     }
 
-    async fn read(&self, offsets: Range<u64>) -> Result<Vec<StoredBatch>> {
+    pub(super) async fn read(&self, offsets: Range<u64>) -> Result<Vec<StoredBatch>> {
         if offsets.is_empty() {
             return Ok(Vec::new());
         }
@@ -264,10 +275,15 @@ impl<F: FileSystem> Pass<'_, F> {
         let batches = reader
             .read_annotated(offsets.start, offsets.end, CHUNK_BYTES)
             .await?;
+        Ok(self.pace(batches).await)
+    }
+
+    /// Counts batches that were read, and keeps to the rate.
+    pub(super) async fn pace(&self, batches: Vec<StoredBatch>) -> Vec<StoredBatch> {
         let bytes: usize = batches.iter().map(StoredBatch::size_bytes).sum();
         self.env.status.read_bytes.fetch_add(bytes as u64, Relaxed);
         self.env.throttle.pass(bytes).await;
-        Ok(batches)
+        batches
     }
 
     async fn write(&self, segment: &Segment, base: u64, entries: Vec<Entry>) -> Result<()> {
@@ -289,7 +305,7 @@ impl<F: FileSystem> Pass<'_, F> {
 
 impl<F: FileSystem> Env<F> {
     /// Runs CPU-heavy work off the network threads.
-    async fn compute<T: Send + 'static>(
+    pub(super) async fn compute<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {

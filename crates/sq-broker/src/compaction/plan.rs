@@ -3,8 +3,10 @@
 use std::ops::Range;
 
 use sq_config::CompactionPolicy;
-use sq_meta::internal::{Archive, Tier};
+use sq_meta::internal::Tier;
 use sq_replication::internal::LiveSegment;
+
+use crate::partition::view::PartitionView;
 
 /// The largest size that an output aims for, and the most that is read for one.
 pub(super) const MAX_JOB_BYTES: u64 = 1 << 30;
@@ -30,6 +32,8 @@ pub(super) enum Work {
     Offload { end: u64 },
     /// Archives these offsets, which only the bucket has and which end where the brokers' copy starts.
     Download(Range<u64>),
+    /// Rewrites the damaged archive segment with these offsets.
+    Repair(Range<u64>),
 }
 
 /// A partition's segments, in order and without gaps.
@@ -57,37 +61,25 @@ impl Input {
 }
 
 impl Layout {
-    pub(super) fn new(
-        archive: &Archive,
-        live: Vec<LiveSegment>,
-        start: u64,
-        stable_offset: u64,
-    ) -> Self {
-        let archived = archive.segments.iter().map(|segment| Input {
-            offsets: segment.sealed.base..segment.sealed.end,
-            bytes: segment.bytes,
-            deadline_ms: segment.deadline_ms,
-            is_archived: true,
-            is_sealed: true,
-        });
-        let (mut inputs, mut next): (Vec<_>, _) = (archived.collect(), archive.end().max(start));
-        for segment in live {
-            let whole = Input {
+    pub(super) fn new(view: &PartitionView, live: Vec<LiveSegment>, stable_offset: u64) -> Self {
+        let (archive, start) = (view.archive(), view.local_start());
+        let (mut inputs, mut next) = (Vec::new(), archive.end().max(start));
+        for segment in view.segments(live) {
+            let mut input = Input {
                 offsets: segment.offsets,
                 bytes: segment.bytes,
-                deadline_ms: None,
-                is_archived: false,
+                deadline_ms: segment.archived.and_then(|archived| archived.deadline_ms),
+                is_archived: segment.archived.is_some(),
                 is_sealed: segment.is_sealed,
             };
-            if whole.offsets.end > next {
-                let offsets = std::mem::replace(&mut next, whole.offsets.end)..next;
-                let bytes = whole.bytes_in(&offsets);
-                inputs.push(Input {
-                    offsets,
-                    bytes,
-                    ..whole
-                });
+            if !input.is_archived {
+                if input.offsets.end <= next {
+                    continue;
+                }
+                let offsets = std::mem::replace(&mut next, input.offsets.end)..next;
+                (input.bytes, input.offsets) = (input.bytes_in(&offsets), offsets);
             }
+            inputs.push(input);
         }
         Self {
             inputs,

@@ -137,6 +137,35 @@ pub enum ReadError {
     Storage(Arc<str>),
 }
 
+const AWAITS_REPAIR: &str =
+    "an archive segment is damaged, and has yet to be rebuilt from its older copy in the bucket";
+
+impl ReadError {
+    /// Not a variant, because to everybody but the compactor it is one more retriable failure.
+    pub(super) fn awaiting_repair() -> Self {
+        Self::Storage(AWAITS_REPAIR.into())
+    }
+
+    pub(crate) fn awaits_repair(&self) -> bool {
+        matches!(self, Self::Storage(reason) if **reason == *AWAITS_REPAIR)
+    }
+
+    pub(crate) fn is_damage(&self) -> bool {
+        matches!(self, Self::Damaged(_))
+    }
+
+    /// Joins the bucket's failure with the brokers' `earlier` one. It is damage only if both are.
+    pub(super) fn after(self, earlier: Option<&Self>) -> Self {
+        match (earlier, &self) {
+            (Some(Self::Damaged(a)), Self::Damaged(b)) => Self::Damaged(format!("{a}; {b}").into()),
+            (Some(Self::Damaged(a) | Self::Storage(a)), Self::Damaged(b) | Self::Storage(b)) => {
+                Self::Storage(format!("{a}; {b}").into())
+            }
+            _ => self,
+        }
+    }
+}
+
 /// Why records were not deleted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeleteError {

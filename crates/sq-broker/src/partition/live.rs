@@ -89,8 +89,19 @@ impl<F: FileSystem> LiveLog<F> {
         }
     }
 
+    pub(super) async fn damage_end(&self, offset: u64) -> Result<u64, ReadError> {
+        match self {
+            Self::Local(log) => Ok(log.skip_damage(offset).await?),
+            Self::Replicated(log) => Box::pin(log.damage_end(offset))
+                .await
+                .map_err(|error| read_error(offset, &error)),
+        }
+    }
+
+    /// A local log searches from its start, whatever `from` is.
     pub(super) async fn find_by_timestamp(
         &self,
+        from: u64,
         timestamp_ms: i64,
     ) -> Result<Option<StoredBatch>, ReadError> {
         match self {
@@ -99,7 +110,7 @@ impl<F: FileSystem> LiveLog<F> {
                 frame.map(stored_batch).transpose()
             }
             Self::Replicated(log) => {
-                Ok(batches(0, Box::pin(log.find_by_timestamp(0, timestamp_ms)).await)?.pop())
+                Ok(batches(0, Box::pin(log.find_by_timestamp(from, timestamp_ms)).await)?.pop())
             }
         }
     }

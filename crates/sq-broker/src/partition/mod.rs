@@ -21,6 +21,7 @@ mod reader;
 mod replicated;
 pub mod state;
 mod types;
+pub(crate) mod view;
 mod waiters;
 
 pub(crate) use append::Committed;

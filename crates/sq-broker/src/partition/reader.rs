@@ -1,17 +1,25 @@
-//! Read access to the committed batches of a partition: its tier, its archive, and then its live log.
+//! Read access to the committed batches of a partition, from whichever store has them.
+//!
+//! 1. Take a [`PartitionView`], and ask the store that it names.
+//! 2. If the brokers' copy is unreadable or lost, ask the bucket.
+//! 3. If the records have moved meanwhile, start again.
+//!
+//! Invariant: a read reports damage only if every store that should have the offset does.
 
 mod aborted;
-mod tiered;
+mod damage;
+mod lookup;
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use sq_meta::internal::Archive;
 use sq_replication::internal::LiveSegment;
 use sq_sim::FileSystem;
 
 use super::archive::{PartitionArchive, entry};
 use super::live::LiveLog;
 use super::state::SharedState;
+use super::view::{PartitionView, Store};
 use super::{ReadError, StoredBatch};
 
 /// Reads between the log start offset and the high watermark. Cheap to clone.
@@ -34,28 +42,38 @@ impl<F: FileSystem> Clone for PartitionReader<F> {
     }
 }
 
-/// An archive and its segments at one moment.
-type Resolved<'a, F> = (&'a PartitionArchive<F>, Arc<Archive>);
+/// Whether a success needs the stores to have stayed in place.
+#[derive(Clone, Copy, PartialEq)]
+enum Access {
+    Read,
+    /// A search passes over records that have moved, without an error.
+    Search,
+}
 
 impl<F: FileSystem> PartitionReader<F> {
+    pub(crate) fn view(&self) -> PartitionView {
+        let (live_start, is_replicated) = (
+            self.live.start_offset(),
+            matches!(self.live, LiveLog::Replicated(_)),
+        );
+        match &self.archive {
+            Some(archive) => archive.view.stores(live_start, is_replicated),
+            None => PartitionView::live_only(live_start),
+        }
+    }
+
     /// The first readable offset. It may lie inside a batch.
     pub fn start_offset(&self) -> u64 {
-        self.start_offsets().0
+        self.view().start()
     }
 
     /// The first offset that a read finds on the brokers.
     pub(crate) fn local_start_offset(&self) -> u64 {
-        self.start_offsets().1
+        self.view().local_start()
     }
 
-    fn start_offsets(&self) -> (u64, u64) {
-        // The live start is read first, because it moves only after the archive has.
-        let live_start = self.live.start_offset();
-        let archive = self.archive.as_ref();
-        archive.map_or((live_start, live_start), |archive| {
-            let is_replicated = matches!(self.live, LiveLog::Replicated(_));
-            archive.view.start_offsets(live_start, is_replicated)
-        })
+    pub(crate) fn live_start_offset(&self) -> u64 {
+        self.live.start_offset()
     }
 
     /// The offset after the last committed record.
@@ -70,13 +88,12 @@ impl<F: FileSystem> PartitionReader<F> {
 
     /// The size of the standalone log. Zero in a cluster, where `Replicator::sizes` reports replicas.
     pub fn size_bytes(&self) -> u64 {
-        let archive = self
-            .resolve()
-            .filter(|_| matches!(self.live, LiveLog::Local(_)));
-        let archived = archive.iter().flat_map(|(_, current)| &current.segments);
-        archived.fold(self.live.size_bytes(), |sum, segment| {
-            sum.saturating_add(segment.bytes)
-        })
+        if matches!(self.live, LiveLog::Replicated(_)) {
+            return 0;
+        }
+        let view = self.view();
+        let archived = view.archive().segments.iter().map(|segment| segment.bytes);
+        archived.fold(self.live.size_bytes(), u64::saturating_add)
     }
 
     pub(crate) async fn live_segments(&self) -> Result<Vec<LiveSegment>, ReadError> {
@@ -88,30 +105,23 @@ impl<F: FileSystem> PartitionReader<F> {
         matches!(&self.live, LiveLog::Replicated(log) if log.is_remote(offset))
     }
 
-    pub(crate) fn live_start_offset(&self) -> u64 {
-        self.live.start_offset()
+    /// Whether a read may need the bucket.
+    pub(crate) fn has_objects(&self) -> bool {
+        self.view().has_objects()
     }
 
-    fn resolve(&self) -> Option<Resolved<'_, F>> {
-        let archive = self.archive.as_deref()?;
-        Some((archive, archive.view.current()?))
+    /// Whether a read at `offset` has to wait for the bucket.
+    pub(crate) fn needs_download(&self, offset: u64) -> bool {
+        let view = self.view();
+        matches!(view.store(offset), Some((Store::Tier, _)))
+            && self
+                .stores()
+                .is_ok_and(|stores| !stores.is_cached(view.tier(), offset))
     }
 
-    /// Whether a job or a deletion has changed the archive since an operation resolved it.
-    async fn has_moved(
-        &self,
-        before: Option<&Resolved<'_, F>>,
-        failed: Option<&ReadError>,
-    ) -> bool {
-        let differs =
-            || self.resolve().map(|now| Arc::as_ptr(&now.1)) != before.map(|b| Arc::as_ptr(&b.1));
-        if let (Some((archive, _)), Some(ReadError::Damaged(_))) = (before, failed)
-            && !differs()
-        {
-            // Another broker may have applied the change first, and deleted its replica.
-            Box::pin(archive.catch_up()).await;
-        }
-        differs()
+    /// The offset after the last record in the bucket, if that has any.
+    pub(crate) fn tiered_end(&self) -> Option<u64> {
+        self.view().tier().objects.last().map(|last| last.end)
     }
 
     /// Reads whole batches up to `max_bytes`, starting with the first that ends after `offset`.
@@ -120,7 +130,12 @@ impl<F: FileSystem> PartitionReader<F> {
     /// # Errors
     /// The offset is out of range or the log cannot be read.
     pub async fn read(&self, offset: u64, max_bytes: usize) -> Result<Vec<StoredBatch>, ReadError> {
-        let mut batches = self.read_segment(offset, max_bytes).await?;
+        let mut batches = match self.read_segment(offset, max_bytes).await {
+            Err(error) if error.awaits_repair() => {
+                Box::pin(self.read_after_repair(offset, max_bytes)).await?
+            }
+            read => read?,
+        };
         // kafkajs stalls on a response without a new record, so the read goes on until it has one.
         let is_spent = |batch: &StoredBatch| entry::may_lack_records_from(batch, offset);
         while batches.iter().all(is_spent)
@@ -135,86 +150,113 @@ impl<F: FileSystem> PartitionReader<F> {
         Ok(batches)
     }
 
-    /// Reads from one segment on the brokers.
-    async fn read_local(
+    /// Reads from one segment or object.
+    pub(crate) async fn read_segment(
         &self,
         offset: u64,
         max_bytes: usize,
     ) -> Result<Vec<StoredBatch>, ReadError> {
-        loop {
-            let resolved = self.resolve();
-            let read = match &resolved {
-                Some((archive, current)) if offset < current.end() => {
-                    Box::pin(archive.read(current, offset, max_bytes)).await
-                }
-                _ => self.live.read(offset, max_bytes).await,
-            };
-            let Err(error) = read else { return read };
-            let live_start = self.live.start_offset();
-            if self.has_moved(resolved.as_ref(), Some(&error)).await {
-                continue;
-            }
-            // An operator has accepted the loss of the records between the archive and the live log.
-            let is_lost = |(_, current): Resolved<'_, F>| {
-                !current.segments.is_empty() && (current.end()..live_start).contains(&offset)
-            };
-            return if resolved.is_some_and(is_lost) {
-                Ok(vec![entry::gap(offset..live_start, -1, 0)])
-            } else {
-                Err(error)
-            };
-        }
+        self.with_view(Access::Read, |view| self.read_any(view, offset, max_bytes))
+            .await
     }
 
-    async fn find_local_by_timestamp(
+    /// Repeats `attempt` until its outcome does not stem from a move of the records.
+    async fn with_view<T, A: Future<Output = Result<T, ReadError>>>(
         &self,
-        timestamp_ms: i64,
-    ) -> Result<Option<StoredBatch>, ReadError> {
+        access: Access,
+        attempt: impl Fn(PartitionView) -> A,
+    ) -> Result<T, ReadError> {
         loop {
-            let resolved = self.resolve();
-            let mut found = Ok(None);
-            if let Some((archive, current)) = &resolved {
-                found = Box::pin(archive.find_by_timestamp(current, 0, timestamp_ms)).await;
+            let view = self.view();
+            let outcome = attempt(view.clone()).await;
+            let is_damage = match &outcome {
+                Ok(_) if access == Access::Read => return outcome,
+                Ok(_) => false,
+                Err(error) => error.is_damage() || error.awaits_repair(),
+            };
+            let is_outdated = || {
+                let now = self.view();
+                now.has_moved_since(&view) || is_damage && now.has_other_objects_than(&view)
+            };
+            if is_damage && !view.archive().segments.is_empty() && !is_outdated() {
+                // Another broker may have applied the change first, and deleted its replica.
+                Box::pin(self.stores()?.catch_up()).await;
             }
-            if matches!(found, Ok(None)) {
-                found = self.live.find_by_timestamp(timestamp_ms).await;
-            }
-            if !self
-                .has_moved(resolved.as_ref(), found.as_ref().err())
-                .await
-            {
-                return found;
+            if !is_outdated() {
+                return outcome;
             }
         }
     }
 
-    async fn find_local_max_timestamp(&self, from: u64) -> Result<Option<StoredBatch>, ReadError> {
-        loop {
-            let resolved = self.resolve();
-            let found = async {
-                let Some((archive, current)) = &resolved else {
-                    return self.live.find_max_timestamp(from).await;
-                };
-                let old = Box::pin(archive.find_max_timestamp(current, from)).await?;
-                let new = self
-                    .live
-                    .find_max_timestamp(from.max(current.end()))
-                    .await?;
-                let newest =
-                    |batch: &Option<StoredBatch>| batch.as_ref().map(|b| b.max_timestamp_ms);
-                Ok(if newest(&new) > newest(&old) {
-                    new
-                } else {
-                    old
-                })
+    async fn read_any(
+        &self,
+        view: PartitionView,
+        offset: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        let failure = match self.read_store(&view, offset, max_bytes).await {
+            Ok(mut batches) => match batches.iter().position(|b| view.is_lost(b, offset)) {
+                Some(0) => None,
+                intact => {
+                    batches.truncate(intact.unwrap_or(usize::MAX));
+                    return Ok(batches);
+                }
+            },
+            Err(error) => Some(error),
+        };
+        let offsets = self.fall_back(&view, offset, failure.as_ref())?;
+        let read = Box::pin(self.stores()?.read_tier(view.tier(), offsets, max_bytes)).await;
+        read.map_err(|error| error.after(failure.as_ref()))
+    }
+
+    /// Reads from the first store of `offset` alone.
+    async fn read_store(
+        &self,
+        view: &PartitionView,
+        offset: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        match view.store(offset).ok_or(ReadError::OutOfRange(offset))? {
+            (Store::Live, _) => self.live.read(offset, max_bytes).await,
+            (Store::Archive(_), _) => {
+                Box::pin(self.stores()?.read(view.archive(), offset, max_bytes)).await
             }
-            .await;
-            if !self
-                .has_moved(resolved.as_ref(), found.as_ref().err())
-                .await
-            {
-                return found;
+            (Store::Tier, offsets) => {
+                Box::pin(self.stores()?.read_tier(view.tier(), offsets, max_bytes)).await
             }
+            (Store::Lost, offsets) => Ok(vec![entry::gap(offsets, -1, 0)]),
         }
+    }
+
+    /// The offsets from `offset` on that the bucket can serve after the brokers' `failure`, or in
+    /// place of their gap.
+    fn fall_back(
+        &self,
+        view: &PartitionView,
+        offset: u64,
+        failure: Option<&ReadError>,
+    ) -> Result<Range<u64>, ReadError> {
+        let error = || failure.cloned().unwrap_or(ReadError::OutOfRange(offset));
+        let is_move = matches!(
+            failure,
+            Some(ReadError::OutOfRange(_) | ReadError::NotLeader)
+        );
+        if is_move || !(view.local_start()..view.tier().end()).contains(&offset) {
+            return Err(error());
+        }
+        let (stores, is_damage) = (self.stores()?, failure.is_some_and(ReadError::is_damage));
+        if is_damage && let Some((Store::Archive(segment), _)) = view.store(offset) {
+            stores.report_damage(segment);
+        }
+        match view.copy(offset, stores.uploaded_version().as_deref()) {
+            Some(copy) if copy.is_exact => Ok(copy.offsets),
+            _ if is_damage => Err(ReadError::awaiting_repair()),
+            _ => Err(error()),
+        }
+    }
+
+    /// Reaches the archive and the tier. A view lists neither for a log without metadata.
+    fn stores(&self) -> Result<&PartitionArchive<F>, ReadError> {
+        self.archive.as_deref().ok_or(ReadError::NotLeader)
     }
 }

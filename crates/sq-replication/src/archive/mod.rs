@@ -127,19 +127,22 @@ impl ArchiveStore {
             .pop())
     }
 
-    /// The largest timestamp at or after offset `from`.
-    pub async fn max_timestamp(
+    /// The next offset after the damaged `from` that any replica can read, or the segment's end.
+    pub async fn damage_end(
         &self,
         partition: PartitionId,
         sealed: &SealedSegment,
         from: u64,
-    ) -> Result<i64, ReplicaError> {
-        let response = self
-            .query(partition, sealed, from, Query::Summary(()))
-            .await?;
-        Ok(response
-            .summary
-            .map_or(-1, |summary| summary.max_timestamp_ms))
+    ) -> Result<u64, ReplicaError> {
+        if let Backend::Clustered(context) = &self.0 {
+            return context
+                .damage_end(&Location::sealed(partition, sealed), from)
+                .await;
+        }
+        match self.query(partition, sealed, from, Query::Intact(())).await {
+            Err(ReplicaError::Damaged(_)) => Ok(sealed.end),
+            response => Ok(response?.damage_end(from).unwrap_or(sealed.end)),
+        }
     }
 
     async fn query(

@@ -77,6 +77,18 @@ impl ReplicatedLog {
         Ok(found)
     }
 
+    /// The next offset after the damaged `offset` that any replica can read, or its segment's end.
+    ///
+    /// # Errors
+    /// [`LogError`], also if a replica does not answer.
+    #[doc(hidden)]
+    pub async fn damage_end(&self, offset: u64) -> Result<u64, LogError> {
+        let location = self.locate(offset, 1)?.1.pop();
+        let location = location.filter(|location| location.offsets.contains(&offset));
+        let location = location.ok_or(LogError::OutOfRange)?;
+        Ok(self.shared.context.damage_end(&location, offset).await?)
+    }
+
     /// Whether a read at `offset`, in the live log or the archive, needs another broker.
     #[doc(hidden)]
     pub fn is_remote(&self, offset: u64) -> bool {

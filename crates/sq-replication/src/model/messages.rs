@@ -107,7 +107,7 @@ pub(crate) struct Read {
     pub(crate) from: u64,
     #[prost(uint64, tag = "3")]
     pub(crate) end: u64,
-    #[prost(oneof = "Query", tags = "4, 5, 6")]
+    #[prost(oneof = "Query", tags = "4, 5, 6, 7")]
     pub(crate) query: Option<Query>,
 }
 
@@ -121,6 +121,21 @@ pub(crate) enum Query {
     Timestamp(i64),
     #[prost(message, tag = "6")]
     Summary(()),
+    /// The first intact entry, without its payload. An older broker refuses this as invalid.
+    #[prost(message, tag = "7")]
+    Intact(()),
+}
+
+impl Response {
+    /// The offset after `from` at which to read on, by the answer to [`Query::Intact`].
+    pub(crate) fn damage_end(&self, from: u64) -> Option<u64> {
+        let entry = self.entries.first()?;
+        Some(if entry.offset > from {
+            entry.offset
+        } else {
+            entry.end()
+        })
+    }
 }
 
 #[derive(Clone, PartialEq, Message)]

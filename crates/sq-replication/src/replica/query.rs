@@ -22,7 +22,7 @@ pub(super) async fn run<F: FileSystem>(
         return Err(ReplicaError::unavailable("invalid read request"));
     };
     let end = read.base.saturating_add(reader.end_offset());
-    let needed = if matches!(query, Query::Entries(_)) {
+    let needed = if matches!(query, Query::Entries(_) | Query::Intact(())) {
         read.from + 1
     } else {
         read.end
@@ -39,6 +39,9 @@ pub(super) async fn run<F: FileSystem>(
         Query::Timestamp(ms) => response
             .entries
             .extend(Box::pin(find(reader, read, ms)).await?),
+        Query::Intact(()) => response
+            .entries
+            .extend(Box::pin(first_intact(reader, read)).await?),
         Query::Summary(()) => response.summary = Some(Box::pin(summarize(reader, read)).await?),
     }
     Ok(response)
@@ -65,6 +68,29 @@ async fn entries<F: FileSystem>(
             })
         })
         .collect()
+}
+
+async fn first_intact<F: FileSystem>(
+    reader: &LogReader<F>,
+    mut read: Read,
+) -> Result<Option<Entry>, ReplicaError> {
+    loop {
+        let next = reader.skip_damage(read.from - read.base).await?;
+        read.from = read.base.saturating_add(next);
+        if next >= reader.end_offset() || read.from >= read.end {
+            return Ok(None);
+        }
+        match entries(reader, read, 1).await {
+            Err(ReplicaError::Damaged(_)) => read.from += 1,
+            found => {
+                let mut first = found?.into_iter().next();
+                if let Some(entry) = &mut first {
+                    entry.payload.clear();
+                }
+                return Ok(first);
+            }
+        }
+    }
 }
 
 async fn find<F: FileSystem>(

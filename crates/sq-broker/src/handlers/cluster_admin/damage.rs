@@ -1,14 +1,86 @@
-//! The commands behind the remedies for damaged records.
+//! The commands behind `sq topic skip-damage`, and `sq topic trim` for a compacted topic.
 
+use std::ops::Range;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail};
+use async_trait::async_trait;
 use sq_protocol::cluster_admin::ClusterAdminResponse;
-use sq_protocol::damage::DamageCommand;
+use sq_protocol::damage::{DamageCommand, NOT_LEADER};
 use sq_sim::FileSystem;
 
+use super::success;
 use crate::broker::Broker;
+use crate::compaction::damage::Uploader;
+use crate::partition::{DeleteTo, Partition, Unavailable};
+use crate::tiering::Tiering;
+use crate::topics::Topic;
 
 pub(super) async fn execute<F: FileSystem>(
-    _: &Broker<F>,
+    this: &Broker<F>,
     command: DamageCommand,
-) -> anyhow::Result<ClusterAdminResponse> {
-    match command {}
+) -> Result<ClusterAdminResponse> {
+    match command {
+        DamageCommand::Skip(request) => {
+            let (topic, partition) = find_led(this, &request.topic, request.partition)?;
+            let id = partition.archive().context(NOT_LEADER)?.view.id;
+            let uploader = this.tiering.clone().map(|tiering| {
+                Arc::new(Objects {
+                    tiering,
+                    topic,
+                    partition,
+                }) as _
+            });
+            let report = this
+                .compaction
+                .damage
+                .ask(id, request, uploader, this.clock.now());
+            report.map(success)
+        }
+        DamageCommand::Trim {
+            topic,
+            partition,
+            offset,
+        } => {
+            let (_, partition) = find_led(this, &topic, partition)?;
+            let start = partition.delete_records(DeleteTo::Offset(offset)).await?;
+            tracing::info!(id = %partition.id(), start, "trimmed a partition");
+            Ok(success(start))
+        }
+    }
+}
+
+fn find_led<F: FileSystem>(
+    this: &Broker<F>,
+    name: &str,
+    index: i32,
+) -> Result<(Arc<Topic<F>>, Partition<F>)> {
+    let topics = this.topics.current();
+    let topic = topics.by_name(name).context("no such topic")?;
+    let partition = topic.partition(index).context("no such partition")?;
+    match partition.try_readable() {
+        Ok(_) => Ok((Arc::clone(topic), partition.clone())),
+        Err(why @ Unavailable::Failed(_)) => bail!(why),
+        Err(_) => bail!(NOT_LEADER),
+    }
+}
+
+#[derive(Debug)]
+struct Objects<F: FileSystem> {
+    tiering: Arc<Tiering<F>>,
+    topic: Arc<Topic<F>>,
+    partition: Partition<F>,
+}
+
+#[async_trait]
+impl<F: FileSystem> Uploader for Objects<F> {
+    async fn check_bucket(&self) -> Result<()> {
+        self.tiering.check_writer().await
+    }
+
+    async fn give_up(&self, damaged: &[Range<u64>]) -> Result<()> {
+        self.tiering
+            .give_up_damage(&self.topic, &self.partition, damaged)
+            .await
+    }
 }

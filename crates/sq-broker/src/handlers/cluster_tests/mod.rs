@@ -6,6 +6,7 @@ mod network;
 mod placement;
 mod recovery;
 mod slow_reads;
+mod stores;
 mod tiering;
 mod wakeups;
 
@@ -58,6 +59,8 @@ struct Cluster {
     settings: &'static str,
     bucket: Option<sq_remote::MemoryBucket>,
     is_standalone: bool,
+    /// The brokers' clock, unless it is the system's.
+    clock: Option<Arc<dyn Clock>>,
 }
 
 impl Cluster {
@@ -90,7 +93,7 @@ impl Cluster {
                 fs: Arc::clone(&fs),
                 appends: Appends { fs, executor },
                 in_place: InlineFlushPolicy::never(),
-                clock: Arc::new(SystemClock),
+                clock: self.clock.clone().unwrap_or(Arc::new(SystemClock)),
                 rng: StdRng::seed_from_u64(self.starts),
             };
             let (address, network) = (HostPort::new("localhost", 9092), self.network.clone());

@@ -12,20 +12,22 @@
 mod deletion;
 pub(crate) mod entry;
 pub(crate) mod output;
+mod repair;
 pub(crate) mod tier;
 mod tier_retention;
 
 use std::sync::Arc;
 
-use sq_meta::internal::{Archive, ArchiveChange, Change, Tier};
+use sq_meta::internal::{Archive, ArchiveChange, Archived, Change, Tier};
 use sq_meta::{MetaState, ProposeError};
 use sq_replication::internal::ArchiveStore;
 use sq_replication::{Entry, ReplicaError};
 use sq_roll::internal::ExpiryClock;
-use sq_sim::FileSystem;
+use sq_sim::{Clock, FileSystem};
 use tokio::sync::{Mutex, watch};
 
 use super::replicated::read::read_error;
+use super::view::PartitionView;
 use super::{PartitionEnv, PartitionId, ReadError, StoredBatch};
 use crate::cluster::metadata::Metadata;
 
@@ -58,16 +60,8 @@ impl ArchiveView {
         self.states.borrow().start_offset(self.id, live_start)
     }
 
-    /// The partition's start offset, and that of the brokers' copy.
-    pub(super) fn start_offsets(&self, mut live_start: u64, is_replicated: bool) -> (u64, u64) {
-        let state = self.states.borrow();
-        // A replicated log's reads follow the metadata at once, and its published start later.
-        // Meanwhile the records must come from the tier.
-        if is_replicated && state.tier(self.id).is_some() {
-            let committed = state.partition(self.id).map_or(0, |chain| chain.log_start);
-            live_start = live_start.max(committed);
-        }
-        state.start_offsets(self.id, live_start)
+    pub(super) fn stores(&self, live_start: u64, is_replicated: bool) -> PartitionView {
+        PartitionView::new(live_start, &self.states.borrow(), self.id, is_replicated)
     }
 
     pub(crate) fn tier(&self) -> Option<Arc<Tier>> {
@@ -97,6 +91,10 @@ pub(crate) struct PartitionArchive<F: FileSystem> {
     clock: ExpiryClock,
     /// Orders deletions and the beginning of a job, which fixes the archive's start.
     deleting: Mutex<()>,
+    /// Held by the job that writes the archive, which has room for one pending segment.
+    pub(crate) writing: Mutex<()>,
+    hints: parking_lot::Mutex<repair::Hints>,
+    timer: Arc<dyn Clock>,
 }
 
 impl<F: FileSystem> PartitionArchive<F> {
@@ -106,6 +104,9 @@ impl<F: FileSystem> PartitionArchive<F> {
             metadata: env.metadata.clone()?,
             clock: env.expiry_clock().clone(),
             deleting: Mutex::default(),
+            writing: Mutex::default(),
+            hints: parking_lot::Mutex::default(),
+            timer: Arc::clone(&env.clock),
         }))
     }
 
@@ -154,46 +155,30 @@ impl<F: FileSystem> PartitionArchive<F> {
         entries.map_err(failure)?.iter().map(decode).collect()
     }
 
-    pub(super) async fn find_by_timestamp(
+    pub(super) async fn find_in_segment(
         &self,
-        archive: &Archive,
+        segment: &Archived,
         from: u64,
         timestamp_ms: i64,
     ) -> Result<Option<StoredBatch>, ReadError> {
-        let (id, from) = (self.view.id, from.max(archive.start));
-        for segment in archive.from(from) {
-            if segment.max_timestamp_ms >= timestamp_ms {
-                let store = self.store().await?;
-                let found = store
-                    .find_by_timestamp(id, &segment.sealed, from, timestamp_ms)
-                    .await;
-                if let Some(entry) = found.map_err(failure)? {
-                    return decode(&entry).map(Some);
-                }
-            }
-        }
-        Ok(None)
+        let store = self.store().await?;
+        let found = store.find_by_timestamp(self.view.id, &segment.sealed, from, timestamp_ms);
+        found
+            .await
+            .map_err(failure)?
+            .as_ref()
+            .map(decode)
+            .transpose()
     }
 
-    pub(super) async fn find_max_timestamp(
+    pub(super) async fn damage_end(
         &self,
-        archive: &Archive,
-        from: u64,
-    ) -> Result<Option<StoredBatch>, ReadError> {
-        let from = from.max(archive.start);
-        let Some((first, rest)) = archive.from(from).split_first() else {
-            return Ok(None);
-        };
-        // The first segment's largest timestamp may lie before `from`.
-        let own = self
-            .store()
-            .await?
-            .max_timestamp(self.view.id, &first.sealed, from)
-            .await;
-        let others = rest.iter().map(|segment| segment.max_timestamp_ms);
-        let largest = others.fold(own.map_err(failure)?, i64::max);
-        let found = self.find_by_timestamp(archive, from, largest).await?;
-        Ok(found.filter(|batch| !batch.is_empty()))
+        segment: &Archived,
+        offset: u64,
+    ) -> Result<u64, ReadError> {
+        let store = self.store().await?;
+        let end = store.damage_end(self.view.id, &segment.sealed, offset);
+        end.await.map_err(failure)
     }
 }
 

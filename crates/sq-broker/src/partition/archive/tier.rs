@@ -11,6 +11,7 @@ use std::sync::Arc;
 use sq_meta::ProposeError;
 use sq_meta::internal::{Archive, Change, Tier, TierChange, TierObject};
 use sq_remote::Remote;
+use sq_replication::Entry;
 use sq_sim::FileSystem;
 
 use super::{PartitionArchive, decode, entry};
@@ -26,16 +27,20 @@ pub(crate) fn digest(archive: &Archive, offsets: Range<u64>) -> u64 {
     holding.fold(0, |digest, sealed| digest ^ sealed.segment.id.0)
 }
 
+/// Whether compaction has rewritten records of `object` since its upload.
+pub(crate) fn is_outdated(object: &TierObject, tier: &Tier, archive: &Archive) -> bool {
+    object.base < archive.cleaned
+        && object.base.max(tier.start) >= archive.start
+        && object.source != digest(archive, object.base..object.end)
+}
+
 /// The objects from `offset` on, starting with the first whose records were compacted since its upload.
 pub(crate) fn stale<'a>(tier: &'a Tier, archive: &Archive, offset: u64) -> &'a [TierObject] {
     let objects = tier.from(offset);
     let mut cleaned = objects
         .iter()
         .take_while(|object| object.base < archive.cleaned);
-    let first = cleaned.position(|object| {
-        object.base.max(tier.start) >= archive.start
-            && object.source != digest(archive, object.base..object.end)
-    });
+    let first = cleaned.position(|object| is_outdated(object, tier, archive));
     first
         .and_then(|first| objects.get(first..))
         .unwrap_or_default()
@@ -84,78 +89,74 @@ impl<F: FileSystem> PartitionArchive<F> {
         found.is_some_and(|(remote, object)| remote.is_cached(self.view.id, object, offset))
     }
 
-    /// Reads from the object that holds `offset`. The brokers' copy starts at `local_start`.
+    /// Reads the start of `offsets` from the object that holds it.
     pub(in crate::partition) async fn read_tier(
         &self,
         tier: &Tier,
-        (offset, local_start): (u64, u64),
+        offsets: Range<u64>,
         max_bytes: usize,
     ) -> Result<Vec<StoredBatch>, ReadError> {
-        if offset < tier.start {
+        let (offset, objects) = (offsets.start, within(tier, &offsets));
+        if offset < tier.start || objects.is_empty() {
             return Err(ReadError::OutOfRange(offset));
         }
-        if offset >= tier.end() {
-            // An operator has accepted the loss of these records.
-            return Ok(vec![entry::gap(offset..local_start, -1, 0)]);
-        }
-        let objects = within(tier, &(offset..local_start.max(offset + 1)));
         let entries = self
             .remote()?
-            .read(self.view.id, objects, offset, max_bytes)
-            .await;
-        let entries = entries.map_err(|error| failure(&error))?;
+            .read(self.view.id, objects, offset, max_bytes);
+        let entries = entries.await.map_err(|error| failure(&error))?;
         let intact = entries.iter().take_while(|entry| !entry.payload.is_empty());
-        let batches: Vec<_> = intact.map(decode).collect::<Result<_, _>>()?;
+        let mut batches: Vec<_> = intact.map(decode).collect::<Result<_, _>>()?;
         if batches.is_empty() {
-            let end = entries.first().map_or(offset, sq_replication::Entry::end);
+            let end = entries.first().map_or(offset, Entry::end);
             let reason = format!("offsets {offset}..{end} were lost before their upload");
             return Err(ReadError::Damaged(reason.into()));
+        }
+        // The rest of the object may be outdated.
+        batches.retain(|batch| batch.base_offset < offsets.end);
+        if batches.is_empty() {
+            batches.push(entry::gap(offsets, -1, 0));
         }
         Ok(batches)
     }
 
-    pub(in crate::partition) async fn find_in_tier(
+    pub(in crate::partition) async fn find_in_object(
         &self,
-        tier: &Tier,
+        object: &TierObject,
         offsets: &Range<u64>,
         timestamp_ms: i64,
     ) -> Result<Option<StoredBatch>, ReadError> {
-        for object in within(tier, offsets) {
-            if object.max_timestamp_ms >= timestamp_ms {
-                let found =
-                    self.remote()?
-                        .find_by_timestamp(self.view.id, object, offsets, timestamp_ms);
-                if let Some(entry) = found.await.map_err(|error| failure(&error))? {
-                    return decode(&entry).map(Some);
-                }
-            }
-        }
-        Ok(None)
+        let found = self
+            .remote()?
+            .find_by_timestamp(self.view.id, object, offsets, timestamp_ms);
+        let found = found.await.map_err(|error| failure(&error))?;
+        let found = found.filter(|entry| !entry.payload.is_empty());
+        let batch = found.as_ref().map(decode).transpose()?;
+        Ok(batch.filter(|batch| batch.base_offset < offsets.end))
     }
 
-    /// The first batch with the largest timestamp within `offsets`, unless that is below `least_ms`.
-    pub(in crate::partition) async fn find_max_in_tier(
+    /// The end of the entry that holds `offset`, or of the block or object if that is damaged.
+    pub(in crate::partition) async fn object_damage_end(
         &self,
-        tier: &Tier,
-        offsets: &Range<u64>,
-        least_ms: i64,
-    ) -> Result<Option<StoredBatch>, ReadError> {
-        let mut largest = -1;
-        for object in within(tier, offsets) {
-            if object.max_timestamp_ms >= least_ms.max(largest) {
-                let own = self.remote()?.max_timestamp(self.view.id, object, offsets);
-                largest = own.await.map_err(|error| failure(&error))?.max(largest);
-            }
+        object: &TierObject,
+        offset: u64,
+    ) -> Result<u64, ReadError> {
+        let (remote, id) = (self.remote()?, self.view.id);
+        match remote
+            .read(id, std::slice::from_ref(object), offset, 1)
+            .await
+        {
+            Ok(entries) => Ok(entries.first().map_or(object.end, Entry::end)),
+            Err(error @ sq_remote::Error::Failed(_)) => Err(failure(&error)),
+            Err(_) => remote
+                .block_end(id, object, offset)
+                .await
+                .map_err(|e| failure(&e)),
         }
-        if largest < least_ms {
-            return Ok(None);
-        }
-        let found = self.find_in_tier(tier, offsets, largest).await?;
-        Ok(found.filter(|batch| !batch.is_empty()))
     }
 }
 
-fn within<'a>(tier: &'a Tier, offsets: &Range<u64>) -> &'a [TierObject] {
+/// The objects that overlap `offsets`.
+pub(in crate::partition) fn within<'a>(tier: &'a Tier, offsets: &Range<u64>) -> &'a [TierObject] {
     let objects = tier.from(offsets.start);
     let count = objects.partition_point(|object| object.base.max(offsets.start) < offsets.end);
     objects.get(..count).unwrap_or_default()

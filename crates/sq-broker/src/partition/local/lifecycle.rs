@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::append::Appender;
 use super::open::{self, NotOpened, Opened};
-use super::{LocalPartition, OpenLog, backoff, flush};
+use super::{LocalPartition, OpenLog, backoff, flush, uploaded};
 use crate::partition::waiters::Waiters;
 use crate::partition::{Leadership, PartitionEnv, PartitionId, Unavailable};
 
@@ -292,9 +292,18 @@ impl<F: FileSystem> Opener<F> {
     ) -> Option<Result<Opened<F>, NotOpened>> {
         let partition = self.partition.upgrade()?;
         partition.opening_since.get_or_init(|| env.clock.now());
-        let (id, config) = (partition.id.clone(), partition.config.borrow().clone());
+        let (id, mut config) = (partition.id.clone(), partition.config.borrow().clone());
         drop(partition);
-        Some(open::open(env, &id, config, epoch).await)
+        loop {
+            let opened = open::open(env, &id, config.clone(), epoch).await;
+            if opened.is_ok()
+                || config.serve_around_missing
+                || !uploaded::covers_missing_segments(env, &id, &config).await
+            {
+                return Some(opened);
+            }
+            config.serve_around_missing = true;
+        }
     }
 
     /// Waits for `awaited`. If the partition is closed first, completes the close and returns `None`.

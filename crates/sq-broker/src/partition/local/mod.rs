@@ -14,6 +14,7 @@ mod loss;
 mod maintenance;
 mod open;
 mod retention;
+mod uploaded;
 mod writer;
 
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
