@@ -121,6 +121,8 @@ enum TopicSubcommand {
     Segments(SegmentsArgs),
     /// List offline partitions, or bring back one that lost all replicas of an open segment.
     Recover(RecoverArgs),
+    /// Find the offsets of a partition that no store can serve, and give them up.
+    SkipDamage(sq_cli::flags::SkipDamageArgs),
 }
 
 const FACTOR_FLAG: &str = "replication-factor";
@@ -254,6 +256,7 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
             TopicSubcommand::Alter(args) => ClientCommand::AlterTopic(args),
             TopicSubcommand::Segments(args) => ClientCommand::Segments(args),
             TopicSubcommand::Recover(args) => ClientCommand::Recover(args),
+            TopicSubcommand::SkipDamage(args) => ClientCommand::SkipDamage(args),
         },
         Command::Produce(args) => ClientCommand::Produce(args),
         Command::Consume(args) => ClientCommand::Consume(args),

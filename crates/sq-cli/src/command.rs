@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use futures_util::future::LocalBoxFuture;
 
+use crate::topic::SkipDamageArgs;
 use crate::{
     AclArgs, AlterTopicArgs, BackupArgs, ClusterArgs, ConsumeArgs, DescribeTopicArgs, FormatFlag,
     GroupCommand, ProduceArgs, RecoverArgs, RollCommand, SegmentsArgs, TopicCommand,
@@ -22,6 +23,7 @@ pub enum ClientCommand {
     Recover(RecoverArgs),
     Roll(RollCommand, FormatFlag),
     Segments(SegmentsArgs),
+    SkipDamage(SkipDamageArgs),
     Topic(TopicCommand, FormatFlag),
     Transaction(TransactionCommand, FormatFlag),
     Trim(TrimArgs),
@@ -45,6 +47,7 @@ impl ClientCommand {
             Self::Recover(args) => Box::pin(args.run()),
             Self::Roll(command, format) => Box::pin(command.run_with(format)),
             Self::Segments(args) => Box::pin(args.run()),
+            Self::SkipDamage(args) => Box::pin(args.run()),
             Self::Topic(command, format) => Box::pin(command.run_with(format)),
             Self::Transaction(command, format) => Box::pin(command.run(format)),
             Self::Trim(args) => Box::pin(args.run()),

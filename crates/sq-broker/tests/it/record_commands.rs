@@ -349,11 +349,19 @@ fn check_describe_and_trim(sq: Sq) {
     assert_eq!(starts(), json!([3, 1]));
 
     sq.text("topic alter other --config cleanup.policy=compact");
-    sq.fails(
-        "topic trim other --all --yes",
-        b"",
-        "cleanup.policy=compact,delete",
+    sq.text("topic trim other --all --yes");
+    let trimmed = sq.json("topic describe other");
+    let (start, end) = ("start_offset", "end_offset");
+    assert_eq!(
+        column(&trimmed["partitions"], start),
+        column(&trimmed["partitions"], end)
     );
+    let checked = sq.json("topic skip-damage t --partition 0 --yes");
+    assert_eq!(
+        (&checked["damaged"], &checked["checked"]["end"]),
+        (&json!([]), &json!(3))
+    );
+    sq.fails("topic skip-damage t --partition 2", b"", "no partition 2");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use crate::finish;
 use crate::output::{Cell, Format, FormatFlag, Table, note};
 
 /// The `config_source` of a setting that the topic overrides.
-const SET_FOR_TOPIC: i8 = 1;
+pub(super) const SET_FOR_TOPIC: i8 = 1;
 const FACTOR: &str = "replication.factor";
 /// Settings whose defaults matter to a compacted topic.
 const COMPACTION: [&str; 4] = [
@@ -187,7 +187,7 @@ fn partition_table(partitions: &[MetadataResponsePartition], usage: &Usage) -> T
     Table::new(header).with_rows(rows)
 }
 
-async fn settings(
+pub(super) async fn settings(
     name: &str,
     client: &mut ClusterClient,
 ) -> Result<Vec<DescribeConfigsResourceResult>, TopicError> {
@@ -195,7 +195,9 @@ async fn settings(
         .with_resource_type(TOPIC)
         .with_resource_name(text(name))
         .with_configuration_keys(None);
-    let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
+    let request = DescribeConfigsRequest::default()
+        .with_resources(vec![resource])
+        .with_include_synonyms(true);
     let response = client.call(Route::Any, 4, &request, |r| {
         r.results.first().map_or(0, |r| r.error_code)
     });

@@ -1,6 +1,8 @@
 //! `sq topic`: creates, lists, describes, alters, trims and deletes topics.
 
+mod damage;
 mod describe;
+mod retention;
 mod trim;
 mod usage;
 
@@ -24,8 +26,9 @@ use sq_config::{REPLICATION_FACTOR, topic_input};
 use super::cluster_client::{
     Broker, ClusterClient, Route, TopicError, accepted, first, text, topic_name,
 };
-use super::output::{Format, FormatFlag};
+use super::output::{Format, FormatFlag, note};
 use super::{finish, key_value};
+pub use damage::SkipDamageArgs;
 pub use describe::DescribeTopicArgs;
 pub use trim::TrimArgs;
 
@@ -163,6 +166,16 @@ impl AlterTopicArgs {
         let mut client = ClusterClient::connect(&self.broker).await?;
         // Validate both changes first, so that a mistake in one does not leave the other applied.
         self.send(&mut client, true).await?;
+        // A user may be allowed to alter settings but not to describe them.
+        if let Ok(settings) = describe::settings(&self.name, &mut client).await {
+            let set = canonical(&self.name, &self.config)?;
+            if let Some(limits) = retention::new_limits(&settings, &set, &self.delete_config) {
+                note(format_args!(
+                    "warning: with this change, retention deletes records of {} in every partition, by {limits}",
+                    self.name
+                ));
+            }
+        }
         let verb = if self.validate_only {
             "validated"
         } else {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, value_parser};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::delete_records_request::{
@@ -11,8 +11,10 @@ use kafka_protocol::messages::delete_records_request::{
 };
 use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
 use serde_json::json;
+use sq_protocol::damage::DamageCommand;
 use sq_sim::{Clock, SystemClock};
 
+use super::damage::call_leader;
 use super::{EARLIEST, LATEST};
 use crate::cluster_client::{Broker, ClusterClient, Route, check, topic_name};
 use crate::finish;
@@ -147,11 +149,16 @@ impl TrimArgs {
         let route = Route::Leader(topic, partition);
         let response = client.call(route, 2, &request, code).await?;
         let result = result(&response).context("empty DeleteRecords response")?;
-        ensure!(
-            result.error_code != ResponseError::PolicyViolation.code(),
-            "{topic} is compacted; to trim it, set cleanup.policy=compact,delete, \
-             under which retention applies too"
-        );
+        if result.error_code == ResponseError::PolicyViolation.code() {
+            let command = DamageCommand::Trim {
+                topic: topic.clone(),
+                partition,
+                offset: trim.new_start.try_into()?,
+            };
+            let trimmed = call_leader(client, topic, partition, command).await;
+            return trimmed
+                .map_err(|error| anyhow!("cannot trim the compacted topic {topic}: {error}"));
+        }
         check(&format!("{topic}/{partition}"), result.error_code, None)?;
         Ok(result.low_watermark)
     }

@@ -1,0 +1,148 @@
+//! `sq topic skip-damage`.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use clap::{Args, value_parser};
+use kafka_protocol::ResponseError;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::json;
+use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
+use sq_protocol::damage::{DamageCommand, DamageReport, NOT_LEADER, SkipDamage};
+use sq_sim::{Clock, SystemClock};
+
+use crate::cluster_client::{Broker, ClusterClient, Route};
+use crate::finish;
+use crate::output::{Format, FormatFlag, Table, note};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Arguments of `sq topic skip-damage`.
+#[derive(Clone, Debug, Args)]
+pub struct SkipDamageArgs {
+    /// Topic name.
+    topic: String,
+    /// The partition to check.
+    #[arg(short, long, value_name = "N", value_parser = value_parser!(i32).range(0..))]
+    partition: i32,
+    /// Check only from this offset on.
+    #[arg(long, value_name = "OFFSET")]
+    from_offset: Option<u64>,
+    /// Check only below this offset.
+    #[arg(long, value_name = "OFFSET")]
+    before_offset: Option<u64>,
+    /// Give up the damaged offsets. Without it, only show them.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    format: FormatFlag,
+    #[command(flatten)]
+    broker: Broker,
+}
+
+impl SkipDamageArgs {
+    /// Runs the command.
+    pub async fn run(self) -> ExitCode {
+        match self.execute().await {
+            Ok(report) => finish::<String>(self.report(&report).as_bytes(), Ok(())),
+            Err(error) => finish(&[], Err(error)),
+        }
+    }
+
+    async fn execute(&self) -> Result<DamageReport> {
+        let (topic, partition) = (&self.topic, self.partition);
+        let offsets = self.from_offset.unwrap_or(0)..self.before_offset.unwrap_or(u64::MAX);
+        ensure!(
+            !offsets.is_empty(),
+            "--before-offset must be above --from-offset"
+        );
+        let client = &mut ClusterClient::connect(&self.broker).await?;
+        let count = i32::try_from(client.topic(topic, false).await?.partitions.len())?;
+        ensure!(
+            partition < count,
+            "{topic} has no partition {partition} (partition count: {count})"
+        );
+        let request = SkipDamage {
+            id: SystemClock.wall_ms(),
+            topic: topic.clone(),
+            partition,
+            offsets,
+            dry_run: !self.yes,
+        };
+        let mut shown_at = SystemClock.now();
+        loop {
+            let command = DamageCommand::Skip(request.clone());
+            let report: DamageReport = call_leader(client, topic, partition, command).await?;
+            let DamageReport { checked, end, .. } = &report;
+            if report.is_done {
+                if checked.end < *end {
+                    note(format_args!(
+                        "offsets {}..{end} were not checked, because of an open transaction or the \
+                         limit on damaged ranges; run the command again for them",
+                        checked.end
+                    ));
+                }
+                return Ok(report);
+            }
+            if SystemClock.now() >= shown_at + PROGRESS_INTERVAL {
+                shown_at = SystemClock.now();
+                note(format_args!(
+                    "still working; checked up to offset {} of {end}",
+                    checked.end
+                ));
+            }
+            SystemClock.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn report(&self, report: &DamageReport) -> String {
+        let DamageReport {
+            checked, damaged, ..
+        } = report;
+        let row = |lost: &std::ops::Range<u64>| {
+            [lost.start, lost.end, lost.end - lost.start].map(Into::into)
+        };
+        let table = Table::new(["start", "end", "offsets"]).with_rows(damaged.iter().map(row));
+        match self.format.get() {
+            Format::Json => {
+                let report = json!({
+                    "topic": self.topic,
+                    "partition": self.partition,
+                    "dry_run": !self.yes,
+                    "checked": checked,
+                    "damaged": table.json(),
+                });
+                format!("{report}\n")
+            }
+            _ if damaged.is_empty() => format!("every offset in {checked:?} can be read\n"),
+            format if self.yes => table.render(format) + "these offsets were given up\n",
+            format => {
+                table.render(format)
+                    + "nothing was changed; repeat with --yes to give these offsets up\n"
+            }
+        }
+    }
+}
+
+/// Sends a command to a partition's leader, and follows a change of leader.
+pub(super) async fn call_leader<T: DeserializeOwned>(
+    client: &mut ClusterClient,
+    topic: &str,
+    partition: i32,
+    command: DamageCommand,
+) -> Result<T> {
+    let request = ClusterAdminRequest::of(&AdminCommand::Damage(command));
+    let code = |response: &ClusterAdminResponse| match response.result::<IgnoredAny>() {
+        Err(error) if error.to_string() == NOT_LEADER => ResponseError::NotLeaderOrFollower.code(),
+        _ => 0,
+    };
+    let response = client.call(Route::Leader(topic, partition), 0, &request, code);
+    match response.await?.result() {
+        Err(error) if error.to_string().starts_with("unknown variant") => {
+            bail!("the partition's leader is too old for this command; upgrade it")
+        }
+        result => result,
+    }
+}

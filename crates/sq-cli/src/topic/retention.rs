@@ -1,0 +1,90 @@
+//! Finds out whether a change of settings makes retention delete more.
+
+use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult as Setting;
+use sq_config::topic_input;
+
+use super::describe::SET_FOR_TOPIC;
+
+/// The limits that start to apply, or become lower, once `set` and `deleted` change `settings`.
+pub(super) fn new_limits(
+    settings: &[Setting],
+    set: &[(&str, String)],
+    deleted: &[String],
+) -> Option<String> {
+    let find = |name: &str| {
+        settings
+            .iter()
+            .find(|setting| setting.name.as_str() == name)
+    };
+    let before = |name: &str| Some(find(name)?.value.as_ref()?.to_string());
+    let after = |name: &str| {
+        if let Some((_, value)) = set.iter().rfind(|(key, _)| *key == name) {
+            Some(value.clone())
+        } else if deleted.iter().any(|key| topic_input::name(key) == name) {
+            let default = find(name)?
+                .synonyms
+                .iter()
+                .find(|s| s.source != SET_FOR_TOPIC);
+            Some(default?.value.as_ref()?.to_string())
+        } else {
+            before(name)
+        }
+    };
+    let lower: Vec<_> = ["retention.ms", "retention.bytes"]
+        .into_iter()
+        .filter_map(|name| {
+            let new = limit(name, after)
+                .filter(|new| limit(name, before).is_none_or(|old| *new < old))?;
+            Some(format!("{name}={new}"))
+        })
+        .collect();
+    (!lower.is_empty()).then(|| lower.join(" and "))
+}
+
+/// The value of a retention setting, unless it is unlimited or the policy ignores it.
+fn limit(name: &str, value: impl Fn(&str) -> Option<String>) -> Option<u64> {
+    let deletes = value("cleanup.policy")?.contains("delete");
+    value(name).filter(|_| deletes)?.parse().ok()
+}
+
+#[test]
+fn only_a_change_that_deletes_more_is_reported() {
+    use kafka_protocol::messages::describe_configs_response::DescribeConfigsSynonym;
+    let check = |policy: &'static str, set: &[(&str, &str)], deleted: &[&str]| {
+        let setting = |name: &'static str, value: &'static str, default: &'static str| {
+            let synonyms = [(value, SET_FOR_TOPIC), (default, 5)].map(|(value, source)| {
+                DescribeConfigsSynonym::default()
+                    .with_value(Some(value.into()))
+                    .with_source(source)
+            });
+            Setting::default()
+                .with_name(name.into())
+                .with_value(Some(value.into()))
+                .with_synonyms(synonyms.into())
+        };
+        let settings = [
+            setting("cleanup.policy", policy, "delete"),
+            setting("retention.ms", "900", "700"),
+            setting("retention.bytes", "-1", "-1"),
+        ];
+        let set: Vec<_> = set
+            .iter()
+            .map(|(key, value)| (*key, (*value).to_owned()))
+            .collect();
+        let deleted: Vec<_> = deleted.iter().map(|key| (*key).to_owned()).collect();
+        new_limits(&settings, &set, &deleted).unwrap_or_default()
+    };
+    let both = ("cleanup.policy", "compact,delete");
+    assert_eq!(check("compact", &[both], &[]), "retention.ms=900");
+    assert_eq!(
+        check("compact", &[], &["cleanup.policy"]),
+        "retention.ms=900"
+    );
+    assert_eq!(check("compact", &[both, ("retention.ms", "-1")], &[]), "");
+    assert_eq!(check("compact", &[("retention.ms", "1")], &[]), "");
+    assert_eq!(check("delete", &[both, ("retention.ms", "901")], &[]), "");
+    assert_eq!(
+        check("delete", &[("retention.bytes", "5")], &["retention.ms"]),
+        "retention.ms=700 and retention.bytes=5"
+    );
+}
