@@ -5,6 +5,8 @@
     reason = "damages the files of real brokers"
 )]
 
+mod version_8;
+
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
