@@ -8,12 +8,12 @@ use sq_storage::Retention;
 use toml::Value;
 
 use super::key::{Key, key};
-use super::value::{MAX_BYTES, Show, boolean, millis, string, text, whole};
+use super::value::{MAX_BYTES, Show, boolean, check_expanded, millis, string, text, whole};
 use super::{ConfigError, TopicOverrides};
 
 pub(super) const KEYS: &[Key] = &[
     key!("remote.url" => remote.url = Some(url())),
-    key!("remote.endpoint" => remote.endpoint = Some(endpoint())),
+    key!("remote.endpoint" => remote.endpoint = endpoint()),
     key!("remote.region" => remote.region = Some(string())),
     key!("remote.upload_interval_ms" => remote.upload_interval = millis()),
     key!("remote.upload_bytes_per_second" => remote.upload_bytes_per_second = whole(0, MAX_BYTES)),
@@ -36,6 +36,8 @@ pub struct RemoteSettings {
     pub url: Option<BucketUrl>,
     pub endpoint: Option<String>,
     pub region: Option<String>,
+    /// Variables with this in front of `AWS_` override the others. No key sets it.
+    pub variable_prefix: Option<&'static str>,
     pub upload_interval: Duration,
     /// 0 for no limit.
     pub upload_bytes_per_second: u64,
@@ -60,6 +62,7 @@ impl Default for RemoteSettings {
             url: None,
             endpoint: None,
             region: None,
+            variable_prefix: None,
             upload_interval: Duration::from_mins(5),
             upload_bytes_per_second: 0,
             manifest_interval: Duration::from_mins(1),
@@ -124,7 +127,7 @@ fn url(key: &'static str, value: &Value) -> Result<BucketUrl, ConfigError> {
             }
         }
         _ if text.is_empty() => "nothing",
-        _ => return Ok(BucketUrl::Directory(text.into())),
+        _ => return check_expanded(key, text.as_ref()).map(|()| BucketUrl::Directory(text.into())),
     };
     let wanted = "s3://BUCKET/PREFIX, file:///PATH or a directory";
     Err(ConfigError::WrongType { key, wanted, found })
@@ -141,10 +144,14 @@ pub fn check_endpoint(text: &str) -> Result<(), &'static str> {
         .ok_or("http://HOST:PORT or https://HOST:PORT, without credentials")
 }
 
-fn endpoint(key: &'static str, value: &Value) -> Result<String, ConfigError> {
+/// An empty value removes the endpoint that an earlier source has set.
+fn endpoint(key: &'static str, value: &Value) -> Result<Option<String>, ConfigError> {
     let (text, found) = (text(key, value)?, "something else");
+    if text.is_empty() {
+        return Ok(None);
+    }
     check_endpoint(text).map_err(|wanted| ConfigError::WrongType { key, wanted, found })?;
-    Ok(text.to_owned())
+    Ok(Some(text.to_owned()))
 }
 
 /// What a broker does about a topic's objects.
@@ -166,8 +173,23 @@ impl Tiering {
 }
 
 impl RemoteSettings {
-    /// A broker would take a bucket inside its data directory for a stray topic.
+    /// Refuses an endpoint beside a directory, which is most likely a bucket without its scheme.
+    pub fn check_scheme(&self) -> Result<(), ConfigError> {
+        if self.endpoint.is_some() && matches!(self.url, Some(BucketUrl::Directory(_))) {
+            return Err(ConfigError::WrongType {
+                key: "remote.url",
+                wanted: "s3://BUCKET/PREFIX, because remote.endpoint is set",
+                found: "a local directory; add s3://, or remove remote.endpoint",
+            });
+        }
+        Ok(())
+    }
+
     pub(super) fn validate(&self, data_dir: &Path) -> Result<(), ConfigError> {
+        self.check_scheme()?;
+        // A flag sets it without the parser.
+        check_expanded("data_dir", data_dir)?;
+        // A broker would take a bucket inside its data directory for a stray topic.
         let absolute = |path| std::path::absolute(path).ok();
         if let Some(BucketUrl::Directory(path)) = &self.url
             && let Some((path, data_dir)) = absolute(path.as_path()).zip(absolute(data_dir))
@@ -252,4 +274,26 @@ fn a_url_is_parsed_or_refused_without_being_repeated() {
             .validate()
             .is_err()
     );
+}
+
+#[test]
+fn settings_that_would_make_an_unintended_local_folder_are_refused() {
+    let check = |text: &str| {
+        let checked = super::Settings::from_toml(text).and_then(|settings| settings.validate());
+        checked.map_err(|error| error.to_string())
+    };
+    let endpoint = "remote.endpoint = 'http://127.0.0.1:9000'";
+    for url in ["my-bucket/sq", "/my-bucket", "file:///my-bucket"] {
+        let error = check(&format!("remote.url = '{url}'\n{endpoint}")).unwrap_err();
+        assert!(error.contains("s3://"), "{error}");
+        check(&format!("remote.url = '{url}'\nremote.endpoint = ''")).unwrap();
+    }
+    check(&format!("remote.url = 's3://b'\n{endpoint}")).unwrap();
+    for key in ["remote.url", "data_dir", "cluster.secret_file"] {
+        for path in ["~", "~/a", "~user/a", "$HOME/a"] {
+            let error = check(&format!("{key} = '{path}'")).unwrap_err();
+            assert!(error.contains(key) && error.contains("shell"), "{error}");
+        }
+        check(&format!("{key} = './~/a'")).unwrap();
+    }
 }
