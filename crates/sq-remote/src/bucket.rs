@@ -1,5 +1,7 @@
 //! What sq needs from an object store.
 
+mod operations;
+
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::Range;

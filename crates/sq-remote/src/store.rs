@@ -2,9 +2,13 @@
 //!
 //! Requests run on threads of their own, because signing and encrypting a part takes milliseconds.
 
+mod directory;
+#[cfg(feature = "s3")]
+mod s3;
+
 use std::fmt;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -22,6 +26,7 @@ use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::bucket::{Bucket, Error, Filter, Listing, Upload};
+use directory::Directory;
 
 /// A larger object is a multipart upload.
 const PART_BYTES: usize = 8 << 20;
@@ -45,18 +50,25 @@ pub fn open(
         return Ok(None);
     };
     let invalid = |error: &dyn fmt::Display| Error::Failed(format!("cannot use {url}: {error}"));
-    let store: Arc<dyn ObjectStore> = match url {
+    let (objects, backend) = match url {
         BucketUrl::Directory(path) if path.is_file() => return Err(invalid(&"it is a file")),
         BucketUrl::Directory(path) => {
             let path = std::path::absolute(path).map_err(|error| invalid(&error))?;
-            let prefix = Path::from_absolute_path(path).map_err(|error| invalid(&error))?;
-            let files = LocalFileSystem::new().with_fsync(true);
-            Arc::new(PrefixStore::new(files, prefix))
+            let prefix = Path::from_absolute_path(&path).map_err(|error| invalid(&error))?;
+            let files = PrefixStore::new(LocalFileSystem::new().with_fsync(true), prefix);
+            let directory = Directory::new(path, settings.delete_delay);
+            (Arc::new(files) as Objects, Backend::Directory(directory))
         }
+        #[cfg(feature = "s3")]
         BucketUrl::S3 { bucket, prefix } => {
             let prefix = Path::parse(prefix).map_err(|error| invalid(&error))?;
-            let store = s3(settings, bucket, patience).map_err(|error| invalid(&error))?;
-            Arc::new(PrefixStore::new(store, prefix))
+            s3::connect(settings, (bucket.as_str(), prefix), patience)
+                .map_err(|error| invalid(&error))?
+        }
+        #[cfg(not(feature = "s3"))]
+        BucketUrl::S3 { .. } => {
+            let _ = patience;
+            return Err(invalid(&"sq was built without the s3 feature"));
         }
     };
     let runtime = Builder::new_multi_thread()
@@ -68,7 +80,8 @@ pub fn open(
         .map_err(|error| invalid(&error))?;
     Ok(Some(Arc::new(Store {
         url: url.to_string().into(),
-        objects: store,
+        objects,
+        backend,
         handle: runtime.handle().clone(),
         runtime: Some(runtime),
     })))
@@ -81,51 +94,20 @@ fn yield_to_clients() {
     }
 }
 
-#[cfg(feature = "s3")]
-fn s3(
-    settings: &RemoteSettings,
-    bucket: &str,
-    patience: Patience,
-) -> Result<Box<dyn ObjectStore>, String> {
-    use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
-    use object_store::{ClientConfigKey, RetryConfig};
+type Objects = Arc<dyn ObjectStore>;
+type Connect = Box<dyn FnOnce() -> Option<Objects> + Send>;
 
-    // Fails if the program has already chosen one.
-    #[expect(deprecated, reason = "ring is already built for the listeners")]
-    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-    let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
-    if let Some(endpoint) = &settings.endpoint {
-        builder = builder.with_config(Key::S3Endpoint, endpoint);
-    }
-    if let Some(region) = &settings.region {
-        builder = builder.with_region(region);
-    }
-    let endpoint = builder.get_config_value(&Key::S3Endpoint);
-    if let Some(endpoint) = endpoint.or_else(|| builder.get_config_value(&Key::Endpoint)) {
-        sq_config::check_endpoint(&endpoint)
-            .map_err(|wanted| format!("the endpoint must be {wanted}"))?;
-        builder = builder.with_allow_http(endpoint.starts_with("http://"));
-    }
-    let mut retry = RetryConfig::default();
-    match patience {
-        Patience::Short => retry.max_retries = 2,
-        Patience::Long => {
-            builder = builder.with_config(Key::Client(ClientConfigKey::Timeout), "10m");
-            retry.max_retries = 5;
-        }
-    }
-    let store = builder.with_retry(retry).build();
-    Ok(Box::new(store.map_err(|error| explain(&error))?))
-}
-
-#[cfg(not(feature = "s3"))]
-fn s3(_: &RemoteSettings, _: &str, _: Patience) -> Result<Box<dyn ObjectStore>, String> {
-    Err("sq was built without the s3 feature".to_owned())
+enum Backend {
+    Directory(Directory),
+    /// A second client, which deletes objects one by one.
+    #[cfg_attr(not(feature = "s3"), expect(dead_code, reason = "only S3 has it"))]
+    S3(Arc<LazyLock<Option<Objects>, Connect>>),
 }
 
 struct Store {
     url: Arc<str>,
-    objects: Arc<dyn ObjectStore>,
+    objects: Objects,
+    backend: Backend,
     handle: Handle,
     runtime: Option<Runtime>,
 }
@@ -168,15 +150,21 @@ impl Store {
 #[async_trait]
 impl Bucket for Store {
     fn upload(&self, key: &str) -> Box<dyn Upload> {
-        let writer = BufWriter::with_capacity(Arc::clone(&self.objects), key.into(), PART_BYTES);
         let (chunks, received) = mpsc::channel(1);
+        let task = match &self.backend {
+            Backend::Directory(directory) => directory.upload(&self.handle, key, received),
+            Backend::S3(_) => {
+                let objects = Arc::clone(&self.objects);
+                let writer = BufWriter::with_capacity(objects, key.into(), PART_BYTES);
+                self.handle
+                    .spawn(send(writer.with_max_concurrency(2), received))
+            }
+        };
         Box::new(StoreUpload {
             url: Arc::clone(&self.url),
             key: key.to_owned(),
             chunks,
-            task: self
-                .handle
-                .spawn(send(writer.with_max_concurrency(2), received)),
+            task,
         })
     }
 
@@ -231,18 +219,38 @@ impl Bucket for Store {
     }
 
     async fn delete(&self, keys: Vec<String>) -> Result<(), Error> {
+        let fallback = match &self.backend {
+            Backend::Directory(_) => None,
+            Backend::S3(fallback) => Some(Arc::clone(fallback)),
+        };
         self.run(("delete from", ""), |store, _| async move {
-            let paths = stream::iter(keys).map(|key| Ok(key.into()));
-            let mut outcomes = store.delete_stream(paths.boxed());
-            while let Some(outcome) = outcomes.next().await {
-                if !outcome.as_ref().is_err_and(is_missing) {
-                    outcome?;
-                }
+            let Some(fallback) = fallback else {
+                return delete_all(store, keys, is_missing).await;
+            };
+            // Stores without bulk delete differ in how they refuse it. Some answer 404.
+            let outcome = delete_all(store, keys.clone(), |_| false).await;
+            match outcome.is_err().then(|| Option::clone(&fallback)).flatten() {
+                Some(one_by_one) => delete_all(one_by_one, keys, is_missing).await,
+                None => outcome,
             }
-            Ok(())
         })
         .await
     }
+}
+
+async fn delete_all(
+    store: Objects,
+    keys: Vec<String>,
+    is_harmless: fn(&object_store::Error) -> bool,
+) -> object_store::Result<()> {
+    let paths = stream::iter(keys).map(|key| Ok(key.into()));
+    let mut outcomes = store.delete_stream(paths.boxed());
+    while let Some(outcome) = outcomes.next().await {
+        if !outcome.as_ref().is_err_and(is_harmless) {
+            outcome?;
+        }
+    }
+    Ok(())
 }
 
 struct StoreUpload {
@@ -319,6 +327,7 @@ fn explain(error: &dyn std::error::Error) -> String {
             "InvalidAccessKeyId" => " Check AWS_ACCESS_KEY_ID.",
             "SignatureDoesNotMatch" => " Check AWS_SECRET_ACCESS_KEY.",
             "InvalidToken" | "InvalidTokenId" | "ExpiredToken" => " Check AWS_SESSION_TOKEN.",
+            "AccessDenied" => " sq needs to list, get, put and delete objects.",
             "NoSuchBucket" => " Create it, or check remote.url.",
             "PermanentRedirect" | "AuthorizationHeaderMalformed" => " Check remote.region.",
             _ => "",
@@ -332,6 +341,9 @@ fn explain(error: &dyn std::error::Error) -> String {
             _ if outer.contains("/latest/api/token") => {
                 "no credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
                     .to_owned()
+            }
+            Some(root) if root.contains("UnknownIssuer") => {
+                format!("{root}; if the server has a private CA, set AWS_CA_BUNDLE to its PEM file")
             }
             Some(root) if !text.contains(&root) => format!("{root} ({outer})"),
             _ => outer.to_owned(),

@@ -1,10 +1,12 @@
-//! Security checks of `sq serve` and `sq config check` that depend on the machine.
+//! The security and bucket checks of `sq serve` and `sq config check` that depend on the machine.
 
 use std::io;
 use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
-use sq_config::{ConfigError, Settings};
+use rand::TryRng;
+use rand::rngs::SysRng;
+use sq_config::{BucketUrl, ConfigError, RemoteSettings, Settings};
 use sq_security::read_password;
 use sq_security::tls::PemFiles;
 use sq_sim::{Clock, OsFileSystem, SystemClock};
@@ -19,6 +21,7 @@ pub(super) async fn before_start(settings: &Settings) -> Result<(), ConfigError>
     if waits_for_peers(settings).await {
         settings.validate_member()?;
     }
+    warn_of_unused_s3_settings(&settings.remote);
     let (listeners, security) = (&settings.listeners, &settings.security);
     let has_http = settings.http.listen.is_some();
     let uses_tls = listeners.iter().any(|l| l.protocol.uses_tls()) || has_http && settings.http.tls;
@@ -49,9 +52,7 @@ pub(super) async fn dry_run(settings: &Settings) -> Result<()> {
             .await?
             .check(SystemClock.wall_ms())?;
     }
-    if let Some(bucket) = crate::broker::open_bucket(settings)? {
-        bucket.folders().await?;
-    }
+    check_bucket(settings).await?;
     let failed = |path: &Path, error: io::Error| anyhow!("{}: {error}", path.display());
     if let Some(path) = &settings.security.bootstrap_password_file {
         read_password(&fs, path)
@@ -67,6 +68,43 @@ pub(super) async fn dry_run(settings: &Settings) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Writes, reads and deletes one small object.
+async fn check_bucket(settings: &Settings) -> Result<()> {
+    let mut settings = settings.clone();
+    // If the check created the directory, the broker's user might not own it.
+    if let Some(BucketUrl::Directory(path)) = &mut settings.remote.url {
+        *path = std::path::absolute(&path)?;
+        while !path.exists() && path.pop() {}
+    }
+    if let Some(bucket) = crate::broker::open_bucket(&settings)? {
+        bucket.check_access(SysRng.try_next_u64()?).await?;
+    }
+    Ok(())
+}
+
+/// Warns of settings for S3 that have no effect. Other programs read the variables too, so they
+/// count only beside a relative path.
+fn warn_of_unused_s3_settings(remote: &RemoteSettings) {
+    let has_settings = remote.endpoint.is_some() || remote.region.is_some();
+    let has_variable = ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"]
+        .iter()
+        .any(|name| std::env::var_os(name).is_some());
+    match &remote.url {
+        None if has_settings => {
+            tracing::warn!(
+                "nothing is backed up, because remote.url is not set; set it to s3://BUCKET/PREFIX"
+            );
+        }
+        Some(BucketUrl::Directory(path)) if has_settings || has_variable && path.is_relative() => {
+            tracing::warn!(
+                ?path,
+                "remote.url is a local directory; for an S3 bucket, it must start with s3://"
+            );
+        }
+        _ => {}
+    }
 }
 
 async fn is_peer_listener_exposed(settings: &Settings) -> bool {

@@ -1,0 +1,245 @@
+//! Writes to a bucket that is a directory, and cleans up after crashes.
+//!
+//! A **writer** creates the staging file `{key}#{number}`, locks it, and renames it once it is synced.
+//! Listings leave such names out. A **cleaner** removes one only if nobody holds its lock and it has
+//! been idle for a while, because older releases and some network file systems do not lock.
+
+#![expect(
+    clippy::disallowed_methods,
+    reason = "a bucket is outside the data directory, and the simulation has its own"
+)]
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use sq_sim::{Clock, SystemClock};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+/// The folder whose files hold password hashes.
+const MANIFESTS: &str = "manifests";
+
+pub(super) struct Directory {
+    root: PathBuf,
+    /// How long a staging file must have been idle, and the interval between cleanups.
+    max_idle: Duration,
+    /// The cluster folders that this process has written to, and therefore cleans.
+    cleaned: Mutex<BTreeSet<String>>,
+}
+
+impl Directory {
+    pub(super) fn new(root: PathBuf, delete_delay: Duration) -> Self {
+        Self {
+            root,
+            max_idle: delete_delay.clamp(Duration::from_secs(1), Duration::from_hours(1)),
+            cleaned: Mutex::default(),
+        }
+    }
+
+    /// Writes the chunks to `key`. `None` completes the object.
+    pub(super) fn upload(
+        &self,
+        runtime: &Handle,
+        key: &str,
+        chunks: mpsc::Receiver<Option<Bytes>>,
+    ) -> JoinHandle<io::Result<()>> {
+        if let Some((folder, _)) = key.split_once('/')
+            && self.cleaned.lock().insert(folder.to_owned())
+        {
+            let (root, folder) = (self.root.clone(), self.root.join(folder));
+            runtime.spawn_blocking(move || protect_manifests(&root));
+            runtime.spawn(keep_clean(folder, self.max_idle));
+        }
+        let path = self.root.join(key);
+        runtime.spawn_blocking(move || write(&path, chunks))
+    }
+}
+
+fn write(path: &Path, mut chunks: mpsc::Receiver<Option<Bytes>>) -> io::Result<()> {
+    let folder = path.parent().ok_or(ErrorKind::InvalidInput)?;
+    create_folder(folder)?;
+    let mode = if folder.ends_with(MANIFESTS) {
+        make_private(folder);
+        0o600
+    } else {
+        0o666
+    };
+    let (mut file, staged) = stage(path, mode)?;
+    let mut publish = || loop {
+        match chunks.blocking_recv().ok_or(ErrorKind::Interrupted)? {
+            Some(chunk) => file.write_all(&chunk)?,
+            None => return file.sync_all().and_then(|()| fs::rename(&staged, path)),
+        }
+    };
+    publish().inspect_err(|_| drop(fs::remove_file(&staged)))?;
+    File::open(folder)?.sync_all()
+}
+
+fn stage(path: &Path, mode: u32) -> io::Result<(File, PathBuf)> {
+    let mut options = OpenOptions::new();
+    options.write(true).create_new(true).mode(mode);
+    let mut number = u64::from(std::process::id());
+    loop {
+        let mut staged = path.as_os_str().to_owned();
+        staged.push(format!("#{number}"));
+        match options.open(&staged) {
+            Ok(file) => {
+                // Without locks, the idle time protects it.
+                let _ = file.lock();
+                return Ok((file, staged.into()));
+            }
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+fn create_folder(folder: &Path) -> io::Result<()> {
+    let Some(parent) = folder.parent().filter(|_| !folder.exists()) else {
+        return Ok(());
+    };
+    create_folder(parent)?;
+    match fs::create_dir(folder) {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
+        _ => File::open(parent)?.sync_all(),
+    }
+}
+
+/// Does nothing to another user's folder, or where the mount sets the permissions.
+fn make_private(folder: &Path) {
+    if let Ok(found) = fs::metadata(folder)
+        && found.mode() & 0o077 != 0
+    {
+        let _ = fs::set_permissions(folder, Permissions::from_mode(found.mode() & 0o7700));
+    }
+}
+
+/// Older releases left the manifests readable, also those of a cluster that was since restored.
+fn protect_manifests(root: &Path) {
+    for cluster in fs::read_dir(root).into_iter().flatten().flatten() {
+        if cluster.path().join("owner").is_file() {
+            make_private(&cluster.path().join(MANIFESTS));
+        }
+    }
+}
+
+async fn keep_clean(folder: PathBuf, max_idle: Duration) {
+    loop {
+        let (folder, now) = (folder.clone(), Duration::from_millis(SystemClock.wall_ms()));
+        let idle_since = now.saturating_sub(max_idle);
+        let _ = tokio::task::spawn_blocking(move || clean(folder, idle_since)).await;
+        SystemClock.sleep(max_idle).await;
+    }
+}
+
+/// Removes the abandoned staging files below `folder`. What fails is tried again in the next round.
+fn clean(folder: PathBuf, idle_since: Duration) {
+    let mut folders = vec![folder];
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            let is_staged = entry.file_name().to_str().is_some_and(is_staging_name);
+            match entry.file_type() {
+                Ok(kind) if kind.is_dir() => folders.push(entry.path()),
+                Ok(kind) if kind.is_file() && is_staged => {
+                    let _ = remove_if_abandoned(&entry.path(), idle_since);
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+fn is_staging_name(name: &str) -> bool {
+    name.split_once('#').is_some_and(|(key, number)| {
+        let is_own = key.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-');
+        is_own && !number.is_empty() && number.bytes().all(|c| c.is_ascii_digit())
+    })
+}
+
+fn remove_if_abandoned(path: &Path, idle_since: Duration) -> io::Result<()> {
+    let file = OpenOptions::new().write(true).open(path)?;
+    let found = file.metadata()?;
+    // A copy is staged as a hard link, which keeps the time of the original's last write.
+    let changed = if found.nlink() > 1 {
+        found.ctime()
+    } else {
+        found.mtime()
+    };
+    let is_idle = u64::try_from(changed).unwrap_or(0) < idle_since.as_secs();
+    if is_idle && !matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+        fs::remove_file(path)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(path: &Path) {
+        let (chunks, received) = mpsc::channel(2);
+        for chunk in [Some(Bytes::from("content")), None] {
+            chunks.try_send(chunk).unwrap();
+        }
+        write(path, received).unwrap();
+    }
+
+    fn names(folder: &Path) -> BTreeSet<PathBuf> {
+        let entries = fs::read_dir(folder).unwrap();
+        entries.map(|entry| entry.unwrap().path()).collect()
+    }
+
+    #[test]
+    fn only_idle_staging_files_without_a_writer_are_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let folder = root.path().join("data/0");
+        for name in ["00-1-ab", "notes.txt#1", "00-1-ab#x"] {
+            put(&folder.join(name));
+        }
+        let (_writer, _) = stage(&folder.join("00-2-cd"), 0o600).unwrap();
+        let kept = names(&folder);
+        fs::write(folder.join("00-2-ef#1"), "left by a crash").unwrap();
+
+        clean(root.path().into(), Duration::from_secs(1));
+        assert_eq!(names(&folder).len(), kept.len() + 1);
+        clean(root.path().into(), Duration::MAX);
+        assert_eq!(names(&folder), kept);
+    }
+
+    #[test]
+    fn an_abandoned_upload_leaves_no_file() {
+        let root = tempfile::tempdir().unwrap();
+        let (chunks, received) = mpsc::channel(1);
+        drop(chunks);
+        write(&root.path().join("key"), received).unwrap_err();
+        assert_eq!(names(root.path()), BTreeSet::new());
+    }
+
+    #[test]
+    fn new_and_existing_manifests_are_private() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |key: &str| root.path().join(key);
+        for folder in ["old/manifests", "foreign/manifests"] {
+            fs::create_dir_all(path(folder)).unwrap();
+            fs::set_permissions(path(folder), Permissions::from_mode(0o755)).unwrap();
+        }
+        put(&path("old/owner"));
+        protect_manifests(root.path());
+        put(&path("new/manifests/1"));
+        let modes = [
+            "old/manifests",
+            "new/manifests",
+            "new/manifests/1",
+            "foreign/manifests",
+        ]
+        .map(|key| fs::metadata(path(key)).unwrap().mode() & 0o777);
+        assert_eq!(modes, [0o700, 0o700, 0o600, 0o755]);
+    }
+}

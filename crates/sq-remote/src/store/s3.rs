@@ -1,0 +1,125 @@
+//! Configures the S3 client from the settings and the `AWS_*` variables.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{Certificate, ClientConfigKey, ClientOptions, RetryConfig};
+use sq_config::RemoteSettings;
+
+use super::{Backend, Connect, Objects, Patience, explain};
+
+const CA_BUNDLE: &str = "AWS_CA_BUNDLE";
+
+type Variables = BTreeMap<String, String>;
+
+pub(super) fn connect(
+    settings: &RemoteSettings,
+    (bucket, prefix): (&str, Path),
+    patience: Patience,
+) -> Result<(Objects, Backend), String> {
+    // Fails if the program has already chosen one.
+    #[expect(deprecated, reason = "ring is already built for the listeners")]
+    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+    let environment = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let variables = variables(environment.collect(), settings);
+    let builder = builder(&variables, patience)?.with_bucket_name(bucket);
+    let build = move |builder: AmazonS3Builder| -> object_store::Result<Objects> {
+        Ok(Arc::new(PrefixStore::new(builder.build()?, prefix.clone())))
+    };
+    let store = build(builder.clone()).map_err(|error| explain(&error))?;
+    let one_by_one: Connect = Box::new(move || build(builder.with_disable_bulk_delete(true)).ok());
+    Ok((store, Backend::S3(Arc::new(LazyLock::new(one_by_one)))))
+}
+
+/// The `AWS_*` variables. The settings override them, and variables with the settings' prefix
+/// override both.
+fn variables(mut all: Variables, settings: &RemoteSettings) -> Variables {
+    let prefixed = all.iter().filter_map(|(name, value)| {
+        let name = name.strip_prefix(settings.variable_prefix?)?;
+        Some((name.to_owned(), value.clone()))
+    });
+    let mut prefixed: Variables = prefixed.collect();
+    if let Some(endpoint) = prefixed.remove("AWS_ENDPOINT_URL") {
+        let name = "AWS_ENDPOINT_URL_S3".to_owned();
+        prefixed.entry(name).or_insert(endpoint);
+    }
+    if prefixed.contains_key("AWS_ACCESS_KEY_ID") {
+        // It belongs to the other key.
+        all.remove("AWS_SESSION_TOKEN");
+    }
+    for (name, value) in [
+        ("AWS_ENDPOINT_URL_S3", &settings.endpoint),
+        ("AWS_REGION", &settings.region),
+    ] {
+        all.extend(value.clone().map(|value| (name.to_owned(), value)));
+    }
+    all.extend(prefixed);
+    all.retain(|name, _| name.starts_with("AWS_"));
+    all
+}
+
+fn builder(variables: &Variables, patience: Patience) -> Result<AmazonS3Builder, String> {
+    let mut options = ClientOptions::new();
+    if let Some(path) = variables.get(CA_BUNDLE).filter(|path| !path.is_empty()) {
+        let certificates = read_certificates(path);
+        for certificate in certificates.map_err(|error| format!("{CA_BUNDLE}: {path}: {error}"))? {
+            options = options.with_root_certificate(certificate);
+        }
+    }
+    let mut builder = AmazonS3Builder::new().with_client_options(options);
+    for (name, value) in variables {
+        if let Ok(key) = name.to_ascii_lowercase().parse() {
+            builder = builder.with_config(key, value);
+        }
+    }
+    let endpoint = builder.get_config_value(&Key::S3Endpoint);
+    if let Some(endpoint) = endpoint.or_else(|| builder.get_config_value(&Key::Endpoint)) {
+        sq_config::check_endpoint(&endpoint)
+            .map_err(|wanted| format!("the endpoint must be {wanted}"))?;
+        builder = builder.with_allow_http(endpoint.starts_with("http://"));
+    }
+    let mut retry = RetryConfig::default();
+    match patience {
+        Patience::Short => retry.max_retries = 2,
+        Patience::Long => {
+            builder = builder.with_config(Key::Client(ClientConfigKey::Timeout), "10m");
+            retry.max_retries = 5;
+        }
+    }
+    Ok(builder.with_retry(retry))
+}
+
+fn read_certificates(path: &str) -> Result<Vec<Certificate>, String> {
+    #[expect(clippy::disallowed_methods, reason = "the simulation has no S3 client")]
+    let pem = std::fs::read(path).map_err(|error| error.to_string())?;
+    let certificates = Certificate::from_pem_bundle(&pem).ok();
+    certificates
+        .filter(|found| !found.is_empty())
+        .ok_or_else(|| "the file holds no PEM certificate".to_owned())
+}
+
+#[test]
+fn prefixed_variables_override_the_settings_and_the_other_variables() {
+    let map = |text: &str| -> Variables {
+        let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
+        pairs.map(|(k, v)| (k.to_owned(), v.to_owned())).collect()
+    };
+    let environment = map(
+        "HOME=/ AWS_ACCESS_KEY_ID=a AWS_SESSION_TOKEN=t AWS_REGION=r X_AWS_ACCESS_KEY_ID=b X_AWS_ENDPOINT_URL=x",
+    );
+    let mut settings = RemoteSettings::default();
+    (settings.endpoint, settings.region) = (Some("e".into()), Some("s".into()));
+    assert_eq!(
+        variables(environment.clone(), &settings),
+        map("AWS_ACCESS_KEY_ID=a AWS_SESSION_TOKEN=t AWS_REGION=s AWS_ENDPOINT_URL_S3=e")
+    );
+    settings.variable_prefix = Some("X_");
+    assert_eq!(
+        variables(environment, &settings),
+        map("AWS_ACCESS_KEY_ID=b AWS_REGION=s AWS_ENDPOINT_URL_S3=x")
+    );
+}
