@@ -40,6 +40,14 @@ pub struct Broker {
     security: Box<SecurityFlags>,
 }
 
+impl Broker {
+    /// Whether a flag or a variable gives an address.
+    #[doc(hidden)]
+    pub fn is_named(&self) -> bool {
+        !self.bootstrap.is_empty()
+    }
+}
+
 /// A failed client command.
 #[derive(Debug, thiserror::Error)]
 pub enum TopicError {

@@ -27,6 +27,7 @@ mod group;
 pub mod output;
 mod produce;
 mod properties;
+pub mod restore;
 mod roll;
 mod time;
 mod topic;

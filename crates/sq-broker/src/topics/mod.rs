@@ -9,6 +9,7 @@ mod factor;
 mod map;
 mod placement;
 mod reconcile;
+mod tiered;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,7 @@ pub use change::{CreateTopicError, DeleteTopicError, NewTopic};
 pub(crate) use factor::ReplicaDefaults;
 pub use map::TopicMap;
 pub(crate) use placement::Assignment;
+pub(crate) use tiered::{MAX_TIERED_OBJECTS, TieredTopic};
 
 use sq_config::{CompressionType, TimestampType, TopicConfig, TopicConfigError, TopicOverrides};
 

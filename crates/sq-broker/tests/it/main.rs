@@ -35,6 +35,7 @@ mod produce;
 mod public_paths;
 mod record_commands;
 mod replication;
+mod restore;
 mod retention;
 mod settings;
 mod state_commands;

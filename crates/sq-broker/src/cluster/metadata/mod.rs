@@ -139,6 +139,7 @@ struct Inner {
     segment_ids: SegmentIds,
     /// Set once the broker is known to the metadata under its present address.
     registered: OnceCell<()>,
+    bucket: OnceLock<Arc<dyn Bucket>>,
     remote: OnceLock<Arc<Remote>>,
 }
 
@@ -160,6 +161,7 @@ impl<F: FileSystem> Metadata<F> {
                 broker,
                 segment_ids,
                 registered: OnceCell::new(),
+                bucket: OnceLock::new(),
                 remote: OnceLock::new(),
             }),
         }
@@ -175,6 +177,7 @@ impl<F: FileSystem> Metadata<F> {
                 },
                 segment_ids,
                 registered: OnceCell::from(()),
+                bucket: OnceLock::new(),
                 remote: OnceLock::new(),
             }),
             backend: Arc::new(Backend::Clustered(cluster, OnceCell::new())),
@@ -208,6 +211,11 @@ impl<F: FileSystem> Metadata<F> {
         self.inner.remote.get()
     }
 
+    /// The store behind [`remote`](Self::remote), for copies.
+    pub(crate) fn bucket(&self) -> Option<&Arc<dyn Bucket>> {
+        self.inner.bucket.get()
+    }
+
     /// The bucket's settings, once every member supports it.
     pub(crate) fn tiering(&self) -> Option<&RemoteSettings> {
         let settings = &self.remote()?.settings;
@@ -222,6 +230,7 @@ impl<F: FileSystem> Metadata<F> {
         clock: &Arc<dyn Clock>,
     ) {
         if let Some(bucket) = bucket {
+            let _ = self.inner.bucket.set(Arc::clone(&bucket));
             let _ =
                 self.inner
                     .remote

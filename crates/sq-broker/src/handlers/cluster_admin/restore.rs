@@ -1,14 +1,23 @@
-//! The commands behind `sq restore --topic`.
+//! The commands behind `sq restore --topic` and `sq restore --list`.
 
+use anyhow::Context;
 use sq_protocol::cluster_admin::ClusterAdminResponse;
 use sq_protocol::restore::RestoreCommand;
 use sq_sim::FileSystem;
 
+use super::{NO_BUCKET, success};
 use crate::broker::Broker;
 
 pub(super) async fn execute<F: FileSystem>(
-    _: &Broker<F>,
+    broker: &Broker<F>,
     command: RestoreCommand,
 ) -> anyhow::Result<ClusterAdminResponse> {
-    match command {}
+    let tiering = broker.tiering.as_ref().context(NO_BUCKET)?;
+    match command {
+        RestoreCommand::List(query) => tiering.list_points(&query).await.map(success),
+        RestoreCommand::Start(request) => tiering
+            .start_restore(request, &broker.identity.cluster_id)
+            .map(success),
+        RestoreCommand::Poll { id } => tiering.poll_restore(id).map(success),
+    }
 }

@@ -2,6 +2,7 @@
 
 mod defaults;
 mod outdated;
+mod restore;
 mod start;
 
 use sq_config::TopicOverrides;

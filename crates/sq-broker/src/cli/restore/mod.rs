@@ -1,0 +1,186 @@
+//! `sq restore`: builds a data directory from a backup, restores one topic, or lists the restore points.
+
+mod buckets;
+mod next_steps;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, ensure};
+use clap::{ArgGroup, Args};
+use futures_util::future::LocalBoxFuture;
+use parking_lot::Mutex;
+use rand::SeedableRng;
+use rand::rngs::{StdRng, SysRng};
+use sq_cli::output::{Format, FormatFlag};
+use sq_cli::restore::{self as client, ProgressNotes};
+use sq_cli::{Broker, finish};
+use sq_config::Loader;
+use sq_protocol::batch::decoding::Decoding;
+use sq_protocol::restore::{PointFilter, PointQuery, Progress, TopicRestore};
+use sq_sim::{Clock, OsFileSystem, SystemClock};
+use sq_storage::journal::Journal;
+
+use super::serve::load_settings;
+use crate::tiering::restore::{Points, Restore, Source, choose_cluster};
+use buckets::Buckets;
+use next_steps::NextSteps;
+
+/// Arguments of `sq restore`.
+#[derive(Clone, Debug, Args)]
+#[command(group = ArgGroup::new("topic_action").args(["new_name", "list"]))]
+pub struct RestoreArgs {
+    /// The bucket to read. The new cluster uses it too, unless remote.url names another [default: remote.url].
+    url: Option<String>,
+    /// New data directory [default: ./sq-data].
+    #[arg(long, value_name = "DIR", conflicts_with = "topic_action")]
+    data_dir: Option<PathBuf>,
+    /// The cluster to restore, if the bucket has several.
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
+    cluster: Option<String>,
+    /// The S3 server of the bucket to read [default: remote.endpoint].
+    #[arg(long, value_name = "URL", requires = "url")]
+    source_endpoint: Option<String>,
+    /// Restore this manifest instead of the newest.
+    #[arg(long, value_name = "NUMBER", conflicts_with = "before")]
+    manifest: Option<u64>,
+    /// Restore the last manifest before this time, such as 2026-01-31T12:00:00Z or -1h.
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = client::time_ms)]
+    before: Option<u64>,
+    /// Go on if objects are missing or damaged. Consumers skip the lost offsets.
+    #[arg(long)]
+    allow_missing: bool,
+    /// Restore only this topic, into a running cluster. With --list, show its offsets.
+    #[arg(long, value_name = "NAME", requires = "topic_action")]
+    topic: Option<String>,
+    /// The name of the restored topic. It must not be in use.
+    #[arg(long = "as", value_name = "NAME", requires = "topic",
+        conflicts_with_all = ["url", "cluster", "config", "set"])]
+    new_name: Option<String>,
+    /// List the restore points, newest first. With --manifest, list that one's topics.
+    #[arg(long)]
+    list: bool,
+    /// The most points to list [default: all, or 20 with --topic].
+    #[arg(long, value_name = "N", conflicts_with_all = ["new_name", "data_dir"])]
+    limit: Option<std::num::NonZeroUsize>,
+    /// Configuration file (TOML).
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Set any key of the configuration file (repeatable).
+    #[arg(long, value_name = "KEY=VALUE", value_parser = sq_cli::key_value)]
+    set: Vec<(String, String)>,
+    #[command(flatten)]
+    format: FormatFlag,
+    #[command(flatten)]
+    broker: Broker,
+}
+
+impl RestoreArgs {
+    /// Runs the command. Boxed, so that it is compiled in this crate.
+    #[cfg_attr(fuzzing, inline)]
+    pub fn run(self) -> LocalBoxFuture<'static, ExitCode> {
+        Box::pin(async move {
+            match Box::pin(self.execute()).await {
+                Ok(output) => finish(output.as_bytes(), Ok::<_, String>(())),
+                Err(error) => finish(&[], Err(format!("{error:#}"))),
+            }
+        })
+    }
+
+    async fn execute(self) -> Result<String> {
+        let filter = PointFilter {
+            topic: self.topic.clone(),
+            before_ms: self.before,
+            manifest: self.manifest,
+        };
+        if self.list {
+            return self.list(filter).await;
+        }
+        ensure!(self.limit.is_none(), "--limit needs --list");
+        let Some(name) = self.new_name.clone() else {
+            return Box::pin(self.restore_cluster()).await;
+        };
+        let request = TopicRestore {
+            source: filter,
+            name,
+            allows_missing: self.allow_missing,
+        };
+        client::restore_topic(&self.broker, request, self.format.get()).await
+    }
+
+    fn load(&self) -> Result<Loader> {
+        let mut loader = load_settings(self.config.clone(), &self.set)?;
+        loader.flag("data_dir", self.data_dir.clone(), |s, v| {
+            s.config.data_dir = v;
+        });
+        Ok(loader)
+    }
+
+    fn buckets(&self, loader: &mut Loader) -> Result<Buckets> {
+        Buckets::resolve(loader, self.url.as_deref(), self.source_endpoint.as_deref())
+    }
+
+    /// Asks a broker if one is named or no bucket is. Otherwise it needs no broker.
+    async fn list(&self, filter: PointFilter) -> Result<String> {
+        let (mut loader, format) = (self.load()?, self.format.get());
+        let names_bucket = self.url.is_some() || self.cluster.is_some();
+        if !names_bucket && (self.broker.is_named() || loader.settings.remote.url.is_none()) {
+            return client::list_on_broker(&self.broker, filter, self.limit, format).await;
+        }
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+        let bucket = self.buckets(&mut loader)?.open_source()?;
+        let (_, remote) = choose_cluster(&bucket, self.cluster.as_deref(), &clock).await?;
+        let points = Points {
+            remote: &remote,
+            decoding: &Decoding::inline(),
+        };
+        let page = async |query: PointQuery| points.list(&query, &*clock).await;
+        client::list(page, filter, self.limit, format).await
+    }
+
+    async fn restore_cluster(&self) -> Result<String> {
+        ensure!(
+            !self.broker.is_named() || std::env::var_os("SQ_BOOTSTRAP").is_some(),
+            "--bootstrap needs --topic and --as, or --list; a whole cluster is restored into a new data directory, without a broker"
+        );
+        let mut loader = self.load()?;
+        let buckets = self.buckets(&mut loader)?;
+        loader.settings.validate()?;
+        let (source, target) = buckets.open()?;
+        let restore = Restore {
+            fs: Arc::new(Journal::default().wrap(Arc::new(OsFileSystem::blocking_pool()))),
+            clock: Arc::new(SystemClock),
+            bucket: target,
+            cluster_id: self.cluster.clone(),
+            manifest: self.manifest,
+            allows_missing: self.allow_missing,
+        };
+        let source = Source {
+            bucket: source,
+            before_ms: self.before,
+        };
+        let notes = Mutex::new(ProgressNotes::default());
+        let report = |done, total| notes.lock().show(&Progress::Copying { done, total });
+        let (path, rng) = (
+            &loader.settings.config.data_dir,
+            StdRng::try_from_rng(&mut SysRng)?,
+        );
+        let restored = Box::pin(restore.run_from(source, path, rng, &report)).await?;
+        client::warn(
+            &restored.damaged_manifests,
+            restored.manifest,
+            &restored.lost,
+        );
+
+        let next = NextSteps::new(&loader, self.config.as_deref(), &self.set, &restored);
+        if self.format.get() != Format::Json {
+            return Ok(next.describe());
+        }
+        next.warn_of_unknown_defaults();
+        let mut json = serde_json::to_value(&restored)?;
+        let fields = json.as_object_mut().context("the result is no object")?;
+        fields.insert("next_command".into(), next.start_command().into());
+        Ok(format!("{json}\n"))
+    }
+}

@@ -1,0 +1,236 @@
+//! Writes the metadata and the logs of a restored data directory.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use sq_coordinator::group::Record;
+use sq_meta::internal::{Backups, Change, TierChange};
+use sq_meta::{
+    BrokerId, Command, MetaState, NewPartition, NewTopic, Operation, PartitionId, TopicId,
+};
+use sq_protocol::batch::{BatchBuilder, assign};
+use sq_protocol::restore::Loss;
+use sq_replication::Entry;
+use sq_sim::{Clock, FileSystem};
+use sq_storage::{Batch, TopicName, WalConfig, WalWriter};
+
+use super::blocks::Blocks;
+use super::copy::Folder;
+use super::plan::{Planned, is_internal, offsets};
+use crate::broker::BROKER_ID;
+use crate::cluster::metadata::{self, Metadata};
+use crate::data_dir::DataDir;
+use crate::tiering::propose_all;
+
+const CONCURRENT_LOGS: usize = 16;
+const OPERATIONS_PER_COMMIT: usize = 500;
+/// The size of a batch of group offsets.
+const BATCH_BYTES: usize = 256 << 10;
+/// The source may have gone on after its manifest, so producer ids skip as in a quorum recovery.
+const SKIPPED_PRODUCER_IDS: i64 = 1 << 46;
+
+/// The recorded defaults of the new broker. Where the source's are unknown, they keep every record.
+pub(super) fn defaults(old: &MetaState) -> BTreeMap<String, String> {
+    if !old.defaults().is_empty() {
+        return old.defaults().clone();
+    }
+    let unlimited = |key: &str| (key.to_owned(), "-1".to_owned());
+    ["topic.retention.ms", "topic.retention.bytes"]
+        .map(unlimited)
+        .into()
+}
+
+pub(super) struct Writer<'a, F> {
+    pub(super) fs: &'a Arc<F>,
+    pub(super) clock: &'a Arc<dyn Clock>,
+    pub(super) wal: WalConfig,
+    /// The manifest's metadata.
+    pub(super) old: &'a MetaState,
+    pub(super) topics: &'a [Planned],
+}
+
+/// The restored offsets of all groups.
+#[derive(Default)]
+pub(super) struct GroupOffsets {
+    pub(super) count: u64,
+    /// Those that lay beyond the end of their partition.
+    pub(super) lowered: u64,
+    pub(super) lost: Vec<Loss>,
+}
+
+impl<F: FileSystem> Writer<'_, F> {
+    pub(super) async fn write_metadata(&self, dir: &DataDir<F>) -> Result<()> {
+        let setup = metadata::Setup {
+            fs: Arc::clone(self.fs),
+            clock: Arc::clone(self.clock),
+            broker: sq_meta::Broker {
+                id: BrokerId(BROKER_ID.cast_unsigned()),
+                incarnation: 0,
+                host: "localhost".to_owned(),
+                port: 0,
+                rack: None,
+            },
+            segment_ids: self.wal.segment_ids.clone(),
+            reserve: None,
+            commit_delay: Duration::ZERO,
+        };
+        let meta = metadata::open(dir, setup, |_| self.wal.clone()).await?;
+        let written = async {
+            meta.register().await?;
+            for chunk in self.operations(&meta).chunks(OPERATIONS_PER_COMMIT) {
+                propose_all(&meta, chunk).await?;
+            }
+            Ok(())
+        };
+        let written = written.await;
+        meta.close().await;
+        written
+    }
+
+    fn operations(&self, meta: &Metadata<F>) -> Vec<Operation> {
+        // Brokers number producers from their start time in microseconds.
+        let by_clock = self.clock.wall_ms().cast_signed().saturating_mul(1000);
+        let below = match self.old.next_producer_id() {
+            next if next < by_clock => by_clock,
+            next => next.saturating_add(SKIPPED_PRODUCER_IDS),
+        };
+        // As if it had a manifest, the broker then refuses any other bucket.
+        let backups = Backups {
+            manifest: 1,
+            is_superseded: false,
+        };
+        let mut operations: Vec<Operation> = vec![
+            Command::SkipProducerIds { below }.into(),
+            Change::Backups(backups).into(),
+            Change::RecordDefaults(defaults(self.old)).into(),
+        ];
+        let access = self.old.access().to_changes().into_iter();
+        operations.extend(access.map(|change| Operation::ChangeAccess(vec![change])));
+        for topic in self.topics {
+            let empty = topic.tiers.iter().map(|tier| NewPartition {
+                log_start: tier.end(),
+                active_base: tier.end(),
+                ..NewPartition::empty(meta.broker(), meta.new_segment())
+            });
+            let new = NewTopic {
+                id: topic.id,
+                name: topic.source.name.clone(),
+                configs: topic.configs(),
+                partitions: empty.collect(),
+            };
+            operations.push(Command::CreateTopic(new).into());
+            for (partition, tier) in topic.partitions() {
+                operations.extend(tier.objects.iter().map(|object| {
+                    let (object, start, epoch) = (object.clone(), tier.start, 0);
+                    let change = TierChange::Commit { object, start };
+                    Operation::from(Change::Tier {
+                        partition,
+                        epoch,
+                        change,
+                    })
+                }));
+            }
+        }
+        operations
+    }
+
+    async fn open_log(&self, topic: TopicName, partition: u32) -> Result<WalWriter<F>> {
+        let (fs, clock) = (Arc::clone(self.fs), Arc::clone(self.clock));
+        Ok(WalWriter::with_clock(fs, self.wal.clone(), topic, partition, clock).await?)
+    }
+
+    /// Writes an empty log at the end of each tier.
+    pub(super) async fn write_logs(&self) -> Result<()> {
+        let mut logs = Vec::new();
+        for topic in self.topics {
+            let used = topic.partitions().filter(|(_, tier)| tier.end() > 0);
+            logs.extend(
+                used.map(|(id, tier)| (topic.source.name.clone(), id.partition, tier.end())),
+            );
+        }
+        let write = |(topic, partition, end): (TopicName, u32, u64)| {
+            Box::pin(async move {
+                let mut log = self.open_log(topic, partition).await?;
+                log.skip_to(end).await?;
+                Ok(log.close().await?)
+            })
+        };
+        let logs = stream::iter(logs).map(anyhow::Ok);
+        logs.try_for_each_concurrent(CONCURRENT_LOGS, write).await
+    }
+
+    /// Writes the logs of the group coordinator, with every offset that can be read.
+    pub(super) async fn write_offsets(&self, source: &Folder) -> Result<GroupOffsets> {
+        let mut all = GroupOffsets::default();
+        for topic in self
+            .topics
+            .iter()
+            .filter(|topic| is_internal(&topic.source))
+        {
+            for (id, tier) in topic.partitions() {
+                let Some(object) = &tier.state else {
+                    continue;
+                };
+                let (name, key) = (&topic.source.name, source.key(id, object));
+                let mut blocks = Blocks::open(&*source.bucket, &key, object).await?;
+                let mut log = self.open_log(name.clone(), id.partition).await?;
+                while let Some(entries) = blocks.next().await? {
+                    let mut entries = entries.into_iter();
+                    while let Some(batch) = self.batch(&mut entries, log.next_offset(), &mut all)? {
+                        let count = log.append_batches(&[batch]).await?;
+                        ensure!(count == 1, "cannot write the group offsets");
+                    }
+                }
+                log.close().await?;
+                all.lost.extend(blocks.lost.pop().map(|(_, reason)| Loss {
+                    topic: name.to_string(),
+                    partition: id.partition,
+                    start_offset: None,
+                    end_offset: None,
+                    object: key.clone(),
+                    reason,
+                }));
+            }
+        }
+        Ok(all)
+    }
+
+    /// The next of the `entries` as a batch at `offset`.
+    fn batch(
+        &self,
+        entries: &mut impl Iterator<Item = Entry>,
+        offset: u64,
+        all: &mut GroupOffsets,
+    ) -> Result<Option<Batch>> {
+        let end_of = |topic, partition: i32| {
+            let id = PartitionId {
+                topic: TopicId::from_uuid(topic),
+                partition: partition.try_into().ok()?,
+            };
+            offsets(self.old, id, self.old.partition(id)?)
+                .end
+                .try_into()
+                .ok()
+        };
+        let (mut builder, now_ms) = (BatchBuilder::new(), self.clock.wall_ms());
+        let (mut record_count, mut bytes) = (0, 0);
+        while bytes < BATCH_BYTES
+            && let Some(entry) = entries.next()
+        {
+            let mut record = Record::from_value(&entry.payload)?;
+            let (count, lowered) = record.restore(now_ms, end_of);
+            (all.count, all.lowered) = (all.count + count, all.lowered + lowered);
+            builder.push(now_ms.cast_signed(), None, Some(&record.to_value()), &[]);
+            (record_count, bytes) = (record_count + 1, bytes + entry.payload.len());
+        }
+        Ok((record_count > 0).then(|| Batch {
+            payload: assign(&builder.finish(), offset.cast_signed(), 0).into(),
+            record_count,
+            max_timestamp_ms: now_ms.cast_signed(),
+            leader_epoch: 0,
+        }))
+    }
+}

@@ -1,0 +1,111 @@
+//! Derives from a manifest's metadata what a restore creates.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use sq_config::REPLICATION_FACTOR;
+use sq_meta::internal::Tier;
+use sq_meta::{MetaState, Partition, PartitionId, Topic, TopicId};
+use sq_protocol::restore::PartitionOffsets;
+
+use crate::cluster::metadata::MAX_FACTOR_KEY;
+use crate::coordinator::GROUPS_KIND;
+use crate::topics::INTERNAL_KEY;
+
+/// The offsets that a partition has after a restore.
+pub(crate) fn offsets(state: &MetaState, id: PartitionId, chain: &Partition) -> Range<u64> {
+    if let Some(tier) = state.tier(id).filter(|tier| !tier.objects.is_empty()) {
+        return tier.start..tier.end();
+    }
+    let end = state
+        .archived_end(id)
+        .max(chain.active.base)
+        .max(chain.log_start);
+    end..end
+}
+
+/// A topic as it is restored.
+pub(super) struct Planned {
+    pub(super) source: Arc<Topic>,
+    /// The id of the restored topic.
+    pub(super) id: TopicId,
+    /// For each partition, the source's objects until they are copied, and then the copies.
+    pub(super) tiers: Vec<Tier>,
+}
+
+impl Planned {
+    pub(super) fn new(state: &MetaState, source: &Arc<Topic>) -> Self {
+        let tiers = (0..).zip(&source.partitions).map(|(partition, chain)| {
+            let id = PartitionId {
+                topic: source.id,
+                partition,
+            };
+            let mut tier = state
+                .tier(id)
+                .map(|tier| Tier::clone(tier))
+                .unwrap_or_default();
+            // The group offsets are written to a new log.
+            tier.start = if is_internal(source) {
+                0
+            } else {
+                offsets(state, id, chain).start
+            };
+            tier
+        });
+        Self {
+            source: Arc::clone(source),
+            id: source.id,
+            tiers: tiers.collect(),
+        }
+    }
+
+    /// The clients' topics and the group offsets. Transactions are not restored.
+    pub(super) fn all(state: &MetaState) -> Vec<Self> {
+        let is_restored = |topic: &&Arc<Topic>| {
+            let kind = topic.configs.get(INTERNAL_KEY);
+            kind.is_none_or(|kind| kind == GROUPS_KIND)
+        };
+        let topics = state.topics().filter(is_restored);
+        topics.map(|topic| Self::new(state, topic)).collect()
+    }
+
+    /// Each partition of the restored topic, with its tier.
+    pub(super) fn partitions(&self) -> impl Iterator<Item = (PartitionId, &Tier)> {
+        let topic = self.id;
+        let ids = (0..).map(move |partition| PartitionId { topic, partition });
+        ids.zip(&self.tiers)
+    }
+
+    pub(super) fn objects(&self) -> usize {
+        self.tiers.iter().map(|tier| tier.objects.len()).sum()
+    }
+
+    pub(super) fn describe(&self, name: &str) -> Vec<PartitionOffsets> {
+        let describe = |(id, tier): (PartitionId, &Tier)| PartitionOffsets {
+            topic: name.to_owned(),
+            partition: id.partition,
+            start_offset: tier.start,
+            end_offset: tier.end(),
+            bytes: bytes(tier),
+        };
+        self.partitions().map(describe).collect()
+    }
+
+    /// The stored settings. There may be fewer brokers now, so the topic follows the cluster up to its factor.
+    pub(super) fn configs(&self) -> BTreeMap<String, String> {
+        let mut configs = self.source.configs.clone();
+        if let Some(factor) = configs.remove(REPLICATION_FACTOR) {
+            configs.entry(MAX_FACTOR_KEY.to_owned()).or_insert(factor);
+        }
+        configs
+    }
+}
+
+pub(super) fn is_internal(topic: &Topic) -> bool {
+    topic.configs.contains_key(INTERNAL_KEY)
+}
+
+pub(super) fn bytes(tier: &Tier) -> u64 {
+    tier.objects.iter().map(|object| object.bytes).sum()
+}
