@@ -48,7 +48,6 @@ group = { log_partitions = 2, initial_rebalance_delay_ms = 0 }
 transaction.log_partitions = 1
 security = { authorization = true, super_users = ["User:ANONYMOUS", "User:admin"] }
 remote.manifest_interval_ms = 500
-remote.delete_delay_ms = 2000
 """
 SMALL, BRIEF = "segment.bytes=65536", "local.retention.ms=500"
 TOPICS = {
@@ -71,15 +70,18 @@ class Scenario(ExitStack):
         self.server = self.enter_context(closing(S3Server(options.minio, directory)))
         self.ledger = Ledger()
         self._secrets: set[str] = set()
+        # For the brokers that are created next.
+        self.delete_delay = "2s"
+        self.variables: list[str] = []
 
     def brokers(self, name: str, credentials: Credentials, url: str = URL, standalone: bool = False) -> Brokers:
         self._secrets |= {credentials.secret, credentials.token} - {""}
-        config = f'{CONFIG}remote.url = "{url}"\n'
+        config = f'{CONFIG}remote.url = "{url}"\nremote.delete_delay_ms = "{self.delete_delay}"\n'
         if not standalone:
             (self.directory / "secret").write_text("the secret of the cluster")
             config += f'remote.upload_interval_ms = 1000\ncluster.secret_file = "{self.directory}/secret"\n'
-        brokers = Brokers(self.server.wrap(self._sq, credentials), self.directory / name, config, standalone)
-        return self.enter_context(closing(brokers))
+        sq = self.server.wrap(self._sq, credentials, *self.variables)
+        return self.enter_context(closing(Brokers(sq, self.directory / name, config, standalone)))
 
     def sq(self, brokers: Brokers, *words: str, error: tuple[str, ...] = ()) -> str:
         """Returns the output. The command must succeed, or fail with all the texts in `error`."""
@@ -290,6 +292,70 @@ def cluster_restore(scenario: Scenario) -> None:
     check_compacted(restored, ledger.logs("compacted"))
 
 
+def renamed(logs: Logs) -> Logs:
+    return {(f"{topic}-restored", partition): log for (topic, partition), log in logs.items()}
+
+
+def topic_restore(scenario: Scenario) -> None:
+    ledger, scenario.delete_delay = scenario.ledger, "1h"
+    cluster = scenario.brokers("cluster", scenario.server.temporary_credentials())
+    start_cluster(cluster)
+    for topic, settings in TOPICS.items():
+        cluster.create(topic, 3, *settings)
+    with closing(Load(cluster, ledger)) as load:
+        load.wait_rounds(6)
+    offsets = consume_in_group(cluster, ledger.logs("plain"))
+    scenario.backup(cluster)
+    (point,) = json.loads(cluster.run("restore", "--list", "--limit=1", "--json"))
+    cluster.run("topic", "trim", "plain", "--all", "--yes")
+    cluster.run("topic", "delete", "transactional")
+    scenario.backup(cluster)
+
+    cluster.add_user("checkout")
+    cluster.run("acl", "add", "--allow-principal=User:checkout", "--producer", "--topic=*")
+    login = ("--sasl-username=checkout", f"--sasl-password-file={cluster.directory / 'password'}")
+    plain = ("restore", "--topic=plain", "--as=plain-restored", f"--before={point['time_ms'] + 1}")
+    scenario.sq(cluster, *plain, *login, f"--bootstrap={cluster.sasl_address(1)}", error=("Alter",))
+    cluster.run(*plain, broker=2)
+    cluster.run("restore", "--topic=transactional", "--as=transactional-restored", broker=3)
+    scenario.sq(cluster, *plain, f"--bootstrap={cluster.bootstrap}", error=("already exists",))
+    committed, uncommitted = snapshot(ledger)
+    check_all_readers(cluster, renamed(committed), renamed(uncommitted))
+
+    with closing(Reader(cluster, GROUP)) as reader:
+        found = reader.consumer.committed([TopicPartition(*each) for each in offsets], TIMEOUT)
+    expect({(at.topic, at.partition): at.offset for at in found}, offsets, "the group's offsets")
+    ledger.write(producer(cluster), [(each, "new", 100) for each in partitions("plain-restored")])
+    added = ledger.logs("plain-restored")
+    check_records(cluster, {each: log + added[each] for each, log in renamed(ledger.logs("plain")).items()})
+
+
+def read_only_source(scenario: Scenario) -> None:
+    """The server has a private CA, and the source a key of its own that can only read."""
+    server, ledger = scenario.server, scenario.ledger
+    untrusting = scenario.brokers("untrusting", server.root, standalone=True)
+    scenario.sq(untrusting, "config", "check", str(untrusting.config), error=("AWS_CA_BUNDLE",))
+    scenario.variables = [f"AWS_CA_BUNDLE={server.ca}"]
+    source = scenario.brokers("source", server.root, standalone=True)
+    source.add()
+    source.create("large", 1)
+    ledger.write(producer(source), [(("large", 0), "key", 500_000)] * 20)
+    scenario.backup(source)
+    source.kill(*source.live)
+
+    reader = server.temporary_credentials("ListBucket", "GetObject")
+    refused = scenario.brokers("refused", reader, standalone=True)
+    scenario.restore(refused, error=("AccessDenied", "remote.url"))
+    names = ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "SESSION_TOKEN")
+    scenario.variables += [f"SQ_SOURCE_AWS_{name}={value}" for name, value in zip(names, reader, strict=True)]
+    restored = scenario.brokers("restored", server.root, url=f"{URL}-drill", standalone=True)
+    before = server.list_all("")
+    scenario.restore(restored, f"--config={restored.config}")
+    restored.add()
+    check_records(restored, ledger.logs("large"))
+    expect(server.list_all(""), before, "the source's objects")
+
+
 def collect_orphan(scenario: Scenario, brokers: Brokers, cluster_id: str) -> None:
     """Plants an object of an unknown topic, last in the listing, and waits until it is deleted."""
     orphan = f"{cluster_id}/data/ffffffff-ffff-4fff-bfff-ffffffffffff/0/{0:020}-0-{0:016x}"
@@ -353,6 +419,10 @@ def wrong_settings(scenario: Scenario) -> None:
         scenario.sq(brokers, "backup", f"--bootstrap={brokers.bootstrap}", error=error)
         wait_until(partial(has_logged, brokers, error), f"the log has {error}")
         check_records(brokers, ledger.logs("plain"))
+    for verb, actions in {"write": (), "delete": ("PutObject",)}.items():
+        limited = scenario.server.temporary_credentials("ListBucket", "GetObject", *actions)
+        brokers = scenario.brokers(verb, limited, standalone=True)
+        scenario.sq(brokers, "config", "check", str(brokers.config), error=(f"cannot {verb}", "AccessDenied"))
     brokers = scenario.brokers("good", good, standalone=True)
     scenario.sq(brokers, "config", "check", str(brokers.config))
     brokers.add()
@@ -366,6 +436,8 @@ def has_logged(brokers: Brokers, texts: tuple[str, ...]) -> bool:
 
 def run(test: Callable[[Scenario], None], options: argparse.Namespace, directory: Path) -> None:
     with Scenario(options, directory) as scenario:
+        if test is read_only_source:
+            scenario.server.use_private_ca()
         scenario.server.start()
         test(scenario)
     for log in directory.glob("*/broker-*.log"):
@@ -378,7 +450,13 @@ def main() -> int:
     options = parser.parse_args()
     if not options.minio.is_file():
         parser.error(f"{options.minio} is missing; run `bash .ci/run s3_server`")
-    tests = {"cluster restore": cluster_restore, "shared bucket": shared_bucket, "wrong settings": wrong_settings}
+    tests = {
+        "cluster restore": cluster_restore,
+        "topic restore": topic_restore,
+        "read-only source": read_only_source,
+        "shared bucket": shared_bucket,
+        "wrong settings": wrong_settings,
+    }
     return run_jobs({name: partial(run, test, options) for name, test in tests.items()}, options)
 
 

@@ -3,9 +3,11 @@
 import hashlib
 import hmac
 import http.client
+import json
 import secrets
 import shlex
 import signal
+import ssl
 import subprocess
 import time
 from pathlib import Path
@@ -39,6 +41,18 @@ class S3Server:
         self.endpoint = f"http://{self._address}"
         self._process: subprocess.Popen[bytes] | None = None
         self.root = Credentials("tester", secrets.token_hex(20))
+        self.ca: Path | None = None
+
+    def use_private_ca(self) -> None:
+        """Makes the next start serve HTTPS, with a certificate that `ca` has signed."""
+        folder = self._directory / "minio/.minio/certs"
+        folder.mkdir(parents=True)
+        request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+        script = f"""{request} -subj /CN=ca -keyout ca.key -out ca.pem -addext keyUsage=keyCertSign
+            {request} -subj /CN=s3 -keyout private.key -out public.crt -CA ca.pem -CAkey ca.key \
+                -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"""
+        subprocess.run(["sh", "-ec", script], cwd=folder, capture_output=True, check=True)
+        self.endpoint, self.ca = f"https://{self._address}", folder / "ca.pem"
 
     def close(self) -> None:
         self.kill()
@@ -78,20 +92,23 @@ class S3Server:
         if self._process:
             self._process.send_signal(signal.SIGCONT)
 
-    def temporary_credentials(self) -> Credentials:
-        """Credentials with a session token, from the server's own STS."""
-        answer = ElementTree.fromstring(self._call("POST", "/", body=b"Action=AssumeRole&Version=2011-06-15"))
+    def temporary_credentials(self, *actions: str) -> Credentials:
+        """Credentials with a session token, from the server's own STS. They allow all actions, or only these."""
+        form = {"Action": "AssumeRole", "Version": "2011-06-15"}
+        allowed = {"Effect": "Allow", "Action": [f"s3:{each}" for each in actions], "Resource": ["arn:aws:s3:::*"]}
+        form |= {"Policy": json.dumps({"Version": "2012-10-17", "Statement": [allowed]})} if actions else {}
+        answer = ElementTree.fromstring(self._call("POST", "/", body=urlencode(form).encode()))
         fields = ("AccessKeyId", "SecretAccessKey", "SessionToken")
         return Credentials(*(answer.findtext(f".//{{*}}{field}", "") for field in fields))
 
-    def wrap(self, sq: Path, credentials: Credentials) -> Path:
-        """Returns a script that runs `sq` with only these credentials and this endpoint in its environment.
+    def wrap(self, sq: Path, credentials: Credentials, *more: str) -> Path:
+        """Returns a script that runs `sq` with only these credentials, this endpoint and `more` in its environment.
 
         sq would otherwise inherit a proxy, or look for credentials on the network.
         """
         variables = [f"AWS_ACCESS_KEY_ID={credentials.access_key}", f"AWS_SECRET_ACCESS_KEY={credentials.secret}"]
         variables += [f"AWS_SESSION_TOKEN={credentials.token}"] if credentials.token else []
-        variables += [f"SQ_REMOTE_ENDPOINT={self.endpoint}"]
+        variables += [f"SQ_REMOTE_ENDPOINT={self.endpoint}", *more]
         script = f'#!/bin/sh\nexec env -i {shlex.join([*variables, str(sq.resolve())])} "$@"\n'
         path = self._directory / f"sq-{secrets.token_hex(4)}"
         # If this process wrote the file, another thread's fork could keep it open and make it fail to run.
@@ -142,6 +159,9 @@ class S3Server:
             f"SignedHeaders={names}, Signature={signature.hex()}"
         )
         connection = http.client.HTTPConnection(self._address, timeout=TIMEOUT)
+        if self.ca:
+            context = ssl.create_default_context(cafile=self.ca)
+            connection = http.client.HTTPSConnection(self._address, timeout=TIMEOUT, context=context)
         try:
             connection.request(method, f"{path}?{arguments}" if arguments else path, body, headers)
             response = connection.getresponse()
