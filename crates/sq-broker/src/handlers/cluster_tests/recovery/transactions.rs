@@ -150,7 +150,9 @@ async fn damage_costs_its_batch_and_the_outcomes_that_it_hides() {
         ("+dddAp", 1, "axa..", "aaa.."),
         ("+dpdCp", 1, "?x...", "....."),
     ] {
-        for is_standalone in [true, false] {
+        // A cluster is slow to restart, so a quick run tries it on two of the logs.
+        let is_sampled = sq_sim::test_scale(["ddAddC", "pdAdAdC"].contains(&script), true);
+        for is_standalone in [true].into_iter().chain(is_sampled.then_some(false)) {
             let mut cluster = one_broker(is_standalone).with_log(script, &[]).await;
             cluster.restart_with_flip(damaged, false).await;
             assert_eq!(cluster.outcomes().await, expected, "{script}");
