@@ -78,10 +78,9 @@ impl Machine for GroupMachine {
 
     fn resume(shard: &mut Shard<Self>, has_gaps: bool) {
         if has_gaps {
-            shard
-                .machine
-                .groups
-                .clear_members(shard.env.expiry_clock.latest_ms());
+            let groups = &mut shard.machine.groups;
+            groups.clear_members(shard.env.expiry_clock.latest_ms());
+            groups.clear_pending_offsets();
         }
         shard.transition(Groups::resume);
     }

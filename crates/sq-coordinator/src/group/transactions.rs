@@ -102,6 +102,16 @@ impl Groups {
         self.bytes = self.bytes + after - before;
     }
 
+    /// Drops all pending offsets. After a replay with gaps, their markers may never come.
+    pub fn clear_pending_offsets(&mut self) {
+        let groups = self.by_id.values_mut();
+        for transaction in groups.flat_map(|group| group.transactions.values_mut()) {
+            let before = transaction.bytes();
+            transaction.pending.clear();
+            self.bytes -= before - transaction.bytes();
+        }
+    }
+
     fn write_all(&mut self, cx: &mut Context<'_>, records: Vec<Record>) {
         for record in records {
             self.replay(record.clone());

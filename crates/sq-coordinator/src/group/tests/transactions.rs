@@ -71,6 +71,18 @@ fn late_offsets_and_repeated_markers_change_nothing() {
 }
 
 #[test]
+fn cleared_pending_offsets_leave_the_last_commit_stable() {
+    let mut w = World::new();
+    w.commit(&commit("t", 0, 1)).unwrap();
+    w.send(7, 1, commit("t", 0, 2));
+    assert_eq!(w.stable_offsets(), [-88]);
+    w.groups.clear_pending_offsets();
+    let (records, bytes) = (w.groups.snapshot_next(None).unwrap().1, w.groups.bytes());
+    w.log = records.iter().map(Record::to_value).collect();
+    assert_eq!((w.stable_offsets(), w.groups.bytes()), (vec![1], bytes));
+}
+
+#[test]
 fn the_last_commit_of_a_partition_wins_whenever_its_transaction_ends() {
     let mut w = World::new();
     w.send(7, 1, commit("t", 0, 1));
