@@ -234,9 +234,9 @@ impl PartitionState {
         self.epochs.see(batch.leader_epoch, start);
         if let Some(producer) = &batch.origin.producer {
             if self.transactions.has_doubts()
-                && let Some(missing) = self.producers.missing_before(producer)
+                && let Some((last_offset, missing)) = self.producers.missing_before(producer)
             {
-                self.transactions.resume(producer.producer_id, missing);
+                self.transactions.resume(last_offset, missing);
             }
             self.producers.record(producer, start, batch.active_ms);
         }

@@ -169,13 +169,19 @@ impl ProducerTable {
         self.producers.shrink_to(self.len() + self.len() / 4);
     }
 
-    /// How many records lie between the producer's last batch and `batch`, if both have one epoch.
-    pub(crate) fn missing_before(&self, batch: &ProducerStamp) -> Option<u64> {
+    /// The offset of the producer's last batch, and how many of its records lie between that and
+    /// `batch`, if both have one epoch.
+    pub(crate) fn missing_before(&self, batch: &ProducerStamp) -> Option<(u64, u64)> {
         let producer = self.producers.get(&batch.producer_id)?;
         let expected = producer
             .expected()
             .filter(|_| producer.epoch == batch.epoch)?;
-        batch.first_sequence.checked_sub(expected)?.try_into().ok()
+        let missing = batch
+            .first_sequence
+            .checked_sub(expected)?
+            .try_into()
+            .ok()?;
+        Some((producer.batches.back()?.base_offset, missing))
     }
 
     pub(crate) fn contains(&self, producer_id: i64) -> bool {

@@ -5,7 +5,7 @@
 //! Its batches are in doubt until one of these shows its outcome:
 //!
 //! - The producer's next marker has the number after that of its last one, so none was lost.
-//! - The producer's sequence numbers show that it wrote all the unread offsets itself.
+//! - The sequence numbers of any one producer show that the unread offsets held only its records.
 //! - A reader finds the marker, in a repaired segment or in the bucket.
 //!
 //! The unread offsets are in doubt too, in case they become readable.
@@ -14,13 +14,17 @@ use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
+use sq_protocol::batch::Marker;
+
 /// The part of a transaction that lies before unread offsets.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Interrupted {
     /// The first unread offset.
     pub(super) end: u64,
     /// The number that its producer's next marker has if none was lost. `None` after that marker.
     pub(super) number: Option<u32>,
+    /// That marker and its offset, if it had another number. Snapshots omit it.
+    pub(super) next_marker: Option<(Marker, u64)>,
 }
 
 /// Why a batch is in doubt.
@@ -74,26 +78,34 @@ impl Doubts {
         part.number.map(|_| key.1..part.end)
     }
 
-    /// Removes the producer's last interrupted part if its `missing` records fill all the unread
-    /// offsets after it. Returns its first offset.
-    pub(super) fn resume(&mut self, producer_id: i64, missing: u64) -> Option<u64> {
-        let part = self.awaiting_marker(producer_id)?;
-        let unread = self.unread.range(part.end..);
-        let unread: u64 = unread.map(|(start, end)| end.saturating_sub(*start)).sum();
-        if missing == 0 || missing != unread {
-            return None;
+    /// The parts that were interrupted after `offset`, if `records` fill all the unread offsets there.
+    pub(super) fn interrupted_by_records(
+        &self,
+        offset: u64,
+        records: u64,
+    ) -> Vec<((i64, u64), Interrupted)> {
+        let unread = self.unread.range(offset..);
+        let unread = unread.map(|(start, end)| end.saturating_sub(*start));
+        if records == 0 || records != unread.sum::<u64>() {
+            return Vec::new();
         }
-        self.interrupted.remove(&(producer_id, part.start));
-        Some(part.start)
+        let later = self
+            .interrupted
+            .iter()
+            .filter(|(_, part)| part.end > offset);
+        later.map(|(key, part)| (*key, *part)).collect()
     }
 
     /// Applies a marker. Returns the first offset of the interrupted parts that it is known to end.
-    pub(super) fn end(&mut self, producer_id: i64, number: Option<u32>) -> Option<u64> {
+    pub(super) fn end(&mut self, marker: Marker, offset: u64) -> Option<u64> {
         let is_ended = |_: &_, part: &mut Interrupted| {
-            let expected = part.number.take();
-            expected.is_some() && expected == number
+            let Some(expected) = part.number.take() else {
+                return false;
+            };
+            part.next_marker = Some((marker, offset));
+            marker.number == Some(expected)
         };
-        let all = keys_of(producer_id, 0..=u64::MAX);
+        let all = keys_of(marker.producer_id, 0..=u64::MAX);
         let ended = self.interrupted.extract_if(all, is_ended);
         ended.map(|(key, _)| key.1).min()
     }

@@ -224,7 +224,7 @@ impl Transactions {
                 if let Some(first_offset) = open {
                     self.open.remove(&first_offset);
                 }
-                let first = self.doubts.end(producer_id, marker.number).or(open);
+                let first = self.doubts.end(marker, offset).or(open);
                 if let Some(first_offset) = first.filter(|_| !marker.is_commit) {
                     self.aborted.push_back(AbortedRange {
                         producer_id,
@@ -253,6 +253,7 @@ impl Transactions {
                 let part = Interrupted {
                     end: unread.start,
                     number: Some(number),
+                    next_marker: None,
                 };
                 self.doubts.interrupted.insert((*id, first_offset), part);
             }
@@ -260,15 +261,25 @@ impl Transactions {
         self.doubts.add_unread(unread);
     }
 
-    /// Reopens an interrupted transaction if the `missing` records before its producer's next
-    /// batch leave no room for a marker.
-    pub(super) fn resume(&mut self, producer_id: i64, missing: u64) {
-        let producer = self.producers.get_mut(&producer_id);
-        if let Some(producer) = producer.filter(|producer| producer.open.is_none())
-            && let Some(first_offset) = self.doubts.resume(producer_id, missing)
-        {
-            producer.open = Some((first_offset, producer.active_ms));
-            self.open.extend(producer.open);
+    /// Takes note that a producer's `missing` records follow its batch at `offset`. If they leave no
+    /// room for a marker, the transactions that were interrupted since then go on.
+    pub(super) fn resume(&mut self, offset: u64, missing: u64) {
+        for (key, part) in self.doubts.interrupted_by_records(offset, missing) {
+            let (producer_id, first_offset) = key;
+            if let Some((marker, marker_offset)) = part.next_marker {
+                self.note_marker(marker, first_offset..marker_offset);
+            } else if part.number.is_some()
+                && let Some(producer) = self.producers.get_mut(&producer_id)
+            {
+                self.doubts.interrupted.remove(&key);
+                let mut open = (first_offset, producer.active_ms);
+                if let Some(other) = producer.open {
+                    self.open.remove(&other.0);
+                    open = open.min(other);
+                }
+                producer.open = Some(open);
+                self.open.extend(producer.open);
+            }
         }
     }
 

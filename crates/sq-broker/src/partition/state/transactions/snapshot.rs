@@ -160,11 +160,13 @@ fn decode(mut rest: &[u8]) -> Result<Transactions, TryGetError> {
                 }
             }
             _ if range.producer_id < 0 => drop(doubts.unread.insert(key.1, end)),
-            _ => drop(
-                doubts
-                    .interrupted
-                    .insert(key, Interrupted { end, number: None }),
-            ),
+            _ => drop(doubts.interrupted.insert(
+                key,
+                Interrupted {
+                    end,
+                    ..Interrupted::default()
+                },
+            )),
         }
         last_key = Some(key);
     }

@@ -275,6 +275,10 @@ fn is_aborted(state: &PartitionState, origin: &Origin, offset: u64) -> bool {
 
 /// Replays the batches outside `unread`, with a snapshot and a restore after each.
 fn replay(batches: &[Origin], unread: &[u64]) -> PartitionState {
+    replay_with(batches, unread, true)
+}
+
+fn replay_with(batches: &[Origin], unread: &[u64], restores: bool) -> PartitionState {
     let limits = ProducerLimits::default();
     let mut state = PartitionState::empty(limits);
     for (offset, origin) in (0..).zip(batches) {
@@ -285,7 +289,9 @@ fn replay(batches: &[Origin], unread: &[u64]) -> PartitionState {
                 origin: *origin,
                 active_ms: 0,
             });
-            state = PartitionState::restore(&state.snapshot(offset + 1), limits).unwrap();
+            if restores {
+                state = PartitionState::restore(&state.snapshot(offset + 1), limits).unwrap();
+            }
         }
     }
     state.skip_to(batches.len() as u64);
@@ -298,8 +304,8 @@ fn a_replay_past_damage_guesses_no_outcome_and_leaves_no_transaction_open() {
         let (batches, truth) = random_log(seed);
         let end = batches.len() as u64;
         let cases = (0..end).flat_map(|at| [vec![at], vec![at, (at + 1 + seed % 6) % end]]);
-        for unread in cases {
-            let state = replay(&batches, &unread);
+        for (unread, restores) in cases.flat_map(|case| [(case.clone(), true), (case, false)]) {
+            let state = replay_with(&batches, &unread, restores);
             assert_eq!(state.stable_offset(), end);
             for ((offset, origin), truth) in (0..).zip(&batches).zip(&truth) {
                 let (Role::Data, Some(id)) = (origin.role, origin.transactional_producer()) else {
