@@ -215,9 +215,6 @@ impl StateMachine for ReplicatedState {
         // The replay skips deleted and damaged entries.
         state.skip_to(end);
         state.end_offset = end;
-        if let Some(id) = &self.id {
-            state.report_doubts(id, 0);
-        }
     }
 
     fn gap(&self, count: u32) -> Bytes {
@@ -236,10 +233,18 @@ impl StateMachine for ReplicatedState {
                 Ordering::Release,
             );
         }
-        self.leadership.send_if_modified(|published| {
+        let is_new = self.leadership.send_if_modified(|published| {
             let current = self.leadership_in(status);
             std::mem::replace(published, current) != current
         });
+        // Not in `elected`, which does not know where the live log starts.
+        if let Some(id) = self
+            .id
+            .as_ref()
+            .filter(|_| is_new && status.role == Role::Leader && !self.is_closed())
+        {
+            self.lock().report_doubts(id, status.log_start);
+        }
         self.waiters.wake();
     }
 }
