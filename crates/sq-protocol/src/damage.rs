@@ -25,9 +25,11 @@ pub struct SkipDamage {
     pub id: u64,
     pub topic: String,
     pub partition: i32,
-    /// Where to look for damage.
+    /// Where to look for damage. 0 stands for the log's start and `u64::MAX` for its end.
     pub offsets: Range<u64>,
     pub dry_run: bool,
+    /// Also gives up intact batches in doubt. Without it, a job that finds one changes nothing.
+    pub drops_in_doubt: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,5 +39,9 @@ pub struct DamageReport {
     pub end: u64,
     /// Empty until the job is done.
     pub damaged: Vec<Range<u64>>,
+    /// Intact batches whose transaction has an unknown outcome. Empty until the job is done.
+    pub in_doubt: Vec<Range<u64>>,
+    /// Whether the job has given up the offsets of both lists.
+    pub is_given_up: bool,
     pub is_done: bool,
 }

@@ -1,7 +1,8 @@
 //! Gives up the offsets of a partition that no store can serve. The **operator's** command repeats
 //! its request until the job is done, and the **leader**:
 //!
-//! 1. reads the partition, and lists the offsets that every store reports as damaged;
+//! 1. reads the partition, and lists the offsets that every store reports as damaged. It stops here if
+//!    it has also found intact batches in doubt, unless the operator gives those up too;
 //! 2. rewrites the objects that hold them, with gaps;
 //! 3. rewrites the archive segments that hold them, and archives the live log up to the last one.
 //!
@@ -30,7 +31,7 @@ use crate::partition::archive::tier::is_outdated;
 
 /// A job stops once its command has not asked for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(10);
-/// A job checks no further than this many damaged ranges.
+/// A job checks no further than this many ranges that are damaged or in doubt.
 const MAX_RANGES: usize = 10_000;
 
 /// What a job needs from the uploader of its partition.
@@ -169,12 +170,18 @@ impl<F: FileSystem> Env<F> {
         let job = async {
             let mut repair = Repair::default();
             let report = pass.find_damage(&repair, request, uploader).await?;
-            if !request.dry_run && !report.damaged.is_empty() {
-                tracing::warn!(id = %partition.id(), offsets = ?report.damaged, "giving up damaged offsets");
-                repair.given_up.clone_from(&report.damaged);
+            repair.given_up = [report.damaged.as_slice(), &report.in_doubt].concat();
+            repair.given_up.sort_unstable_by_key(|lost| lost.start);
+            // The damage cannot go alone, because the archive cannot hold a batch in doubt before it.
+            let is_allowed = request.drops_in_doubt || report.in_doubt.is_empty();
+            let is_given_up = !request.dry_run && is_allowed && !repair.given_up.is_empty();
+            if is_given_up {
+                tracing::warn!(id = %partition.id(), offsets = ?report.damaged,
+                    in_doubt = ?report.in_doubt, "giving up damaged offsets");
                 pass.give_up(&repair, uploader).await?;
             }
             anyhow::Ok(DamageReport {
+                is_given_up,
                 is_done: true,
                 ..report
             })
@@ -186,6 +193,20 @@ impl<F: FileSystem> Env<F> {
     }
 }
 
+/// Refuses a bound that lies outside the log.
+fn check_range(asked: &Range<u64>, log: &Range<u64>) -> Result<()> {
+    let Range { start, end } = *asked;
+    ensure!(
+        start == 0 || log.contains(&start),
+        "--from-offset {start} is outside the log, which has offsets {log:?}"
+    );
+    ensure!(
+        end == u64::MAX || log.start < end && end <= log.end,
+        "--before-offset {end} is outside the log, which has offsets {log:?}"
+    );
+    Ok(())
+}
+
 impl<F: FileSystem> Pass<'_, F> {
     async fn find_damage(
         &self,
@@ -195,10 +216,8 @@ impl<F: FileSystem> Pass<'_, F> {
     ) -> Result<DamageReport> {
         let reader = self.partition.try_readable()?;
         let (start, high_watermark) = (reader.start_offset(), reader.high_watermark());
-        let first = request
-            .offsets
-            .start
-            .clamp(start, high_watermark.max(start));
+        check_range(&request.offsets, &(start..high_watermark))?;
+        let first = request.offsets.start.max(start);
         let end = reader
             .stable_offset(start, high_watermark)
             .min(request.offsets.end);
@@ -207,20 +226,27 @@ impl<F: FileSystem> Pass<'_, F> {
             end: high_watermark.min(request.offsets.end),
             ..DamageReport::default()
         };
-        while report.checked.end < end && report.damaged.len() < MAX_RANGES {
+        while report.checked.end < end && report.damaged.len() + report.in_doubt.len() < MAX_RANGES
+        {
             let next = report.checked.end;
             report.checked.end = match self.salvage(repair, next..end).await {
                 Ok(batches) => batches.last().map_or(end, |last| last.end_offset.min(end)),
                 Err(_) if next < reader.start_offset() => reader.start_offset(),
                 Err(error) if is_damage(&error) => {
-                    let damage_end = self.damage_end(repair, next).await?;
+                    let doubt_end = match reader.doubt_end(next).await {
+                        // Only the archive awaits repair, and it holds no batch in doubt.
+                        Err(error) if error.awaits_repair() => None,
+                        found => found?,
+                    };
+                    let (list, damage_end) = match doubt_end {
+                        Some(batch_end) => (&mut report.in_doubt, batch_end),
+                        None => (&mut report.damaged, self.damage_end(repair, next).await?),
+                    };
                     if let Some(uploader) = uploader.filter(|_| reader.tiered_end() > Some(next)) {
                         uploader.check_bucket().await?;
                     }
-                    let joined = report.damaged.pop_if(|last| last.end == next);
-                    report
-                        .damaged
-                        .push(joined.map_or(next, |last| last.start)..damage_end);
+                    let joined = list.pop_if(|last| last.end == next);
+                    list.push(joined.map_or(next, |last| last.start)..damage_end);
                     damage_end
                 }
                 Err(error) => {
@@ -232,6 +258,7 @@ impl<F: FileSystem> Pass<'_, F> {
             };
             let progress = DamageReport {
                 damaged: Vec::new(),
+                in_doubt: Vec::new(),
                 checked: report.checked.clone(),
                 ..report
             };
@@ -293,7 +320,7 @@ impl<F: FileSystem> Pass<'_, F> {
                         && reader.local_start_offset() > view.local_start() => {}
                 Err(error) if is_damage(&error) => {
                     return Err(error.context(
-                        "more offsets are damaged; run the command for the whole partition",
+                        "more offsets are damaged or in doubt; run the command for the whole partition",
                     ));
                 }
                 Err(error) => return Err(error),

@@ -299,6 +299,69 @@ fn damaged_offsets_are_named_and_skipped() {
     });
 }
 
+#[test]
+fn skip_damage_fails_unless_it_checks_all_that_was_asked() {
+    with_broker(async |sq, broker| {
+        sq.write("produce t", "a\nb\n");
+        let client = &mut broker.client().await;
+        let mut producer = Producer::init(client, "p", 1, 600_000).await;
+        producer.send(client, "t", "k=open").await;
+        let line = |flags| format!("topic skip-damage t -p 0 {flags}");
+        let printed = sq.fails(&line("--yes --json"), b"", "2..3 were not checked");
+        let report: Value = serde_json::from_str(&printed).unwrap();
+        assert_eq!([&report["checked"]["end"], &report["end"]], [2, 3]);
+        assert!(sq.text(&line("--before-offset 2")).contains("0..2 can"));
+        sq.text("topic trim t -p 0 --before-offset 1 --yes");
+        for flags in ["--from-offset 3", "--before-offset 4", "--before-offset 1"] {
+            let reason = "outside the log, which has offsets 1..3";
+            assert_eq!(sq.fails(&line(flags), b"", reason), "");
+        }
+    });
+}
+
+#[test]
+fn skip_damage_drops_records_in_doubt_only_with_a_flag() {
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let sq = Sq(broker.address);
+        sq.text("topic create t");
+        sq.text("topic create u");
+        let mut client = broker.client().await;
+        let mut producer = Producer::init(&mut client, "p", 1, 600_000).await;
+        producer.send(&mut client, "u", "k=elsewhere").await;
+        assert_eq!(producer.end(&mut client, true).await, 0);
+        producer.send(&mut client, "t", "k=a k=b").await;
+        sq.write("produce t", "damaged\n");
+        producer.send(&mut client, "t", "k=c").await;
+        assert_eq!(producer.end(&mut client, true).await, 0);
+        drop(client);
+        let folder = broker.data_dir().join("t/0");
+        let dir = broker.stop().await;
+        for entry in fs::read_dir(&folder).unwrap() {
+            let path = entry.unwrap().path();
+            if path.extension().is_some_and(|end| end == "sidecar") {
+                fs::remove_file(path).unwrap();
+            }
+        }
+        let file = folder.join("00000000000000000000.wal");
+        let mut bytes = fs::read(&file).unwrap();
+        let at = bytes.windows(7).position(|w| w == b"damaged").unwrap();
+        bytes[at] ^= 1;
+        fs::write(&file, bytes).unwrap();
+
+        let broker = TestBroker::again(dir).await;
+        let sq = Sq(broker.address);
+        let report = sq.json("topic skip-damage t -p 0");
+        let ends = ["in_doubt", "damaged"].map(|list| column(&report[list], "end"));
+        assert_eq!(ends, [json!([2]), json!([3])]);
+        sq.fails("topic skip-damage t -p 0 --yes", b"", "--drop-in-doubt");
+        assert_eq!(sq.text("consume t -p 0 --from 0 --count 2"), "a\nb\n");
+        sq.text("topic skip-damage t -p 0 --yes --drop-in-doubt");
+        assert_eq!(sq.text("consume t --isolation read-committed"), "c\n");
+        broker.stop().await;
+    });
+}
+
 fn check_describe_and_trim(sq: Sq) {
     sq.text("topic create t --partitions 2");
     let now_ms = SystemClock.wall_ms();

@@ -1,5 +1,6 @@
 //! `sq topic skip-damage`.
 
+use std::ops::Range;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -36,6 +37,9 @@ pub struct SkipDamageArgs {
     /// Give up the damaged offsets. Without it, only show them.
     #[arg(long)]
     yes: bool,
+    /// Also drop the intact records of transactions in doubt, which may have been committed.
+    #[arg(long)]
+    drop_in_doubt: bool,
     #[command(flatten)]
     format: FormatFlag,
     #[command(flatten)]
@@ -46,7 +50,7 @@ impl SkipDamageArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
         match self.execute().await {
-            Ok(report) => finish::<String>(self.report(&report).as_bytes(), Ok(())),
+            Ok(report) => finish(self.report(&report).as_bytes(), self.outcome(&report)),
             Err(error) => finish(&[], Err(error)),
         }
     }
@@ -70,6 +74,7 @@ impl SkipDamageArgs {
             partition,
             offsets,
             dry_run: !self.yes,
+            drops_in_doubt: self.drop_in_doubt,
         };
         let mut shown_at = SystemClock.now();
         loop {
@@ -77,13 +82,6 @@ impl SkipDamageArgs {
             let report: DamageReport = call_leader(client, topic, partition, command).await?;
             let DamageReport { checked, end, .. } = &report;
             if report.is_done {
-                if checked.end < *end {
-                    note(format_args!(
-                        "offsets {}..{end} were not checked, because of an open transaction or the \
-                         limit on damaged ranges; run the command again for them",
-                        checked.end
-                    ));
-                }
                 return Ok(report);
             }
             if SystemClock.now() >= shown_at + PROGRESS_INTERVAL {
@@ -97,32 +95,78 @@ impl SkipDamageArgs {
         }
     }
 
+    /// Fails unless the command did all that was asked.
+    fn outcome(&self, report: &DamageReport) -> Result<()> {
+        let mut reasons = Vec::new();
+        if self.yes && !report.is_given_up && !report.in_doubt.is_empty() {
+            let advice = self.doubt_advice();
+            reasons.push(format!("nothing was given up, because {advice}"));
+        }
+        let unchecked = report.checked.end..report.end;
+        if !unchecked.is_empty() {
+            reasons.push(format!(
+                "offsets {unchecked:?} were not checked, because of an open transaction or the \
+                 limit on damaged ranges; run the command again for them"
+            ));
+        }
+        ensure!(reasons.is_empty(), reasons.join("\n"));
+        Ok(())
+    }
+
+    fn doubt_advice(&self) -> String {
+        format!(
+            "the records in doubt are intact and may have been committed; save each range with \
+             `sq consume {} --partition {} --from START --count OFFSETS --json`, then repeat with \
+             --yes --drop-in-doubt",
+            self.topic, self.partition
+        )
+    }
+
     fn report(&self, report: &DamageReport) -> String {
         let DamageReport {
-            checked, damaged, ..
+            checked,
+            damaged,
+            in_doubt,
+            ..
         } = report;
-        let row = |lost: &std::ops::Range<u64>| {
-            [lost.start, lost.end, lost.end - lost.start].map(Into::into)
+        let format = self.format.get();
+        let table = |ranges: &[Range<u64>]| {
+            let row = |r: &Range<u64>| [r.start, r.end, r.end - r.start].map(Into::into);
+            Table::new(["start", "end", "offsets"]).with_rows(ranges.iter().map(row))
         };
-        let table = Table::new(["start", "end", "offsets"]).with_rows(damaged.iter().map(row));
-        match self.format.get() {
-            Format::Json => {
-                let report = json!({
-                    "topic": self.topic,
-                    "partition": self.partition,
-                    "dry_run": !self.yes,
-                    "checked": checked,
-                    "damaged": table.json(),
-                });
-                format!("{report}\n")
-            }
-            _ if damaged.is_empty() => format!("every offset in {checked:?} can be read\n"),
-            format if self.yes => table.render(format) + "these offsets were given up\n",
-            format => {
-                table.render(format)
-                    + "nothing was changed; repeat with --yes to give these offsets up\n"
+        if format == Format::Json {
+            let report = json!({
+                "topic": self.topic,
+                "partition": self.partition,
+                "dry_run": !self.yes,
+                "checked": checked,
+                "end": report.end,
+                "damaged": table(damaged).json(),
+                "in_doubt": table(in_doubt).json(),
+                "given_up": report.is_given_up,
+            });
+            return format!("{report}\n");
+        }
+        let mut text = String::new();
+        for (title, ranges) in [("damaged:\n", damaged), ("in doubt:\n", in_doubt)] {
+            if !ranges.is_empty() {
+                text.extend([title, &table(ranges).render(format)]);
             }
         }
+        let summary = if checked.is_empty() {
+            "no offset was checked".to_owned()
+        } else if text.is_empty() {
+            format!("every offset in {checked:?} can be read")
+        } else if report.is_given_up {
+            "these offsets were given up".to_owned()
+        } else if self.yes {
+            return text;
+        } else if in_doubt.is_empty() {
+            "nothing was changed; repeat with --yes to give these offsets up".to_owned()
+        } else {
+            format!("nothing was changed; {}", self.doubt_advice())
+        };
+        format!("{text}{summary}\n")
     }
 }
 

@@ -236,6 +236,7 @@ impl Stores {
             partition: 0,
             offsets: 0..u64::MAX,
             dry_run,
+            drops_in_doubt: false,
         }));
         let broker = &self.cluster.brokers[&self.leader()];
         let response = cluster_admin::handle(broker, &ClusterAdminRequest::of(&command)).await;

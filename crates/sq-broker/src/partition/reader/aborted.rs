@@ -193,15 +193,21 @@ impl<F: FileSystem> PartitionReader<F> {
 
     /// The next offset to try after a read at `offset` found damage, or a batch in doubt.
     pub(crate) async fn skip_damage(&self, offset: u64) -> Result<u64, ReadError> {
-        let has_doubts = self.state.lock().transactions.has_doubts();
-        if has_doubts
-            && let Ok(mut batches) = Box::pin(self.read_segment(offset, 1)).await
-            && self.aborted_ranges(offset, &mut batches).is_err()
-            && let Some(first) = batches.first()
-        {
-            return Ok(first.end_offset);
+        match self.doubt_end(offset).await {
+            Ok(Some(end)) => Ok(end),
+            _ => self.live.skip_damage(offset).await,
         }
-        self.live.skip_damage(offset).await
+    }
+
+    /// The end of the batch at `offset`, if that is intact but in doubt.
+    pub(crate) async fn doubt_end(&self, offset: u64) -> Result<Option<u64>, ReadError> {
+        if !self.state.lock().transactions.has_doubts() {
+            return Ok(None);
+        }
+        let mut batches = self.read_intact(offset, 1).await?;
+        let is_in_doubt = self.aborted_ranges(offset, &mut batches).is_err();
+        let first = batches.first().filter(|_| is_in_doubt);
+        Ok(first.map(|first| first.end_offset))
     }
 
     /// Looks for the marker of the batch in doubt at `offset`. The search goes on if the caller

@@ -6,11 +6,13 @@ use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use sq_protocol::ResponseError;
 use sq_protocol::batch::{BatchBuilder, Marker};
+use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest};
+use sq_protocol::damage::{DamageCommand, DamageReport, SkipDamage};
 use sq_sim::{Clock, SystemClock};
 use sq_util::budget::MemoryPermit;
 
 use super::{Cluster, SINGLE, pass};
-use crate::handlers::{fetch, text};
+use crate::handlers::{cluster_admin, fetch, text};
 use crate::partition::ReadError;
 use crate::partition::state::transactions::Verified;
 use crate::testing::Logged;
@@ -23,11 +25,12 @@ fn timestamp(offset: u64) -> i64 {
 impl Cluster {
     /// One broker with topic `t`, which has a batch for each letter of `script`: `p` is a plain
     /// record, `d` a producer's transactional one, and `A` and `C` are its markers. At `+`, the
-    /// producer runs a transaction on other partitions.
+    /// producer runs a transaction on other partitions. `i` is a record of an idempotent producer.
     async fn with_log(mut self, script: &str, config: &[(&str, &str)]) -> Self {
         self.boot(&[1]).await;
         self.create(1, 1, &[&[SINGLE][..], config].concat()).await;
         let (partition, mut number, mut sequence) = (self.partition(1, 0), 1, 0);
+        let mut other_sequence = 0;
         for (offset, step) in (0..).zip(script.split_inclusive(|step| step != '+')) {
             number += u32::from(step.starts_with('+'));
             if step.ends_with(['A', 'C']) {
@@ -53,6 +56,9 @@ impl Cluster {
                 batch.set_producer(7, 0, sequence);
                 batch.set_transactional();
                 sequence += 1;
+            } else if step.ends_with('i') {
+                batch.set_producer(8, 0, other_sequence);
+                other_sequence += 1;
             }
             batch.push(timestamp(offset), None, Some(&[0; 500]), &[]);
             assert_eq!(self.append(1, 0, batch.finish()).await, offset);
@@ -106,6 +112,26 @@ impl Cluster {
         fetched.error_code == ResponseError::CorruptMessage.code()
     }
 
+    async fn skip_damage(&self, drops_in_doubt: bool) -> DamageReport {
+        let request =
+            ClusterAdminRequest::of(&AdminCommand::Damage(DamageCommand::Skip(SkipDamage {
+                id: drops_in_doubt.into(),
+                topic: "t".into(),
+                partition: 0,
+                offsets: 0..u64::MAX,
+                dry_run: false,
+                drops_in_doubt,
+            })));
+        loop {
+            let response = cluster_admin::handle(&self.brokers[&1], &request).await;
+            let report: DamageReport = response.result().unwrap();
+            if report.is_done {
+                return report;
+            }
+            pass(1).await;
+        }
+    }
+
     /// A letter for each offset: `a` if aborted, `?` if in doubt, `x` if damaged, and otherwise `.`.
     async fn outcomes(&self) -> String {
         let reader = self.partition(1, 0).try_readable().unwrap();
@@ -149,6 +175,10 @@ async fn damage_costs_its_batch_and_the_outcomes_that_it_hides() {
         ("dpdAdpC", 1, "axa....", "a.a...."),
         ("+dddAp", 1, "axa..", "aaa.."),
         ("+dpdCp", 1, "?x...", "....."),
+        ("+diidiAp", 2, "a.xa...", "a..a..."),
+        ("+diidAip", 2, "a.xa...", "a..a..."),
+        ("+diidCip", 2, "..x....", "......."),
+        ("+diAidCp", 2, "?.x....", "a......"),
     ] {
         // A cluster is slow to restart, so a quick run tries it on two of the logs.
         let is_sampled = sq_sim::test_scale(["ddAddC", "pdAdAdC"].contains(&script), true);
@@ -182,6 +212,29 @@ async fn a_damaged_marker_in_a_sealed_segment_matters_once_the_snapshots_are_los
     assert_eq!(cluster.outcomes().await, "??x........");
     cluster.restart_with_flip(2, false).await;
     assert_eq!(cluster.outcomes().await, "aa.........");
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_in_doubt_are_dropped_only_on_request_and_then_logged_no_more() {
+    for is_standalone in [true, false] {
+        let logged = Logged::begin();
+        let errors = || logged.lines_with("producer_id=7 offsets=0..3").len();
+        let mut cluster = one_broker(is_standalone).with_log("+dpdpdCp", &[]).await;
+        cluster.restart_with_flip(3, false).await;
+        let report = cluster.skip_damage(false).await;
+        assert_eq!(report.in_doubt, [0..1, 2..3]);
+        assert_eq!(format!("{:?}", report.damaged), "[3..4]");
+        assert!(!report.is_given_up);
+        assert_eq!(cluster.outcomes().await, "?.?x...");
+        assert_eq!(errors(), 1);
+
+        assert!(cluster.skip_damage(true).await.is_given_up);
+        cluster.kill(&[1]).await;
+        cluster.boot(&[1]).await;
+        let report = cluster.skip_damage(false).await;
+        assert!(report.damaged.is_empty() && report.in_doubt.is_empty());
+        assert_eq!((report.checked, errors()), (0..7, 1));
+    }
 }
 
 #[tokio::test(start_paused = true)]
