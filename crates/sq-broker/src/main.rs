@@ -90,7 +90,7 @@ enum Command {
     Acl(AclArgs),
     /// Upload everything acknowledged so far to the bucket, and wait for it.
     Backup(BackupArgs),
-    /// Build a new data directory from the backup in a bucket.
+    /// Restore a cluster or one topic from the backup in a bucket, or list the restore points.
     Restore(RestoreArgs),
     /// Inspect segment files.
     Segment(WithFormat<SegmentCommand>),
@@ -122,7 +122,7 @@ enum TopicSubcommand {
     /// List offline partitions, or bring back one that lost all replicas of an open segment.
     Recover(RecoverArgs),
     /// Find the offsets of a partition that no store can serve, and give them up.
-    SkipDamage(sq_cli::flags::SkipDamageArgs),
+    SkipDamage(sq_cli::SkipDamageArgs),
 }
 
 const FACTOR_FLAG: &str = "replication-factor";

@@ -138,20 +138,31 @@ impl BackupArgs {
         }
     }
 
+    /// Asks one broker how far it is. A take-over does not depend on a broker that can verify.
+    async fn ask(
+        &self,
+        client: &mut ClusterClient,
+        route: Route<'_>,
+        request: u64,
+    ) -> Result<Uploads> {
+        if self.verify || self.take_over {
+            let verified = call_admin(client, route, &AdminCommand::Verify { request }).await;
+            if self.verify || !verified.as_ref().is_err_and(is_too_old) {
+                return verified;
+            }
+        }
+        call_admin(client, route, &AdminCommand::Upload { request }).await
+    }
+
     async fn wait_for_uploads(&self, client: &mut ClusterClient, request: u64) -> Result<Waiting> {
-        let command = if self.verify || self.take_over {
-            AdminCommand::Verify { request }
-        } else {
-            AdminCommand::Upload { request }
-        };
-        let mut waiting = Waiting::new(&call_admin(client, Route::Any, &command).await?);
+        let mut waiting = Waiting::new(&self.ask(client, Route::Any, request).await?);
         let (mut advanced_at, mut noted_at) = (SystemClock.now(), SystemClock.now());
         // What each broker had read back at first, and has now.
         let mut verified = BTreeMap::new();
         loop {
             let mut topics = BTreeMap::new();
             for (id, route) in client.every_broker().await? {
-                let mut uploads: Uploads = match call_admin(client, route, &command).await {
+                let mut uploads = match self.ask(client, route, request).await {
                     Ok(uploads) => uploads,
                     Err(error) if error.is::<crate::TopicError>() => {
                         note(format_args!("broker {id}: {error}"));
@@ -168,9 +179,7 @@ impl BackupArgs {
                     }
                     (bytes, bytes)
                 });
-                if std::mem::replace(last, bytes) != bytes
-                    && matches!(command, AdminCommand::Verify { .. })
-                {
+                if std::mem::replace(last, bytes) != bytes && (self.verify || self.take_over) {
                     advanced_at = SystemClock.now();
                 }
                 topics.extend(uploads.topics.drain(..));
@@ -204,6 +213,10 @@ impl BackupArgs {
     }
 }
 
+fn is_too_old(error: &anyhow::Error) -> bool {
+    error.to_string().contains("too old")
+}
+
 /// What the brokers find in their bucket. Fails unless that is the same bucket.
 async fn compare_buckets(client: &mut ClusterClient) -> Result<Standing> {
     let mut found = Vec::new();
@@ -211,8 +224,7 @@ async fn compare_buckets(client: &mut ClusterClient) -> Result<Standing> {
         match call_admin(client, route, &AdminCommand::CheckBucket).await {
             Ok(status) => found.push((id, status)),
             // A broker that is down or older is checked when it next uses the bucket.
-            Err(error)
-                if error.is::<crate::TopicError>() || error.to_string().contains("too old") => {}
+            Err(error) if error.is::<crate::TopicError>() || is_too_old(&error) => {}
             Err(error) => bail!("broker {id}: {error}"),
         }
     }

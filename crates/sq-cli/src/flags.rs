@@ -4,8 +4,6 @@ use std::ops::RangeInclusive;
 
 use sq_config::{MAX_SYNC_INTERVAL_MS, Unit};
 
-pub use crate::topic::SkipDamageArgs;
-
 pub fn sync_interval_ms(text: &str) -> Result<u64, String> {
     millis(text, &(0..=MAX_SYNC_INTERVAL_MS.cast_signed()))
 }

@@ -52,7 +52,7 @@ pub use produce::ProduceArgs;
 #[cfg(fuzzing)]
 pub use properties::fuzz_client_properties;
 pub use roll::RollCommand;
-pub use topic::{AlterTopicArgs, DescribeTopicArgs, TopicCommand, TrimArgs};
+pub use topic::{AlterTopicArgs, DescribeTopicArgs, SkipDamageArgs, TopicCommand, TrimArgs};
 pub use transaction::TransactionCommand;
 pub use user::UserArgs;
 

@@ -21,11 +21,8 @@
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
-use sq_meta::PartitionId;
 use sq_meta::internal::TierObject;
 use sq_replication::Entry;
-
-use crate::{Error, ObjectKey, Remote};
 
 /// A block takes no further entry once it has this size. It is the unit of downloads.
 pub(crate) const BLOCK_BYTES: usize = 8 << 20;
@@ -133,25 +130,6 @@ pub(crate) fn put_footer(index: &mut Vec<u8>, object: &TierObject) {
 pub(crate) fn index_bytes(object: &TierObject) -> Range<u64> {
     let len = u64::from(object.blocks) * ROW_LEN as u64 + FOOTER_LEN as u64;
     object.bytes.saturating_sub(len)..object.bytes
-}
-
-impl Remote {
-    /// The end of the block that holds `offset`, or of the object if its index is missing or damaged.
-    pub async fn block_end(
-        &self,
-        partition: PartitionId,
-        object: &TierObject,
-        offset: u64,
-    ) -> Result<u64, Error> {
-        let key = self.keys.object(ObjectKey::of(partition, object));
-        let blocks = match self.get(&key, Some(index_bytes(object))).await {
-            Ok(bytes) => decode_index(object, &bytes).unwrap_or_default(),
-            Err(Error::Missing(_) | Error::Damaged { .. }) => Vec::new(),
-            Err(error) => return Err(error),
-        };
-        let mut ends = blocks.iter().map(|block| block.offsets.end);
-        Ok(ends.find(|end| *end > offset).unwrap_or(object.end))
-    }
 }
 
 /// Decodes the index from bytes that end where the object does.

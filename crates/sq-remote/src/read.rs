@@ -148,29 +148,21 @@ impl Remote {
         Ok(None)
     }
 
-    /// The largest timestamp within `offsets`, or -1.
-    pub async fn max_timestamp(
-        self: &Arc<Self>,
+    /// The end of the block that holds `offset`, or of the object if its index is missing or damaged.
+    pub async fn block_end(
+        &self,
         partition: PartitionId,
         object: &TierObject,
-        offsets: &Range<u64>,
-    ) -> Result<i64, Error> {
-        let is_within = |part: &Range<u64>| offsets.start <= part.start && part.end <= offsets.end;
-        if is_within(&(object.base..object.end)) {
-            return Ok(object.max_timestamp_ms);
-        }
-        let (index, mut largest) = (Piece::index(partition, object), -1);
-        for block in self.blocks(&index).await? {
-            if is_within(&block.offsets) {
-                largest = block.max_timestamp_ms.max(largest);
-            } else if overlaps(&block.offsets, offsets) && block.max_timestamp_ms > largest {
-                let entries = self.scan(&index, &block, offsets).await?;
-                largest = entries
-                    .map(|entry| entry.max_timestamp_ms)
-                    .fold(largest, i64::max);
-            }
-        }
-        Ok(largest)
+        offset: u64,
+    ) -> Result<u64, Error> {
+        let key = self.keys.object(ObjectKey::of(partition, object));
+        let blocks = match self.get(&key, Some(index_bytes(object))).await {
+            Ok(bytes) => decode_index(object, &bytes).unwrap_or_default(),
+            Err(Error::Missing(_) | Error::Damaged { .. }) => Vec::new(),
+            Err(error) => return Err(error),
+        };
+        let mut ends = blocks.iter().map(|block| block.offsets.end);
+        Ok(ends.find(|end| *end > offset).unwrap_or(object.end))
     }
 
     /// The entries of a block within `offsets`, for a lookup.
@@ -247,20 +239,10 @@ impl Remote {
         verified
     }
 
-    /// Downloads and checks the index and the blocks that overlap `offsets`, bypassing the cache.
-    pub async fn verify(
-        &self,
-        partition: PartitionId,
-        object: &TierObject,
-        offsets: &Range<u64>,
-    ) -> Result<(), Error> {
-        let verified = self.verify_paced(partition, object, offsets, |_| async {});
-        verified.await.map(drop)
-    }
-
-    /// Like [`verify`](Self::verify), and awaits `pause` with the size of each download. Returns the
-    /// first of `offsets` that the object records as lost before its upload.
-    pub async fn verify_paced<P: Future<Output = ()>>(
+    /// Downloads and checks the index and the blocks that overlap `offsets`, bypassing the cache, and
+    /// awaits `pause` with the size of each. Returns the first of `offsets` that the object records as
+    /// lost before its upload.
+    pub async fn verify<P: Future<Output = ()>>(
         &self,
         partition: PartitionId,
         object: &TierObject,

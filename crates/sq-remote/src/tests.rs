@@ -92,8 +92,6 @@ async fn reads_and_lookups_match_what_was_written() {
                 found.unwrap().as_ref(),
                 within().find(|e| e.max_timestamp_ms >= time)
             );
-            let largest = remote.max_timestamp(partition(), &object, &offsets).await;
-            assert_eq!(largest.ok(), within().map(|e| e.max_timestamp_ms).max());
         }
     }
 }

@@ -219,6 +219,15 @@ impl<F: FileSystem> Env<F> {
             .ok_or(Reconfigured)
     }
 
+    /// The time by which tombstones and markers expire. It is 0 while compaction is ahead of paused
+    /// uploads, because the objects hold values whose tombstones they have yet to get.
+    fn tombstone_time_ms(&self, tier: Option<&sq_meta::internal::Tier>, cleaned: u64) -> u64 {
+        if tier.is_some_and(|tier| !tier.objects.is_empty() && tier.end() < cleaned) {
+            return 0;
+        }
+        self.expiry_clock.earliest_ms()
+    }
+
     /// Finds a partition's next work, and publishes its backlog.
     async fn survey(
         &self,
@@ -233,7 +242,8 @@ impl<F: FileSystem> Env<F> {
         let (start, tier) = (view.local_start(), view.tier());
         let stable = reader.stable_offset(start, reader.high_watermark());
         // A value may go only once the bucket has what replaces it.
-        let stable_offset = if topic.tiering.uploads() || !tier.objects.is_empty() {
+        let is_paused = matches!(topic.tiering, sq_config::Tiering::Off { .. });
+        let stable_offset = if topic.tiering.uploads() || !tier.objects.is_empty() && !is_paused {
             stable.min(tier.end()).max(start)
         } else {
             stable
@@ -263,6 +273,7 @@ impl<F: FileSystem> Env<F> {
                 boundaries.push(stable_offset);
             }
             let end = old_enough(&reader, &boundaries, policy.min_lag_ms, now_ms).await?;
+            let now_ms = self.tombstone_time_ms(Some(tier), layout.cleaned);
             work = plan::download(tier, start, topic.config.segment_bytes)
                 .or_else(|| layout.work(policy, end.unwrap_or(layout.cleaned), is_overdue, now_ms));
         }

@@ -156,7 +156,7 @@ impl<F: FileSystem> Pass<'_, F> {
             ),
             start: layout.start,
             limit: layout.cleaned,
-            now_ms: env.expiry_clock.earliest_ms(),
+            now_ms: env.tombstone_time_ms(self.archive.view.tier().as_deref(), layout.cleaned),
             deadline_ms: deadline_ms.min(i64::MAX.unsigned_abs()),
             // A maximum lag asks for deletion in bounded time.
             log_end: policy
@@ -171,8 +171,9 @@ impl<F: FileSystem> Pass<'_, F> {
     async fn map_keys(&self, mut filter: Filter, end: u64) -> Result<(Filter, u64)> {
         let (mut batches, mut covered) = (self.read(filter.limit..end).await?, filter.limit);
         while let Some(next) = batches.last().map(|last| last.end_offset) {
-            let mapping = self.env.compute(move || {
+            let mapping = self.env.compute(move |go_on| {
                 for batch in &batches {
+                    go_on()?;
                     if !filter.map(batch)? {
                         return Ok((filter, batch.end_offset, false));
                     }
@@ -205,12 +206,8 @@ impl<F: FileSystem> Pass<'_, F> {
                         .map(|last| (last.end_offset, Output::stamp_of(last)));
                     let (end, last) = last.unwrap_or((input.offsets.end, output.last));
                     let end = end.min(input.offsets.end);
-                    let filter = Arc::clone(filter);
-                    let kept = batches.into_iter().map(move |batch| filter.apply(batch));
                     Ok((
-                        self.env
-                            .compute(|| kept.collect::<Result<Vec<_>>>())
-                            .await?,
+                        self.env.apply(Arc::clone(filter), batches).await?,
                         end,
                         last,
                     ))
@@ -305,10 +302,36 @@ impl<F: FileSystem> Pass<'_, F> {
 
 impl<F: FileSystem> Env<F> {
     /// Runs CPU-heavy work off the network threads.
+    ///
+    /// `work` calls its argument between batches, which fails once nobody waits for the result.
     pub(super) async fn compute<T: Send + 'static>(
         &self,
-        work: impl FnOnce() -> Result<T> + Send + 'static,
+        work: impl FnOnce(&dyn Fn() -> Result<()>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.decoding.run(work).await.context("the job panicked")?
+        let caller = Arc::new(());
+        let waiting = Arc::downgrade(&caller);
+        let go_on = move || {
+            waiting
+                .upgrade()
+                .map(drop)
+                .context("the pass was cancelled")
+        };
+        let job = self.decoding.run(move || work(&go_on));
+        job.await.context("the job panicked")?
+    }
+
+    /// Applies `filter` to each batch, off the network threads.
+    pub(super) async fn apply(
+        &self,
+        filter: Arc<Filter>,
+        batches: Vec<StoredBatch>,
+    ) -> Result<Vec<Option<StoredBatch>>> {
+        self.compute(move |go_on| {
+            let kept = batches
+                .into_iter()
+                .map(|batch| go_on().and_then(|()| filter.apply(batch)));
+            kept.collect()
+        })
+        .await
     }
 }

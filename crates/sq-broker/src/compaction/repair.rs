@@ -71,11 +71,7 @@ impl<F: FileSystem> Pass<'_, F> {
             .last()
             .map(|last| (last.end_offset, last.append_time_ms));
         let (end, time_ms) = last.unwrap_or((offsets.end, 0));
-        let kept = batches.into_iter().map(move |batch| filter.apply(batch));
-        let kept = self
-            .env
-            .compute(|| kept.collect::<Result<Vec<_>>>())
-            .await?;
+        let kept = self.env.apply(filter, batches).await?;
         let mut kept: Vec<_> = kept.into_iter().flatten().collect();
         if kept.is_empty() {
             kept.push(entry::gap(offsets.start..end.min(offsets.end), -1, time_ms));
@@ -136,8 +132,9 @@ impl<F: FileSystem> Pass<'_, F> {
                 read => read?,
             };
             next = batches.last().map_or(cleaned, |last| last.end_offset);
-            let mapping = self.env.compute(move || {
+            let mapping = self.env.compute(move |go_on| {
                 for batch in &batches {
+                    go_on()?;
                     if has_room && !filter.map(batch)? {
                         (filter.limit, has_room) = (batch.base_offset, false);
                     }

@@ -73,11 +73,13 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
     caller: impl FnOnce() -> Caller,
     stop: &mut watch::Receiver<bool>,
 ) -> Started<'a, F> {
-    // Boxed, so that a connection does not hold the state of the largest handler.
+    // Boxed, so that a connection does not hold the state of the largest handler. Without the erased
+    // type, a program that spawns `serve_connection` would exceed the compiler's recursion limit.
     macro_rules! in_order {
-        ($handler:expr) => {
-            ready(Box::pin($handler).await)
-        };
+        ($handler:expr) => {{
+            let handler: ResponseFuture<'_, _> = Box::pin($handler);
+            ready(handler.await)
+        }};
     }
     // Borrowing the whole context moves its memory permit into the future.
     macro_rules! later {

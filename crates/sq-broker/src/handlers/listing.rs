@@ -36,7 +36,10 @@ pub(crate) fn as_listing(api: ApiId, request: &R) -> Option<Listing> {
             | AdminCommand::Segments { .. }
             | AdminCommand::Upload { .. }
             | AdminCommand::Verify { .. } => Some(Listing::Admin),
-            AdminCommand::OfflinePartitions => Some(Listing::AdminInParts(api as i16)),
+            AdminCommand::OfflinePartitions
+            | AdminCommand::Restore(sq_protocol::restore::RestoreCommand::List(_)) => {
+                Some(Listing::AdminInParts(api as i16))
+            }
             _ => None,
         },
         _ => None,

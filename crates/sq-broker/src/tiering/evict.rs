@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use sq_sim::FileSystem;
 use sq_storage::Retention;
 
-use super::plan::{Done, Job, object_bytes};
+use super::plan::{Done, object_bytes};
 use super::upload::{Outdated, Upload};
 
 impl<F: FileSystem> Upload<'_, F> {
@@ -24,25 +24,11 @@ impl<F: FileSystem> Upload<'_, F> {
         };
         tiering.check_writer().await?;
         for object in &eviction.objects {
-            let permit = tiering.verifications.acquire().await?;
-            let pace = |bytes| tiering.read_back_throttle.pass(bytes);
-            let lost = tiering
-                .remote
-                .verify_paced(id, object, &eviction.offsets, pace)
+            let _permit = tiering.verifications.acquire().await?;
+            let throttle = Some(&tiering.read_back_throttle);
+            tiering
+                .read_back(id, object, &eviction.offsets, throttle)
                 .await?;
-            drop(permit);
-            // Records that were damaged during their upload may have been repaired since.
-            if let Some(offset) = lost
-                && partition
-                    .try_readable()?
-                    .read_annotated(offset, offset + 1, 1)
-                    .await
-                    .is_ok()
-            {
-                self.write_object(&Job::Rewrite(object.base..object.end))
-                    .await?;
-                return Ok(Done::Partly);
-            }
         }
         let latest = tiering
             .topics()?

@@ -78,7 +78,9 @@ impl<F: FileSystem> Tiering<F> {
     }
 
     async fn update_manifests(&self, term: &mut Term) -> Result<()> {
-        if term.copies >= COPIES && term.written == Some(self.meta.state().revision()) {
+        if term.written != Some(self.meta.state().revision()) {
+            self.claim_again().await?;
+        } else if term.copies >= COPIES {
             return Ok(());
         }
         let revision = self.write_manifest(false).await?.revision();
@@ -219,6 +221,9 @@ impl<F: FileSystem> Tiering<F> {
 
     /// Writes a manifest, and describes what it covers.
     pub(crate) async fn back_up(&self, takes_over: bool, cluster_id: &str) -> Result<Backup> {
+        if !takes_over {
+            self.claim_again().await?;
+        }
         let state = self.write_manifest(takes_over).await?;
         let number = state.backups().manifest;
         ensure!(

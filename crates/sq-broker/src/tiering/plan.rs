@@ -20,6 +20,8 @@ const DAMAGE_PATIENCE: Duration = Duration::from_hours(1);
 
 /// How long an object that cannot be uploaded again is left alone.
 const REPAIR_INTERVAL: Duration = Duration::from_mins(5);
+/// A new leader does not know which objects were suspect, so it lists them at a random time within this.
+pub(super) const FIRST_CHECK_WITHIN: Duration = Duration::from_mins(10);
 /// The backups that can wait at once, and how long one counts after its last question.
 const MAX_FLUSHES: usize = 16;
 const FLUSH_TIMEOUT: Duration = Duration::from_mins(1);
@@ -149,7 +151,7 @@ pub(super) struct Progress {
     counted_bytes: Option<u64>,
     flushes: VecDeque<Flush>,
     flush_count: u64,
-    /// When the objects were last listed, and for how many backups.
+    /// When the objects are listed next, and for how many backups they were.
     listed: Option<(Instant, u64)>,
     /// When local retention last had nothing left to do, and its limits then.
     evicted: Option<(Instant, Retention)>,
@@ -178,11 +180,17 @@ impl Log {
         self.tier.objects.iter().chain(&self.tier.state)
     }
 
-    /// The next object to read back from `position`, and the position after it.
-    fn unverified(&self, position: u64) -> Option<(&TierObject, u64)> {
-        let state = self.tier.state.as_ref().map(|o| (o, o.source));
-        let next = self.tier.from(position).first().map(|o| (o, o.end));
-        next.or(state).filter(|(_, after)| *after > position)
+    /// The next object that a backup has to read back. Later records are not its concern.
+    fn unverified(&self, flush: &Flush) -> Option<&TierObject> {
+        let position = flush.verified.filter(|at| *at < flush.offset)?;
+        let state = self.tier.state.as_ref().filter(|o| o.source > position);
+        self.tier.from(position).first().or(state)
+    }
+
+    /// Where the objects begin that wait for the rewrites after compaction. A repair of one of these
+    /// would let a value outlive its tombstone.
+    fn outdated_from(&self) -> u64 {
+        self.refresh().map_or(u64::MAX, |offsets| offsets.start)
     }
 
     /// The oldest objects that compaction has outdated. In that order, no value outlives its tombstone.
@@ -288,10 +296,9 @@ impl Progress {
         })
     }
 
-    /// An object behind an outdated one waits for the rewrites, so that no value outlives its tombstone.
     fn repair_job(&self, log: &Log) -> Option<Job> {
         log.suspects.first_key_value()?;
-        let outdated = log.refresh().map_or(u64::MAX, |offsets| offsets.start);
+        let outdated = log.outdated_from();
         let is_due = |object: &&TierObject| {
             log.suspects.contains_key(&object.id) && may_try(self.repairs.get(&object.id), log)
         };
@@ -300,15 +307,26 @@ impl Progress {
     }
 
     fn check_job(&mut self, log: &Log) -> Option<Job> {
-        let (listed_at, _) = *self.listed.get_or_insert((log.now, 0));
-        if log.objects().next().is_none() {
-            self.listed = Some((log.now, self.flush_count));
-        }
-        let job = if !self.is_listed() || log.now >= listed_at + log.list_interval {
+        let Some(first) = log.objects().next() else {
+            (self.listed, self.check) =
+                (Some((log.now + log.list_interval, self.flush_count)), None);
+            return None;
+        };
+        let (due, _) = *self.listed.get_or_insert_with(|| {
+            let share = u32::from(first.id.to_le_bytes()[0]);
+            (
+                log.now + FIRST_CHECK_WITHIN.min(log.list_interval) * share / 256,
+                0,
+            )
+        });
+        let job = if !self.is_listed() || log.now >= due {
             Some(Job::List(self.flush_count))
         } else {
-            let mut positions = self.flushes.iter().filter_map(|flush| flush.verified);
-            positions.find_map(|at| Some(Job::Verify(at, log.unverified(at)?.0.clone())))
+            let next = self
+                .flushes
+                .iter()
+                .find_map(|flush| flush.verified.zip(log.unverified(flush)));
+            next.map(|(at, object)| Job::Verify(at, object.clone()))
         };
         self.check.take_if(|_| job.is_none());
         job.filter(|_| may_try(self.check.as_ref(), log))
@@ -363,7 +381,9 @@ impl Progress {
                 &mut self.rewrite
             }
             Job::List(count) => {
-                self.listed = is_done.then_some((log.now, *count)).or(self.listed);
+                self.listed = is_done
+                    .then_some((log.now + log.list_interval, *count))
+                    .or(self.listed);
                 &mut self.check
             }
             Job::Verify(from, object) => {
@@ -424,11 +444,10 @@ impl Progress {
             }
         });
         (flush.asked_at, flush.verified) = (log.now, flush.verified.or(verifies.then_some(0)));
-        let (offset, verified) = (flush.offset, flush.verified);
+        let (offset, is_verifying) = (flush.offset, log.unverified(&flush).is_some());
         self.flushes.push_front(flush);
         self.flushes.truncate(MAX_FLUSHES);
-        let is_checking = !self.is_listed() && log.objects().next().is_some()
-            || verified.is_some_and(|at| log.unverified(at).is_some());
+        let is_checking = !self.is_listed() && log.objects().next().is_some() || is_verifying;
         let (lost, is_repairing) = self.lost_objects(log);
         let failing = self
             .upload
@@ -447,13 +466,27 @@ impl Progress {
     /// Describes the suspect objects that cannot be uploaded again, and says whether there are others.
     fn lost_objects(&self, log: &Log) -> (Vec<String>, bool) {
         const MAX_NAMED: usize = 10;
-        let mut suspects = log.suspects.keys().map(|id| {
-            let failure = self.repairs.get(id).map(|failing| &failing.last);
-            failure.filter(|failure| failure.is_damage)
-        });
-        let lost = suspects.clone().flatten().take(MAX_NAMED);
-        let lost = lost.map(|failure| failure.reason.clone()).collect();
-        (lost, suspects.any(|failure| failure.is_none()))
+        let (mut lost, mut is_repairing) = (Vec::new(), false);
+        let paused_from = if log.is_paused {
+            log.outdated_from()
+        } else {
+            u64::MAX
+        };
+        for object in log.objects().take_while(|_| !log.suspects.is_empty()) {
+            let failure = self.repairs.get(&object.id).map(|failing| &failing.last);
+            match (log.suspects.get(&object.id), failure) {
+                (None, _) => {}
+                (_, Some(failure)) if failure.is_damage => lost.push(failure.reason.clone()),
+                (Some(reason), _) if object.base >= paused_from => {
+                    lost.push(format!(
+                        "{reason}; resume the topic's uploads to replace it"
+                    ));
+                }
+                _ => is_repairing = true,
+            }
+            lost.truncate(MAX_NAMED);
+        }
+        (lost, is_repairing)
     }
 
     /// The bytes appended since the last call.

@@ -7,6 +7,7 @@
 //! After a failure, a crash or a change of leader, the object is either listed or an orphan.
 
 use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -124,7 +125,10 @@ impl<'a, F: FileSystem> Upload<'a, F> {
         self.tiering.check_writer().await?;
         match job {
             Job::List(_) => self.list_objects().await?,
-            Job::Verify(_, object) => self.verify(object).await.map(drop)?,
+            Job::Verify(_, object) => {
+                self.verify(object).await?;
+                self.tiering.verified_bytes.fetch_add(object.bytes, Relaxed);
+            }
             Job::Repair(object, log_end) => Box::pin(self.repair(object, *log_end)).await?,
             _ => self.write_object(job).await?,
         }
@@ -187,9 +191,18 @@ impl<'a, F: FileSystem> Upload<'a, F> {
             replaced_ms => replaced_ms,
         };
         object.newest_ms = object.newest_ms.max(corrected_ms.unwrap_or(0));
+        let key = (view.id, object.id);
         self.partition
             .commit_object(self.archive, self.epoch, object)
-            .await
+            .await?;
+        if matches!(on_damage, OnDamage::RecordLoss) {
+            let reason = format!(
+                "records from offset {} were damaged during their upload",
+                offsets.start
+            );
+            self.tiering.remote.suspects.lock().insert(key, reason);
+        }
+        Ok(())
     }
 
     fn begin(&self, base: u64) -> ObjectUpload<'a> {
@@ -295,7 +308,7 @@ impl<'a, F: FileSystem> Upload<'a, F> {
             }
         }
         tracing::error!(id = %self.partition.id(), start = offsets.start, end = next,
-            "uploads continue past damaged records, which the bucket will not have");
+            "uploads continue past damaged records; the brokers keep their segment until they are repaired or given up with `sq topic skip-damage`");
         output.unwritten.push(Entry::new(
             Bytes::new(),
             u32::try_from(next - offsets.start)?,

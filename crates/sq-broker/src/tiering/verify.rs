@@ -7,7 +7,6 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context, Result};
 use sq_meta::PartitionId;
@@ -17,7 +16,7 @@ use sq_sim::FileSystem;
 use sq_util::throttle::Throttle;
 
 use super::Tiering;
-use super::plan::Job;
+use super::plan::{FIRST_CHECK_WITHIN, Job};
 use super::upload::Upload;
 use crate::partition::ReadError;
 
@@ -42,15 +41,11 @@ impl<F: FileSystem> Upload<'_, F> {
         Ok(())
     }
 
-    /// Whether the object is intact. If not, it is now a suspect.
+    /// Whether the object has all its records. If not, it is now a suspect.
     pub(super) async fn verify(&self, object: &TierObject) -> Result<bool> {
-        let tiering = self.tiering;
-        let _permit = tiering.verifications.acquire().await?;
-        let count = async |bytes| {
-            tiering.verified_bytes.fetch_add(bytes as u64, Relaxed);
-        };
-        match (tiering.remote)
-            .verify_paced(self.archive.view.id, object, &ALL, count)
+        let _permit = self.tiering.verifications.acquire().await?;
+        match (self.tiering)
+            .read_back(self.archive.view.id, object, &ALL, None)
             .await
         {
             Err(error @ Error::Failed(_)) => Err(error.into()),
@@ -93,10 +88,42 @@ impl<F: FileSystem> Upload<'_, F> {
 }
 
 impl<F: FileSystem> Tiering<F> {
+    /// Fails unless the object has the records at `offsets`, and notes it as a suspect if it has not.
+    pub(super) async fn read_back(
+        &self,
+        id: PartitionId,
+        object: &TierObject,
+        offsets: &Range<u64>,
+        throttle: Option<&Throttle>,
+    ) -> Result<(), Error> {
+        let pace = |bytes| async move {
+            if let Some(throttle) = throttle {
+                throttle.pass(bytes).await;
+            }
+        };
+        let lost = Box::pin(self.remote.verify(id, object, offsets, pace)).await?;
+        // An empty entry stands for lost records only among records.
+        let tier = self.meta.state().tier(id).cloned();
+        let Some(offset) = lost.filter(|_| tier.is_some_and(|tier| tier.state.is_none())) else {
+            return Ok(());
+        };
+        let error = Error::Damaged {
+            key: self.remote.keys.object(ObjectKey::of(id, object)),
+            reason: format!("the records from offset {offset} were unreadable during its upload"),
+        };
+        self.remote
+            .suspects
+            .lock()
+            .insert((id, object.id), error.to_string());
+        Err(error)
+    }
+
     /// Reads back the objects of the partitions led here, again and again.
     pub(super) async fn scrub(self: Arc<Self>, bytes_per_second: u64) {
         let throttle = Throttle::new(&self.clock, bytes_per_second);
-        self.clock.sleep(self.list_interval()).await;
+        self.clock
+            .sleep(self.list_interval().min(FIRST_CHECK_WITHIN))
+            .await;
         loop {
             let pause = self.clock.sleep(self.list_interval() * LISTINGS_PER_SCRUB);
             for (id, object) in self.scrub_order() {
@@ -108,11 +135,10 @@ impl<F: FileSystem> Tiering<F> {
                         .chain(&tier.state);
                     candidates.any(|listed| listed.id == object.id)
                 });
-                let pace = |bytes| throttle.pass(bytes);
                 if is_listed
                     && self.partitions.lock().contains_key(&id)
                     && let Err(Error::Failed(_)) =
-                        Box::pin(self.remote.verify_paced(id, &object, &ALL, pace)).await
+                        self.read_back(id, &object, &ALL, Some(&throttle)).await
                 {
                     // The other checks report a failing bucket.
                     self.clock.sleep(self.grace_period()).await;

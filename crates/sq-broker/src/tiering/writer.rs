@@ -1,7 +1,7 @@
 //! Keeps a bucket to one writer, on any store whose listings show what was written before.
 //!
 //! **Every broker** lists the marks in the bucket before it uses it, and at intervals. To *claim* the
-//! bucket, which it does once after its start and the **controller** does when it finds garbage, it:
+//! bucket, which it does once after its start and again for a manifest of changes or a list of garbage, it:
 //!
 //! 1. announces a random claim of the next generation in the metadata;
 //! 2. writes it to the bucket;
@@ -62,19 +62,25 @@ impl Writer {
     }
 }
 
+/// Whether the cluster has, or had, a copy that no take-over has ruled out.
+pub(super) fn is_contested(marks: &BTreeSet<Mark>) -> bool {
+    let brokers = marks.iter().filter_map(|mark| match mark {
+        Mark::Directory { broker, .. } => Some(broker),
+        _ => None,
+    });
+    marks.contains(&Mark::Contested) || !brokers.is_sorted_by(|a, b| a < b)
+}
+
 fn judge(marks: &BTreeSet<Mark>, own: &Claims) -> Standing {
     let is_another_copys = |mark: &Mark| {
         matches!(mark, Mark::Claim(claim)
             if claim.generation > own.current.generation && !own.attempts.contains(claim))
     };
-    let is_copied = |pair: (&Mark, &Mark)| matches!(pair, (Mark::Directory { broker: a, .. }, Mark::Directory { broker: b, .. }) if a == b);
     if marks.iter().any(is_another_copys) {
         Standing::Superseded
     } else if own.current.generation > 0 && !marks.contains(&Mark::Claim(own.current)) {
         Standing::Foreign
-    } else if marks.contains(&Mark::Contested)
-        || marks.iter().zip(marks.iter().skip(1)).any(is_copied)
-    {
+    } else if is_contested(marks) {
         Standing::Contested
     } else {
         Standing::Own
@@ -137,7 +143,7 @@ impl<F: FileSystem> Tiering<F> {
         self.require(self.standing(Duration::ZERO).await?)
     }
 
-    /// Claims the bucket again, which reveals a copy of the cluster that was made while it ran.
+    /// Claims the bucket again, which outdates any copy of it or of the cluster that was made meanwhile.
     pub(super) async fn claim_again(&self) -> Result<()> {
         self.writer.checks.lock().await.has_claimed = false;
         self.recheck_writer().await.map(drop)

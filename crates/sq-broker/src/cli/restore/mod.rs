@@ -172,6 +172,12 @@ impl RestoreArgs {
             restored.manifest,
             &restored.lost,
         );
+        if restored.was_contested {
+            sq_cli::output::note(
+                "warning: a data directory of the source was copied or moved, so this manifest may be the \
+                 copy's; compare the points with `sq restore --list`, and choose one with --manifest",
+            );
+        }
 
         let next = NextSteps::new(&loader, self.config.as_deref(), &self.set, &restored);
         if self.format.get() != Format::Json {

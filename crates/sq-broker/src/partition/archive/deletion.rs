@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use sq_config::Tiering;
-use sq_meta::internal::{Archive, ArchiveChange, TierChange};
+use sq_meta::internal::{ArchiveChange, TierChange};
 use sq_meta::{NewSegment, ProposeError};
+use sq_replication::internal::LiveSegment;
 use sq_sim::FileSystem;
 use sq_storage::Retention;
 use sq_storage::wal::retention::{Candidate, MAX_TIMESTAMP_AHEAD_MS};
 use tokio::sync::MutexGuard;
 
 use super::PartitionArchive;
+use crate::partition::view::{LocalSegment, PartitionView};
 use crate::partition::{DeleteError, DeleteTo, Partition, PartitionReader, ReadError, StoredBatch};
 
 /// The most that one retention check reads of a partly expired segment.
@@ -89,10 +91,10 @@ impl<F: FileSystem> Partition<F> {
             }
             retention = Retention::default();
         }
-        if let Some(current) = archive.view.current() {
+        if archive.view.current().is_some() {
             if let Ok(reader) = self.try_readable()
                 && retention != Retention::default()
-                && let Err(error) = Box::pin(archive.retain(&current, &reader, retention)).await
+                && let Err(error) = Box::pin(archive.retain(&reader, retention)).await
             {
                 tracing::warn!(id = %self.id(), %error, "retention failed; the next check retries");
             }
@@ -161,14 +163,17 @@ impl<F: FileSystem> PartitionArchive<F> {
 
     async fn retain(
         &self,
-        current: &Archive,
         reader: &PartitionReader<F>,
         retention: Retention,
     ) -> anyhow::Result<()> {
-        if current.segments.is_empty() {
+        if reader.view().archive().segments.is_empty() {
             return Ok(());
         }
-        let (start, scanned) = self.expire(current, reader, retention).await?;
+        let live = match retention.max_bytes {
+            Some(_) => reader.live_segments().await?,
+            None => Vec::new(),
+        };
+        let (start, scanned) = self.expire(&reader.view(), live, reader, retention).await;
         self.trim(start).await?;
         Ok(scanned?)
     }
@@ -176,62 +181,58 @@ impl<F: FileSystem> PartitionArchive<F> {
     /// The start offset after `retention`, and whether the scan for a later one failed.
     pub(super) async fn expire(
         &self,
-        current: &Archive,
+        view: &PartitionView,
+        live: Vec<LiveSegment>,
         reader: &PartitionReader<F>,
         retention: Retention,
-    ) -> Result<(u64, Result<(), ReadError>), ReadError> {
+    ) -> (u64, Result<(), ReadError>) {
         let now_ms = self.clock.earliest_ms();
         let age = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
-        let candidate = |end_offset, bytes, age: Option<Duration>| Candidate {
-            end_offset,
-            bytes,
-            age,
+        let candidate = |segment: LocalSegment<'_>| Candidate {
+            end_offset: segment.offsets.end,
+            bytes: segment.bytes,
+            age: segment.archived.map(|archived| age(archived.newest_ms)),
             // Keeps the live segments, which have their own check.
-            is_active: age.is_none(),
+            is_active: segment.archived.is_none(),
             is_empty: false,
         };
-        let archived = current.segments.iter();
-        let mut all: Vec<_> = archived
-            .map(|s| candidate(s.sealed.end, s.bytes, Some(age(s.newest_ms))))
-            .collect();
-        if retention.max_bytes.is_some() {
-            let live = reader.live_segments().await?.into_iter();
-            let live = live.filter(|segment| segment.offsets.end > current.end());
-            all.extend(live.map(|segment| candidate(segment.offsets.end, segment.bytes, None)));
-        }
-        let mut start = retention
-            .expiry(&all)
-            .map_or(current.start, |expiry| expiry.purge_to);
+        let all: Vec<_> = view.segments(live).into_iter().map(candidate).collect();
+        let expiry = retention.expiry(&all);
+        let mut start = expiry.map_or(view.archive().start, |expiry| expiry.purge_to);
         // A merged segment may span any time, so its batches expire one by one.
         let scanned = match retention.max_age {
             Some(max_age) => {
-                self.skip_expired(current, &mut start, |ms| age(ms) > max_age)
-                    .await
+                skip_expired(reader, &mut start, view.archive().end(), |ms| {
+                    age(ms) > max_age
+                })
+                .await
             }
             None => Ok(()),
         };
-        Ok((start, scanned))
+        (start, scanned)
     }
+}
 
-    async fn skip_expired(
-        &self,
-        current: &Archive,
-        start: &mut u64,
-        is_expired: impl Fn(u64) -> bool,
-    ) -> Result<(), ReadError> {
-        let (mut next, mut scanned) = (*start, 0);
-        while next < current.end() && scanned < SCAN_BYTES {
-            for batch in self.read(current, next, scanned.min(1 << 20)).await? {
-                (next, scanned) = (batch.end_offset, scanned + batch.size_bytes());
-                if batch.is_empty() {
-                    continue;
-                }
-                if !is_expired(batch.retention_time_ms()) {
-                    return Ok(());
-                }
-                *start = next;
+async fn skip_expired<F: FileSystem>(
+    reader: &PartitionReader<F>,
+    start: &mut u64,
+    end: u64,
+    is_expired: impl Fn(u64) -> bool,
+) -> Result<(), ReadError> {
+    let (mut next, mut scanned) = (*start, 0);
+    while next < end && scanned < SCAN_BYTES {
+        let batches = Box::pin(reader.read_segment(next, scanned.min(1 << 20))).await?;
+        next = batches.last().map_or(end, |last| last.end_offset);
+        for batch in batches.iter().filter(|batch| batch.base_offset < end) {
+            scanned += batch.size_bytes();
+            if batch.is_empty() {
+                continue;
             }
+            if !is_expired(batch.retention_time_ms()) {
+                return Ok(());
+            }
+            *start = batch.end_offset;
         }
-        Ok(())
     }
+    Ok(())
 }

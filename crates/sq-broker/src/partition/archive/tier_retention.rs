@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use sq_config::Tiering;
 use sq_meta::Command;
-use sq_meta::internal::{Archive, Tier, TierChange, TierObject};
-use sq_replication::internal::LiveSegment;
+use sq_meta::internal::{Tier, TierChange, TierObject};
 use sq_sim::{Clock, FileSystem};
 use sq_storage::Retention;
 use sq_storage::wal::retention::{Candidate, Moments};
@@ -16,7 +15,8 @@ use super::PartitionArchive;
 use super::tier::stale;
 use crate::cluster::metadata::MetaError;
 use crate::partition::live::LiveLog;
-use crate::partition::{DeleteTo, Partition, PartitionReader, ReadError};
+use crate::partition::view::{LocalSegment, PartitionView};
+use crate::partition::{DeleteTo, Partition};
 
 /// Offsets that local retention would delete from the brokers, and the objects that hold them.
 pub(crate) struct Eviction {
@@ -24,36 +24,21 @@ pub(crate) struct Eviction {
     pub(crate) objects: Vec<TierObject>,
 }
 
-/// The segments on the brokers: those of the archive, and then of the live log.
-async fn local_segments<F: FileSystem>(
-    reader: &PartitionReader<F>,
-    archive: &Archive,
-) -> Result<Vec<LiveSegment>, ReadError> {
-    let archived = archive.segments.iter().map(|archived| LiveSegment {
-        offsets: archived.sealed.base..archived.sealed.end,
-        bytes: archived.bytes,
-        is_sealed: true,
-    });
-    let live = reader.live_segments().await?.into_iter();
-    let live = live.filter(|segment| segment.offsets.end > archive.end());
-    Ok(archived.chain(live).collect())
-}
-
 /// The objects that hold `offsets`, if they reach that far and compaction has not outdated them.
-fn holding(tier: &Tier, archive: &Archive, offsets: &Range<u64>) -> Option<Vec<TierObject>> {
-    let objects = tier.from(offsets.start).iter();
+fn holding(view: &PartitionView, offsets: &Range<u64>) -> Option<Vec<TierObject>> {
+    let objects = view.tier().from(offsets.start).iter();
     let objects = objects.take_while(|object| object.base < offsets.end);
-    (offsets.end <= uploaded(tier, archive)).then(|| objects.cloned().collect())
+    (offsets.end <= uploaded(view)).then(|| objects.cloned().collect())
 }
 
 /// The offset below which the objects have the same records as the brokers.
-fn uploaded(tier: &Tier, archive: &Archive) -> u64 {
+fn uploaded(view: &PartitionView) -> u64 {
     #[cfg(feature = "mutants")]
     if sq_replication::mutants::Mutant::DeleteBeforeUpload.is_planted() {
         return u64::MAX;
     }
-    let first_stale = stale(tier, archive, 0).first();
-    first_stale.map_or(tier.end(), |object| object.base)
+    let first_stale = stale(view.tier(), view.archive(), 0).first();
+    first_stale.map_or(view.tier().end(), |object| object.base)
 }
 
 impl<F: FileSystem> Partition<F> {
@@ -64,7 +49,7 @@ impl<F: FileSystem> Partition<F> {
         retention: Retention,
         tiering: Tiering,
     ) -> anyhow::Result<()> {
-        let (Ok(reader), Some(tier)) = (self.try_readable(), archive.view.tier()) else {
+        let (Ok(reader), true) = (self.try_readable(), archive.view.tier().is_some()) else {
             return Ok(());
         };
         if tiering == (Tiering::Off { deletes: true }) {
@@ -72,24 +57,26 @@ impl<F: FileSystem> Partition<F> {
                 .change_tier(archive.view.epoch(), TierChange::Clear)
                 .await?);
         }
-        let (current, mut local) = (archive.view.current().unwrap_or_default(), Vec::new());
-        if retention.max_bytes.is_some() {
-            local = local_segments(&reader, &current).await?;
-        }
-        let copies = Copies {
-            tier: &tier,
-            local: &local,
-            now_ms: archive.clock.earliest_ms(),
+        let live = match retention.max_bytes {
+            Some(_) => reader.live_segments().await?,
+            None => Vec::new(),
         };
+        let view = reader.view();
         // Objects that follow compaction may be out of date, and span any time.
-        let is_archived = !current.segments.is_empty() && reader.local_start_offset() <= tier.start;
+        let is_archived =
+            !view.archive().segments.is_empty() && view.local_start() <= view.tier().start;
         let (start, scanned) = if is_archived {
-            archive.expire(&current, &reader, retention).await?
+            archive.expire(&view, live, &reader, retention).await
         } else {
+            let copies = Copies {
+                tier: view.tier(),
+                local: &view.segments(live),
+                now_ms: archive.clock.earliest_ms(),
+            };
             (copies.start(retention), Ok(()))
         };
-        let start = start.min(tier.end());
-        drop(tier);
+        let start = start.min(view.tier().end());
+        drop(view);
         archive.trim_tier(start).await?;
         self.delete_local(archive, start).await?;
         Ok(scanned?)
@@ -102,17 +89,11 @@ impl<F: FileSystem> Partition<F> {
         retention: Retention,
         max_bytes: u64,
     ) -> anyhow::Result<Option<Eviction>> {
-        let (reader, current) = (
-            self.try_readable()?,
-            archive.view.current().unwrap_or_default(),
-        );
-        let local = local_segments(&reader, &current).await?;
-        let (tier, start) = (
-            archive.view.tier().unwrap_or_default(),
-            reader.local_start_offset(),
-        );
+        let reader = self.try_readable()?;
+        let (live, view) = (reader.live_segments().await?, reader.view());
+        let (local, start) = (view.segments(live), view.local_start());
         let copies = Copies {
-            tier: &tier,
+            tier: view.tier(),
             local: &local,
             now_ms: archive.clock.earliest_ms(),
         };
@@ -126,9 +107,9 @@ impl<F: FileSystem> Partition<F> {
             });
         let limit = last
             .map_or(u64::MAX, |last| last.offsets.end)
-            .min(uploaded(&tier, &current));
+            .min(uploaded(&view));
         let offsets = start..copies.local_start(retention, limit, reader.high_watermark());
-        let objects = holding(&tier, &current, &offsets).filter(|_| !offsets.is_empty());
+        let objects = holding(&view, &offsets).filter(|_| !offsets.is_empty());
         Ok(objects.map(|objects| Eviction { offsets, objects }))
     }
 
@@ -139,15 +120,11 @@ impl<F: FileSystem> Partition<F> {
         eviction: &Eviction,
     ) -> anyhow::Result<bool> {
         let _guard = archive.deleting.lock().await;
-        let (view, offsets) = (&archive.view, &eviction.offsets);
-        let objects = holding(
-            &view.tier().unwrap_or_default(),
-            &view.current().unwrap_or_default(),
-            offsets,
-        );
+        let (view, offsets) = (self.try_readable()?.view(), &eviction.offsets);
         // A download for compaction may have put earlier offsets back on the brokers.
-        let is_unchanged = objects.as_ref() == Some(&eviction.objects)
-            && self.try_readable()?.local_start_offset() == offsets.start;
+        let is_unchanged = holding(&view, offsets).as_ref() == Some(&eviction.objects)
+            && view.local_start() == offsets.start;
+        drop(view);
         if is_unchanged {
             self.delete_local(archive, offsets.end).await?;
         }
@@ -226,7 +203,7 @@ impl<F: FileSystem> PartitionArchive<F> {
 /// A partition's objects, and its segments on the brokers.
 struct Copies<'a> {
     tier: &'a Tier,
-    local: &'a [LiveSegment],
+    local: &'a [LocalSegment<'a>],
     now_ms: u64,
 }
 
@@ -304,7 +281,8 @@ fn retention_counts_records_once_and_keeps_what_is_not_uploaded() {
         newest_ms: 1000 * n,
         ..TierObject::empty(n, n, 15 * n)
     };
-    let segment = |n: u64| LiveSegment {
+    let segment = |n: u64| LocalSegment {
+        archived: None,
         offsets: 20 * n..20 * n + 20,
         bytes: 200,
         is_sealed: n < 3,

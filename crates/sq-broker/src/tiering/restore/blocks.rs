@@ -65,6 +65,17 @@ impl<'a> Blocks<'a> {
         Ok(None)
     }
 
+    /// Like [`next`](Self::next) for an object of records, where an empty entry stands for lost ones.
+    pub(super) async fn next_records(&mut self) -> Result<Option<Vec<Entry>>, Error> {
+        let mut entries = self.next().await?;
+        let all = entries.iter_mut();
+        for lost in all.flat_map(|all| all.extract_if(.., |entry| entry.payload.is_empty())) {
+            let reason = "lacks records that were unreadable during its upload".to_owned();
+            self.lost.push((lost.offset..lost.end(), reason));
+        }
+        Ok(entries)
+    }
+
     fn lose(&mut self, offsets: Range<u64>, error: Error) -> Result<(), Error> {
         let reason = match error {
             Error::Missing(_) => "is missing".to_owned(),

@@ -29,6 +29,7 @@ use super::plan::{Planned, bytes, is_internal};
 use super::points::{Chosen, Points, topics};
 use crate::broker::{BROKER_ID, kafka_text};
 use crate::data_dir::{DataDir, restoring};
+use crate::tiering::writer::is_contested;
 
 /// A restore. It is public only for the simulation.
 #[doc(hidden)]
@@ -77,6 +78,8 @@ pub struct Restored {
     pub has_source_defaults: bool,
     /// Whether the source was a cluster and not a standalone broker.
     pub was_cluster: bool,
+    /// Whether more than one copy of the source may have written manifests.
+    pub was_contested: bool,
 }
 
 impl<F: FileSystem> Restore<F> {
@@ -120,6 +123,7 @@ impl<F: FileSystem> Restore<F> {
         let (fs, now_ms) = (Arc::clone(&self.fs), self.clock.wall_ms());
         let data_dir = DataDir::open_at(fs, path, BROKER_ID, id, now_ms).await?;
         let mut restored = summarize((source_cluster_id, kafka_text(id)), &chosen, &planned);
+        restored.was_contested = is_contested(&source.remote.marks().await?);
         let copier = Copier {
             source: &source,
             target: &self.claim(&restored.cluster_id).await?,

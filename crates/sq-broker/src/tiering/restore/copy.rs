@@ -182,7 +182,7 @@ impl Copier<'_> {
                 _ => {}
             }
             let mut blocks = Blocks::open(&**source, from, copy).await?;
-            while blocks.next().await?.is_some() {}
+            while blocks.next_records().await?.is_some() {}
             if blocks.lost.is_empty() {
                 continue;
             }
@@ -197,9 +197,14 @@ impl Copier<'_> {
 
     async fn is_intact(&self, partition: PartitionId, object: &TierObject) -> Result<bool> {
         let offsets = object.base..object.end;
-        match self.target.remote.verify(partition, object, &offsets).await {
+        match self
+            .target
+            .remote
+            .verify(partition, object, &offsets, |_| async {})
+            .await
+        {
             Err(error @ Error::Failed(_)) => Err(error.into()),
-            verified => Ok(verified.is_ok()),
+            verified => Ok(verified == Ok(None)),
         }
     }
 
@@ -211,7 +216,7 @@ impl Copier<'_> {
         let mut blocks = Blocks::open(&*self.source.bucket, &item.from, old).await?;
         let mut end = old.base;
         while end < old.end {
-            let entries = blocks.next().await?.unwrap_or_default();
+            let entries = blocks.next_records().await?.unwrap_or_default();
             let mut gap = Output::new(end);
             gap.skip_to(entries.first().map_or(old.end, |first| first.offset));
             upload.write(&gap.unwritten).await?;

@@ -149,6 +149,72 @@ async fn an_object_that_cannot_be_uploaded_again_fails_the_backup_until_it_is_pu
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_paused_topic_is_compacted_and_its_backup_gets_every_tombstone_later() {
+    let mut fixture = Fixture::uploaded(12, &COMPACT).await;
+    let (paused, uploaded) = ([("remote.log.copy.disable", "true")], fixture.tier().end());
+    fixture.alter(&[&COMPACT[..], &paused].concat()).await;
+    let objects = fixture.tier().objects.clone();
+    fixture.append(40).await;
+    pass(10).await;
+    let found = fixture.try_read().await.unwrap();
+    assert!(found.len() < 40 && uploaded == 80, "{found:?}");
+    assert_eq!(fixture.tier().objects, objects);
+    let last_keys: BTreeMap<_, _> = fixture.written.iter().map(|(at, r)| (r.0, *at)).collect();
+    assert!(
+        last_keys
+            .values()
+            .all(|at| *at < 80 || found.contains_key(at))
+    );
+
+    fixture.alter(&COMPACT).await;
+    assert_eq!(fixture.back_up(1, false).await.uploaded, 160);
+    fixture.lose_everything().await;
+    let restored = fixture.try_read().await.unwrap();
+    assert_eq!(Fixture::table(&restored), Fixture::table(&fixture.written));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_of_the_bucket_that_was_made_while_the_broker_ran_is_refused() {
+    let mut fixture = Fixture::uploaded(13, &[EVICT]).await;
+    let (right, copy) = (fixture.bucket.clone(), new_bucket());
+    copy.with_objects(|all| *all = right.with_objects(|all| all.clone()));
+    fixture.append(20).await;
+    pass(6).await;
+    for (bucket, standing) in [(copy, Standing::Foreign), (right, Standing::Own)] {
+        fixture.bucket = bucket;
+        fixture.restart_with(Arc::new(SystemClock), |_| {}).await;
+        assert_eq!(fixture.standing().await, standing);
+    }
+    fixture.assert_holds(0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_object_that_lacks_records_is_replaced_before_the_brokers_delete_them() {
+    let fixture = Fixture::uploaded(14, &[]).await;
+    let (partition, tier) = (fixture.partition(), fixture.tier());
+    let (archive, end) = (partition.archive().unwrap(), tier.objects[0].end);
+    let empty = sq_meta::internal::TierObject::empty(1, tier.sequence, 0);
+    let mut upload = fixture.tiering().remote.upload(archive.view.id, empty);
+    let lost = sq_replication::Entry::new(Bytes::new(), end.try_into().unwrap(), -1);
+    upload.write(&[lost]).await.unwrap();
+    let (epoch, object) = (archive.view.epoch(), upload.finish().await.unwrap());
+    partition
+        .commit_object(archive, epoch, object)
+        .await
+        .unwrap();
+    fixture.tiering().back_up(false, "").await.unwrap();
+    let error = restore(&new_disk(0), &fixture.bucket, 0).await.unwrap_err();
+    assert!(
+        format!("{error:#}").contains("unreadable during its upload"),
+        "{error:#}"
+    );
+    fixture.alter(&[EVICT]).await;
+    pass(10).await;
+    assert!(fixture.local().await.start > end);
+    fixture.assert_holds(0).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_copy_of_a_disk_deletes_nothing_that_the_running_original_needs() {
     let original = Fixture::uploaded(6, &[EVICT]).await;
     pass(10).await;
@@ -197,6 +263,12 @@ async fn a_copied_directory_deletes_nothing_until_it_takes_over() {
     pass(60).await;
     assert_eq!(copy.keys("/data/"), keys);
     assert!(copy.tiering().summary().is_contested);
+    assert!(
+        restore(&new_disk(0), &copy.bucket, 0)
+            .await
+            .unwrap()
+            .was_contested
+    );
     copy.tiering().back_up(true, "").await.unwrap();
     pass(30).await;
     assert_eq!(copy.keys("/data/"), [""; 0]);
