@@ -254,9 +254,8 @@ impl<F: FileSystem> Broker<F> {
         let report =
             |c: &_| drop(waiting.send(Waiting::new(c, &settings, password.clone(), &clock)));
         let meta = membership.open(&data_dir, setup, topic_wal, report).await?;
-        // Lost changes may have lengthened a retention, which the operator must be able to repeat.
-        let may_expire = !Box::pin(meta.adopt(&data_dir)).await?;
-        Box::pin(defaults::load(&mut settings, &meta, &*clock)).await;
+        Box::pin(meta.adopt(&data_dir)).await?;
+        Box::pin(defaults::load(&mut settings, &meta, &data_dir, &*clock)).await;
         let config = settings.config.clone();
         let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
         let remote = crate::tiering::complete_settings(&settings, &*fs).await;
@@ -273,7 +272,7 @@ impl<F: FileSystem> Broker<F> {
             meta.close().await;
         }
         let topics = topics?;
-        let mut background = BackgroundTasks::start(&topics, &clock, &settings, may_expire);
+        let mut background = BackgroundTasks::start(&topics, &clock, &settings);
         if let Some(marking) = marking {
             background.spawn(marking);
         }
@@ -287,9 +286,7 @@ impl<F: FileSystem> Broker<F> {
         let (coordinator, limits) = (Arc::new(groups), &config.limits);
         let (compaction, rng) = (Arc::default(), StdRng::from_rng(&mut rng));
         let compactor = compaction::run(&topics, &clock, &settings, &decoding, &compaction, rng);
-        if may_expire {
-            background.spawn(compactor);
-        }
+        background.spawn(compactor);
         let tiering = Tiering::start(&topics, &coordinator, &clock, &decoding, &mut background);
         let transaction = settings.transaction.clone();
         Ok(Arc::new(Self {
@@ -347,12 +344,13 @@ impl<F: FileSystem> Broker<F> {
     }
 
     /// The number of replicas and directories that the metadata did not list, and that wait in
-    /// `@segments/@unlisted*` and `@orphans` for an operator. `None` if the disk fails.
+    /// `@segments/@unlisted*` and `@orphans` for an operator, plus one while deletions are paused.
+    /// `None` if the disk fails.
     #[doc(hidden)]
     pub async fn set_aside_count(&self) -> Option<usize> {
         let recoveries = self.meta.state().lineage().recoveries();
         let counted = self.topics.data_dir().count_set_aside(recoveries);
-        counted.await.ok()
+        Some(counted.await.ok()? + usize::from(self.topics.are_deletions_paused()))
     }
 
     /// The number of open transactions that this broker coordinates, and the age in milliseconds of

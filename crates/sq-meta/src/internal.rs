@@ -9,7 +9,7 @@ pub use crate::raft::StoredLog;
 pub use crate::state::access::AclVersion;
 pub use crate::state::archive::{Archive, ArchiveChange, Archived};
 pub use crate::state::claims::{Claim, Claims};
-pub use crate::state::defaults::amount_kept;
+pub use crate::state::defaults::{PAUSES_DELETIONS, amount_kept};
 pub use crate::state::feed::Changes;
 pub use crate::state::lineage::{Lineage, Recovery};
 pub use crate::state::placement::Assignment;

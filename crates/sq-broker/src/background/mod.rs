@@ -1,5 +1,6 @@
 //! Background tasks that visit every partition.
 
+mod pause;
 pub(crate) mod producers;
 mod retention;
 mod scrub;
@@ -26,7 +27,6 @@ impl BackgroundTasks {
         topics: &Arc<Topics<F>>,
         clock: &Arc<dyn Clock>,
         settings: &Settings,
-        may_expire: bool,
     ) -> Self {
         let retention_changed = Arc::clone(&topics.retention_changed);
         let is_standalone = !topics.is_clustered();
@@ -43,15 +43,16 @@ impl BackgroundTasks {
             let sweep = sweep::run(topics(), clock(), Arc::clone(&damage_found));
             tasks.spawn(async { sweep.await.unwrap_or_default() });
         }
-        if may_expire {
-            let interval = config.retention_check_interval;
-            tasks.spawn(retention::run(
-                topics(),
-                clock(),
+        let (all, timer, interval) = (topics(), clock(), config.retention_check_interval);
+        let retention = pause::unless_paused(topics(), move || {
+            retention::run(
+                all.clone(),
+                timer.clone(),
                 interval,
-                retention_changed,
-            ));
-        }
+                retention_changed.clone(),
+            )
+        });
+        tasks.spawn(async { retention.await.unwrap_or_default() });
         tasks.spawn(scrub::run(
             topics(),
             clock(),

@@ -3,17 +3,19 @@
 //!
 //! 1. Takes the recorded values that keep more than a setting that it was not given, before it opens
 //!    a partition.
-//! 2. Reports the values that it starts with, as soon as the feature level allows.
+//! 2. Reports the values that it starts with, and whether it pauses deletions, as soon as the
+//!    feature level allows.
 //! 3. Follows the recorded topic defaults, which another broker may raise.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sq_config::Settings;
-use sq_meta::internal::{Change, EVIDENCE_LEVEL};
+use sq_meta::internal::{Change, EVIDENCE_LEVEL, PAUSES_DELETIONS};
 use sq_sim::{Clock, FileSystem};
 
 use crate::cluster::metadata::Metadata;
+use crate::data_dir::DataDir;
 use crate::topics::Topics;
 
 /// A metadata log that cannot commit must not keep a broker from serving.
@@ -24,6 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) async fn load<F: FileSystem>(
     settings: &mut Settings,
     meta: &Metadata<F>,
+    data_dir: &DataDir<F>,
     clock: &dyn Clock,
 ) {
     let record = meta.state().defaults().clone();
@@ -34,10 +37,11 @@ pub(super) async fn load<F: FileSystem>(
         .inherit(&settings.values_to_record())
         .is_empty();
     let has_topics = meta.state().topics().next().is_some();
-    if keeps_more && has_topics && meta.feature_level() >= EVIDENCE_LEVEL {
+    let pauses = data_dir.pauses_deletions();
+    if (keeps_more || pauses) && has_topics && meta.feature_level() >= EVIDENCE_LEVEL {
         tokio::select! {
             biased;
-            _ = report(meta, settings) => {}
+            _ = report(meta, settings, pauses) => {}
             () = clock.sleep(START_TIMEOUT) => {}
         }
     }
@@ -54,7 +58,8 @@ pub(super) async fn run<F: FileSystem>(
     while meta()?.feature_level() < EVIDENCE_LEVEL {
         states.changed().await.ok()?;
     }
-    while !report(&meta()?, &settings).await {
+    let pauses = topics.upgrade()?.data_dir().pauses_deletions();
+    while !report(&meta()?, &settings, pauses).await {
         clock.sleep(RETRY_INTERVAL).await;
     }
     loop {
@@ -72,8 +77,9 @@ pub(super) async fn run<F: FileSystem>(
 }
 
 /// Returns whether the metadata has the values.
-async fn report<F: FileSystem>(meta: &Metadata<F>, settings: &Settings) -> bool {
-    let (broker, values) = (meta.broker(), settings.values_to_record());
+async fn report<F: FileSystem>(meta: &Metadata<F>, settings: &Settings, pauses: bool) -> bool {
+    let (broker, mut values) = (meta.broker(), settings.values_to_record());
+    values.extend(pauses.then(|| (PAUSES_DELETIONS.to_owned(), "1".to_owned())));
     if meta.state().has_reported(broker, &values) {
         return true;
     }

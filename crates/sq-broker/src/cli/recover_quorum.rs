@@ -14,7 +14,7 @@ use sq_replication::internal::{RecoveryPlan, unlisted_replicas};
 use sq_sim::OsFileSystem;
 
 use crate::cluster::metadata::META_LOG_DIR;
-use crate::data_dir::layout::SEGMENTS_DIR;
+use crate::data_dir::layout::{DELETIONS_PAUSED_FILE, SEGMENTS_DIR};
 use crate::data_dir::offline::OfflineDir;
 
 /// Arguments of `sq cluster recover-quorum`.
@@ -44,16 +44,23 @@ impl RecoverQuorumArgs {
     async fn execute(&self, output: &mut String) -> Result<()> {
         let (fs, path) = (Arc::new(OsFileSystem::inline()), &self.data_dir);
         let failed = |error: &dyn std::error::Error| anyhow!("{}: {error}", path.display());
-        let dir = OfflineDir::lock(&*fs, path).await?;
+        let dir = OfflineDir::lock(Arc::clone(&fs), path).await?;
         let store = StoreConfig::new(path.join(META_LOG_DIR));
         let lost = self.lost.iter().flatten().copied().map(BrokerId).collect();
         let plan = RecoveryPlan::read(Arc::clone(&fs), path, &store, &lost).await;
         let plan = plan.map_err(|error| failed(&error))?;
         let unlisted = unlisted_replicas(&*fs, &path.join(SEGMENTS_DIR), &plan.recovered).await;
-        let report = Report::new(&plan, &unlisted.map_err(|error| failed(&error))?);
+        let is_outdated = dir.is_outdated(plan.log.state.revision()).await;
+        let is_outdated = is_outdated.map_err(|error| failed(&error))?;
+        let unlisted = unlisted.map_err(|error| failed(&error))?;
+        let report = Report::new(&plan, &unlisted, is_outdated);
         let text = report.render(self.format.get(), self.yes)?;
         if self.yes {
             dir.upgrade().await.map_err(|error| failed(&error))?;
+            // First, because the recovery raises the revision above the marks.
+            if is_outdated {
+                dir.accept_loss().await.map_err(|error| failed(&error))?;
+            }
             let applied = plan.apply(Arc::clone(&fs), &store).await;
             applied.map_err(|error| failed(&error))?;
         }
@@ -64,6 +71,7 @@ impl RecoverQuorumArgs {
 
 struct Report<'a> {
     plan: &'a RecoveryPlan,
+    is_outdated: bool,
     brokers: Table<4>,
     lost_segments: Table<4>,
     offline_partitions: Table<3>,
@@ -71,9 +79,10 @@ struct Report<'a> {
 }
 
 impl<'a> Report<'a> {
-    fn new(plan: &'a RecoveryPlan, unlisted: &[(String, PartitionId)]) -> Self {
+    fn new(plan: &'a RecoveryPlan, unlisted: &[(String, PartitionId)], is_outdated: bool) -> Self {
         let mut report = Self {
             plan,
+            is_outdated,
             brokers: Table::new(["id", "peer_address", "voter", "lost"]),
             lost_segments: Table::new(["topic", "partition", "start_offset", "end_offset"]),
             offline_partitions: Table::new(["topic", "partition", "start_offset"]),
@@ -117,6 +126,7 @@ impl<'a> Report<'a> {
                 "broker": source.0,
                 "term": term,
                 "index": index,
+                "outdated": self.is_outdated,
                 "keeps_majority": plan.keeps_majority(),
                 "brokers": self.brokers.json(),
                 "lost_segments": self.lost_segments.json(),
@@ -156,7 +166,13 @@ impl<'a> Report<'a> {
             section(offline, &self.offline_partitions, format),
             section(unlisted, &self.unlisted_replicas, format),
         ];
-        if plan.keeps_majority() && !is_applied {
+        if self.is_outdated {
+            parts.push(format!(
+                "This metadata is older than the other files in the directory. A recovery from it accepts that\n\
+                 loss: the broker sets aside the files that it does not know, and pauses retention and compaction\n\
+                 until you delete {DELETIONS_PAUSED_FILE}. See \"Outdated metadata\" in the operations manual.\n"
+            ));
+        } else if plan.keeps_majority() && !is_applied {
             parts.push(majority.to_owned());
         }
         parts.push(outcome);

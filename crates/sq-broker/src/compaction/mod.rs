@@ -277,6 +277,13 @@ impl<F: FileSystem> Env<F> {
             work = plan::download(tier, start, topic.config.segment_bytes)
                 .or_else(|| layout.work(policy, end.unwrap_or(layout.cleaned), is_overdue, now_ms));
         }
+        if self
+            .topics
+            .upgrade()
+            .is_none_or(|t| t.are_deletions_paused())
+        {
+            work = None;
+        }
         if work.is_none() && self.has_many_aborts(partition) {
             layout.stable_offset = stable;
             work = layout.offload();

@@ -22,6 +22,18 @@ pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 /// An operator creates this file in a log's directory to resume without what was lost.
 pub(crate) const ACCEPT_LOSS_FILE: &str = "accept-data-loss";
 
+/// Pauses retention and compaction. An accepted loss of metadata creates it, and an operator deletes it.
+pub(crate) const DELETIONS_PAUSED_FILE: &str = "@deletions-paused";
+
+/// Durably creates an empty file in `dir`, unless it exists.
+pub(super) async fn create_marker<F: FileSystem>(fs: &F, dir: &Path, name: &str) -> io::Result<()> {
+    match fs.create_new(&dir.join(name)).await {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        created => drop(created?),
+    }
+    fs.sync_dir(dir).await
+}
+
 /// Whether an entry is a directory or link with a valid topic name.
 pub(crate) fn is_topic(entry: &DirEntry) -> bool {
     entry.kind != EntryKind::File

@@ -14,6 +14,7 @@
 //! | `@raft` | The metadata log |
 //! | `@raft-{revision}` | The metadata log as it was before a quorum recovery |
 //! | `@revision` | How far the metadata has come |
+//! | `@deletions-paused` | Metadata was lost, and an operator has yet to check the settings |
 //! | `@segments` | The replicas of a cluster member |
 //! | `@import-cleanup`, `@imported` | The standalone logs were imported as replicas |
 //! | `@restoring` | A restore has not finished |
@@ -36,7 +37,7 @@ mod unlisted;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
 use sq_sim::{DirEntry, EntryKind, FileLock, FileSystem, create_dir_durably};
 use sq_storage::journal::JOURNAL_DIR;
@@ -107,6 +108,7 @@ pub struct DataDir<F: FileSystem> {
     leader_epoch: AtomicI32,
     holds_topics: bool,
     is_new: bool,
+    pauses_deletions: AtomicBool,
     _lock: Box<dyn FileLock>,
     _journal_lock: Option<Box<dyn FileLock>>,
 }
@@ -206,6 +208,11 @@ impl<F: FileSystem> DataDir<F> {
             stamp,
             leader_epoch: AtomicI32::new(leader_epoch),
             is_new: content.is_none(),
+            pauses_deletions: AtomicBool::new(
+                entries
+                    .iter()
+                    .any(|e| e.name == layout::DELETIONS_PAUSED_FILE),
+            ),
             holds_topics,
             _lock: lock,
             _journal_lock: journal_lock,

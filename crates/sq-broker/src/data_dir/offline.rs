@@ -2,25 +2,25 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use sq_sim::{FileLock, FileSystem};
+use sq_sim::FileSystem;
 use sq_util::atomic_file;
 
 use super::identity::STAMP_LEN;
-use super::{DataDirError, DirectoryIdentity, LOCK_FILE, STAMP_FILE, write_stamp};
+use super::layout::{self, ACCEPT_LOSS_FILE, META_LOG_DIR};
+use super::{DataDir, DataDirError, DirectoryIdentity, LOCK_FILE, STAMP_FILE, write_stamp};
 
-/// A locked data directory. Unlike [`DataDir`](super::DataDir), it is not created or upgraded.
-pub(crate) struct OfflineDir<'a, F> {
-    fs: &'a F,
-    path: &'a Path,
-    stamp: DirectoryIdentity,
+/// A locked data directory. Unlike an opened [`DataDir`], it is not created or upgraded.
+pub(crate) struct OfflineDir<F: FileSystem> {
+    /// Has no leader epoch, and must not open logs.
+    dir: DataDir<F>,
     found: Bytes,
-    _lock: Box<dyn FileLock>,
 }
 
-impl<'a, F: FileSystem> OfflineDir<'a, F> {
-    pub(crate) async fn lock(fs: &'a F, path: &'a Path) -> Result<Self, DataDirError> {
+impl<F: FileSystem> OfflineDir<F> {
+    pub(crate) async fn lock(fs: Arc<F>, path: &Path) -> Result<Self, DataDirError> {
         let io = |error: io::Error| match error.kind() {
             io::ErrorKind::WouldBlock => DataDirError::Locked(path.to_owned()),
             _ => DataDirError::Io {
@@ -29,7 +29,7 @@ impl<'a, F: FileSystem> OfflineDir<'a, F> {
             },
         };
         let stamp_path = path.join(STAMP_FILE);
-        let found = atomic_file::read_whole(fs, &stamp_path, STAMP_LEN + 1).await;
+        let found = atomic_file::read_whole(&*fs, &stamp_path, STAMP_LEN + 1).await;
         let missing = || io::Error::other("not a data directory; it has no @stamp file");
         let found = found
             .and_then(|found| found.ok_or_else(missing))
@@ -38,17 +38,35 @@ impl<'a, F: FileSystem> OfflineDir<'a, F> {
             path: stamp_path,
             damage,
         })?;
-        Ok(Self {
-            fs,
-            path,
-            stamp,
-            found,
+        let dir = DataDir {
             _lock: fs.lock(&path.join(LOCK_FILE)).await.map_err(io)?,
-        })
+            _journal_lock: None,
+            fs,
+            path: path.to_owned(),
+            stamp,
+            leader_epoch: 0.into(),
+            holds_topics: false,
+            is_new: false,
+            pauses_deletions: false.into(),
+        };
+        Ok(Self { dir, found })
+    }
+
+    /// Whether metadata at `revision` is older than the other files, or its loss was accepted.
+    pub(crate) async fn is_outdated(&self, revision: u64) -> io::Result<bool> {
+        let marks = self.dir.revision_marks();
+        Ok(marks.is_loss_accepted().await? || revision < marks.required().await?)
+    }
+
+    /// Makes the next start treat the metadata as outdated, whatever its revision is by then.
+    pub(crate) async fn accept_loss(&self) -> io::Result<()> {
+        let log_dir = self.dir.path.join(META_LOG_DIR);
+        layout::create_marker(&*self.dir.fs, &log_dir, ACCEPT_LOSS_FILE).await
     }
 
     /// Raises the directory version. Call it before writing any current format.
     pub(crate) async fn upgrade(&self) -> io::Result<()> {
-        write_stamp(self.fs, self.path, self.stamp, Some(&self.found)).await
+        let dir = &self.dir;
+        write_stamp(&*dir.fs, &dir.path, dir.stamp, Some(&self.found)).await
     }
 }

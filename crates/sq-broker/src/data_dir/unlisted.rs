@@ -1,45 +1,54 @@
 //! Sets aside the files that outdated metadata does not know, so that nothing deletes them.
 
 use std::io;
+use std::sync::atomic::Ordering;
 
 use sq_meta::{BrokerId, MetaState};
 use sq_replication::internal::{Pending, count_set_aside, set_aside_unassigned};
 use sq_sim::FileSystem;
 
 use super::cleanup::ORPHANS;
-use super::layout::{self, SEGMENTS_DIR};
+use super::layout::{self, DELETIONS_PAUSED_FILE, SEGMENTS_DIR};
 use super::{DataDir, end_offset_record};
 
 impl<F: FileSystem> DataDir<F> {
     /// Acts unless the [revision marks](super::revision) prove that `state` knew every file. Call
     /// it before anything opens the partitions or the replicas. Safe to repeat.
-    ///
-    /// Returns whether the operator has accepted a loss of metadata.
     pub(crate) async fn set_aside_unknown(
         &self,
         state: &MetaState,
         broker: BrokerId,
-    ) -> io::Result<bool> {
+    ) -> io::Result<()> {
         let (marks, segments) = (self.revision_marks(), self.path.join(SEGMENTS_DIR));
         let set_aside =
             |pending| set_aside_unassigned(&*self.fs, &segments, state, broker, pending);
-        let is_accepted = marks.is_loss_accepted().await?;
-        if is_accepted {
+        if marks.is_loss_accepted().await? {
+            // Lost changes may have lengthened a retention, which the operator must be able to repeat.
+            layout::create_marker(&*self.fs, &self.path, DELETIONS_PAUSED_FILE).await?;
+            self.pauses_deletions.store(true, Ordering::Release);
             // The lost changes may have committed it.
             set_aside(Pending::Move).await?;
             self.quarantine_reused_names(state).await?;
             marks.finish_accepting_loss(state.revision()).await?;
-            tracing::warn!(
-                revision = state.revision(),
-                "metadata loss accepted; this broker runs no retention or compaction until it is restarted. Check the settings of all topics first, since later changes of them are undone"
-            );
+            tracing::warn!(revision = state.revision(), "metadata loss accepted");
         } else if state.members().len() <= 1 && marks.has_unmarked_replicas().await? {
             // With other members, unlisted replicas are the normal result of being down, and peers
             // detect outdated metadata.
             set_aside(Pending::Keep).await?;
             marks.raise(state.revision()).await;
         }
-        Ok(is_accepted)
+        if self.pauses_deletions() {
+            tracing::warn!(
+                "retention and compaction are paused, because a loss of metadata may have undone changes of topic settings. Check the settings of all topics, then delete {} and restart this broker",
+                self.path.join(DELETIONS_PAUSED_FILE).display()
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether this broker started with the file that pauses retention and compaction.
+    pub(crate) fn pauses_deletions(&self) -> bool {
+        self.pauses_deletions.load(Ordering::Acquire)
     }
 
     /// A directory may be that of a later topic with the name of one that `state` knows.

@@ -233,5 +233,29 @@ fn a_quorum_is_recovered_from_one_survivor() {
         assert!(query(address, "topic segments t")["partitions"][0].is_object());
         let lost = format!("{SERVE} sq-dev-data/broker-1 --join {address}");
         fails(dir, &lost, "recovered without this broker");
+        assert!(applied["outdated"] == false);
+        assert!(!dir.join("sq-dev-data/broker-2/@deletions-paused").exists());
     });
+}
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "edits a real data directory")]
+fn a_recovery_from_outdated_metadata_accepts_its_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, data) = (dir.path(), dir.path().join("data"));
+    let serve = format!("{SERVE} data --bootstrap-cluster");
+    Running::start(dir, &serve, 1).stop();
+    // As if the metadata had once been further.
+    std::fs::create_dir_all(data.join("@revision")).unwrap();
+    std::fs::write(data.join("@revision/1000"), "").unwrap();
+    fails(dir, &serve, "is older than the other files");
+    for (yes, is_accepted) in [("", false), (" --yes", true), (" --yes", true)] {
+        let recover = format!("cluster recover-quorum --json --data-dir data --lost{yes}");
+        let output = sq(dir, &recover).run_to_exit();
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert!(report["outdated"] == true);
+        assert_eq!(data.join("@raft/accept-data-loss").exists(), is_accepted);
+    }
+    Running::start(dir, &serve, 1).stop();
+    assert!(data.join("@deletions-paused").exists());
 }

@@ -12,6 +12,9 @@ use crate::operation::Rejection;
 
 type Values = BTreeMap<String, String>;
 
+/// A key in the report of a broker that pauses retention and compaction. It is no part of the record.
+pub const PAUSES_DELETIONS: &str = "deletions.paused";
+
 /// How much a value keeps. A negative one is unlimited.
 pub fn amount_kept(value: &str) -> u64 {
     value.parse().unwrap_or(u64::MAX)
@@ -28,6 +31,16 @@ impl MetaState {
     #[doc(hidden)]
     pub fn has_reported(&self, broker: BrokerId, values: &Values) -> bool {
         self.reported_defaults.get(&broker) == Some(values) && self.merged(values) == self.defaults
+    }
+
+    /// The current brokers whose last report pauses retention and compaction.
+    #[doc(hidden)]
+    pub fn brokers_pausing_deletions(&self) -> impl Iterator<Item = BrokerId> {
+        let reports = self.reported_defaults.iter();
+        reports
+            .filter(|(_, values)| values.contains_key(PAUSES_DELETIONS))
+            .map(|(broker, _)| *broker)
+            .filter(|broker| !self.is_removed(*broker))
     }
 
     pub(super) fn record_defaults(&mut self, values: &Values) {
@@ -54,7 +67,7 @@ impl MetaState {
     /// The record, with the keys of `values` derived again from the current members' reports.
     fn merged(&self, values: &Values) -> Values {
         let mut record = self.defaults.clone();
-        for key in values.keys() {
+        for key in values.keys().filter(|key| *key != PAUSES_DELETIONS) {
             let reports = self.reported_defaults.iter();
             let most = reports
                 .filter(|(broker, _)| !self.is_removed(**broker))

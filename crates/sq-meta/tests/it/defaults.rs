@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sq_meta::codec::{operation, snapshot};
-use sq_meta::internal::Change;
+use sq_meta::internal::{Change, PAUSES_DELETIONS};
 use sq_meta::{BrokerId, MetaState, Operation, Rejection};
 use uuid::Uuid;
 
@@ -48,6 +48,18 @@ fn the_record_keeps_the_most_that_any_broker_reports() {
     assert_eq!(state.revision(), revision);
     assert_eq!(report(&mut state, 2, "5"), "1000");
     assert_eq!(report(&mut state, 3, "5"), "900");
+}
+
+#[test]
+fn a_pause_lasts_until_the_next_report_and_is_not_recorded() {
+    let (mut state, broker, mut values) = (MetaState::default(), BrokerId(1), values("5"));
+    values.insert(PAUSES_DELETIONS.to_owned(), "1".to_owned());
+    execute(&mut state, Change::ReportDefaults { broker, values }).unwrap();
+    report(&mut state, 2, "5");
+    assert!(state.brokers_pausing_deletions().eq([broker]));
+    assert_eq!(state.defaults().len(), 1);
+    report(&mut state, 1, "5");
+    assert_eq!(state.brokers_pausing_deletions().count(), 0);
 }
 
 #[test]

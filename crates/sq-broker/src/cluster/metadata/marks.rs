@@ -26,8 +26,8 @@ pub(super) fn needs_mark(operation: &Operation) -> bool {
 
 impl<F: FileSystem> Metadata<F> {
     /// Sets aside the files that this metadata may not know, and lets a standalone broker raise the
-    /// marks. Returns whether the metadata has just lost changes, and closes it on failure.
-    pub(crate) async fn adopt(&self, data_dir: &DataDir<F>) -> Result<bool, OpenError> {
+    /// marks. Closes the metadata on failure.
+    pub(crate) async fn adopt(&self, data_dir: &DataDir<F>) -> Result<(), OpenError> {
         let adopted = data_dir
             .set_aside_unknown(&self.state(), self.broker())
             .await;

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use sq_protocol::batch::BatchBuilder;
+use sq_protocol::damage::{DamageCommand, DamageReport};
 
 use super::super::*;
 use crate::topics::Alteration;
@@ -10,6 +11,7 @@ use crate::topics::Alteration;
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
 const RAFT: &str = "/data/@raft";
+const PAUSED: &str = "/data/@deletions-paused";
 const COMPACTED: [(&str, &str); 3] = [
     ("cleanup.policy", "compact"),
     ("segment.bytes", "1024"),
@@ -100,8 +102,10 @@ impl Cluster {
         self.create(1, 1, config).await;
     }
 
+    /// Not counting a pause of deletions.
     async fn set_aside_count(&self) -> usize {
-        self.brokers[&1].set_aside_count().await.unwrap()
+        let broker = &self.brokers[&1];
+        broker.set_aside_count().await.unwrap() - usize::from(broker.topics.are_deletions_paused())
     }
 }
 
@@ -165,13 +169,75 @@ async fn a_lost_change_of_retention_deletes_nothing_with_either_remedy() {
         } else {
             cluster.replace(1, RAFT, &current);
         }
-        cluster.try_boot(1, "").await.unwrap();
-        assert_eq!(cluster.consumer().fetch(0, &[(0, 0)]).await, [[1]]);
-        // The next start resumes retention.
-        cluster.kill(&[1]).await;
+        for _ in 0..2 {
+            cluster.try_boot(1, "").await.unwrap();
+            assert_eq!(cluster.consumer().fetch(0, &[(0, 0)]).await, [[1]]);
+            let count = cluster.brokers[&1].set_aside_count().await.unwrap();
+            assert_eq!(
+                count - cluster.set_aside_count().await,
+                usize::from(accepts)
+            );
+            cluster.kill(&[1]).await;
+        }
+        assert_eq!(cluster.disks[&1].delete_file(PAUSED).is_ok(), accepts);
         cluster.try_boot(1, "").await.unwrap();
         let reader = cluster.partition(1, 0).try_readable().unwrap();
         assert_eq!(reader.start_offset(), u64::from(accepts));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_broker_pauses_the_deletions_of_all_even_while_it_is_down() {
+    let mut cluster = Cluster {
+        settings: "retention_check_interval_ms = 500",
+        ..Cluster::default()
+    };
+    for id in 1..=3 {
+        cluster.boot(&[id]).await;
+    }
+    cluster.kill(&[3]).await;
+    cluster.accept_loss(3, RAFT);
+    cluster.boot(&[3]).await;
+    let config = [("segment.bytes", "1024"), ("retention.bytes", "1")];
+    cluster.create(1, 1, &config).await;
+    cluster.write(0, 0..4).await;
+    cluster.kill(&[3]).await;
+    let start = |c: &Cluster| c.partition(1, 0).try_readable().unwrap().start_offset();
+    assert_eq!(start(&cluster), 0);
+    assert_eq!(cluster.brokers[&1].set_aside_count().await, Some(1));
+
+    cluster.disks[&3].delete_file(PAUSED).unwrap();
+    cluster.boot(&[3]).await;
+    assert!(start(&cluster) > 0);
+    assert_eq!(cluster.brokers[&1].set_aside_count().await, Some(0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_stops_compaction_but_not_the_other_work_on_archives() {
+    for is_standalone in [true, false] {
+        let mut cluster = Cluster::alone(is_standalone, &COMPACTED).await;
+        cluster.kill(&[1]).await;
+        cluster.accept_loss(1, RAFT);
+        cluster.boot(&[1]).await;
+        cluster.write(0, 0..4).await;
+        let cleaned = |c: &Cluster| {
+            let reader = c.partition(1, 0).try_readable().unwrap();
+            reader.view().archive().cleaned
+        };
+        assert_eq!(cleaned(&cluster), 0);
+        let skip = serde_json::json!({
+            "id": 1, "topic": "t", "partition": 0, "offsets": 0..u64::MAX,
+            "dry_run": false, "drops_in_doubt": false
+        });
+        let skip = AdminCommand::Damage(DamageCommand::Skip(serde_json::from_value(skip).unwrap()));
+        cluster.admin::<DamageReport>(&skip).await.unwrap();
+        pass(3).await;
+        assert!(cluster.admin::<DamageReport>(&skip).await.unwrap().is_done);
+
+        cluster.kill(&[1]).await;
+        cluster.disks[&1].delete_file(PAUSED).unwrap();
+        cluster.boot(&[1]).await;
+        assert!(cleaned(&cluster) > 0);
     }
 }
 
