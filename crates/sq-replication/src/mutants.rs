@@ -33,6 +33,12 @@ pub enum Mutant {
     /// Local retention deletes records that the bucket does not have yet.
     #[doc(hidden)]
     DeleteBeforeUpload,
+    /// A replay passes unreadable offsets as if they held no marker.
+    #[doc(hidden)]
+    IgnoreLostMarker,
+    /// A broker starts on metadata that is older than its files.
+    #[doc(hidden)]
+    TrustOldMetadata,
 }
 
 thread_local! {

@@ -18,7 +18,7 @@ use crate::host::Turmoil;
 /// Longer than any request takes, as in a real cluster.
 const DELETE_DELAY_MS: u64 = 1200;
 const MAX_DELAY_MS: u64 = 1000;
-const HEALTHY: Faults = Faults {
+pub(crate) const HEALTHY: Faults = Faults {
     errors: 0.0,
     lost_replies: 0.0,
     corrupt_reads: 0.0,
@@ -50,6 +50,14 @@ thread_local! {
     pub(crate) static CRASHING: Cell<Option<usize>> = const { Cell::new(None) };
     /// The downloads of records.
     pub(crate) static DOWNLOADS: Cell<usize> = const { Cell::new(0) };
+    /// Whether every request that would change the bucket is refused.
+    pub(crate) static IS_READ_ONLY: Cell<bool> = const { Cell::new(false) };
+}
+
+pub(crate) fn healthy_bucket(seed: u64) -> MemoryBucket {
+    let objects = MemoryBucket::new(seed, Arc::new(Turmoil));
+    objects.set_faults(HEALTHY);
+    objects
 }
 
 pub(crate) struct SharedBucket {
@@ -65,10 +73,8 @@ pub(crate) struct SharedBucket {
 impl SharedBucket {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed.rotate_left(16));
-        let objects = MemoryBucket::new(rng.random(), Arc::new(Turmoil));
-        objects.set_faults(HEALTHY);
         Self {
-            objects,
+            objects: healthy_bucket(rng.random()),
             restores: rng.random_ratio(2, 5),
             rng,
             originals: BTreeMap::new(),
@@ -159,11 +165,11 @@ topic.local.retention.bytes = {}",
             }
         });
     }
+}
 
-    pub(crate) fn connect(&self, host: usize) -> Arc<dyn Bucket> {
-        let objects = self.objects.clone();
-        Arc::new(Connection { host, objects })
-    }
+pub(crate) fn connect(objects: &MemoryBucket, host: usize) -> Arc<dyn Bucket> {
+    let objects = objects.clone();
+    Arc::new(Connection { host, objects })
 }
 
 /// One host's access to the bucket.
@@ -174,7 +180,14 @@ struct Connection {
 }
 
 /// Sends a request, and stops at the crash point.
-async fn send<T>(host: usize, request: Request, reply: impl Future<Output = T>) -> T {
+async fn send<T>(
+    host: usize,
+    request: Request,
+    reply: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    if IS_READ_ONLY.get() && !matches!(request, Request::Get | Request::List) {
+        return Err(Error::Failed("access denied".to_owned()));
+    }
     let pass = |moment| async move {
         if CRASH_POINT.get() == Some((request, moment)) {
             tracing::info!("host{host} is at the crash point: {request:?}, {moment:?}");

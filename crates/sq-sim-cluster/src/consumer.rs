@@ -16,6 +16,53 @@ use crate::workload::Workload;
 
 const ABORT_MARKER_KEY: &[u8] = &[0; 4];
 
+/// One batch of a response.
+pub(crate) struct Fetched {
+    pub(crate) bytes: Bytes,
+    pub(crate) header: BatchHeader,
+    pub(crate) records: Vec<Record>,
+    pub(crate) is_aborted: bool,
+}
+
+/// Decodes the batches of a response, and marks those that its aborted list hides.
+pub(crate) fn unpack(partition: TopicPartition, answer: &PartitionData) -> Result<Vec<Fetched>> {
+    let listed = answer.aborted_transactions.iter().flatten();
+    let mut listed: BTreeSet<_> = listed
+        .map(|aborted| (aborted.first_offset, aborted.producer_id.0))
+        .collect();
+    let (mut aborting, mut batches) = (BTreeSet::new(), Vec::new());
+    for bytes in split(answer.records.clone().unwrap_or_default()) {
+        let header = BatchHeader::parse(&bytes).context("no batch header")?;
+        let base = header.base_offset;
+        ensure!(
+            header.crc == checksum(&bytes),
+            "safety: the batch at {partition}:{base} is corrupt"
+        );
+        let records: Vec<Record> = records(&bytes, usize::MAX)
+            .and_then(Iterator::collect)
+            .with_context(|| format!("safety: the batch at {partition}:{base} is malformed"))?;
+        while let Some(&(first_offset, producer)) = listed.first()
+            && first_offset <= header.last_offset()
+        {
+            aborting.insert(producer);
+            listed.pop_first();
+        }
+        let key = records.first().and_then(|marker| marker.key.as_deref());
+        if header.attributes.is_control() && key == Some(ABORT_MARKER_KEY) {
+            aborting.remove(&header.producer_id);
+        }
+        let is_aborted =
+            header.attributes.is_transactional() && aborting.contains(&header.producer_id);
+        batches.push(Fetched {
+            bytes,
+            header,
+            records,
+            is_aborted,
+        });
+    }
+    Ok(batches)
+}
+
 /// What a consumer met since it last moved its position.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counts {
@@ -126,49 +173,28 @@ impl Consumer {
 
     /// Moves through a response, and returns the offsets of its data records.
     fn filter(&mut self, answer: &PartitionData) -> Result<BTreeSet<i64>> {
-        let listed = answer.aborted_transactions.iter().flatten();
-        let mut listed: BTreeSet<_> = listed
-            .map(|aborted| (aborted.first_offset, aborted.producer_id.0))
-            .collect();
-        let (mut aborting, mut fetched) = (BTreeSet::new(), BTreeSet::new());
-        for batch in split(answer.records.clone().unwrap_or_default()) {
-            let (header, records) = self.decode(&batch)?;
-            while let Some(&(first_offset, producer)) = listed.first()
-                && first_offset <= header.last_offset()
-            {
-                aborting.insert(producer);
-                listed.pop_first();
-            }
-            if header.attributes.is_control() {
-                let key = records.first().and_then(|marker| marker.key.as_deref());
-                if key == Some(ABORT_MARKER_KEY) {
-                    aborting.remove(&header.producer_id);
-                }
-            } else {
-                let is_aborted =
-                    header.attributes.is_transactional() && aborting.contains(&header.producer_id);
-                let position = self.position;
-                for record in records.iter().filter(|record| record.offset >= position) {
-                    self.deliver(record, is_aborted)?;
+        let mut fetched = BTreeSet::new();
+        for batch in unpack(self.partition, answer)? {
+            let (header, position) = (batch.header, self.position);
+            ensure!(
+                header.last_offset() >= position,
+                "safety: the batch at {}:{} is out of order",
+                self.partition,
+                header.base_offset
+            );
+            if !header.attributes.is_control() {
+                for record in batch
+                    .records
+                    .iter()
+                    .filter(|record| record.offset >= position)
+                {
+                    self.deliver(record, batch.is_aborted)?;
                     fetched.insert(record.offset);
                 }
             }
             self.position = header.last_offset() + 1;
         }
         Ok(fetched)
-    }
-
-    fn decode(&self, batch: &Bytes) -> Result<(BatchHeader, Vec<Record>)> {
-        let header = BatchHeader::parse(batch).context("no batch header")?;
-        let (partition, base) = (self.partition, header.base_offset);
-        ensure!(
-            header.crc == checksum(batch) && header.last_offset() >= self.position,
-            "safety: the batch at {partition}:{base} is corrupt or out of order"
-        );
-        let records = records(batch, usize::MAX)
-            .and_then(Iterator::collect)
-            .with_context(|| format!("safety: the batch at {partition}:{base} is malformed"))?;
-        Ok((header, records))
     }
 
     fn deliver(&mut self, record: &Record, is_aborted: bool) -> Result<()> {

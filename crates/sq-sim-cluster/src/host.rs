@@ -71,6 +71,9 @@ pub(crate) struct Layout {
     racks: &'static str,
     disk_bytes: Vec<u64>,
     peer_ports: RefCell<Vec<u16>>,
+    /// The number of consecutive hosts that form one cluster.
+    cluster_size: usize,
+    is_standalone: bool,
 }
 
 impl Layout {
@@ -84,11 +87,26 @@ impl Layout {
     }
 
     pub(crate) fn with(racks: &'static str, disk_bytes: Vec<u64>) -> Rc<Self> {
+        Rc::new(Self::cluster(racks, disk_bytes))
+    }
+
+    /// The hosts of two clusters of this size, or of two standalone brokers.
+    pub(crate) fn twins(cluster_size: usize, is_standalone: bool) -> Rc<Self> {
         Rc::new(Self {
+            cluster_size,
+            is_standalone,
+            ..Self::cluster("", vec![64 << 20; 2 * cluster_size])
+        })
+    }
+
+    fn cluster(racks: &'static str, disk_bytes: Vec<u64>) -> Self {
+        Self {
             racks,
             peer_ports: RefCell::new(vec![FIRST_PEER_PORT; disk_bytes.len()]),
+            cluster_size: disk_bytes.len(),
+            is_standalone: false,
             disk_bytes,
-        })
+        }
     }
 
     pub(crate) fn hosts(&self) -> usize {
@@ -105,11 +123,16 @@ pub(crate) struct Host {
     pub(crate) lost_data: Cell<bool>,
     /// Whether the next process runs a restore instead of a broker.
     pub(crate) is_restoring: Cell<bool>,
+    /// The cluster to restore, if the bucket may have several.
+    pub(crate) restore_source: RefCell<Option<String>>,
+    pub(crate) restore_error: RefCell<Option<anyhow::Error>>,
     pub(crate) sigterm: Notify,
     pub(crate) clock: Arc<HostClock>,
-    settings: String,
-    bucket: Option<Arc<dyn Bucket>>,
-    index: usize,
+    /// The next process starts with these three.
+    pub(crate) settings: RefCell<String>,
+    pub(crate) bucket: RefCell<Option<Arc<dyn Bucket>>>,
+    pub(crate) directory_id: Cell<Option<u64>>,
+    pub(crate) index: usize,
     layout: Rc<Layout>,
     /// The free space that a fault has taken away.
     withheld_bytes: Cell<u64>,
@@ -141,9 +164,12 @@ impl Host {
             lost_data: Cell::new(false),
             sigterm: Notify::new(),
             clock: Arc::default(),
-            settings,
-            bucket,
+            settings: RefCell::new(settings),
+            bucket: RefCell::new(bucket),
+            directory_id: Cell::new(None),
             is_restoring: Cell::new(false),
+            restore_source: RefCell::default(),
+            restore_error: RefCell::default(),
             index,
             layout,
             withheld_bytes: Cell::new(0),
@@ -191,9 +217,11 @@ impl Host {
 
     /// One process. It may fail to start under faults; the simulation then restarts it.
     pub(crate) async fn run(self: Rc<Self>) -> turmoil::Result {
-        if let Some(bucket) = self.bucket.clone().filter(|_| self.is_restoring.get()) {
+        let bucket = self.bucket.borrow().clone();
+        if let Some(bucket) = bucket.filter(|_| self.is_restoring.get()) {
             if let Err(error) = Box::pin(self.restore(bucket)).await {
                 tracing::warn!("the restore failed: {error:#}");
+                self.restore_error.replace(Some(error));
             }
         } else if let Err(error) = Box::pin(self.serve()).await {
             tracing::warn!("broker exited: {error:#}");
@@ -207,7 +235,7 @@ impl Host {
             fs: Arc::new(Journal::default().wrap(fs)),
             clock: self.clock.clone(),
             bucket,
-            cluster_id: None,
+            cluster_id: self.restore_source.borrow().clone(),
             manifest: None,
             allows_missing: false,
         };
@@ -218,20 +246,28 @@ impl Host {
         Ok(())
     }
 
-    async fn serve(&self) -> anyhow::Result<()> {
-        let mut settings = Settings::from_toml(&self.settings)?;
-        settings.cluster.bootstrap = self.name == name(0) && !self.lost_data.get();
+    fn join_cluster(&self, settings: &mut Settings) {
+        settings.cluster.bootstrap = self.index == 0 && !self.lost_data.get();
         settings.cluster.rack = self.rack().map(str::to_owned);
+        let size = self.layout.cluster_size;
         for (index, port) in self.layout.peer_ports.borrow().iter().enumerate() {
             if index == self.index {
                 settings.cluster.peer_listen = Some(HostPort::new("0.0.0.0", *port));
-            } else {
+            } else if index / size == self.index / size {
                 settings
                     .cluster
                     .join
                     .push(HostPort::new(name(index), *port));
             }
         }
+    }
+
+    async fn serve(&self) -> anyhow::Result<()> {
+        let mut settings = Settings::from_toml(&self.settings.borrow())?;
+        if !self.layout.is_standalone {
+            self.join_cluster(&mut settings);
+        }
+        settings.remote.directory_id = self.directory_id.get();
         settings.inline_decoding = true;
         // Small enough for frequent journal checkpoints and some backpressure.
         settings.journal.max_bytes = 16_384 << self.rng.borrow_mut().random_range(0..4);
@@ -249,7 +285,7 @@ impl Host {
             rng: StdRng::seed_from_u64(self.rng.borrow_mut().random()),
         };
         let advertised = HostPort::new(&self.name, CLIENT_PORT);
-        let (env, bucket) = (env.with_journal(), self.bucket.clone());
+        let (env, bucket) = (env.with_journal(), self.bucket.borrow().clone());
         let broker =
             Broker::start_with_bucket(settings, advertised, env, Arc::new(Turmoil), bucket).await?;
         self.broker.replace(Arc::downgrade(&broker));

@@ -1,6 +1,9 @@
 //! Runs whole sq clusters under deterministic simulation. Start it through `.ci/simulate`, which
 //! sets the build flag that makes a seed reproducible.
 
+// Proving that a connection can be spawned goes deeper than the default.
+#![recursion_limit = "256"]
+
 mod applications;
 mod bucket;
 mod client;
@@ -9,8 +12,10 @@ mod faults;
 mod history;
 mod host;
 mod invariants;
+mod mistakes;
 mod producer;
 mod scenarios;
+mod seed;
 mod spread;
 mod tiering;
 mod trace;
@@ -24,19 +29,23 @@ use clap::Parser;
 use sq_replication::mutants::{self, Mutant};
 use sq_sim::{Clock, SystemClock};
 
+use crate::seed::{Family, Seed};
+
 const FULL_LOG: &str = "info,openraft=off,turmoil=off,sq_sim_cluster=debug";
 /// Planted bugs, with the first seed and the step of the seeds that look for each.
-const BUGS: [(Mutant, u64, usize); 10] = [
-    (Mutant::ReadLocalEnd, 3, 7),
-    (Mutant::EarlyDuplicateAck, 3, 7),
-    (Mutant::SealAtSwitch, 3, 7),
-    (Mutant::WipedReplicaVotes, 1, 50),
-    (Mutant::FenceInMemory, 0, 50),
-    (Mutant::InclusiveStableOffset, 4, 7),
-    (Mutant::ForgetAbortedRanges, 4, 7),
-    (Mutant::StaleMarkerEnds, 25, 50),
-    (Mutant::EarlyTombstoneDrop, 4, 7),
-    (Mutant::DeleteBeforeUpload, 8, 7),
+const BUGS: [(Mutant, Seed, usize); 12] = [
+    (Mutant::ReadLocalEnd, Seed::fault(3), 7),
+    (Mutant::EarlyDuplicateAck, Seed::fault(3), 7),
+    (Mutant::SealAtSwitch, Seed::fault(3), 7),
+    (Mutant::WipedReplicaVotes, Seed::fault(1), 50),
+    (Mutant::FenceInMemory, Seed::fault(0), 50),
+    (Mutant::InclusiveStableOffset, Seed::fault(4), 7),
+    (Mutant::ForgetAbortedRanges, Seed::fault(4), 7),
+    (Mutant::StaleMarkerEnds, Seed::fault(25), 50),
+    (Mutant::EarlyTombstoneDrop, Seed::fault(4), 7),
+    (Mutant::DeleteBeforeUpload, Seed::fault(8), 7),
+    (Mutant::IgnoreLostMarker, Seed::mistake(46), 32),
+    (Mutant::TrustOldMetadata, Seed::mistake(2), 32),
 ];
 
 #[derive(Parser)]
@@ -50,10 +59,14 @@ enum Command {
         /// Start no seed after this many seconds
         #[arg(long)]
         seconds: Option<u64>,
+        /// Run the seeds of one family instead of both
+        #[arg(long)]
+        only: Option<Family>,
     },
     /// Run one seed and print its log
     Replay {
-        seed: u64,
+        /// A number, with an `m` in front for a mistake
+        seed: Seed,
         #[arg(long, default_value = FULL_LOG)]
         filter: String,
         /// Plant the bug with this index
@@ -70,26 +83,36 @@ fn main() -> Result<()> {
             first,
             count,
             seconds,
-        } => seeds(first, count, seconds.unwrap_or(u64::MAX)),
+            only,
+        } => seeds(first, count, seconds.unwrap_or(u64::MAX), only),
         Command::Replay { seed, filter, bug } => {
             trace::install(&filter);
             let bug = bug
                 .map(|index| BUGS.get(index).context("no such bug"))
                 .transpose()?
                 .map(|bug| bug.0);
-            let endless_session = seed.is_multiple_of(5).then_some(Mutant::EndlessSession);
-            mutants::plant(bug.into_iter().chain(endless_session).collect());
-            let (records, segments, moves) = scenarios::run(seed)?;
-            println!("checked {records} records, {segments} sealed segments and {moves} moves");
-            Ok(())
+            replay(seed, bug)
         }
         Command::SelfTest => self_test(),
     }
 }
 
+fn replay(Seed(family, seed): Seed, bug: Option<Mutant>) -> Result<()> {
+    if family == Family::Mistakes {
+        mutants::plant(bug.into_iter().collect());
+        println!("checked {} records", mistakes::run(seed)?);
+        return Ok(());
+    }
+    let endless_session = seed.is_multiple_of(5).then_some(Mutant::EndlessSession);
+    mutants::plant(bug.into_iter().chain(endless_session).collect());
+    let (records, segments, moves) = scenarios::run(seed)?;
+    println!("checked {records} records, {segments} sealed segments and {moves} moves");
+    Ok(())
+}
+
 /// Runs a seed and returns its log. Each run is a process of its own, because tokio numbers tasks
 /// per process and drops those of a crashed host in an order that depends on their numbers.
-fn run(seed: u64, filter: &str, bug: Option<usize>) -> Result<Vec<u8>> {
+fn run(seed: Seed, filter: &str, bug: Option<usize>) -> Result<Vec<u8>> {
     let output = std::process::Command::new(std::env::current_exe()?)
         .args(["replay", &seed.to_string(), "--filter", filter])
         .args(bug.map(|bug| format!("--bug={bug}")))
@@ -104,7 +127,8 @@ fn run(seed: u64, filter: &str, bug: Option<usize>) -> Result<Vec<u8>> {
     Ok(output.stdout)
 }
 
-fn seeds(first: u64, count: u64, seconds: u64) -> Result<()> {
+fn seeds(first: u64, count: u64, seconds: u64, only: Option<Family>) -> Result<()> {
+    let families = only.map_or(vec![Family::Faults, Family::Mistakes], |only| vec![only]);
     let (next, began) = (AtomicU64::new(0), SystemClock.now());
     let [passed, failed] = [0; 2].map(AtomicUsize::new);
     let work = || {
@@ -112,12 +136,14 @@ fn seeds(first: u64, count: u64, seconds: u64) -> Result<()> {
             && let index = next.fetch_add(1, Relaxed)
             && index < count
         {
-            let seed = first.wrapping_add(index);
-            if let Err(error) = run(seed, "off", None) {
-                failed.fetch_add(1, Relaxed);
-                println!("{error:#}; reproduce with: bash .ci/simulate replay {seed}");
-            } else {
-                passed.fetch_add(1, Relaxed);
+            for family in &families {
+                let seed = Seed(*family, first.wrapping_add(index));
+                if let Err(error) = run(seed, "off", None) {
+                    failed.fetch_add(1, Relaxed);
+                    println!("{error:#}; reproduce with: bash .ci/simulate replay {seed}");
+                } else {
+                    passed.fetch_add(1, Relaxed);
+                }
             }
         }
     };
@@ -132,14 +158,16 @@ fn seeds(first: u64, count: u64, seconds: u64) -> Result<()> {
 }
 
 fn self_test() -> Result<()> {
-    for seed in 0..20 {
+    // A step of 19 meets other mistakes on other kinds of brokers.
+    let mistakes = (0..8).map(|index| Seed::mistake(19 * index));
+    for seed in (0..14).map(Seed::fault).chain(mistakes) {
         ensure!(
             run(seed, FULL_LOG, None)? == run(seed, FULL_LOG, None)?,
             "seed {seed} is not reproducible"
         );
     }
-    println!("20 seeds reproduce their logs byte for byte");
-    for (index, (bug, first, step)) in BUGS.into_iter().enumerate() {
+    println!("22 seeds reproduce their logs byte for byte");
+    for (index, (bug, Seed(family, first), step)) in BUGS.into_iter().enumerate() {
         let violation = |seed| {
             Some((
                 seed,
@@ -151,6 +179,7 @@ fn self_test() -> Result<()> {
         let (seed, error) = (first..)
             .step_by(step)
             .take(300)
+            .map(|number| Seed(family, number))
             .find_map(violation)
             .with_context(|| format!("{bug:?} was not caught"))?;
         run(seed, "off", None)

@@ -12,7 +12,7 @@ use sq_meta::MetaState;
 use sq_remote::{Keys, Manifest, ObjectKey};
 use sq_sim::{Clock, Stop};
 
-use crate::bucket::{CRASHING, DOWNLOADS, Request, SharedBucket};
+use crate::bucket::{CRASHING, DOWNLOADS, HEALTHY, Request, SharedBucket};
 use crate::client::{Client, TopicPartition, events, retry};
 use crate::consumer::Consumer;
 use crate::history::{PARTITIONS, TABLE, TRIMMED_TABLE};
@@ -175,7 +175,15 @@ impl World {
         first.is_restoring.set(true);
         self.bucket()?.crash_at(&[Copy, Copy, Delete, Get, List]);
         self.restart(0)?;
+        // Each attempt reads every copy back, and unlike S3's client this bucket retries no request.
+        // A large restore therefore needs the errors to end.
+        let until = self.sim.elapsed() + Duration::from_secs(10);
+        self.wait_for("the first attempts to restore", |world| {
+            !first.is_restoring.get() || world.sim.elapsed() >= until
+        })?;
+        self.bucket()?.objects.set_faults(HEALTHY);
         self.wait_for("the restore", |_| !first.is_restoring.get())?;
+        self.bucket()?.make_unreliable();
         let stop = Stop::ALL.choose(&mut self.bucket()?.rng);
         self.crash(0, *stop.context("no stop")?, Duration::ZERO)?;
         if self.has_applications {

@@ -1,6 +1,7 @@
 //! A simulated cluster that a scenario steps through virtual time.
 
 use std::cell::RefCell;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,7 +14,7 @@ use sq_meta::{BrokerId, MetaState, Partition, PartitionId};
 use sq_sim::Stop;
 use tokio::sync::mpsc;
 
-use crate::bucket::SharedBucket;
+use crate::bucket::{SharedBucket, connect};
 use crate::client::{TOPIC, TopicPartition, events};
 use crate::history::PARTITIONS;
 use crate::host::{Host, Layout, name, settings};
@@ -40,6 +41,9 @@ pub(crate) struct World {
     pub(crate) checked: Checked,
     /// Whether the scenario runs transactions and compaction.
     pub(crate) has_applications: bool,
+    /// Whether each change of the metadata is checked against the disks. An operator's mistake
+    /// would fail those checks by itself.
+    pub(crate) checks_storage: bool,
     /// When each host starts again if its process has ended.
     restart_at: Vec<Option<Duration>>,
     jobs: mpsc::UnboundedSender<Job>,
@@ -56,10 +60,22 @@ impl World {
     pub(crate) fn start_on(
         seed: u64,
         layout: &Rc<Layout>,
-        mut bucket: Option<SharedBucket>,
+        bucket: Option<SharedBucket>,
         partitions: i32,
         factor: i16,
     ) -> Result<Self> {
+        let mut world = Self::new(seed, layout, bucket);
+        world.wait_for("all brokers to start", |world| {
+            world.hosts.iter().all(|host| host.broker().is_some())
+        })?;
+        world.run_for(Duration::from_millis(500))?;
+        world.spawn(|workload| workload.create(partitions, factor));
+        world.join("topic creation")?;
+        Ok(world)
+    }
+
+    /// The hosts start at the first step.
+    pub(crate) fn new(seed: u64, layout: &Rc<Layout>, mut bucket: Option<SharedBucket>) -> Self {
         let count = layout.hosts();
         let mut rng = StdRng::seed_from_u64(seed);
         sq_meta::simulation::set_seed(Some(rng.random()));
@@ -78,7 +94,9 @@ impl World {
                     index,
                     Rc::clone(layout),
                     settings.clone(),
-                    bucket.as_ref().map(|bucket| bucket.connect(index)),
+                    bucket
+                        .as_ref()
+                        .map(|bucket| connect(&bucket.objects, index)),
                     rng.random(),
                 ))
             })
@@ -93,7 +111,7 @@ impl World {
             }
             Ok(())
         });
-        let mut world = Self {
+        Self {
             sim,
             rng,
             hosts,
@@ -104,17 +122,11 @@ impl World {
             bucket,
             checked: Checked::default(),
             has_applications: false,
+            checks_storage: true,
             restart_at: vec![None; count],
             jobs,
             failure: Rc::default(),
-        };
-        world.wait_for("all brokers to start", |world| {
-            world.hosts.iter().all(|host| host.broker().is_some())
-        })?;
-        world.run_for(Duration::from_millis(500))?;
-        world.spawn(|workload| workload.create(partitions, factor));
-        world.join("topic creation")?;
-        Ok(world)
+        }
     }
 
     pub(crate) fn spawn<T: Future<Output = Result<()>> + 'static>(
@@ -180,6 +192,7 @@ impl World {
             }
             let state = host
                 .broker()
+                .filter(|_| self.checks_storage)
                 .and_then(|broker| Some(broker.cluster()?.state()));
             if let Some(state) = state.filter(|state| state.revision() > self.state.revision()) {
                 self.invariants.check(&state, &self.hosts)?;
@@ -225,6 +238,21 @@ impl World {
         stop.strike(&host.disk.borrow());
         let at = self.restart_at.get_mut(index).context("no such host")?;
         *at = (*at).max(Some(self.sim.elapsed().saturating_add(down_for)));
+        Ok(())
+    }
+
+    /// Sends SIGTERM, and waits for the brokers to exit. They stay off.
+    pub(crate) fn shut_down(&mut self, hosts: Range<usize>) -> Result<()> {
+        for index in hosts {
+            let host = self.host(index)?;
+            tracing::info!("stopping {}", host.name);
+            *self.restart_at.get_mut(index).context("no such host")? = Some(Duration::MAX);
+            host.sigterm.notify_waiters();
+            let deadline = self.sim.elapsed() + Duration::from_secs(10);
+            while host.broker().is_some() && self.sim.elapsed() < deadline {
+                self.step()?;
+            }
+        }
         Ok(())
     }
 

@@ -46,6 +46,10 @@ impl<F: FileSystem> DataDir<F> {
 impl<F: FileSystem> RevisionMarks<F> {
     /// The lowest revision with which the broker may start.
     pub(crate) async fn required(&self) -> io::Result<u64> {
+        #[cfg(feature = "mutants")]
+        if sq_replication::mutants::Mutant::TrustOldMetadata.is_planted() {
+            return Ok(0);
+        }
         let mut all = self.read(&self.data_dir).await?;
         all.extend(self.read(&self.catalog_dir()).await?);
         let highest = all.into_iter().max().unwrap_or(0);

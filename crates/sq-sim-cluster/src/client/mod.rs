@@ -1,6 +1,7 @@
 //! A minimal Kafka client. It stays with a broker until that fails it, like a client with stale
 //! metadata.
 
+mod admin;
 mod transactions;
 
 use std::fmt;
@@ -12,7 +13,7 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 use sq_protocol::backup::{Backup, Uploads};
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest};
+use sq_protocol::cluster_admin::AdminCommand;
 use sq_sim::Clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use turmoil::net::TcpStream;
@@ -42,7 +43,7 @@ macro_rules! retry {
 }
 pub(crate) use retry;
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TopicPartition {
     pub(crate) topic: &'static str,
     pub(crate) index: i32,
@@ -74,6 +75,7 @@ pub(crate) struct Client {
     pub(crate) host: usize,
     /// Whether a request got no answer, and so may still take effect.
     pub(crate) has_unanswered: bool,
+    pub(crate) timeout: Duration,
     connection: Option<TcpStream>,
     last_request: Bytes,
     timed_out: bool,
@@ -146,6 +148,7 @@ impl Client {
             hosts,
             host,
             has_unanswered: false,
+            timeout: TIMEOUT,
             connection: None,
             last_request: Bytes::new(),
             timed_out: false,
@@ -203,7 +206,7 @@ impl Client {
         if frame != self.last_request {
             self.waits = 0;
         }
-        let response = tokio::time::timeout(TIMEOUT, self.exchange(&frame)).await;
+        let response = tokio::time::timeout(self.timeout, self.exchange(&frame)).await;
         self.last_request = frame;
         self.has_unanswered |= !matches!(response, Ok(Ok(_)));
         let mut response = response??;
@@ -232,12 +235,25 @@ impl Client {
         factor: i16,
         configs: &[(&'static str, String)],
     ) -> Result<()> {
-        use kafka::create_topics_request::{CreatableTopic, CreatableTopicConfig};
         let common = [
             ("min.insync.replicas", "2".to_owned()),
             ("retention.ms", RETENTION_MS.to_string()),
         ];
-        let configs = configs.iter().cloned().chain(common).map(|(name, value)| {
+        let configs = [configs, &common].concat();
+        self.create_topic_with(name, partitions, factor, &configs)
+            .await
+    }
+
+    /// Creates a topic that has only these settings.
+    pub(crate) async fn create_topic_with(
+        &mut self,
+        name: &'static str,
+        partitions: i32,
+        factor: i16,
+        configs: &[(&'static str, String)],
+    ) -> Result<()> {
+        use kafka::create_topics_request::{CreatableTopic, CreatableTopicConfig};
+        let configs = configs.iter().cloned().map(|(name, value)| {
             CreatableTopicConfig::default()
                 .with_name(name.into())
                 .with_value(Some(value.into()))
@@ -348,13 +364,15 @@ impl Client {
     }
 
     pub(crate) async fn upload(&mut self) -> Result<Uploads> {
-        let request = ClusterAdminRequest::of(&AdminCommand::Upload { request: 0 });
-        self.call(0, request).await?.result()
+        self.admin(&AdminCommand::Upload { request: 0 })
+            .await?
+            .result()
     }
 
     pub(crate) async fn write_manifest(&mut self) -> Result<Backup> {
-        let request = ClusterAdminRequest::of(&AdminCommand::WriteManifest { take_over: false });
-        self.call(0, request).await?.result()
+        self.admin(&AdminCommand::WriteManifest { take_over: false })
+            .await?
+            .result()
     }
 
     pub(crate) async fn find_coordinator(&mut self) -> Result<()> {

@@ -202,6 +202,10 @@ impl PartitionState {
 
     /// Moves on to `offset`. The batches up to there, if any, are damaged, lost or deleted.
     pub(crate) fn skip_to(&mut self, offset: u64) {
+        #[cfg(feature = "mutants")]
+        if sq_replication::mutants::Mutant::IgnoreLostMarker.is_planted() {
+            self.end_offset = self.end_offset.max(offset);
+        }
         if offset > self.end_offset {
             self.transactions.skip(self.end_offset..offset);
             self.end_offset = offset;

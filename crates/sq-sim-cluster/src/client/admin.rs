@@ -1,0 +1,92 @@
+//! The requests of an operator. Each takes "already done" for a success.
+
+use anyhow::{Context, Result};
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages as kafka;
+use kafka_protocol::protocol::StrBytes;
+use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
+
+use super::{Client, TopicPartition, check};
+
+const EARLIEST_LOCAL: i64 = -4;
+
+fn check_unless(error_code: i16, is_done: ResponseError) -> Result<()> {
+    check(if error_code == is_done.code() {
+        0
+    } else {
+        error_code
+    })
+}
+
+impl Client {
+    pub(crate) async fn admin(&mut self, command: &AdminCommand) -> Result<ClusterAdminResponse> {
+        self.call(0, ClusterAdminRequest::of(command)).await
+    }
+
+    pub(crate) async fn delete_topic(&mut self, topic: TopicPartition) -> Result<()> {
+        let request = kafka::DeleteTopicsRequest::default()
+            .with_timeout_ms(5000)
+            .with_topic_names(vec![topic.name()]);
+        let response = self.call(4, request).await?;
+        let answer = response.responses.first().context("no topic")?;
+        check_unless(answer.error_code, ResponseError::UnknownTopicOrPartition)
+    }
+
+    pub(crate) async fn create_partitions(
+        &mut self,
+        topic: TopicPartition,
+        count: i32,
+    ) -> Result<()> {
+        let topic = kafka::create_partitions_request::CreatePartitionsTopic::default()
+            .with_name(topic.name())
+            .with_count(count)
+            .with_assignments(None);
+        let request = kafka::CreatePartitionsRequest::default()
+            .with_timeout_ms(5000)
+            .with_topics(vec![topic]);
+        let response = self.call(2, request).await?;
+        let answer = response.results.first().context("no topic")?;
+        check_unless(answer.error_code, ResponseError::InvalidPartitions)
+    }
+
+    pub(crate) async fn alter_topic(
+        &mut self,
+        topic: TopicPartition,
+        key: &'static str,
+        value: &str,
+    ) -> Result<()> {
+        use kafka::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
+        let config = AlterableConfig::default()
+            .with_name(key.into())
+            .with_value(Some(value.to_owned().into()));
+        let resource = AlterConfigsResource::default()
+            .with_resource_type(2)
+            .with_resource_name(StrBytes::from_static_str(topic.topic))
+            .with_configs(vec![config]);
+        let request =
+            kafka::IncrementalAlterConfigsRequest::default().with_resources(vec![resource]);
+        let response = self.call(1, request).await?;
+        check(response.responses.first().context("no topic")?.error_code)
+    }
+
+    /// The first offset that the brokers have.
+    pub(crate) async fn local_start(&mut self, partition: TopicPartition) -> Result<i64> {
+        use kafka::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
+        let wanted = ListOffsetsPartition::default()
+            .with_partition_index(partition.index)
+            .with_timestamp(EARLIEST_LOCAL);
+        let wanted = ListOffsetsTopic::default()
+            .with_name(partition.name())
+            .with_partitions(vec![wanted]);
+        let request = kafka::ListOffsetsRequest::default()
+            .with_replica_id((-1).into())
+            .with_topics(vec![wanted]);
+        let response = self.call(8, request).await?;
+        let answer = response
+            .topics
+            .first()
+            .and_then(|topic| topic.partitions.first())
+            .context("no partition")?;
+        check(answer.error_code).map(|()| answer.offset)
+    }
+}
