@@ -130,7 +130,7 @@ groups:
         expr: sq_set_aside_directories > 0
         labels: {severity: warning}
         annotations:
-          summary: The broker keeps files that its metadata does not list and that may hold records; see Outdated metadata in the operations manual
+          summary: The broker keeps files that its metadata does not list, or deletions are paused after a loss of metadata; see Outdated metadata in the operations manual
       - alert: SqTransactionalIdsEvictedEarly
         expr: increase(sq_transactional_id_evictions_total[10m]) > 0 and sq_transactional_id_evicted_idle_seconds < 24 * 3600
         labels: {severity: warning}

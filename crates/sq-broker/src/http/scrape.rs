@@ -61,7 +61,7 @@ pub(super) async fn collect<F: FileSystem>(
         scrape.storage(usage, viewer);
     }
     if let Some(count) = set_aside.flatten() {
-        let help = "Replicas and directories that the metadata did not list, and that wait for an operator";
+        let help = "Replicas and directories that the metadata did not list, plus one while deletions are paused";
         scrape.out.gauge("set_aside_directories", help, count);
     }
     scrape.out.gauge(

@@ -74,7 +74,8 @@ impl<F: FileSystem> Tiering<F> {
         }
         term.copies = term.copies.min(stored.len());
         let expired = collector.observe(newest, now, self.delete_delay());
-        if standing != Standing::Own {
+        // Metadata that has lost changes would take the objects of the lost topics for garbage.
+        if standing != Standing::Own || self.topics()?.are_deletions_paused() {
             collector.own_since = None;
             return Ok(());
         }

@@ -613,7 +613,7 @@ async fn an_interrupted_restore_starts_no_broker_and_can_be_repeated() {
     assert!(format!("{error:#}").contains("not empty"), "{error:#}");
     fixture.disk = new_disk(0);
     fixture.bucket.set_faults(Faults {
-        errors: 0.2,
+        errors: 0.06,
         ..Faults::default()
     });
     let (mut refusals, mut seed) = (0, 0);

@@ -275,6 +275,18 @@ async fn a_copied_directory_deletes_nothing_until_it_takes_over() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn nothing_leaves_the_bucket_while_deletions_are_paused() {
+    let mut fixture = Fixture::uploaded(15, &[]).await;
+    let pause = format!("{DIR}/@deletions-paused");
+    fixture.disk.write_file(pause, "").unwrap();
+    fixture.restart_with(Arc::new(SystemClock), |_| {}).await;
+    let objects = fixture.keys("/data/");
+    fixture.delete_topic().await;
+    pass(40).await;
+    assert_eq!(fixture.keys("/data/"), objects);
+}
+
+#[tokio::test(start_paused = true)]
 async fn restore_points_stay_for_the_delete_delay_and_restarts_do_not_extend_it() {
     let mut fixture = Fixture::uploaded(8, &[]).await;
     // The wall clock of a paused runtime stands still, and after a restart it is all that there is.
