@@ -33,6 +33,9 @@ pub enum Mutant {
     /// Local retention deletes records that the bucket does not have yet.
     #[doc(hidden)]
     DeleteBeforeUpload,
+    /// Local retention takes the metadata's word that the bucket has the records.
+    #[doc(hidden)]
+    EvictUnseen,
     /// A replay passes unreadable offsets as if they held no marker.
     #[doc(hidden)]
     IgnoreLostMarker,

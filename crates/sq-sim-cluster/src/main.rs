@@ -1,9 +1,6 @@
 //! Runs whole sq clusters under deterministic simulation. Start it through `.ci/simulate`, which
 //! sets the build flag that makes a seed reproducible.
 
-// Proving that a connection can be spawned goes deeper than the default.
-#![recursion_limit = "256"]
-
 mod applications;
 mod bucket;
 mod client;
@@ -33,7 +30,7 @@ use crate::seed::{Family, Seed};
 
 const FULL_LOG: &str = "info,openraft=off,turmoil=off,sq_sim_cluster=debug";
 /// Planted bugs, with the first seed and the step of the seeds that look for each.
-const BUGS: [(Mutant, Seed, usize); 12] = [
+const BUGS: [(Mutant, Seed, usize); 13] = [
     (Mutant::ReadLocalEnd, Seed::fault(3), 7),
     (Mutant::EarlyDuplicateAck, Seed::fault(3), 7),
     (Mutant::SealAtSwitch, Seed::fault(3), 7),
@@ -44,6 +41,7 @@ const BUGS: [(Mutant, Seed, usize); 12] = [
     (Mutant::StaleMarkerEnds, Seed::fault(25), 50),
     (Mutant::EarlyTombstoneDrop, Seed::fault(4), 7),
     (Mutant::DeleteBeforeUpload, Seed::fault(8), 7),
+    (Mutant::EvictUnseen, Seed::mistake(0), 16),
     (Mutant::IgnoreLostMarker, Seed::mistake(46), 32),
     (Mutant::TrustOldMetadata, Seed::mistake(2), 32),
 ];

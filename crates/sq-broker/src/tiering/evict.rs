@@ -22,6 +22,11 @@ impl<F: FileSystem> Upload<'_, F> {
         else {
             return Ok(Done::Fully);
         };
+        #[cfg(feature = "mutants")]
+        if sq_replication::mutants::Mutant::EvictUnseen.is_planted() {
+            partition.evict(self.archive, &eviction).await?;
+            return Ok(Done::Partly);
+        }
         tiering.check_writer().await?;
         for object in &eviction.objects {
             let _permit = tiering.verifications.acquire().await?;
