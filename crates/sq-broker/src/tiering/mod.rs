@@ -1,7 +1,7 @@
 //! Tiered storage and backup.
 //!
 //! Each **leader** uploads its partitions ([`upload`]), checks their objects ([`verify`]) and applies
-//! local retention ([`evict`]), when [`plan`] says so. The **controller** writes [`manifests`] and
+//! local retention ([`evict`]), when [`progress`] says so. The **controller** writes [`manifests`] and
 //! deletes the objects that nothing lists ([`garbage`]). All of them first check that the bucket has
 //! no other [`writer`]. [`restore`] builds a data directory or a topic from a manifest.
 
@@ -9,6 +9,7 @@ mod evict;
 mod garbage;
 mod manifests;
 mod plan;
+mod progress;
 pub(crate) mod restore;
 #[cfg(test)]
 mod tests;
@@ -43,7 +44,8 @@ use crate::coordinator::{GROUPS_KIND, GroupCoordinator};
 use crate::partition::Partition;
 use crate::topics::{Topic, TopicMap, Topics};
 use manifests::ManifestState;
-use plan::{Job, Log, Progress};
+use plan::{Job, Log};
+use progress::Progress;
 use writer::Writer;
 
 const MAX_UPLOADS: usize = 16;

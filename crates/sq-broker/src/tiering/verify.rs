@@ -16,7 +16,8 @@ use sq_sim::FileSystem;
 use sq_util::throttle::Throttle;
 
 use super::Tiering;
-use super::plan::{FIRST_CHECK_WITHIN, Job};
+use super::plan::Job;
+use super::progress::FIRST_CHECK_WITHIN;
 use super::upload::Upload;
 use crate::partition::ReadError;
 
