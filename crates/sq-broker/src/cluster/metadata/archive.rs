@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use futures_util::future::BoxFuture;
 use sq_replication::ReplicaError;
 use sq_replication::internal::{ArchiveStore, Sweeper};
 use sq_sim::{Clock, FileSystem};
@@ -80,7 +81,8 @@ impl<F: FileSystem> Metadata<F> {
         {
             return Ok(None);
         }
-        let open = || {
+        // Every read awaits this. With its type, spawning one would exceed the compiler's recursion limit.
+        let open = || -> BoxFuture<'_, _> {
             Box::pin(Sweeper::open(
                 Arc::clone(fs),
                 Arc::clone(clock),
