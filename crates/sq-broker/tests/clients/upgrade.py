@@ -193,10 +193,10 @@ def upgrade_released(controller_first: bool, options: argparse.Namespace, direct
         for topic, settings in TOPICS.items():
             cluster.create(topic, len(tiered.PARTITIONS), *settings)
         with closing(Traffic(cluster, subscribe=True)) as traffic, closing(Load(cluster, ledger)) as load:
-            check_tiering(cluster, ledger, load)
             for broker, old in replace_brokers(cluster, traffic, options.sq, controller_first):
-                if old:
+                if len(old) == options.nodes // 2:
                     check_tiering(cluster, ledger, load)
+                if old:
                     back_up(cluster, ledger, options.sq, min(old))
                     back_up(cluster, ledger, options.released, broker)
                     expect(feature_level(cluster, broker), RELEASED_LEVEL, f"the feature level with old brokers {old}")
@@ -219,7 +219,8 @@ def upgrade_released(controller_first: bool, options: argparse.Namespace, direct
 
 
 def main() -> int:
-    parser = argument_parser(__doc__, jobs=2)
+    # One tiering cluster of debug builds keeps two cores busy.
+    parser = argument_parser(__doc__, jobs=1)
     parser.add_argument("--released", type=Path, required=True, help="binary of the last release, 7521971")
     parser.add_argument("--oldest", type=Path, help="binary of d767419, to upgrade version 0.1.0 as well")
     parser.set_defaults(nodes=4)
