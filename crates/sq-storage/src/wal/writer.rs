@@ -350,9 +350,10 @@ impl<F: FileSystem> WalWriter<F> {
             bytes,
         };
         segment.append(extent, now);
-        if self.state.tail().is_on() {
-            let written = WriteBuffer::new(group.buffers, group.headers, group.bytes);
-            self.state.tail().push(written);
+        let tail = self.state.tail();
+        // After a failed sync, unsynced records may be readable only from the cache.
+        if (!is_journaled || !sync || tail.admit_journaled()) && tail.is_on() {
+            tail.push(WriteBuffer::new(group.buffers, group.headers, group.bytes));
         }
         self.state.publish(self.next_offset);
         self.reach_point();

@@ -12,7 +12,7 @@ use sq_sim::{
 };
 use sq_storage::journal::{Journal, JournalConfig, JournaledFileSystem, RunningJournal, inspect};
 use sq_storage::log::Executor;
-use sq_storage::{Action, MaintenanceMode, Record, Reserve, TopicName, WalWriter};
+use sq_storage::{Action, MaintenanceMode, Record, Reserve, TailCache, TopicName, WalWriter};
 use tokio::task::JoinSet;
 
 use crate::support::{Machine, Stop, as_time_passes, block_on, value};
@@ -140,6 +140,31 @@ fn many_logs_share_syncs() {
         let stats = process.journal.stats();
         assert!(stats.entries >= 400 && stats.used_bytes < stats.entries * 600);
         restart_and_check(&machine, Stop::Power(Keep::None), &[10; 40]).await;
+    });
+}
+
+#[test]
+fn a_journaled_log_keeps_its_tail_cached_only_once_it_is_read() {
+    block_on(async {
+        let (mut machine, cache) = (Machine::new(1), TailCache::new(1 << 20));
+        machine.config.tail_cache = cache.clone();
+        let process = Process::start(&machine).await.unwrap();
+        let mut log = process.open(&machine, 0).await.unwrap();
+        append(&mut log, 10).await.unwrap();
+        assert!(cache.held_bytes() > 0);
+        append(&mut log, 20).await.unwrap();
+        assert_eq!(cache.held_bytes(), 0);
+        check(&log, 30).await;
+        let mut held = 0;
+        for _ in 0..30 {
+            append(&mut log, 1).await.unwrap();
+            assert!(cache.held_bytes() > held);
+            held = cache.held_bytes();
+        }
+        // One read spans the journal's pending bytes and the cache.
+        let frames = log.reader().read(0, 1 << 20).await.unwrap();
+        assert!(frames.iter().map(|frame| frame.base_offset).eq(0..60));
+        check(&log, 60).await;
     });
 }
 

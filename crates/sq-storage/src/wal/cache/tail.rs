@@ -3,9 +3,13 @@
 //! One [`TailCache`] bounds all partitions and evicts the oldest write first. Each partition's [`Tail`]
 //! holds contiguous, published frames, so a failed append never appears. Frames are stored and evicted
 //! per write, in the original buffers.
+//!
+//! Caching is about a fifth of the cost of a journaled append, and most replicas in a cluster are never read. So a
+//! log that nobody has read caches only its first journaled appends.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -13,6 +17,9 @@ use smallvec::SmallVec;
 
 use super::write_buffer::WriteBuffer;
 use crate::wal::format::stored_frame::StoredFrame;
+
+/// The journaled appends that are cached before the first read. They let a consumer find a new segment in the cache.
+const UNREAD_APPENDS: u32 = 16;
 
 /// An in-memory cache of recent appends, shared by all partitions. Clones share it.
 ///
@@ -91,6 +98,9 @@ impl fmt::Debug for TailCache {
 pub(crate) struct Tail {
     cache: TailCache,
     held: Mutex<Held>,
+    was_read: AtomicBool,
+    /// The journaled appends that were cached before the first read.
+    unread_appends: AtomicU32,
 }
 
 #[derive(Debug, Default)]
@@ -144,13 +154,34 @@ impl Held {
 
 impl Tail {
     pub(crate) fn new(cache: TailCache) -> Arc<Self> {
-        let held = Mutex::default();
-        Arc::new(Self { cache, held })
+        Arc::new(Self {
+            cache,
+            held: Mutex::default(),
+            was_read: AtomicBool::new(false),
+            unread_appends: AtomicU32::new(0),
+        })
     }
 
     /// Whether caching is enabled.
     pub(crate) fn is_on(&self) -> bool {
         self.cache.0.max_partition_bytes > 0
+    }
+
+    /// Whether to cache a journaled append. If not, the tail is emptied, because it would no longer reach the log end.
+    pub(crate) fn admit_journaled(self: &Arc<Self>) -> bool {
+        let count = |appends| (appends < UNREAD_APPENDS).then_some(appends + 1);
+        if self.was_read.load(Relaxed)
+            || self
+                .unread_appends
+                .fetch_update(Relaxed, Relaxed, count)
+                .is_ok()
+        {
+            return true;
+        }
+        if self.start().is_some() {
+            self.forget_before(u64::MAX);
+        }
+        false
     }
 
     /// Caches one append. Call it before publishing, so that woken readers find the frames here.
@@ -271,6 +302,7 @@ impl Tail {
         left: &mut usize,
         frames: &mut Vec<StoredFrame>,
     ) -> bool {
+        self.was_read.store(true, Relaxed);
         let held = self.held.lock();
         let covers = held.start().is_some_and(|start| start <= offset)
             && held.end().is_some_and(|end| end > offset);
