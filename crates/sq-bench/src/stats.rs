@@ -35,6 +35,7 @@ impl Latencies {
         let begun = now();
         let mut last = begun;
         while last.duration_since(begun) < duration {
+            crate::interrupt::check()?;
             work()?;
             let done = now();
             self.record(done.duration_since(last));

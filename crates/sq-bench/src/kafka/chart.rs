@@ -8,7 +8,7 @@ use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use super::report::{heading, number};
-use super::results::{Better, Results, Row, is_decided};
+use super::results::{Results, Verdict};
 
 const WIDTH: u32 = 1_000;
 const TOP: i32 = 70;
@@ -21,14 +21,14 @@ const PIXELS_PER_DOUBLING: f64 = 42.0;
 const MOST_DOUBLINGS: i32 = 5;
 const BETTER: RGBColor = RGBColor(33, 102, 172);
 const WORSE: RGBColor = RGBColor(214, 96, 39);
-const LEVEL: RGBColor = RGBColor(160, 160, 160);
+const UNDECIDED: RGBColor = RGBColor(160, 160, 160);
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 enum Line {
     Heading(&'static str),
     /// The advantage in the worst, the median and the best round.
-    Bar(String, [f64; 3]),
+    Bar(String, [f64; 3], Option<Verdict>),
 }
 
 /// Draws nothing if there is no ratio.
@@ -40,12 +40,11 @@ pub(super) fn draw(path: &Path, results: &Results, is_local: bool) -> Result<()>
     };
     let mut lines = Vec::new();
     for (mode, rows) in results.rows() {
-        let bars = rows
-            .into_iter()
-            .filter_map(|row| Some((advantage(&row, *baseline)?, row.name)));
-        let mut bars = bars
-            .map(|(advantage, name)| Line::Bar(name, advantage))
-            .peekable();
+        let bars = rows.into_iter().filter_map(|row| {
+            let (advantage, verdict) = (row.advantage(*baseline)?, row.verdict(*baseline));
+            Some(Line::Bar(row.name, advantage, verdict))
+        });
+        let mut bars = bars.peekable();
         if bars.peek().is_some() {
             lines.push(Line::Heading(heading(mode, is_local)));
             lines.extend(bars);
@@ -58,7 +57,7 @@ pub(super) fn draw(path: &Path, results: &Results, is_local: bool) -> Result<()>
     let area = SVGBackend::new(path, (WIDTH, (bottom + 10).try_into()?)).into_drawing_area();
     area.fill(&WHITE)?;
     let title = format!(
-        "{first} against {other}: the median ratio, and a line over the range of the rounds"
+        "{first} against {other}: the median ratio and its range. Grey is level or inconclusive."
     );
     text(&area, &title, (10, 18), HPos::Left, 20)?;
     axis(&area, first, bottom)?;
@@ -66,19 +65,10 @@ pub(super) fn draw(path: &Path, results: &Results, is_local: bool) -> Result<()>
         let y = TOP + ROW_HEIGHT * index + ROW_HEIGHT / 2;
         match line {
             Line::Heading(name) => text(&area, name, (10, y), HPos::Left, 18)?,
-            Line::Bar(name, advantage) => bar(&area, name, *advantage, y)?,
+            Line::Bar(name, advantage, verdict) => bar(&area, name, *advantage, *verdict, y)?,
         }
     }
     area.present().with_context(|| path.display().to_string())
-}
-
-/// The ratios, turned so that above 1 is better.
-fn advantage(row: &Row, baseline: usize) -> Option<[f64; 3]> {
-    let ratio = row.ratio(baseline)?;
-    Some(match row.better? {
-        Better::Higher => [ratio.lowest, ratio.median, ratio.highest],
-        Better::Lower => [ratio.highest, ratio.median, ratio.lowest].map(f64::recip),
-    })
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "clamped to the picture")]
@@ -117,11 +107,17 @@ fn axis(area: &Area<'_>, first: &str, bottom: i32) -> Result<()> {
     Ok(())
 }
 
-fn bar(area: &Area<'_>, name: &str, [worst, median, best]: [f64; 3], y: i32) -> Result<()> {
-    let color = match (is_decided([worst, median, best]), median > 1.0) {
-        (true, true) => BETTER,
-        (true, false) => WORSE,
-        (false, _) => LEVEL,
+fn bar(
+    area: &Area<'_>,
+    name: &str,
+    [worst, median, best]: [f64; 3],
+    verdict: Option<Verdict>,
+    y: i32,
+) -> Result<()> {
+    let color = match verdict {
+        Some(Verdict::Better) => BETTER,
+        Some(Verdict::Worse) => WORSE,
+        _ => UNDECIDED,
     };
     text(area, name, (LABELS_END, y), HPos::Right, 15)?;
     area.draw(&Rectangle::new(

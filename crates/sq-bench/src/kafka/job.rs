@@ -83,13 +83,13 @@ impl Job {
     }
 
     /// Topics stay until the session ends, and idle partitions slow down Kafka's followers. The jobs that add
-    /// many therefore run late. Those include the first transaction and the first consumer group.
+    /// many therefore run late. Those include the first transaction, and the first consumer with a group id.
     fn phase(self) -> u8 {
         match self {
-            Self::Single | Self::FixedRate | Self::Crossing | Self::Tail1 => 0,
+            Self::Single | Self::FixedRate | Self::Crossing => 0,
             Self::Wide1 | Self::CatchUp | Self::PerfProducer => 1,
             Self::Wide100 => 2,
-            Self::Transactions | Self::PerfConsumer => 3,
+            Self::Tail1 | Self::Transactions | Self::PerfConsumer => 3,
             Self::Wide1000 | Self::Tail1000 => 4,
             Self::Memory | Self::KillLeader | Self::SlowDisk => 5,
         }
@@ -118,8 +118,8 @@ mod tests {
             Job::Tail1,
         ];
         let expected = [
-            Job::Tail1,
             Job::CatchUp,
+            Job::Tail1,
             Job::Wide1000,
             Job::Memory,
             Job::KillLeader,

@@ -105,6 +105,8 @@ pub(super) fn start(
     command.arg("--directory").arg(dir);
     // As in the server.properties that Kafka ships. No figure includes this wait.
     command.arg("--set=group.initial.rebalance.delay.ms=0");
+    // A compiler thread that exits would have its CPU time counted as Kafka's.
+    command.env("JDK_JAVA_OPTIONS", "-XX:-UseDynamicNumberOfCompilerThreads");
     command.args(settings.iter().map(|setting| format!("--set={setting}")));
     command
         .stdin(Stdio::piped())

@@ -24,8 +24,10 @@ use crate::writes::{RECORD_BYTES, REQUEST_RECORDS};
 
 /// The smallest that Kafka allows.
 const CROSSING_SEGMENT_BYTES: u64 = 1 << 20;
-/// Enough for three rolls.
-const CROSSING_RECORDS: usize = 3_000;
+/// Enough for ten rolls.
+const CROSSING_RECORDS: usize = 10_000;
+/// The wide jobs must span several of sq's journal checkpoints, and the tail jobs many ticks of CPU time.
+const LONG_PERIODS: u32 = 4;
 /// What the consumers read for each of `--seconds`.
 const BACKLOG_RECORDS_PER_MS: u128 = 400;
 
@@ -127,7 +129,7 @@ pub(super) fn crossing(session: &mut Session<'_>) -> Result<Vec<Figure>> {
 }
 
 pub(super) fn wide(session: &mut Session<'_>, partitions: u32) -> Result<Vec<Figure>> {
-    let period = session.period;
+    let period = LONG_PERIODS * session.period;
     let (requests, cpu) =
         session.produce(wide_topic(partitions), |producer| producer.send_for(period))?;
     let job = label("Wide writes", partitions);
@@ -149,7 +151,8 @@ pub(super) fn tail(session: &mut Session<'_>, partitions: u32) -> Result<Vec<Fig
     let tail = Tail::start(&session.brokers.bootstrap, &topic, partitions.try_into()?)?;
     // The producer must have reached every partition.
     tail.run(session.warm_up.max(tail::INTERVAL * partitions))?;
-    let (delays_us, cpu) = session.meter.measure(|| tail.run(session.period))?;
+    let period = LONG_PERIODS * session.period;
+    let (delays_us, cpu) = session.meter.measure(|| tail.run(period))?;
     let job = label("Tailing", partitions);
     let cpu = session.meter.per_record(&job, cpu, delays_us.len() as u64);
     let delays = Summary::of(delays_us);
@@ -212,7 +215,7 @@ pub(super) fn transactions(session: &mut Session<'_>) -> Result<Vec<Figure>> {
     drop(route);
 
     let sender = Sender::start(bootstrap, &topic, &[id, QUEUE])?;
-    saturate(&sender, session.warm_up / 4, COMMIT_INTERVAL)?;
+    saturate(&sender, session.warm_up / 2, COMMIT_INTERVAL)?;
     let (rate, _) = session.meter.measure(|| {
         let began = now();
         let (records, _) = saturate(&sender, period, COMMIT_INTERVAL)?;
@@ -223,7 +226,7 @@ pub(super) fn transactions(session: &mut Session<'_>) -> Result<Vec<Figure>> {
             "One-record transaction, to a consumer: p50, ms",
             median(delays_us) / 1e3,
         ),
-        Figure::rate("A commit every 100 ms: records/s", rate),
+        Figure::rate("librdkafka commits every 100 ms: records/s", rate),
     ])
 }
 

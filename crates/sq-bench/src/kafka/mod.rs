@@ -64,7 +64,7 @@ pub(crate) struct Args {
     /// Rounds, each on new brokers [default: 3].
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     rounds: Option<u32>,
-    /// Seconds per measurement, up to 3,600. The fixed rate runs 5 times as long, and the slow disk 12 times [default: 1].
+    /// Seconds per measurement, up to 3,600. The wide and tail jobs run 4 times as long, the fixed rate 5 times, and the slow disk 12 times [default: 1].
     #[arg(long, value_parser = parse_period)]
     seconds: Option<Duration>,
     /// Seconds of warm-up before each measurement, and up to 15 times as many after a start. sq gets at most 0.5 [default: 1].
@@ -268,12 +268,13 @@ impl Bench<'_> {
 
     /// What a reader needs to repeat the run.
     fn footer(&self, took: Duration) -> Result<String> {
-        let kafka = self
-            .launcher
-            .as_ref()
-            .map(|launcher| format!(", Kafka {}", launcher.version));
+        let has_kafka = self.args.kinds().iter().any(|kind| *kind != Kind::Sq);
+        let launcher = self.launcher.as_ref().filter(|_| has_kafka);
+        let kafka = launcher.map(|launcher| format!(", Kafka {}", launcher.version));
+        let arguments: Vec<_> = std::env::args_os().skip(1).collect();
         Ok(format!(
-            "Rounds: {}. Seconds: {}, after a warm-up of {}. {} cores{}, {:.0} minutes, {}.",
+            "`sq-bench {}`. Rounds: {}. Seconds: {}, after a warm-up of {}. {} cores{}, {:.0} minutes, {}.",
+            arguments.join(" ".as_ref()).display(),
             self.args.rounds(),
             self.args.period().as_secs_f64(),
             self.args.warm_up().as_secs_f64(),

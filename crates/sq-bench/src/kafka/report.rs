@@ -1,7 +1,7 @@
 //! The Markdown table, and the lines of progress.
 
 use super::meter::COLD_CORES;
-use super::results::{Better, Outcome, Results, Row, Spread, is_decided};
+use super::results::{Outcome, Results, Row, Spread, Verdict};
 use super::subject::Mode;
 use crate::table::grouped;
 
@@ -137,12 +137,12 @@ fn ratio(row: &Row, baseline: usize) -> String {
     let Some(ratio) = row.ratio(baseline) else {
         return String::new();
     };
-    let is_higher_better = row.better == Some(Better::Higher);
-    let verdict = match ratio.median > 1.0 {
-        _ if ratio.rounds == 1 => "",
-        _ if !is_decided([ratio.lowest, ratio.median, ratio.highest]) => ", level",
-        is_higher if is_higher == is_higher_better => ", better",
-        _ => ", **worse**",
+    let verdict = match row.verdict(baseline) {
+        None => "",
+        Some(Verdict::Better) => ", better",
+        Some(Verdict::Worse) => ", **worse**",
+        Some(Verdict::Level) => ", level",
+        Some(Verdict::Inconclusive) => ", inconclusive",
     };
     format!("{}x{verdict}", number(ratio.median))
 }
@@ -195,7 +195,7 @@ mod tests {
                 let outcome = match (round, subject) {
                     (1, 1) => Outcome::Failed("timed out\nand a log".to_owned()),
                     _ => Outcome::Measured(
-                        vec![Figure::cost("Flaky", 1.0)],
+                        vec![Figure::cost("Flaky", value)],
                         if subject == 0 { 0.3 } else { 0.0 },
                     ),
                 };
@@ -210,7 +210,7 @@ mod tests {
 | Rate | 20.0 (10.0–30.0) | 40.0 (20.0–50.0) | 0.50x, **worse** |
 | Noise | 2.00 (1.00–3.00) | 2.00 | 1.00x, level |
 | Context | 7.00 | 7.00 |  |
-| Flaky | 1.00, cold (note 1) | 1.00, failed (note 2) | 1.00x, level |
+| Flaky | 20.0 (10.0–30.0), cold (note 1) | 35.0 (20.0–50.0), failed (note 2) | 0.45x, better |
 | `memory` | skipped (note 3) | skipped (note 3) |  |
 
 1. COLD

@@ -1,8 +1,9 @@
 //! The outcomes of a run, and their medians, ranges and ratios.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::job::Job;
+use super::meter::COLD_CORES;
 use super::subject::{KAFKA, KAFKA_SYNCED, Mode};
 use crate::stats::median;
 
@@ -77,9 +78,15 @@ pub(super) struct Spread {
     pub(super) rounds: usize,
 }
 
-/// Whether ratios differ from 1 by more than noise: all to the same side, and their median by 5%.
-pub(super) fn is_decided([lowest, median, highest]: [f64; 3]) -> bool {
-    (lowest > 1.0 && median >= 1.05) || (highest < 1.0 && median <= 1.0 / 1.05)
+/// How the first subject compares with a baseline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Better,
+    Worse,
+    /// The median ratio is within 5% of 1.
+    Level,
+    /// The rounds disagree, or the subject that lost had not warmed up.
+    Inconclusive,
 }
 
 impl Spread {
@@ -101,9 +108,21 @@ pub(super) struct Row {
     pub(super) better: Option<Better>,
     /// By subject and round.
     values: BTreeMap<(usize, u32), f64>,
+    /// The subjects that had not warmed up in some round.
+    cold: BTreeSet<usize>,
 }
 
 impl Row {
+    fn new(job: Job, name: String, better: Option<Better>) -> Self {
+        Self {
+            job,
+            name,
+            better,
+            values: BTreeMap::new(),
+            cold: BTreeSet::new(),
+        }
+    }
+
     fn rounds(&self, subject: usize) -> impl Iterator<Item = (u32, f64)> {
         let values = self.values.range((subject, 0)..=(subject, u32::MAX));
         values.map(|((_, round), value)| (*round, *value))
@@ -118,6 +137,30 @@ impl Row {
         self.better?;
         let pair = |(round, value)| Some(value / self.values.get(&(baseline, round))?);
         Spread::of(self.rounds(0).filter_map(pair))
+    }
+
+    /// The ratios of the worst, the median and the best round, turned so that above 1 is better.
+    pub(super) fn advantage(&self, baseline: usize) -> Option<[f64; 3]> {
+        let ratio = self.ratio(baseline)?;
+        Some(match self.better? {
+            Better::Higher => [ratio.lowest, ratio.median, ratio.highest],
+            Better::Lower => [ratio.highest, ratio.median, ratio.lowest].map(f64::recip),
+        })
+    }
+
+    /// `None` with fewer than two rounds.
+    pub(super) fn verdict(&self, baseline: usize) -> Option<Verdict> {
+        self.ratio(baseline).filter(|ratio| ratio.rounds > 1)?;
+        let [worst, median, best] = self.advantage(baseline)?;
+        Some(if median.max(median.recip()) < 1.05 {
+            Verdict::Level
+        } else if worst > 1.0 && !self.cold.contains(&baseline) {
+            Verdict::Better
+        } else if best < 1.0 && !self.cold.contains(&0) {
+            Verdict::Worse
+        } else {
+            Verdict::Inconclusive
+        })
     }
 }
 
@@ -158,36 +201,25 @@ impl Results {
         let mut jobs = BTreeMap::<_, Vec<Row>>::new();
         for (turn, job, outcome) in &self.outcomes {
             let rows = jobs.entry((turn.mode, *job)).or_default();
-            let Outcome::Measured(figures, _) = outcome else {
+            let Outcome::Measured(figures, compiler_cores) = outcome else {
                 continue;
             };
-            for Figure {
-                name,
-                value,
-                better,
-            } in figures
-            {
-                let key = (turn.subject, turn.round);
-                match rows.iter_mut().find(|row| row.name == *name) {
-                    Some(row) => drop(row.values.insert(key, *value)),
-                    None => rows.push(Row {
-                        job: *job,
-                        name: name.clone(),
-                        better: *better,
-                        values: [(key, *value)].into(),
-                    }),
+            for figure in figures {
+                if rows.iter().all(|row| row.name != figure.name) {
+                    rows.push(Row::new(*job, figure.name.clone(), figure.better));
+                }
+                for row in rows.iter_mut().filter(|row| row.name == figure.name) {
+                    row.values.insert((turn.subject, turn.round), figure.value);
+                    if *compiler_cores >= COLD_CORES {
+                        row.cold.insert(turn.subject);
+                    }
                 }
             }
         }
         let mut modes = BTreeMap::<_, Vec<_>>::new();
         for ((mode, job), mut rows) in jobs {
             if rows.is_empty() {
-                rows.push(Row {
-                    job,
-                    name: format!("`{}`", super::name(&job)),
-                    better: None,
-                    values: BTreeMap::new(),
-                });
+                rows.push(Row::new(job, format!("`{}`", super::name(&job)), None));
             }
             modes.entry(mode).or_default().extend(rows);
         }
@@ -243,9 +275,21 @@ mod tests {
     }
 
     #[test]
-    fn a_small_or_inconsistent_difference_decides_nothing() {
-        assert!(super::is_decided([1.01, 1.2, 1.3]) && super::is_decided([0.5, 0.9, 0.99]));
-        assert!(!super::is_decided([0.97, 0.98, 0.99]) && !super::is_decided([0.9, 2.0, 3.0]));
+    fn a_verdict_needs_rounds_that_agree_and_a_loser_that_was_warm() {
+        use super::Verdict::{Better, Inconclusive, Level, Worse};
+        let verdict = |costs, cold: &[usize]| {
+            let mut row = row([costs, [1.0; 3]]);
+            row.cold.extend(cold);
+            row.verdict(1)
+        };
+        let (lower, higher) = ([0.5, 0.9, 0.99], [1.01, 1.2, 1.3]);
+        assert_eq!(verdict(lower, &[0]), Some(Better));
+        assert_eq!(verdict(higher, &[1]), Some(Worse));
+        assert_eq!(verdict(lower, &[1]), Some(Inconclusive));
+        assert_eq!(verdict(higher, &[0]), Some(Inconclusive));
+        assert_eq!(verdict([0.9, 2.0, 3.0], &[]), Some(Inconclusive));
+        assert_eq!(verdict([0.97, 0.98, 0.99], &[]), Some(Level));
+        assert_eq!(verdict([0.5, f64::NAN, f64::NAN], &[]), None);
     }
 
     #[test]

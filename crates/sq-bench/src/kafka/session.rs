@@ -1,6 +1,7 @@
 //! One start of a subject's brokers, and the topics that its jobs share.
 
 use std::collections::btree_map::{BTreeMap, Entry};
+use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use crate::interrupt;
 use crate::machine::Pid;
 use crate::stalls::syncs::Syncs;
 use crate::time::sleep;
-use crate::writes::producer::{Load, Producer};
+use crate::wire::Connection;
+use crate::writes::producer::{Load, Producer, delete_topic};
 
 /// sq has no JIT compiler, and only needs to create its files and connections.
 const SQ_WARM_UP: Duration = Duration::from_millis(500);
@@ -53,6 +55,7 @@ pub(super) struct Topics {
     pub(super) prefix: String,
     address: SocketAddr,
     replicas: i16,
+    is_external: bool,
     created: BTreeMap<(&'static str, u32), Producer>,
 }
 
@@ -79,6 +82,22 @@ impl Topics {
     /// Creates the topic if necessary, and returns its full name.
     pub(super) fn name(&mut self, topic: Topic) -> Result<String> {
         Ok(self.open(topic)?.topic.clone())
+    }
+}
+
+impl Drop for Topics {
+    /// A producer deletes its topic too, but in silence and over a connection that may have been closed.
+    fn drop(&mut self) {
+        for Producer { topic, .. } in self.created.values().filter(|_| self.is_external) {
+            let admin = Connection::open(self.address);
+            if let Err(error) = admin.and_then(|mut admin| delete_topic(&mut admin, topic)) {
+                let address = self.address;
+                let _ = writeln!(
+                    std::io::stderr(),
+                    "cannot delete the topic {topic} at {address}: {error:#}; delete it yourself"
+                );
+            }
+        }
     }
 }
 
@@ -113,6 +132,7 @@ impl<'a> Session<'a> {
                 prefix: format!("sq-bench-{}-{}", SystemClock.wall_ms(), Pid::this().0),
                 address: brokers.address()?,
                 replicas: mode.brokers().into(),
+                is_external: brokers.pids.is_empty(),
                 created: BTreeMap::new(),
             },
             meter: Meter::new(brokers.pids.values().copied().collect(), dir.path())?,

@@ -10,6 +10,7 @@ use rdkafka::producer::{BaseRecord, DefaultProducerContext, ThreadedProducer};
 use super::{Bench, cpu_time, growth};
 use crate::cluster::TOPIC;
 use crate::cluster::brokers::Cluster;
+use crate::interrupt;
 use crate::librdkafka::{CLIENT_TIMEOUT, assign_ends, config, consumer};
 use crate::machine::Pid;
 use crate::stats::median;
@@ -108,10 +109,12 @@ impl<'a> Tail<'a> {
                 self.producer
                     .send(record.payload(&sent_at))
                     .map_err(|(error, _)| error)?;
+                interrupt::check()?;
             }
             anyhow::Ok(())
         };
         let receive = |_| {
+            interrupt::check()?;
             let message = self.consumer.poll(CLIENT_TIMEOUT);
             let message = message.context("no record arrived")??;
             let sent_at = f64::from_be_bytes(message.payload().unwrap_or_default().try_into()?);

@@ -78,6 +78,7 @@ pub(crate) fn saturate(
     let (began, mut due) = (now(), Duration::ZERO);
     let (mut records, mut commits) = (0, 0);
     while due < duration {
+        crate::interrupt::check()?;
         due += interval;
         sender.begin()?;
         // Also after a slow commit, because an empty transaction has no marker.

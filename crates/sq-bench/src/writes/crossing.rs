@@ -71,6 +71,7 @@ fn measure(bench: &Bench<'_>, address: SocketAddr, data_dir: &Path) -> Result<Sa
 pub(crate) fn record(producer: &mut Producer, duration: Duration) -> Result<Vec<(i64, f64)>> {
     let (end, mut latencies) = (now() + duration, Vec::new());
     while now() < end {
+        crate::interrupt::check()?;
         let began = now();
         let offset = producer.send()?;
         latencies.push((offset, (now() - began).as_secs_f64() * 1e6));

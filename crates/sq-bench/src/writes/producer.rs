@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::{Bytes, BytesMut};
+use kafka_protocol::ResponseError;
 use kafka_protocol::messages::DeleteTopicsRequest;
 use sq_sim::{Clock as _, SystemClock};
 
@@ -14,6 +15,8 @@ use crate::batch::{keyed_batch, value};
 use crate::cluster::brokers::retry;
 use crate::stats::Latencies;
 use crate::wire::{Connection, produce_frame_for, topic_name};
+
+const RETENTION: Duration = Duration::from_hours(24);
 
 /// The topic and the requests of a [`Producer`].
 #[derive(Clone, Copy)]
@@ -68,8 +71,9 @@ impl Producer {
     /// Like [`Self::start`], with the name of the topic. It fails if that topic exists.
     pub(crate) fn start_as(topic: String, address: SocketAddr, load: Load) -> Result<Self> {
         let settings = [
-            // Jobs read back from offset 0, whatever the broker's default is.
-            ("retention.ms", "-1".to_owned()),
+            // Jobs read back from offset 0, and a topic that is left behind should not keep its records forever.
+            ("retention.ms", RETENTION.as_millis().to_string()),
+            ("min.insync.replicas", (load.replicas / 2 + 1).to_string()),
             ("segment.bytes", load.segment_bytes.to_string()),
         ];
         let mut admin = Connection::open(address)?;
@@ -146,10 +150,20 @@ impl Producer {
 
 impl Drop for Producer {
     fn drop(&mut self) {
-        let request = DeleteTopicsRequest::default()
-            .with_topic_names(vec![topic_name(&self.topic)])
-            .with_timeout_ms(60_000);
         // The job may have killed the broker.
-        let _ = self.admin.call(&request, 3);
+        let _ = delete_topic(&mut self.admin, &self.topic);
+    }
+}
+
+/// Succeeds if the topic does not exist.
+pub(crate) fn delete_topic(admin: &mut Connection, topic: &str) -> Result<()> {
+    let request = DeleteTopicsRequest::default()
+        .with_topic_names(vec![topic_name(topic)])
+        .with_timeout_ms(60_000);
+    let response = admin.call(&request, 3)?;
+    let code = response.responses.first().context("no answer")?.error_code;
+    match ResponseError::try_from_code(code) {
+        None | Some(ResponseError::UnknownTopicOrPartition) => Ok(()),
+        Some(error) => Err(error.into()),
     }
 }
