@@ -234,3 +234,35 @@ groups:
         annotations:
           summary: Records wait in a partition where the group has never committed; see sq group describe
           runbook: sq/docs/runbooks.md#sqconsumernotcommitting
+      - alert: SqMirrorBehind
+        expr: sq_mirror_lag_seconds > 300 unless sq_mirror_paused == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A mirror is over five minutes behind its source; see sq mirror status
+          runbook: sq/docs/runbooks.md#sqmirrorbehind
+      - alert: SqMirrorFailed
+        expr: sq_mirror_failed_partitions > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The copy of a partition has stopped; sq mirror status has the remedy
+          runbook: sq/docs/runbooks.md#sqmirrorfailed
+      - alert: SqMirrorIncomplete
+        expr: sq_mirror_failing + sq_mirror_skipped_topics > 0 unless sq_mirror_paused == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A mirror does not follow some topics or groups of its source; see sq mirror status
+          runbook: sq/docs/runbooks.md#sqmirrorincomplete
+      - alert: SqMirrorMissedRecords
+        expr: increase(sq_mirror_missed_records_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The source deleted records before the mirror copied them
+          runbook: sq/docs/runbooks.md#sqmirrormissedrecords
+      - alert: SqMirrorSourceGrew
+        expr: sq_mirror_source_grew_topics > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A producer still writes to the source of a promoted topic
+          runbook: sq/docs/runbooks.md#sqmirrorsourcegrew

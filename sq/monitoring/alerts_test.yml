@@ -41,6 +41,14 @@ tests:
       - {series: 'sq_newer_metadata_copies', values: 1x20 0x9}
       - {series: 'sq_group_lag_records', values: 90000-100x30}
       - {series: 'sq_group_uncommitted_records', values: 500x9 0x20}
+      - {series: 'sq_mirror_lag_seconds{mirror="a"}', values: 0x27 400x2}
+      - {series: 'sq_mirror_lag_seconds{mirror="b"}', values: 0+60x30}
+      - {series: 'sq_mirror_paused{mirror="b"}', values: 1x30}
+      - {series: 'sq_mirror_failed_partitions', values: 0x30}
+      - {series: 'sq_mirror_failing', values: 0x27 1x2}
+      - {series: 'sq_mirror_skipped_topics', values: 0x30}
+      - {series: 'sq_mirror_missed_records_total', values: 4x30}
+      - {series: 'sq_mirror_source_grew_topics', values: 0x30}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -87,6 +95,13 @@ tests:
       - {series: 'sq_newer_metadata_copies', values: 1x30}
       - {series: 'sq_group_lag_records', values: 20000+100x30}
       - {series: 'sq_group_uncommitted_records', values: 500x30}
+      - {series: 'sq_mirror_lag_seconds', values: 0+60x30}
+      - {series: 'sq_mirror_paused', values: 0x30}
+      - {series: 'sq_mirror_failed_partitions', values: 1x30}
+      - {series: 'sq_mirror_failing', values: 0x30}
+      - {series: 'sq_mirror_skipped_topics', values: 1x30}
+      - {series: 'sq_mirror_missed_records_total', values: 0+1x30}
+      - {series: 'sq_mirror_source_grew_topics', values: 1x30}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -121,6 +136,11 @@ tests:
           - {labels: '{alertname="SqRecoveredFromOlderMetadata"}', value: 1}
           - {labels: '{alertname="SqConsumerLagGrowing"}', value: 1}
           - {labels: '{alertname="SqConsumerNotCommitting"}', value: 1}
+          - {labels: '{alertname="SqMirrorBehind"}', value: 1}
+          - {labels: '{alertname="SqMirrorFailed"}', value: 1}
+          - {labels: '{alertname="SqMirrorIncomplete"}', value: 1}
+          - {labels: '{alertname="SqMirrorMissedRecords"}', value: 1}
+          - {labels: '{alertname="SqMirrorSourceGrew"}', value: 1}
     alert_rule_test:
       - alertname: SqSlowBroker
         eval_time: 30m

@@ -43,6 +43,7 @@ use crate::cluster::producer_ids::ProducerIds;
 use crate::compaction::{self, CompactionStatus};
 use crate::coordinator::{GroupCoordinator, TransactionCoordinator};
 use crate::metrics::Metrics;
+use crate::mirror;
 use crate::rollout::Rollout;
 use crate::tiering::Tiering;
 use crate::topics::{self, ReplicaDefaults, Topics, TopicsError};
@@ -112,6 +113,7 @@ pub struct Broker<F: FileSystem> {
     pub(crate) compaction: Arc<CompactionStatus>,
     /// `None` without a bucket.
     pub(crate) tiering: Option<Arc<Tiering<F>>>,
+    pub(crate) mirrors: Arc<sq_mirror::Mirrors>,
 }
 
 /// A failed start. No data was deleted.
@@ -246,7 +248,7 @@ impl<F: FileSystem> Broker<F> {
         };
         let membership = Membership {
             settings: &settings,
-            network,
+            network: Arc::clone(&network),
             cluster_id: cluster_id.clone(),
             enrolling,
         };
@@ -288,7 +290,9 @@ impl<F: FileSystem> Broker<F> {
         let compactor = compaction::run(&topics, &clock, &settings, &decoding, &compaction, rng);
         background.spawn(compactor);
         let tiering = Tiering::start(&topics, &coordinator, &clock, &decoding, &mut background);
+        let (served, edge) = ((&topics, &coordinator), (network, &clock));
         Ok(Arc::new(Self {
+            mirrors: mirror::start(served, edge, &cluster_id, &settings.mirror, &mut background),
             transactions: TransactionCoordinator::start(&topics, &coordinator, transaction),
             compaction,
             tiering,

@@ -23,6 +23,7 @@ pub mod data_dir;
 pub mod handlers;
 mod http;
 mod metrics;
+mod mirror;
 pub mod partition;
 pub mod protocol;
 mod rollout;

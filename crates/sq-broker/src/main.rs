@@ -93,6 +93,8 @@ enum Command {
     Acl(AclArgs),
     /// Save and select connection settings for the other commands.
     Profile(sq_cli::ProfileArgs),
+    /// Copy another cluster with the same offsets, and switch over to the copy.
+    Mirror(sq_cli::MirrorArgs),
     /// Upload everything acknowledged so far to the bucket, and wait for it.
     Backup(BackupArgs),
     /// Restore a cluster or one topic from the backup in a bucket, or list the restore points.
@@ -262,6 +264,7 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         Command::Profile(args) => return args.run(),
         Command::Restore(args) => return args.run().await,
         Command::Segment(args) => ClientCommand::Segment(args.command, args.format),
+        Command::Mirror(args) => ClientCommand::Mirror(args),
         Command::Backup(args) => ClientCommand::Backup(args),
         Command::Cluster(args) => ClientCommand::Cluster(args),
         Command::Topic(args) => match args.command {

@@ -10,7 +10,7 @@ use sq_storage::journal::Journal;
 use crate::topic::SkipDamageArgs;
 use crate::{
     AclArgs, AlterTopicArgs, BackupArgs, ClusterArgs, ConsumeArgs, DescribeTopicArgs, FormatFlag,
-    GroupCommand, ProduceArgs, RecoverArgs, RollCommand, SegmentCommand, SegmentsArgs,
+    GroupCommand, MirrorArgs, ProduceArgs, RecoverArgs, RollCommand, SegmentCommand, SegmentsArgs,
     TopicCommand, TransactionCommand, TrimArgs, UserArgs,
 };
 
@@ -22,6 +22,7 @@ pub enum ClientCommand {
     Consume(ConsumeArgs),
     DescribeTopic(DescribeTopicArgs, FormatFlag),
     Group(GroupCommand, FormatFlag),
+    Mirror(MirrorArgs),
     Produce(ProduceArgs),
     Recover(RecoverArgs),
     Roll(RollCommand, FormatFlag),
@@ -47,6 +48,7 @@ impl ClientCommand {
             Self::Consume(args) => Box::pin(args.run()),
             Self::DescribeTopic(args, format) => Box::pin(args.run(format)),
             Self::Group(command, format) => Box::pin(command.run(format)),
+            Self::Mirror(args) => Box::pin(args.run()),
             Self::Produce(args) => Box::pin(args.run()),
             Self::Recover(args) => Box::pin(args.run()),
             Self::Roll(command, format) => Box::pin(command.run_with(format)),

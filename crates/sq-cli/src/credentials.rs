@@ -20,7 +20,7 @@ pub(super) const PASSWORD_VARIABLE: &str = "SQ_CLIENT_SASL_PASSWORD";
 const MAX_FILE_BYTES: usize = 1 << 20;
 const HEADING: &str = "Security";
 
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub(super) struct SecurityFlags {
     /// Connect with TLS. Implied by the other --tls flags.
     #[arg(long, env = "SQ_CLIENT_TLS", value_parser = BoolishValueParser::new(), help_heading = HEADING)]
@@ -76,6 +76,15 @@ impl<'de> Deserialize<'de> for Password {
 }
 
 impl SecurityFlags {
+    /// For another cluster than the one that the flags and the variables are meant for.
+    pub(super) fn of_file(path: PathBuf) -> Self {
+        Self {
+            command_config: Some(path),
+            ignores_password_variable: true,
+            ..Self::default()
+        }
+    }
+
     /// Reads the files. Fills `addresses` from `bootstrap.servers` if it is empty.
     pub(super) async fn load(&self, addresses: &mut Vec<HostPort>) -> Result<Credentials> {
         let file = match &self.command_config {

@@ -25,6 +25,7 @@ pub mod flags;
 #[cfg(fuzzing)]
 mod fuzz;
 mod group;
+mod mirror;
 pub mod output;
 mod produce;
 mod profile;
@@ -53,6 +54,7 @@ pub use consume::fuzz_format;
 #[cfg(fuzzing)]
 pub use fuzz::fuzz_client_properties;
 pub use group::{GroupCommand, ResetArgs};
+pub use mirror::MirrorArgs;
 pub use output::FormatFlag;
 pub use produce::ProduceArgs;
 pub use profile::ProfileArgs;

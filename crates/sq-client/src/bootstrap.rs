@@ -36,7 +36,7 @@ impl ConfigSource for Config {
 }
 
 /// Connects to the first address that answers. The error has the cause for each address.
-pub(crate) async fn connect_to_any(
+pub async fn connect_to_any(
     addresses: &[HostPort],
     dialer: &Dialer,
 ) -> Result<(HostPort, Connection), ClientError> {

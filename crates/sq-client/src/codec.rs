@@ -11,6 +11,9 @@ use sq_protocol::frame::LENGTH_PREFIX;
 /// The largest response that is read, in bytes.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
+/// The same from a broker that is not trusted. It holds the largest batch that a mirror copies.
+pub(crate) const MAX_CHECKED_RESPONSE_BYTES: usize = 128 << 20;
+
 /// An API, and the versions of it that this client can both encode and decode.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Api {

@@ -15,6 +15,7 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{ApiVersionsRequest, SaslAuthenticateRequest, SaslHandshakeRequest};
 use kafka_protocol::protocol::Request;
 use sq_config::HostPort;
+use sq_protocol::schema;
 use sq_protocol::table::FIRST_PRIVATE_KEY;
 use sq_security::SaslClient;
 use sq_sim::Instant;
@@ -56,6 +57,9 @@ impl Connection {
                 versions: BTreeMap::new(),
                 renewal: None,
             };
+            if dialer.checks_responses {
+                connection.transport.max_response_bytes = codec::MAX_CHECKED_RESPONSE_BYTES;
+            }
             let request = ApiVersionsRequest::default();
             let supported = connection.round_trip(&request, 0).await?;
             if supported.error_code != 0 {
@@ -71,6 +75,11 @@ impl Connection {
 
     pub(crate) fn set_timeout(&mut self, timeout: Duration) {
         self.dialer.timeout = timeout;
+    }
+
+    /// Whether the broker lists an API at all.
+    pub fn lists<R: Request>(&self) -> bool {
+        self.versions.contains_key(&R::KEY)
     }
 
     /// The highest version of a request that both sides know.
@@ -104,7 +113,7 @@ impl Connection {
         let version = self.negotiate(call.api())?.min(max_version);
         let id = self.next_correlation_id();
         let frame = call.encode(version, id, CLIENT_ID);
-        let response = self.exchange(frame).await?;
+        let response = self.exchange(frame, call.api().key, version).await?;
         call.accept(response, version, id)
             .map_err(|error| self.not_kafka(&error))
     }
@@ -166,7 +175,10 @@ impl Connection {
 
     fn highest_of(&self, api: Api) -> Option<i16> {
         let (min, max) = self.versions.get(&api.key)?;
-        let highest = api.versions.max.min(*max);
+        let mut highest = api.versions.max.min(*max);
+        if self.dialer.checks_responses {
+            highest = highest.min(schema::highest_checked_version(api.key)?);
+        }
         (highest >= api.versions.min.max(*min)).then_some(highest)
     }
 
@@ -194,7 +206,7 @@ impl Connection {
     ) -> Result<R::Response, ClientError> {
         let id = self.next_correlation_id();
         let frame = codec::encode(request, version, id, CLIENT_ID);
-        let response = self.exchange(frame).await?;
+        let response = self.exchange(frame, R::KEY, version).await?;
         codec::decode::<R>(response, version, id).map_err(|error| self.not_kafka(&error))
     }
 
@@ -206,12 +218,19 @@ impl Connection {
     fn exchange(
         &mut self,
         frame: anyhow::Result<BytesMut>,
+        api_key: i16,
+        version: i16,
     ) -> BoxFuture<'_, Result<Bytes, ClientError>> {
         Box::pin(async move {
             let frame = frame.map_err(|error| self.not_kafka(&error))?;
             let broker = self.transport.broker.clone();
             let exchange = self.transport.exchange(&frame);
-            self.dialer.within_timeout(&broker, exchange).await
+            let response = self.dialer.within_timeout(&broker, exchange).await?;
+            if self.dialer.checks_responses {
+                let checked = schema::check_response(&response, api_key, version);
+                checked.map_err(|error| self.not_kafka(&error))?;
+            }
+            Ok(response)
         })
     }
 

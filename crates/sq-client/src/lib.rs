@@ -33,7 +33,7 @@ mod tests;
 mod transport;
 
 pub use blocking::BlockingTransport;
-pub use bootstrap::{Config, ConfigSource};
+pub use bootstrap::{Config, ConfigSource, connect_to_any};
 pub use cluster::{ClusterClient, Route};
 pub use connection::Connection;
 pub use credentials::{Credentials, Login, Overrides};

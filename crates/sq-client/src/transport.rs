@@ -24,6 +24,9 @@ pub struct Dialer {
     pub credentials: Credentials,
     /// The limit for connecting and for each request.
     pub timeout: Duration,
+    /// Whether responses are checked against a schema, which bounds the memory that decoding takes. It allows only the
+    /// APIs and versions that have one.
+    pub checks_responses: bool,
 }
 
 impl Dialer {
@@ -34,6 +37,7 @@ impl Dialer {
             clock: Arc::new(SystemClock),
             credentials,
             timeout,
+            checks_responses: false,
         }
     }
 
@@ -59,6 +63,7 @@ pub struct Transport {
     /// Never locked. The mutex only makes the client `Sync`.
     stream: Mutex<Box<dyn Stream>>,
     received: BytesMut,
+    pub(crate) max_response_bytes: usize,
 }
 
 impl fmt::Debug for Transport {
@@ -86,6 +91,7 @@ impl Transport {
             broker: broker.clone(),
             stream: Mutex::new(stream),
             received: BytesMut::new(),
+            max_response_bytes: MAX_RESPONSE_BYTES,
         })
     }
 
@@ -107,7 +113,7 @@ impl Transport {
         let stream = self.stream.get_mut();
         stream.write_all(frame).await?;
         stream.flush().await?;
-        let response = read_frame(stream, &mut self.received, MAX_RESPONSE_BYTES).await;
+        let response = read_frame(stream, &mut self.received, self.max_response_bytes).await;
         response.map_err(|error| match error {
             // A TLS alert record.
             _ if matches!(*self.received, [0x15, 3, _, 0, 2, ..]) => {

@@ -14,6 +14,7 @@ const AREAS: &[&[Key]] = &[
     super::transaction::KEYS,
     super::compaction::KEYS,
     super::remote::KEYS,
+    super::mirror::KEYS,
     super::journal::KEYS,
     super::security::KEYS,
     super::http::KEYS,

@@ -28,6 +28,7 @@ mod listeners;
 mod loader;
 #[cfg(test)]
 mod manual;
+mod mirror;
 mod nearest;
 mod properties;
 mod recorded;
@@ -62,6 +63,7 @@ pub use key::variable_name;
 pub use listeners::ListenerSettings;
 pub use listeners::{DEFAULT_LISTENER, ListenerConfig, SecurityProtocol};
 pub use loader::Loader;
+pub use mirror::MirrorSettings;
 pub use remote::{BucketUrl, RemoteSettings, Tiering, check_endpoint};
 pub use sasl::SaslError;
 pub use security::user_principal;

@@ -37,6 +37,8 @@ pub struct Settings {
     #[doc(hidden)]
     pub remote: super::RemoteSettings,
     #[doc(hidden)]
+    pub mirror: super::MirrorSettings,
+    #[doc(hidden)]
     pub origins: super::recorded::Origins,
 }
 
@@ -56,6 +58,7 @@ impl Default for Settings {
             compaction: super::CompactionSettings::default(),
             transaction: super::TransactionSettings::default(),
             remote: super::RemoteSettings::default(),
+            mirror: super::MirrorSettings::default(),
             origins: super::recorded::Origins::default(),
         }
     }

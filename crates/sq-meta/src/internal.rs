@@ -6,12 +6,16 @@ pub use crate::raft::asks_for_vote;
 pub use crate::state::access::AclVersion;
 pub use crate::state::archive::{Archive, ArchiveChange, Archived};
 pub use crate::state::change::{
-    ARCHIVE_LEVEL, Change, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard, LINEAGE_LEVEL, OwnProtection,
-    PLACEMENT_LEVEL, Protection, TIER_LEVEL,
+    ARCHIVE_LEVEL, Change, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard, LINEAGE_LEVEL, MIRROR_LEVEL,
+    OwnProtection, PLACEMENT_LEVEL, Protection, TIER_LEVEL,
 };
 pub use crate::state::claims::{Claim, Claims};
 pub use crate::state::defaults::{PAUSES_DELETIONS, amount_kept};
 pub use crate::state::feed::Changes;
 pub use crate::state::lineage::{Lineage, Recovery};
+pub use crate::state::mirror::{
+    CopyFailure, CopyReport, Mirror, MirrorChange, MirrorConfig, MirrorPhase, MirroredTopic,
+    Promotion, PromotionRequest,
+};
 pub use crate::state::placement::Assignment;
 pub use crate::state::tier::{Backups, Tier, TierChange, TierObject};

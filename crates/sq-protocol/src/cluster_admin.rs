@@ -70,6 +70,7 @@ pub enum AdminCommand {
     },
     Restore(crate::restore::RestoreCommand),
     Damage(crate::damage::DamageCommand),
+    Mirror(crate::mirror::MirrorCommand),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

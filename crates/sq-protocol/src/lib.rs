@@ -28,7 +28,10 @@ mod legacy;
 mod legacy_requests;
 mod legacy_responses;
 pub mod message;
+#[doc(hidden)]
+pub mod mirror;
 pub mod response;
+mod response_schemas;
 #[doc(hidden)]
 pub mod restore;
 pub mod rolls;

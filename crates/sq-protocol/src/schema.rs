@@ -1,15 +1,18 @@
-//! Validates every length and count in a request before it is decoded.
+//! Validates every length and count in a request, or in another cluster's response, before it is decoded.
 //!
 //! `kafka-protocol` allocates for the declared length of an array, so five bytes could request 150
 //! GB. This check allocates nothing and runs in time linear in the frame size. As in Kafka, trailing
 //! bytes are ignored: librdkafka sends three extra bytes in some Metadata requests.
 
-use super::schemas;
 use super::table::ApiId;
+use super::{response_schemas, schemas};
 
 /// The maximum number of array elements and tagged fields in a request. It bounds the decoded size to
 /// tens of megabytes.
 pub const MAX_ITEMS: usize = 250_000;
+
+/// The same for a response. The metadata of 250,000 partitions with three replicas fits.
+const MAX_RESPONSE_ITEMS: usize = 2_000_000;
 
 /// A malformed field and its position.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -152,6 +155,7 @@ pub(super) fn check_frame(frame: &[u8], api: ApiId, version: i16) -> Result<usiz
         version,
         flexible: false,
         items: 0,
+        max_items: MAX_ITEMS,
     };
     // The client id is never compact, so that a broker can read it in any version.
     for field in schemas::REQUEST_HEADER.fields {
@@ -163,6 +167,38 @@ pub(super) fn check_frame(frame: &[u8], api: ApiId, version: i16) -> Result<usiz
     Ok(walk.items)
 }
 
+/// The highest version of an API whose responses [`check_response`] knows.
+#[doc(hidden)]
+pub fn highest_checked_version(api_key: i16) -> Option<i16> {
+    Some(response_schemas::of(ApiId::from_key(api_key)?)?.1)
+}
+
+/// Checks a response without its length prefix.
+#[doc(hidden)]
+pub fn check_response(frame: &[u8], api_key: i16, version: i16) -> anyhow::Result<()> {
+    let known = ApiId::from_key(api_key).and_then(|api| Some((api, response_schemas::of(api)?)));
+    let Some((api, (schema, _))) = known.filter(|(_, (_, highest))| version <= *highest) else {
+        anyhow::bail!("no schema for version {version} of API {api_key}");
+    };
+    let mut walk = Walk {
+        bytes: frame,
+        at: 0,
+        version,
+        flexible: api.has_flexible_response_header(version),
+        items: 0,
+        max_items: MAX_RESPONSE_ITEMS,
+    };
+    let checked = walk.structure(&response_schemas::HEADER).and_then(|()| {
+        walk.flexible = api.is_flexible(version);
+        walk.structure(schema)
+    });
+    anyhow::ensure!(
+        walk.items <= MAX_RESPONSE_ITEMS,
+        "more than {MAX_RESPONSE_ITEMS} elements in one response"
+    );
+    Ok(checked?)
+}
+
 /// A cursor over the frame.
 struct Walk<'a> {
     bytes: &'a [u8],
@@ -170,6 +206,7 @@ struct Walk<'a> {
     version: i16,
     flexible: bool,
     items: usize,
+    max_items: usize,
 }
 
 impl Walk<'_> {
@@ -369,7 +406,7 @@ impl Walk<'_> {
 
     fn count_items(&mut self, name: &'static str, count: usize) -> Result<(), SchemaError> {
         self.items = self.items.saturating_add(count);
-        if self.items > MAX_ITEMS {
+        if self.items > self.max_items {
             return Err(self.error(name, Problem::TooMany));
         }
         Ok(())

@@ -2,43 +2,43 @@
 
 use super::schema::{Field, Kind, Struct};
 
-const fn i8(name: &'static str) -> Field {
+pub(super) const fn i8(name: &'static str) -> Field {
     Field::new(name, Kind::Fixed(1))
 }
 
-const fn boolean(name: &'static str) -> Field {
+pub(super) const fn boolean(name: &'static str) -> Field {
     Field::new(name, Kind::Fixed(1))
 }
 
-const fn i16(name: &'static str) -> Field {
+pub(super) const fn i16(name: &'static str) -> Field {
     Field::new(name, Kind::Fixed(2))
 }
 
-const fn i32(name: &'static str) -> Field {
+pub(super) const fn i32(name: &'static str) -> Field {
     Field::new(name, Kind::Fixed(4))
 }
 
-const fn i64(name: &'static str) -> Field {
+pub(super) const fn i64(name: &'static str) -> Field {
     Field::new(name, Kind::Fixed(8))
 }
 
-const fn uuid(name: &'static str) -> Field {
+pub(super) const fn uuid(name: &'static str) -> Field {
     Field::new(name, Kind::Fixed(16))
 }
 
-const fn text(name: &'static str) -> Field {
+pub(super) const fn text(name: &'static str) -> Field {
     Field::new(name, Kind::Text)
 }
 
-const fn bytes(name: &'static str) -> Field {
+pub(super) const fn bytes(name: &'static str) -> Field {
     Field::new(name, Kind::Blob)
 }
 
-const fn list(name: &'static str, element: &'static Kind) -> Field {
+pub(super) const fn list(name: &'static str, element: &'static Kind) -> Field {
     Field::new(name, Kind::List(element))
 }
 
-const fn plain(fields: &'static [Field]) -> Struct {
+pub(super) const fn plain(fields: &'static [Field]) -> Struct {
     Struct {
         fields,
         tagged: &[],
@@ -51,6 +51,7 @@ macro_rules! structs {
         list($name, &Kind::Nested(&plain(&$fields)))
     };
 }
+pub(super) use structs;
 
 /// The header of every request. Its tagged fields come with header version 2.
 pub(super) static REQUEST_HEADER: Struct = plain(&[

@@ -92,7 +92,7 @@ impl<F: FileSystem> Check<'_, F> {
         let latest = current.as_ref().and_then(|c| c.by_id(topic.record.id));
         let topic = latest.map_or(topic, |t| &**t);
         partition
-            .retain_with(topic.config.retention(), topic.tiering, may_roll)
+            .retain_with(topic.retention(), topic.tiering, may_roll)
             .await;
     }
 

@@ -319,8 +319,34 @@ impl GroupCoordinator {
         partition: u32,
         after: Option<String>,
     ) -> Result<Option<(String, Vec<Vec<u8>>)>, ResponseError> {
+        let job = durable(move |groups, _| groups.offsets_page(after.as_deref()));
+        self.run_on(partition, job).await
+    }
+
+    /// Runs a transition on one partition of the state log, and syncs what it writes whatever the sync interval.
+    pub(crate) async fn run_synced<T: Send + 'static>(
+        &self,
+        partition: u32,
+        step: impl FnOnce(&mut Groups, &mut Context<'_>) -> T + Send + 'static,
+    ) -> Result<T, ResponseError> {
+        let (reply, response) = oneshot::channel();
+        let job = |shard: &mut Shard<GroupMachine>| {
+            if let Some(output) = shard.transition(step) {
+                if shard.log.has_queued() {
+                    shard.log.require_sync();
+                }
+                shard.respond(reply, output);
+            }
+        };
+        self.run_on(partition, (Box::new(job), response)).await
+    }
+
+    async fn run_on<T>(
+        &self,
+        partition: u32,
+        (job, response): (Job<GroupMachine>, oneshot::Receiver<T>),
+    ) -> Result<T, ResponseError> {
         let shard = self.shards().get(partition as usize);
-        let (job, response) = durable(move |groups, _| groups.offsets_page(after.as_deref()));
         let sent = shard
             .ok_or(ResponseError::CoordinatorNotAvailable)?
             .send(job)

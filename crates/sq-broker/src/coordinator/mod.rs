@@ -15,6 +15,7 @@ mod state_log;
 mod tests;
 mod transactions;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
@@ -37,6 +38,11 @@ pub(crate) struct Coordinator<M: Machine> {
     /// One for each partition, once the state log exists.
     shards: OnceLock<Vec<ShardHandle<M>>>,
     creation_errors: LogThrottle,
+}
+
+/// The shard of a key. The hash is part of the stored format.
+pub(crate) fn shard_index(key: &str, shards: usize) -> Option<usize> {
+    (crc32c::crc32c(key.as_bytes()) as usize).checked_rem(shards)
 }
 
 /// A request that is queued on its shard.
@@ -98,10 +104,18 @@ impl<M: Machine> Coordinator<M> {
         self.env.used_bytes.load(Relaxed)
     }
 
-    /// The hash is part of the stored format.
     fn shard(&self, key: &str) -> Option<&ShardHandle<M>> {
         let shards = self.shards();
-        shards.get((crc32c::crc32c(key.as_bytes()) as usize).checked_rem(shards.len())?)
+        shards.get(shard_index(key, shards.len())?)
+    }
+
+    /// The number of shards, and those that this broker leads.
+    pub(crate) fn led_shards(&self) -> (u32, BTreeSet<u32>) {
+        let shards = self.shards();
+        let led = (0..).zip(shards);
+        let led = led.filter(|(_, shard)| shard.leader() == Some(self.env.broker_id));
+        let count = u32::try_from(shards.len()).unwrap_or(u32::MAX);
+        (count, led.map(|(index, _)| index).collect())
     }
 
     /// The id of the broker that coordinates a key.

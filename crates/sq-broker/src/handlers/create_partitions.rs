@@ -37,6 +37,8 @@ async fn grow<F: FileSystem>(
     validate_only: bool,
 ) -> Result<(), Refusal> {
     let topic = find_topic(broker, &wanted.name)?;
+    let read_only = |message| (ResponseError::PolicyViolation, message);
+    topic.check_writable().map_err(read_only)?;
     let added = usize::try_from(wanted.count)
         .unwrap_or(0)
         .saturating_sub(topic.partitions().len());

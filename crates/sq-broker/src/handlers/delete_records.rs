@@ -112,7 +112,8 @@ fn find<F: FileSystem>(
     if INTERNAL.contains(&name.as_str()) {
         return Err(ResponseError::InvalidTopicException);
     }
-    if topic.compaction.is_some() && !topic.overrides.has_policy("delete") {
+    if topic.mirror.is_some() || topic.compaction.is_some() && !topic.overrides.has_policy("delete")
+    {
         return Err(ResponseError::PolicyViolation);
     }
     let to = match offset {

@@ -36,6 +36,14 @@ const MAX_ROLLS: usize = 200;
 /// Sizes may need directory listings, so they are reused for this multiple of the time they took.
 const USAGE_REUSE_FACTOR: u32 = 100;
 
+impl<F: FileSystem> Broker<F> {
+    /// Answers the other brokers' queries until the result is dropped, as `sq serve` does.
+    #[doc(hidden)]
+    pub fn answer_peers(self: &Arc<Self>) -> Arc<dyn Send + Sync> {
+        Inspector::start(self)
+    }
+}
+
 /// A broker answers a query that it does not know with an empty message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Query {
@@ -59,12 +67,15 @@ pub(super) enum Query {
     Transactions(String),
     /// A page of records from partitions that it leads.
     Search(Search),
+    /// A question of a mirror on the other broker.
+    Mirror(sq_mirror::Query),
 }
 
 impl Query {
     fn timeout(&self) -> Duration {
         match self {
             Self::Search(_) => SEARCH_TIMEOUT,
+            Self::Mirror(query) => query.timeout(),
             _ => QUERY_TIMEOUT,
         }
     }
@@ -252,6 +263,7 @@ impl<F: FileSystem> Inspector<F> {
             }
             Query::Throughput(topic) => encode(&self.local_throughput(topic.as_deref())),
             Query::Transactions(filter) => encode(&transactions::list(&*self.broker, filter).await),
+            Query::Mirror(query) => self.broker.mirrors.answer(query).await,
             Query::Search(search) => encode(&self.scanner.search(&*self.broker, search).await),
         })
     }

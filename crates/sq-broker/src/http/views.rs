@@ -1,6 +1,7 @@
 //! The JSON behind each console page. It is private to the console and may change in any release.
 
 mod admin;
+mod mirrors;
 mod topic;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,6 +85,7 @@ impl<'a, F: FileSystem> View<'a, F> {
                 self.groups(Some(topic)).await
             }
             "transactions" => self.transactions().await,
+            "mirrors" => self.mirrors().await,
             "users" => self.users(),
             "acls" => self.acls(),
             _ => return None,

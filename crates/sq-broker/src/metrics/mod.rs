@@ -2,6 +2,7 @@
 
 mod disk;
 mod exposition;
+pub(crate) mod mirrors;
 mod requests;
 mod rolls;
 pub(crate) mod throughput;

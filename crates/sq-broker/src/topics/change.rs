@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rand::RngExt;
 use sq_config::{TopicConfigError, TopicOverrides};
-use sq_meta::internal::Change;
+use sq_meta::internal::{Change, MirrorChange};
 use sq_meta::{BrokerId, Command, Operation};
 use sq_partition::Partition;
 use sq_partition::local::backoff;
@@ -29,6 +29,14 @@ pub struct NewTopic {
     pub partitions: u32,
     /// The settings set explicitly on the topic.
     pub overrides: TopicOverrides,
+}
+
+/// Who creates a topic.
+pub(super) enum Origin {
+    /// With the brokers that it has assigned, if any.
+    Client(Vec<Assignment>),
+    /// With its name, and the topic's id at the source.
+    Mirror(String, uuid::Uuid),
 }
 
 /// A failed topic creation.
@@ -117,9 +125,13 @@ impl<F: FileSystem> Topics<F> {
             Arc::clone(self),
             with_max_factor(BTreeMap::new(), max_factor),
         );
-        sq_sim::task::spawn(async move { topics.create_now(topic, own, &assigned).await })
-            .await
-            .unwrap_or(Err(CreateTopicError::Stopping))
+        sq_sim::task::spawn(async move {
+            topics
+                .create_now(topic, own, Origin::Client(assigned))
+                .await
+        })
+        .await
+        .unwrap_or(Err(CreateTopicError::Stopping))
     }
 
     /// Returns the internal topic of this kind, creating it as `__sq_KIND` if necessary.
@@ -144,8 +156,12 @@ impl<F: FileSystem> Topics<F> {
         }
         let topics = Arc::clone(self);
         let marker = BTreeMap::from([(INTERNAL_KEY.to_owned(), kind.to_owned())]);
-        let created =
-            sq_sim::task::spawn(async move { topics.create_now(topic, marker, &[]).await }).await;
+        let created = sq_sim::task::spawn(async move {
+            topics
+                .create_now(topic, marker, Origin::Client(Vec::new()))
+                .await
+        })
+        .await;
         // Another task or broker may have created it first.
         created
             .unwrap_or(Err(CreateTopicError::Stopping))
@@ -153,12 +169,16 @@ impl<F: FileSystem> Topics<F> {
     }
 
     /// `configs` holds sq's own keys, which are stored beside the overrides.
-    async fn create_now(
+    pub(super) async fn create_now(
         self: &Arc<Self>,
         topic: NewTopic,
         mut configs: BTreeMap<String, String>,
-        assigned: &[Assignment],
+        origin: Origin,
     ) -> Result<Arc<Topic<F>>, CreateTopicError> {
+        let assigned = match &origin {
+            Origin::Client(assigned) => &**assigned,
+            Origin::Mirror(..) => &[],
+        };
         let mut changing = self
             .begin_change()
             .await
@@ -176,24 +196,25 @@ impl<F: FileSystem> Topics<F> {
         let replicas = self
             .replica_defaults
             .count(&self.meta.state(), &configs, &topic.overrides);
-        let command = Command::CreateTopic(sq_meta::NewTopic {
+        let new = sq_meta::NewTopic {
             id,
             name: topic.name.clone(),
             configs,
             partitions: self.place(topic.partitions, replicas, assigned)?,
-        });
+        };
+        let operation = match &origin {
+            Origin::Mirror(mirror, source_id) => {
+                let change = MirrorChange::CreateTopic(*source_id, new);
+                Change::Mirror(mirror.clone(), Box::new(change)).into()
+            }
+            Origin::Client(_) if self.keeps_assignment(assigned) => {
+                Change::Assigned(Box::new(Command::CreateTopic(new).into())).into()
+            }
+            Origin::Client(_) => Command::CreateTopic(new).into(),
+        };
         self.meta.register().await?;
         let asked_at = self.env.clock.now();
-        let created = if self.keeps_assignment(assigned) {
-            let assigned = Change::Assigned(Box::new(command.into()));
-            self.meta
-                .propose(assigned.into())
-                .await
-                .map(drop)
-                .map_err(MetaError::from)
-        } else {
-            self.meta.submit(command).await.map(drop)
-        };
+        let created = self.meta.propose(operation).await.map_err(MetaError::from);
         let took = self.env.clock.now() - asked_at;
         self.end_change(&mut changing, created).await?;
         self.env.node.committed_in(took);

@@ -7,6 +7,7 @@ mod alter;
 mod change;
 mod factor;
 mod map;
+mod mirrored;
 mod placement;
 mod reconcile;
 mod tiered;
@@ -21,7 +22,7 @@ use sq_partition::metadata::{Metadata, TopicId, TopicRecord};
 use sq_partition::{Partition, PartitionEnv};
 use sq_sim::FileSystem;
 use sq_storage::frame::FRAME_HEADER_LEN;
-use sq_storage::{MaintenanceMode, TopicName, WalConfig};
+use sq_storage::{MaintenanceMode, Retention, TopicName, WalConfig};
 
 pub(crate) use alter::{AlterError, Alteration};
 pub use change::{CreateTopicError, DeleteTopicError, NewTopic};
@@ -60,6 +61,8 @@ pub struct Topic<F: FileSystem> {
     pub(crate) compaction: Option<sq_config::CompactionPolicy>,
     pub(crate) tiering: sq_config::Tiering,
     pub(crate) replicas: sq_meta::placement::ReplicaCount,
+    /// The mirror that alone may write to it.
+    pub(crate) mirror: Option<String>,
     /// The factor up to which the topic follows the cluster, if it does.
     max_factor: Option<usize>,
     partitions: Vec<Partition<F>>,
@@ -83,6 +86,24 @@ impl<F: FileSystem> Topic<F> {
 
     pub(crate) fn internal_kind(&self) -> Option<&str> {
         self.record.configs.get(INTERNAL_KEY).map(String::as_str)
+    }
+
+    /// Fails with the message for a client if only a mirror may change the topic's records.
+    pub(crate) fn check_writable(&self) -> Result<(), String> {
+        self.mirror.as_ref().map_or(Ok(()), |mirror| {
+            Err(format!(
+                "topic {} is a read-only copy until `sq mirror promote {mirror}` has finished",
+                self.record.name
+            ))
+        })
+    }
+
+    /// A mirrored topic deletes only what its source has deleted.
+    pub(crate) fn retention(&self) -> Retention {
+        match self.mirror {
+            Some(_) => Retention::default(),
+            None => self.config.retention(),
+        }
     }
 
     async fn close(&self, discard: bool) {
@@ -322,6 +343,10 @@ impl<F: FileSystem> Topics<F> {
             not_durable += usize::from(!partition.closed().await);
         }
         not_durable
+    }
+
+    pub(crate) fn fs(&self) -> &Arc<F> {
+        &self.env.fs
     }
 
     pub(crate) fn data_dir(&self) -> &DataDir<F> {

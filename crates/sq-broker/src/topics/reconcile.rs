@@ -10,6 +10,7 @@ use sq_meta::MetaState;
 use sq_partition::metadata::TopicRecord;
 use sq_partition::{Partition, PartitionId};
 use sq_sim::FileSystem;
+use sq_storage::frame::FRAME_HEADER_LEN;
 
 use super::factor::{ReplicaDefaults, max_factor};
 use super::{Changes, INTERNAL_KEY, Topic, Topics, overrides_of, wal_config};
@@ -156,9 +157,9 @@ impl<F: FileSystem> Topics<F> {
         let name = record.name.clone();
         match self.open(record, served.map_or(&[], |topic| topic.partitions())) {
             Ok(topic) => {
-                let retention = (topic.config.retention(), topic.tiering);
+                let retention = (topic.retention(), topic.tiering);
                 self.edit(|map| map.add(topic));
-                if served.is_some_and(|old| (old.config.retention(), old.tiering) != retention) {
+                if served.is_some_and(|old| (old.retention(), old.tiering) != retention) {
                     self.retention_changed.notify_one();
                 }
             }
@@ -189,6 +190,12 @@ impl<F: FileSystem> Topics<F> {
         let config = overrides.over(&self.defaults_in_force());
         let mut wal = wal_config(&self.env.wal, &config);
         wal.sync = overrides.sync_policy(wal.sync);
+        let mirror = self.meta.state().mirror_of(stored).map(str::to_owned);
+        if mirror.is_some() {
+            // The source may have accepted larger batches earlier.
+            let largest = sq_mirror::Mirrors::MAX_BATCH_BYTES + FRAME_HEADER_LEN;
+            wal.max_frame_bytes = wal.max_frame_bytes.max(largest);
+        }
         let compaction = overrides.compaction();
         if let Some(max_lag_ms) = compaction.and_then(|policy| policy.max_lag_ms) {
             // Only sealed segments are compacted.
@@ -226,6 +233,7 @@ impl<F: FileSystem> Topics<F> {
             tiering: self.tiering(&record, &overrides),
             record: Arc::new(record),
             max_factor: max_factor(&stored.configs),
+            mirror,
             compaction,
             replicas,
             overrides,
@@ -245,6 +253,7 @@ impl<F: FileSystem> Topic<F> {
             && TopicRecord::configs_of(wanted).eq(&self.record.configs)
             && self.max_factor == max_factor(&wanted.configs)
             && self.replicas == defaults.count(state, &wanted.configs, &self.overrides)
+            && self.mirror.as_deref() == state.mirror_of(wanted)
             && !self.is_closed()
     }
 }

@@ -12,6 +12,7 @@ from scenarios import (
     gaps,
     kafka_streams,
     kafka_tools,
+    mirror,
     mirror_maker,
     quixstreams_restore,
     spark,
@@ -19,18 +20,23 @@ from scenarios import (
     transactional_copy,
 )
 from scenarios.stage import Stage
+from suite import kafka
 from suite.jobs import argument_parser, run_jobs
 
 Scenario = Callable[[Stage], None]
 # The longest come first.
 SCENARIOS: dict[str, Scenario] = {
+    "mirror 4.4": partial(mirror.run, kafka.VERSION),
     "streams": kafka_streams.run,
     "connect": connect_files.run,
     "gaps": gaps.run,
     "quixstreams": quixstreams_restore.run,
-} | {f"copy {client}": partial(transactional_copy.run, client) for client in transactional_copy.CLIENTS}
+    **{f"copy {client}": partial(transactional_copy.run, client) for client in transactional_copy.CLIENTS},
+}
 # These run only with --all. They fetch their Java libraries on first use.
 ON_DEMAND: dict[str, Scenario] = {
+    "mirror 3.9": partial(mirror.run, kafka.OLD_VERSION),
+    "mirror flink": mirror.run_flink,
     "mirrormaker": mirror_maker.run,
     "kafka tools": kafka_tools.run,
     "spark": spark.run,
@@ -39,6 +45,9 @@ ON_DEMAND: dict[str, Scenario] = {
 }
 # What a scenario adds to sq.toml, given its directory and the number of brokers.
 CONFIGS: dict[Scenario, Callable[[Path, int], str]] = {
+    SCENARIOS["mirror 4.4"]: mirror.broker_config,
+    ON_DEMAND["mirror 3.9"]: mirror.broker_config,
+    mirror.run_flink: mirror.broker_config,
     mirror_maker.run: mirror_maker.broker_config,
     kafka_tools.run: kafka_tools.broker_config,
 }

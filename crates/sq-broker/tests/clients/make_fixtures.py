@@ -35,7 +35,7 @@ CONFIG = "reserve_bytes = 0\nrecovery_point_bytes = 4096\n"
 AUTHORIZATION = 'security.authorization = true\nsecurity.super_users = ["User:ANONYMOUS"]\n'
 RECORDS_PER_BATCH = 3
 NO_PRODUCER = (-1, -1, -1)
-KINDS = ("clean", "killed", "cluster", "four-brokers", "state", "tiered", "backup", "backup-cluster")
+KINDS = ("clean", "killed", "cluster", "four-brokers", "state", "tiered", "backup", "backup-cluster", "mirror")
 
 
 class Connection(wire.Connection):
@@ -384,11 +384,36 @@ def write_backup_of(binary: Path, is_cluster: bool, directory: Path) -> dict[str
         return write_backup(cluster) | {"peers": list(map(cluster.peer_address, brokers))}
 
 
+def write_mirror(binary: Path, directory: Path) -> dict[str, Any]:
+    """Leaves a paused mirror of the topic `t` of `write_state` and a group `h`, and its promoted topic `done`."""
+    with tempfile.TemporaryDirectory() as other:
+        write_state(binary, Path(other))
+        config = f"{CONFIG}group.log_partitions = 1\nmirror.quiet_ms = 0\n"
+        with Deployment(binary, Path(other)) as source, Deployment(binary, directory, config=config) as sq:
+
+            def run(line: str, broker: Deployment = sq) -> str:
+                command = [str(binary), *line.split(), f"--bootstrap={broker.bootstrap}"]
+                return subprocess.check_output(command, input="a\n", text=True)
+
+            run("produce done", source)
+            run("consume t --group=h -n 1", source)
+            (Path(other) / "client.properties").write_text(f"bootstrap.servers={source.bootstrap}\n")
+            run(f"mirror create old --source-config={other}/client.properties")
+            run("mirror promote old --topic=done --yes")
+            # The open transaction's record stays behind.
+            wait_until(lambda: json.loads(run("mirror status old --json"))["totals"]["lag_records"] == 1, "t is copied")
+            wait_until(lambda: json.loads(run("mirror status old --json"))["groups"]["copied"], "the group is copied")
+            run("mirror pause old")
+    return {"topics": {}, "groups": {}}
+
+
 def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> None:
     if kind == "four-brokers":
         expected = write_four_brokers(binary, directory)
     elif kind == "state":
         expected = write_state(binary, directory)
+    elif kind == "mirror":
+        expected = write_mirror(binary, directory)
     elif kind == "tiered":
         expected = write_tiered(binary, directory)
     elif kind in ("backup", "backup-cluster"):

@@ -38,6 +38,16 @@ def is_positive(http: Http, metric: str) -> bool:
     return http.metrics()[metric] > 0
 
 
+def add_mirror(broker: Deployment, directory: Path) -> None:
+    """Leaves a paused mirror without topics."""
+    directory.mkdir()
+    with Deployment(broker.sq, directory) as source:
+        (directory / "client.properties").write_text(f"bootstrap.servers={source.bootstrap}\n")
+        flag = f"--bootstrap={broker.bootstrap}"
+        run(broker.sq, "mirror", "create", "old", f"--source-config={directory}/client.properties", flag)
+        run(broker.sq, "mirror", "pause", "old", flag)
+
+
 def test_alerts(_sq: Path, _directory: Path) -> None:
     run("promtool", "check", "config", RULES / "prometheus.yml")
     run("promtool", "test", "rules", RULES / "alerts_test.yml")
@@ -47,6 +57,7 @@ def test_prometheus(sq: Path, directory: Path) -> None:
     config = SMALL_SEGMENTS + '[roll]\nmode = "reactive"\n'
     with Deployment(sq, directory, config=config, flags=(HTTP,)) as broker:
         [http] = consoles(directory / "sq.out")
+        add_mirror(broker, directory / "source")
         produce(broker.bootstrap, "orders", 40)
         produce(broker.bootstrap, "orders", 1, size=2 << 20)
         commit({"bootstrap.servers": broker.bootstrap}, MARKUP, orders=15)
@@ -69,6 +80,7 @@ def test_prometheus(sq: Path, directory: Path) -> None:
             "sq_topic_size_bytes > bool 40000": 1,
             "sq_connections + sq_disk_errors_total + sq_offline_partitions + sq_under_replicated_partitions": 0,
             "sq_raft_is_leader": 1,
+            'sq_mirror_paused{mirror="old"}': 1,
         }
         with prometheus(directory, http) as server:
             for expression, value in expected.items():

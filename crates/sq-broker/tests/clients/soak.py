@@ -38,8 +38,8 @@ COUNTERS = {"rolls": "sq_rolls_total", "compaction passes": "sq_compaction_passe
 class Soak(Stage):
     def __init__(self, sq: Path, directory: Path, minutes: float) -> None:
         super().__init__(sq, directory, BROKERS)
-        assert isinstance(self._sq, Cluster)
-        self.cluster, self.seconds = self._sq, 60 * minutes
+        assert isinstance(self._brokers, Cluster)
+        self.cluster, self.seconds = self._brokers, 60 * minutes
         self.events: Counter[str] = Counter()
         with (directory / "sq.toml").open("a") as config:
             config.write(CONFIG)

@@ -27,6 +27,7 @@ mod journal;
 mod listings;
 mod membership;
 mod memory;
+mod mirror;
 mod neighbours;
 mod offsets;
 mod old_versions;

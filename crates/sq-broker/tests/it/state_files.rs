@@ -6,6 +6,7 @@
 )]
 
 mod version_8;
+mod version_9;
 
 use std::fs;
 use std::io::{BufRead, BufReader};

@@ -16,7 +16,7 @@ use sq_security::acl::{ResourceType, WILDCARD};
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, text};
 use super::finish;
-use super::output::{Cell, FormatFlag, Table, note};
+use super::output::{Cell, Format, FormatFlag, Table, note};
 use selection::Selection;
 
 /// The arguments of `sq acl`.
@@ -80,18 +80,22 @@ impl AclArgs {
         if result.is_err() && acls.is_empty() {
             return finish(&[], result);
         }
-        let table = Table::new([
-            "principal",
-            "permission",
-            "operation",
-            "resource",
-            "name",
-            "pattern",
-            "host",
-        ])
-        .with_rows(acls.into_iter().map(row));
-        finish(table.render(options.format.get()).as_bytes(), result)
+        let table = render(acls.into_iter(), options.format.get());
+        finish(table.as_bytes(), result)
     }
+}
+
+pub(crate) fn render(acls: impl Iterator<Item = Acl>, format: Format) -> String {
+    let table = Table::new([
+        "principal",
+        "permission",
+        "operation",
+        "resource",
+        "name",
+        "pattern",
+        "host",
+    ]);
+    table.with_rows(acls.map(row)).render(format)
 }
 
 impl Options {

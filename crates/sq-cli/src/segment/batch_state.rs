@@ -82,7 +82,7 @@ impl LogKind {
             Self::Internal => None,
             Self::Partition => Some(check(&frame.body, |batch| {
                 u64::try_from(batch.base_offset) == Ok(header.base_offset)
-                    && u32::try_from(batch.record_count) == Ok(header.record_count)
+                    && span(batch) == Some(header.record_count)
             })),
             Self::Replica => match sq_replication::decode_envelope(&frame.clone().into()) {
                 Some((entry, _)) => (!entry.payload.is_empty()).then(|| check_entry(&entry)),
@@ -92,10 +92,14 @@ impl LogKind {
     }
 }
 
+/// The number of offsets of a batch. One that a mirror has copied may have fewer records.
+fn span(batch: &BatchHeader) -> Option<u32> {
+    batch.last_offset_delta.checked_add(1)?.try_into().ok()
+}
+
 fn check_entry(entry: &Entry) -> Result<CheckedBatch, BatchProblem> {
     let Some(stored) = entry::decode(entry) else {
-        let fits =
-            |batch: &BatchHeader| u32::try_from(batch.record_count) == Ok(entry.record_count);
+        let fits = |batch: &BatchHeader| span(batch) == Some(entry.record_count);
         let mut checked = check(&entry.payload, fits)?;
         checked.header.base_offset = entry.offset.cast_signed();
         return Ok(checked);
@@ -117,7 +121,7 @@ fn check_entry(entry: &Entry) -> Result<CheckedBatch, BatchProblem> {
 /// Checks a batch of the live log. `fits` compares its offsets with those of the frame.
 fn check(bytes: &Bytes, fits: impl Fn(&BatchHeader) -> bool) -> Result<CheckedBatch, BatchProblem> {
     let header = check_header(bytes, fits)?;
-    unless_too_large(batch::validate_records(bytes, MAX_BLOCK_BYTES).map(drop))?;
+    unless_too_large(validate_thinned(bytes, &header))?;
     Ok(CheckedBatch {
         header,
         marker: Marker::parse(bytes),
@@ -208,7 +212,8 @@ fn an_archive_entry_may_have_gaps_but_no_other_fault() {
     flipped[HEADER_LEN] ^= 1;
     let flipped = with(&mut stored, &flipped.into(), 10);
     assert!(matches!(flipped, Err(BatchProblem::Checksum { .. })));
-    // Only the archive may hold a thinned batch.
-    let live = check_entry(&Entry::new(thinned.batch, 1, 0));
-    assert!(matches!(live, Err(BatchProblem::Records(_))));
+    // A mirror's live log may hold a thinned batch, with all its offsets.
+    let live = |count| check_entry(&Entry::new(thinned.batch.clone(), count, 0));
+    assert_eq!(live(3).unwrap().header.record_count, 1);
+    assert!(matches!(live(1), Err(BatchProblem::Offsets { .. })));
 }

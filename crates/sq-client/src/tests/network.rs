@@ -103,6 +103,7 @@ impl Brokers {
 
     pub(super) fn dialer(&self) -> Dialer {
         Dialer {
+            checks_responses: false,
             network: Arc::new(self.clone()),
             clock: Arc::new(self.clock.clone()),
             credentials: Credentials::default(),

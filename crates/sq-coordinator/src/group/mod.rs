@@ -10,6 +10,7 @@ mod context;
 pub mod embedded;
 mod lag;
 mod membership;
+mod mirror;
 mod offsets;
 mod record;
 mod requests;
@@ -30,6 +31,7 @@ pub use context::{
     TopicInfo, error_code,
 };
 pub use lag::{Lag, LogRanges, Position};
+pub use mirror::CopiedOffsets;
 pub use offsets::commit_response;
 pub use record::{Record, Viewer};
 pub use summary::GroupSummary;

@@ -178,6 +178,7 @@ impl Groups {
                     timestamp_ms: cx.wall_ms,
                     retention_ms: u64::try_from(request.retention_time_ms).ok(),
                     pending_order: 0,
+                    is_copied: false,
                 };
                 Some((
                     locate(cx.topics, &topic.name, partition.partition_index).ok()?,
@@ -230,7 +231,7 @@ impl Groups {
     }
 
     /// Only growth counts, so running consumers can still commit when the memory is used up.
-    fn check_memory(
+    pub(super) fn check_memory(
         &self,
         cx: &Context<'_>,
         id: &str,

@@ -222,6 +222,9 @@ pub(super) struct Committed {
     /// Orders the pending offsets that several producers have for one partition.
     #[prost(uint32, tag = "6")]
     pub(super) pending_order: u32,
+    /// Whether a mirror stored it, and so may replace it.
+    #[prost(bool, tag = "7")]
+    pub(super) is_copied: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]

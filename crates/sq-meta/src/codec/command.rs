@@ -168,7 +168,7 @@ pub(super) fn put_configs(out: &mut BytesMut, configs: &BTreeMap<String, String>
     }
 }
 
-fn put_topic(out: &mut BytesMut, topic: &NewTopic) {
+pub(super) fn put_topic(out: &mut BytesMut, topic: &NewTopic) {
     put_topic_id(out, topic.id);
     put_text(out, topic.name.as_str());
     put_configs(out, &topic.configs);
@@ -303,7 +303,7 @@ pub(super) fn read_configs(reader: &mut Reader<'_>) -> Result<BTreeMap<String, S
     Ok(configs)
 }
 
-fn read_topic(reader: &mut Reader<'_>) -> Result<NewTopic, Damage> {
+pub(super) fn read_topic(reader: &mut Reader<'_>) -> Result<NewTopic, Damage> {
     Ok(NewTopic {
         id: reader.topic_id()?,
         name: reader.topic_name()?,

@@ -15,6 +15,7 @@
 //!    11 confirm claim (level 5)   a claim
 //!    12 record defaults (level 5) settings
 //!    13 report defaults (level 5) broker 4, settings
+//!    14 mirror (level 6)      name 4 + n, then a change as in `mirror.rs`
 //!    16 mark progress         broker 4, stored marks 8 (level 3)
 //!   table      level 4, first epoch 4, required protection 1, count 4, each broker 4 and protection 1, sorted
 //! ```
@@ -25,7 +26,10 @@ use bytes::{BufMut, BytesMut};
 
 use super::command::{put_configs, read_configs};
 use super::snapshot::{insert, put_broker_ids, read_broker_ids};
-use super::{Damage, Reader, archive, claims, operation, put_bool, put_count, put_topic_id, tier};
+use super::{
+    Damage, Reader, archive, claims, mirror, operation, put_bool, put_count, put_text,
+    put_topic_id, tier,
+};
 use crate::ids::BrokerId;
 use crate::state::Features;
 use crate::state::change::{Change, Guard, Protection};
@@ -43,6 +47,7 @@ const ATTEMPT_CLAIM: u8 = 10;
 const CONFIRM_CLAIM: u8 = 11;
 const RECORD_DEFAULTS: u8 = 12;
 const REPORT_DEFAULTS: u8 = 13;
+const MIRROR: u8 = 14;
 const MARK_PROGRESS: u8 = 16;
 
 pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
@@ -129,6 +134,11 @@ pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
             out.put_u8(PAUSE_BALANCING);
             put_bool(out, *paused);
         }
+        Change::Mirror(name, change) => {
+            out.put_u8(MIRROR);
+            put_text(out, name);
+            mirror::put_change(out, change);
+        }
     }
 }
 
@@ -178,6 +188,10 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
             values: read_configs(reader)?,
         },
         PAUSE_BALANCING => Change::PauseBalancing(reader.bool()?),
+        MIRROR => Change::Mirror(
+            reader.text()?.to_owned(),
+            Box::new(mirror::read_change(reader)?),
+        ),
         _ => return Err(Damage::Content("unknown kind of change")),
     })
 }

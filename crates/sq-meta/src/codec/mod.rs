@@ -8,6 +8,7 @@ mod claims;
 pub mod command;
 mod features;
 mod lineage;
+mod mirror;
 pub mod operation;
 mod placement;
 pub mod snapshot;

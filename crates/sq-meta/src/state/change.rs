@@ -5,6 +5,7 @@ use std::fmt;
 
 use super::archive::ArchiveChange;
 use super::claims::Claim;
+use super::mirror::MirrorChange;
 use super::operation::Operation;
 use super::tier::{Backups, TierChange};
 use crate::ids::{BrokerId, PartitionId, TopicId};
@@ -19,7 +20,10 @@ use crate::ids::{BrokerId, PartitionId, TopicId};
 /// | 3 | Manual assignments, balancing, snapshot version 6, chains without empty segments, and the [`Lineage`](super::lineage::Lineage) |
 /// | 4 | [`Change::Tier`], [`Change::Backups`] and snapshot version 7 |
 /// | 5 | The bucket's [`Claims`](super::claims::Claims), [`Change::RecordDefaults`], [`Change::ReportDefaults`] and snapshot version 8 |
-pub const FEATURE_LEVEL: u32 = 5;
+/// | 6 | [`Change::Mirror`], snapshot version 9, and compacted batches in a live log |
+pub const FEATURE_LEVEL: u32 = 6;
+/// The level that mirrors need.
+pub const MIRROR_LEVEL: u32 = 6;
 /// The level that claims and recorded defaults need.
 pub const EVIDENCE_LEVEL: u32 = 5;
 /// The level that tiered storage needs.
@@ -104,6 +108,8 @@ pub enum Change {
         /// How many of its marks it has stored. A no-op unless those are all.
         stored: u64,
     },
+    /// Changes the mirror of this name. Needs [`MIRROR_LEVEL`].
+    Mirror(String, Box<MirrorChange>),
 }
 
 impl From<Change> for Operation {

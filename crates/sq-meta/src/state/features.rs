@@ -77,6 +77,7 @@ impl MetaState {
             Change::Assigned(operation) => return self.execute_assigned(operation),
             Change::MarkProgress { broker, stored } => self.mark_progress(*broker, *stored),
             Change::PauseBalancing(paused) => self.pause_balancing(*paused),
+            Change::Mirror(name, change) => self.change_mirror(name, change)?,
         }
         Ok(Outcome::Done)
     }

@@ -14,6 +14,7 @@ pub(crate) mod feed;
 pub(crate) mod lineage;
 mod load;
 mod member;
+pub(crate) mod mirror;
 pub(crate) mod operation;
 mod partition;
 pub(crate) mod placement;
@@ -67,6 +68,7 @@ pub struct MetaState {
     pub(crate) reported_defaults: BTreeMap<BrokerId, BTreeMap<String, String>>,
     pub(crate) placement: placement::Placement,
     pub(crate) lineage: lineage::Lineage,
+    pub(crate) mirrors: BTreeMap<String, Arc<mirror::Mirror>>,
     /// The topics by name, derived from `topics`.
     names: BTreeMap<TopicName, TopicId>,
     /// Each broker's load, derived from `topics`.

@@ -232,6 +232,7 @@ impl MetaState {
         self.names.remove(&topic.name);
         self.retire_epochs(&topic);
         self.forget_assignments(id);
+        self.forget_mirrored(&topic);
         for (chain, partition) in topic.partitions.iter().zip(0..) {
             self.loads.remove(chain);
             let id = PartitionId {

@@ -17,6 +17,7 @@ mod feed;
 mod histories;
 mod log;
 mod metadata;
+mod mirror;
 // sq-roll's model checker, run here against the real metadata state machine.
 #[path = "../../../sq-roll/tests/it/model/mod.rs"]
 mod model;

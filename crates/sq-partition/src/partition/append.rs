@@ -1,5 +1,6 @@
 //! Input and result of an append.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,7 +21,7 @@ pub struct NewBatch {
     rest: ChecksummedBytes,
     log_append_time: bool,
     role: Role,
-    /// A replicated log refuses the batch unless it ends here.
+    /// The log refuses the batch unless it ends here. That rules out duplicates, so no producer state is checked.
     #[doc(hidden)]
     pub expected_offset: Option<u64>,
     /// The number of records.
@@ -70,6 +71,18 @@ impl NewBatch {
             producer,
             memory: None,
         }
+    }
+
+    /// Wraps a checked batch of another cluster, which must get exactly `offsets`. It may lack records.
+    #[doc(hidden)]
+    pub fn copied(bytes: Bytes, offsets: &Range<u64>, max_timestamp_ms: i64) -> Option<Self> {
+        let header = BatchHeader::parse(&bytes)?;
+        Some(Self {
+            expected_offset: Some(offsets.start),
+            record_count: u32::try_from(offsets.end.checked_sub(offsets.start)?).ok()?,
+            max_timestamp_ms,
+            ..Self::new(bytes, &header)
+        })
     }
 
     /// Holds `memory` until the batch is stored or rejected.

@@ -157,10 +157,12 @@ impl PartitionView {
     }
 
     /// Whether the brokers' `batch`, read at `offset`, stands for lost records that the bucket may
-    /// have. The empty batches of the archive are compaction's.
+    /// have. The empty batches of the archive are compaction's, and a mirror marks those that it copies.
     pub(crate) fn is_lost(&self, batch: &StoredBatch, offset: u64) -> bool {
         let uploaded = || self.archive().end().max(self.local_start())..self.tier().end();
-        batch.is_empty() && uploaded().contains(&batch.base_offset.max(offset))
+        batch.is_empty()
+            && batch.header().is_some_and(|header| header.is_loss())
+            && uploaded().contains(&batch.base_offset.max(offset))
     }
 
     /// No record in the archive or the tier from `offset` on has a later timestamp.

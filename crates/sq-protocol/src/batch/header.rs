@@ -134,6 +134,12 @@ impl BatchHeader {
         self.max_timestamp >= self.base_timestamp
     }
 
+    /// Whether the batch stands for lost records. The gaps that a mirror copies have a timestamp.
+    #[doc(hidden)]
+    pub fn is_loss(&self) -> bool {
+        self.record_count == 0 && self.max_timestamp == -1
+    }
+
     /// Whether the batch has a producer id.
     pub fn is_idempotent(&self) -> bool {
         self.producer_id >= 0
@@ -180,6 +186,13 @@ pub fn stamp_append_time(batch: &[u8], now_ms: i64) -> Option<Bytes> {
     header.attributes.0 |= LOG_APPEND_TIME;
     header.max_timestamp = now_ms;
     Some(header.encode(batch.get(HEADER_LEN..)?).into())
+}
+
+/// Returns `batch` as its producer would have written it outside a transaction.
+pub fn without_transaction(batch: &[u8]) -> Option<Bytes> {
+    let (mut header, records) = (BatchHeader::parse(batch)?, batch.get(HEADER_LEN..)?);
+    header.attributes.0 &= !TRANSACTIONAL;
+    Some([&header.encode(records)[..], records].concat().into())
 }
 
 /// Splits concatenated batches, as in a fetch response. Ignores an incomplete last batch.

@@ -29,11 +29,11 @@ mod validate;
 pub use builder::{BatchBuilder, recompress};
 pub use codec::Compression;
 pub use header::{Attributes, BatchHeader, HEADER_LEN, assign, split};
-pub use header::{checksum, stamp_append_time};
+pub use header::{checksum, stamp_append_time, without_transaction};
 pub use lookup::{LookupError, greatest_timestamp, lookup_greatest, lookup_timestamp};
 pub use marker::{MARKER_LEN, Marker};
 pub use record::{
     RawRecord, Record, RecordError, RecordSummary, records, validate_records, verify,
 };
-pub use thin::{Thinned, Unpacked, empty_batch};
+pub use thin::{Thinned, Unpacked, compacted_batch, empty_batch};
 pub use validate::{BatchError, check_timestamp, validate_in_transaction, validate_produced};

@@ -85,12 +85,24 @@ impl Unpacked {
 
 /// A batch without records. It moves a consumer past `count` offsets.
 pub fn empty_batch(base_offset: i64, count: i32, leader_epoch: i32) -> Bytes {
+    empty(base_offset, count, leader_epoch).finish()
+}
+
+/// Like [`empty_batch`], for offsets that were compacted rather than [lost](BatchHeader::is_loss).
+pub fn compacted_batch(count: i32) -> Bytes {
+    let mut builder = empty(0, count, -1);
+    let header = builder.header_mut();
+    (header.base_timestamp, header.max_timestamp) = (0, 0);
+    builder.finish()
+}
+
+fn empty(base_offset: i64, count: i32, leader_epoch: i32) -> BatchBuilder {
     let mut builder = BatchBuilder::new();
     let header = builder.header_mut();
     header.base_offset = base_offset;
     header.last_offset_delta = count - 1;
     header.leader_epoch = leader_epoch;
-    builder.finish()
+    builder
 }
 
 #[cfg(test)]

@@ -48,6 +48,12 @@ pub trait StateMachine: Debug + Send + Sync {
     /// The reason to reject the entry, returned as [`AppendError::Rejected`].
     fn admit(&self, entry: &Entry) -> Result<Option<u64>, Box<dyn Error + Send + Sync>>;
 
+    /// Replaces [`admit`](Self::admit) for an entry that is at the offset that its writer expected.
+    #[doc(hidden)]
+    fn admit_expected(&self, entry: &Entry) -> Result<Option<u64>, Box<dyn Error + Send + Sync>> {
+        self.admit(entry)
+    }
+
     /// Reports an entry that was refused with a retriable error.
     fn refused(&self, entry: &Entry);
 

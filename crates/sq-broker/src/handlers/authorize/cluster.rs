@@ -110,6 +110,7 @@ pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict 
             | AdminCommand::WriteManifest { .. }
             | AdminCommand::Restore(_)
             | AdminCommand::Damage(_)
+            | AdminCommand::Mirror(_)
             | AdminCommand::Recover { .. },
         )
         | Err(_) => auth.check(Alter, Cluster),

@@ -24,6 +24,10 @@ pub(super) async fn execute<F: FileSystem>(
         DamageCommand::Skip(request) => {
             let (topic, partition) = find_led(this, &request.topic, request.partition)?;
             let id = partition.archive().context(NOT_LEADER)?.view.id;
+            this.meta
+                .state()
+                .check_may_lose(id.topic)
+                .map_err(anyhow::Error::msg)?;
             let uploader = this.tiering.clone().map(|tiering| {
                 Arc::new(Objects {
                     tiering,
@@ -42,7 +46,8 @@ pub(super) async fn execute<F: FileSystem>(
             partition,
             offset,
         } => {
-            let (_, partition) = find_led(this, &topic, partition)?;
+            let (topic, partition) = find_led(this, &topic, partition)?;
+            topic.check_writable().map_err(anyhow::Error::msg)?;
             let start = partition.delete_records(DeleteTo::Offset(offset)).await?;
             tracing::info!(id = %partition.id(), start, "trimmed a partition");
             Ok(success(start))

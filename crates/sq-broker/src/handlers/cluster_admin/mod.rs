@@ -29,7 +29,8 @@ const NO_BUCKET: &str = "the broker has no bucket; set remote.url and restart it
 const NO_QUORUM: &str = "the broker is waiting for a majority of the voters";
 /// How many topics the refusal of a drain names.
 const NAMED_TOPICS: usize = 3;
-const MAX_COMMAND_BYTES: usize = 4096;
+/// A promotion may name a few thousand topics.
+const MAX_COMMAND_BYTES: usize = 64 << 10;
 
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
@@ -119,6 +120,10 @@ async fn execute<F: FileSystem>(
         }
         AdminCommand::Restore(command) => return Box::pin(restore::execute(this, command)).await,
         AdminCommand::Damage(command) => return Box::pin(damage::execute(this, command)).await,
+        AdminCommand::Mirror(command) => {
+            let executed = Box::pin(this.mirrors.execute(command)).await;
+            return executed.map_err(|error| anyhow::anyhow!("{error:#}"));
+        }
         AdminCommand::OfflinePartitions => {
             return recovery::list(this, replicator()?).await.map(success);
         }

@@ -74,6 +74,7 @@ pub(super) async fn recover<F: FileSystem>(
     };
     let (chain, log) = (state.partition(id).zip(replicator.find_log(id)))
         .with_context(|| format!("topic {topic} has no partition {partition}"))?;
+    state.check_may_lose(id.topic).map_err(anyhow::Error::msg)?;
     let recovery = (log.recover(dry_run).await)
         .map_err(|error| anyhow::anyhow!("cannot recover {topic}/{partition}: {error}"))?;
 

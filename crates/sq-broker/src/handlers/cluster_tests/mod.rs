@@ -2,6 +2,7 @@
 
 mod admin;
 mod copies;
+mod mirror;
 mod network;
 mod placement;
 mod producers;

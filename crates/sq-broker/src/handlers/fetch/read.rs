@@ -160,7 +160,8 @@ impl Pass {
         }
         let offset = u64::try_from(wanted.asked.offset)
             .ok()
-            .filter(|offset| (start..=end).contains(offset))
+            // A group that has moved may be ahead of a mirror. An error would reset its consumers.
+            .filter(|offset| *offset >= start && (*offset <= end || wanted.is_mirrored()))
             .ok_or(ResponseError::OffsetOutOfRange)?;
         let limit = if fetch.is_committed { stable } else { end };
         self.is_held_back |= limit < end;

@@ -209,6 +209,12 @@ impl<F: FileSystem> FetchTarget<F> {
         self.source.as_ref().ok()?.partition(self.asked.partition)
     }
 
+    pub(super) fn is_mirrored(&self) -> bool {
+        self.source
+            .as_ref()
+            .is_ok_and(|topic| topic.mirror.is_some())
+    }
+
     /// The topic's id, if it was resolved.
     fn topic_id(&self) -> Option<TopicId> {
         self.source.as_ref().ok().map(|topic| topic.record.id)

@@ -263,6 +263,8 @@ async fn queue<F: FileSystem>(
     };
     let topic = topic.ok_or_else(unknown)?;
     let partition = topic.partition(data.index).ok_or_else(unknown)?;
+    let read_only = |message| Rejection::new(ResponseError::PolicyViolation, message);
+    topic.check_writable().map_err(read_only)?;
     let records = data.records.unwrap_or_default();
     let (records, header) =
         match validate::validate(broker, topic, version, &records, refusals.is_some()).await {

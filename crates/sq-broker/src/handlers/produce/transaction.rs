@@ -37,7 +37,9 @@ pub(super) async fn verify<F: FileSystem>(
     let named = request
         .topic_data
         .iter()
-        .filter_map(|data| Some((current.by_name(&data.name)?, data)));
+        .filter_map(|data| Some((current.by_name(&data.name)?, data)))
+        // A partition in a transaction gets a marker, even if it refuses the batch.
+        .filter(|(topic, _)| topic.mirror.is_none());
     for (topic, data) in
         named.flat_map(|(topic, all)| all.partition_data.iter().map(move |data| (topic, data)))
     {

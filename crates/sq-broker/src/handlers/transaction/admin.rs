@@ -281,8 +281,12 @@ pub(crate) async fn abort<F: FileSystem>(
         };
         let mut codes = Vec::new();
         for topic in &asked.topics {
+            let is_mirrored = current
+                .by_name(&topic.name)
+                .is_some_and(|t| t.mirror.is_some());
             for index in &topic.partition_indexes {
                 codes.push(error_code(match led(&current, &topic.name, *index) {
+                    Ok(_) if is_mirrored => Err(ResponseError::PolicyViolation),
                     Ok(partition) => {
                         let now_ms = broker.topics.expiry_clock().latest_ms();
                         abort_on(partition, marker, session, now_ms).await

@@ -134,8 +134,12 @@ pub(super) async fn add_partitions<F: FileSystem>(
     let find = |name: &str, index| {
         let topic = current
             .by_name(name)
-            .filter(|topic| topic.partition(index).is_some())?;
-        Some(Participant::partition(topic.record.id.uuid(), index))
+            .filter(|topic| topic.partition(index).is_some())
+            .ok_or(ResponseError::UnknownTopicOrPartition)?;
+        match topic.mirror {
+            Some(_) => Err(ResponseError::PolicyViolation),
+            None => Ok(Participant::partition(topic.record.id.uuid(), index)),
+        }
     };
     let all = topics.iter().flat_map(|topic| {
         topic
@@ -147,9 +151,9 @@ pub(super) async fn add_partitions<F: FileSystem>(
         request.v3_and_below_producer_id.0,
         request.v3_and_below_producer_epoch,
     );
-    let found: Option<Vec<_>> = all.collect();
+    let found: Result<Vec<_>, _> = all.collect();
     let added = match found {
-        Some(all) => {
+        Ok(all) => {
             add(
                 broker,
                 version,
@@ -159,14 +163,10 @@ pub(super) async fn add_partitions<F: FileSystem>(
             )
             .await
         }
-        None => Err(ResponseError::OperationNotAttempted),
+        Err(_) => Err(ResponseError::OperationNotAttempted),
     };
     partitions_response(topics, |name, index| {
-        error_code(
-            find(name, index)
-                .ok_or(ResponseError::UnknownTopicOrPartition)
-                .and(added),
-        )
+        error_code(find(name, index).and(added))
     })
 }
 

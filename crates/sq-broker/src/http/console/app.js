@@ -1,11 +1,12 @@
 // Routing, polling and login. URLs are relative, so the console works behind a path prefix.
 
 import * as admin from './admin.js'
+import { mirrors } from './mirrors.js'
 import * as core from './pages.js'
 import { listen, poll, records } from './records.js'
 import { amend, authorization, empty, get, html, link, patch, route, title } from './ui.js'
 
-const pages = { ...core, ...admin, records }
+const pages = { ...core, ...admin, mirrors, records }
 const SECTIONS = {
   overview: '#/',
   ...Object.fromEntries(['topic', 'partition', 'records', 'consumers', 'settings'].map((view) => [view, '#/topics'])),

@@ -1,4 +1,6 @@
 import java.nio.charset.StandardCharsets;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.util.HashMap;
 import java.util.Map;
 import org.apache.flink.api.common.eventtime.WatermarkStrategy;
@@ -9,10 +11,14 @@ import org.apache.flink.configuration.Configuration;
 import org.apache.flink.connector.base.DeliveryGuarantee;
 import org.apache.flink.connector.kafka.sink.KafkaSink;
 import org.apache.flink.connector.kafka.source.KafkaSource;
+import org.apache.flink.core.execution.SavepointFormatType;
 import org.apache.flink.streaming.api.environment.StreamExecutionEnvironment;
 import org.apache.kafka.clients.producer.ProducerRecord;
 
-/** A Flink job that outputs running totals: `SqFlink BOOTSTRAP CHECKPOINT_DIR [CHECKPOINT]`. */
+/**
+ * A Flink job that outputs running totals: `SqFlink BOOTSTRAP CHECKPOINT_DIR [CHECKPOINT]`. A file `stop` in that
+ * directory makes it stop with a savepoint.
+ */
 public final class SqFlink {
     private static final int KEYS = 30;
     private static final String LOOPBACK = "127.0.0.1";
@@ -57,7 +63,20 @@ public final class SqFlink {
                 .keyBy(pair -> pair.f0)
                 .sum(1)
                 .sinkTo(sink);
-        job.execute();
+        var client = job.executeAsync();
+        var result = client.getJobExecutionResult();
+        Path directory = Path.of(words[1]);
+        while (!result.isDone() && !Files.deleteIfExists(directory.resolve("stop"))) {
+            Thread.sleep(100);
+        }
+        if (result.isDone()) {
+            result.get();
+            return;
+        }
+        String savepoints = directory.resolve("savepoints").toUri().toString();
+        client.stopWithSavepoint(false, savepoints, SavepointFormatType.CANONICAL).get();
+        Files.createFile(directory.resolve("stopped"));
+        Thread.sleep(Long.MAX_VALUE);
     }
 
     private static byte[] bytes(Object value) {

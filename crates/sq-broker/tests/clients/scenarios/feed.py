@@ -20,6 +20,10 @@ class Feed:
         stage.topic("create", "input", {}, f"--partitions={PARTITIONS}")
         self._producer = stage.producer()
 
+    def move(self, stage: Stage) -> None:
+        """Goes on with a copy of the topic on other brokers."""
+        self._stage, self._producer = stage, stage.producer()
+
     @property
     def ends(self) -> dict[int, int]:
         return dict.fromkeys(range(PARTITIONS), self.count // PARTITIONS)

@@ -14,6 +14,7 @@ from suite.clients import ENVIRONMENT
 from suite.cluster import Cluster
 from suite.deployment import TIMEOUT, CheckFailed, Deployment, wait_until
 from suite.group import SILENT
+from suite.kafka import Kafka
 from suite.routing import parse_metadata
 
 CONFIG = """
@@ -58,25 +59,27 @@ class Program:
 class Stage:
     """A standalone broker or a cluster. Leaving the context ends it and every program started on it."""
 
-    def __init__(self, sq: Path, directory: Path, nodes: int, config: str = "") -> None:
-        """`config` is appended to sq.toml."""
-        self.directory, self.nodes = directory, nodes
+    def __init__(self, sq: Path, directory: Path, nodes: int, config: str = "", kafka: Kafka | None = None) -> None:
+        """`config` is appended to sq.toml. `kafka` takes the place of sq's brokers."""
+        self.sq, self.directory, self.nodes = sq, directory, nodes
         self.cleanup = contextlib.ExitStack()
         config = CONFIG + config
-        self._sq = Cluster(sq, directory, config) if nodes > 1 else Deployment(sq, directory, config=config)
+        self._brokers = kafka or (
+            Cluster(sq, directory, config) if nodes > 1 else Deployment(sq, directory, config=config)
+        )
         self._programs: list[Program] = []
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as stack:
-            if isinstance(self._sq, Cluster):
-                stack.callback(self._sq.close)
+            if isinstance(self._brokers, Cluster):
+                stack.callback(self._brokers.close)
                 for _ in range(self.nodes):
-                    self._sq.add()
-                self._sq.wait_healthy()
+                    self._brokers.add()
+                self._brokers.wait_healthy()
             else:
-                stack.enter_context(self._sq)
+                stack.enter_context(self._brokers)
             self.cleanup = stack.pop_all()
-        self.bootstrap = self._sq.bootstrap
+        self.bootstrap = self._brokers.bootstrap
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -84,7 +87,7 @@ class Stage:
 
     @property
     def port(self) -> int:
-        return self._sq.port
+        return self._brokers.port
 
     @property
     def client_settings(self) -> dict[str, Any]:
@@ -104,7 +107,7 @@ class Stage:
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
         def poll() -> object:
-            self._sq.check_alive()
+            self._brokers.check_alive()
             for program in self._programs:
                 program.check_alive()
             return condition()
@@ -113,19 +116,24 @@ class Stage:
 
     def crash(self, broker: int, wait_progress: Callable[[], None] = lambda: None) -> None:
         """Kills and restarts a broker. A cluster must make progress without it."""
-        if isinstance(self._sq, Cluster):
-            self._sq.kill(broker)
+        if isinstance(self._brokers, Cluster):
+            self._brokers.kill(broker)
             wait_progress()
-            self._sq.start(broker)
-            self._sq.wait_healthy()
+            self._brokers.start(broker)
+            self._brokers.wait_healthy()
+        elif isinstance(self._brokers, Kafka):
+            self._brokers.kill(broker)
+            if self.nodes > 1:
+                wait_progress()
+            self._brokers.start(broker)
         else:
-            self._sq.kill()
-            self._sq.start()
+            self._brokers.kill()
+            self._brokers.start()
         wait_progress()
 
     def command(self, *words: str) -> str:
         """Runs an `sq` command against the brokers. Returns its output."""
-        command = [str(self._sq.sq), *words, f"--bootstrap=127.0.0.1:{self.port}", f"--timeout-ms={TIMEOUT:.0f}s"]
+        command = [str(self.sq), *words, f"--bootstrap=127.0.0.1:{self.port}", f"--timeout-ms={TIMEOUT:.0f}s"]
         result = subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT, check=False)
         if result.returncode:
             raise CheckFailed(f"{' '.join(command)}: {result.stderr}")

@@ -167,9 +167,9 @@ def read_all(port, topic, partition=0, start=0, decode=True):
 
 def read_compacted(port: int, topic: str, partition: int = 0) -> list[Batch]:
     """Like `read_all`, but offsets may have gaps, and transaction markers are left out."""
-    batches, start = [], 0
+    batches = []
     with Connection(port) as connection:
-        end = connection.list_offset(topic, partition, -1)
+        start, end = (connection.list_offset(topic, partition, which) for which in (-2, -1))
         while start < end:
             got = split(connection.fetch(topic, partition, start)[1], decode=False)
             if not got:

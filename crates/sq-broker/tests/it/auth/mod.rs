@@ -19,6 +19,7 @@ mod cluster;
 mod every_api;
 mod files;
 mod login;
+mod mirror;
 mod profiles;
 mod record_commands;
 mod sessions;

@@ -12,9 +12,10 @@ use crate::process::{Process, serve};
 use crate::support::child::RunToExit;
 use crate::support::{Client, block_on, name};
 
-fn unpack() -> TempDir {
+pub(super) fn unpack(fixture: &str) -> TempDir {
     let dir = TempDir::new().unwrap();
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/v8-state.tar.gz");
+    let archive =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/{fixture}.tar.gz"));
     let mut tar = Command::new("tar");
     let unpacked = tar.arg("-xzf").arg(archive).current_dir(&dir).run_to_exit();
     assert!(unpacked.status.success(), "{unpacked:?}");
@@ -23,7 +24,7 @@ fn unpack() -> TempDir {
 
 #[test]
 fn opens_with_its_archive_and_recorded_retention() {
-    let dir = unpack();
+    let dir = unpack("v8-state");
     // The second start reads what the first one wrote.
     for _ in 0..2 {
         let mut command = serve(&dir.path().join("data"));
@@ -46,7 +47,7 @@ fn opens_with_its_archive_and_recorded_retention() {
 
 #[test]
 fn its_revision_marks_reveal_a_truncated_metadata_log() {
-    let dir = unpack();
+    let dir = unpack("v8-state");
     let data = dir.path().join("data");
     let log = data.join("@raft/log/0/00000000000000000000.wal");
     let content = fs::read(&log).unwrap();

@@ -5,6 +5,7 @@ mod consumer;
 mod lag;
 mod memory;
 mod migration;
+mod mirror;
 mod offsets;
 mod patterns;
 mod properties;

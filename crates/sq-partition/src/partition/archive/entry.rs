@@ -88,9 +88,8 @@ pub fn replace_bytes(batch: &mut StoredBatch, bytes: Bytes) {
 
 /// Whether compaction or a recovery may have left `batch` without a record at or after `offset`.
 pub(crate) fn may_lack_records_from(batch: &StoredBatch, offset: u64) -> bool {
-    let header = batch.archived.and_then(|_| batch.header());
-    let is_thinned = header.is_some_and(|header| header.record_count <= header.last_offset_delta);
-    batch.is_empty() || is_thinned && batch.base_offset < offset
+    let is_thinned = |header: BatchHeader| header.record_count <= header.last_offset_delta;
+    batch.is_empty() || batch.base_offset < offset && batch.header().is_some_and(is_thinned)
 }
 
 #[test]

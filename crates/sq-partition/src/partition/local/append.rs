@@ -224,7 +224,12 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
         frames: &mut Vec<Append>,
     ) -> Stage<Staged, Self::Answer> {
         let origin = batch.origin();
-        let placement = self.state.lock().admit(&origin, offset);
+        let placement = match batch.expected_offset {
+            None => self.state.lock().admit(&origin, offset),
+            Some(expected) if expected == offset => Ok(Placement::Append),
+            // As in a replicated log.
+            Some(_) => Err(WriteError::NotLeader),
+        };
         match placement {
             Ok(Placement::Append) => {
                 frames.push(batch.at(offset, self.leader_epoch, self.group.now_ms));

@@ -136,6 +136,11 @@ impl Evidence {
         let Some(content) = atomic_file::read_whole(&*env.fs, &path, 64).await? else {
             return Ok(());
         };
+        if let Some(metadata) = &env.metadata
+            && let Some(known) = metadata.partition_id(&id.topic, id.partition)
+        {
+            metadata.state().check_may_lose(known.topic)?;
+        }
         let requested = parse_offset(&content).ok_or_else(|| {
             format!(
                 "{} must be empty or hold an offset up to {MAX_RESUME_OFFSET}",

@@ -151,12 +151,8 @@ impl StateMachine for ReplicatedState {
         let expiring = origin.producer.filter(|_| !self.is_scratch);
         let latest_ms = expiring.map_or(0, |_| self.expiry_clock.latest_ms());
         let mut state = self.lock();
-        // Only the gaps of a recovery have no records.
-        if entry.payload.len() == HEADER_LEN {
-            state.forget_sequences();
-        }
         // An import leaves entries without a payload for the batches that it could not read.
-        if entry.payload.len() <= HEADER_LEN {
+        if entry.payload.len() < HEADER_LEN {
             state.skip_to(entry.end());
         }
         state.apply(&CommittedBatch {
@@ -211,6 +207,10 @@ impl StateMachine for ReplicatedState {
                 Err(error.into())
             }
         }
+    }
+
+    fn admit_expected(&self, _: &Entry) -> Result<Option<u64>, Box<dyn Error + Send + Sync>> {
+        Ok(None)
     }
 
     fn refused(&self, entry: &Entry) {

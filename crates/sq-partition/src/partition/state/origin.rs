@@ -19,6 +19,8 @@ pub(crate) enum Role {
     Plain,
     Data,
     Marker(Marker),
+    /// It stands for lost batches, which may have had any part.
+    Loss,
 }
 
 impl Origin {
@@ -29,7 +31,9 @@ impl Origin {
 
     pub(crate) fn with(header: &BatchHeader, batch: &[u8]) -> Self {
         let producer = ProducerStamp::of(header);
-        let (producer, role) = if !header.attributes.is_transactional() {
+        let (producer, role) = if header.is_loss() {
+            (None, Role::Loss)
+        } else if !header.attributes.is_transactional() {
             (producer, Role::Plain)
         } else if let Some(marker) = Marker::parse(batch) {
             (None, Role::Marker(marker))
@@ -41,7 +45,7 @@ impl Origin {
 
     pub(super) fn transactional_producer(&self) -> Option<i64> {
         match self.role {
-            Role::Plain => None,
+            Role::Plain | Role::Loss => None,
             Role::Data => Some(self.producer?.producer_id),
             Role::Marker(marker) => Some(marker.producer_id),
         }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use sq_protocol::batch::Marker;
 
 use super::leader_epochs::LeaderEpochs;
-use super::origin::{Origin, Placement};
+use super::origin::{Origin, Placement, Role};
 use super::producers::{
     Admission, ProducerLimits, ProducerStamp, ProducerTable, SnapshotDamage, Verdict,
 };
@@ -139,7 +139,7 @@ impl PartitionState {
 
     /// Lets producers continue after lost batches: a sequence error is fatal to many clients. One
     /// with an open transaction still gets it, so that it aborts instead of committing a part.
-    pub(crate) fn forget_sequences(&mut self) {
+    fn forget_sequences(&mut self) {
         let transactions = &self.transactions;
         self.producers.evict_to(0, |id| transactions.has_open(id));
         // They were not evicted for lack of memory.
@@ -181,6 +181,10 @@ impl PartitionState {
 
     pub(crate) fn apply(&mut self, batch: &CommittedBatch) {
         let Range { start, end } = batch.offsets;
+        if matches!(batch.origin.role, Role::Loss) {
+            self.forget_sequences();
+            self.skip_to(end);
+        }
         self.skip_to(start);
         self.epochs.see(batch.leader_epoch, start);
         if let Some(producer) = &batch.origin.producer {

@@ -113,7 +113,11 @@ impl Leader {
         entry.offset = self.roll.next_offset();
         entry.leader_epoch = self.roll.epoch().0;
         entry.append_time_ms = self.context.clock.wall_ms();
-        match self.log.machine.admit(entry) {
+        let admitted = match proposal.expected_offset {
+            Some(_) => self.log.machine.admit_expected(entry),
+            None => self.log.machine.admit(entry),
+        };
+        match admitted {
             Err(error) => self.reject(proposal, AppendError::Rejected(error)),
             Ok(Some(original)) if original < self.roll.committed() => {
                 drop(proposal.reply.send(Ok(original)));

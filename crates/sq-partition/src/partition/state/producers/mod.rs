@@ -34,7 +34,8 @@ impl ProducerStamp {
             producer_id: header.producer_id,
             epoch: header.producer_epoch,
             first_sequence: header.base_sequence,
-            record_count: u32::try_from(header.record_count).unwrap_or(0),
+            // Records that compaction removed have used their sequence numbers.
+            record_count: u32::try_from(header.last_offset_delta.saturating_add(1)).unwrap_or(0),
         })
     }
 

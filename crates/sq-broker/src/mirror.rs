@@ -1,0 +1,206 @@
+//! Connects [`sq_mirror`] to the broker's topics, groups and peers.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+
+use anyhow::{Context, Result, anyhow};
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use serde::Serialize;
+use sq_config::{ConfigEdit, MirrorSettings};
+use sq_coordinator::group::CopiedOffsets;
+use sq_meta::internal::MIRROR_LEVEL;
+use sq_meta::{BrokerId, Operation, Outcome, PartitionId, TopicId};
+use sq_mirror::{Host, Log, Mirrors, NewTopic, Query, Shards};
+use sq_protocol::ResponseError;
+use sq_replication::membership::Cluster;
+use sq_sim::{Clock, FileSystem, Network};
+use uuid::Uuid;
+
+use crate::background::BackgroundTasks;
+use crate::coordinator::{GroupCoordinator, shard_index};
+use crate::topics::{AlterError, Alteration, Topic, Topics};
+
+/// Weak, so that a mirror's tasks do not keep the data directory locked.
+struct BrokerHost<F: FileSystem> {
+    topics: Weak<Topics<F>>,
+    groups: Weak<GroupCoordinator>,
+    network: Arc<dyn Network>,
+    clock: Arc<dyn Clock>,
+    cluster_id: String,
+    broker_id: BrokerId,
+}
+
+/// As the inspector of the other broker decodes it.
+#[derive(Serialize)]
+enum PeerQuery<'a> {
+    Mirror(&'a Query),
+}
+
+pub(crate) fn start<F: FileSystem>(
+    (topics, groups): (&Arc<Topics<F>>, &Arc<GroupCoordinator>),
+    (network, clock): (Arc<dyn Network>, &Arc<dyn Clock>),
+    cluster_id: &str,
+    settings: &MirrorSettings,
+    background: &mut BackgroundTasks,
+) -> Arc<Mirrors> {
+    let host = BrokerHost {
+        topics: Arc::downgrade(topics),
+        groups: Arc::downgrade(groups),
+        network,
+        clock: Arc::clone(clock),
+        cluster_id: cluster_id.to_owned(),
+        broker_id: topics.metadata().broker(),
+    };
+    let (clock, states) = (Arc::clone(clock), topics.metadata().watch());
+    let mirrors = Mirrors::new(Arc::new(host), clock, settings.clone(), states);
+    background.spawn(Arc::clone(&mirrors).run());
+    mirrors
+}
+
+const STOPPING: &str = "the broker is stopping";
+
+impl<F: FileSystem> BrokerHost<F> {
+    fn topics(&self) -> Result<Arc<Topics<F>>> {
+        self.topics.upgrade().context(STOPPING)
+    }
+
+    fn topic(&self, id: TopicId) -> Option<Arc<Topic<F>>> {
+        self.topics.upgrade()?.current().by_id(id).cloned()
+    }
+
+    fn groups(&self) -> Result<Arc<GroupCoordinator>> {
+        self.groups.upgrade().context(STOPPING)
+    }
+}
+
+fn group_error(error: ResponseError) -> anyhow::Error {
+    match error {
+        ResponseError::OffsetMetadataTooLarge => anyhow!("raise group.offset_metadata_max_bytes"),
+        ResponseError::InvalidCommitOffsetSize => anyhow!("raise group.memory_bytes"),
+        other => anyhow!(sq_client::explain(other.code())),
+    }
+}
+
+#[async_trait]
+impl<F: FileSystem> Host for BrokerHost<F> {
+    fn cluster_id(&self) -> &str {
+        &self.cluster_id
+    }
+
+    fn broker_id(&self) -> u32 {
+        self.broker_id.0
+    }
+
+    fn is_controller(&self) -> bool {
+        let topics = self.topics.upgrade();
+        topics.is_some_and(|t| t.metadata().cluster().is_none_or(Cluster::is_controller))
+    }
+
+    fn require_support(&self) -> Result<()> {
+        let topics = self.topics()?;
+        Ok(topics
+            .metadata()
+            .require_feature("mirroring", MIRROR_LEVEL)?)
+    }
+
+    async fn read_config(&self, path: &Path) -> Result<sq_client::Config> {
+        let fs = Arc::clone(self.topics()?.fs());
+        let (network, clock) = (Arc::clone(&self.network), Arc::clone(&self.clock));
+        sq_mirror::read_config(&*fs, path, network, clock).await
+    }
+
+    async fn catch_up(&self) {
+        if let Some(topics) = self.topics.upgrade() {
+            topics.catch_up().await;
+        }
+    }
+
+    async fn propose(&self, operation: Operation) -> Result<Outcome> {
+        Ok(self.topics()?.commit(operation).await?)
+    }
+
+    async fn ask_others(&self, query: &Query) -> Vec<(u32, Option<Bytes>)> {
+        let topics = self.topics.upgrade();
+        let Some(replicator) = topics.and_then(|t| t.metadata().replicator().cloned()) else {
+            return Vec::new();
+        };
+        let mut others = replicator.cluster().liveness().borrow().alive.clone();
+        others.remove(&self.broker_id);
+        let message = serde_json::to_vec(&PeerQuery::Mirror(query));
+        let message = Bytes::from(message.unwrap_or_default());
+        let answers = others.into_iter().map(|id| {
+            let call = replicator.query(id, message.clone());
+            let answer = sq_sim::task::timeout(&*self.clock, query.timeout(), call);
+            async move { (id.0, answer.await.and_then(Result::ok)) }
+        });
+        join_all(answers).await
+    }
+
+    fn log(&self, id: PartitionId) -> Option<Arc<dyn Log>> {
+        let topic = self.topic(id.topic)?;
+        let partition = topic.partition(id.partition.cast_signed())?;
+        partition.try_readable().ok()?;
+        Some(Arc::new(partition.clone()))
+    }
+
+    fn is_mirrored(&self, topic: TopicId) -> bool {
+        self.topic(topic).is_some_and(|t| t.mirror.is_some())
+    }
+
+    fn delete_retention_ms(&self, topic: TopicId) -> Option<u64> {
+        Some(self.topic(topic)?.compaction?.delete_retention_ms)
+    }
+
+    async fn create_topic(&self, topic: NewTopic) -> Result<()> {
+        Ok(self.topics()?.create_mirrored(topic).await?)
+    }
+
+    async fn add_partitions(&self, topic: TopicId, count: u32) -> Result<()> {
+        let alteration = Alteration::PartitionCount(count.cast_signed(), Vec::new());
+        match self.topics()?.alter(topic, alteration, false).await {
+            Err(AlterError::Partitions { current, .. }) if current >= count => Ok(()),
+            altered => Ok(altered?),
+        }
+    }
+
+    async fn edit_settings(&self, topic: TopicId, edits: Vec<ConfigEdit>) -> Result<()> {
+        let alteration = Alteration::EditConfigs(edits);
+        Ok(self.topics()?.alter(topic, alteration, false).await?)
+    }
+
+    async fn delete_topic(&self, topic: TopicId) -> Result<()> {
+        Ok(self.topics()?.delete(topic).await?)
+    }
+
+    async fn shards(&self) -> Result<Shards> {
+        let groups = self.groups()?;
+        groups.ensure_log().await;
+        let (count, led) = groups.led_shards();
+        anyhow::ensure!(count > 0, "cannot create the group state log");
+        Ok(Shards { count, led })
+    }
+
+    fn shard_of(&self, group: &str, count: u32) -> Option<u32> {
+        shard_index(group, count as usize)?.try_into().ok()
+    }
+
+    async fn copy_offsets(
+        &self,
+        shard: u32,
+        group: String,
+        offsets: CopiedOffsets,
+    ) -> Result<bool> {
+        let groups = self.groups()?;
+        let copied = groups.run_synced(shard, move |all, cx| all.copy_offsets(cx, &group, offsets));
+        copied.await.flatten().map_err(group_error)
+    }
+
+    async fn lower_offsets(&self, shard: u32, ends: Arc<BTreeMap<(Uuid, i32), i64>>) -> Result<()> {
+        let groups = self.groups()?;
+        let lowered = groups.run_synced(shard, move |all, cx| all.lower_offsets(cx, &ends));
+        lowered.await.map_err(group_error)
+    }
+}

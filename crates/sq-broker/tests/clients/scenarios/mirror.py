@@ -1,0 +1,174 @@
+"""Moves a live workload from a real Kafka to sq with `sq mirror`.
+
+1. Kafka has plain, trimmed, compacted and transactional topics, a group, and a Streams application with exactly-once.
+2. sq mirrors it, while a broker crashes on each side.
+3. The application gets SIGKILL in the middle of its work, and the mirror is promoted.
+4. The producers, the group and the application go on with sq.
+"""
+
+import json
+import time
+from pathlib import Path
+
+from suite import kafka
+from suite.deployment import TIMEOUT, CheckFailed
+
+from . import flink, kafka_streams
+from .feed import Feed
+from .moving import KAFKA_SETTINGS, PARTITIONS, ROUND, TOPICS, Applications, wait_retention_check
+from .pipeline import Pipeline, check_by_key, create_output, key, running_totals
+from .reading import Reader
+from .stage import Stage, check_equal
+
+SETTINGS = KAFKA_SETTINGS | {
+    "transaction.state.log.num.partitions": 2,
+    "transaction.abort.timed.out.transaction.cleanup.interval.ms": 500,
+    "group.initial.rebalance.delay.ms": 0,
+    "log.cleaner.backoff.ms": 200,
+    "log.cleaner.dedupe.buffer.size": 4 << 20,
+    "broker.heartbeat.interval.ms": 500,
+    "broker.session.timeout.ms": 5000,
+}
+# Streams' own topics are left out, because each side compacts or trims them at its own pace.
+COMPARED = (*TOPICS, "gaps", "input", "output")
+
+
+def broker_config(_directory: Path, _nodes: int) -> str:
+    """Frequent checks let a wrong retention delete records during the test."""
+    return "retention_check_interval_ms = 200\nmirror.quiet_ms = 1000\nmirror.topics_interval_ms = 1000\n"
+
+
+def write_gaps(source: Stage) -> None:
+    """Leaves a trimmed start, removed and thinned batches, a tombstone and an aborted transaction."""
+    settings = {"cleanup.policy": "compact,delete", "segment.ms": "1000", "min.cleanable.dirty.ratio": "0"}
+    source.topic("create", "gaps", settings, "--partitions=1")
+    producer = source.producer({"transactional.id": "gaps", "compression.type": "lz4"})
+    producer.init_transactions(TIMEOUT)
+    began_ms = int(time.time() * 1000) - 60_000
+    # Kafka does not compact the active segment, which the last key starts.
+    transactions = [range(40), range(40), range(5), range(0, 40, 2), range(100, 101)]
+    for index, keys in enumerate(transactions):
+        producer.begin_transaction()
+        for each in keys:
+            value = None if (index, each) == (3, 6) else b"%d" % index
+            producer.produce("gaps", value, b"%d" % each, timestamp=began_ms if index < 4 else began_ms + 120_000)
+        producer.flush(TIMEOUT)
+        (producer.abort_transaction if index == 2 else producer.commit_transaction)(TIMEOUT)
+    source.command("topic", "trim", "gaps", "--before-offset=3", "--yes")
+    source.wait_compacted("gaps")
+
+
+def wait_copied(source: Stage, stage: Stage) -> None:
+    ends = {topic: source.end_offsets(topic) for topic in TOPICS}
+
+    def has_arrived() -> bool:
+        status = json.loads(stage.command("mirror", "status", "old", "--json"))
+        if status["state"] == "failed":
+            raise CheckFailed(stage.command("mirror", "status", "old"))
+        copied = {(t["topic"], p["partition"]): p["end_offset"] for t in status["topics"] for p in t["partitions"]}
+        return all((copied.get((topic, each)) or 0) >= ends[topic][each] for topic, each in PARTITIONS)
+
+    stage.wait(has_arrived, "the mirror has caught up")
+
+
+def check_copies(source: Stage, stage: Stage) -> None:
+    for topic in COMPARED:
+        check_equal(f"the ends of {topic}", [stage.end_offsets(topic)], [source.end_offsets(topic)])
+        stored = ([record for batch in each.stored(topic) for record in batch.records] for each in (stage, source))
+        check_equal(f"the stored records of {topic}", *stored)
+        copy, original = Reader(stage, topic), Reader(source, topic)
+        copy.finish()
+        original.finish()
+        check_equal(f"the committed records of {topic}", [*copy.records.items()], [*original.records.items()])
+
+
+def start_source(stage: Stage, version: str = kafka.VERSION) -> Stage:
+    nodes, directory = min(stage.nodes, kafka.MAX_NODES), stage.directory / "source"
+    brokers = kafka.Kafka(directory, nodes, SETTINGS, version)
+    return stage.cleanup.enter_context(Stage(stage.sq, directory, nodes, kafka=brokers))
+
+
+def create_mirror(source: Stage, stage: Stage, *flags: str) -> None:
+    properties = source.directory / "client.properties"
+    properties.write_text(f"bootstrap.servers={source.bootstrap}\n")
+    stage.command("mirror", "create", "old", f"--source-config={properties}", *flags)
+
+
+def run_flink(stage: Stage) -> None:
+    """Stops a Flink job on Kafka with a savepoint, and resumes from that on sq."""
+    source, checkpoints = start_source(stage), stage.directory / "checkpoints"
+    feed = Feed(source, key)
+    pipeline = Pipeline(source, "flink", feed, create_output(source))
+    create_mirror(source, stage)
+    job = flink.PROGRAM.start(source, checkpoints)
+    pipeline.wait_progress()
+    # The savepoint must not have a transaction to commit, which sq would not know.
+    pipeline.catch_up()
+    (checkpoints / "stop").touch()
+    source.wait((checkpoints / "stopped").exists, "the job has stopped")
+    job.kill()
+    feed.fill(feed.count + ROUND)
+    feed.flush()
+    stage.command("mirror", "promote", "old", "--yes", f"--max-wait={TIMEOUT:.0f}s")
+    source.cleanup.close()
+
+    feed.move(stage)
+    pipeline = Pipeline(stage, "flink", feed, Reader(stage, "output"))
+    (savepoint,) = checkpoints.glob("savepoints/*")
+    flink.PROGRAM.start(stage, checkpoints, savepoint)
+    pipeline.wait_progress()
+    pipeline.check(running_totals)
+
+
+def run(version: str, stage: Stage) -> None:
+    source = start_source(stage, version)
+    for topic, settings in TOPICS.items():
+        source.topic("create", topic, settings, "--partitions=2")
+    old = Applications(source, source.client_settings)
+    for _ in range(3):
+        old.write()
+    write_gaps(source)
+    create_mirror(source, stage)
+
+    # The mirror must find the topics that are created from here on.
+    feed, epoch_ms = Feed(source, key), int(time.time()) * 1000
+    pipeline = Pipeline(source, "streams", feed, create_output(source))
+    for topic in ("windows", "joins"):
+        create_output(source, topic)
+    arguments = ("first", stage.directory / "state", epoch_ms)
+    application = kafka_streams.PROGRAM.start(source, *arguments)
+
+    def wait_progress() -> None:
+        old.write()
+        pipeline.wait_progress()
+        wait_copied(source, stage)
+
+    wait_progress()
+    old.consume("billing", "earliest", stop=ROUND)
+    stage.crash(stage.leaders("orders")[0], wait_progress)
+    # The test's own requests go to node 1.
+    source.crash(source.nodes, wait_progress)
+    old.consume("billing", stop=ROUND)
+
+    application.kill()
+    feed.fill(feed.count + ROUND)
+    feed.flush()
+    stage.command("mirror", "promote", "old", "--yes", "--verify", f"--max-wait={TIMEOUT:.0f}s")
+    wait_retention_check(stage)
+    check_copies(source, stage)
+    source.cleanup.close()
+
+    new = Applications(stage, stage.client_settings, old.count)
+    new.write()
+    for each, numbers in new.consume("billing").items():
+        check_equal(f"what the group reads from {each}", numbers, range(2 * ROUND, new.count))
+
+    feed.move(stage)
+    pipeline = Pipeline(stage, "streams", feed, Reader(stage, "output"))
+    kafka_streams.PROGRAM.start(stage, *arguments)
+    pipeline.wait_progress()
+    pipeline.check(running_totals)
+    windows = Reader(stage, "windows")
+    windows.wait_count(2 * feed.count)
+    check_by_key("the windows", windows.finish(), kafka_streams.window_counts(feed.count))
+    check_by_key("the joins", Reader(stage, "joins").finish(), kafka_streams.joined_neighbours(feed.count))

@@ -1,0 +1,106 @@
+//! `sq mirror` from one secured broker to another.
+
+use serde_json::Value;
+
+use super::*;
+use crate::support::{Batch, block_on, eventually};
+
+fn write_properties(dir: &TempDir, source: &Secured, user: &str, password: &str) -> String {
+    let path = dir.path().join(format!("{user}.properties"));
+    let text = format!(
+        "bootstrap.servers={}\nsecurity.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n\
+         sasl.jaas.config=ScramLoginModule required username=\"{user}\" password=\"{password}\";",
+        source.process.address
+    );
+    fs::write(&path, text).unwrap();
+    format!("--source-config {}", path.display())
+}
+
+fn contains_password(dir: &std::path::Path) -> bool {
+    fs::read_dir(dir).unwrap().any(|entry| {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            return contains_password(&path);
+        }
+        let content = fs::read(path).unwrap_or_default();
+        memchr::memmem::find(&content, PASSWORD.trim().as_bytes()).is_some()
+    })
+}
+
+#[test]
+fn two_commands_move_a_topic_with_its_group_and_no_secret() {
+    block_on(async {
+        let (source, files) = (Secured::start().await, TempDir::new().unwrap());
+        let dir = TempDir::new().unwrap();
+        fs::write(dir.path().join("sq.toml"), "mirror.quiet_ms = 0").unwrap();
+        let target = Secured::run(dir, &["--config", "sq.toml"]);
+        source.sq("produce t", "a\nb\nc\n").unwrap();
+        source
+            .sq("topic trim t --before-offset 1 --yes", "")
+            .unwrap();
+        source.sq("consume t --group g -n 1", "").unwrap();
+        let create = |file: &str| target.sq(&format!("mirror create old {file}"), "");
+        let refused = |result: Result<String, String>, expected: &str| {
+            let error = result.unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        };
+        refused(create("--source-config /missing"), "/missing: no such file");
+        let wrong = write_properties(&files, &source, "checkout", "wrong");
+        refused(create(&wrong), "login as \"checkout\" failed");
+        let file = write_properties(&files, &source, "checkout", PASSWORD);
+        source.allow("--topic t --operation describe");
+        refused(
+            create(&file),
+            "t: the source's user needs the Read and DescribeConfigs",
+        );
+        source.allow("--topic t --operation read --operation describe-configs");
+        source.allow("--group g --operation describe");
+        for _ in 0..2 {
+            assert_eq!(create(&file).unwrap(), "created old\n");
+        }
+        eventually("the copy is complete", async || {
+            let status = target.sq("mirror status old --json", "").unwrap();
+            serde_json::from_str::<Value>(&status).unwrap()["totals"]["lag_records"] == 0
+        })
+        .await;
+        let read_only = "topic t is a read-only copy until `sq mirror promote old`";
+        refused(target.sq("produce t", "x"), read_only);
+        refused(target.sq("topic alter t --partitions 2", ""), read_only);
+        target
+            .sq("topic trim t --before-offset 2 --yes", "")
+            .unwrap_err();
+        refused(target.sq("mirror delete old", ""), "not promoted: t");
+        assert!(
+            target
+                .sq("mirror promote old", "")
+                .unwrap()
+                .contains("copying")
+        );
+        refused(target.sq("produce t", "x"), read_only);
+
+        refused(
+            target.sq("mirror copy-acls old --yes", ""),
+            "Describe permission on the cluster",
+        );
+        let admin = write_properties(&files, &source, "admin", ADMIN_PASSWORD);
+        target
+            .sq(&format!("mirror copy-acls old --yes {admin}"), "")
+            .unwrap();
+        assert_eq!(target.sq("acl list", ""), source.sq("acl list", ""));
+
+        for _ in 0..2 {
+            let promoted = target.sq("mirror promote old --yes --verify", "");
+            assert_eq!(promoted.unwrap(), "promoted t\n");
+        }
+        assert_eq!(
+            target.admin().await.append("t", Batch::of(1).bytes()).await,
+            3
+        );
+        let resumed = target.sq("consume t --group g -n 1 --print offset,value", "");
+        assert_eq!(resumed.unwrap(), "2\tc\n");
+        assert!(target.sq("mirror list", "").unwrap().contains("promoted"));
+        assert!(!contains_password(target.dir.path()));
+        assert_eq!(target.sq("mirror delete old", "").unwrap(), "deleted old\n");
+        assert_eq!(target.sq("topic list", "").unwrap().lines().count(), 1);
+    });
+}

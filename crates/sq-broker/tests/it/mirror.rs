@@ -1,0 +1,66 @@
+//! Mirroring from another sq.
+#![expect(clippy::disallowed_methods, reason = "writes a file for a real broker")]
+
+use std::process::Stdio;
+
+use tempfile::TempDir;
+
+use crate::commands::sq;
+use crate::process::{Process, serve};
+use crate::support::stateful::{Producer, words};
+use crate::support::{Client, block_on, eventually};
+
+#[test]
+fn committed_records_whose_marker_has_expired_stay_committed() {
+    let dir = TempDir::new().unwrap();
+    let start = |name: &str| {
+        let mut command = serve(&dir.path().join(name));
+        command.env("SQ_COMPACTION_CHECK_INTERVAL_MS", "10");
+        command.env("SQ_MIRROR_QUIET_MS", "0");
+        Process::run(command.stderr(Stdio::null()))
+    };
+    let (source, target) = (start("source"), start("target"));
+    block_on(async {
+        let client = &mut Client::connect(source.address).await;
+        let settings = [
+            ("cleanup.policy", "compact"),
+            ("max.compaction.lag.ms", "20"),
+            ("delete.retention.ms", "1"),
+        ];
+        assert_eq!(client.create("t", 1, &settings).await, 0);
+        let mut producer = Producer::init(client, "p", 1, 60_000).await;
+        producer.send(client, "t", "a=1").await;
+        assert_eq!(producer.end(client, true).await, 0);
+        eventually("the marker has expired", async || {
+            let records = client
+                .fetch_at("t", 0, false, 1 << 20)
+                .await
+                .records
+                .unwrap();
+            sq_protocol::batch::split(records)
+                .all(|b| sq_protocol::batch::Marker::parse(&b).is_none())
+        })
+        .await;
+        let keep = "topic alter t --config min.compaction.lag.ms=1000000000000000 --delete-config max.compaction.lag.ms";
+        sq(source.address, keep, "").unwrap();
+        producer.send(client, "t", "b=aborted").await;
+        assert_eq!(producer.end(client, false).await, 0);
+
+        let file = dir.path().join("source.properties");
+        std::fs::write(&file, format!("bootstrap.servers={}", source.address)).unwrap();
+        let create = format!("mirror create old --source-config {}", file.display());
+        sq(target.address, &create, "").unwrap();
+        sq(
+            target.address,
+            "mirror promote old --yes --verify --max-wait 1m",
+            "",
+        )
+        .unwrap();
+        let copy = &mut Client::connect(target.address).await;
+        assert_eq!(copy.end("t").await, 4);
+        assert_eq!(
+            words(&copy.consume("t", 0, true, 1 << 20).await.unwrap()),
+            "0:a=1"
+        );
+    });
+}

@@ -1,0 +1,263 @@
+//! `sq mirror`: copies another cluster's topics and group offsets, and promotes the copies.
+
+mod acls;
+mod promote;
+mod status;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use clap::{Args, Subcommand};
+use serde::de::DeserializeOwned;
+use sq_config::Unit;
+use sq_protocol::cluster_admin::AdminCommand;
+use sq_protocol::mirror::{Found, MirrorAction, MirrorCommand, MirrorOptions, MirrorStatus};
+
+use crate::cluster::call_admin;
+use crate::cluster_client::{Broker, ClusterClient, Route};
+use crate::output::{Format, FormatFlag, note};
+
+/// A broker checks the source and creates its topics before it answers.
+const PATIENCE: Duration = Duration::from_mins(10);
+
+/// The arguments of `sq mirror`.
+#[derive(Debug, Args)]
+pub struct MirrorArgs {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    format: FormatFlag,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Check a source cluster, and start to copy its topics and its groups' offsets.
+    Create {
+        #[command(flatten)]
+        target: Target,
+        /// Client properties of the source. Every broker needs the file at this path.
+        #[arg(long, value_name = "FILE")]
+        source_config: PathBuf,
+        #[command(flatten)]
+        selection: Selection,
+    },
+    /// Change a mirror's file, filters or rate limit. Topics that it has already stay in it.
+    Alter {
+        #[command(flatten)]
+        target: Target,
+        /// Client properties of the same source. Every broker needs the file at this path.
+        #[arg(long, value_name = "FILE")]
+        source_config: Option<PathBuf>,
+        #[command(flatten)]
+        selection: Selection,
+    },
+    /// List the mirrors.
+    List(Broker),
+    /// Show the progress, the lag and the errors of each topic.
+    Status {
+        #[command(flatten)]
+        target: Target,
+        /// Show each partition.
+        #[arg(long)]
+        partitions: bool,
+    },
+    /// Stop copying.
+    Pause(Target),
+    /// Copy again after a pause, retry failed partitions, and cancel an unfinished promotion.
+    Resume(Target),
+    /// Wait until the source is quiet and everything is copied, and then allow writes.
+    Promote(promote::PromoteArgs),
+    /// Remove a mirror. Its promoted topics stay.
+    Delete {
+        #[command(flatten)]
+        target: Target,
+        /// Also delete its topics that are not promoted. Needs --yes.
+        #[arg(long, requires = "yes")]
+        delete_topics: bool,
+        /// Confirm the deletion of topics.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Add the source's ACLs to this cluster.
+    CopyAcls(acls::CopyAclsArgs),
+}
+
+#[derive(Debug, Args)]
+struct Target {
+    /// The mirror's name.
+    name: String,
+    #[command(flatten)]
+    broker: Broker,
+}
+
+#[derive(Debug, Args)]
+struct Selection {
+    /// Copy only the topics whose whole name matches. Repeat it for several patterns [default: all].
+    #[arg(long, value_name = "REGEX")]
+    topics: Vec<String>,
+    /// Leave out the topics whose whole name matches.
+    #[arg(long, value_name = "REGEX")]
+    exclude_topics: Vec<String>,
+    /// Copy only the offsets of the groups whose whole id matches [default: all].
+    #[arg(long, value_name = "REGEX")]
+    groups: Vec<String>,
+    /// Leave out the groups whose whole id matches.
+    #[arg(long, value_name = "REGEX")]
+    exclude_groups: Vec<String>,
+    /// The most that each broker copies in a second, such as 20MiB; 0 for no limit [default: 0].
+    #[arg(long, value_name = "BYTES", value_parser = bytes)]
+    bytes_per_second: Option<u64>,
+}
+
+fn bytes(text: &str) -> Result<u64, String> {
+    let bytes = Unit::BytesPerSecond.parse(text);
+    let bytes = bytes.map_err(|expected| format!("neither {expected}"))?;
+    bytes.try_into().map_err(|_| "it is negative".to_owned())
+}
+
+impl Selection {
+    fn options(self, source_config: Option<&Path>) -> Result<MirrorOptions> {
+        let any = |patterns: Vec<String>| (!patterns.is_empty()).then(|| patterns.join("|"));
+        let absolute = |path| {
+            let path = std::path::absolute(path)?.into_os_string();
+            path.into_string().ok().context("the path is not UTF-8")
+        };
+        Ok(MirrorOptions {
+            source_config: source_config.map(absolute).transpose()?,
+            // No topic name has a comma, so one can only be meant to separate names.
+            topics: any(self.topics).map(|all| separate(&all)),
+            exclude_topics: any(self.exclude_topics).map(|all| separate(&all)),
+            groups: any(self.groups),
+            exclude_groups: any(self.exclude_groups),
+            bytes_per_second: self.bytes_per_second,
+        })
+    }
+}
+
+/// Turns `a, b` into `a|b`, unless the pattern may have a comma in a repetition.
+fn separate(pattern: &str) -> String {
+    if pattern.contains('{') {
+        return pattern.to_owned();
+    }
+    let parts: Vec<_> = pattern.split(',').map(str::trim).collect();
+    parts.join("|")
+}
+
+/// A connection, and the mirror that a command is about.
+struct Session {
+    client: ClusterClient,
+    name: String,
+}
+
+impl Target {
+    async fn connect(&self) -> Result<Session> {
+        let mut client = ClusterClient::connect(&self.broker).await?;
+        // Lets the client turn to another broker if this one fails.
+        client.metadata(Some(&[])).await?;
+        client.patience = PATIENCE;
+        let name = self.name.clone();
+        Ok(Session { client, name })
+    }
+
+    async fn call<T: DeserializeOwned>(&self, action: MirrorAction) -> Result<T> {
+        self.connect().await?.call(action).await
+    }
+}
+
+impl Session {
+    async fn call<T: DeserializeOwned>(&mut self, action: MirrorAction) -> Result<T> {
+        let command = AdminCommand::Mirror(MirrorCommand::Named(self.name.clone(), action));
+        call_admin(&mut self.client, Route::Any, &command).await
+    }
+}
+
+impl MirrorArgs {
+    pub async fn run(self) -> ExitCode {
+        let mut output = String::new();
+        let result = self.command.execute(self.format.get(), &mut output).await;
+        crate::finish(output.as_bytes(), result.map_err(|e| format!("{e:#}")))
+    }
+}
+
+impl Command {
+    async fn execute(self, format: Format, output: &mut String) -> Result<()> {
+        *output = match self {
+            Self::Create {
+                target,
+                source_config,
+                selection,
+            } => {
+                let options = selection.options(Some(&source_config))?;
+                announce(&target.call(MirrorAction::Create(options)).await?);
+                format.done("created", &target.name)
+            }
+            Self::Alter {
+                target,
+                source_config,
+                selection,
+            } => {
+                let options = selection.options(source_config.as_deref())?;
+                let found: Option<Found> = target.call(MirrorAction::Alter(options)).await?;
+                found.iter().for_each(announce);
+                format.done("altered", &target.name)
+            }
+            Self::List(broker) => {
+                let client = &mut ClusterClient::connect(&broker).await?;
+                let command = AdminCommand::Mirror(MirrorCommand::List);
+                let all: Vec<MirrorStatus> = call_admin(client, Route::Any, &command).await?;
+                status::list(&all, format)
+            }
+            Self::Status { target, partitions } => status::describe(
+                &target.call(MirrorAction::Status).await?,
+                partitions,
+                format,
+            )?,
+            Self::Pause(target) => {
+                target.call::<()>(MirrorAction::Pause).await?;
+                format.done("paused", &target.name)
+            }
+            Self::Resume(target) => {
+                target.call::<()>(MirrorAction::Resume).await?;
+                format.done("resumed", &target.name)
+            }
+            Self::Delete {
+                target,
+                delete_topics,
+                ..
+            } => {
+                let action = MirrorAction::Delete { delete_topics };
+                target.call::<()>(action).await?;
+                format.done("deleted", &target.name)
+            }
+            Self::Promote(args) => args.run(format).await?,
+            Self::CopyAcls(args) => return args.run(format, output).await,
+        };
+        Ok(())
+    }
+}
+
+fn announce(found: &Found) {
+    note(format_args!(
+        "cluster {} has {} with {}, and {}, to copy",
+        found.source_cluster_id.escape_debug(),
+        counted(found.topics as u64, "topic"),
+        counted(found.partitions, "partition"),
+        counted(found.groups as u64, "group"),
+    ));
+    note(
+        "the source lists only the topics and groups that its user has the Describe permission on",
+    );
+    status::note_settings(&found.skipped_settings);
+}
+
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+#[test]
+fn commas_separate_topics_except_in_a_repetition() {
+    assert_eq!(separate("a, b.*|c"), "a|b.*|c");
+    assert_eq!(separate("a{1,2}"), "a{1,2}");
+}

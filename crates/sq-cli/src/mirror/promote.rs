@@ -1,0 +1,178 @@
+//! `sq mirror promote`. The brokers allow writes only when this command asks them to, so an interrupted
+//! command promotes nothing.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use clap::Args;
+use serde_json::json;
+use sq_protocol::mirror::{MirrorAction, MirrorStatus, PromotionStep, TopicStatus};
+use sq_sim::{Clock, SystemClock};
+
+use super::status::{names, printable, problems, topics_table};
+use super::{Session, Target, counted};
+use crate::output::{Format, note};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const NOTE_INTERVAL: Duration = Duration::from_secs(3);
+/// The most partitions that a warning lists.
+const LISTED: usize = 20;
+
+#[derive(Debug, Args)]
+pub(super) struct PromoteArgs {
+    #[command(flatten)]
+    target: Target,
+    /// Promote only this topic. Repeat it, or separate names with commas [default: the whole mirror].
+    #[arg(long, alias = "topics", value_name = "NAME", value_delimiter = ',')]
+    topic: Vec<String>,
+    /// Promote. Without it, only show what would happen.
+    #[arg(long)]
+    yes: bool,
+    /// Also compare every batch with the source's, which reads the topics again.
+    #[arg(long)]
+    verify: bool,
+    /// Do not ask the source, because it is gone. What was not copied is missing, and open transactions are aborted.
+    #[arg(long, conflicts_with_all = ["verify", "max_wait"])]
+    force: bool,
+    /// Give up after this long, such as 5m, and go on copying [default: no limit].
+    #[arg(long, value_name = "DURATION", value_parser = crate::flags::timeout_ms)]
+    max_wait: Option<u32>,
+}
+
+fn is_promoted(topic: &TopicStatus) -> bool {
+    matches!(&*topic.state, "promoted" | "source-grew")
+}
+
+impl PromoteArgs {
+    fn selects(&self, topic: &str) -> bool {
+        self.topic.is_empty() || self.topic.iter().any(|name| name == topic)
+    }
+
+    pub(super) async fn run(self, format: Format) -> Result<String> {
+        let session = &mut self.target.connect().await?;
+        let status: MirrorStatus = session.call(MirrorAction::Status).await?;
+        for name in &self.topic {
+            let is_known = status.topics.iter().any(|topic| topic.topic == *name);
+            ensure!(is_known, "the mirror has no topic {name:?}");
+        }
+        let selected = status.topics.iter().filter(|t| self.selects(&t.topic));
+        let open: Vec<_> = selected.filter(|topic| !is_promoted(topic)).collect();
+        let is_done = open.is_empty() && (status.is_promoted || !self.topic.is_empty());
+        self.warn(&status, &open);
+        if is_done {
+            note("the topics are promoted already");
+        } else if !self.yes {
+            note(format_args!(
+                "nothing was changed; pass --yes to promote {}",
+                counted(open.len() as u64, "topic")
+            ));
+            return Ok(render(false, &open, format));
+        } else {
+            self.promote(session).await?;
+        }
+        let status: MirrorStatus = session.call(MirrorAction::Status).await?;
+        let promoted = status.topics.iter().filter(|t| self.selects(&t.topic));
+        Ok(render(true, &promoted.collect::<Vec<_>>(), format))
+    }
+
+    fn warn(&self, status: &MirrorStatus, open: &[&TopicStatus]) {
+        let mut lines = problems(status, |topic| self.selects(topic));
+        let partitions = open
+            .iter()
+            .flat_map(|topic| topic.partitions.iter().map(|p| (&topic.topic, p)));
+        let mut details = partitions.filter_map(|(topic, partition)| {
+            let detail = match (self.force, partition.end_offset, partition.lag_records) {
+                (false, ..) if self.yes => return None,
+                (false, ..) => format!("would wait: {}", partition.waiting_for.as_ref()?),
+                (true, Some(end), Some(lag @ 1..)) => {
+                    format!(
+                        "lacks at least {}, from offset {end} on",
+                        counted(lag, "record")
+                    )
+                }
+                (true, Some(end), _) => format!("may lack the records from offset {end} on"),
+                (true, None, _) => "has no leader, and may lack any records".to_owned(),
+            };
+            Some(format!("{topic}/{} {detail}", partition.partition))
+        });
+        lines.extend(details.by_ref().take(LISTED));
+        if let more @ 1.. = details.count() {
+            lines.push(format!(
+                "and {more} more; see `sq mirror status --partitions`"
+            ));
+        }
+        if self.force && !open.is_empty() {
+            let warning = "warning: open transactions are aborted, so a transaction that the source committed may be \
+                           here in part, and groups may read records again";
+            lines.push(warning.to_owned());
+        } else if !status.groups.active_at_source.is_empty() && !open.is_empty() {
+            lines.push(format!(
+                "warning: these groups have members at the source, and what they commit after the promotion is not \
+                 copied: {}",
+                names(&status.groups.active_at_source)
+            ));
+        }
+        if !status.groups.moved.is_empty() && !open.is_empty() {
+            lines.push(format!(
+                "these groups have consumed here, and keep their offsets here instead of the source's: {}",
+                names(&status.groups.moved)
+            ));
+        }
+        for line in lines {
+            note(printable(&line));
+        }
+    }
+
+    async fn promote(&self, session: &mut Session) -> Result<()> {
+        let start = MirrorAction::Promote {
+            topics: self.topic.clone(),
+            verify: self.verify,
+            force: self.force,
+        };
+        let id = session.call(start).await?;
+        let (began, mut noted) = (SystemClock.now(), (Vec::new(), SystemClock.now()));
+        let limit = self.max_wait.map(|ms| Duration::from_millis(ms.into()));
+        let reason = loop {
+            let waiting = match session.call(MirrorAction::Finish(id)).await {
+                Ok(PromotionStep::Done) => return Ok(()),
+                Ok(PromotionStep::Failed(reason)) => break reason,
+                Ok(PromotionStep::Waiting(reasons)) => reasons,
+                // A broker may be restarting.
+                Err(error) => vec![format!("{error:#}")],
+            };
+            let (now, list) = (SystemClock.now(), |all: &[String]| {
+                all.iter()
+                    .fold(String::new(), |text, line| text + "\n  " + &printable(line))
+            });
+            if limit.is_some_and(|limit| now >= began + limit) {
+                break format!("timed out while waiting for:{}", list(&waiting));
+            }
+            if now >= noted.1 + NOTE_INTERVAL && waiting != noted.0 && !waiting.is_empty() {
+                note(format_args!("waiting for:{}", list(&waiting)));
+                noted = (waiting, now);
+            }
+            SystemClock.sleep(POLL_INTERVAL).await;
+        };
+        // The last request may have finished it, and lost its answer.
+        match session.call::<bool>(MirrorAction::Cancel(id)).await {
+            Ok(true) => Ok(()),
+            Ok(false) => bail!("nothing was promoted: {reason}"),
+            Err(error) => bail!("{reason}\nthen: {error:#}; see `sq mirror status`"),
+        }
+    }
+}
+
+fn render(is_done: bool, topics: &[&TopicStatus], format: Format) -> String {
+    let table = topics_table(topics.iter().copied());
+    match format {
+        Format::Json => format!(
+            "{}\n",
+            json!({ "promoted": is_done, "topics": table.json() })
+        ),
+        _ if is_done => topics
+            .iter()
+            .map(|t| format.done("promoted", &t.topic))
+            .collect(),
+        _ => table.render(format),
+    }
+}

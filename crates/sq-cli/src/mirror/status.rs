@@ -1,0 +1,174 @@
+//! The output of `sq mirror list` and `sq mirror status`.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use sq_protocol::mirror::{MirrorStatus, TopicStatus, Totals};
+
+use crate::output::{Cell, Format, Table, note};
+
+/// The most names in one message.
+const NAMED: usize = 10;
+
+fn totals_table<'a>(
+    key: &'static str,
+    rows: impl Iterator<Item = (&'a str, &'a str, &'a Totals)>,
+) -> Table<7> {
+    let rows = rows.map(|(name, state, totals)| {
+        [
+            name.into(),
+            state.into(),
+            totals.partitions.into(),
+            Cell::from(totals.copied_percent),
+            Cell::from(totals.lag_records),
+            Cell::millis(totals.lag_ms),
+            Cell::millis(totals.remaining_ms),
+        ]
+    });
+    Table::new([
+        key,
+        "state",
+        "partitions",
+        "copied_percent",
+        "lag_records",
+        "behind_ms",
+        "remaining_ms",
+    ])
+    .with_rows(rows)
+}
+
+fn mirrors_table(all: &[MirrorStatus]) -> Table<7> {
+    totals_table(
+        "mirror",
+        all.iter().map(|m| (&*m.name, &*m.state, &m.totals)),
+    )
+}
+
+pub(super) fn list(all: &[MirrorStatus], format: Format) -> String {
+    mirrors_table(all).render(format)
+}
+
+pub(super) fn topics_table<'a>(topics: impl Iterator<Item = &'a TopicStatus>) -> Table<7> {
+    totals_table("topic", topics.map(|t| (&*t.topic, &*t.state, &t.totals)))
+}
+
+fn partitions_table(topics: &[TopicStatus]) -> Table<8> {
+    let rows = topics.iter().flat_map(|topic| {
+        topic.partitions.iter().map(|partition| {
+            [
+                topic.topic.as_str().into(),
+                partition.partition.into(),
+                Cell::from(partition.start_offset),
+                Cell::from(partition.end_offset),
+                Cell::from(partition.source_end_offset),
+                Cell::from(partition.lag_records),
+                Cell::millis(partition.lag_ms),
+                Cell::from(partition.error.as_deref()),
+            ]
+        })
+    });
+    Table::new([
+        "topic",
+        "partition",
+        "start_offset",
+        "end_offset",
+        "source_end_offset",
+        "lag_records",
+        "behind_ms",
+        "error",
+    ])
+    .with_rows(rows)
+}
+
+pub(super) fn describe(
+    status: &MirrorStatus,
+    by_partition: bool,
+    format: Format,
+) -> Result<String> {
+    if format == Format::Json {
+        return Ok(format!("{}\n", serde_json::to_string(status)?));
+    }
+    let details = if by_partition {
+        partitions_table(&status.topics).render(format)
+    } else {
+        topics_table(status.topics.iter()).render(format)
+    };
+    let mirror = mirrors_table(std::slice::from_ref(status)).render(format);
+    let mut lines = vec![
+        format!(
+            "source: cluster {}, from {}",
+            status.source_cluster_id,
+            status.options.source_config.as_deref().unwrap_or_default()
+        ),
+        format!(
+            "groups that follow the source: {}",
+            names(&status.groups.copied)
+        ),
+        format!(
+            "groups that have moved here: {}",
+            names(&status.groups.moved)
+        ),
+    ];
+    if !status.skipped_settings.is_empty() {
+        lines.push(format!(
+            "skipped settings: {}",
+            names(&status.skipped_settings)
+        ));
+    }
+    lines.extend(problems(status, |_| true));
+    let lines = lines.iter().map(|line| printable(line) + "\n");
+    Ok(format!(
+        "{mirror}\n{details}\n{}",
+        lines.collect::<String>()
+    ))
+}
+
+/// What is wrong with the mirror and with its selected topics.
+pub(super) fn problems(status: &MirrorStatus, is_selected: impl Fn(&str) -> bool) -> Vec<String> {
+    let mut lines: Vec<_> = status
+        .errors
+        .iter()
+        .map(|e| format!("error: {e}"))
+        .collect();
+    for (topic, reason) in status.skipped_topics.iter().filter(|(t, _)| is_selected(t)) {
+        lines.push(format!("error: {topic} is not mirrored: {reason}"));
+    }
+    for topic in status.topics.iter().filter(|t| is_selected(&t.topic)) {
+        let name = &topic.topic;
+        lines.extend(topic.error.iter().map(|e| format!("error: {name}, {e}")));
+        if topic.state == "source-grew" {
+            lines.push(format!(
+                "error: the source of {name} has records that the promoted topic lacks; stop its producers"
+            ));
+        }
+        if let missed @ 1.. = topic.totals.missed_records {
+            lines.push(format!(
+                "warning: the source deleted {missed} offsets of {name} before they were copied"
+            ));
+        }
+    }
+    lines
+}
+
+pub(super) fn note_settings(skipped: &BTreeSet<String>) {
+    if !skipped.is_empty() {
+        let names = printable(&names(skipped));
+        note(format_args!(
+            "warning: sq does not accept the settings {names}, so they are not copied"
+        ));
+    }
+}
+
+pub(super) fn names(all: &BTreeSet<String>) -> String {
+    let named: Vec<_> = all.iter().take(NAMED).map(String::as_str).collect();
+    match all.len().saturating_sub(NAMED) {
+        _ if all.is_empty() => "none".to_owned(),
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
+}
+
+/// The source's clients choose the names.
+pub(super) fn printable(text: &str) -> String {
+    text.replace(char::is_control, "?")
+}

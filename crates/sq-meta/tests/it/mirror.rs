@@ -1,0 +1,166 @@
+//! Mirrors and their promotions in the metadata.
+
+use sq_meta::codec::{operation, snapshot};
+use sq_meta::internal::{
+    Change, CopyFailure, CopyReport, Mirror, MirrorChange, MirrorConfig, MirrorPhase,
+    PromotionRequest,
+};
+use sq_meta::{BrokerId, Command, NewPartition, Operation, PartitionId};
+use uuid::Uuid;
+
+use crate::support::{Cluster, check_feed, new_topic, segment, topic_id};
+
+/// Returns whether the change to the mirror `m` was accepted.
+fn change(cluster: &mut Cluster, change: MirrorChange) -> bool {
+    let given = Operation::from(Change::Mirror("m".into(), Box::new(change)));
+    let bytes = operation::encode(&given);
+    assert_eq!(operation::decode(&bytes).unwrap(), given);
+    assert!((0..bytes.len()).all(|len| operation::decode(&bytes[..len]).is_err()));
+    let before = cluster.meta.clone();
+    let is_accepted = cluster.meta.execute(&given).is_ok();
+    assert!(is_accepted || cluster.meta == before);
+    check_feed(&before, &cluster.meta);
+    let stored = snapshot::encode(&cluster.meta);
+    assert_eq!(snapshot::decode(&stored).unwrap(), cluster.meta);
+    is_accepted
+}
+
+fn mirror(cluster: &Cluster) -> &Mirror {
+    &cluster.meta.mirrors()["m"]
+}
+
+fn is_mirrored(cluster: &Cluster, topic: u128) -> bool {
+    let topic = cluster.meta.topic(topic_id(topic)).unwrap();
+    cluster.meta.mirror_of(topic).is_some()
+}
+
+fn create(topic: u128, name: &str) -> MirrorChange {
+    let partition = NewPartition::empty(BrokerId(0), segment(topic.try_into().unwrap(), &[0]));
+    MirrorChange::CreateTopic(Uuid::from_u128(9), new_topic(topic, name, vec![partition]))
+}
+
+/// A mirror of the topics 2 and 3, beside the ordinary topic 1.
+fn mirroring() -> Cluster {
+    let mut cluster = Cluster::new();
+    let config = MirrorConfig {
+        source_config: "/etc/source.properties".into(),
+        source_cluster_id: "source".into(),
+        excluded_groups: "test.*".into(),
+        ..MirrorConfig::default()
+    };
+    for step in [MirrorChange::Create(config), create(2, "a"), create(3, "b")] {
+        assert!(change(&mut cluster, step.clone()) && change(&mut cluster, step));
+    }
+    cluster
+}
+
+fn report(topic: u128, epoch: u32, report: CopyReport) -> MirrorChange {
+    let (topic, partition) = (topic_id(topic), 0);
+    MirrorChange::Report(PartitionId { topic, partition }, epoch, report)
+}
+
+fn promote(cluster: &mut Cluster, request: PromotionRequest) -> u64 {
+    assert!(change(cluster, MirrorChange::Promote(request)));
+    mirror(cluster).promotion.as_ref().unwrap().id
+}
+
+fn end(cluster: &mut Cluster, topic: u128, promotion: u64) -> bool {
+    let offset = 7;
+    change(
+        cluster,
+        report(topic, 0, CopyReport::Ended { promotion, offset }),
+    )
+}
+
+fn offsets_copied(cluster: &Cluster, shard: u32) -> MirrorChange {
+    let round = mirror(cluster).promotion.as_ref().unwrap().round;
+    MirrorChange::OffsetsCopied(round, [shard].into())
+}
+
+#[test]
+fn a_promotion_needs_every_end_and_then_every_shard() {
+    let cluster = &mut mirroring();
+    let id = promote(cluster, PromotionRequest::default());
+    let finish = MirrorChange::Finish(id, 2);
+    assert!(end(cluster, 2, id));
+    assert!(!change(cluster, offsets_copied(cluster, 0)));
+    assert!(!end(cluster, 3, id - 1));
+    assert!(!change(cluster, report(3, 1, CopyReport::Reopened)));
+    assert!(end(cluster, 3, id));
+    let late = offsets_copied(cluster, 1);
+    assert!(change(cluster, offsets_copied(cluster, 0)));
+    assert!(!change(cluster, finish.clone()));
+    // The source grows, so the offsets that were read before do not count.
+    assert!(change(cluster, report(2, 0, CopyReport::Reopened)) && end(cluster, 2, id));
+    assert!(!change(cluster, late));
+    assert!(change(cluster, offsets_copied(cluster, 1)));
+    assert!(!change(cluster, finish.clone()) && is_mirrored(cluster, 2));
+    assert!(change(cluster, offsets_copied(cluster, 0)));
+    assert!(change(cluster, finish.clone()) && change(cluster, finish));
+    assert!(!is_mirrored(cluster, 2) && !is_mirrored(cluster, 3));
+    assert!(!change(cluster, report(2, 0, CopyReport::Reopened)));
+    assert!(!change(cluster, create(4, "late")));
+    assert!(change(cluster, MirrorChange::SourceGrew(topic_id(2))));
+    assert_eq!(mirror(cluster).topics["a"].phase, MirrorPhase::SourceGrew);
+    assert!(change(cluster, MirrorChange::Delete) && cluster.meta.mirrors().is_empty());
+}
+
+#[test]
+fn only_a_forced_promotion_passes_a_failure_and_a_new_one_starts_over() {
+    let cluster = &mut mirroring();
+    let id = promote(cluster, PromotionRequest::default());
+    assert!(end(cluster, 2, id) && end(cluster, 3, id));
+    let failure = CopyFailure {
+        reason: "why".into(),
+        is_final: true,
+    };
+    assert!(change(cluster, report(2, 0, CopyReport::Failed(failure))));
+    assert!(change(cluster, MirrorChange::Resume));
+    let failed = mirror(cluster).topics["a"].id;
+    assert!(cluster.meta.check_may_lose(failed).is_err());
+    assert!(!end(cluster, 2, id));
+    let forced = PromotionRequest {
+        topics: [new_topic(2, "a", vec![]).name].into(),
+        force: true,
+        verify: false,
+    };
+    let id = promote(cluster, forced);
+    assert!(cluster.meta.check_may_lose(failed).is_ok());
+    assert!(mirror(cluster).topics["b"].ends.is_empty() && !end(cluster, 3, id));
+    assert!(end(cluster, 2, id) && change(cluster, MirrorChange::Finish(id, 0)));
+    assert!(!is_mirrored(cluster, 2) && is_mirrored(cluster, 3));
+    assert!(!change(cluster, MirrorChange::Delete));
+}
+
+#[test]
+fn a_deleted_topic_is_copied_again_unless_it_was_promoted() {
+    let cluster = &mut mirroring();
+    let only_a = PromotionRequest {
+        topics: [new_topic(2, "a", vec![]).name].into(),
+        ..PromotionRequest::default()
+    };
+    let id = promote(cluster, only_a);
+    assert!(end(cluster, 2, id) && change(cluster, MirrorChange::Finish(id, 0)));
+    for topic in [2, 3].map(topic_id) {
+        cluster.must(&Command::DeleteTopic { topic });
+        for broker in (0..4).map(BrokerId) {
+            cluster.must(&Command::ForgetDeleted { topic, broker });
+        }
+    }
+    assert!(!change(cluster, create(4, "a")) && change(cluster, create(5, "b")));
+}
+
+#[test]
+fn an_adopted_topic_is_given_back_unless_it_has_proved_empty() {
+    let (cluster, topic) = (&mut mirroring(), topic_id(1));
+    for is_empty in [false, true] {
+        assert!(change(cluster, MirrorChange::Adopt(topic, Uuid::nil())));
+        assert!(is_mirrored(cluster, 1));
+        assert!(!change(cluster, report(1, 0, CopyReport::Reopened)));
+        assert!(change(cluster, MirrorChange::Adopted(topic, is_empty)));
+        assert_eq!(is_mirrored(cluster, 1), is_empty);
+    }
+    assert!(!change(cluster, MirrorChange::Adopted(topic, false)));
+    assert!(change(cluster, MirrorChange::Pause) && !change(cluster, create(4, "c")));
+    assert!(change(cluster, MirrorChange::Resume) && change(cluster, create(4, "c")));
+}

@@ -1,0 +1,235 @@
+//! The operator's commands, except for promotions.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde::Serialize;
+use sq_meta::internal::{Mirror, MirrorChange, MirrorConfig, MirrorPhase};
+use sq_protocol::cluster_admin::ClusterAdminResponse;
+use sq_protocol::mirror::{Found, MirrorAction, MirrorCommand, MirrorOptions};
+
+use crate::context::{Context, some_of};
+use crate::filter::Filter;
+use crate::peers::{self, Query};
+use crate::service::Mirrors;
+use crate::source::Source;
+use crate::topics::{self, Survey};
+use crate::{groups, promotion};
+
+/// Each is a label in the metrics, and has connections of its own.
+const MAX_MIRRORS: usize = 100;
+const MAX_NAME_BYTES: usize = 64;
+
+impl Mirrors {
+    pub async fn execute(&self, command: MirrorCommand) -> Result<ClusterAdminResponse> {
+        self.env.host.catch_up().await;
+        let MirrorCommand::Named(name, action) = command else {
+            let mut all = Vec::new();
+            for name in self.names() {
+                let mut status = self.status(&name).await?;
+                status.topics.iter_mut().for_each(|t| t.partitions.clear());
+                all.push(status);
+            }
+            return Ok(success(all));
+        };
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        ensure!(
+            (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_plain),
+            "a mirror's name has 1 to {MAX_NAME_BYTES} letters, digits, dots, hyphens and underscores"
+        );
+        let cx = &*self.context(&name);
+        if !matches!(action, MirrorAction::Create(_) | MirrorAction::Finish(_)) {
+            cx.mirror()?;
+        }
+        let logged = format!("{action:?}");
+        let response = match action {
+            MirrorAction::Status => return self.status(&name).await.map(success),
+            MirrorAction::Finish(id) => return promotion::finish(self, cx, id).await.map(success),
+            MirrorAction::Create(options) => create(cx, options).await.map(success),
+            MirrorAction::Alter(options) => alter(cx, options).await.map(success),
+            MirrorAction::Pause => cx.propose(MirrorChange::Pause).await.map(success),
+            MirrorAction::Resume => resume(cx).await.map(success),
+            MirrorAction::Delete { delete_topics } => delete(cx, delete_topics).await.map(success),
+            MirrorAction::Promote {
+                topics,
+                verify,
+                force,
+            } => (promotion::start(cx, &topics, verify, force).await).map(success),
+            MirrorAction::Cancel(id) => promotion::cancel(cx, id).await.map(success),
+        }?;
+        tracing::info!(mirror = name, command = logged, "changed a mirror");
+        Ok(response)
+    }
+}
+
+fn success(value: impl Serialize) -> ClusterAdminResponse {
+    ClusterAdminResponse::of(&Ok::<_, ()>(value))
+}
+
+fn with_options(mut config: MirrorConfig, options: MirrorOptions) -> Result<MirrorConfig> {
+    for (value, option) in [
+        (&mut config.source_config, options.source_config),
+        (&mut config.topics, options.topics),
+        (&mut config.excluded_topics, options.exclude_topics),
+        (&mut config.groups, options.groups),
+        (&mut config.excluded_groups, options.exclude_groups),
+    ] {
+        *value = option.unwrap_or(std::mem::take(value));
+    }
+    config.bytes_per_second = options.bytes_per_second.unwrap_or(config.bytes_per_second);
+    ensure!(
+        Path::new(&config.source_config).is_absolute(),
+        "the source's properties file needs an absolute path"
+    );
+    Filter::of_topics(&config)?;
+    Filter::of_groups(&config)?;
+    Ok(config)
+}
+
+/// Has every live broker connect with the file. Returns the source's cluster id.
+async fn check_brokers(cx: &Context, path: &str) -> Result<String> {
+    let (env, mut ids) = (&cx.env, BTreeSet::new());
+    let (query, own) = (Query::Check(path.to_owned()), peers::check(env, path));
+    for (broker, answer) in peers::ask_all(env, &query, own).await {
+        match answer.with_context(|| format!("broker {broker} does not answer; try again"))? {
+            Ok(id) => ids.insert(id),
+            Err(error) => bail!("broker {broker} cannot use the source: {error}"),
+        };
+    }
+    ensure!(
+        ids.len() == 1,
+        "{path} leads to different clusters on different brokers"
+    );
+    ensure!(
+        !ids.contains(env.host.cluster_id()),
+        "{path} leads to this cluster, which cannot mirror itself"
+    );
+    Ok(ids.pop_first().unwrap_or_default())
+}
+
+/// Fails if the survey has left out one of the topics that `is_needed` accepts.
+pub(crate) fn require_topics(survey: &Survey, is_needed: impl Fn(&str) -> bool) -> Result<()> {
+    let skipped = survey.skipped_topics.iter();
+    let skipped = skipped.filter(|(topic, _)| is_needed(topic));
+    let lines = some_of(skipped.map(|(topic, reason)| format!("{topic}: {reason}")));
+    ensure!(
+        lines.is_empty(),
+        "some topics cannot be mirrored:\n  {}",
+        lines.join("\n  ")
+    );
+    Ok(())
+}
+
+/// Checks everything that `mirror` would read. It changes nothing.
+async fn check_source(cx: &Context, source: &mut Source, mirror: &Mirror) -> Result<Found> {
+    let survey = topics::survey(cx, source, mirror).await?;
+    require_topics(&survey, |_| true)?;
+    let groups = groups::list(&cx.env, source, &mirror.config).await?;
+    groups::check(source, &groups).await?;
+    let partitions = survey.wanted.values().map(|t| u64::from(t.partitions));
+    Ok(Found {
+        source_cluster_id: mirror.config.source_cluster_id.clone(),
+        topics: survey.wanted.len(),
+        partitions: partitions.sum(),
+        groups: groups.len(),
+        skipped_settings: survey.skipped_settings,
+    })
+}
+
+async fn create(cx: &Context, options: MirrorOptions) -> Result<Found> {
+    cx.env.host.require_support()?;
+    let mut config = with_options(MirrorConfig::default(), options)?;
+    config.source_cluster_id = check_brokers(cx, &config.source_config).await?;
+    // Repeating the command completes it.
+    let mirror = match cx.mirror() {
+        Ok(mirror) if mirror.config == config => Mirror::clone(&mirror),
+        Ok(_) => bail!("the mirror exists with other settings; change them with `sq mirror alter`"),
+        Err(_) => {
+            let count = cx.env.state().mirrors().len();
+            ensure!(count < MAX_MIRRORS, "the limit is {MAX_MIRRORS} mirrors");
+            Mirror {
+                config,
+                ..Mirror::default()
+            }
+        }
+    };
+    let source = &mut Source::default();
+    let found = check_source(cx, source, &mirror).await?;
+    ensure!(
+        found.topics > 0 || mirror.config.topics.is_empty() || mirror.id > 0,
+        "the source has no topic that matches --topics and that its user has the Describe permission on"
+    );
+    cx.propose(MirrorChange::Create(mirror.config)).await?;
+    if !mirror.is_paused {
+        let created = topics::follow(cx, source).await;
+        let created = created.and_then(|survey| require_topics(&survey, |_| true));
+        created.context("the mirror exists and will keep trying, but")?;
+    }
+    peers::catch_up(&cx.env).await;
+    Ok(found)
+}
+
+/// Returns what the new settings select, unless only the rate has changed. That needs no source.
+async fn alter(cx: &Context, options: MirrorOptions) -> Result<Option<Found>> {
+    let mut mirror = Mirror::clone(&*cx.mirror()?);
+    let config = with_options(mirror.config.clone(), options)?;
+    mirror.config.bytes_per_second = config.bytes_per_second;
+    let mut found = None;
+    if std::mem::replace(&mut mirror.config, config) != mirror.config {
+        let (path, expected) = (
+            &mirror.config.source_config,
+            &mirror.config.source_cluster_id,
+        );
+        let id = check_brokers(cx, path).await?;
+        ensure!(
+            id == *expected,
+            "{path} leads to cluster {id:?}, but the mirror copies cluster {expected:?}"
+        );
+        found = Some(check_source(cx, &mut Source::default(), &mirror).await?);
+    }
+    cx.propose(MirrorChange::Alter(mirror.config)).await?;
+    Ok(found)
+}
+
+/// Also cancels a promotion whose command was interrupted.
+async fn resume(cx: &Context) -> Result<()> {
+    let promotion = cx.mirror()?.promotion.as_ref().map(|p| p.id);
+    let cancel = promotion.map(MirrorChange::Cancel);
+    cx.propose_all(Vec::from_iter(cancel)).await?;
+    cx.propose(MirrorChange::Resume).await
+}
+
+async fn delete(cx: &Context, delete_topics: bool) -> Result<()> {
+    let in_phase = |phase| {
+        let mirror = cx.mirror()?;
+        let topics = mirror.topics.iter().filter(|(_, t)| t.phase == phase);
+        anyhow::Ok(
+            topics
+                .map(|(n, t)| (n.to_string(), t.id))
+                .collect::<Vec<_>>(),
+        )
+    };
+    let copying = some_of(in_phase(MirrorPhase::Copying)?.into_iter().map(|t| t.0));
+    ensure!(
+        copying.is_empty() || delete_topics,
+        "the mirror has topics that are not promoted: {}; keep them with `sq mirror promote`, or pass --delete-topics",
+        copying.join(", ")
+    );
+    // A paused mirror takes no more topics.
+    cx.propose(MirrorChange::Pause).await?;
+    let adopting = in_phase(MirrorPhase::Adopting)?.into_iter();
+    let released = adopting.map(|(_, id)| MirrorChange::Adopted(id, false));
+    cx.propose_all(released.collect()).await?;
+    // Nothing may be promoted between the listing and the deletions.
+    let promotion = cx.mirror()?.promotion.as_ref().map(|p| p.id);
+    cx.propose_all(Vec::from_iter(promotion.map(MirrorChange::Cancel)))
+        .await?;
+    for (_, id) in in_phase(MirrorPhase::Copying)? {
+        if delete_topics && cx.env.host.is_mirrored(id) {
+            cx.env.host.delete_topic(id).await?;
+        }
+    }
+    let deleted = cx.propose(MirrorChange::Delete).await;
+    deleted.context("the mirror is paused but not deleted; run the command again")
+}

@@ -1,0 +1,138 @@
+//! What the tasks of one mirror share on one broker.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
+use sq_config::MirrorSettings;
+use sq_meta::internal::{Change, Mirror, MirrorChange};
+use sq_meta::{MetaState, Operation, PartitionId};
+use sq_protocol::mirror::{GroupsStatus, PartitionStatus};
+use sq_sim::{Clock, Instant};
+use tokio::sync::watch;
+
+use crate::host::Host;
+
+/// How often a task looks for new work.
+pub(crate) const TICK: Duration = Duration::from_millis(200);
+/// The most changes in one commit.
+const MAX_CHANGES: usize = 500;
+
+/// What all mirrors of a broker share.
+pub(crate) struct Env {
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) settings: MirrorSettings,
+    pub(crate) states: watch::Receiver<Arc<MetaState>>,
+    pub(crate) started: Instant,
+}
+
+impl Env {
+    /// Do not hold it across a wait.
+    pub(crate) fn state(&self) -> Arc<MetaState> {
+        Arc::clone(&self.states.borrow())
+    }
+
+    /// Monotonic time.
+    pub(crate) fn now_ms(&self) -> u64 {
+        let elapsed = self.clock.now().saturating_duration_since(self.started);
+        u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
+    }
+}
+
+/// The tasks whose errors the status shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Task {
+    Topics,
+    Groups,
+}
+
+/// The status of a partition as of its last step, given the time. Its lag grows while the next step is overdue.
+pub(crate) type Observation = Box<dyn Fn(u64) -> PartitionStatus + Send>;
+
+/// What this broker knows of a mirror, beyond the metadata.
+#[derive(Default)]
+pub(crate) struct Progress {
+    pub(crate) partitions: BTreeMap<PartitionId, Observation>,
+    pub(crate) copied_bytes: u64,
+    pub(crate) missed_records: u64,
+    /// Only the controller has this and the next.
+    pub(crate) skipped_topics: BTreeMap<String, String>,
+    pub(crate) skipped_settings: BTreeSet<String>,
+    pub(crate) groups: GroupsStatus,
+    pub(crate) errors: BTreeMap<Task, String>,
+}
+
+pub(crate) struct Context {
+    pub(crate) env: Arc<Env>,
+    pub(crate) name: String,
+    pub(crate) progress: Mutex<Progress>,
+}
+
+impl Context {
+    pub(crate) fn new(env: &Arc<Env>, name: &str) -> Self {
+        Self {
+            env: Arc::clone(env),
+            name: name.to_owned(),
+            progress: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn mirror(&self) -> Result<Arc<Mirror>> {
+        let mirror = self.env.state().mirrors().get(&self.name).cloned();
+        mirror.with_context(|| format!("there is no mirror {:?}; see `sq mirror list`", self.name))
+    }
+
+    fn operation(&self, change: MirrorChange) -> Operation {
+        Change::Mirror(self.name.clone(), Box::new(change)).into()
+    }
+
+    pub(crate) async fn propose(&self, change: MirrorChange) -> Result<()> {
+        self.env.host.propose(self.operation(change)).await?;
+        Ok(())
+    }
+
+    /// The caller must find out from the metadata which of them were accepted.
+    pub(crate) async fn propose_all(&self, changes: Vec<MirrorChange>) -> Result<()> {
+        for chunk in changes.chunks(MAX_CHANGES) {
+            let all = chunk.iter().map(|change| self.operation(change.clone()));
+            let batch = Operation::Batch(all.collect());
+            self.env.host.propose(batch).await?;
+        }
+        Ok(())
+    }
+
+    /// Keeps the outcome of a task's last attempt, and logs it if it is new.
+    pub(crate) fn note(&self, task: Task, outcome: Result<()>) {
+        let (errors, mirror) = (&mut self.progress.lock().errors, &self.name);
+        match outcome.map_err(|error| describe(&error)) {
+            Ok(()) => drop(errors.remove(&task)),
+            Err(error) if errors.get(&task) == Some(&error) => {}
+            Err(error) => {
+                tracing::warn!(mirror, ?task, error, "cannot follow the source; will retry");
+                errors.insert(task, error);
+            }
+        }
+    }
+}
+
+/// An error as one line of bounded length. The source chooses parts of it.
+pub(crate) fn describe(error: &anyhow::Error) -> String {
+    const MAX_CHARS: usize = 600;
+    let text = format!("{error:#}");
+    let printable = text.chars().map(|c| if c.is_control() { ' ' } else { c });
+    printable.take(MAX_CHARS).collect()
+}
+
+/// The first few items, and how many more there are.
+pub(crate) fn some_of(items: impl IntoIterator<Item = String>) -> Vec<String> {
+    const SHOWN: usize = 10;
+    let mut items = items.into_iter();
+    let mut shown: Vec<_> = items.by_ref().take(SHOWN).collect();
+    if let more @ 1.. = items.count() {
+        shown.push(format!("and {more} more"));
+    }
+    shown
+}

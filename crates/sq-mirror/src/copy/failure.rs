@@ -1,0 +1,45 @@
+//! The reasons for which the copy of a partition stops until the operator acts.
+
+const START_OVER: &str = "delete the topic on sq, and the mirror copies it again";
+
+/// Each has the offset at which the copy stopped.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error(
+        "the source has other records than the copy at offset {0}, so it was truncated or replaced; {START_OVER}"
+    )]
+    Differs(u64),
+    #[error(
+        "the source ends at offset {source_end}, before the copy's end at {end}, so it was truncated; {START_OVER}"
+    )]
+    Shorter { end: u64, source_end: u64 },
+    #[error(
+        "the source's batch at offset {0} cannot be copied, because {1}; repair it or delete the records up to it at \
+         the source, and run `sq mirror resume`"
+    )]
+    Unreadable(u64, &'static str),
+    #[error(
+        "the copy fell behind by more than delete.retention.ms, so compaction at the source may have removed a \
+         tombstone or a transaction marker from offset {0} on; raise that setting at the source, {START_OVER}"
+    )]
+    MayLackTombstone(u64),
+    #[error("the copy ends at offset {0}, and the source's topic was created anew; {START_OVER}")]
+    Recreated(u64),
+    #[error(
+        "the copy ends at offset {0}, and the source no longer has the partition; delete the topic on sq, or keep it \
+         with `sq mirror promote --force`"
+    )]
+    Deleted(u64),
+    #[error(
+        "the copy ends at offset {0}, and {1}; correct bootstrap.servers and run `sq mirror resume`, or keep the \
+         records with `sq mirror promote --force`"
+    )]
+    OtherCluster(u64, String),
+}
+
+impl Failure {
+    /// Whether a retry might overlook it.
+    pub(crate) fn is_final(&self) -> bool {
+        matches!(self, Self::Differs(_) | Self::MayLackTombstone(_))
+    }
+}

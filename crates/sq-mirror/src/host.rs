@@ -1,0 +1,173 @@
+//! What a mirror needs of its broker.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use async_trait::async_trait;
+use bytes::Bytes;
+use sq_client::Config;
+use sq_config::{ConfigEdit, TopicOverrides};
+use sq_coordinator::group::CopiedOffsets;
+use sq_meta::{Operation, Outcome, PartitionId, TopicId};
+use sq_partition::{DeleteTo, NewBatch, Partition, StoredBatch};
+use sq_protocol::batch::Marker;
+use sq_sim::FileSystem;
+use sq_storage::TopicName;
+use uuid::Uuid;
+
+use crate::peers::Query;
+
+/// The size of each read of the local log.
+const READ_BYTES: usize = 1 << 20;
+
+#[async_trait]
+pub trait Host: Send + Sync {
+    fn cluster_id(&self) -> &str;
+    fn broker_id(&self) -> u32;
+    fn is_controller(&self) -> bool;
+    /// Fails, naming the brokers to upgrade, while one of them does not know mirrors.
+    fn require_support(&self) -> Result<()>;
+    /// See [`read_config`](crate::read_config).
+    async fn read_config(&self, path: &Path) -> Result<Config>;
+
+    /// Waits briefly for the changes that other brokers have committed.
+    async fn catch_up(&self);
+    /// Commits an operation, and applies it to the broker's topics.
+    async fn propose(&self, operation: Operation) -> Result<Outcome>;
+    /// The answers of the other live brokers to [`Mirrors::answer`](crate::Mirrors::answer), by broker.
+    async fn ask_others(&self, query: &Query) -> Vec<(u32, Option<Bytes>)>;
+
+    /// A partition, if this broker serves it.
+    fn log(&self, id: PartitionId) -> Option<Arc<dyn Log>>;
+    /// Whether the broker refuses the topic's producers.
+    fn is_mirrored(&self, topic: TopicId) -> bool;
+    /// `None` unless the topic is compacted.
+    fn delete_retention_ms(&self, topic: TopicId) -> Option<u64>;
+    /// Does nothing if the name is taken.
+    async fn create_topic(&self, topic: NewTopic) -> Result<()>;
+    /// Does nothing if the topic has that many.
+    async fn add_partitions(&self, topic: TopicId, count: u32) -> Result<()>;
+    async fn edit_settings(&self, topic: TopicId, edits: Vec<ConfigEdit>) -> Result<()>;
+    async fn delete_topic(&self, topic: TopicId) -> Result<()>;
+
+    /// Creates the group state log if necessary.
+    async fn shards(&self) -> Result<Shards>;
+    fn shard_of(&self, group: &str, count: u32) -> Option<u32>;
+    /// Returns false if the group keeps offsets of its own.
+    async fn copy_offsets(&self, shard: u32, group: String, offsets: CopiedOffsets)
+    -> Result<bool>;
+    async fn lower_offsets(&self, shard: u32, ends: Arc<BTreeMap<(Uuid, i32), i64>>) -> Result<()>;
+}
+
+/// A topic that is created as part of a mirror.
+#[derive(Debug)]
+pub struct NewTopic {
+    pub mirror: String,
+    pub source_id: Uuid,
+    pub name: TopicName,
+    pub partitions: u32,
+    pub overrides: TopicOverrides,
+}
+
+/// The partitions of the group state log.
+#[derive(Debug)]
+pub struct Shards {
+    pub count: u32,
+    /// Those that this broker leads.
+    pub led: BTreeSet<u32>,
+}
+
+/// A partition at one moment.
+#[derive(Clone, Debug)]
+pub struct Position {
+    pub(crate) offsets: Range<u64>,
+    pub(crate) has_open_transaction: bool,
+    pub(crate) has_archive: bool,
+    /// The epoch in which the metadata accepts this leader's reports.
+    pub(crate) epoch: u32,
+}
+
+/// A partition that this broker leads.
+#[async_trait]
+pub trait Log: Send + Sync {
+    /// `None` once this broker does not serve it.
+    fn position(&self) -> Option<Position>;
+    fn highest_producer_id(&self, at_most: i64) -> Option<i64>;
+    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>>;
+    /// After an error, some of the batches may be stored.
+    async fn append(&self, batches: Vec<NewBatch>) -> Result<()>;
+    async fn delete_before(&self, offset: u64) -> Result<()>;
+    async fn sync(&self) -> Result<()>;
+    /// Returns how many there were.
+    async fn abort_transactions(&self, now_ms: u64) -> Result<usize>;
+}
+
+#[async_trait]
+impl<F: FileSystem> Log for Partition<F> {
+    fn position(&self) -> Option<Position> {
+        let (view, reader) = (&self.archive()?.view, self.try_readable().ok()?);
+        let open = self.with_state(|state, _| state.transactions.oldest_open_ms())?;
+        Some(Position {
+            offsets: reader.start_offset()..reader.high_watermark(),
+            has_open_transaction: open.is_some(),
+            has_archive: view.current().is_some(),
+            epoch: view.epoch(),
+        })
+    }
+
+    fn highest_producer_id(&self, at_most: i64) -> Option<i64> {
+        self.with_state(|state, _| {
+            let idempotent = state.producers.describe().map(|(id, ..)| id);
+            let all = idempotent.chain(state.transactions.producers().keys().copied());
+            all.filter(|id| *id <= at_most).max()
+        })?
+    }
+
+    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>> {
+        Ok(self.try_readable()?.read(offset, READ_BYTES).await?)
+    }
+
+    async fn append(&self, batches: Vec<NewBatch>) -> Result<()> {
+        let mut queued = Vec::with_capacity(batches.len());
+        for batch in batches {
+            queued.push(self.submit(batch).await?);
+        }
+        // All are awaited, so that none is stored after the call has returned.
+        let mut outcome = Ok(());
+        for pending in queued {
+            outcome = outcome.and(pending.committed().await.map(drop));
+        }
+        Ok(outcome?)
+    }
+
+    async fn delete_before(&self, offset: u64) -> Result<()> {
+        self.delete_records(DeleteTo::Offset(offset)).await?;
+        Ok(())
+    }
+
+    async fn sync(&self) -> Result<()> {
+        Ok(Partition::sync(self).await?)
+    }
+
+    async fn abort_transactions(&self, now_ms: u64) -> Result<usize> {
+        let markers = self.with_state(|state, _| {
+            let producers = state.transactions.producers().iter();
+            let open = producers.filter(|(_, producer)| producer.open.is_some());
+            let markers = open.map(|(id, producer)| Marker {
+                producer_id: *id,
+                producer_epoch: producer.epoch,
+                is_commit: false,
+                number: None,
+            });
+            markers.collect::<Vec<_>>()
+        });
+        let markers = markers.context("the partition is not open")?;
+        for marker in &markers {
+            self.write_marker(*marker, now_ms).await?;
+        }
+        Ok(markers.len())
+    }
+}

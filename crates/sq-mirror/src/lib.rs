@@ -1,0 +1,40 @@
+//! Copies the topics and group offsets of another cluster, the *source*, with every record at its own offset.
+//!
+//! - The **controller** creates the topics, and follows their partitions and settings (`topics`).
+//! - Each partition's **leader** fetches from the source as a `read_uncommitted` consumer, and appends the batches
+//!   (`copy`). The log end is its only record of progress.
+//! - Each **group coordinator** copies the offsets of its groups (`groups`).
+//! - **Any broker** takes the operator's commands (`admin`). sq-meta's `state/mirror.rs` has the steps of a promotion.
+//!
+//! Invariants: an offset holds the source's batch or a gap. Only the copy writes to a mirrored topic, and never past its
+//! final end. Records are deleted only below the start offset that the source reports.
+//!
+//! This crate is internal, and can change in any release.
+
+#![expect(
+    missing_docs,
+    clippy::missing_errors_doc,
+    reason = "most items are public only for other sq crates"
+)]
+
+mod admin;
+mod context;
+mod copy;
+mod filter;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
+mod groups;
+mod host;
+mod peers;
+mod promotion;
+mod service;
+mod settings;
+mod source;
+mod status;
+mod topics;
+
+pub use host::{Host, Log, NewTopic, Position, Shards};
+pub use peers::Query;
+pub use service::Mirrors;
+pub use source::read_config;
+pub use status::Gauges;

@@ -1,0 +1,117 @@
+//! The questions that one broker asks the others about mirrors.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use sq_meta::internal::MirrorConfig;
+use sq_meta::{PartitionId, TopicId};
+use uuid::Uuid;
+
+use crate::context::{Env, describe};
+use crate::source::Source;
+
+/// Longer than a check of the source takes to time out.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Query {
+    /// The broker's [`Report`](crate::status::Report) on a mirror.
+    Report(String),
+    /// The id of the cluster that this file leads to, or why the broker cannot use it.
+    Check(String),
+    /// For each topic, the end offsets of the partitions that the broker leads. With the flag, only if it refuses the
+    /// topic's producers.
+    Ends(Vec<u128>, bool),
+    /// Answered once the broker has applied what is committed.
+    CatchUp,
+}
+
+impl Query {
+    pub fn timeout(&self) -> Duration {
+        match self {
+            Self::Check(_) => CHECK_TIMEOUT,
+            _ => Duration::from_secs(2),
+        }
+    }
+}
+
+/// The answers by broker, with `own` for this one. `None` if a broker did not answer.
+pub(crate) async fn ask_all<T: DeserializeOwned>(
+    env: &Env,
+    query: &Query,
+    own: impl Future<Output = T>,
+) -> BTreeMap<u32, Option<T>> {
+    let (others, own) = tokio::join!(env.host.ask_others(query), own);
+    let decoded = others.into_iter().map(|(broker, answer)| {
+        let answer = answer.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        (broker, answer)
+    });
+    decoded.chain([(env.host.broker_id(), Some(own))]).collect()
+}
+
+/// Has every live broker apply what is committed.
+pub(crate) async fn catch_up(env: &Env) {
+    ask_all(env, &Query::CatchUp, env.host.catch_up()).await;
+}
+
+/// Whether each topic has never had a record. `None` if a leader does not say.
+pub(crate) async fn are_empty(
+    env: &Env,
+    topics: &[TopicId],
+    if_refusing: bool,
+) -> Vec<Option<bool>> {
+    if topics.is_empty() {
+        return Vec::new();
+    }
+    let ids: Vec<_> = topics.iter().map(|id| id.uuid().as_u128()).collect();
+    let own = ends(env, &ids, if_refusing);
+    let answers = ask_all(env, &Query::Ends(ids, if_refusing), async { own }).await;
+    let state = env.state();
+    let is_empty = |(at, id): (usize, &TopicId)| {
+        let led = answers.values().flatten().filter_map(|ends| ends.get(at));
+        let ends: Vec<_> = led.flatten().collect();
+        let answered: BTreeMap<_, _> = ends.iter().copied().collect();
+        if ends.iter().any(|(_, end)| **end > 0) {
+            return Some(false);
+        }
+        (answered.len() == state.topic(*id)?.partitions.len()).then_some(true)
+    };
+    topics.iter().enumerate().map(is_empty).collect()
+}
+
+pub(crate) fn ends(env: &Env, topics: &[u128], if_refusing: bool) -> Vec<BTreeMap<u32, u64>> {
+    let state = env.state();
+    let ends = topics.iter().map(|id| {
+        let topic = TopicId::from_uuid(Uuid::from_u128(*id));
+        let stored = state.topic(topic);
+        let stored = stored.filter(|_| !if_refusing || env.host.is_mirrored(topic));
+        let partitions = (0..).take(stored.map_or(0, |stored| stored.partitions.len()));
+        let led = partitions.filter_map(|partition| {
+            let log = env.host.log(PartitionId { topic, partition })?;
+            Some((partition, log.position()?.offsets.end))
+        });
+        led.collect()
+    });
+    ends.collect()
+}
+
+/// Connects to every broker of the source, and returns its cluster id.
+pub(crate) async fn check(env: &Env, source_config: &str) -> Result<String, String> {
+    let config = MirrorConfig {
+        source_config: source_config.to_owned(),
+        ..MirrorConfig::default()
+    };
+    let mut source = Source::default();
+    let checking = async {
+        source.topics(env, &config, Some(&[])).await?;
+        for broker in source.broker_ids() {
+            let connected = source.link(broker)?.connect().await;
+            connected.map_err(|error| error.context("the source's advertised address"))?;
+        }
+        anyhow::Ok(())
+    };
+    checking.await.map_err(|error| describe(&error))?;
+    Ok(source.cluster_id)
+}

@@ -1,0 +1,236 @@
+//! The state of a mirror for the commands, the console and the metrics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+use sq_meta::MetaState;
+use sq_meta::internal::{Mirror, MirrorPhase, MirroredTopic};
+use sq_protocol::mirror::{
+    GroupsStatus, MirrorOptions, MirrorStatus, PartitionStatus, TopicStatus, Totals,
+};
+use sq_storage::TopicName;
+
+use crate::context::Task;
+use crate::peers::{self, Query};
+use crate::service::Mirrors;
+
+/// The states, from the one that matters most.
+const STATES: [&str; 7] = [
+    "failed",
+    "source-grew",
+    "promoting",
+    "paused",
+    "copying",
+    "adopting",
+    "promoted",
+];
+
+/// What one broker knows of a mirror.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Report {
+    /// By topic name.
+    partitions: BTreeMap<String, Vec<PartitionStatus>>,
+    skipped_topics: BTreeMap<String, String>,
+    skipped_settings: BTreeSet<String>,
+    groups: GroupsStatus,
+    errors: Vec<String>,
+}
+
+/// The metrics of a mirror on one broker.
+#[derive(Debug, Default)]
+pub struct Gauges {
+    pub name: String,
+    pub is_paused: bool,
+    /// Of the whole cluster, like the next.
+    pub failed_partitions: u64,
+    pub grown_topics: u64,
+    pub skipped_topics: u64,
+    /// Whether the last attempt to follow the topics or the groups failed.
+    pub is_failing: bool,
+    pub lag_records: u64,
+    pub lag_ms: u64,
+    pub copied_bytes: u64,
+    pub missed_records: u64,
+}
+
+impl Mirrors {
+    pub(crate) fn report(&self, name: &str) -> Report {
+        let (cx, state, now_ms) = (self.context(name), self.env.state(), self.env.now_ms());
+        let (progress, mut partitions) = (cx.progress.lock(), BTreeMap::<_, Vec<_>>::new());
+        for (id, observation) in &progress.partitions {
+            if let Some(topic) = state.topic(id.topic) {
+                let status = observation(now_ms);
+                partitions.entry(&topic.name).or_default().push(status);
+            }
+        }
+        let errors = progress.errors.iter().map(|(task, error)| match task {
+            Task::Topics => format!("cannot follow the topics: {error}"),
+            Task::Groups => format!("cannot copy the groups' offsets: {error}"),
+        });
+        Report {
+            partitions: (partitions.into_iter())
+                .map(|(name, all)| (name.to_string(), all))
+                .collect(),
+            skipped_topics: progress.skipped_topics.clone(),
+            skipped_settings: progress.skipped_settings.clone(),
+            groups: progress.groups.clone(),
+            errors: errors.collect(),
+        }
+    }
+
+    pub fn names(&self) -> Vec<String> {
+        self.env.state().mirrors().keys().cloned().collect()
+    }
+
+    /// Asks every live broker.
+    pub async fn status(&self, name: &str) -> Result<MirrorStatus> {
+        let query = Query::Report(name.to_owned());
+        let reports = peers::ask_all(&self.env, &query, async { self.report(name) }).await;
+        let (mirror, state) = (self.context(name).mirror()?, self.env.state());
+        let mut status = describe(name, &mirror);
+        let mut reported = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for (broker, report) in reports {
+            let Some(report) = report else {
+                status
+                    .errors
+                    .push(format!("broker {broker} does not answer"));
+                continue;
+            };
+            for (topic, partitions) in report.partitions {
+                let by_index = partitions.into_iter().map(|p| (p.partition, p));
+                reported.entry(topic).or_default().extend(by_index);
+            }
+            let errors = report.errors.iter().map(|e| format!("broker {broker} {e}"));
+            status.errors.extend(errors);
+            status.skipped_topics.extend(report.skipped_topics);
+            status.skipped_settings.extend(report.skipped_settings);
+            let groups = &mut status.groups;
+            groups.copied.extend(report.groups.copied);
+            groups.moved.extend(report.groups.moved);
+            (groups.active_at_source).extend(report.groups.active_at_source);
+        }
+        for (name, topic) in &mirror.topics {
+            let reported = reported.remove(name.as_str()).unwrap_or_default();
+            let partitions = partitions(&state, topic, reported);
+            status.topics.push(TopicStatus {
+                topic: name.to_string(),
+                state: state_of(&mirror, name, topic).to_owned(),
+                totals: Totals::of(partitions.iter()),
+                error: (partitions.iter().filter(|p| p.error.is_some()))
+                    .min_by_key(|p| !p.is_failed)
+                    .and_then(|p| {
+                        Some(format!("partition {}: {}", p.partition, p.error.as_ref()?))
+                    }),
+                partitions,
+            });
+        }
+        status.totals = Totals::of(status.topics.iter().flat_map(|topic| &topic.partitions));
+        let own = match (mirror.is_promoted, mirror.is_paused) {
+            (true, _) => "promoted",
+            (false, true) => "paused",
+            (false, false) => "copying",
+        };
+        let is_found =
+            |state: &&str| *state == own || status.topics.iter().any(|t| t.state == *state);
+        status.state = STATES.into_iter().find(is_found).unwrap_or(own).into();
+        Ok(status)
+    }
+
+    pub fn gauges(&self) -> Vec<Gauges> {
+        let (state, now_ms) = (self.env.state(), self.env.now_ms());
+        let all = state.mirrors().iter().map(|(name, mirror)| {
+            let (cx, topics) = (self.context(name), mirror.topics.values());
+            let progress = cx.progress.lock();
+            let mut gauges = Gauges {
+                name: name.clone(),
+                is_paused: mirror.is_paused,
+                skipped_topics: progress.skipped_topics.len() as u64,
+                is_failing: !progress.errors.is_empty(),
+                copied_bytes: progress.copied_bytes,
+                missed_records: progress.missed_records,
+                ..Gauges::default()
+            };
+            for topic in topics {
+                gauges.failed_partitions += topic.failures.len() as u64;
+                gauges.grown_topics += u64::from(topic.phase == MirrorPhase::SourceGrew);
+            }
+            for observation in progress.partitions.values() {
+                let status = observation(now_ms);
+                let lag_records = status.lag_records.unwrap_or(0);
+                gauges.lag_records = gauges.lag_records.saturating_add(lag_records);
+                gauges.lag_ms = gauges.lag_ms.max(status.lag_ms.unwrap_or(0));
+            }
+            gauges
+        });
+        all.collect()
+    }
+}
+
+fn describe(name: &str, mirror: &Mirror) -> MirrorStatus {
+    let config = &mirror.config;
+    let pattern = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    MirrorStatus {
+        name: name.to_owned(),
+        is_promoted: mirror.is_promoted,
+        source_cluster_id: config.source_cluster_id.clone(),
+        options: MirrorOptions {
+            source_config: Some(config.source_config.clone()),
+            topics: pattern(&config.topics),
+            exclude_topics: pattern(&config.excluded_topics),
+            groups: pattern(&config.groups),
+            exclude_groups: pattern(&config.excluded_groups),
+            bytes_per_second: Some(config.bytes_per_second).filter(|rate| *rate > 0),
+        },
+        ..MirrorStatus::default()
+    }
+}
+
+fn state_of(mirror: &Mirror, name: &TopicName, topic: &MirroredTopic) -> &'static str {
+    match topic.phase {
+        MirrorPhase::Promoted => "promoted",
+        MirrorPhase::SourceGrew => "source-grew",
+        MirrorPhase::Adopting => "adopting",
+        MirrorPhase::Copying if !topic.failures.is_empty() => "failed",
+        MirrorPhase::Copying if mirror.promotion_of(name).is_some() => "promoting",
+        MirrorPhase::Copying if mirror.is_paused => "paused",
+        MirrorPhase::Copying => "copying",
+    }
+}
+
+/// Joins what the leaders report with the metadata.
+fn partitions(
+    state: &MetaState,
+    topic: &MirroredTopic,
+    mut reported: BTreeMap<u32, PartitionStatus>,
+) -> Vec<PartitionStatus> {
+    if topic.phase.is_promoted() {
+        let ends = topic.ends.iter().map(|(partition, end)| PartitionStatus {
+            partition: *partition,
+            start_offset: Some(0),
+            end_offset: Some(*end),
+            lag_records: Some(0),
+            lag_ms: Some(0),
+            ..PartitionStatus::default()
+        });
+        return ends.collect();
+    }
+    let count = state.topic(topic.id).map_or(0, |t| t.partitions.len());
+    let all = (0..).take(count).map(|partition| {
+        let unknown = || PartitionStatus {
+            partition,
+            waiting_for: Some("no broker copies it at the moment".to_owned()),
+            ..PartitionStatus::default()
+        };
+        let mut status = reported.remove(&partition).unwrap_or_else(unknown);
+        if let Some(failure) = topic.failures.get(&partition) {
+            (status.is_failed, status.error) = (true, Some(failure.reason.clone()));
+            status.waiting_for.clone_from(&status.error);
+        }
+        if topic.ends.contains_key(&partition) {
+            status.waiting_for = None;
+        }
+        status
+    });
+    all.collect()
+}
