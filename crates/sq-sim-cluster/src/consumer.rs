@@ -226,7 +226,10 @@ impl Consumer {
                 && let Some(content) = history.skip(self.partition, offset)?
             {
                 self.counts.removed += 1;
-                if content.is_tombstone() {
+                // A mirror may hold a value, and miss a tombstone for it that a later record has replaced.
+                let is_replaced = self.workload.has_moved()
+                    && history.is_superseded(self.partition, content.key(), offset);
+                if content.is_tombstone() && !is_replaced {
                     let last = self.view.removed_tombstones.entry(content.key());
                     let last = last.or_default();
                     *last = offset.max(*last);

@@ -27,6 +27,12 @@ impl World {
         } else {
             self.rng.random_range(0..count)
         };
+        self.inject_on(victim, |_| true)
+    }
+
+    /// Injects one random fault on a host, unless `allows` refuses its kind.
+    pub(crate) fn inject_on(&mut self, victim: usize, allows: fn(u32) -> bool) -> Result<()> {
+        let count = self.hosts.len();
         let other = (victim + self.rng.random_range(1..count)) % count;
         let (a, b, host) = (name(victim), name(other), self.host(victim)?);
         let disk = host.disk.borrow().clone();
@@ -38,6 +44,7 @@ impl World {
         let kind = self.rng.random_range(0..26);
         tracing::info!("fault {kind} on {a}, with {b}");
         match kind {
+            _ if !allows(kind) => {}
             0..=2 => self.crash(victim, stop, down_for)?,
             3 => (0..count)
                 .try_for_each(|index| self.crash(index, Stop::Power(Keep::Mixed), down_for / 8))?,

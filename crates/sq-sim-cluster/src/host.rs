@@ -29,6 +29,7 @@ use crate::bucket::SharedBucket;
 pub(crate) const CLIENT_PORT: u16 = 9092;
 const FIRST_PEER_PORT: u16 = 9093;
 pub(crate) const SEGMENTS: &str = "/data/@segments";
+pub(crate) const SOURCE_CONFIG: &str = "/source.properties";
 
 const SETTINGS: &str = r#"
 data_dir = "/data"
@@ -75,6 +76,8 @@ pub(crate) struct Layout {
     /// The number of consecutive hosts that form one cluster.
     cluster_size: usize,
     is_standalone: bool,
+    /// Whether the second cluster forms by itself, and mirrors the first.
+    has_mirror: bool,
     /// Whether every host has the bootstrap flag and the same seeds: the hosts of the first cluster.
     pub(crate) has_same_flags: Cell<bool>,
     pub(crate) has_small_journals: Cell<bool>,
@@ -103,12 +106,22 @@ impl Layout {
         })
     }
 
+    /// A source cluster of three, and then the cluster of three or the standalone broker that mirrors it.
+    pub(crate) fn with_mirror(hosts: usize) -> Rc<Self> {
+        Rc::new(Self {
+            cluster_size: 3,
+            has_mirror: true,
+            ..Self::cluster("", vec![64 << 20; 3 + hosts])
+        })
+    }
+
     fn cluster(racks: &'static str, disk_bytes: Vec<u64>) -> Self {
         Self {
             racks,
             peer_ports: RefCell::new(vec![FIRST_PEER_PORT; disk_bytes.len()]),
             cluster_size: disk_bytes.len(),
             is_standalone: false,
+            has_mirror: false,
             has_same_flags: Cell::new(false),
             has_small_journals: Cell::new(true),
             disk_bytes,
@@ -258,10 +271,11 @@ impl Host {
 
     fn join_cluster(&self, settings: &mut Settings) {
         let has_same_flags = self.layout.has_same_flags.get();
-        settings.cluster.bootstrap = has_same_flags || self.index == 0 && !self.lost_data.get();
+        let size = self.layout.cluster_size;
+        let is_first = self.index == 0 || self.layout.has_mirror && self.index == size;
+        settings.cluster.bootstrap = has_same_flags || is_first && !self.lost_data.get();
         settings.cluster.has_join_flag = has_same_flags;
         settings.cluster.rack = self.rack().map(str::to_owned);
-        let size = self.layout.cluster_size;
         for (index, port) in self.layout.peer_ports.borrow().iter().enumerate() {
             if index == self.index {
                 settings.cluster.peer_listen = Some(HostPort::new("0.0.0.0", *port));
@@ -282,7 +296,11 @@ impl Host {
 
     async fn serve(&self) -> anyhow::Result<()> {
         let mut settings = Settings::from_toml(&self.settings.borrow())?;
-        if !self.layout.is_standalone {
+        let layout = &self.layout;
+        let is_lone_mirror = layout.has_mirror
+            && layout.hosts() - 1 == layout.cluster_size
+            && self.index == layout.cluster_size;
+        if !layout.is_standalone && !is_lone_mirror {
             self.join_cluster(&mut settings);
         }
         settings.remote.directory_id = self.directory_id.get();
@@ -294,6 +312,15 @@ impl Host {
         settings.journal.always = self.rng.borrow_mut().random_ratio(2, 3);
         let fs = Arc::new(self.disk.borrow().for_this_process());
         fs.write_file("/secret", "the secret of a simulated cluster")?;
+        if layout.has_mirror {
+            let servers =
+                (0..layout.cluster_size).map(|index| format!("{}:{CLIENT_PORT}", name(index)));
+            let text = format!(
+                "bootstrap.servers={}",
+                servers.collect::<Vec<_>>().join(",")
+            );
+            fs.write_file(SOURCE_CONFIG, text)?;
+        }
         let env = BrokerEnv {
             fs: Arc::clone(&fs),
             appends: Appends {
@@ -309,6 +336,7 @@ impl Host {
         let broker =
             Broker::start_with_bucket(settings, advertised, env, Arc::new(Turmoil), bucket).await?;
         self.broker.replace(Arc::downgrade(&broker));
+        let _answering = layout.has_mirror.then(|| broker.answer_peers());
         let listener = turmoil::net::TcpListener::bind(("0.0.0.0", CLIENT_PORT)).await?;
         let (stop, stopped) = watch::channel(false);
         let accept = async {

@@ -9,6 +9,7 @@ mod faults;
 mod history;
 mod host;
 mod invariants;
+mod mirror;
 mod mistakes;
 mod producer;
 mod scenarios;
@@ -64,7 +65,7 @@ enum Command {
     },
     /// Run one seed and print its log
     Replay {
-        /// A number, with `m` in front for a mistake, `s` for a slow broker or `r` for a rollout
+        /// A number, with `m` in front for a mistake, `s` for a slow broker, `r` for a rollout or `c` for a mirror
         seed: Seed,
         #[arg(long, default_value = FULL_LOG)]
         filter: String,
@@ -102,6 +103,7 @@ fn replay(Seed(family, seed): Seed, bug: Option<Mutant>) -> Result<()> {
         Family::Mistakes => mistakes::run,
         Family::Slow => slow::run,
         Family::Rollouts => mistakes::rollouts::run,
+        Family::Mirrors => mirror::run,
     };
     mutants::plant(bug.into_iter().collect());
     println!("checked {} records", run(seed)?);
@@ -168,14 +170,14 @@ fn seeds(first: u64, count: u64, seconds: u64, only: Option<Family>) -> Result<(
 fn self_test() -> Result<()> {
     // A step of 19 meets other mistakes on other kinds of brokers.
     let mistakes = (0..8).map(|index| Seed::mistake(19 * index));
-    let others = [Seed(Family::Slow, 0), Seed(Family::Rollouts, 0)];
+    let others = [Family::Slow, Family::Rollouts, Family::Mirrors].map(|family| Seed(family, 0));
     for seed in (0..14).map(Seed::fault).chain(mistakes).chain(others) {
         ensure!(
             run(seed, FULL_LOG, None)? == run(seed, FULL_LOG, None)?,
             "seed {seed} is not reproducible"
         );
     }
-    println!("24 seeds reproduce their logs byte for byte");
+    println!("25 seeds reproduce their logs byte for byte");
     for (index, (bug, Seed(family, first), step)) in BUGS.into_iter().enumerate() {
         let violation = |seed| {
             Some((

@@ -292,7 +292,7 @@ impl Producer {
     /// Starts a new instance, commits as the old one, and goes on as the new one.
     async fn fence(&mut self) -> Result<bool> {
         let mut successor = self.session.clone();
-        let mut coordinator = Client::new(self.workload.hosts, self.coordinator.host);
+        let mut coordinator = self.coordinator.beside();
         let init = async {
             retry!(coordinator.init_producer(&mut successor));
             anyhow::Ok(())

@@ -62,6 +62,11 @@ fn transactions_and_compaction(seed: u64) -> Result<World> {
         let (_, chain) = world.chain(TRIMMED_TABLE).context("no such partition")?;
         world.set_clock(world.host_of(chain.leader)?, -7 * 86_400_000)?;
     }
+    start_applications(&mut world);
+    run_with_faults(&mut world, seed, 1).map(|()| world)
+}
+
+pub(crate) fn start_applications(world: &mut World) {
     let pause = Duration::from_millis(150) + world.millis(300);
     world.spawn(|workload| workload.produce(0, pause));
     for version in [Version::V1, Version::V2] {
@@ -75,7 +80,6 @@ fn transactions_and_compaction(seed: u64) -> Result<World> {
         world.spawn_application(|workload, rng| applications::consume(workload, rng, partition));
     }
     world.spawn_application(applications::delete_records);
-    run_with_faults(&mut world, seed, 1).map(|()| world)
 }
 
 fn with_applications(seed: u64, hosts: usize, bucket: Option<SharedBucket>) -> Result<World> {

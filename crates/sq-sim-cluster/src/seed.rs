@@ -16,6 +16,8 @@ pub(crate) enum Family {
     Slow,
     /// Replacing, removing and recovering brokers
     Rollouts,
+    /// Copying one cluster into another
+    Mirrors,
 }
 
 impl Family {
@@ -25,15 +27,16 @@ impl Family {
             Self::Mistakes => "m",
             Self::Slow => "s",
             Self::Rollouts => "r",
+            Self::Mirrors => "c",
         }
     }
 
-    /// Beside the other families, this one runs a seed in every so many rounds. The last two have
+    /// Beside the other families, this one runs a seed in every so many rounds. The last three have
     /// few and long scenarios.
     pub(crate) fn period(self) -> u64 {
         match self {
             Self::Faults | Self::Mistakes => 1,
-            Self::Rollouts => 8,
+            Self::Rollouts | Self::Mirrors => 8,
             Self::Slow => 16,
         }
     }

@@ -32,6 +32,8 @@ struct Source {
 #[derive(Default)]
 pub(crate) struct Workload {
     pub(crate) hosts: usize,
+    /// The hosts that clients use instead, once they have moved to a mirror.
+    moved_to: Cell<Option<(usize, usize)>>,
     pub(crate) stopped: Cell<bool>,
     /// The records and transactions of the applications' topics.
     pub(crate) history: RefCell<History>,
@@ -63,9 +65,21 @@ impl Workload {
     }
 
     pub(crate) fn client(&self) -> Client {
-        let mut client = Client::new(self.hosts, 0);
+        let (first, hosts) = self.moved_to.get().unwrap_or((0, self.hosts));
+        let mut client = Client::new(hosts, 0);
+        client.first_host = first;
         client.timeout = self.timeout.get().unwrap_or(client.timeout);
         client
+    }
+
+    /// Sends new clients to the hosts after the source's. A mirror has leader epochs of its own.
+    pub(crate) fn move_to_mirror(&self, hosts: usize) {
+        self.moved_to.set(Some((self.hosts, hosts)));
+        self.epochs.take();
+    }
+
+    pub(crate) fn has_moved(&self) -> bool {
+        self.moved_to.get().is_some()
     }
 
     /// The offset below which a client asked to delete records.

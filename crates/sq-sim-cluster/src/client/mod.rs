@@ -75,6 +75,8 @@ pub(crate) const fn events(index: i32) -> TopicPartition {
 
 pub(crate) struct Client {
     hosts: usize,
+    /// The index of its cluster's first host. `host` counts from there.
+    pub(crate) first_host: usize,
     pub(crate) host: usize,
     /// Whether a request got no answer, and so may still take effect.
     pub(crate) has_unanswered: bool,
@@ -133,6 +135,7 @@ impl Client {
     pub(crate) fn new(hosts: usize, host: usize) -> Self {
         Self {
             hosts,
+            first_host: 0,
             host,
             has_unanswered: false,
             timeout: TIMEOUT,
@@ -183,8 +186,16 @@ impl Client {
         self.delay(self.last_request.clone())
     }
 
+    /// Another client of the same broker.
+    pub(crate) fn beside(&self) -> Self {
+        Self {
+            first_host: self.first_host,
+            ..Self::new(self.hosts, self.host)
+        }
+    }
+
     fn delay(&self, frame: Bytes) -> LateRequest {
-        let client = Self::new(self.hosts, self.host);
+        let client = self.beside();
         LateRequest { client, frame }
     }
 
@@ -200,7 +211,7 @@ impl Client {
     }
 
     async fn exchange(&mut self, frame: &[u8]) -> Result<Bytes> {
-        let address = HostPort::new(host::name(self.host), CLIENT_PORT);
+        let address = HostPort::new(host::name(self.first_host + self.host), CLIENT_PORT);
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => Transport::open(&Turmoil, &address, None).await?,
