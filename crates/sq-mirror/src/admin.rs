@@ -125,14 +125,13 @@ pub(crate) fn require_topics(survey: &Survey, is_needed: impl Fn(&str) -> bool) 
 async fn check_source(cx: &Context, source: &mut Source, mirror: &Mirror) -> Result<Found> {
     let survey = topics::survey(cx, source, mirror).await?;
     require_topics(&survey, |_| true)?;
-    let groups = groups::list(&cx.env, source, &mirror.config).await?;
-    groups::check(source, &groups).await?;
+    let groups = groups::check(&cx.env, source, &mirror.config).await?;
     let partitions = survey.wanted.values().map(|t| u64::from(t.partitions));
     Ok(Found {
         source_cluster_id: mirror.config.source_cluster_id.clone(),
         topics: survey.wanted.len(),
         partitions: partitions.sum(),
-        groups: groups.len(),
+        groups,
         skipped_settings: survey.skipped_settings,
     })
 }

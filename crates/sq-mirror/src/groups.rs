@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::offset_fetch_response::OffsetFetchResponseTopic;
 use kafka_protocol::messages::{ListGroupsRequest, OffsetFetchRequest};
+use sq_client::TopicError;
 use sq_client::request::text;
 use sq_coordinator::group::CopiedOffsets;
 use sq_meta::internal::{Mirror, MirrorChange, MirrorConfig, MirrorPhase};
@@ -20,9 +21,10 @@ use crate::source::{Link, Source};
 
 /// The first version of `OffsetFetch` that knows of offsets in open transactions.
 const STABLE_SINCE: i16 = 7;
+const LOADING_LIMIT_MS: u64 = 30_000;
 
 /// A group of the source.
-pub(crate) struct Group {
+struct Group {
     id: String,
     coordinator: i32,
     has_members: bool,
@@ -120,11 +122,7 @@ async fn copy(cx: &Context, source: &mut Source, shards: &Shards) -> Result<Opti
 }
 
 /// The groups that the filter selects. It fails unless every broker of the source answers.
-pub(crate) async fn list(
-    env: &Env,
-    source: &mut Source,
-    config: &MirrorConfig,
-) -> Result<Vec<Group>> {
+async fn list(env: &Env, source: &mut Source, config: &MirrorConfig) -> Result<Vec<Group>> {
     let (filter, mut groups) = (Filter::of_groups(config)?, Vec::new());
     source.topics(env, config, Some(&[])).await?;
     for coordinator in source.broker_ids() {
@@ -144,12 +142,25 @@ pub(crate) async fn list(
     Ok(groups)
 }
 
-/// Checks that the offsets of each group can be read.
-pub(crate) async fn check(source: &mut Source, groups: &[Group]) -> Result<()> {
-    for group in groups {
-        fetch(source.link(group.coordinator)?, &group.id).await?;
+/// Checks that the offsets of each group can be read, and counts the groups. Waits for a coordinator that is loading.
+pub(crate) async fn check(env: &Env, source: &mut Source, config: &MirrorConfig) -> Result<usize> {
+    let deadline_ms = env.now_ms() + LOADING_LIMIT_MS;
+    let is_passing = |error: &anyhow::Error| matches!(error.downcast_ref(), Some(TopicError::Refused { error, .. }) if error.is_retriable());
+    loop {
+        let checking = async {
+            let groups = list(env, source, config).await?;
+            for group in &groups {
+                fetch(source.link(group.coordinator)?, &group.id).await?;
+            }
+            Ok(groups.len())
+        };
+        match checking.await {
+            Err(error) if is_passing(&error) && env.now_ms() < deadline_ms => {
+                env.clock.sleep(TICK).await;
+            }
+            outcome => return outcome,
+        }
     }
-    Ok(())
 }
 
 async fn fetch(link: &mut Link, group: &str) -> Result<Vec<OffsetFetchResponseTopic>> {

@@ -372,6 +372,19 @@ async fn new_topics_partitions_and_settings_are_followed_unless_paused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn creation_waits_for_a_coordinator_that_is_loading() {
+    let world = World::start(true, vec![Log::default()]).await;
+    world.source.lock().groups.insert("g", 0);
+    world.source.lock().is_loading = true;
+    let load = async {
+        pass(2).await;
+        world.source.lock().is_loading = false;
+    };
+    let (found, ()) = tokio::join!(world.try_create(), load);
+    assert_eq!(found.unwrap().groups, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_a_topic_without_records_is_taken_over() {
     let world = World::start(false, vec![log(5, &[plain(1)]), Log::default()]).await;
     world.cluster.create(1, 2, &[]).await;

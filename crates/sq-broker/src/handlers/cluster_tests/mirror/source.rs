@@ -90,6 +90,8 @@ pub(super) struct Script {
     /// A fetch for an earlier leader epoch is refused.
     pub(super) epoch: i32,
     pub(super) is_down: bool,
+    /// The group coordinator is loading.
+    pub(super) is_loading: bool,
     /// Fetches are refused for the quota.
     pub(super) is_throttling: bool,
 }
@@ -212,6 +214,9 @@ impl Script {
                 response.encode(out, version).unwrap();
                 let mut all = response.responses.iter().flat_map(|t| &t.partitions);
                 return all.any(|p| p.error_code != 0 || p.records != Some(Bytes::new()));
+            }
+            ApiKey::ListGroups if self.is_loading => {
+                (kafka::ListGroupsResponse::default().with_error_code(14)).encode(out, version)
             }
             ApiKey::ListGroups => {
                 let listed = |id| ListedGroup::default().with_group_id(text(id).into());
