@@ -177,7 +177,7 @@ impl MirrorArgs {
     pub async fn run(self) -> ExitCode {
         let mut output = String::new();
         let result = self.command.execute(self.format.get(), &mut output).await;
-        crate::finish(output.as_bytes(), result.map_err(|e| format!("{e:#}")))
+        crate::finish(output.as_bytes(), result.map_err(|e| describe(&e)))
     }
 }
 
@@ -236,6 +236,18 @@ impl Command {
         };
         Ok(())
     }
+}
+
+/// An error with its causes. The client's errors name theirs already.
+fn describe(error: &anyhow::Error) -> String {
+    let causes = error.chain().skip(1).map(ToString::to_string);
+    causes.fold(error.to_string(), |text, cause| {
+        if text.contains(&cause) {
+            text
+        } else {
+            format!("{text}: {cause}")
+        }
+    })
 }
 
 fn announce(found: &Found) {

@@ -10,7 +10,7 @@ use sq_protocol::mirror::{MirrorAction, MirrorStatus, PromotionStep, TopicStatus
 use sq_sim::{Clock, SystemClock};
 
 use super::status::{names, printable, problems, topics_table};
-use super::{Session, Target, counted};
+use super::{Session, Target, counted, describe};
 use crate::output::{Format, note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -138,7 +138,7 @@ impl PromoteArgs {
                 Ok(PromotionStep::Failed(reason)) => break reason,
                 Ok(PromotionStep::Waiting(reasons)) => reasons,
                 // A broker may be restarting.
-                Err(error) => vec![format!("{error:#}")],
+                Err(error) => vec![describe(&error)],
             };
             let (now, list) = (SystemClock.now(), |all: &[String]| {
                 all.iter()
@@ -157,7 +157,10 @@ impl PromoteArgs {
         match session.call::<bool>(MirrorAction::Cancel(id)).await {
             Ok(true) => Ok(()),
             Ok(false) => bail!("nothing was promoted: {reason}"),
-            Err(error) => bail!("{reason}\nthen: {error:#}; see `sq mirror status`"),
+            Err(error) => bail!(
+                "{reason}\nthen: {}; see `sq mirror status`",
+                describe(&error)
+            ),
         }
     }
 }

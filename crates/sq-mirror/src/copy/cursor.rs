@@ -60,6 +60,8 @@ pub(crate) struct Cursor {
     checked: u64,
     source_start: u64,
     source_end: Option<u64>,
+    /// Whether that has ever changed.
+    has_grown: bool,
     has_open_transaction: bool,
     /// Since when the source has ended where the copy does, without an open transaction.
     quiet_since_ms: Option<u64>,
@@ -84,6 +86,7 @@ impl Cursor {
             checked: local_end.saturating_sub(1),
             source_start: 0,
             source_end: None,
+            has_grown: false,
             has_open_transaction: false,
             quiet_since_ms: None,
             shorter_since_ms: None,
@@ -183,6 +186,7 @@ impl Cursor {
     fn observe(&mut self, answer: &Answer, local: &Local, now_ms: u64) -> Result<(), Failure> {
         let (end, source_end) = (local.offsets.end, answer.offsets.end);
         self.check_length(end, source_end, now_ms)?;
+        self.has_grown |= self.source_end.is_some_and(|before| before != source_end);
         if self.source_end.replace(source_end) != Some(source_end) || answer.has_open_transaction {
             self.quiet_since_ms = None;
         }
@@ -234,7 +238,8 @@ impl Cursor {
             _ if self.has_open_transaction => "the source has an open transaction",
             _ if self.checked < end => "its records are being compared",
             (_, Some(since_ms)) if self.answered_ms - since_ms >= quiet_ms => return None,
-            _ => "the source has received writes",
+            _ if self.has_grown => "the source has received writes",
+            _ => "the source is being watched for writes",
         })
     }
 

@@ -226,6 +226,7 @@ fn a_partition_is_promoted_only_once_it_is_checked_level_and_quiet() {
         has_open_transaction: true,
         ..answer(0..8, &[])
     };
+    let watched = Some("the source is being watched for writes");
     let writes = Some("the source has received writes");
     for (answer, now_ms, expected) in [
         (
@@ -233,7 +234,7 @@ fn a_partition_is_promoted_only_once_it_is_checked_level_and_quiet() {
             0,
             (Some("its records are being compared"), 0),
         ),
-        (answer(0..5, &[batch(0..5, "a")]), 1_000, (writes, 0)),
+        (answer(0..5, &[batch(0..5, "a")]), 1_000, (watched, 0)),
         (answer(0..5, &[]), 10_000, (None, 0)),
         (
             answer(0..8, &[batch(5..6, "a")]),
