@@ -17,7 +17,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Query {
-    /// The broker's [`Report`](crate::status::Report) on a mirror.
+    /// The broker's report on a mirror.
     Report(String),
     /// The id of the cluster that this file leads to, or why the broker cannot use it.
     Check(String),
