@@ -23,6 +23,7 @@ URL = f"s3://{BUCKET}/{PREFIX}"
 REGION = "us-east-1"
 # The most keys that S3 returns for one request.
 PAGE_KEYS = 1000
+ASSUME_ROLE = {"Action": "AssumeRole", "Version": "2011-06-15"}
 
 
 class Credentials(NamedTuple):
@@ -69,15 +70,17 @@ class S3Server:
             process = subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self._process = process
 
-        def has_bucket() -> bool:
+        def is_ready() -> bool:
             if process.poll() is not None:
                 raise CheckFailed(f"minio exited with code {process.returncode}\n{log_path.read_text()[-1500:]}")
             try:
-                return self._send("PUT", f"/{BUCKET}")[0] in (http.client.OK, http.client.CONFLICT)
+                has_bucket = self._send("PUT", f"/{BUCKET}")[0] in (http.client.OK, http.client.CONFLICT)
+                # MinIO's STS starts after its S3 API.
+                return has_bucket and self._send("POST", "/", body=urlencode(ASSUME_ROLE).encode())[0] == http.client.OK
             except ConnectionError:
                 return False
 
-        wait_until(has_bucket, "the S3 server has its bucket")
+        wait_until(is_ready, "the S3 server has its bucket and issues credentials")
 
     def kill(self) -> None:
         if self._process:
@@ -94,7 +97,7 @@ class S3Server:
 
     def temporary_credentials(self, *actions: str) -> Credentials:
         """Credentials with a session token, from the server's own STS. They allow all actions, or only these."""
-        form = {"Action": "AssumeRole", "Version": "2011-06-15"}
+        form = dict(ASSUME_ROLE)
         allowed = {"Effect": "Allow", "Action": [f"s3:{each}" for each in actions], "Resource": ["arn:aws:s3:::*"]}
         form |= {"Policy": json.dumps({"Version": "2012-10-17", "Statement": [allowed]})} if actions else {}
         answer = ElementTree.fromstring(self._call("POST", "/", body=urlencode(form).encode()))
