@@ -234,24 +234,31 @@ async fn operate(workload: Rc<Workload>, mut rng: StdRng, hosts: usize) -> Resul
 
 async fn promote(hosts: usize, verify: bool) -> Result<()> {
     let mut operator = Operator::new(hosts);
-    // Each earlier command may have taken effect without an answer.
-    operator.repeat(create).await?;
-    operator.repeat(|| MirrorAction::Resume).await?;
-    let id = operator
-        .repeat(|| start_promotion(verify))
-        .await?
-        .result()?;
-    loop {
-        match operator
-            .repeat(|| MirrorAction::Finish(id))
-            .await?
-            .result()?
-        {
-            PromotionStep::Done => break,
-            PromotionStep::Failed(reason) => bail!("safety: the promotion failed: {reason}"),
-            PromotionStep::Waiting(reasons) => tracing::info!("the promotion waits: {reasons:?}"),
+    // An earlier command that got no answer may still take effect, and end this promotion.
+    'start: loop {
+        operator.repeat(create).await?;
+        operator.repeat(|| MirrorAction::Resume).await?;
+        let Some(started) = operator.send(start_promotion(verify)).await? else {
+            continue;
+        };
+        let id = started.result()?;
+        loop {
+            match operator
+                .repeat(|| MirrorAction::Finish(id))
+                .await?
+                .result()?
+            {
+                PromotionStep::Done => break 'start,
+                PromotionStep::Failed(reason) if reason.starts_with("the copy has failed") => {
+                    bail!("safety: {reason}")
+                }
+                PromotionStep::Failed(_) => break,
+                PromotionStep::Waiting(reasons) => {
+                    tracing::info!("the promotion waits: {reasons:?}")
+                }
+            }
+            Turmoil.sleep(SECOND / 4).await;
         }
-        Turmoil.sleep(SECOND / 4).await;
     }
     let status: MirrorStatus = operator.repeat(|| MirrorAction::Status).await?.result()?;
     ensure!(
