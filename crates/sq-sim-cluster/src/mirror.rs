@@ -254,7 +254,7 @@ async fn promote(hosts: usize, verify: bool) -> Result<()> {
                 }
                 PromotionStep::Failed(_) => break,
                 PromotionStep::Waiting(reasons) => {
-                    tracing::info!("the promotion waits: {reasons:?}")
+                    tracing::info!("the promotion waits: {reasons:?}");
                 }
             }
             Turmoil.sleep(SECOND / 4).await;
