@@ -191,11 +191,15 @@ async fn alter(cx: &Context, options: MirrorOptions) -> Result<Option<Found>> {
     Ok(found)
 }
 
-/// Also cancels a promotion whose command was interrupted.
-async fn resume(cx: &Context) -> Result<()> {
+async fn cancel_promotion(cx: &Context) -> Result<()> {
     let promotion = cx.mirror()?.promotion.as_ref().map(|p| p.id);
     let cancel = promotion.map(MirrorChange::Cancel);
-    cx.propose_all(Vec::from_iter(cancel)).await?;
+    cx.propose_all(Vec::from_iter(cancel)).await
+}
+
+/// Also cancels a promotion whose command was interrupted.
+async fn resume(cx: &Context) -> Result<()> {
+    cancel_promotion(cx).await?;
     cx.propose(MirrorChange::Resume).await
 }
 
@@ -212,7 +216,7 @@ async fn delete(cx: &Context, delete_topics: bool) -> Result<()> {
     let copying = some_of(in_phase(MirrorPhase::Copying)?.into_iter().map(|t| t.0));
     ensure!(
         copying.is_empty() || delete_topics,
-        "the mirror has topics that are not promoted: {}; keep them with `sq mirror promote`, or pass --delete-topics",
+        "the mirror has topics that are not promoted: {}; keep them with `sq mirror promote`, or pass --delete-topics --yes",
         copying.join(", ")
     );
     // A paused mirror takes no more topics.
@@ -221,9 +225,7 @@ async fn delete(cx: &Context, delete_topics: bool) -> Result<()> {
     let released = adopting.map(|(_, id)| MirrorChange::Adopted(id, false));
     cx.propose_all(released.collect()).await?;
     // Nothing may be promoted between the listing and the deletions.
-    let promotion = cx.mirror()?.promotion.as_ref().map(|p| p.id);
-    cx.propose_all(Vec::from_iter(promotion.map(MirrorChange::Cancel)))
-        .await?;
+    cancel_promotion(cx).await?;
     for (_, id) in in_phase(MirrorPhase::Copying)? {
         if delete_topics && cx.env.host.is_mirrored(id) {
             cx.env.host.delete_topic(id).await?;

@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::offset_fetch_response::OffsetFetchResponseTopic;
 use kafka_protocol::messages::{ListGroupsRequest, OffsetFetchRequest};
-use sq_client::TopicError;
 use sq_client::request::text;
+use sq_client::{TopicError, is_transient};
 use sq_coordinator::group::CopiedOffsets;
 use sq_meta::internal::{Mirror, MirrorChange, MirrorConfig, MirrorPhase};
 use sq_protocol::mirror::GroupsStatus;
@@ -21,6 +21,7 @@ use crate::source::{Link, Source};
 
 /// The first version of `OffsetFetch` that knows of offsets in open transactions.
 const STABLE_SINCE: i16 = 7;
+/// How long a check waits for a coordinator of the source to load its groups.
 const LOADING_LIMIT_MS: u64 = 30_000;
 
 /// A group of the source.
@@ -145,7 +146,7 @@ async fn list(env: &Env, source: &mut Source, config: &MirrorConfig) -> Result<V
 /// Checks that the offsets of each group can be read, and counts the groups. Waits for a coordinator that is loading.
 pub(crate) async fn check(env: &Env, source: &mut Source, config: &MirrorConfig) -> Result<usize> {
     let deadline_ms = env.now_ms() + LOADING_LIMIT_MS;
-    let is_passing = |error: &anyhow::Error| matches!(error.downcast_ref(), Some(TopicError::Refused { error, .. }) if error.is_retriable());
+    let is_temporary = |error: &anyhow::Error| matches!(error.downcast_ref(), Some(TopicError::Refused { error, .. }) if is_transient(error.code()));
     loop {
         let checking = async {
             let groups = list(env, source, config).await?;
@@ -155,7 +156,7 @@ pub(crate) async fn check(env: &Env, source: &mut Source, config: &MirrorConfig)
             Ok(groups.len())
         };
         match checking.await {
-            Err(error) if is_passing(&error) && env.now_ms() < deadline_ms => {
+            Err(error) if is_temporary(&error) && env.now_ms() < deadline_ms => {
                 env.clock.sleep(TICK).await;
             }
             outcome => return outcome,
