@@ -450,7 +450,7 @@ async fn a_promotion_waits_for_the_source_and_survives_crashes() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_verified_promotion_finds_an_earlier_difference() {
-    let world = World::start(true, vec![log(0, &[plain(1), plain(2)])]).await;
+    let mut world = World::start(true, vec![log(0, &[plain(1), plain(2)])]).await;
     world.create().await;
     *world.source.lock().log(0) = log(0, &[batch(None, 1, 11), plain(2)]);
     let unverified = world.promote(false, false).await;
@@ -462,13 +462,20 @@ async fn only_a_verified_promotion_finds_an_earlier_difference() {
             .await
             .unwrap()
     );
-    let PromotionStep::Failed(reason) = world.finish(world.promote(true, false).await).await else {
+    let verified = world.promote(true, false).await;
+    let PromotionStep::Failed(reason) = world.finish(verified).await else {
         panic!("the difference was not found");
     };
     assert!(
         reason.contains("other records than the copy at offset 0"),
         "{reason}"
     );
+    // Without the promotion, a restarted leader would compare only the last batch.
+    world
+        .admin::<bool>(MirrorAction::Cancel(verified))
+        .await
+        .unwrap();
+    world.crash().await;
     world.admin::<()>(MirrorAction::Resume).await.unwrap();
     pass(3).await;
     assert!(world.failure().await.contains("other records"));
