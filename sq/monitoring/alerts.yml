@@ -234,6 +234,20 @@ groups:
         annotations:
           summary: Records wait in a partition where the group has never committed; see sq group describe
           runbook: sq/docs/runbooks.md#sqconsumernotcommitting
+      - alert: SqConnectionLimit
+        expr: increase(sq_limited_connections_total{reason=~"max_connections|displaced"}[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The broker is at limits.max_connections, and closes connections; see sq_address_connections
+          runbook: sq/docs/runbooks.md#sqconnectionlimit
+      - alert: SqOAuthKeysFailing
+        expr: sq_oauth_keys_failing == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The broker cannot read the OAuth issuer's keys
+          runbook: sq/docs/runbooks.md#sqoauthkeysfailing
       - alert: SqMirrorBehind
         expr: sq_mirror_lag_seconds > 300 unless sq_mirror_paused == 1
         for: 5m

@@ -49,6 +49,9 @@ tests:
       - {series: 'sq_mirror_skipped_topics', values: 0x30}
       - {series: 'sq_mirror_missed_records_total', values: 4x30}
       - {series: 'sq_mirror_source_grew_topics', values: 0x30}
+      - {series: 'sq_limited_connections_total{reason="displaced"}', values: 0x27 5x2}
+      - {series: 'sq_limited_connections_total{reason="rate"}', values: 0+5x30}
+      - {series: 'sq_oauth_keys_failing', values: 0x27 1x2}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -102,6 +105,8 @@ tests:
       - {series: 'sq_mirror_skipped_topics', values: 1x30}
       - {series: 'sq_mirror_missed_records_total', values: 0+1x30}
       - {series: 'sq_mirror_source_grew_topics', values: 1x30}
+      - {series: 'sq_limited_connections_total{reason="displaced"}', values: 0+5x30}
+      - {series: 'sq_oauth_keys_failing', values: 1x30}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -136,6 +141,8 @@ tests:
           - {labels: '{alertname="SqRecoveredFromOlderMetadata"}', value: 1}
           - {labels: '{alertname="SqConsumerLagGrowing"}', value: 1}
           - {labels: '{alertname="SqConsumerNotCommitting"}', value: 1}
+          - {labels: '{alertname="SqConnectionLimit"}', value: 1}
+          - {labels: '{alertname="SqOAuthKeysFailing"}', value: 1}
           - {labels: '{alertname="SqMirrorBehind"}', value: 1}
           - {labels: '{alertname="SqMirrorFailed"}', value: 1}
           - {labels: '{alertname="SqMirrorIncomplete"}', value: 1}

@@ -2,6 +2,7 @@
 
 mod defaults;
 mod journal;
+mod overrides;
 mod replication;
 mod security;
 
@@ -42,11 +43,14 @@ use crate::cluster::membership::Membership;
 use crate::cluster::producer_ids::ProducerIds;
 use crate::compaction::{self, CompactionStatus};
 use crate::coordinator::{GroupCoordinator, TransactionCoordinator};
+use crate::dynamic::DynamicSettings;
 use crate::metrics::Metrics;
 use crate::mirror;
+use crate::quota::Quotas;
+use crate::rack::RackReads;
 use crate::rollout::Rollout;
 use crate::tiering::Tiering;
-use crate::topics::{self, ReplicaDefaults, Topics, TopicsError};
+use crate::topics::{self, Topics, TopicsError};
 
 /// Former name of [`BrokerEnv`].
 pub use crate::compat::Surroundings;
@@ -73,7 +77,7 @@ const FETCH_SESSION_BYTES: usize = 128 << 20;
 pub struct Broker<F: FileSystem> {
     /// Shorthand for `settings.config`.
     pub config: Config,
-    /// All settings.
+    /// All settings, as they were at the start.
     pub settings: Settings,
     /// The broker's identity, as reported to clients.
     pub identity: Identity,
@@ -114,6 +118,8 @@ pub struct Broker<F: FileSystem> {
     /// `None` without a bucket.
     pub(crate) tiering: Option<Arc<Tiering<F>>>,
     pub(crate) mirrors: Arc<sq_mirror::Mirrors>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) racks: Arc<RackReads<F>>,
 }
 
 /// A failed start. No data was deleted.
@@ -222,19 +228,19 @@ impl<F: FileSystem> Broker<F> {
     pub(crate) async fn start_reporting(
         mut settings: Settings,
         advertised: HostPort,
-        surroundings: BrokerEnv<F>,
-        (network, bucket): (Arc<dyn Network>, Option<Arc<dyn Bucket>>),
-        (enrolling, waiting): (watch::Sender<Option<String>>, oneshot::Sender<Waiting>),
-    ) -> Result<Arc<Self>, StartError> {
-        let config = &settings.config;
-        let BrokerEnv {
+        BrokerEnv {
             fs,
             appends,
             in_place,
             clock,
             mut rng,
-        } = surroundings;
-        let password = security::bootstrap_password(&*fs, &settings.security).await?;
+        }: BrokerEnv<F>,
+        (network, bucket): (Arc<dyn Network>, Option<Arc<dyn Bucket>>),
+        (enrolling, waiting): (watch::Sender<Option<String>>, oneshot::Sender<Waiting>),
+    ) -> Result<Arc<Self>, StartError> {
+        settings.security.sasl_mechanisms = settings.offered_mechanisms();
+        let config = &settings.config;
+        let secrets = Box::pin(security::secrets(&fs, &settings.security, &clock)).await?;
         let (data_dir, wal) = open_storage(config, &fs, &appends.fs, &clock, &mut rng).await?;
         let journal = start_journal(&settings, &appends, &wal, &clock).await?;
         let cluster_id = kafka_text(data_dir.stamp().cluster_id);
@@ -254,7 +260,7 @@ impl<F: FileSystem> Broker<F> {
         };
         let topic_wal = |topic: &_| topic_wal(&wal, config, topic);
         let report =
-            |c: &_| drop(waiting.send(Waiting::new(c, &settings, password.clone(), &clock)));
+            |c: &_| drop(waiting.send(Waiting::new(c, &settings, secrets.clone(), &clock)));
         let meta = membership.open(&data_dir, setup, topic_wal, report).await?;
         Box::pin(meta.adopt(&data_dir)).await?;
         Box::pin(defaults::load(&mut settings, &meta, &data_dir, &*clock)).await;
@@ -266,10 +272,10 @@ impl<F: FileSystem> Broker<F> {
         start_replication(&meta, &env, &data_dir, &settings).await?;
         time_a_commit(&meta, &env);
         let metrics = Metrics::start(&settings.http, &env.node);
-        let defaults = (config.topic.clone(), ReplicaDefaults::of(&settings.cluster));
+        let dynamic = DynamicSettings::new(settings.clone(), meta.broker(), meta.watch());
         let topic_rng = StdRng::from_rng(&mut rng);
         let marking = meta.marking_task(&data_dir, &clock);
-        let topics = Topics::start_with(env, meta.clone(), data_dir, defaults, topic_rng).await;
+        let topics = Topics::start_with(env, meta.clone(), data_dir, dynamic, topic_rng).await;
         if topics.is_err() {
             meta.close().await;
         }
@@ -278,9 +284,9 @@ impl<F: FileSystem> Broker<F> {
         if let Some(marking) = marking {
             background.spawn(marking);
         }
-        let following = defaults::run(Arc::downgrade(&topics), settings.clone(), clock.clone());
-        background.spawn(async { Box::pin(following).await.unwrap_or_default() });
-        let security = security::start(&settings, password, &cluster_id, meta.watch(), &clock);
+        let reporting = defaults::run(Arc::downgrade(&topics), settings.clone(), clock.clone());
+        background.spawn(async { Box::pin(reporting).await.unwrap_or_default() });
+        let security = security::start(&settings, secrets, &cluster_id, meta.watch(), &clock);
         let (decoding, transaction) = (decoding(&settings), settings.transaction.clone());
         let (id, group) = (meta.broker().0.cast_signed(), settings.group.clone());
         let (timer, seed) = (Arc::clone(&clock), rng.random());
@@ -293,6 +299,8 @@ impl<F: FileSystem> Broker<F> {
         let (served, edge) = ((&topics, &coordinator), (network, &clock));
         Ok(Arc::new(Self {
             mirrors: mirror::start(served, edge, &cluster_id, &settings.mirror, &mut background),
+            quotas: overrides::start(&topics, &clock, &mut background),
+            racks: RackReads::start(&topics, &clock, &mut background),
             transactions: TransactionCoordinator::start(&topics, &coordinator, transaction),
             compaction,
             tiering,
@@ -329,6 +337,11 @@ impl<F: FileSystem> Broker<F> {
     /// The cluster that this broker belongs to; `None` if it is standalone.
     pub fn cluster(&self) -> Option<&Cluster> {
         self.meta.cluster()
+    }
+
+    /// Reads from the settings in force, which may have changed since the start.
+    pub(crate) fn setting<T>(&self, read: impl FnOnce(&Settings) -> T) -> T {
+        self.topics.dynamic.get(read)
     }
 
     /// The replication service; `None` if the broker is standalone.

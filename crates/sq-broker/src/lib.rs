@@ -5,6 +5,7 @@
 //! - [`batch`] parses and validates Kafka record batches.
 //! - [`topics`] maps topic metadata to open [`partition`]s.
 //! - `coordinator` runs consumer groups; `background` runs retention and scrub.
+//! - `quota` limits clients, `dynamic` has the settings in force, and `rack` lets followers serve consumers.
 //! - [`cluster`] holds the metadata log; [`data_dir`] locks and identifies the data directory.
 //! - `rollout` decides whether the broker is ready, and whether a broker can stop.
 //! - `metrics` records measurements; `http` serves them with health checks and the console.
@@ -20,12 +21,15 @@ mod compat;
 pub mod config;
 mod coordinator;
 pub mod data_dir;
+mod dynamic;
 pub mod handlers;
 mod http;
 mod metrics;
 mod mirror;
 pub mod partition;
 pub mod protocol;
+mod quota;
+mod rack;
 mod rollout;
 pub mod security;
 pub mod server;

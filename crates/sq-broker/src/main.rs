@@ -1,7 +1,7 @@
 //! The `sq` binary.
 
 use std::any::TypeId;
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -18,7 +18,6 @@ use sq_cli::{
     BackupArgs, ClientCommand, DescribeTopicArgs, RecoverArgs, TransactionCommand, TrimArgs,
 };
 use sq_util::user_path;
-use tracing_subscriber::EnvFilter;
 
 #[cfg(all(feature = "jemalloc", target_os = "linux"))]
 mod allocator {
@@ -38,11 +37,6 @@ const BLOCKING_THREADS: usize = 128;
 /// Keeps blocking threads alive. If the system cannot create a thread, work queues for an existing
 /// one; with none left, spawning panics.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_hours(24 * 365);
-
-/// The environment variable that holds the log filter.
-const LOG_VARIABLE: &str = "SQ_LOG";
-
-const DEFAULT_LOG_FILTER: &str = "info";
 
 /// A segmented log broker that speaks the Kafka protocol.
 #[derive(Debug, Parser)]
@@ -67,7 +61,7 @@ struct Cli {
 enum Command {
     /// Run a broker.
     Serve(ServeArgs),
-    /// Show or check the settings that `sq serve` would use.
+    /// Show or check the settings for `sq serve`, or change those of a running cluster.
     Config(ConfigArgs),
     /// Run a cluster of brokers on this machine.
     Dev(DevArgs),
@@ -91,6 +85,8 @@ enum Command {
     User(UserArgs),
     /// Add, list and remove ACLs.
     Acl(AclArgs),
+    /// Set, list and remove the quotas of users, client ids and addresses.
+    Quota(sq_cli::QuotaArgs),
     /// Save and select connection settings for the other commands.
     Profile(sq_cli::ProfileArgs),
     /// Copy another cluster with the same offsets, and switch over to the copy.
@@ -221,22 +217,9 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let asked = std::env::var(LOG_VARIABLE).unwrap_or_else(|_| DEFAULT_LOG_FILTER.to_owned());
-    // openraft logs every failed heartbeat as an error. A later directive overrides this one.
-    let filter = match EnvFilter::try_new(format!("openraft=off,{asked}")) {
-        Ok(filter) => filter,
-        Err(error) => {
-            let _ = writeln!(io::stderr(), "sq: {LOG_VARIABLE}: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
-    let logger = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(Arc::clone(&log));
-    if cli.log_format == LogFormat::Json {
-        logger.json().init();
-    } else {
-        logger.with_ansi(io::stderr().is_terminal()).init();
+    if let Err(error) = sq_broker::cli::start_logging(&log) {
+        let _ = writeln!(io::stderr(), "sq: {error}");
+        return ExitCode::FAILURE;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -279,6 +262,7 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         Command::Produce(args) => ClientCommand::Produce(args),
         Command::Consume(args) => ClientCommand::Consume(args),
         Command::User(args) => ClientCommand::User(args),
+        Command::Quota(args) => ClientCommand::Quota(args),
         Command::Acl(args) => ClientCommand::Acl(args),
         Command::Group(args) => ClientCommand::Group(args.command, args.format),
         Command::Transaction(args) => ClientCommand::Transaction(args.command, args.format),

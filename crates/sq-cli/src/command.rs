@@ -10,8 +10,8 @@ use sq_storage::journal::Journal;
 use crate::topic::SkipDamageArgs;
 use crate::{
     AclArgs, AlterTopicArgs, BackupArgs, ClusterArgs, ConsumeArgs, DescribeTopicArgs, FormatFlag,
-    GroupCommand, MirrorArgs, ProduceArgs, RecoverArgs, RollCommand, SegmentCommand, SegmentsArgs,
-    TopicCommand, TransactionCommand, TrimArgs, UserArgs,
+    GroupCommand, MirrorArgs, ProduceArgs, QuotaArgs, RecoverArgs, RollCommand, SegmentCommand,
+    SegmentsArgs, SettingsCommand, TopicCommand, TransactionCommand, TrimArgs, UserArgs,
 };
 
 pub enum ClientCommand {
@@ -24,10 +24,12 @@ pub enum ClientCommand {
     Group(GroupCommand, FormatFlag),
     Mirror(MirrorArgs),
     Produce(ProduceArgs),
+    Quota(QuotaArgs),
     Recover(RecoverArgs),
     Roll(RollCommand, FormatFlag),
     Segment(SegmentCommand, FormatFlag),
     Segments(SegmentsArgs),
+    Settings(SettingsCommand, FormatFlag),
     SkipDamage(SkipDamageArgs),
     Topic(TopicCommand, FormatFlag),
     Transaction(TransactionCommand, FormatFlag),
@@ -50,6 +52,7 @@ impl ClientCommand {
             Self::Group(command, format) => Box::pin(command.run(format)),
             Self::Mirror(args) => Box::pin(args.run()),
             Self::Produce(args) => Box::pin(args.run()),
+            Self::Quota(args) => Box::pin(args.run()),
             Self::Recover(args) => Box::pin(args.run()),
             Self::Roll(command, format) => Box::pin(command.run_with(format)),
             Self::Segment(command, format) => {
@@ -58,6 +61,7 @@ impl ClientCommand {
                 Box::pin(command.run_with(Arc::new(fs), format))
             }
             Self::Segments(args) => Box::pin(args.run()),
+            Self::Settings(command, format) => Box::pin(command.run(format)),
             Self::SkipDamage(args) => Box::pin(args.run()),
             Self::Topic(command, format) => Box::pin(command.run_with(format)),
             Self::Transaction(command, format) => Box::pin(command.run(format)),

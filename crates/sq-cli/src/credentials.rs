@@ -40,9 +40,18 @@ pub(super) struct SecurityFlags {
     /// File with the password [default: `SQ_CLIENT_SASL_PASSWORD`, or a prompt].
     #[arg(long, value_name = "FILE", env = "SQ_CLIENT_SASL_PASSWORD_FILE", help_heading = HEADING)]
     pub(super) sasl_password_file: Option<PathBuf>,
-    /// PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512 [default: SCRAM-SHA-256].
+    /// PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER [default: SCRAM-SHA-256].
     #[arg(long, value_name = "NAME", env = "SQ_CLIENT_SASL_MECHANISM", help_heading = HEADING)]
     pub(super) sasl_mechanism: Option<Mechanism>,
+    /// Log in with a token from this URL. The user and the password are the OAuth client's id and secret.
+    #[arg(long, value_name = "URL", env = "SQ_CLIENT_OAUTH_TOKEN_URL", help_heading = HEADING)]
+    pub(super) oauth_token_url: Option<String>,
+    /// The scope to request a token for.
+    #[arg(long, value_name = "SCOPE", env = "SQ_CLIENT_OAUTH_SCOPE", help_heading = HEADING)]
+    pub(super) oauth_scope: Option<String>,
+    /// CA certificates to trust at the token URL (PEM) [default: the system's].
+    #[arg(long, value_name = "FILE", env = "SQ_CLIENT_OAUTH_CA", help_heading = HEADING)]
+    pub(super) oauth_ca: Option<PathBuf>,
     /// Java or librdkafka client properties. Flags and variables override them.
     #[arg(long, value_name = "FILE", env = "SQ_CLIENT_CONFIG", help_heading = HEADING)]
     pub(super) command_config: Option<PathBuf>,
@@ -114,9 +123,12 @@ impl SecurityFlags {
             sasl: self.sasl_password_file.is_some(),
             username: self.sasl_username.clone(),
             mechanism: self.sasl_mechanism,
+            token_url: self.oauth_token_url.clone(),
+            token_scope: self.oauth_scope.clone(),
+            token_ca: self.oauth_ca.clone(),
         };
         let (fs, now_ms) = (OsFileSystem::inline(), SystemClock.wall_ms());
-        let password = |username: &str| self.password(&file, username);
+        let password = |username: &str, in_file| self.password(username, in_file);
         let warn = |warning: String| note(format_args!("{warning}"));
         let credentials = Credentials::load(&file, &overrides, &fs, now_ms, password, warn).await?;
         if addresses.is_empty()
@@ -127,7 +139,7 @@ impl SecurityFlags {
         Ok(credentials)
     }
 
-    fn password(&self, file: &Properties, username: &str) -> Result<String> {
+    fn password(&self, username: &str, in_file: Option<String>) -> Result<String> {
         if let Some(path) = &self.sasl_password_file {
             return read_password(path);
         }
@@ -137,7 +149,7 @@ impl SecurityFlags {
         match std::env::var(PASSWORD_VARIABLE)
             .ok()
             .filter(|_| !self.ignores_password_variable)
-            .or(file.sasl("password"))
+            .or(in_file)
         {
             Some(password) => Ok(password),
             None if std::io::stderr().is_terminal() => Ok(rpassword::prompt_password(format!(

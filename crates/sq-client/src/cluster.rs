@@ -27,6 +27,9 @@ use crate::transport::Dialer;
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
+/// Other clients may share the quota, and have their turn first.
+const THROTTLE_MARGIN: Duration = Duration::from_secs(30);
+
 /// The broker that must receive a request.
 #[derive(Clone, Copy, Debug)]
 pub enum Route<'a> {
@@ -87,6 +90,16 @@ impl ClusterClient {
 
     pub fn timeout_ms(&self) -> i32 {
         i32::try_from(self.dialer.timeout.as_millis()).unwrap_or(i32::MAX)
+    }
+
+    /// Takes note of a response's `throttle_time_ms`. A broker holds the next requests of a throttled
+    /// client back, and giving up on them would only send them again.
+    pub fn allow_for_throttle(&mut self, throttle_time_ms: i32) {
+        if let Ok(ms @ 1..) = u64::try_from(throttle_time_ms) {
+            self.patience = self
+                .patience
+                .max(Duration::from_millis(ms) + THROTTLE_MARGIN);
+        }
     }
 
     /// When an operation that starts now gives up.

@@ -1,7 +1,7 @@
 //! A connection to one broker, with one request in flight.
 //!
 //! 1. The client opens the transport and asks for the broker's API versions.
-//! 2. If it has a login, it names the SASL mechanism and exchanges tokens until both sides are done.
+//! 2. If it has a login, it names the SASL mechanism and exchanges messages until both sides are done.
 //! 3. It sends each request in the highest version that both sides know.
 //! 4. If the broker limits sessions (KIP-368), it repeats step 2 once half of the lifetime has passed.
 
@@ -142,6 +142,14 @@ impl Connection {
                     .replace(char::is_control, "?"),
             ),
         };
+        let secret = match &login.tokens {
+            Some(tokens) => {
+                let token = tokens.token(&login.username, &login.password, &*self.dialer.clock);
+                let token = token.await;
+                token.map_err(|error| denied(&format!("no token from the issuer: {error}")))?
+            }
+            None => login.password.clone(),
+        };
         let request = SaslHandshakeRequest::default().with_mechanism(name.into());
         let offer = self.call_negotiated(&request).await?;
         match ResponseError::try_from_code(offer.error_code) {
@@ -151,15 +159,17 @@ impl Connection {
             }
             Some(_) => return Err(denied(&"this listener does not use SASL")),
         }
-        let (mut sasl, first) =
-            SaslClient::start(login.mechanism, &login.username, &login.password)
-                .map_err(|error| denied(&error))?;
+        let (mut sasl, first) = SaslClient::start(login.mechanism, &login.username, &secret)
+            .map_err(|error| denied(&error))?;
         let mut next = Some(first);
         while let Some(token) = next {
             let sent_at = self.dialer.clock.now();
             let request = SaslAuthenticateRequest::default().with_auth_bytes(token.into());
             let reply = self.call_negotiated(&request).await?;
             if reply.error_code != 0 {
+                if let Some(tokens) = &login.tokens {
+                    tokens.forget().await;
+                }
                 return Err(denied(
                     &reply.error_message.as_deref().unwrap_or("rejected"),
                 ));

@@ -1,23 +1,17 @@
 //! The TLS and SASL settings of a client, from its properties and the caller's overrides.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use sq_config::{HostPort, SecurityProtocol};
 use sq_security::Mechanism;
-use sq_security::tls::{Connector, PemFiles, PemSource};
+use sq_security::oauth::TokenSource;
+use sq_security::tls::{Connector, PemFiles, PemSource, system_ca_bundle};
 use sq_sim::FileSystem;
 use sq_util::user_path;
 
 use crate::properties::{self, Properties};
-
-/// The system's CA bundle on Debian, Red Hat, SUSE, and macOS or Alpine.
-const CA_BUNDLES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 
 /// Settings that take precedence over the properties.
 #[derive(Debug, Default)]
@@ -31,6 +25,9 @@ pub struct Overrides {
     pub sasl: bool,
     pub username: Option<String>,
     pub mechanism: Option<Mechanism>,
+    pub token_url: Option<String>,
+    pub token_scope: Option<String>,
+    pub token_ca: Option<PathBuf>,
 }
 
 /// How to secure a connection. The default is anonymous plaintext.
@@ -45,6 +42,8 @@ pub struct Login {
     pub mechanism: Mechanism,
     pub username: String,
     pub password: String,
+    /// For OAUTHBEARER. The user name and the password are then the client's id and secret.
+    pub tokens: Option<Arc<TokenSource>>,
 }
 
 impl std::fmt::Debug for Login {
@@ -54,14 +53,14 @@ impl std::fmt::Debug for Login {
 }
 
 impl Credentials {
-    /// Reads the certificates. `password` is asked for the user's password if SASL is used, and `warn`
-    /// is told of each security setting that has no effect.
+    /// Reads the certificates. If SASL is used, `password` gets the user's name and the file's password,
+    /// and returns the one to use. `warn` is told of each security setting that has no effect.
     pub async fn load(
         file: &Properties,
         overrides: &Overrides,
         fs: &impl FileSystem,
         now_ms: u64,
-        password: impl FnOnce(&str) -> Result<String>,
+        password: impl FnOnce(&str, Option<String>) -> Result<String>,
         mut warn: impl FnMut(String),
     ) -> Result<Self> {
         let protocol = file
@@ -69,9 +68,20 @@ impl Credentials {
             .map(|name| SecurityProtocol::parse("security.protocol", name));
         let protocol = protocol.transpose()?;
         let tls = overrides.connector(file, protocol, fs, now_ms).await?;
-        let sasl = overrides.login(file, protocol, password)?;
+        let mut sasl = overrides.login(file, protocol, password)?;
+        let mechanism = sasl.as_ref().map(|login| login.mechanism);
+        if let Some(login) = sasl
+            .as_mut()
+            .filter(|_| mechanism == Some(Mechanism::OAuthBearer))
+        {
+            let tokens = overrides.tokens(file, fs, now_ms).await?;
+            if tokens.is_exposed() {
+                warn("the token URL is not encrypted, so the network sees the secret".to_owned());
+            }
+            login.tokens = Some(Arc::new(tokens));
+        }
         let uses_tls = tls.is_some() && protocol.is_none_or(SecurityProtocol::uses_tls);
-        for (key, reason) in file.unused(uses_tls, sasl.is_some()) {
+        for (key, reason) in file.unused(uses_tls, mechanism) {
             warn(format!("ignoring {}: {reason}", key.escape_debug()));
         }
         Ok(Self { tls, sasl })
@@ -143,15 +153,16 @@ impl Overrides {
         &self,
         file: &Properties,
         protocol: Option<SecurityProtocol>,
-        password: impl FnOnce(&str) -> Result<String>,
+        password: impl FnOnce(&str, Option<String>) -> Result<String>,
     ) -> Result<Option<Login>> {
-        let in_file = file
-            .sasl("username")
-            .filter(|_| protocol.is_none_or(SecurityProtocol::uses_sasl));
-        let username = self.username.clone().or(in_file);
-        let wants_sasl = username.is_some()
+        let allows_sasl = protocol.is_none_or(SecurityProtocol::uses_sasl);
+        let has_token_url =
+            self.token_url.is_some() || allows_sasl && file.get(properties::TOKEN_URL).is_some();
+        let wants_sasl = self.username.is_some()
+            || allows_sasl && file.sasl("username").is_some()
             || protocol.is_some_and(SecurityProtocol::uses_sasl)
             || self.mechanism.is_some()
+            || has_token_url
             || self.sasl;
         if !wants_sasl {
             return Ok(None);
@@ -159,16 +170,48 @@ impl Overrides {
         // Before the user, which an unsupported mechanism such as GSSAPI does not have.
         let mechanism = match (self.mechanism, file.get(properties::MECHANISM)) {
             (Some(mechanism), _) => mechanism,
-            (None, Some(name)) => name.parse().map_err(anyhow::Error::msg)?,
-            (None, None) => Mechanism::ScramSha256,
+            (None, Some(name)) if self.token_url.is_none() => {
+                name.parse().map_err(anyhow::Error::msg)?
+            }
+            _ if has_token_url => Mechanism::OAuthBearer,
+            _ => Mechanism::ScramSha256,
         };
-        let username = username.context("SASL requires a user; set --sasl-username")?;
-        let password = password(&username)?;
+        let (name, secret, missing) = if mechanism == Mechanism::OAuthBearer {
+            let [id, secret, _] = file.client_credentials();
+            (
+                id,
+                secret,
+                "OAUTHBEARER requires a client id; set sasl.oauthbearer.client.id",
+            )
+        } else {
+            let missing = "SASL requires a user; set --sasl-username";
+            (file.sasl("username"), file.sasl("password"), missing)
+        };
+        let username = self.username.clone().or(name.filter(|_| allows_sasl));
+        let username = username.context(missing)?;
         Ok(Some(Login {
             mechanism,
+            password: password(&username, secret)?,
             username,
-            password,
+            tokens: None,
         }))
+    }
+
+    async fn tokens(
+        &self,
+        file: &Properties,
+        fs: &impl FileSystem,
+        now_ms: u64,
+    ) -> Result<TokenSource> {
+        let url = self.token_url.as_deref();
+        let url = url.or(file.get(properties::TOKEN_URL));
+        let url = url.context("OAUTHBEARER requires a token URL; set --oauth-token-url")?;
+        let [_, _, scope] = file.client_credentials();
+        let scope = self.token_scope.clone().or(scope);
+        let ca = self.token_ca.clone().map(PemSource::Path);
+        let ca = expand(ca.or_else(|| file.pem(properties::TOKEN_CA)))?;
+        let tokens = TokenSource::new((url, scope), ca, fs, now_ms).await;
+        tokens.context("the token URL")
     }
 }
 
@@ -181,16 +224,6 @@ fn expand(source: Option<PemSource>) -> Result<Option<PemSource>> {
     Ok(Some(PemSource::Path(expanded)))
 }
 
-fn system_ca_bundle() -> Option<PathBuf> {
-    let configured = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    configured.or_else(|| {
-        CA_BUNDLES
-            .iter()
-            .map(PathBuf::from)
-            .find(|path| path.exists())
-    })
-}
-
 #[tokio::test]
 async fn certificate_paths_are_not_read_literally() {
     let fs = sq_sim::OsFileSystem::inline();
@@ -200,7 +233,7 @@ async fn certificate_paths_are_not_read_literally() {
         "ssl.ca.location=ca\nssl.certificate.location=cert\nssl.key.location=~al/a.pem",
     ] {
         let (file, overrides) = (Properties::parse(text), Overrides::default());
-        let loaded = Credentials::load(&file, &overrides, &fs, 0, |_| Ok(String::new()), drop);
+        let loaded = Credentials::load(&file, &overrides, &fs, 0, |_, _| Ok(String::new()), drop);
         let message = format!("{:#}", loaded.await.unwrap_err());
         assert!(
             message.starts_with("~al/a.pem: expected the full path"),

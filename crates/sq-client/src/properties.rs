@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use regex_lite::Regex;
+use sq_security::Mechanism;
 use sq_security::tls::PemSource;
 use sq_util::text::{self, DecodeError};
 
@@ -25,12 +26,42 @@ pub const CERTIFICATE: Keys = &[
     "ssl.keystore.certificate.chain",
 ];
 pub const KEY: Keys = &["ssl.key.location", "ssl.key.pem", "ssl.keystore.key"];
+pub const TOKEN_URL: Keys = &["sasl.oauthbearer.token.endpoint.url"];
+pub const TOKEN_CA: Keys = &["https.ca.location", "https.ca.pem"];
 const JAAS: &str = "sasl.jaas.config";
+
+/// The client's id, secret and scope: their keys in librdkafka and Java, and their JAAS options.
+const CLIENT_CREDENTIALS: [(Keys, &str); 3] = [
+    (
+        &[
+            "sasl.oauthbearer.client.id",
+            "sasl.oauthbearer.client.credentials.client.id",
+        ],
+        "clientId",
+    ),
+    (
+        &[
+            "sasl.oauthbearer.client.secret",
+            "sasl.oauthbearer.client.credentials.client.secret",
+        ],
+        "clientSecret",
+    ),
+    (&["sasl.oauthbearer.scope"], "scope"),
+];
+
+/// Other clients need these to get a token with client credentials.
+const OAUTH_SWITCHES: Keys = &[
+    "sasl.oauthbearer.method",
+    "sasl.login.callback.handler.class",
+    JAAS,
+];
 
 /// Only librdkafka has these keys, and it has no escapes, so their values keep their backslashes.
 const VERBATIM: Keys = &[
     "sasl.username",
     "sasl.password",
+    "sasl.oauthbearer.client.secret",
+    "https.ca.location",
     "ssl.ca.location",
     "ssl.certificate.location",
     "ssl.key.location",
@@ -119,6 +150,14 @@ impl Properties {
         }
     }
 
+    /// The id, the secret and the scope for OAUTHBEARER.
+    pub(crate) fn client_credentials(&self) -> [Option<String>; 3] {
+        CLIENT_CREDENTIALS.map(|(keys, option)| {
+            let own = self.get(keys).map(str::to_owned);
+            own.or_else(|| self.jaas_options().remove(option))
+        })
+    }
+
     fn jaas_options(&self) -> BTreeMap<String, String> {
         let mut options = BTreeMap::new();
         let pattern = r#"(\w+)\s*=\s*(?:"((?:\\.|[^"\\])*)"|'((?:\\.|[^'\\])*)'|([^\s;]+))"#;
@@ -136,7 +175,9 @@ impl Properties {
     }
 
     /// The security settings that have no effect, each with the reason.
-    pub(crate) fn unused(&self, uses_tls: bool, uses_sasl: bool) -> Vec<(&str, String)> {
+    pub(crate) fn unused(&self, uses_tls: bool, sasl: Option<Mechanism>) -> Vec<(&str, String)> {
+        let credentials = CLIENT_CREDENTIALS.map(|(keys, _)| keys).concat();
+        let for_tokens = [&credentials, TOKEN_URL, OAUTH_SWITCHES].concat();
         let reason = |key: &str, value: &str| {
             let is = |expected: &str| value.eq_ignore_ascii_case(expected);
             let names = [CA, CERTIFICATE, KEY, MECHANISM];
@@ -155,9 +196,12 @@ impl Properties {
                 _ if key.starts_with("ssl.") && !uses_tls => {
                     "security.protocol is not SSL or SASL_SSL".to_owned()
                 }
-                _ if key.starts_with("sasl.") && !uses_sasl => {
+                _ if key.starts_with("sasl.") && sasl.is_none() => {
                     "SASL needs a user name, and security.protocol SASL_SSL or SASL_PLAINTEXT"
                         .to_owned()
+                }
+                _ if sasl == Some(Mechanism::OAuthBearer) && for_tokens.contains(&key) => {
+                    return None;
                 }
                 "sasl.username" | "sasl.password" => return None,
                 JAAS => {
@@ -227,7 +271,12 @@ fn unescape(text: &str) -> String {
 pub fn fuzz(text: &str) {
     for key in ["", "sasl.jaas.config=", "ssl.ca.pem="] {
         if let Ok(file) = Properties::decode(format!("{key}{text}").as_bytes()) {
-            let _ = (file.sasl("password"), file.pem(CA), file.unused(true, true));
+            let _ = (
+                file.sasl("password"),
+                file.pem(CA),
+                file.client_credentials(),
+            );
+            let _ = file.unused(true, Some(Mechanism::Plain));
         }
     }
 }
@@ -308,7 +357,11 @@ mod tests {
             ("sasl.jaas.config=M tokenauth=true;", true, "reads only"),
         ] {
             let file = Properties::parse(line);
-            match &file.unused(is_secured, is_secured)[..] {
+            match &file.unused(
+                is_secured,
+                is_secured.then_some(sq_config::Mechanism::Plain),
+            )[..]
+            {
                 [] => assert_eq!(expected, "", "{line}"),
                 [(_, reason)] if !expected.is_empty() => {
                     assert!(reason.contains(expected), "{line}");

@@ -7,7 +7,7 @@ use toml::Value;
 
 use super::key::{Key, key};
 use super::value::{
-    MAX_BYTES, address, delay, integer, list, millis, neither, path, string, whole,
+    MAX_BYTES, address, boolean, delay, integer, list, millis, neither, path, string, whole,
 };
 use super::{ConfigError, HostPort};
 
@@ -17,6 +17,7 @@ pub(super) const KEYS: &[Key] = &[
     key!("cluster.peer_advertise" => cluster.peer_advertise = Some(address())),
     key!("cluster.secret_file" => cluster.secret_file = Some(path())),
     key!("cluster.rack" => cluster.rack = Some(string())),
+    key!("cluster.rack_local_reads" => cluster.rack_local_reads = boolean()),
     key!("cluster.voters" => cluster.voters = voters()),
     key!("cluster.repair_delay_ms" => cluster.repair_delay = millis()),
     key!("cluster.repair_bytes_per_second" => cluster.repair_bytes_per_second = whole(1024, MAX_BYTES)),
@@ -59,6 +60,8 @@ pub struct ClusterSettings {
     #[doc(hidden)]
     pub balance_bytes_per_second: u64,
     #[doc(hidden)]
+    pub rack_local_reads: bool,
+    #[doc(hidden)]
     pub slow_broker: Duration,
     #[doc(hidden)]
     pub default_replication_factor: usize,
@@ -79,6 +82,7 @@ impl Default for ClusterSettings {
             secret_file: None,
             tls: super::TlsFiles::default(),
             rack: None,
+            rack_local_reads: true,
             voters: 3,
             repair_delay: Duration::from_secs(30),
             repair_bytes_per_second: 64 << 20,

@@ -38,8 +38,6 @@ const STATE_LOGS: Equivalent = Note(
 );
 const FILES: Equivalent = Note("not needed: it tunes Kafka's files, and sq has its own format");
 const LEADERS: Equivalent = Note("not needed: the controller balances leaders by itself");
-const CONNECTIONS: Equivalent =
-    Note("sq has no equivalent; limits.max_connections limits the total");
 const BUCKET: Equivalent = Note("sq needs no plugin for tiered storage; set remote.url");
 const PEM: Equivalent = Note("use tls.cert_file and tls.key_file, with unencrypted PEM files");
 const CA: Equivalent = Note("use tls.ca_file, with a PEM file");
@@ -107,8 +105,10 @@ pub(super) const SETTINGS: &[(&str, Equivalent)] = &[
     ("log.roll.hours", Scaled("topic.segment.ms", "hours")),
     ("log.segment.bytes", Key("topic.segment.bytes")),
     ("log.segment.delete.delay.ms", FILES),
+    ("max.connection.creation.rate", Key("limits.max_connection_rate")),
     ("max.connections", Key("limits.max_connections")),
-    ("max.connections.per.ip", CONNECTIONS),
+    ("max.connections.per.ip", Key("limits.max_connections_per_ip")),
+    ("max.connections.per.ip.overrides", Key("limits.max_connections_per_ip_overrides")),
     ("message.max.bytes", Key("topic.max.message.bytes")),
     ("metadata.log.dir", Note("not needed: the metadata is in data_dir")),
     ("metric.reporters", Note("use http.listen, which serves Prometheus metrics")),
@@ -130,9 +130,14 @@ pub(super) const SETTINGS: &[(&str, Equivalent)] = &[
     ("queued.max.request.bytes", Key("limits.node_in_flight_bytes")),
     ("queued.max.requests", Note("sq limits bytes instead of requests, with limits.node_in_flight_bytes")),
     ("remote.log.storage.system.enable", BUCKET),
-    ("replica.selector.class", Note("sq has no equivalent: consumers fetch from the leader")),
+    ("replica.selector.class", Note("not needed: a consumer with client.rack reads within its rack, unless cluster.rack_local_reads is false")),
     ("sasl.enabled.mechanisms", Key("security.sasl_mechanisms")),
     ("sasl.mechanism.inter.broker.protocol", PEERS),
+    ("sasl.oauthbearer.expected.audience", Key("security.oauth.audience")),
+    ("sasl.oauthbearer.expected.issuer", Key("security.oauth.issuer")),
+    ("sasl.oauthbearer.jwks.endpoint.refresh.ms", Key("security.oauth.jwks_refresh_ms")),
+    ("sasl.oauthbearer.jwks.endpoint.url", Key("security.oauth.jwks_url")),
+    ("sasl.oauthbearer.sub.claim.name", Key("security.oauth.principal_claim")),
     ("security.inter.broker.protocol", PEERS),
     ("socket.receive.buffer.bytes", SOCKETS),
     ("socket.request.max.bytes", Key("limits.max_frame_bytes")),
@@ -156,8 +161,8 @@ const FAMILIES: &[(&str, Equivalent)] = &[
     ("confluent.", Note("sq has no equivalent of Confluent's settings")),
     ("controller.", Note("not needed: every broker can be the controller, and the quorum needs no tuning")),
     ("delegation.token.", Note("sq has no delegation tokens")),
-    ("group.consumer.max.", Note("sq has no equivalent: all groups share the settings in [group]")),
-    ("group.consumer.min.", Note("sq has no equivalent: all groups share the settings in [group]")),
+    ("group.consumer.max.", Note("sq has no equivalent: whoever may alter a group's settings may choose any value")),
+    ("group.consumer.min.", Note("sq has no equivalent: whoever may alter a group's settings may choose any value")),
     ("group.share.", Note("sq has no share groups")),
     ("leader.imbalance.", LEADERS),
     ("listener.name.", Note("listeners share the settings in [tls] and [security]; add users with `sq user add`")),
@@ -165,17 +170,15 @@ const FAMILIES: &[(&str, Equivalent)] = &[
     ("log.flush.", FLUSH),
     ("log.index.", FILES),
     ("log.roll.jitter.", FILES),
-    ("max.connection.", CONNECTIONS),
-    ("max.connections.", CONNECTIONS),
     ("offsets.topic.", STATE_LOGS),
-    ("quota.", Note("sq has no quotas")),
+    ("quota.", Note("not needed: quotas allow a burst of one second; set them with `sq quota set`")),
     ("remote.log.manager.", BUCKET),
     ("remote.log.metadata.", BUCKET),
     ("remote.log.storage.", BUCKET),
     ("replica.", Note("not needed: the leader sends each write to the replicas, and replaces one that fails")),
     ("sasl.jaas.", Note("add users with `sq user add`")),
     ("sasl.kerberos.", Note("sq does not support Kerberos")),
-    ("sasl.oauthbearer.", Note("sq does not support OAuth")),
+    ("sasl.oauthbearer.", Note("sq has no equivalent; [security.oauth] has its settings for tokens")),
     ("share.", Note("sq has no share groups")),
     ("ssl.key.", PEM),
     ("ssl.keystore.", PEM),

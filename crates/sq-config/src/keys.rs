@@ -8,6 +8,8 @@ use super::{ConfigError, advice};
 const AREAS: &[&[Key]] = &[
     super::core_keys::KEYS,
     super::core_keys::TOPIC_KEYS,
+    super::connections::KEYS,
+    super::log_level::KEYS,
     super::listeners::KEYS,
     super::cluster::KEYS,
     super::group::KEYS,
@@ -17,6 +19,7 @@ const AREAS: &[&[Key]] = &[
     super::mirror::KEYS,
     super::journal::KEYS,
     super::security::KEYS,
+    super::oauth::KEYS,
     super::http::KEYS,
 ];
 

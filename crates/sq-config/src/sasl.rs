@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::Mechanism;
+use super::value::Choice;
 
 impl fmt::Display for Mechanism {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -16,12 +17,13 @@ impl FromStr for Mechanism {
 
     fn from_str(name: &str) -> Result<Self, SaslError> {
         let name = name.trim().replace('_', "-");
-        let found = Self::ALL
+        let found = Self::NAMES
             .iter()
-            .find(|m| m.name().eq_ignore_ascii_case(&name));
+            .find(|(known, _)| known.eq_ignore_ascii_case(&name));
+        let expected = "expected PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER";
         found
-            .copied()
-            .ok_or(SaslError("expected PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512"))
+            .map(|(_, mechanism)| *mechanism)
+            .ok_or(SaslError(expected))
     }
 }
 

@@ -43,6 +43,8 @@ pub struct SecuritySettings {
     pub bootstrap_password: Option<Secret>,
     /// A file with the bootstrap user's password, read at start-up.
     pub bootstrap_password_file: Option<PathBuf>,
+    #[doc(hidden)]
+    pub oauth: super::OAuthSettings,
 }
 
 impl Default for SecuritySettings {
@@ -56,6 +58,7 @@ impl Default for SecuritySettings {
             bootstrap_user: "admin".into(),
             bootstrap_password: None,
             bootstrap_password_file: None,
+            oauth: super::OAuthSettings::default(),
         }
     }
 }
@@ -73,6 +76,8 @@ impl SecuritySettings {
                 "an empty or reserved name",
             );
         }
+        let has_oauth = self.sasl_mechanisms.contains(&Mechanism::OAuthBearer);
+        self.oauth.validate(has_oauth)?;
         let key = "security.bootstrap_password";
         match (
             self.bootstrap_password.as_ref().map(Secret::expose),
@@ -129,10 +134,12 @@ pub enum Mechanism {
     ScramSha256,
     /// SCRAM with SHA-512.
     ScramSha512,
+    /// Sends a token of an OAuth issuer, so it needs TLS.
+    OAuthBearer,
 }
 
 impl Mechanism {
-    /// Every supported mechanism.
+    /// The mechanisms that use a password.
     pub const ALL: &[Self] = &[Self::ScramSha512, Self::ScramSha256, Self::Plain];
 
     /// The name on the wire.
@@ -141,6 +148,7 @@ impl Mechanism {
             Self::Plain => "PLAIN",
             Self::ScramSha256 => "SCRAM-SHA-256",
             Self::ScramSha512 => "SCRAM-SHA-512",
+            Self::OAuthBearer => "OAUTHBEARER",
         }
     }
 }
@@ -150,8 +158,9 @@ impl Choice for Mechanism {
         (Self::Plain.name(), Self::Plain),
         (Self::ScramSha256.name(), Self::ScramSha256),
         (Self::ScramSha512.name(), Self::ScramSha512),
+        (Self::OAuthBearer.name(), Self::OAuthBearer),
     ];
-    const EXPECTED: &str = "PLAIN, SCRAM-SHA-256 nor SCRAM-SHA-512";
+    const EXPECTED: &str = "PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 nor OAUTHBEARER";
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use sq_meta::internal::{OwnProtection, Protection};
 
-use super::{ClientAuth, Config, ConfigError, GroupConfig, ListenerConfig, Loader};
+use super::{ClientAuth, Config, ConfigError, GroupConfig, ListenerConfig, Loader, Mechanism};
 
 /// All broker settings. New keys are added here, because [`Config`] cannot gain fields.
 #[derive(Clone, Debug, PartialEq)]
@@ -39,6 +39,11 @@ pub struct Settings {
     #[doc(hidden)]
     pub mirror: super::MirrorSettings,
     #[doc(hidden)]
+    pub connections: super::ConnectionSettings,
+    /// `None` leaves the log to `SQ_LOG`.
+    #[doc(hidden)]
+    pub log_level: Option<super::LogLevel>,
+    #[doc(hidden)]
     pub origins: super::recorded::Origins,
 }
 
@@ -59,6 +64,8 @@ impl Default for Settings {
             transaction: super::TransactionSettings::default(),
             remote: super::RemoteSettings::default(),
             mirror: super::MirrorSettings::default(),
+            connections: super::ConnectionSettings::default(),
+            log_level: None,
             origins: super::recorded::Origins::default(),
         }
     }
@@ -104,6 +111,19 @@ impl Settings {
     #[doc(hidden)]
     pub fn is_secured(&self) -> bool {
         self.authenticates_clients() || self.security.authorization
+    }
+
+    /// The SASL mechanisms that listeners offer. An issuer adds OAUTHBEARER, unless the list was given.
+    #[doc(hidden)]
+    pub fn offered_mechanisms(&self) -> Vec<Mechanism> {
+        let mut offered = self.security.sasl_mechanisms.clone();
+        if self.security.oauth.issuer.is_some()
+            && !self.origins.given.contains("security.sasl_mechanisms")
+            && offered == Mechanism::ALL
+        {
+            offered.push(Mechanism::OAuthBearer);
+        }
+        offered
     }
 
     /// How the broker keeps anonymous clients out.

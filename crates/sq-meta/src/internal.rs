@@ -7,7 +7,7 @@ pub use crate::state::access::AclVersion;
 pub use crate::state::archive::{Archive, ArchiveChange, Archived};
 pub use crate::state::change::{
     ARCHIVE_LEVEL, Change, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard, LINEAGE_LEVEL, MIRROR_LEVEL,
-    OwnProtection, PLACEMENT_LEVEL, Protection, TIER_LEVEL,
+    OwnProtection, PLACEMENT_LEVEL, Protection, SHARING_LEVEL, TIER_LEVEL,
 };
 pub use crate::state::claims::{Claim, Claims};
 pub use crate::state::defaults::{PAUSES_DELETIONS, amount_kept};
@@ -16,6 +16,9 @@ pub use crate::state::lineage::{Lineage, Recovery};
 pub use crate::state::mirror::{
     CopyFailure, CopyReport, Mirror, MirrorChange, MirrorConfig, MirrorPhase, MirroredTopic,
     Promotion, PromotionRequest,
+};
+pub use crate::state::overrides::{
+    EntityName, OverrideChange, Overrides, Scope, TableVersion, Values,
 };
 pub use crate::state::placement::Assignment;
 pub use crate::state::tier::{Backups, Tier, TierChange, TierObject};

@@ -45,9 +45,10 @@ pub async fn read_config<F: FileSystem>(
     let file = Properties::decode(&bytes.context("no such file")?)?;
     let servers = file.get(properties::SERVERS);
     let servers = servers.context("bootstrap.servers is not set")?;
-    let password = |_: &str| {
-        let password = file.sasl("password");
-        password.context("no password; set sasl.password or sasl.jaas.config")
+    let password = |_: &str, password: Option<String>| {
+        password.context(
+            "no password; set sasl.password, sasl.oauthbearer.client.secret or sasl.jaas.config",
+        )
     };
     let warn = |warning: String| tracing::debug!(path = %path.display(), "{warning}");
     let (overrides, now_ms) = (Overrides::default(), clock.wall_ms());
@@ -69,6 +70,7 @@ pub async fn read_config<F: FileSystem>(
 fn without_flags(message: &str) -> anyhow::Error {
     let advice = [
         ("--tls or --tls-ca", "security.protocol=SSL or SASL_SSL"),
+        ("--oauth-token-url", "sasl.oauthbearer.token.endpoint.url"),
         ("--tls-ca", "ssl.ca.location"),
         ("--tls-cert", "ssl.certificate.location"),
         ("--tls-key", "ssl.key.location"),

@@ -62,12 +62,16 @@ pub struct FetchAnswer {
     pub response: FetchResponse,
     /// By the positions of topic and partition in `response`.
     pub aborted: BTreeMap<(usize, usize), Vec<AbortedTransaction>>,
+    /// The brokers that the client should read from instead (KIP-392), by the same positions.
+    pub preferred_replicas: BTreeMap<(usize, usize), i32>,
 }
 
 impl From<FetchResponse> for FetchAnswer {
     fn from(response: FetchResponse) -> Self {
-        let aborted = BTreeMap::new();
-        Self { response, aborted }
+        Self {
+            response,
+            ..Self::default()
+        }
     }
 }
 
@@ -105,7 +109,7 @@ impl FetchAnswer {
 
     /// Appends the body in `version`, 4 to 17.
     pub(super) fn encode(self, out: &mut Chunks, version: i16) -> Result<(), TooLarge> {
-        let (layout, Self { response, aborted }) = (Layout::of(version), self);
+        let (layout, response) = (Layout::of(version), self.response);
         out.own().put_i32(response.throttle_time_ms);
         if version >= 7 {
             out.own().put_i16(response.error_code);
@@ -113,12 +117,19 @@ impl FetchAnswer {
         }
         layout.put_count(out.own(), response.topics.len())?;
         for (at, topic) in response.topics.into_iter().enumerate() {
-            layout.put_topic(out, topic, |partition| aborted.get(&(at, partition)))?;
+            layout.put_topic(out, topic, |partition| {
+                let aborted = self.aborted.get(&(at, partition));
+                let preferred = self.preferred_replicas.get(&(at, partition));
+                (aborted.map_or(&[], Vec::as_slice), preferred.copied())
+            })?;
         }
         layout.put_no_tags(out.own());
         Ok(())
     }
 }
+
+/// A partition's aborted transactions and preferred replica.
+type Extras<'a> = (&'a [AbortedTransaction], Option<i32>);
 
 /// How the parts of a Fetch response are laid out in one version.
 #[derive(Clone, Copy)]
@@ -139,7 +150,7 @@ impl Layout {
         self,
         out: &mut Chunks,
         topic: FetchedTopic,
-        aborted: impl Fn(usize) -> Option<&'a Vec<AbortedTransaction>>,
+        extras: impl Fn(usize) -> Extras<'a>,
     ) -> Result<(), TooLarge> {
         if self.version >= 13 {
             out.own().put_slice(topic.topic_id.as_bytes());
@@ -148,7 +159,7 @@ impl Layout {
         }
         self.put_count(out.own(), topic.partitions.len())?;
         for (at, partition) in topic.partitions.into_iter().enumerate() {
-            self.put_partition(out, partition, aborted(at).map_or(&[], Vec::as_slice))?;
+            self.put_partition(out, partition, extras(at))?;
         }
         self.put_no_tags(out.own());
         Ok(())
@@ -158,7 +169,7 @@ impl Layout {
         self,
         out: &mut Chunks,
         part: FetchedPartition,
-        aborted: &[AbortedTransaction],
+        (aborted, preferred_replica): Extras<'_>,
     ) -> Result<(), TooLarge> {
         // One write to `out` instead of five: most partitions of a wide fetch have little else.
         let mut fixed = [0; 30];
@@ -180,8 +191,7 @@ impl Layout {
             self.put_no_tags(own);
         }
         if self.version >= 11 {
-            let no_preferred_replica = -1;
-            own.put_i32(no_preferred_replica);
+            own.put_i32(preferred_replica.unwrap_or(-1));
         }
         self.put_count(own, part.records.iter().map(Bytes::len).sum())?;
         out.put(part.records);

@@ -39,6 +39,7 @@ pub mod schema;
 mod schemas;
 pub mod sensitive;
 pub mod table;
+mod throttle;
 
 pub use fetch::{FetchResponse, FetchedPartition, FetchedTopic};
 pub use frame::{FrameError, read_frame, write_frame};

@@ -115,6 +115,15 @@ impl RequestHead {
         }
     }
 
+    /// The client id at the start of a frame. Empty if there is none, or it is cut off.
+    pub fn client_id(frame: &[u8]) -> &[u8] {
+        let id = frame.get(8..).and_then(|rest| {
+            let (length, rest) = rest.split_first_chunk()?;
+            rest.get(..usize::try_from(i16::from_be_bytes(*length)).ok()?)
+        });
+        id.unwrap_or_default()
+    }
+
     /// Checks every length and count in the frame. Allocates only for an `UNSUPPORTED_VERSION` response.
     pub fn check(self, frame: Bytes) -> Result<RequestFrame, RequestError> {
         let (head, Self { api, version, .. }) = (self, self);

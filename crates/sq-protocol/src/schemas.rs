@@ -527,6 +527,23 @@ pub(super) static DESCRIBE_CLIENT_QUOTAS: Struct = plain(&[
     boolean("strict"),
 ]);
 
+pub(super) static ALTER_CLIENT_QUOTAS: Struct = plain(&[
+    structs!(
+        "entries",
+        [
+            structs!(
+                "entity",
+                [text("entity_type"), text("entity_name").null_since(0)]
+            ),
+            structs!("ops", [text("key"), i64("value"), boolean("remove")])
+        ]
+    ),
+    boolean("validate_only"),
+]);
+
+pub(super) static LIST_CONFIG_RESOURCES: Struct =
+    plain(&[list("resource_types", &Kind::Fixed(1)).since(1)]);
+
 /// A topic name and partition indexes.
 static TOPIC_PARTITIONS: Kind =
     Kind::Nested(&plain(&[text("name"), list("partitions", &Kind::Fixed(4))]));

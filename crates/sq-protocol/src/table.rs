@@ -1,6 +1,6 @@
 //! The table of all APIs that the broker serves.
 //!
-//! To add an API, add a row here, a request schema to `schemas.rs`, and an arm to the broker's
+//! To add an API, add a row here, a request schema to `schemas.rs`, its name to `throttle.rs`, and an arm to the broker's
 //! `handlers/dispatch.rs` and `handlers/authorize`. `ApiVersions`, the request metrics, the schema
 //! tests and the fuzz target follow the table.
 
@@ -143,6 +143,8 @@ apis! {
     OffsetDelete = 47, 0..=0, NEVER, OFFSET_DELETE, kafka::OffsetDeleteRequest => kafka::OffsetDeleteResponse;
     DescribeClientQuotas = 48, 0..=1, 1, DESCRIBE_CLIENT_QUOTAS,
         kafka::DescribeClientQuotasRequest => kafka::DescribeClientQuotasResponse;
+    AlterClientQuotas = 49, 0..=1, 1, ALTER_CLIENT_QUOTAS,
+        kafka::AlterClientQuotasRequest => kafka::AlterClientQuotasResponse;
     DescribeUserScramCredentials = 50, 0..=0, 0, DESCRIBE_USER_SCRAM_CREDENTIALS,
         kafka::DescribeUserScramCredentialsRequest => kafka::DescribeUserScramCredentialsResponse;
     AlterUserScramCredentials = 51, 0..=0, 0, ALTER_USER_SCRAM_CREDENTIALS,
@@ -158,6 +160,8 @@ apis! {
         kafka::ConsumerGroupHeartbeatRequest => kafka::ConsumerGroupHeartbeatResponse;
     ConsumerGroupDescribe = 69, 0..=1, 0, CONSUMER_GROUP_DESCRIBE,
         kafka::ConsumerGroupDescribeRequest => kafka::ConsumerGroupDescribeResponse;
+    ListConfigResources = 74, 0..=1, 0, LIST_CONFIG_RESOURCES,
+        kafka::ListConfigResourcesRequest => kafka::ListConfigResourcesResponse;
     DescribeTopicPartitions = 75, 0..=0, 0, DESCRIBE_TOPIC_PARTITIONS,
         kafka::DescribeTopicPartitionsRequest => kafka::DescribeTopicPartitionsResponse;
     DescribeRolls = 29553, 0..=0, NEVER, DESCRIBE_ROLLS, rolls::DescribeRollsRequest => rolls::DescribeRollsResponse;

@@ -1,6 +1,7 @@
 //! Items that other sq crates need. They are not part of the public API and may change.
 
 pub use crate::archive::{ArchiveStore, Sweeper};
+pub use crate::log::followed::CommittedLog;
 pub use crate::log::reader::LiveSegment;
 pub use crate::log::recovery::{Recovery, RecoveryError};
 pub use crate::membership::admission::Exclusion;
@@ -14,5 +15,6 @@ pub use crate::model::usage::{Copying, Reason, Usage};
 pub use crate::replica::unlisted::{
     Pending, count_set_aside, set_aside_unassigned, unlisted_replicas,
 };
+pub use crate::replicator::BackgroundRates;
 
 pub use crate::model::usage::Shortfall;

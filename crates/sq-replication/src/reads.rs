@@ -1,6 +1,6 @@
 //! Reads a segment from whichever replica answers.
 //!
-//! 1. Ask this broker's own replica, or else one that has not failed a read lately.
+//! 1. Ask this broker's own replica, or else one that has not failed a read lately, if possible in this rack.
 //! 2. Ask the next one as well if that fails, or is remote and slow. The first answer wins.
 //! 3. If all report damage, catch up with the metadata: the segment may have moved.
 
@@ -151,7 +151,8 @@ impl Context {
             let failed_at = failed.get(&broker).filter(|at| now < **at + AVOID_FOR);
             let place = (broker != me, !health.is_alive(broker), failed_at);
             let fitness = (health.of(broker), health.is_slow(broker));
-            (place, fitness, rank(location.key.id, broker))
+            let is_far = health.racks.between(me, broker).is_some();
+            (place, fitness, is_far, rank(location.key.id, broker))
         });
         replicas
     }

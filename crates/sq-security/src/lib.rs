@@ -9,6 +9,7 @@
 )]
 
 pub mod acl;
+pub mod oauth;
 pub mod sasl;
 mod service;
 mod session;
@@ -17,6 +18,6 @@ mod users;
 
 pub use acl::{Operation, Resource};
 pub use sasl::{Mechanism, SaslClient, SaslError};
-pub use service::{Security, read_password};
+pub use service::{Secrets, Security, read_password};
 pub use session::{Principal, Session};
 pub use users::{Grant, stored as stored_credential};

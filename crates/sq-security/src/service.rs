@@ -17,6 +17,7 @@ use sq_util::quote::quote;
 use tokio::sync::watch;
 
 use super::acl::{Operation, Policy, Resource};
+use super::oauth::{Identity, Issuer, KeyStatus, TokenError};
 use super::sasl::{SaslError, password_from_file};
 use super::session::{Principal, Session};
 use super::users::{BootstrapUser, Grant, Users};
@@ -32,9 +33,19 @@ pub struct Security {
     /// `None` if authorization is off.
     super_users: Option<Arc<BTreeSet<String>>>,
     users: Users,
+    issuer: Option<Arc<Issuer>>,
+    /// The principals that no token may name.
+    reserved: BTreeSet<String>,
     clock: Arc<dyn Clock>,
     failed_logins: Events,
     denials: Events,
+}
+
+/// What logins are checked against, besides the stored users.
+#[derive(Clone, Debug, Default)]
+pub struct Secrets {
+    pub bootstrap_password: Option<Secret>,
+    pub issuer: Option<Arc<Issuer>>,
 }
 
 #[derive(Debug, Default)]
@@ -78,7 +89,10 @@ fn watch_access(mut state: watch::Receiver<Arc<MetaState>>) -> watch::Receiver<(
 impl Security {
     pub fn new(
         settings: &SecuritySettings,
-        bootstrap_password: Option<Secret>,
+        Secrets {
+            bootstrap_password,
+            issuer,
+        }: Secrets,
         cluster_id: &str,
         state: watch::Receiver<Arc<MetaState>>,
         clock: Arc<dyn Clock>,
@@ -93,6 +107,13 @@ impl Security {
                 .as_ref()
                 .map(|user| Principal::user(&user.name).as_str().to_owned()),
         );
+        let mut reserved = super_users.clone();
+        if settings.oauth.allow_super_users {
+            reserved.clear();
+        }
+        // The bootstrap user is a super user on other brokers, also if this one lacks its password.
+        let names = [settings.bootstrap_user.as_str(), "ANONYMOUS", "*"];
+        reserved.extend(names.map(|name| Principal::user(name).as_str().to_owned()));
         if settings.authorization && super_users.is_empty() {
             tracing::warn!(
                 target: "sq_broker::security::service",
@@ -110,6 +131,8 @@ impl Security {
             access_changes: OnceLock::new(),
             super_users: settings.authorization.then(|| Arc::new(super_users)),
             users: Users::new(bootstrap, cluster_id),
+            issuer,
+            reserved,
             clock,
             failed_logins: Events::default(),
             denials: Events::default(),
@@ -137,6 +160,23 @@ impl Security {
     /// Returns a grant if the password is right.
     pub async fn verify(&self, user: &str, password: &str) -> Option<Grant> {
         self.users.verify(&self.access(), user, password).await
+    }
+
+    /// Returns a grant, and the time until it expires, if the token is valid.
+    pub async fn verify_token(&self, token: &str) -> Result<(Grant, Duration), TokenError> {
+        let issuer = self.issuer.as_ref().ok_or(TokenError::NoKeys)?;
+        let Identity { user, lifetime } = issuer.verify(token).await?;
+        if self.reserved.contains(Principal::user(&user).as_str()) {
+            return Err(TokenError::Invalid(SaslError::new(
+                "the token names a super user or a reserved name; see security.oauth.allow_super_users",
+            )));
+        }
+        Ok((Grant::of_token(user), lifetime))
+    }
+
+    /// `None` without an issuer.
+    pub fn key_status(&self) -> Option<KeyStatus> {
+        Some(self.issuer.as_ref()?.status())
     }
 
     /// False once the user is deleted or has a new password.

@@ -25,8 +25,24 @@ pub(super) struct BootstrapUser {
 pub struct Grant {
     pub user: String,
     pub mechanism: Mechanism,
-    /// A decoy that no password matches, if the user is unknown.
+    /// A decoy that no password matches, if the user is unknown. Empty for a token.
     pub credential: Credential,
+}
+
+impl Grant {
+    pub(super) fn of_token(user: String) -> Self {
+        let credential = Credential {
+            iterations: 0,
+            salt: Vec::new(),
+            stored_key: Vec::new(),
+            server_key: Vec::new(),
+        };
+        Self {
+            user,
+            mechanism: Mechanism::OAuthBearer,
+            credential,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -81,7 +97,8 @@ impl Users {
             mechanism,
             credential,
         } = grant;
-        self.bootstrap_named(user).is_some()
+        *mechanism == Mechanism::OAuthBearer
+            || self.bootstrap_named(user).is_some()
             || stored(access, user, hash_of(access, user, *mechanism)) == Some(credential)
     }
 

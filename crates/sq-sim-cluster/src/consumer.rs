@@ -94,8 +94,10 @@ pub(crate) struct Consumer {
 
 impl Consumer {
     pub(crate) fn new(workload: Rc<Workload>, partition: TopicPartition) -> Self {
+        let mut client = workload.client();
+        client.choose_rack(partition);
         Self {
-            client: workload.client(),
+            client,
             workload,
             partition,
             position: 0,

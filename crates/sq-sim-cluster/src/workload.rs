@@ -210,6 +210,7 @@ impl Workload {
         mut next: i64,
         goes_on: impl Fn(i64) -> bool,
     ) -> Result<()> {
+        client.choose_rack(events(partition));
         while goes_on(next) {
             let mut batches = retry!(client.fetch(events(partition), {
                 next = next.max(self.start(partition));

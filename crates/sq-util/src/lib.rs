@@ -17,3 +17,4 @@ pub mod text;
 pub mod throttle;
 #[doc(hidden)]
 pub mod user_path;
+pub mod work_timer;

@@ -29,6 +29,7 @@ impl BackgroundTasks {
         settings: &Settings,
     ) -> Self {
         let retention_changed = Arc::clone(&topics.retention_changed);
+        let dynamic = &topics.dynamic;
         let is_standalone = !topics.is_clustered();
         let (topics, clock) = (|| Arc::downgrade(topics), || Arc::clone(clock));
         let (config, damage_found) = (&settings.config, Arc::default());
@@ -57,11 +58,10 @@ impl BackgroundTasks {
         tasks.spawn(sq_sim::task::boxed(async {
             retention.await.unwrap_or_default();
         }));
-        tasks.spawn(sq_sim::task::boxed(scrub::run(
-            topics(),
-            clock(),
-            config.scrub.clone(),
-            Arc::clone(&damage_found),
+        let (all, timer, found) = (topics(), clock(), Arc::clone(&damage_found));
+        tasks.spawn(sq_sim::task::boxed(dynamic.follow(
+            |settings| settings.config.scrub.clone(),
+            move |config| scrub::run(all.clone(), timer.clone(), config, Arc::clone(&found)),
         )));
         Self {
             tasks,

@@ -88,9 +88,17 @@ impl<F: FileSystem> Check<'_, F> {
 
     /// Looks the settings up again, since they may have changed during the check.
     async fn retain(&self, topic: &Topic<F>, partition: &Partition<F>, may_roll: bool) {
-        let current = self.topics.upgrade().map(|topics| topics.current());
-        let latest = current.as_ref().and_then(|c| c.by_id(topic.record.id));
-        let topic = latest.map_or(topic, |t| &**t);
+        let Some(topics) = self.topics.upgrade() else {
+            return;
+        };
+        topics.dynamic.refresh();
+        let (current, defaults) = (topics.current(), topics.defaults_in_force());
+        drop(topics);
+        let topic = current.by_id(topic.record.id).map_or(topic, |t| &**t);
+        // New defaults have yet to reach the topic. They start another check if they differ in retention.
+        if topic.config.retention() != topic.overrides.over(&defaults).retention() {
+            return;
+        }
         partition
             .retain_with(topic.retention(), topic.tiering, may_roll)
             .await;

@@ -5,7 +5,7 @@
 //!    a partition.
 //! 2. Reports the values that it starts with, and whether it pauses deletions, as soon as the
 //!    feature level allows.
-//! 3. Follows the recorded topic defaults, which another broker may raise.
+//! 3. Follows the recorded topic defaults, which another broker may raise (`dynamic.rs`).
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::Metadata;
 use sq_sim::{Clock, FileSystem};
 
+use crate::dynamic::warn_of_inherited;
 use crate::topics::Topics;
 
 /// A metadata log that cannot commit must not keep a broker from serving.
@@ -30,7 +31,7 @@ pub(super) async fn load<F: FileSystem>(
     clock: &dyn Clock,
 ) {
     let record = meta.state().defaults().clone();
-    warn_of(&settings.inherit(&record));
+    warn_of_inherited(&settings.inherit(&record));
     let mut unconfigured = Settings::default();
     unconfigured.inherit(&record);
     let keeps_more = !unconfigured
@@ -47,7 +48,7 @@ pub(super) async fn load<F: FileSystem>(
     }
 }
 
-/// Reports `settings`, and then follows the record. Ends when the broker does.
+/// Reports `settings`. Ends early if the broker does.
 pub(super) async fn run<F: FileSystem>(
     topics: Weak<Topics<F>>,
     settings: Settings,
@@ -62,18 +63,7 @@ pub(super) async fn run<F: FileSystem>(
     while !report(&meta()?, &settings, pauses).await {
         clock.sleep(RETRY_INTERVAL).await;
     }
-    loop {
-        let record = states.borrow_and_update().defaults().clone();
-        let mut followed = settings.clone();
-        let mut taken = followed.inherit(&record);
-        if topics.upgrade()?.set_defaults(followed.config.topic).await {
-            // The coordinators read their settings only at a start.
-            taken.retain(|(key, _)| key.starts_with("topic."));
-            warn_of(&taken);
-        }
-        let changed = states.wait_for(|state| *state.defaults() != record);
-        changed.await.map(drop).ok()?;
-    }
+    Some(())
 }
 
 /// Returns whether the metadata has the values.
@@ -89,12 +79,4 @@ async fn report<F: FileSystem>(meta: &Metadata<F>, settings: &Settings, pauses: 
         tracing::warn!(%error, "cannot record this broker's retention settings in the metadata; will retry");
     }
     reported.is_ok()
-}
-
-fn warn_of(inherited: &[(&str, String)]) {
-    for (key, value) in inherited {
-        tracing::warn!(
-            "{key} is not set on this broker, so the recorded value {value} stays in force, because it keeps more than the built-in one; set {key} to confirm or change it"
-        );
-    }
 }

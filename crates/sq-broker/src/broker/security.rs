@@ -7,14 +7,26 @@ use sq_config::{Secret, SecuritySettings, Settings};
 use sq_meta::MetaState;
 use sq_partition::metadata::OpenError;
 use sq_replication::membership::Cluster;
+use sq_security::oauth::Issuer;
 use sq_security::sasl::server::INVALID_CREDENTIALS;
-use sq_security::{Grant, Operation, Resource, Security, Session, read_password};
+use sq_security::{Grant, Operation, Resource, Secrets, Security, Session, read_password};
 use sq_sim::{Clock, FileSystem};
 use tokio::sync::watch;
 
 use super::Broker;
 
-pub(super) async fn bootstrap_password<F: FileSystem>(
+pub(super) async fn secrets<F: FileSystem>(
+    fs: &Arc<F>,
+    settings: &SecuritySettings,
+    clock: &Arc<dyn Clock>,
+) -> Result<Secrets, OpenError> {
+    Ok(Secrets {
+        bootstrap_password: bootstrap_password(&**fs, settings).await?,
+        issuer: Issuer::start(&settings.oauth, fs, clock).await,
+    })
+}
+
+async fn bootstrap_password<F: FileSystem>(
     fs: &F,
     settings: &SecuritySettings,
 ) -> Result<Option<Secret>, OpenError> {
@@ -39,13 +51,13 @@ impl Waiting {
     pub(super) fn new(
         cluster: &Cluster,
         settings: &Settings,
-        password: Option<Secret>,
+        secrets: Secrets,
         clock: &Arc<dyn Clock>,
     ) -> Self {
         Self {
             security: start(
                 settings,
-                password,
+                secrets,
                 cluster.cluster_id(),
                 cluster.watch(),
                 clock,
@@ -59,14 +71,14 @@ impl Waiting {
 
 pub(super) fn start(
     settings: &Settings,
-    password: Option<Secret>,
+    secrets: Secrets,
     cluster_id: &str,
     state: watch::Receiver<Arc<MetaState>>,
     clock: &Arc<dyn Clock>,
 ) -> Arc<Security> {
     Security::new(
         &settings.security,
-        password,
+        secrets,
         cluster_id,
         state,
         Arc::clone(clock),

@@ -1,11 +1,11 @@
-//! `sq config`: shows and checks the settings that `sq serve` would use.
+//! `sq config`: shows and checks the settings that `sq serve` would use. sq-cli has its other commands.
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use sq_cli::finish;
 use sq_cli::output::{Cell, Format, FormatFlag, Table, note};
+use sq_cli::{ClientCommand, SettingsCommand, finish};
 use sq_config::{Loader, variable_name};
 
 use super::{ServeArgs, security_checks};
@@ -25,6 +25,8 @@ enum ConfigCommand {
     Show(Sources),
     /// Check the settings without starting a broker.
     Check(Sources),
+    #[command(flatten)]
+    Running(SettingsCommand),
 }
 
 #[derive(Clone, Debug, Args)]
@@ -39,18 +41,24 @@ struct Sources {
 impl ConfigArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
+        let (sources, shows) = match self.command {
+            ConfigCommand::Show(sources) => (sources, true),
+            ConfigCommand::Check(sources) => (sources, false),
+            ConfigCommand::Running(command) => {
+                return ClientCommand::Settings(command, self.format).run().await;
+            }
+        };
         let mut out = String::new();
-        let result = self.execute(&mut out).await;
+        let result = sources.examine(shows, self.format.get(), &mut out).await;
         finish(out.as_bytes(), result)
     }
+}
 
-    async fn execute(self, out: &mut String) -> Result<()> {
-        let shows = matches!(self.command, ConfigCommand::Show(_));
-        let (ConfigCommand::Show(sources) | ConfigCommand::Check(sources)) = self.command;
-        let mut serve = sources.serve;
-        serve.config = sources.file.or(serve.config);
+impl Sources {
+    async fn examine(self, shows: bool, format: Format, out: &mut String) -> Result<()> {
+        let mut serve = self.serve;
+        serve.config = self.file.or(serve.config);
         let loader = serve.clone().load()?;
-        let format = self.format.get();
         report_sources(&serve, &loader, format);
         // Settings that conflict are still shown, since their sources explain the conflict.
         let mut checked = serve

@@ -4,6 +4,7 @@ mod cluster_flags;
 mod config;
 mod dev;
 mod http_flags;
+mod log_filter;
 mod log_lines;
 mod open_files;
 mod recover_quorum;
@@ -21,6 +22,8 @@ pub use sq_cli::{
 
 pub use config::ConfigArgs;
 pub use dev::DevArgs;
+#[doc(hidden)]
+pub use log_filter::start_logging;
 pub use log_lines::{LogFormat, LogLines};
 #[doc(hidden)]
 pub use recover_quorum::RecoverQuorumArgs;

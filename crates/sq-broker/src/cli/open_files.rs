@@ -12,15 +12,16 @@ const CEILING: usize = 1 << 20;
 pub(super) struct DescriptorBudget {
     pub(super) connections: usize,
     pub(super) files: usize,
+    /// The most that connections can get.
+    pub(super) ceiling: usize,
 }
 
 impl DescriptorBudget {
     /// Connections get half, or the configured number as long as a quarter remains for files.
     pub(super) fn new(limit: usize, max_connections: Option<usize>) -> Self {
         let usable = limit - RESERVED.min(limit / 4);
-        let connections = max_connections
-            .unwrap_or(usable / 2)
-            .min(usable - usable / 4);
+        let ceiling = usable - usable / 4;
+        let connections = max_connections.unwrap_or(usable / 2).min(ceiling);
         if max_connections.is_some_and(|configured| configured > connections) {
             tracing::warn!(
                 limit,
@@ -31,6 +32,7 @@ impl DescriptorBudget {
         Self {
             connections,
             files: usable - connections,
+            ceiling,
         }
     }
 }

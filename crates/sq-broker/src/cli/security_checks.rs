@@ -2,11 +2,13 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Result, anyhow, ensure};
 use rand::TryRng;
 use rand::rngs::SysRng;
 use sq_config::{BucketUrl, ConfigError, RemoteSettings, Settings};
+use sq_security::oauth::check_keys;
 use sq_security::read_password;
 use sq_security::tls::PemFiles;
 use sq_sim::{Clock, OsFileSystem, SystemClock};
@@ -37,6 +39,9 @@ pub(super) async fn before_start(settings: &Settings) -> Result<(), ConfigError>
     if has_password && !has_login {
         tracing::warn!("the bootstrap password is unused; add a SASL_SSL listener");
     }
+    if security.oauth.issuer.is_some() && !listeners.iter().any(|l| l.protocol.uses_sasl()) {
+        tracing::warn!("the security.oauth settings are unused; add a SASL_SSL listener");
+    }
     if !settings.cluster.tls.is_set() && is_peer_listener_exposed(settings).await {
         tracing::warn!("traffic between brokers is not encrypted; set cluster.tls");
     }
@@ -53,6 +58,16 @@ pub(super) async fn dry_run(settings: &Settings) -> Result<()> {
             .check(SystemClock.wall_ms())?;
     }
     check_bucket(settings).await?;
+    let oauth = &settings.security.oauth;
+    if oauth.issuer.is_some() {
+        let keys = check_keys(
+            oauth,
+            Arc::new(OsFileSystem::inline()),
+            Arc::new(SystemClock),
+        );
+        keys.await
+            .map_err(|error| anyhow!("the OAuth issuer's keys: {error}"))?;
+    }
     let failed = |path: &Path, error: io::Error| anyhow!("{}: {error}", path.display());
     if let Some(path) = &settings.security.bootstrap_password_file {
         read_password(&fs, path)

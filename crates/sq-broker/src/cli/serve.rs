@@ -23,8 +23,9 @@ use tokio::sync::{oneshot, watch};
 use super::cluster_flags::{self, ClusterFlags};
 use super::http_flags::{self, HttpFlags};
 use super::open_files::{self, DescriptorBudget};
-use super::{LogLines, security_checks};
+use super::{LogLines, log_filter, security_checks};
 use crate::broker::{Broker, BrokerEnv, StartError, open_bucket};
+use crate::dynamic::DynamicSettings;
 use crate::http::Inspector;
 use crate::metrics::{DiskMetrics, MeteredFileSystem};
 use crate::server::Server;
@@ -146,12 +147,9 @@ impl ServeArgs {
         }
         let mut settings = self.clone().load()?.settings;
         self.validate(&settings)?;
+        log_filter::set_level(settings.log_level.as_ref());
         security_checks::before_start(&settings).await?;
-        let max_connections = &mut settings.config.limits.max_connections;
-        let configured = (!settings.derive_max_connections).then_some(*max_connections);
-        let budget = DescriptorBudget::new(open_files::raise_limit(), configured);
-        *max_connections = budget.connections;
-        tracing::info!(budget.connections, budget.files, "file descriptor limits");
+        let budget = divide_descriptors(&mut settings);
         // Installed before anything is opened, so that a signal during a long recovery also stops the broker cleanly.
         let mut stop =
             stop_signal(Arc::clone(log), may_take_hangups()).map_err(ServeError::Signals)?;
@@ -210,6 +208,7 @@ impl ServeArgs {
             cluster_flags::set_aside_if_decommissioned(error, dir).await;
         }
         let broker = started?;
+        follow_settings(&broker.topics.dynamic, descriptors, &budget);
         greet(&server, &advertised, &broker.settings);
         if let Some(replicator) = broker.replicator() {
             cluster_flags::greet(replicator.cluster());
@@ -266,6 +265,31 @@ impl ServeArgs {
         }
         Ok(())
     }
+}
+
+fn divide_descriptors(settings: &mut Settings) -> DescriptorBudget {
+    let max_connections = &mut settings.config.limits.max_connections;
+    let configured = (!settings.derive_max_connections).then_some(*max_connections);
+    let budget = DescriptorBudget::new(open_files::raise_limit(), configured);
+    *max_connections = budget.connections;
+    settings.connections.ceiling = Some(budget.ceiling);
+    tracing::info!(budget.connections, budget.files, "file descriptor limits");
+    budget
+}
+
+/// Applies the dynamic settings that belong to the process.
+fn follow_settings(
+    dynamic: &DynamicSettings,
+    descriptors: &'static DescriptorCache,
+    budget: &DescriptorBudget,
+) {
+    let usable = budget.connections + budget.files;
+    let read = |s: &Settings| (s.log_level.clone(), s.config.limits.max_connections);
+    sq_sim::task::spawn(dynamic.follow(read, move |(level, connections)| {
+        log_filter::set_level(level.as_ref());
+        descriptors.set_max_open(usable.saturating_sub(connections));
+        async {}
+    }));
 }
 
 /// Reads the file, then the environment, then `--set`.

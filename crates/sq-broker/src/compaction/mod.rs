@@ -36,6 +36,7 @@ use sq_util::log_throttle::LogThrottle;
 use sq_util::throttle::Throttle;
 use tokio::sync::Notify;
 
+use crate::dynamic::DynamicSettings;
 use crate::topics::{Topic, Topics};
 use key_map::KeyMap;
 use pass::Pass;
@@ -100,6 +101,7 @@ struct Env<F: FileSystem> {
     max_aborted_ranges: usize,
     status: Arc<CompactionStatus>,
     rng: Mutex<StdRng>,
+    dynamic: Arc<DynamicSettings>,
     throttle: Throttle,
     /// What the key maps of the running passes may take.
     reserved_bytes: AtomicUsize,
@@ -134,7 +136,8 @@ pub(crate) fn run<F: FileSystem>(
         max_aborted_ranges: settings.transaction.max_aborted_ranges,
         status: Arc::clone(status),
         rng: Mutex::new(rng),
-        throttle: Throttle::new(clock, settings.compaction.bytes_per_second),
+        dynamic: Arc::clone(&topics.dynamic),
+        throttle: Throttle::new(clock, 0),
         reserved_bytes: AtomicUsize::new(0),
         overdue_warnings: LogThrottle::default(),
     };

@@ -307,11 +307,13 @@ impl<F: FileSystem> Pass<'_, F> {
 
 impl<F: FileSystem> Env<F> {
     async fn keep_to_rate(&self, mut bytes: usize) {
-        let slice = match self.settings.bytes_per_second.div_ceil(SLICES_PER_SECOND) {
-            0 => return,
-            slice => usize::try_from(slice).unwrap_or(usize::MAX),
-        };
         while bytes > 0 {
+            let rate = self.dynamic.get(|s| s.compaction.bytes_per_second);
+            let slice = match rate.div_ceil(SLICES_PER_SECOND) {
+                0 => return,
+                slice => usize::try_from(slice).unwrap_or(usize::MAX),
+            };
+            self.throttle.set_rate(rate);
             self.throttle.pass(bytes.min(slice)).await;
             bytes = bytes.saturating_sub(slice);
         }

@@ -133,8 +133,13 @@ impl Shard<GroupMachine> {
         step: impl FnOnce(&mut Groups, &mut Context<'_>) -> T,
     ) -> Option<T> {
         let topics = self.machine.catalog(&*self.env.host)?;
+        let config_of = |group_id: Option<&str>| {
+            let current = self.env.host.group_config(group_id);
+            current.unwrap_or_else(|| self.env.shared.config.clone())
+        };
         let mut cx = Context {
-            config: &self.env.shared.config,
+            config: &config_of(None),
+            config_of: &|group_id| config_of(Some(group_id)),
             now_ms: self.now_ms(),
             wall_ms: self.env.expiry_clock.latest_ms(),
             expiry_ms: self.env.expiry_clock.earliest_ms(),

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use bytes::Bytes;
-use sq_config::TopicOverrides;
+use sq_config::{GroupConfig, TopicOverrides};
 use sq_coordinator::group::{Catalog, TopicInfo, Viewer};
 use sq_meta::TopicId;
 use sq_partition::local::inline_flush::InlineFlushPermit;
@@ -28,6 +28,10 @@ pub(super) trait Host: Send + Sync {
     fn catalog(&self) -> Option<Arc<dyn Catalog>>;
     /// `None` if authorization is off.
     fn policy(&self) -> Option<Policy> {
+        None
+    }
+    /// The settings in force for a group, or for all. `None` for those of the start.
+    fn group_config(&self, _group_id: Option<&str>) -> Option<GroupConfig> {
         None
     }
     /// Fails, naming the brokers to upgrade, while an old one could become a coordinator.
@@ -53,6 +57,14 @@ pub(super) struct BrokerHost<F: FileSystem> {
 impl<F: FileSystem> Host for BrokerHost<F> {
     fn policy(&self) -> Option<Policy> {
         self.security.as_ref()?.policy()
+    }
+
+    fn group_config(&self, group_id: Option<&str>) -> Option<GroupConfig> {
+        let dynamic = &self.topics.upgrade()?.dynamic;
+        Some(match group_id {
+            Some(id) => dynamic.of_group(id),
+            None => dynamic.get(|settings| settings.group.clone()),
+        })
     }
 
     fn catalog(&self) -> Option<Arc<dyn Catalog>> {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use kafka_protocol::messages::incremental_alter_configs_request::AlterableConfig;
 use kafka_protocol::messages::{
     AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest,
     IncrementalAlterConfigsResponse, alter_configs_response, incremental_alter_configs_response,
@@ -10,18 +9,21 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use sq_config::{ConfigEdit, EditKind, TopicOverrides};
 use sq_protocol::ResponseError;
+use sq_security::Principal;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use sq_util::quote::quote;
 
-use super::admin::{
-    BROKER, Deadline, GROUP, Refusal, TOPIC, distinct, error_fields, find_topic, invalid_request,
-};
+use super::admin::{Deadline, Refusal, TOPIC, distinct, error_fields, find_topic, invalid_request};
+use super::dynamic_configs::{self, is_dynamic};
 use crate::broker::Broker;
 use crate::topics::{AlterError, Alteration};
 
+const SET: i8 = 0;
+
 pub(super) async fn replace<F: FileSystem>(
     broker: &Broker<F>,
+    by: &Principal,
     request: AlterConfigsRequest,
 ) -> AlterConfigsResponse {
     broker.topics.catch_up().await;
@@ -33,12 +35,22 @@ pub(super) async fn replace<F: FileSystem>(
         let result = async {
             unique?;
             check_unique(resource.configs.iter().map(|config| &config.name))?;
-            let name = topic_name(resource.resource_type, &resource.resource_name)?;
             // A null value resets the setting, as omitting it does.
             let set = resource
                 .configs
                 .iter()
                 .filter(|config| config.value.is_some());
+            if is_dynamic(resource.resource_type) {
+                let edits = set.map(|config| edit(&config.name, SET, config.value.as_deref()));
+                let alteration = dynamic_configs::Alteration {
+                    resource: (resource.resource_type, &resource.resource_name),
+                    edits: edits.collect::<Result<_, _>>()?,
+                    replaces: true,
+                    validate_only: request.validate_only,
+                };
+                return dynamic_configs::alter(broker, by, alteration).await;
+            }
+            let name = topic_name(resource.resource_type, &resource.resource_name)?;
             let overrides =
                 TopicOverrides::from_pairs(set.map(|c| (c.name.as_str(), c.value.as_deref())));
             let alteration = Alteration::ReplaceConfigs(overrides.map_err(AlterError::from)?);
@@ -62,6 +74,7 @@ pub(super) async fn replace<F: FileSystem>(
 
 pub(super) async fn incremental<F: FileSystem>(
     broker: &Broker<F>,
+    by: &Principal,
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
     broker.topics.catch_up().await;
@@ -73,12 +86,19 @@ pub(super) async fn incremental<F: FileSystem>(
         let result = async {
             unique?;
             check_unique(resource.configs.iter().map(|config| &config.name))?;
+            let edits = resource.configs.iter();
+            let edits = edits.map(|c| edit(&c.name, c.config_operation, c.value.as_deref()));
+            if is_dynamic(resource.resource_type) {
+                let alteration = dynamic_configs::Alteration {
+                    resource: (resource.resource_type, &resource.resource_name),
+                    edits: edits.collect::<Result<_, _>>()?,
+                    replaces: false,
+                    validate_only: request.validate_only,
+                };
+                return dynamic_configs::alter(broker, by, alteration).await;
+            }
             let name = topic_name(resource.resource_type, &resource.resource_name)?;
-            let edits: Vec<_> = resource
-                .configs
-                .iter()
-                .map(edit)
-                .collect::<Result<_, _>>()?;
+            let edits: Vec<_> = edits.collect::<Result<_, _>>()?;
             // As in Kafka, an invalid setting is reported before an unknown topic.
             let topic = find_topic(broker, name.as_str()).map_err(|unknown| {
                 let invalid = TopicOverrides::default().edited(&edits).err();
@@ -106,14 +126,11 @@ pub(super) async fn incremental<F: FileSystem>(
 fn topic_name(resource_type: i8, name: &str) -> Result<TopicName, Refusal> {
     match resource_type {
         TOPIC if name.is_empty() => Err(invalid_request(
-            "a topic name is required; the defaults of topics are set in sq.toml",
+            "a topic name is required; the defaults of topics are settings of the brokers",
         )),
         TOPIC => {
             TopicName::new(name).map_err(|e| (ResponseError::InvalidTopicException, e.to_string()))
         }
-        BROKER | GROUP => Err(invalid_request(
-            "only topic settings can be altered; edit sq.toml and restart the broker",
-        )),
         other => Err(invalid_request(format!(
             "resource type {other} is unsupported"
         ))),
@@ -131,16 +148,15 @@ fn check_unique<'a>(mut names: impl Iterator<Item = &'a StrBytes>) -> Result<(),
     }
 }
 
-fn edit(config: &AlterableConfig) -> Result<ConfigEdit, Refusal> {
+fn edit(name: &str, operation: i8, value: Option<&str>) -> Result<ConfigEdit, Refusal> {
     // No valid name is long enough to be shortened by `quote`.
-    let name = quote(&config.name);
-    let value = config.value.as_deref();
+    let name = quote(name);
     if value.is_some_and(|value| i16::try_from(value.len()).is_err()) {
         let message = format!("{name}: a value has at most {} bytes", i16::MAX);
         return Err((ResponseError::InvalidConfig, message));
     }
-    let kind = match (config.config_operation, value.map(str::to_owned)) {
-        (0, Some(value)) => EditKind::Set(value),
+    let kind = match (operation, value.map(str::to_owned)) {
+        (SET, Some(value)) => EditKind::Set(value),
         (1, _) => EditKind::Delete,
         (2, Some(value)) => EditKind::Append(value),
         (3, Some(value)) => EditKind::Subtract(value),

@@ -3,9 +3,13 @@
 use std::sync::Arc;
 
 use kafka_protocol::protocol::StrBytes;
+use sq_protocol::ResponseError;
+use sq_protocol::table::ApiId;
 use sq_security::Session;
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
+
+use crate::quota::Meter;
 
 /// The header fields of a request and the connection it arrived on.
 #[derive(Debug)]
@@ -16,6 +20,8 @@ pub(crate) struct RequestContext {
     pub(crate) session: Arc<Session>,
     /// Whether the client waits for each response before its next request.
     pub(crate) is_closed_loop: bool,
+    /// `None` for a request that did not come through a connection.
+    pub(crate) meter: Option<Arc<Meter>>,
     /// Turns true when the client disconnects or the broker stops.
     pub(crate) respond_now: watch::Receiver<bool>,
     /// The request's share of the node's request memory, held until the handler ends. Empty if
@@ -26,5 +32,29 @@ pub(crate) struct RequestContext {
 impl RequestContext {
     pub(super) fn listener(&self) -> Option<&str> {
         self.session.listener.as_deref()
+    }
+
+    pub(super) fn mutations(&self, api: ApiId) -> Mutations<'_> {
+        Mutations(
+            self.meter
+                .as_deref()
+                .map(|meter| (meter, api, self.version)),
+        )
+    }
+}
+
+/// A request's quota on partitions that are created or deleted. The default has no limit.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Mutations<'a>(Option<(&'a Meter, ApiId, i16)>);
+
+impl Mutations<'_> {
+    pub(super) fn charge(self, partitions: usize) -> Result<(), (ResponseError, String)> {
+        match self.0 {
+            Some((meter, api, version)) if !meter.admit_partitions(partitions, (api, version)) => {
+                let message = "the client is over its controller_mutation_rate; try again later";
+                Err((ResponseError::ThrottlingQuotaExceeded, message.into()))
+            }
+            _ => Ok(()),
+        }
     }
 }

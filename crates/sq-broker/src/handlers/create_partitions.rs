@@ -7,12 +7,14 @@ use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 
 use super::admin::{Deadline, Refusal, distinct, error_fields, find_topic};
+use super::context::Mutations;
 use crate::broker::Broker;
-use crate::topics::Alteration;
+use crate::topics::{Alteration, MAX_PARTITIONS_PER_TOPIC};
 
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: CreatePartitionsRequest,
+    quota: Mutations<'_>,
 ) -> CreatePartitionsResponse {
     broker.topics.catch_up().await;
     let deadline = Deadline::new(broker, request.timeout_ms);
@@ -21,7 +23,7 @@ pub(super) async fn handle<F: FileSystem>(
         tokio::task::consume_budget().await;
         if result.is_ok() {
             result = deadline
-                .run(grow(broker, &topic, request.validate_only))
+                .run(grow(broker, &topic, request.validate_only, quota))
                 .await;
         }
         let mut response = CreatePartitionsTopicResult::default().with_name(topic.name);
@@ -35,6 +37,7 @@ async fn grow<F: FileSystem>(
     broker: &Broker<F>,
     wanted: &CreatePartitionsTopic,
     validate_only: bool,
+    quota: Mutations<'_>,
 ) -> Result<(), Refusal> {
     let topic = find_topic(broker, &wanted.name)?;
     let read_only = |message| (ResponseError::PolicyViolation, message);
@@ -59,6 +62,9 @@ async fn grow<F: FileSystem>(
                 .assignment(replicas, topic.replicas.wanted)
                 .map_err(invalid)?,
         );
+    }
+    if !validate_only && added > 0 && wanted.count.unsigned_abs() <= MAX_PARTITIONS_PER_TOPIC {
+        quota.charge(added)?;
     }
     let alteration = Alteration::PartitionCount(wanted.count, assigned);
     Ok(broker

@@ -16,6 +16,7 @@ use sq_storage::TopicName;
 use uuid::Uuid;
 
 use super::admin::{Deadline, Refusal, distinct};
+use super::context::Mutations;
 use super::describe_configs::{Described, describe_topic};
 use super::{short, text};
 use crate::broker::Broker;
@@ -30,6 +31,7 @@ const MAX_DESCRIBED: usize = 10_000;
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: CreateTopicsRequest,
+    quota: Mutations<'_>,
 ) -> CreateTopicsResponse {
     broker.topics.catch_up().await;
     let deadline = Deadline::new(broker, request.timeout_ms);
@@ -41,7 +43,7 @@ pub(super) async fn handle<F: FileSystem>(
         let outcome = match unique {
             Ok(()) => {
                 deadline
-                    .run(create(broker, topic, request.validate_only))
+                    .run(create(broker, topic, request.validate_only, quota))
                     .await
             }
             Err(refusal) => Err(refusal),
@@ -82,6 +84,7 @@ async fn create<F: FileSystem>(
     broker: &Broker<F>,
     mut topic: CreatableTopic,
     validate_only: bool,
+    quota: Mutations<'_>,
 ) -> Result<Created, Refusal> {
     let name = TopicName::new(&topic.name)
         .map_err(|e| (ResponseError::InvalidTopicException, e.to_string()))?;
@@ -122,6 +125,9 @@ async fn create<F: FileSystem>(
         broker.topics.check(&new).map_err(|e| refusal(&e))?;
         Uuid::nil()
     } else {
+        if broker.topics.check(&new).is_ok() {
+            quota.charge(partitions as usize)?;
+        }
         broker
             .topics
             .create_assigned(new, assigned, max_factor)
@@ -161,7 +167,7 @@ fn partitions<F: FileSystem>(broker: &Broker<F>, topic: &CreatableTopic) -> Resu
         return Err((ResponseError::InvalidReplicationFactor, message));
     }
     match topic.num_partitions {
-        DEFAULT => Ok(broker.config.default_partitions),
+        DEFAULT => Ok(broker.setting(|settings| settings.config.default_partitions)),
         number => u32::try_from(number)
             .ok()
             .filter(|n| *n > 0)
@@ -267,7 +273,13 @@ mod tests {
         let fs = disk(1).await;
         let broker = try_start_with(&fs, 1, Arc::new(SystemClock), |_| {}).await;
         let broker = broker.unwrap();
-        assert_eq!(handle(&broker, request()).await.topics[0].error_code, 0);
+        assert_eq!(
+            handle(&broker, request(), Mutations::default())
+                .await
+                .topics[0]
+                .error_code,
+            0
+        );
         let current = broker.topics.current();
         let topic = current.by_name("t").unwrap();
         topic.partition(0).unwrap().reader().await.unwrap();
@@ -283,7 +295,7 @@ mod tests {
         // Just reporting that it exists would leave it closed until another topic is created or deleted.
         block_on(async {
             let broker = with_a_deletion_in_doubt().await;
-            handle(&broker, request()).await;
+            handle(&broker, request(), Mutations::default()).await;
             let current = broker.topics.current();
             assert!(!current.by_name("t").unwrap().is_closed());
             broker.close().await;
@@ -300,7 +312,7 @@ mod tests {
             let topic = |n| CreatableTopic::default().with_name(WireName(text(format!("{n}!"))));
             let topics = (0..1_000).map(topic).collect();
             let request = CreateTopicsRequest::default().with_topics(topics);
-            let mut handled = std::pin::pin!(handle(&broker, request));
+            let mut handled = std::pin::pin!(handle(&broker, request, Mutations::default()));
             let mut turns = 0;
             let response = std::future::poll_fn(|context| {
                 turns += 1;
@@ -321,7 +333,8 @@ mod tests {
             let topic = MetadataRequestTopic::default().with_name(Some(WireName(text("t"))));
             let request = MetadataRequest::default().with_topics(Some(vec![topic]));
             let session = sq_security::Session::anonymous(([127, 0, 0, 1], 1).into());
-            let response = metadata::handle(&broker, &session, 12, request).await;
+            let response =
+                metadata::handle(&broker, &session, 12, request, Mutations::default()).await;
             assert_eq!(response.topics[0].error_code, 0);
             let current = broker.topics.current();
             assert!(!current.by_name("t").unwrap().is_closed());

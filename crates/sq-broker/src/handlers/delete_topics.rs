@@ -9,6 +9,7 @@ use sq_sim::FileSystem;
 use uuid::Uuid;
 
 use super::admin::{Deadline, distinct, error_fields};
+use super::context::Mutations;
 use super::text;
 use crate::broker::Broker;
 use crate::topics::{DeleteTopicError, TopicMap};
@@ -20,6 +21,7 @@ pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     version: i16,
     request: DeleteTopicsRequest,
+    quota: Mutations<'_>,
 ) -> DeleteTopicsResponse {
     let asked = if version >= BY_ID {
         request.topics
@@ -35,6 +37,12 @@ pub(super) async fn handle<F: FileSystem>(
     for ((named, refusal), unique) in distinct(found, |(named, _)| named.clone()) {
         let id = TopicId::from_uuid(named.1);
         let delete = async move {
+            let partitions = broker
+                .topics
+                .current()
+                .by_id(id)
+                .map(|t| t.partitions().len());
+            quota.charge(partitions.unwrap_or(0))?;
             let deleted = broker.topics.delete(id).await;
             deleted.map_err(|error| (error_code(&error), error.to_string()))
         };

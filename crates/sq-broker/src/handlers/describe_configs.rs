@@ -1,4 +1,4 @@
-//! `DescribeConfigs`: the settings of a topic and of the broker, and where each comes from.
+//! `DescribeConfigs`: the settings of a topic, the broker, the cluster or a group, and where each comes from.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +7,36 @@ use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
 };
 use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
+use sq_config::dynamic::{self, Layers};
 use sq_config::{
-    ConfigType, FixedSetting, ListenerConfig, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, Settings,
-    TopicConfig, TopicKey, TopicOverrides, kafka_names,
+    ConfigType, FixedSetting, ListenerConfig, LogLevel, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR,
+    Settings, TopicConfig, TopicKey, TopicOverrides, kafka_names,
 };
+use sq_meta::internal::Scope;
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
-use super::admin::{BROKER, GROUP, Refusal, TOPIC, find_topic};
-use super::{short, text};
+use super::admin::{BROKER, BROKER_LOGGER, GROUP, Refusal, TOPIC, find_topic};
+use super::dynamic_configs::is_dynamic;
+use super::{overrides, short, text};
 use crate::broker::{BROKER_ID, Broker, Identity};
 use crate::topics::Topics;
+
+/// The whole log, and the crates that write to it.
+const LOGGERS: [&str; 11] = [
+    LogLevel::ROOT,
+    "sq_broker",
+    "sq_coordinator",
+    "sq_meta",
+    "sq_mirror",
+    "sq_partition",
+    "sq_remote",
+    "sq_replication",
+    "sq_roll",
+    "sq_security",
+    "sq_storage",
+];
 
 /// The source of a setting, with the protocol's numbering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,10 +44,17 @@ use crate::topics::Topics;
 pub(crate) enum Source {
     /// Set on the topic.
     Topic = 1,
+    /// Set at run time for this broker.
+    DynamicBroker = 2,
+    /// Set at run time for all brokers.
+    DynamicCluster = 3,
     /// In the broker's file.
     Broker = 4,
     /// Built in.
     Default = 5,
+    Logger = 6,
+    /// Set on the group.
+    Group = 8,
 }
 
 /// A setting in the response.
@@ -38,7 +63,7 @@ pub(crate) struct Described {
     pub(crate) name: &'static str,
     pub(crate) value: String,
     pub(crate) source: Source,
-    pub(super) read_only: bool,
+    pub(crate) read_only: bool,
     type_code: i8,
     pub(crate) documentation: &'static str,
     /// The value at each source, in order of precedence.
@@ -49,7 +74,13 @@ pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
-    if broker.topics.lacks_any(
+    if request
+        .resources
+        .iter()
+        .any(|r| is_dynamic(r.resource_type))
+    {
+        overrides::catch_up(broker).await;
+    } else if broker.topics.lacks_any(
         request
             .resources
             .iter()
@@ -113,6 +144,7 @@ fn describe<F: FileSystem>(
     resource: &DescribeConfigsResource,
 ) -> Result<Vec<Described>, Refusal> {
     let name = resource.resource_name.as_str();
+    let is_this_broker = name == broker.identity.broker_id.to_string();
     match resource.resource_type {
         TOPIC => {
             let name = TopicName::new(name)
@@ -124,15 +156,15 @@ fn describe<F: FileSystem>(
                 topic.replicas.wanted,
             ))
         }
-        // The empty name means cluster-wide settings, and there are none.
-        BROKER if name.is_empty() => Ok(Vec::new()),
-        BROKER if name == broker.identity.broker_id.to_string() => Ok(describe_broker(broker)),
-        BROKER => {
+        BROKER if name.is_empty() => Ok(describe_cluster(broker)),
+        BROKER if is_this_broker => Ok(describe_broker(broker)),
+        BROKER_LOGGER if is_this_broker => Ok(describe_loggers(broker)),
+        BROKER | BROKER_LOGGER => {
             let this = broker.identity.broker_id;
             let message = format!("broker {this} cannot describe another broker's settings");
             Err((ResponseError::InvalidRequest, message))
         }
-        GROUP => Ok(describe_rows(kafka_names::GROUP, &broker.settings)),
+        GROUP => Ok(describe_group(broker, name)),
         other => {
             let message = format!("resource type {other} is unsupported");
             Err((ResponseError::InvalidRequest, message))
@@ -146,10 +178,11 @@ pub(crate) fn describe_topic<F: FileSystem>(
     overrides: &TopicOverrides,
     factor: usize,
 ) -> Vec<Described> {
-    let defaults = &topics.defaults_in_force();
+    let layers = &topics.dynamic.layers();
     let own = TopicKey::ALL.into_iter();
     let own = own.map(|key| {
-        broker_key(key, defaults).for_topic(key.name(), overrides.get(key).map(|v| v.to_string()))
+        let set = overrides.get(key).map(|value| value.to_string());
+        broker_key(key, layers).inherited_by(key.name(), set, Source::Topic)
     });
     let options = FixedSetting::accepted().map(|option| {
         let set = overrides.option(option.name);
@@ -174,7 +207,10 @@ pub(crate) fn describe_topic<F: FileSystem>(
             default,
         );
         described.type_code = option.type_code();
-        described.for_topic(option.name, set.map(str::to_owned))
+        if option.name.starts_with("local.retention.") && topics.metadata().tiering().is_some() {
+            described = described.overridden(&format!("topic.{}", option.name), layers);
+        }
+        described.inherited_by(option.name, set.map(str::to_owned), Source::Topic)
     });
     let mut all: Vec<_> = own.chain(options).collect();
     all.sort_by_key(|described| described.name);
@@ -182,7 +218,7 @@ pub(crate) fn describe_topic<F: FileSystem>(
 }
 
 /// The broker setting that supplies a topic setting's default, under its Kafka name.
-fn broker_key(key: TopicKey, defaults: &TopicConfig) -> Described {
+fn broker_key(key: TopicKey, layers: &Layers) -> Described {
     let name = match key {
         TopicKey::MaxMessageBytes => "message.max.bytes",
         TopicKey::TimestampAfterMaxMs => "log.message.timestamp.after.max.ms",
@@ -192,7 +228,7 @@ fn broker_key(key: TopicKey, defaults: &TopicConfig) -> Described {
         TopicKey::SegmentMs => "log.roll.ms",
     };
     let built_in = TopicConfig::default().get(key).to_string();
-    let value = defaults.get(key).to_string();
+    let value = layers.configured.config.topic.get(key).to_string();
     setting(
         name,
         key.config_type(),
@@ -200,22 +236,77 @@ fn broker_key(key: TopicKey, defaults: &TopicConfig) -> Described {
         value,
         built_in,
     )
+    .overridden(&format!("topic.{}", key.name()), layers)
 }
 
-fn describe_rows(rows: &[kafka_names::Row], settings: &Settings) -> Vec<Described> {
+fn describe_rows(rows: &[kafka_names::Row], layers: &Layers) -> Vec<Described> {
     let built_in = Settings::default();
     rows.iter()
         .map(|&(name, kind, doc, value)| {
-            setting(name, kind, doc, value(settings), value(&built_in))
+            let described = setting(name, kind, doc, value(&layers.configured), value(&built_in));
+            match dynamic::broker_key(name) {
+                Ok(key) => described.overridden(key, layers),
+                Err(_) => described,
+            }
         })
         .collect()
 }
 
-fn describe_broker<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
-    let mut settings = broker.settings.clone();
-    settings.config.topic = broker.topics.defaults_in_force();
-    let mut all = Vec::from(TopicKey::ALL.map(|key| broker_key(key, &settings.config.topic)));
-    all.extend(describe_rows(kafka_names::BROKER, &settings));
+/// As in Kafka, only what is set for all brokers.
+fn describe_cluster<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
+    let mut all = describe_broker(broker);
+    let state = broker.meta.state();
+    // Also what this broker has skipped, since others may have taken it.
+    let stored = state.overrides().of(&Scope::Cluster);
+    all.retain_mut(|described| {
+        let Some(value) = dynamic::find(described.name).and_then(|key| stored.get(key)) else {
+            return false;
+        };
+        described.synonyms.clear();
+        described.set(Some(value.clone()), Source::DynamicCluster);
+        true
+    });
+    all
+}
+
+fn describe_group<F: FileSystem>(broker: &Broker<F>, id: &str) -> Vec<Described> {
+    let (state, layers) = (broker.meta.state(), broker.topics.dynamic.layers());
+    let own = state.overrides().of(&Scope::Group(id.to_owned()));
+    let defaults = describe_rows(kafka_names::GROUP, &layers).into_iter();
+    let described = defaults.map(|default| {
+        let set = dynamic::find(default.name).and_then(|key| own.get(key));
+        let name = default.name.trim_start_matches("group.");
+        default.inherited_by(name, set.cloned(), Source::Group)
+    });
+    described.collect()
+}
+
+/// Kafka's tool changes only the loggers that are listed.
+fn describe_loggers<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
+    let level = broker.setting(|s| s.log_level.clone()).unwrap_or_default();
+    let described = LOGGERS.into_iter().map(|name| {
+        let value = level.of(name).to_ascii_uppercase();
+        let documentation = "The level of this part of the log.";
+        let mut logger = setting(
+            name,
+            ConfigType::String,
+            documentation,
+            value.clone(),
+            value,
+        );
+        (logger.source, logger.read_only) = (Source::Logger, false);
+        logger.synonyms.clear();
+        logger
+    });
+    described.collect()
+}
+
+pub(crate) fn describe_broker<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
+    let layers = &broker.topics.dynamic.layers();
+    let mut all = Vec::from(TopicKey::ALL.map(|key| broker_key(key, layers)));
+    for rows in [kafka_names::BROKER, kafka_names::GROUP, kafka_names::OWN] {
+        all.extend(describe_rows(rows, layers));
+    }
     let Identity { broker_id, .. } = &broker.identity;
     all.extend(["broker.id", "node.id"].map(|name| {
         setting(
@@ -311,14 +402,26 @@ fn setting(
 }
 
 impl Described {
-    /// The writable topic setting that has `self` as its default.
-    fn for_topic(mut self, name: &'static str, value: Option<String>) -> Self {
-        (self.name, self.read_only) = (name, false);
+    /// Puts a value, if there is one, before those that it has.
+    fn set(&mut self, value: Option<String>, source: Source) {
         if let Some(value) = value {
-            self.synonyms
-                .insert(0, (name, value.clone(), Source::Topic));
-            (self.value, self.source) = (value, Source::Topic);
+            self.synonyms.insert(0, (self.name, value.clone(), source));
+            (self.value, self.source) = (value, source);
         }
+    }
+
+    /// The dynamic setting that has `self` as its configured value.
+    fn overridden(mut self, key: &str, layers: &Layers) -> Self {
+        self.read_only = false;
+        self.set(layers.cluster.get(key).cloned(), Source::DynamicCluster);
+        self.set(layers.broker.get(key).cloned(), Source::DynamicBroker);
+        self
+    }
+
+    /// The writable setting of a topic or group that has `self` as its default.
+    fn inherited_by(mut self, name: &'static str, value: Option<String>, source: Source) -> Self {
+        (self.name, self.read_only) = (name, false);
+        self.set(value, source);
         self
     }
 

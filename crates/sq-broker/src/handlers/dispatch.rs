@@ -3,9 +3,7 @@
 use std::ops::Deref;
 use std::pin::Pin;
 
-use kafka_protocol::messages::{
-    DescribeClientQuotasResponse, ListPartitionReassignmentsResponse, ProduceRequest,
-};
+use kafka_protocol::messages::{ListPartitionReassignmentsResponse, ProduceRequest};
 use sq_protocol::table::{AnyRequest as R, AnyResponse, ApiId};
 use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
@@ -18,8 +16,9 @@ use super::{
     Caller, Produced, RequestContext, Sender, alter_configs, api_versions, cluster_admin,
     create_partitions, create_topics, delete_records, delete_topics, describe_cluster,
     describe_configs, describe_log_dirs, describe_quorum, describe_rolls,
-    describe_topic_partitions, elect_leaders, fetch, find_coordinator, group, list_offsets,
-    metadata, offset_for_leader_epoch, produce, transaction,
+    describe_topic_partitions, elect_leaders, fetch, find_coordinator, group,
+    list_config_resources, list_offsets, metadata, offset_for_leader_epoch, produce, quotas,
+    transaction,
 };
 use crate::broker::Broker;
 
@@ -99,8 +98,13 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
             let (caller, memory) = (caller(), context.memory);
             Started::Concurrent(Box::pin(async move {
                 let authorizer = || Authorizer::new(&broker.security, &context.session);
+                let client = fetch::Client {
+                    meter: context.meter.as_deref(),
+                    listener: context.session.listener.as_deref(),
+                };
+                let client = (&caller, client);
                 let (response, memory) =
-                    fetch::handle(&broker, &caller, (version, r), memory, authorizer).await;
+                    fetch::handle(&broker, client, (version, r), memory, authorizer).await;
                 (response.into(), memory)
             }))
         }
@@ -130,7 +134,10 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
             );
             ready(api_versions::with_features(response, version, level))
         }
-        R::Metadata(r) => in_turn!(metadata::handle(&broker, &context.session, version, r)),
+        R::Metadata(r) => in_turn!({
+            let quota = context.mutations(ApiId::Metadata);
+            metadata::handle(&broker, &context.session, version, r, quota)
+        }),
         R::FindCoordinator(r) => concurrent!(find_coordinator::handle(
             &broker,
             context.listener(),
@@ -148,19 +155,30 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         R::DescribeUserScramCredentials(r) => later!(users::describe(&broker, &r)),
         R::DescribeAcls(r) => later!(acls::describe(&broker, r)),
 
-        // Cluster administration. sq has no quotas, and it moves segments rather than partitions.
+        // Cluster administration. sq moves segments rather than partitions.
         R::DescribeQuorum(r) => in_order!(describe_quorum::handle(&broker, version, &r)),
-        R::DescribeClientQuotas(_) => ready(no_quotas()),
+        R::DescribeClientQuotas(r) => later!(quotas::describe(&broker, &r)),
+        R::AlterClientQuotas(r) => in_order!(quotas::alter(&broker, by, &r)),
         R::ListPartitionReassignments(_) => ready(no_reassignments()),
         R::ClusterAdmin(r) => later!(cluster_admin::handle(&broker, &r)),
 
         // Topic administration.
-        R::CreateTopics(r) => in_order!(create_topics::handle(&broker, r)),
-        R::DeleteTopics(r) => in_order!(delete_topics::handle(&broker, version, r)),
-        R::CreatePartitions(r) => in_order!(create_partitions::handle(&broker, r)),
-        R::AlterConfigs(r) => in_order!(alter_configs::replace(&broker, r)),
-        R::IncrementalAlterConfigs(r) => in_order!(alter_configs::incremental(&broker, r)),
+        R::CreateTopics(r) => {
+            let quota = context.mutations(ApiId::CreateTopics);
+            in_order!(create_topics::handle(&broker, r, quota))
+        }
+        R::DeleteTopics(r) => {
+            let quota = context.mutations(ApiId::DeleteTopics);
+            in_order!(delete_topics::handle(&broker, version, r, quota))
+        }
+        R::CreatePartitions(r) => {
+            let quota = context.mutations(ApiId::CreatePartitions);
+            in_order!(create_partitions::handle(&broker, r, quota))
+        }
+        R::AlterConfigs(r) => in_order!(alter_configs::replace(&broker, by, r)),
+        R::IncrementalAlterConfigs(r) => in_order!(alter_configs::incremental(&broker, by, r)),
         R::DescribeConfigs(r) => in_turn!(describe_configs::handle(&broker, r)),
+        R::ListConfigResources(r) => later!(list_config_resources::handle(&broker, version, &r)),
         R::DescribeRolls(r) => in_turn!(describe_rolls::handle(&broker, &r)),
         R::ElectLeaders(r) => later!(elect_leaders::handle(&broker, &context, r)),
         R::DescribeLogDirs(r) => later!(describe_log_dirs::handle(&broker, r)),
@@ -237,6 +255,8 @@ pub(crate) const fn is_served_in_isolation(api: ApiId) -> bool {
         | A::ListPartitionReassignments
         | A::OffsetDelete
         | A::DescribeClientQuotas
+        | A::AlterClientQuotas
+        | A::ListConfigResources
         | A::DescribeUserScramCredentials
         | A::AlterUserScramCredentials
         | A::DescribeQuorum
@@ -260,12 +280,6 @@ pub(super) async fn queue_batches<F: FileSystem>(
     let now = broker.clock.now();
     let permit = broker.in_place.try_acquire(sender.peer, now, may_flush);
     produce::begin(broker, version, request, memory, permit, stop).await
-}
-
-fn no_quotas() -> DescribeClientQuotasResponse {
-    DescribeClientQuotasResponse::default()
-        .with_error_message(None)
-        .with_entries(Some(Vec::new()))
 }
 
 fn no_reassignments() -> ListPartitionReassignmentsResponse {

@@ -23,6 +23,8 @@ pub(crate) fn as_listing(api: ApiId, request: &R) -> Option<Listing> {
         | R::DescribeRolls(_)
         | R::DescribeTopicPartitions(_)
         | R::DescribeAcls(_)
+        | R::DescribeClientQuotas(_)
+        | R::ListConfigResources(_)
         | R::DescribeUserScramCredentials(_) => Some(Listing::Admin),
         R::ListTransactions(_)
         | R::DescribeTransactions(_)

@@ -20,6 +20,7 @@ use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use uuid::Uuid;
 
+use super::context::Mutations;
 use super::{operations, text};
 use crate::broker::Broker;
 use crate::cluster::coverage::CoverageCache;
@@ -43,8 +44,9 @@ pub(super) async fn handle<F: FileSystem>(
     session: &Session,
     version: i16,
     request: MetadataRequest,
+    quota: Mutations<'_>,
 ) -> MetadataResponse {
-    let creates = broker.config.auto_create_topics
+    let creates = broker.setting(|settings| settings.config.auto_create_topics)
         && (version < AUTO_CREATE_FLAG_SINCE || request.allow_auto_topic_creation);
     if broker.topics.is_clustered()
         && (!creates || broker.settings.security.authorization)
@@ -76,7 +78,7 @@ pub(super) async fn handle<F: FileSystem>(
                         .name
                         .as_ref()
                         .is_some_and(|name| broker.may_auto_create(session, name));
-                topics.push(one(broker, topic, creates).await);
+                topics.push(one(broker, topic, creates.then_some(quota)).await);
             }
             topics
         }
@@ -165,7 +167,7 @@ fn all<F: FileSystem>(broker: &Broker<F>) -> Vec<MetadataResponseTopic> {
 async fn one<F: FileSystem>(
     broker: &Broker<F>,
     asked: MetadataRequestTopic,
-    creates: bool,
+    creates: Option<Mutations<'_>>,
 ) -> MetadataResponseTopic {
     let failed = |error: ResponseError, name: Option<WireName>, id: Uuid| {
         MetadataResponseTopic::default()
@@ -189,7 +191,7 @@ async fn one<F: FileSystem>(
 async fn find_or_create<F: FileSystem>(
     broker: &Broker<F>,
     name: &str,
-    creates: bool,
+    creates: Option<Mutations<'_>>,
 ) -> Result<Arc<Topic<F>>, ResponseError> {
     let served = || broker.topics.current().by_name(name).map(Arc::clone);
     let mut topic = served();
@@ -202,10 +204,11 @@ async fn find_or_create<F: FileSystem>(
         return Ok(topic);
     }
     let name = TopicName::new(name).map_err(|_| ResponseError::InvalidTopicException)?;
-    if !creates {
-        return Err(ResponseError::UnknownTopicOrPartition);
-    }
-    let partitions = broker.config.default_partitions;
+    let quota = creates.ok_or(ResponseError::UnknownTopicOrPartition)?;
+    let partitions = broker.setting(|settings| settings.config.default_partitions);
+    // Every client retries after this error.
+    let charged = quota.charge(partitions as usize);
+    charged.map_err(|_| ResponseError::LeaderNotAvailable)?;
     let new = NewTopic {
         name: name.clone(),
         partitions,

@@ -162,8 +162,14 @@ impl Machine {
             .with_min_bytes(1)
             .with_topics(vec![topic]);
         let (caller, memory) = (self.caller(), MemoryPermit::nothing());
-        let (response, _) =
-            super::fetch::handle(&self.broker, &caller, (12, request), memory, || None).await;
+        let (response, _) = super::fetch::handle(
+            &self.broker,
+            (&caller, super::fetch::Client::default()),
+            (12, request),
+            memory,
+            || None,
+        )
+        .await;
         response.response.topics[0].partitions[0].error_code
     }
 

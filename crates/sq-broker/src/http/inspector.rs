@@ -22,8 +22,9 @@ use tokio::sync::Semaphore;
 use super::health::ClusterView;
 use super::scan::{SEARCH_TIMEOUT, Scanner};
 use super::search::Search;
-use super::transactions;
+use super::{clients, transactions};
 use crate::broker::Broker;
+use crate::handlers::describe_configs::{Described, describe_broker};
 use crate::metrics::throughput::Traffic;
 use crate::metrics::{micros, trigger_name};
 
@@ -69,6 +70,10 @@ pub(super) enum Query {
     Search(Search),
     /// A question of a mirror on the other broker.
     Mirror(sq_mirror::Query),
+    /// Its busiest clients that match this filter.
+    Clients(String),
+    /// Its settings.
+    Settings,
 }
 
 impl Query {
@@ -263,6 +268,8 @@ impl<F: FileSystem> Inspector<F> {
             }
             Query::Throughput(topic) => encode(&self.local_throughput(topic.as_deref())),
             Query::Transactions(filter) => encode(&transactions::list(&*self.broker, filter).await),
+            Query::Clients(filter) => encode(&clients::list(&self.broker.quotas, &filter)),
+            Query::Settings => encode(&setting_rows(describe_broker(&self.broker))),
             Query::Mirror(query) => self.broker.mirrors.answer(query).await,
             Query::Search(search) => encode(&self.scanner.search(&*self.broker, search).await),
         })
@@ -389,6 +396,21 @@ impl<F: FileSystem> Inspector<F> {
             "latency": latency,
         }))
     }
+}
+
+/// Those that were set come first.
+pub(super) fn setting_rows(mut all: Vec<Described>) -> Value {
+    all.sort_by_key(|setting| setting.source as i8);
+    let rows = all.iter().map(|setting| {
+        json!({
+            "name": setting.name,
+            "value": setting.value,
+            "source": format!("{:?}", setting.source),
+            "is_read_only": setting.read_only,
+            "documentation": setting.documentation,
+        })
+    });
+    rows.collect()
 }
 
 fn roll(record: &RollRecord) -> Value {

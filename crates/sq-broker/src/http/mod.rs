@@ -5,6 +5,7 @@
 //! records are browsed.
 
 mod browse;
+mod clients;
 mod health;
 mod inspector;
 mod listener;

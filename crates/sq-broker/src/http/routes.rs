@@ -33,7 +33,7 @@ const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 const CONTENT_POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-const ASSETS: [(&str, &str, &str); 11] = [
+const ASSETS: [(&str, &str, &str); 12] = [
     (
         "/",
         "text/html; charset=utf-8",
@@ -48,6 +48,11 @@ const ASSETS: [(&str, &str, &str); 11] = [
     ("/admin.js", JAVASCRIPT, include_str!("console/admin.js")),
     ("/app.js", JAVASCRIPT, include_str!("console/app.js")),
     ("/charts.js", JAVASCRIPT, include_str!("console/charts.js")),
+    (
+        "/clients.js",
+        JAVASCRIPT,
+        include_str!("console/clients.js"),
+    ),
     (
         "/mirrors.js",
         JAVASCRIPT,

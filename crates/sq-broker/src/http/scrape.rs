@@ -1,5 +1,7 @@
 //! `/metrics`: the recorded metrics, and gauges read from the broker's state.
 
+mod clients;
+
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -50,6 +52,10 @@ pub(super) async fn collect<F: FileSystem>(
         omitted: 0,
     };
     scrape.broker();
+    scrape.connections();
+    if viewer.sees_cluster() {
+        scrape.clients();
+    }
     scrape.journal();
     scrape.partitions();
     scrape.balancing();
@@ -108,11 +114,6 @@ impl<F: FileSystem> Scrape<'_, F> {
         if let Some(metrics) = &broker.metrics {
             metrics.export(out);
         }
-        out.gauge(
-            "max_connections",
-            "The limit on client connections",
-            broker.config.limits.max_connections,
-        );
         out.counter(
             "authentication_failures",
             "Failed logins",

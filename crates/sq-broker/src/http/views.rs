@@ -1,6 +1,7 @@
 //! The JSON behind each console page. It is private to the console and may change in any release.
 
 mod admin;
+mod clients;
 mod mirrors;
 mod topic;
 
@@ -86,6 +87,9 @@ impl<'a, F: FileSystem> View<'a, F> {
             }
             "transactions" => self.transactions().await,
             "mirrors" => self.mirrors().await,
+            "clients" => self.clients().await,
+            "quotas" => self.quotas(),
+            "config" => self.config().await,
             "users" => self.users(),
             "acls" => self.acls(),
             _ => return None,

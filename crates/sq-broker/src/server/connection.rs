@@ -7,7 +7,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -18,12 +18,14 @@ use sq_security::{Principal, Session};
 use sq_sim::FileSystem;
 use sq_util::budget::{Budget, MemoryPermit};
 use sq_util::request_memory::SMALL_BYTES;
+use sq_util::work_timer::WorkTimer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use super::lease::{Admission, Expiry, Lease};
 use super::listing::Repeatable;
 use super::login::{self, LoginEnv, LoginError, Renewal};
+use super::metering::Metering;
 use super::reply::{PendingResponse, Reply, ReplyError, Responder};
 use super::response_queue::{InFlight, RequestPermits, ResponseQueue};
 use super::timeouts::ProgressTimeout;
@@ -31,6 +33,7 @@ use crate::broker::Broker;
 use crate::handlers::authorize::{self, Verdict};
 use crate::handlers::{self, Authorizer, Caller, FetchCursor, ReadAhead, RequestContext, Started};
 use crate::metrics::{Metrics, RequestStart};
+use crate::quota::Activity;
 
 /// The maximum requests in flight per connection.
 const MAX_IN_FLIGHT: usize = 256;
@@ -160,6 +163,7 @@ pub(super) struct Connection<F: FileSystem> {
     /// Bytes of this connection's requests in flight.
     memory: Budget,
     responses: ResponseQueue<F>,
+    metering: Metering,
 }
 
 /// Serves one Kafka connection over any byte stream, until it ends or `stop` turns true.
@@ -173,21 +177,16 @@ pub async fn serve_connection<F: FileSystem>(
     writer: impl AsyncWrite + Unpin,
     stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    Box::pin(serve(
-        broker,
-        Session::anonymous(peer),
-        reader,
-        writer,
-        stop,
-    ))
-    .await
-    .map_err(io::Error::other)
+    let activity = Activity::new(broker.clock.now());
+    let client = (Session::anonymous(peer), &*activity);
+    let served = Box::pin(serve(broker, client, reader, writer, stop)).await;
+    served.map_err(io::Error::other)
 }
 
 /// Serves a connection until the client closes it, an error occurs or the broker stops.
 pub(super) async fn serve<F, R, W>(
     broker: &Arc<Broker<F>>,
-    mut session: Session,
+    (mut session, activity): (Session, &Activity),
     mut reader: R,
     mut writer: W,
     mut stop: watch::Receiver<bool>,
@@ -202,7 +201,7 @@ where
     if !session.requires_sasl {
         let (connection, _open) = (Connection::new(broker, session, Expiry::default()), track());
         return connection
-            .run(&mut reader, &mut writer, &mut buffer, stop)
+            .run((&mut reader, &mut writer), &mut buffer, activity, stop)
             .await
             .map(drop);
     }
@@ -224,7 +223,8 @@ where
         open.get_or_insert_with(track);
         let connection = Connection::new(broker, session.clone(), expiry);
         let (close, closing) = watch::channel(false);
-        let running = Box::pin(connection.run(&mut reader, &mut writer, &mut buffer, closing));
+        let stream = (&mut reader, &mut writer);
+        let running = Box::pin(connection.run(stream, &mut buffer, activity, closing));
         let revoked = broker.security.revoked(&grant);
         let Some(handshake) = connection
             .supervise(running, revoked, &close, &mut stop)
@@ -253,6 +253,7 @@ impl<F: FileSystem> Connection<F> {
             ahead: Arc::default(),
             memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
             responses: ResponseQueue::new(MAX_IN_FLIGHT),
+            metering: Metering::default(),
         }
     }
 
@@ -286,13 +287,13 @@ impl<F: FileSystem> Connection<F> {
     /// Serves requests until the reader ends, and sends all their responses.
     async fn run(
         &self,
-        reader: impl AsyncRead + Unpin,
-        writer: impl AsyncWrite + Unpin,
+        (reader, writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
         buffer: &mut BytesMut,
+        activity: &Activity,
         stop: watch::Receiver<bool>,
     ) -> Ended {
         let reading = async {
-            let outcome = self.read_all(reader, buffer, stop).await;
+            let outcome = self.read_all(reader, buffer, activity, stop).await;
             if !matches!(outcome, Ok(Some(_))) {
                 // No more requests will arrive, so waiting fetches respond at once.
                 self.respond_now.send_replace(true);
@@ -303,7 +304,7 @@ impl<F: FileSystem> Connection<F> {
         let mut reading = std::pin::pin!(reading);
         let mut writing = std::pin::pin!(self.write_all(writer));
         let mut read = None;
-        std::future::poll_fn(|context| {
+        let mut poll = |context: &mut Context<'_>| {
             loop {
                 let seen = self.responses.changes();
                 if let Poll::Ready(written) = writing.as_mut().poll(context) {
@@ -319,6 +320,13 @@ impl<F: FileSystem> Connection<F> {
                     return Poll::Pending;
                 }
             }
+        };
+        std::future::poll_fn(|context| {
+            let polled = WorkTimer::time(self.metering.timer().as_ref(), || poll(context));
+            if self.responses.is_settled() {
+                activity.settle(|| self.broker.clock.now());
+            }
+            polled
         })
         .await
     }
@@ -327,10 +335,12 @@ impl<F: FileSystem> Connection<F> {
         &self,
         mut reader: R,
         buffer: &mut BytesMut,
+        activity: &Activity,
         mut stop: watch::Receiver<bool>,
     ) -> Ended {
         let mut unpipelined_requests = 0_u32;
         loop {
+            activity.set_answering();
             let next = tokio::select! {
                 biased;
                 // An error means that the stop sender was dropped.
@@ -338,6 +348,7 @@ impl<F: FileSystem> Connection<F> {
                 next = self.next_length(&mut reader, buffer) => next?,
             };
             let Some(length) = next else { return Ok(None) };
+            activity.set_reading();
             let mut arrived = tokio::select! {
                 biased;
                 arrived = self.read_request(&mut reader, buffer, length) => arrived?,
@@ -420,6 +431,14 @@ impl<F: FileSystem> Connection<F> {
         let mut bytes = MemoryPermit::nothing();
         let mut part = length.min(SMALL_BYTES);
         self.part(reader, buffer, (length, part), &bytes).await?;
+        let client = (&*self.broker.quotas, &self.session.principal);
+        let start = (
+            buffer
+                .get(frame::LENGTH_PREFIX..frame::LENGTH_PREFIX + part)
+                .unwrap_or_default(),
+            length,
+        );
+        self.metering.admit(client, start, clock.now()).await;
         while part < length {
             part = length.min(part * frame::TRUST);
             node.grow(clock, &mut bytes, part, length).await;
@@ -508,7 +527,12 @@ impl<F: FileSystem> Connection<F> {
             }
             None => Verdict::Allow,
         };
-        let mut responder = Responder { head, filter: None };
+        let meter = self.metering.current();
+        let mut responder = Responder {
+            head,
+            filter: None,
+            meter: meter.clone(),
+        };
         match verdict {
             Verdict::Allow => {}
             Verdict::Filter(filter) => responder.filter = Some(filter),
@@ -523,7 +547,9 @@ impl<F: FileSystem> Connection<F> {
             version: head.version,
             client_id: header.client_id.unwrap_or_default(),
             session: Arc::clone(&self.session),
-            is_closed_loop,
+            // A sync on this thread would count as request time.
+            is_closed_loop: is_closed_loop && meter.as_ref().is_none_or(|m| m.timer().is_none()),
+            meter,
             respond_now: self.respond_now.subscribe(),
             memory,
         };

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use super::connection::{self, ConnectionError};
 use crate::broker::Broker;
+use crate::quota::Activity;
 
 /// The maximum reads, of up to 16 KiB each, that discard unread input at close.
 const MAX_DISCARDS: usize = 1024;
@@ -54,7 +55,7 @@ impl Endpoint {
         &self,
         broker: &Arc<Broker<F>>,
         stream: TcpStream,
-        peer: SocketAddr,
+        (peer, activity): (SocketAddr, &Activity),
         stop: watch::Receiver<bool>,
     ) {
         // A response is one write, so Nagle's algorithm would only delay it.
@@ -63,10 +64,11 @@ impl Endpoint {
         }
         let session = self.session(peer);
         let outcome = if let Some(acceptor) = &self.tls {
-            Box::pin(self.serve_tls(broker, acceptor, stream, session, stop)).await
+            Box::pin(self.serve_tls(broker, acceptor, stream, (session, activity), stop)).await
         } else {
             let (mut reader, mut writer) = stream.into_split();
-            let outcome = serve_halves(broker, session, &mut reader, &mut writer, stop).await;
+            let outcome =
+                serve_halves(broker, (session, activity), &mut reader, &mut writer, stop).await;
             drop(writer);
             outcome.inspect(|()| discard_unread(reader.as_ref()))
         };
@@ -78,7 +80,7 @@ impl Endpoint {
         broker: &Arc<Broker<F>>,
         acceptor: &Acceptor,
         stream: TcpStream,
-        mut session: Session,
+        (mut session, activity): (Session, &Activity),
         mut stop: watch::Receiver<bool>,
     ) -> Result<(), ConnectionError> {
         let accepted = tokio::select! {
@@ -101,7 +103,7 @@ impl Endpoint {
         };
         let outcome = {
             let (mut reader, mut writer) = tokio::io::split(&mut stream);
-            serve_halves(broker, session, &mut reader, &mut writer, stop).await
+            serve_halves(broker, (session, activity), &mut reader, &mut writer, stop).await
         };
         tokio::select! {
             biased;
@@ -115,12 +117,12 @@ impl Endpoint {
 /// Plaintext and TLS connections share one compiled copy of the connection loop.
 fn serve_halves<'a, F: FileSystem>(
     broker: &'a Arc<Broker<F>>,
-    session: Session,
+    client: (Session, &'a Activity),
     reader: &'a mut (dyn AsyncRead + Send + Unpin),
     writer: &'a mut (dyn AsyncWrite + Send + Unpin),
     stop: watch::Receiver<bool>,
 ) -> impl Future<Output = Result<(), ConnectionError>> {
-    connection::serve(broker, session, reader, writer, stop)
+    connection::serve(broker, client, reader, writer, stop)
 }
 
 pub(super) async fn handshake(

@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use sq_config::{ClientAuth, HostPort, ListenerConfig, Settings};
 use sq_security::tls::Acceptor;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::{Clock, FileSystem, Instant};
 use sq_util::log_throttle::LogThrottle;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::endpoint::Endpoint;
 use crate::broker::Broker;
+use crate::quota::Balance;
 
 /// The pause after a failed accept, usually for lack of file descriptors.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -95,16 +96,15 @@ impl Server {
         broker: Arc<Broker<F>>,
         mut stop: watch::Receiver<bool>,
     ) -> usize {
-        let slots = Arc::new(Semaphore::new(broker.config.limits.max_connections));
         let mut connections = JoinSet::new();
-        let (failures, refusals) = (LogThrottle::default(), LogThrottle::default());
+        let (failures, mut pace) = (LogThrottle::default(), AcceptRate::default());
         loop {
             let (accepted, endpoint) = tokio::select! {
                 biased;
                 // An error means that the stop sender was dropped.
                 _ = stop.wait_for(|stop| *stop) => break,
                 Some(_) = connections.join_next(), if !connections.is_empty() => continue,
-                accepted = self.accept() => accepted,
+                accepted = async { pace.wait(&*broker.clock).await; self.accept().await } => accepted,
             };
             let (stream, peer) = match accepted {
                 Ok(accepted) => accepted,
@@ -116,18 +116,19 @@ impl Server {
                     continue;
                 }
             };
-            let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else {
-                if let Some(left_out) = refusals.should_log(broker.clock.now()) {
-                    let most = broker.config.limits.max_connections;
-                    tracing::warn!(%peer, most, left_out, "connection refused: limits.max_connections is reached");
-                }
+            let layers = broker.topics.dynamic.layers();
+            pace.count(layers.effective.connections.rate, broker.clock.now());
+            let Some(slot) = broker.quotas.open(peer.ip(), &layers.effective) else {
                 continue;
             };
-            let (broker, stop) = (Arc::clone(&broker), stop.clone());
-            connections.spawn(sq_sim::task::boxed(async move {
-                let _slot = slot;
-                endpoint.serve(&broker, stream, peer, stop).await;
+            let (broker, stop, activity) = (broker.clone(), stop.clone(), slot.activity.clone());
+            let task = connections.spawn(sq_sim::task::boxed(async move {
+                if broker.quotas.pace(&slot).await {
+                    let client = (peer, &*slot.activity);
+                    endpoint.serve(&broker, stream, client, stop).await;
+                }
             }));
+            let _ = activity.task.set(task);
         }
         drop(self.listeners);
         let drained = async { while connections.join_next().await.is_some() {} };
@@ -154,6 +155,28 @@ impl Server {
             Poll::Pending
         })
         .await
+    }
+}
+
+/// `limits.max_connection_rate` and its balance. Connections over it wait in the listen backlog.
+#[derive(Default)]
+struct AcceptRate(Option<(u32, Balance)>);
+
+impl AcceptRate {
+    fn count(&mut self, rate: Option<u32>, now: Instant) {
+        self.0 = rate.map(|rate| {
+            let kept = self.0.filter(|(old, _)| *old == rate);
+            let (_, mut balance) = kept.unwrap_or((rate, Balance::full(rate.into(), now)));
+            balance.charge(1.0, now);
+            (rate, balance)
+        });
+    }
+
+    async fn wait(&self, clock: &dyn Clock) {
+        let debt = self.0.map(|(_, balance)| balance.debt(clock.now()));
+        if let Some(debt) = debt.filter(|debt| !debt.is_zero()) {
+            clock.sleep(debt).await;
+        }
     }
 }
 

@@ -1,7 +1,8 @@
 //! The SASL exchange that precedes all other requests on a SASL listener, and renews a [`Lease`].
 //!
 //! 1. The client may send `ApiVersions`, and then names a mechanism in `SaslHandshake`.
-//! 2. It proves its password with one token (PLAIN) or two (SCRAM). The broker answers each.
+//! 2. It proves its password with one token (PLAIN) or two (SCRAM), or sends that of an OAuth issuer. The broker
+//!    answers each.
 //! 3. The last answer carries the session's lifetime. After a failure the connection is closed.
 
 use std::io;
@@ -14,6 +15,8 @@ use sq_config::SecuritySettings;
 use sq_protocol::message::{RequestError, RequestFrame, RequestHead, UnencodableResponse};
 use sq_protocol::table::{AnyRequest, AnyResponse, ApiId};
 use sq_protocol::{FrameError, ResponseError};
+use sq_security::oauth::TokenError;
+use sq_security::sasl::bearer::{ClientMessage, MAX_MESSAGE_BYTES, REFUSAL};
 use sq_security::sasl::scram::{ScramHash, new_nonce};
 use sq_security::sasl::server::{ClientFirst, INVALID_CREDENTIALS, parse_plain};
 use sq_security::{Grant, Mechanism, SaslError, Security, Session};
@@ -54,6 +57,9 @@ pub(super) enum LoginError {
     Timeout,
     #[error(transparent)]
     Rejected(#[from] SaslError),
+    /// Clients try again after a closed connection, but many give up after a refusal.
+    #[error("cannot check a token, because the OAuth issuer's keys have not been read yet")]
+    NoKeys,
     #[error("closed before authentication")]
     Closed,
 }
@@ -152,8 +158,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
             None => (self.negotiate().await?, None),
         };
         let mechanism = self.handshake(handshake).await?;
+        let mut lifetime = self.env.settings.session_lifetime;
         let (grant, last_token) = match ScramHash::of(mechanism) {
             Some(hash) => self.scram(mechanism, hash).await?,
+            None if mechanism == Mechanism::OAuthBearer => {
+                let (grant, left) = Box::pin(self.bearer()).await?;
+                if lifetime.is_zero() || left < lifetime {
+                    lifetime = left;
+                }
+                (grant, String::new())
+            }
             None => (self.plain().await?, String::new()),
         };
         if previous.is_some_and(|old| old.user != grant.user || old.mechanism != mechanism) {
@@ -163,16 +177,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
         if !self.env.security.is_current(&grant) {
             return Err(INVALID_CREDENTIALS.into());
         }
-        let lifetime = self.env.settings.session_lifetime;
-        self.write_token(&last_token, lifetime).await?;
+        // Before the write, so that a client cannot prolong its session by reading slowly.
         let expiry = Expiry::after(lifetime, self.env.clock.now());
+        self.write_token(&last_token, lifetime).await?;
         Ok(Lease { grant, expiry })
     }
 
     /// Answers `ApiVersions` requests, and returns the handshake that follows them.
     async fn negotiate(&mut self) -> Result<RequestFrame, LoginError> {
         for _ in 0..MAX_NEGOTIATION_REQUESTS {
-            let frame = self.read_frame().await?;
+            let frame = self.read_frame(MAX_FRAME_BYTES).await?;
             if is_for(ApiId::SaslHandshake, &frame) {
                 return Ok(RequestFrame::new(frame)?);
             }
@@ -203,11 +217,31 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
     }
 
     async fn plain(&mut self) -> Result<Grant, LoginError> {
-        let token = self.read_token().await?;
+        let token = self.read_token(MAX_FRAME_BYTES).await?;
         let (user, password) = parse_plain(&token)?;
         user.clone_into(&mut self.user);
         let grant = self.env.security.verify(user, password).await;
         Ok(grant.ok_or(INVALID_CREDENTIALS)?)
+    }
+
+    /// Also returns the time until the token expires.
+    async fn bearer(&mut self) -> Result<(Grant, Duration), LoginError> {
+        let message = self.read_token(MAX_FRAME_BYTES + MAX_MESSAGE_BYTES).await?;
+        let message = ClientMessage::parse(&message)?;
+        match self.env.security.verify_token(message.token).await {
+            Ok((grant, lifetime)) => {
+                message.check_user(&grant.user)?;
+                Ok((grant, lifetime))
+            }
+            Err(TokenError::NoKeys) => Err(LoginError::NoKeys),
+            Err(TokenError::Invalid(error)) => {
+                // Some clients leave instead of acknowledging the refusal. It is counted either way.
+                if self.write_token(REFUSAL, Duration::ZERO).await.is_ok() {
+                    let _ = self.read_token(MAX_FRAME_BYTES).await;
+                }
+                Err(error.into())
+            }
+        }
     }
 
     /// Also returns the server's last token.
@@ -216,18 +250,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
         mechanism: Mechanism,
         hash: ScramHash,
     ) -> Result<(Grant, String), LoginError> {
-        let token = self.read_token().await?;
+        let token = self.read_token(MAX_FRAME_BYTES).await?;
         let first = ClientFirst::parse(&token)?;
         self.user.clone_from(&first.user);
         let grant = self.env.security.claim(&first.user, mechanism).await;
         let challenge = first.challenge(hash, grant.credential.clone(), &new_nonce()?);
         self.write_token(&challenge.message, Duration::ZERO).await?;
-        let signature = challenge.verify(&self.read_token().await?)?;
+        let signature = challenge.verify(&self.read_token(MAX_FRAME_BYTES).await?)?;
         Ok((grant, signature))
     }
 
-    async fn read_token(&mut self) -> Result<Bytes, LoginError> {
-        let frame = self.read_frame().await?;
+    async fn read_token(&mut self, max_bytes: usize) -> Result<Bytes, LoginError> {
+        let frame = self.read_frame(max_bytes).await?;
         if !self.is_framed {
             return Ok(frame);
         }
@@ -257,8 +291,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
         Ok(self.stream.flush().await?)
     }
 
-    async fn read_frame(&mut self) -> Result<Bytes, LoginError> {
-        sq_protocol::read_frame(&mut self.stream, self.buffer, MAX_FRAME_BYTES)
+    async fn read_frame(&mut self, max_bytes: usize) -> Result<Bytes, LoginError> {
+        sq_protocol::read_frame(&mut self.stream, self.buffer, max_bytes)
             .await?
             .ok_or(LoginError::Closed)
     }

@@ -8,6 +8,9 @@ mod listing;
 mod login;
 #[cfg(test)]
 mod memory_tests;
+mod metering;
+#[cfg(test)]
+mod quota_tests;
 mod reply;
 mod response_queue;
 mod timeouts;

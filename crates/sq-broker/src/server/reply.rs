@@ -1,15 +1,20 @@
 //! Pending and encoded responses.
 
+use std::sync::Arc;
+use std::task::Context;
+
 use sq_protocol::Encoded;
 use sq_protocol::message::{RequestHead, UnencodableResponse};
 use sq_protocol::table::AnyResponse;
 use sq_sim::FileSystem;
 use sq_util::budget::{Budget, MemoryPermit};
+use sq_util::work_timer::WorkTimer;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::handlers::authorize::ResponseFilter;
 use crate::handlers::{ProduceFailed, Produced, ResponseFuture, Started};
+use crate::quota::Meter;
 
 /// An encoded response and the memory that it holds until it is written.
 #[derive(Debug)]
@@ -69,12 +74,16 @@ pub(super) struct Responder {
     pub(super) head: RequestHead,
     /// Adds the errors of resources that the client may not use.
     pub(super) filter: Option<ResponseFilter>,
+    pub(super) meter: Option<Arc<Meter>>,
 }
 
 impl Responder {
     fn reply(self, mut body: AnyResponse, memory: MemoryPermit) -> Result<Reply, ReplyError> {
         if let Some(filter) = self.filter {
             filter(&mut body);
+        }
+        if let Some(time_ms @ 1..) = self.meter.map(|m| m.throttle_time_ms(self.head.api)) {
+            body.set_throttle_time_ms(time_ms);
         }
         let encoded = self.head.encode_response(body)?;
         Ok(Reply::new(encoded, memory))
@@ -111,10 +120,15 @@ impl<F: FileSystem> PendingResponse<F> {
             }
             Started::Queued(produced) => Kind::Queued(responder, produced),
             Started::Deferred(response) => Kind::Deferred(responder, response),
-            Started::Concurrent(response) => {
+            Started::Concurrent(mut response) => {
+                let timer = responder.meter.as_ref().and_then(|m| m.timer().cloned());
                 let task = AbortOnDropHandle::new(sq_sim::task::spawn(async move {
-                    let (body, memory) = response.await;
-                    responder.reply(body, memory)
+                    let timer = timer.as_ref();
+                    let poll = |cx: &mut Context<'_>| {
+                        WorkTimer::time(timer, || response.as_mut().poll(cx))
+                    };
+                    let (body, memory) = std::future::poll_fn(poll).await;
+                    WorkTimer::time(timer, || responder.reply(body, memory))
                 }));
                 Kind::Task { task, turn }
             }

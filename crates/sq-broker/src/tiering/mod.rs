@@ -42,6 +42,7 @@ use tokio::sync::{Notify, RwLock, RwLockReadGuard, Semaphore};
 
 use crate::background::BackgroundTasks;
 use crate::coordinator::{GROUPS_KIND, GroupCoordinator};
+use crate::dynamic::DynamicSettings;
 use crate::topics::{Topic, TopicMap, Topics};
 use manifests::ManifestState;
 use plan::{Job, Log};
@@ -63,6 +64,7 @@ pub(crate) struct Tiering<F: FileSystem> {
     pub(crate) remote: Arc<Remote>,
     topics: Weak<Topics<F>>,
     meta: Metadata<F>,
+    dynamic: Arc<DynamicSettings>,
     groups: Weak<GroupCoordinator>,
     clock: Arc<dyn Clock>,
     /// The partitions that this broker leads and uploads.
@@ -173,6 +175,7 @@ impl<F: FileSystem> Tiering<F> {
             remote: Arc::clone(remote),
             topics: Arc::downgrade(topics),
             meta: topics.metadata().clone(),
+            dynamic: Arc::clone(&topics.dynamic),
             groups: Arc::downgrade(groups),
             clock: Arc::clone(clock),
             partitions: Mutex::default(),
@@ -193,9 +196,11 @@ impl<F: FileSystem> Tiering<F> {
         background.spawn(Arc::clone(&tiering).upload_all());
         background.spawn(Arc::clone(&tiering).maintain());
         background.spawn(Arc::clone(&tiering).watch_bucket());
-        if let rate @ 1.. = remote.settings.scrub_bytes_per_second {
-            background.spawn(Arc::clone(&tiering).scrub(rate));
-        }
+        let scrubbing = Arc::clone(&tiering);
+        background.spawn(topics.dynamic.follow(
+            |settings| settings.remote.scrub_bytes_per_second,
+            move |rate| Arc::clone(&scrubbing).scrub(rate),
+        ));
         Some(tiering)
     }
 
@@ -252,7 +257,7 @@ impl<F: FileSystem> Tiering<F> {
             let (appended, is_urgent) = self.check_all(&topics, &mut queue).await;
             let now = self.clock.now();
             let elapsed = now - std::mem::replace(&mut checked_at, now);
-            let limit = self.remote.settings.upload_bytes_per_second;
+            let limit = self.dynamic.get(|s| s.remote.upload_bytes_per_second);
             let pace = plan::pace((appended, elapsed), is_urgent, limit);
             self.throttle.set_rate(pace);
             self.read_back_throttle.set_rate(pace);

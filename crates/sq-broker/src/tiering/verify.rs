@@ -119,8 +119,11 @@ impl<F: FileSystem> Tiering<F> {
         Err(error)
     }
 
-    /// Reads back the objects of the partitions led here, again and again.
+    /// Reads back the objects of the partitions led here, again and again, unless the rate is 0.
     pub(super) async fn scrub(self: Arc<Self>, bytes_per_second: u64) {
+        if bytes_per_second == 0 {
+            return;
+        }
         let throttle = Throttle::new(&self.clock, bytes_per_second);
         self.clock
             .sleep(self.list_interval().min(FIRST_CHECK_WITHIN))

@@ -31,7 +31,12 @@ pub use map::TopicMap;
 pub(crate) use placement::Assignment;
 pub(crate) use tiered::{MAX_TIERED_OBJECTS, TieredTopic};
 
-use sq_config::{CompressionType, TimestampType, TopicConfig, TopicConfigError, TopicOverrides};
+use sq_config::dynamic::Layers;
+use sq_config::{
+    CompressionType, Settings, TimestampType, TopicConfig, TopicConfigError, TopicOverrides,
+};
+
+use crate::dynamic::DynamicSettings;
 
 /// The maximum number of partitions in a topic.
 pub const MAX_PARTITIONS_PER_TOPIC: u32 = 10_000;
@@ -123,9 +128,9 @@ pub struct Topics<F: FileSystem> {
     env: Arc<PartitionEnv<F>>,
     meta: Metadata<F>,
     data_dir: DataDir<F>,
-    defaults: TopicConfig,
-    /// `defaults`, with any longer retention that another broker has recorded since the start.
-    defaults_in_force: RwLock<TopicConfig>,
+    pub(crate) dynamic: Arc<DynamicSettings>,
+    /// The settings whose topic defaults all topics are known to have.
+    applied: Mutex<Arc<Layers>>,
     pub(crate) replica_defaults: ReplicaDefaults,
     rng: Mutex<StdRng>,
     current: RwLock<Arc<TopicMap<F>>>,
@@ -179,15 +184,17 @@ impl<F: FileSystem> Topics<F> {
         defaults: TopicConfig,
         rng: StdRng,
     ) -> Result<Arc<Self>, TopicsError> {
-        let replicas = ReplicaDefaults::of(&sq_config::ClusterSettings::default());
-        Self::start_with(env, meta, data_dir, (defaults, replicas), rng).await
+        let mut settings = Settings::default();
+        settings.config.topic = defaults;
+        let dynamic = DynamicSettings::new(settings, meta.broker(), meta.watch());
+        Self::start_with(env, meta, data_dir, dynamic, rng).await
     }
 
     pub(crate) async fn start_with(
         env: Arc<PartitionEnv<F>>,
         meta: Metadata<F>,
         data_dir: DataDir<F>,
-        (defaults, replica_defaults): (TopicConfig, ReplicaDefaults),
+        dynamic: Arc<DynamicSettings>,
         rng: StdRng,
     ) -> Result<Arc<Self>, TopicsError> {
         meta.set_local_store(&env.fs, &env.clock, &env.wal);
@@ -221,9 +228,9 @@ impl<F: FileSystem> Topics<F> {
             env,
             meta,
             data_dir,
-            defaults_in_force: RwLock::new(defaults.clone()),
-            defaults,
-            replica_defaults,
+            applied: Mutex::new(dynamic.layers()),
+            replica_defaults: ReplicaDefaults::of(&dynamic.started().cluster),
+            dynamic,
             rng: Mutex::new(rng),
             current: RwLock::default(),
             changing: tokio::sync::Mutex::new(Changes::Accepted),
@@ -311,21 +318,20 @@ impl<F: FileSystem> Topics<F> {
 
     /// The topic defaults that the broker started with.
     pub fn defaults(&self) -> &TopicConfig {
-        &self.defaults
+        &self.dynamic.started().config.topic
     }
 
     pub(crate) fn defaults_in_force(&self) -> TopicConfig {
-        self.defaults_in_force.read().clone()
+        self.dynamic.get(|settings| settings.config.topic.clone())
     }
 
-    /// Applies defaults to all topics. Returns whether they are new.
-    pub(crate) async fn set_defaults(self: &Arc<Self>, defaults: TopicConfig) -> bool {
-        let is_new = self.defaults_in_force() != defaults;
-        if is_new {
-            *self.defaults_in_force.write() = defaults;
+    /// Applies the defaults in force to all topics.
+    pub(crate) async fn apply_defaults(self: &Arc<Self>) {
+        let layers = self.dynamic.layers();
+        if !Arc::ptr_eq(&layers, &self.applied.lock()) {
             self.reconcile().await;
+            *self.applied.lock() = layers;
         }
-        is_new
     }
 
     /// Closes all partitions and stops accepting changes. Returns the number of partitions with

@@ -172,11 +172,10 @@ impl<F: FileSystem> Topics<F> {
 
     /// A state log's records are not tiered.
     fn tiering(&self, record: &TopicRecord, overrides: &TopicOverrides) -> Tiering {
-        overrides.tiering(
-            self.meta
-                .tiering()
-                .filter(|_| !record.configs.contains_key(INTERNAL_KEY)),
-        )
+        let has_bucket =
+            self.meta.tiering().is_some() && !record.configs.contains_key(INTERNAL_KEY);
+        self.dynamic
+            .get(|settings| overrides.tiering(has_bucket.then_some(&settings.remote)))
     }
 
     /// Builds a topic from its `running` partitions, reconfiguring them and starting the rest.

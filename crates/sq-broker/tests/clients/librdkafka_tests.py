@@ -13,15 +13,17 @@ from librdkafka import selection
 from librdkafka.build import BUILD, build
 from librdkafka.selection import Case
 from suite.clients import HERE, TOOLS
+from suite.cluster import Cluster
 from suite.deployment import CheckFailed, Deployment
 from suite.jobs import TimingSensitive, argument_parser, run_jobs
+from suite.racks import rack_bytes, three_racks
 
 TIMEOUT = 900
 SUPER_USER = 'security.super_users = "User:ANONYMOUS"\n'
 COLOR = re.compile(r"\x1b\[[0-9;]*m")
 
 
-def environment(case: Case, sq: Deployment) -> dict[str, str]:
+def environment(case: Case, sq: Deployment | Cluster) -> dict[str, str]:
     # Only PATH is inherited: variables such as RDKAFKA_TEST_CONF could point the tests at another cluster.
     return {
         "PATH": os.environ["PATH"],
@@ -71,16 +73,28 @@ def run_case(case: Case, options: argparse.Namespace, directory: Path) -> None:
     cwd.mkdir()
     (cwd / "java").symlink_to(BUILD / "tests" / "java")
     log = directory / "test.log"
-    with Deployment(options.sq, directory, options.nodes, config) as sq, log.open("wb") as output:
-        if case.test in selection.EXPECTS_DENIALS:
-            replace_super_user_with_acls(sq)
+
+    def run(sq: Deployment | Cluster) -> int:
         (cwd / "test.conf").write_text(f"bootstrap.servers={sq.bootstrap}\n")
         # -L leaves out the tests that need no broker; several of them connect to fixed local ports.
-        command = [str(BUILD / "tests" / "test-runner"), "-L"]
-        env = environment(case, sq)
-        result = subprocess.run(command, cwd=cwd, env=env, stdout=output, stderr=output, timeout=TIMEOUT, check=False)
-        sq.stop()
-    check_output(case, result.returncode, COLOR.sub("", log.read_text(errors="replace")))
+        command, env = [str(BUILD / "tests" / "test-runner"), "-L"], environment(case, sq)
+        with log.open("wb") as out:
+            return subprocess.call(command, cwd=cwd, env=env, stdout=out, stderr=out, timeout=TIMEOUT)
+
+    if case.number in selection.NEEDS_RACKS:
+        with three_racks(options.sq, directory, config) as cluster:
+            exit_code = run(cluster)
+            # The test only prints where its bytes came from.
+            near, far = rack_bytes(cluster)
+            if not exit_code and (far or not near):
+                raise CheckFailed(f"{near} bytes stayed in the rack, and {far} did not")
+    else:
+        with Deployment(options.sq, directory, options.nodes, config) as sq:
+            if case.test in selection.EXPECTS_DENIALS:
+                replace_super_user_with_acls(sq)
+            exit_code = run(sq)
+            sq.stop()
+    check_output(case, exit_code, COLOR.sub("", log.read_text(errors="replace")))
 
 
 def main() -> int:

@@ -35,7 +35,10 @@ CONFIG = "reserve_bytes = 0\nrecovery_point_bytes = 4096\n"
 AUTHORIZATION = 'security.authorization = true\nsecurity.super_users = ["User:ANONYMOUS"]\n'
 RECORDS_PER_BATCH = 3
 NO_PRODUCER = (-1, -1, -1)
-KINDS = ("clean", "killed", "cluster", "four-brokers", "state", "tiered", "backup", "backup-cluster", "mirror")
+KINDS = (
+    *("clean", "killed", "cluster", "four-brokers", "state", "tiered"),
+    *("backup", "backup-cluster", "mirror", "overrides"),
+)
 
 
 class Connection(wire.Connection):
@@ -407,6 +410,21 @@ def write_mirror(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": {}, "groups": {}}
 
 
+def write_overrides(binary: Path, directory: Path) -> dict[str, Any]:
+    """Leaves a setting in each scope, and quotas. The retention keeps the records of `t`."""
+    with Deployment(binary, directory, config=CONFIG) as sq:
+        for line in (
+            "config set log.retention.ms=-1",
+            "produce t",
+            "config set num.partitions=2 --broker=1",
+            "config set consumer.session.timeout.ms=50s --group=g",
+            "quota set request_percentage=12.5 --default-user --client-id=app",
+            "quota set connection_creation_rate=5 --ip=10.0.0.1",
+        ):
+            subprocess.check_output([str(binary), *line.split(), f"--bootstrap={sq.bootstrap}"], input=b"a\nb\n")
+    return {"topics": {}, "groups": {}}
+
+
 def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> None:
     if kind == "four-brokers":
         expected = write_four_brokers(binary, directory)
@@ -414,6 +432,8 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_state(binary, directory)
     elif kind == "mirror":
         expected = write_mirror(binary, directory)
+    elif kind == "overrides":
+        expected = write_overrides(binary, directory)
     elif kind == "tiered":
         expected = write_tiered(binary, directory)
     elif kind in ("backup", "backup-cluster"):

@@ -17,6 +17,7 @@ mod compaction;
 mod configs;
 mod delete_records;
 mod docs;
+mod dynamic_settings;
 mod fetch;
 mod fetch_sessions;
 mod groups;

@@ -5,6 +5,7 @@
     reason = "damages the files of real brokers"
 )]
 
+mod version_10;
 mod version_8;
 mod version_9;
 

@@ -65,6 +65,7 @@ impl Fetch {
         let response = client
             .call(Route::Leader(topic, routed), 12, &request, code)
             .await?;
+        client.allow_for_throttle(response.throttle_time_ms);
         if is_transient(code(&response)) || response.error_code != 0 {
             check(&format!("{topic}/{routed}"), code(&response), None)?;
         }

@@ -129,6 +129,7 @@ impl<'a> Producer<'a> {
             .client
             .call(Route::Leader(self.topic, partition), 9, &request, code)
             .await?;
+        self.client.allow_for_throttle(response.throttle_time_ms);
         result(&response).context("empty Produce response")
     }
 }

@@ -42,9 +42,18 @@ pub(super) struct CreateArgs {
     /// standard input.
     #[arg(long, requires = "sasl_username")]
     save_password: bool,
-    /// PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512 [default: SCRAM-SHA-256].
+    /// PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER [default: SCRAM-SHA-256].
     #[arg(long, value_name = "NAME", requires = "sasl_username")]
     sasl_mechanism: Option<Mechanism>,
+    /// Log in with a token from this URL. The user and the password are the OAuth client's id and secret.
+    #[arg(long, value_name = "URL", requires = "sasl_username")]
+    oauth_token_url: Option<String>,
+    /// The scope to request a token for.
+    #[arg(long, value_name = "SCOPE", requires = "oauth_token_url")]
+    oauth_scope: Option<String>,
+    /// CA certificates to trust at the token URL (PEM) [default: the system's].
+    #[arg(long, value_name = "FILE", requires = "oauth_token_url")]
+    oauth_ca: Option<PathBuf>,
     /// Replace all settings of an existing profile with this name.
     #[arg(long)]
     replace: bool,
@@ -93,6 +102,9 @@ impl CreateArgs {
                 .clone()
                 .filter(|_| !self.save_password),
             sasl_password: None,
+            oauth_token_url: self.oauth_token_url.clone(),
+            oauth_scope: self.oauth_scope.clone(),
+            oauth_ca: self.oauth_ca.clone(),
         };
         for path in profile.paths() {
             *path = lasting(path).map_err(|error| anyhow!("{}: {error}", path.display()))?;

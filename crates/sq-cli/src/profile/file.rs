@@ -42,6 +42,9 @@ pub(super) struct Profile {
     pub(super) sasl_mechanism: Option<String>,
     pub(super) sasl_password_file: Option<PathBuf>,
     pub(super) sasl_password: Option<Password>,
+    pub(super) oauth_token_url: Option<String>,
+    pub(super) oauth_scope: Option<String>,
+    pub(super) oauth_ca: Option<PathBuf>,
 }
 
 impl Profile {
@@ -55,6 +58,7 @@ impl Profile {
             &mut self.tls_cert,
             &mut self.tls_key,
             &mut self.sasl_password_file,
+            &mut self.oauth_ca,
         ];
         all.into_iter().flatten()
     }

@@ -141,7 +141,7 @@ fn show(all: &Profiles, name: Option<&String>, format: Format) -> Result<String>
     let name = name.context("no profile is selected; name one, or see `sq profile list`")?;
     let profile = all.resolved(name)?;
     let text = |path: Option<PathBuf>| Value::from(path.map(|path| path.display().to_string()));
-    let settings: [(&str, Value); 12] = [
+    let mut settings: Vec<(&str, Value)> = vec![
         ("name", name.as_str().into()),
         ("selected", (all.selected.as_ref() == Some(name)).into()),
         ("file", text(Some(file::path()?))),
@@ -155,10 +155,19 @@ fn show(all: &Profiles, name: Option<&String>, format: Format) -> Result<String>
         ("sasl_password_file", text(profile.sasl_password_file)),
         ("has_saved_password", profile.sasl_password.is_some().into()),
     ];
+    if let Some(url) = profile.oauth_token_url {
+        settings.extend([
+            ("oauth_token_url", url.into()),
+            ("oauth_scope", profile.oauth_scope.into()),
+            ("oauth_ca", text(profile.oauth_ca)),
+        ]);
+    }
     if format == Format::Json {
         return Ok(format!("{}\n", Value::from_iter(settings)));
     }
-    let rows = settings.map(|(key, value)| [Cell::from(key), value.into()]);
+    let rows = settings
+        .into_iter()
+        .map(|(key, value)| [Cell::from(key), value.into()]);
     Ok(Table::new(["setting", "value"])
         .with_rows(rows)
         .render(format))

@@ -8,7 +8,7 @@ use std::io::{self, IsTerminal};
 use anyhow::{Result, anyhow, bail};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
-use sq_config::HostPort;
+use sq_config::{HostPort, Mechanism};
 
 use super::file::{Profile, Profiles};
 use crate::bootstrap::AddressList;
@@ -160,6 +160,9 @@ impl ProfileFlag {
                 "sasl_username" => flags.sasl_username = None,
                 "sasl_password_file" => flags.sasl_password_file = None,
                 "sasl_mechanism" => flags.sasl_mechanism = None,
+                "oauth_token_url" => flags.oauth_token_url = None,
+                "oauth_scope" => flags.oauth_scope = None,
+                "oauth_ca" => flags.oauth_ca = None,
                 "command_config" => flags.command_config = None,
                 _ => continue,
             }
@@ -184,7 +187,7 @@ impl ProfileFlag {
 }
 
 /// Takes from the profile what `flags` lacks. A key stays with its certificate, and a password with
-/// its user.
+/// its user and its token URL.
 fn fill(flags: &mut SecurityFlags, profile: Profile, has_password: bool) -> Result<()> {
     flags.tls |= profile.tls;
     flags.tls_ca = flags.tls_ca.take().or(profile.tls_ca);
@@ -194,6 +197,17 @@ fn fill(flags: &mut SecurityFlags, profile: Profile, has_password: bool) -> Resu
     }
     if let (None, Some(name)) = (flags.sasl_mechanism, profile.sasl_mechanism) {
         flags.sasl_mechanism = Some(name.parse()?);
+    }
+    if flags.oauth_token_url.is_some() && flags.oauth_token_url != profile.oauth_token_url {
+        return Ok(());
+    }
+    if flags
+        .sasl_mechanism
+        .is_none_or(|m| m == Mechanism::OAuthBearer)
+    {
+        flags.oauth_token_url = profile.oauth_token_url;
+        flags.oauth_scope = flags.oauth_scope.take().or(profile.oauth_scope);
+        flags.oauth_ca = flags.oauth_ca.take().or(profile.oauth_ca);
     }
     if flags.sasl_username.is_none() || flags.sasl_username == profile.sasl_username {
         flags.sasl_username = profile.sasl_username;

@@ -19,7 +19,7 @@ use crate::finish;
 use crate::output::{Cell, Format, FormatFlag, Table, note};
 
 /// The `config_source` of a setting that the topic overrides.
-pub(super) const SET_FOR_TOPIC: i8 = 1;
+pub(crate) const SET_FOR_TOPIC: i8 = 1;
 const FACTOR: &str = "replication.factor";
 /// Settings whose defaults matter to a compacted topic.
 const COMPACTION: [&str; 4] = [

@@ -30,6 +30,7 @@ use super::output::{Format, FormatFlag, note};
 use super::{finish, key_value};
 pub use damage::SkipDamageArgs;
 pub use describe::DescribeTopicArgs;
+pub(crate) use describe::SET_FOR_TOPIC;
 pub(crate) use describe::settings;
 pub use trim::TrimArgs;
 
@@ -38,7 +39,7 @@ pub(crate) const EARLIEST: i64 = -2;
 pub(crate) const LATEST: i64 = -1;
 
 /// The `ConfigResource` type of a topic.
-const TOPIC: i8 = 2;
+pub(crate) const TOPIC: i8 = 2;
 
 /// The `sq topic` subcommands, except [`alter`](AlterTopicArgs).
 #[derive(Clone, Debug, Subcommand)]

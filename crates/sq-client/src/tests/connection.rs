@@ -115,6 +115,7 @@ fn a_session_is_renewed_after_half_its_lifetime() {
         mechanism: Mechanism::Plain,
         username: "al".to_owned(),
         password: "secret".to_owned(),
+        tokens: None,
     });
     brokers.run(async {
         let mut connection = Connection::open(&dialer, &address(1)).await.unwrap();

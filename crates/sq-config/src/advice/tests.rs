@@ -35,7 +35,7 @@ fn a_broker_setting_gets_its_equivalent_or_a_reason() {
         ("log.flush.interval.ms", None, "syncs every write"),
         ("num.io.threads broker.id replica.fetch.max.bytes zookeeper.session.timeout.ms", None, "not needed"),
         ("transaction.timeout.ms session.timeout.ms group.id", None, "client setting"),
-        ("max.connections.per.ip", None, "no equivalent"),
+        ("max.connections.per.ip", Some("limits.max_connections_per_ip"), "use"),
         ("ssl.keystore.location", None, "tls.cert_file"),
         ("datadir data_dri", Some("data_dir"), "did you mean"),
         ("authorization", Some("security.authorization"), "did you mean"),

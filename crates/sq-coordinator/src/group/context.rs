@@ -118,6 +118,8 @@ pub struct Effects {
 /// The environment of one transition.
 pub struct Context<'a> {
     pub config: &'a GroupConfig,
+    /// `config` with the overrides of one group.
+    pub config_of: &'a dyn Fn(&str) -> GroupConfig,
     /// Monotonic time, for timeouts.
     pub now_ms: u64,
     /// Unix time to store. If clocks disagree, the latest.

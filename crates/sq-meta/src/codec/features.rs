@@ -16,6 +16,7 @@
 //!    12 record defaults (level 5) settings
 //!    13 report defaults (level 5) broker 4, settings
 //!    14 mirror (level 6)      name 4 + n, then a change as in `mirror.rs`
+//!    15 override (level 7)    a change as in `overrides.rs`
 //!    16 mark progress         broker 4, stored marks 8 (level 3)
 //!   table      level 4, first epoch 4, required protection 1, count 4, each broker 4 and protection 1, sorted
 //! ```
@@ -27,7 +28,7 @@ use bytes::{BufMut, BytesMut};
 use super::command::{put_configs, read_configs};
 use super::snapshot::{insert, put_broker_ids, read_broker_ids};
 use super::{
-    Damage, Reader, archive, claims, mirror, operation, put_bool, put_count, put_text,
+    Damage, Reader, archive, claims, mirror, operation, overrides, put_bool, put_count, put_text,
     put_topic_id, tier,
 };
 use crate::ids::BrokerId;
@@ -48,6 +49,7 @@ const CONFIRM_CLAIM: u8 = 11;
 const RECORD_DEFAULTS: u8 = 12;
 const REPORT_DEFAULTS: u8 = 13;
 const MIRROR: u8 = 14;
+const OVERRIDE: u8 = 15;
 const MARK_PROGRESS: u8 = 16;
 
 pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
@@ -139,6 +141,10 @@ pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
             put_text(out, name);
             mirror::put_change(out, change);
         }
+        Change::Override(change) => {
+            out.put_u8(OVERRIDE);
+            overrides::put_change(out, change);
+        }
     }
 }
 
@@ -192,6 +198,7 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
             reader.text()?.to_owned(),
             Box::new(mirror::read_change(reader)?),
         ),
+        OVERRIDE => Change::Override(Box::new(overrides::read_change(reader)?)),
         _ => return Err(Damage::Content("unknown kind of change")),
     })
 }

@@ -10,6 +10,7 @@ mod features;
 mod lineage;
 mod mirror;
 pub mod operation;
+mod overrides;
 mod placement;
 pub mod snapshot;
 mod tier;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 to 9      2
+//!   4  version = 1 to 10     2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -33,6 +33,7 @@
 //!   …  defaults (v8)         4   then each key 4 + n and value 4 + n, sorted by key
 //!   …  reports (v8)          4   then for each, sorted by broker: broker 4, defaults as above
 //!   …  mirrors (v9)              as in `mirror.rs`
+//!   …  overrides (v10)           as in `overrides.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -44,13 +45,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
-    Damage, Reader, access, archive, claims, features, lineage, mirror, placement, put_bool,
-    put_count, put_option, put_replicas, put_text, put_topic_id, tier,
+    Damage, Reader, access, archive, claims, features, lineage, mirror, overrides, placement,
+    put_bool, put_count, put_option, put_replicas, put_text, put_topic_id, tier,
 };
 use crate::ids::{BrokerId, SegmentId};
 use crate::state::change::PLACEMENT_LEVEL;
 use crate::state::claims::Claims;
 use crate::state::lineage::Lineage;
+use crate::state::overrides::Overrides;
 use crate::state::placement::Placement;
 use crate::state::tier::Backups;
 use crate::state::{
@@ -68,6 +70,7 @@ const PLACEMENT_VERSION: u16 = 6;
 const TIER_VERSION: u16 = 7;
 const EVIDENCE_VERSION: u16 = 8;
 const MIRROR_VERSION: u16 = 9;
+const OVERRIDES_VERSION: u16 = 10;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -130,6 +133,9 @@ pub fn encode(state: &MetaState) -> Bytes {
     if version_for(state) >= MIRROR_VERSION {
         mirror::put_table(&mut out, &state.mirrors);
     }
+    if version_for(state) >= OVERRIDES_VERSION {
+        overrides::put_table(&mut out, &state.overrides);
+    }
     let crc = crc32fast::hash(&out);
     out.put_u32(crc);
     out.freeze()
@@ -138,7 +144,9 @@ pub fn encode(state: &MetaState) -> Bytes {
 fn version_for(state: &MetaState) -> u16 {
     let has_listeners = state.members().any(|member| !member.listeners.is_empty());
     let has_defaults = !state.defaults.is_empty() || !state.reported_defaults.is_empty();
-    if !state.mirrors.is_empty() {
+    if state.overrides != Overrides::default() {
+        OVERRIDES_VERSION
+    } else if !state.mirrors.is_empty() {
         MIRROR_VERSION
     } else if state.claims != Claims::default() || has_defaults {
         EVIDENCE_VERSION
@@ -241,7 +249,7 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
         return Err(Damage::Magic);
     }
     let version = reader.u16()?;
-    if !matches!(version, STANDALONE_VERSION..=MIRROR_VERSION) {
+    if !matches!(version, STANDALONE_VERSION..=OVERRIDES_VERSION) {
         return Err(Damage::Version(version));
     }
     let (stored, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(content));
@@ -284,6 +292,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= MIRROR_VERSION {
         state.mirrors = mirror::read_table(&mut reader)?;
+    }
+    if version >= OVERRIDES_VERSION {
+        state.overrides = overrides::read_table(&mut reader)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

@@ -7,6 +7,7 @@ use super::archive::ArchiveChange;
 use super::claims::Claim;
 use super::mirror::MirrorChange;
 use super::operation::Operation;
+use super::overrides::OverrideChange;
 use super::tier::{Backups, TierChange};
 use crate::ids::{BrokerId, PartitionId, TopicId};
 
@@ -21,7 +22,10 @@ use crate::ids::{BrokerId, PartitionId, TopicId};
 /// | 4 | [`Change::Tier`], [`Change::Backups`] and snapshot version 7 |
 /// | 5 | The bucket's [`Claims`](super::claims::Claims), [`Change::RecordDefaults`], [`Change::ReportDefaults`] and snapshot version 8 |
 /// | 6 | [`Change::Mirror`], snapshot version 9, and compacted batches in a live log |
-pub const FEATURE_LEVEL: u32 = 6;
+/// | 7 | [`Change::Override`], snapshot version 10, and the peer calls of reads within a rack |
+pub const FEATURE_LEVEL: u32 = 7;
+/// The level that quotas, dynamic settings and reads within a rack need.
+pub const SHARING_LEVEL: u32 = 7;
 /// The level that mirrors need.
 pub const MIRROR_LEVEL: u32 = 6;
 /// The level that claims and recorded defaults need.
@@ -110,11 +114,19 @@ pub enum Change {
     },
     /// Changes the mirror of this name. Needs [`MIRROR_LEVEL`].
     Mirror(String, Box<MirrorChange>),
+    /// Changes dynamic settings or quotas. Needs [`SHARING_LEVEL`].
+    Override(Box<OverrideChange>),
 }
 
 impl From<Change> for Operation {
     fn from(change: Change) -> Self {
         Self::Internal(change)
+    }
+}
+
+impl From<OverrideChange> for Operation {
+    fn from(change: OverrideChange) -> Self {
+        Change::Override(Box::new(change)).into()
     }
 }
 

@@ -16,6 +16,7 @@ mod load;
 mod member;
 pub(crate) mod mirror;
 pub(crate) mod operation;
+pub(crate) mod overrides;
 mod partition;
 pub(crate) mod placement;
 mod recovery;
@@ -69,6 +70,7 @@ pub struct MetaState {
     pub(crate) placement: placement::Placement,
     pub(crate) lineage: lineage::Lineage,
     pub(crate) mirrors: BTreeMap<String, Arc<mirror::Mirror>>,
+    pub(crate) overrides: overrides::Overrides,
     /// The topics by name, derived from `topics`.
     names: BTreeMap<TopicName, TopicId>,
     /// Each broker's load, derived from `topics`.

@@ -94,8 +94,8 @@ fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
 fn a_snapshot_with_an_unknown_version_or_invalid_state_is_refused() {
     let bytes = snapshot::encode(&state()).to_vec();
     let mut later = bytes.clone();
-    later[5] = 10;
-    assert_eq!(snapshot::decode(&sealed(later)), Err(Damage::Version(10)));
+    later[5] = 11;
+    assert_eq!(snapshot::decode(&sealed(later)), Err(Damage::Version(11)));
     // With any byte changed and the checksum fixed, it decodes to a valid state or fails.
     let mut refused = 0;
     for at in 8..bytes.len() - 4 {

@@ -23,6 +23,7 @@ mod mirror;
 mod model;
 mod operations;
 mod oracle;
+mod overrides;
 mod placement;
 mod quorum;
 mod roll;

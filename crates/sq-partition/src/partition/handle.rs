@@ -346,6 +346,7 @@ impl<F: FileSystem> Partition<F> {
                 live: LiveLog::Replicated(p.log.clone()),
                 state: Arc::clone(&p.state.state),
                 archive: self.1.clone(),
+                followed: None,
             }),
         }
     }
@@ -355,7 +356,19 @@ impl<F: FileSystem> Partition<F> {
             live: LiveLog::Local(open.reader.clone()),
             state: Arc::clone(&open.state),
             archive: self.1.clone(),
+            followed: None,
         }
+    }
+
+    pub(super) fn as_replicated(&self) -> Option<&ReplicatedPartition> {
+        match &self.0 {
+            Backend::Local(_) => None,
+            Backend::Replicated(p) => Some(p),
+        }
+    }
+
+    pub(super) fn shared_archive(&self) -> Option<Arc<PartitionArchive<F>>> {
+        self.1.clone()
     }
 
     /// `None` for a log without metadata.

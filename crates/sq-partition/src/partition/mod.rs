@@ -10,6 +10,8 @@ mod deletion;
 mod entries;
 mod env;
 mod error;
+mod followed;
+pub mod follower;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod handle;

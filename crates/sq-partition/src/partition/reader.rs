@@ -30,6 +30,8 @@ pub struct PartitionReader<F: FileSystem> {
     pub(super) live: LiveLog<F>,
     pub(super) state: SharedState,
     pub(super) archive: Option<Arc<PartitionArchive<F>>>,
+    /// Set on a broker that does not lead. It stands in for `state`, which only the leader keeps.
+    pub(super) followed: Option<super::followed::Bounds>,
 }
 
 impl<F: FileSystem> Clone for PartitionReader<F> {
@@ -38,6 +40,7 @@ impl<F: FileSystem> Clone for PartitionReader<F> {
             live: self.live.clone(),
             state: Arc::clone(&self.state),
             archive: self.archive.clone(),
+            followed: self.followed,
         }
     }
 }
@@ -65,7 +68,8 @@ impl<F: FileSystem> PartitionReader<F> {
 
     /// The first readable offset. It may lie inside a batch.
     pub fn start_offset(&self) -> u64 {
-        self.view().start()
+        let known_to_leader = self.followed.map_or(0, |bounds| bounds.start);
+        self.view().start().max(known_to_leader)
     }
 
     /// The first offset that a read finds on the brokers.
@@ -87,7 +91,9 @@ impl<F: FileSystem> PartitionReader<F> {
     /// The offset below which every transaction has ended, within the readable offsets `start..end`.
     #[doc(hidden)]
     pub fn stable_offset(&self, start: u64, end: u64) -> u64 {
-        self.state.lock().stable_offset().max(start).min(end)
+        let own = || self.state.lock().stable_offset();
+        let stable = self.followed.map_or_else(own, |bounds| bounds.stable);
+        stable.max(start).min(end)
     }
 
     /// The size of the standalone log. Zero in a cluster, where `Replicator::sizes` reports replicas.

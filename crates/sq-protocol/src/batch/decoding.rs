@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sq_util::work_timer::WorkTimer;
 use tokio::sync::Semaphore;
 
 use super::codec::Compression;
@@ -52,9 +53,10 @@ impl Decoding {
         };
         // The semaphore is never closed.
         let permit = Arc::clone(jobs).acquire_owned().await;
+        let timer = WorkTimer::current();
         let work = move || {
             let _permit = permit;
-            work()
+            WorkTimer::time(timer.as_ref(), work)
         };
         tokio::task::spawn_blocking(work).await.ok()
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod api;
 mod failover;
+pub(crate) mod followed;
 mod leader;
 pub(crate) mod reader;
 pub(crate) mod recovery;
@@ -37,6 +38,8 @@ pub struct ReplicatedLog {
     /// Bounded by `uncommitted_bytes`.
     commands: mpsc::UnboundedSender<Command>,
     uncommitted_bytes: Arc<Semaphore>,
+    /// Set in a handle that reads for another broker's leadership.
+    followed: Option<Arc<followed::CommittedLog>>,
 }
 
 /// A queued append. Dropping it does not cancel the append.
@@ -98,6 +101,7 @@ impl ReplicatedLog {
             shared,
             commands,
             uncommitted_bytes: Arc::new(Semaphore::new(UNCOMMITTED_BYTES as usize)),
+            followed: None,
         }
     }
 
@@ -152,7 +156,10 @@ impl ReplicatedLog {
     /// Like [`status`](Self::status), but cheaper: the role may be out of date.
     #[doc(hidden)]
     pub fn published(&self) -> Status {
-        self.shared.status()
+        match &self.followed {
+            Some(committed) => self.followed_status(committed),
+            None => self.shared.status(),
+        }
     }
 
     /// The status once this broker is no longer a candidate, which takes two seconds at most.

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use sq_meta::ReplicaSet;
+
 use super::ReplicatedLog;
 use super::api::{LogError, Role, Status};
 use super::shared::{CachedSummary, View};
@@ -48,6 +50,9 @@ impl ReplicatedLog {
     pub async fn read(&self, offset: u64, max_bytes: usize) -> Result<Vec<Entry>, LogError> {
         /// Bounds the work of one read over very small segments.
         const MAX_SEGMENTS: usize = 16;
+        if let Some(committed) = &self.followed {
+            Box::pin(self.await_seal(committed, offset)).await;
+        }
         let (status, locations) = self.locate(offset, MAX_SEGMENTS)?;
         if !(status.log_start..=status.high_watermark).contains(&offset) {
             return Err(LogError::OutOfRange);
@@ -92,14 +97,26 @@ impl ReplicatedLog {
     /// Whether a read at `offset`, in the live log or the archive, needs another broker.
     #[doc(hidden)]
     pub fn is_remote(&self, offset: u64) -> bool {
-        let (id, cluster) = (self.shared.id, &self.shared.context.cluster);
-        let state = cluster.state();
+        let me = self.shared.context.cluster.id();
+        self.replicas_at(offset)
+            .is_some_and(|replicas| !replicas.contains(me))
+    }
+
+    /// The replicas of the segment that holds `offset`. `None` for a leader's open segments, which it holds.
+    pub(super) fn replicas_at(&self, offset: u64) -> Option<ReplicaSet> {
+        let (id, state) = (self.shared.id, self.shared.context.cluster.state());
         let archived = state.archive(id).and_then(|a| a.from(offset).first());
         let sealed = archived
             .map(|archived| &archived.sealed)
             .or_else(|| state.partition(id)?.sealed_with(offset));
-        // The leader holds the open segments.
-        sealed.is_some_and(|sealed| !sealed.segment.replicas.contains(cluster.id()))
+        let open = || {
+            let open = self.followed_view(self.followed.as_ref()?)?.open;
+            let found = open.into_iter().find(|l| l.offsets.contains(&offset));
+            found.map(|location| location.replicas)
+        };
+        sealed
+            .map(|sealed| sealed.segment.replicas.clone())
+            .or_else(open)
     }
 
     /// The first entry at or after offset `from` with a timestamp of at least `timestamp_ms`.
@@ -156,13 +173,16 @@ impl ReplicatedLog {
         from: u64,
         limit: usize,
     ) -> Result<(Status, Vec<Location>), LogError> {
-        // The view first: a segment leaves it only after the metadata lists it as sealed.
-        let View { mut status, open } = self.shared.view.borrow().clone();
-        let chain = self
-            .shared
-            .chain()
-            .filter(|_| status.role == Role::Leader && self.status().role == Role::Leader)
-            .ok_or(LogError::NotLeader)?;
+        let found = if let Some(committed) = &self.followed {
+            self.followed_view(committed).zip(self.chain_in(committed))
+        } else {
+            // The view first: a segment leaves it only after the metadata lists it as sealed.
+            let view = self.shared.view.borrow().clone();
+            let chain = self.shared.chain();
+            let leads = view.status.role == Role::Leader && self.status().role == Role::Leader;
+            leads.then_some(view).zip(chain)
+        };
+        let (View { mut status, open }, chain) = found.ok_or(LogError::NotLeader)?;
         status.log_start = chain.log_start;
         let (from, open_from) = (
             from.max(chain.log_start),

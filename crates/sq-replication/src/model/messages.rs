@@ -18,6 +18,9 @@ pub(crate) struct Request {
     /// Or one for the control handler. Needs feature level 2.
     #[prost(bytes = "bytes", optional, tag = "9")]
     pub(crate) control: Option<Bytes>,
+    /// Or one for the handler of reads within a rack. Needs feature level 7.
+    #[prost(bytes = "bytes", optional, tag = "10")]
+    pub(crate) follow: Option<Bytes>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]

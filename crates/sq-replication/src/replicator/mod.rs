@@ -24,6 +24,7 @@ use sq_meta::{BrokerId, Partition, PartitionId, Segment, TopicId};
 use sq_roll::Node;
 use sq_sim::{Clock, FileSystem};
 use sq_storage::{TopicName, WalConfig};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::archive::ArchiveStore;
@@ -40,7 +41,7 @@ use crate::model::slow::Stage;
 use crate::peer::{Handler, Lane, PeerError};
 use crate::replica::Store;
 use crate::replica::watched::Watched;
-use registry::{QueryHandler, Registry};
+use registry::{Handlers, Registry};
 use repair::Repair;
 
 /// How long a stopping broker waits for others to take over its partitions.
@@ -82,14 +83,25 @@ impl ReplicatorConfig {
     }
 }
 
+/// The rates of background work, in bytes per second.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BackgroundRates {
+    /// Of copies that restore replicas.
+    pub repair: u64,
+    /// Of copies that balance the disks.
+    pub balance: u64,
+    /// With the pause between passes; `None` disables the scrub.
+    pub scrub: Option<(NonZeroU64, Duration)>,
+}
+
 /// Replicates partitions over a [`Cluster`]. Dropping it stops its tasks.
 #[derive(Debug)]
 pub struct Replicator<F: FileSystem> {
     context: Arc<Context>,
     store: Arc<Store<F>>,
     logs: Arc<Registry>,
-    queries: QueryHandler,
-    control: QueryHandler,
+    handlers: Handlers,
+    rates: watch::Sender<BackgroundRates>,
     config: ReplicatorConfig,
     /// Partition counts at start-up. An earlier process may have led these partitions.
     inherited: BTreeMap<TopicId, usize>,
@@ -134,8 +146,12 @@ impl<F: FileSystem> Replicator<F> {
         ));
         Ok(Self {
             logs: Arc::default(),
-            queries: QueryHandler::default(),
-            control: QueryHandler::default(),
+            handlers: Handlers::default(),
+            rates: watch::Sender::new(BackgroundRates {
+                repair: config.repair_bytes_per_second,
+                balance: config.balance_bytes_per_second,
+                scrub: config.scrub,
+            }),
             inherited: state
                 .topics()
                 .map(|topic| (topic.id, topic.partitions.len()))
@@ -203,12 +219,11 @@ impl<F: FileSystem> Replicator<F> {
             Arc::clone(context),
             Arc::clone(&self.store),
             Arc::clone(&self.logs),
-            &self.config,
+            self.rates.subscribe(),
         ));
         context.cluster.set_handler(self.logs.handler(
             context,
-            self.queries.clone(),
-            self.control.clone(),
+            self.handlers.clone(),
             balance::serve(&repair, self.stop.clone()),
         ));
         self.spawn(Arc::clone(&self.logs).follow(Arc::clone(context)));
@@ -229,9 +244,13 @@ impl<F: FileSystem> Replicator<F> {
         self.spawn(Arc::clone(&repair).collect_garbage());
         self.spawn(Arc::clone(&repair).seal_replicas());
         self.spawn(Arc::clone(&repair).mark_idle_replicas());
-        if let Some((rate, pause)) = self.config.scrub {
-            self.spawn(repair.scrub(rate, pause));
-        }
+        self.spawn(repair.scrub());
+    }
+
+    /// Replaces the rates of the configuration. A new one for the scrub starts its pass again.
+    #[doc(hidden)]
+    pub fn set_rates(&self, rates: BackgroundRates) {
+        self.rates.send_replace(rates);
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -284,7 +303,7 @@ impl<F: FileSystem> Replicator<F> {
 
     /// Sets the handler for other brokers' calls of [`query`](Self::query). Only the first is kept.
     pub fn set_query_handler(&self, handler: Arc<dyn Handler>) {
-        let _ = self.queries.0.set(handler);
+        let _ = self.handlers.queries.0.set(handler);
     }
 
     /// Sends an opaque message to a broker's query handler. Without one, the response is empty.
@@ -304,7 +323,7 @@ impl<F: FileSystem> Replicator<F> {
     /// Sets the handler for other brokers' calls of [`control`](Self::control).
     #[doc(hidden)]
     pub fn set_control_handler(&self, handler: Arc<dyn Handler>) {
-        let _ = self.control.0.set(handler);
+        let _ = self.handlers.control.0.set(handler);
     }
 
     /// Like [`query`](Self::query), for small messages that must not wait behind reads.
@@ -315,6 +334,27 @@ impl<F: FileSystem> Replicator<F> {
     pub async fn control(&self, to: BrokerId, message: Bytes) -> Result<Bytes, PeerError> {
         let request = Request {
             control: Some(message),
+            ..Request::default()
+        };
+        self.cluster()
+            .call(to, Lane::Control, vec![request.encode_to_vec().into()])
+            .await
+    }
+
+    /// Sets the handler for other brokers' calls of [`follow`](Self::follow).
+    #[doc(hidden)]
+    pub fn set_follow_handler(&self, handler: Arc<dyn Handler>) {
+        let _ = self.handlers.follow.0.set(handler);
+    }
+
+    /// Like [`control`](Self::control), for asking a leader what its followers may read.
+    ///
+    /// # Errors
+    /// The broker is unreachable. The caller sets the timeout.
+    #[doc(hidden)]
+    pub async fn follow(&self, to: BrokerId, message: Bytes) -> Result<Bytes, PeerError> {
+        let request = Request {
+            follow: Some(message),
             ..Request::default()
         };
         self.cluster()

@@ -46,15 +46,13 @@ impl Registry {
     pub(super) fn handler(
         self: &Arc<Self>,
         context: &Arc<Context>,
-        queries: QueryHandler,
-        control: QueryHandler,
+        handlers: Handlers,
         balancing: Balancing,
     ) -> Arc<dyn Handler> {
         Arc::new(Service {
             balancing,
             logs: Arc::downgrade(self),
-            queries,
-            control,
+            handlers,
             context: Arc::downgrade(context),
             store: Arc::clone(&context.store),
         })
@@ -110,6 +108,14 @@ impl Registry {
     }
 }
 
+/// The receivers of the messages that replication only carries.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Handlers {
+    pub(super) queries: QueryHandler,
+    pub(super) control: QueryHandler,
+    pub(super) follow: QueryHandler,
+}
+
 #[derive(Clone, Default)]
 pub(super) struct QueryHandler(pub(super) Arc<OnceLock<Arc<dyn Handler>>>);
 
@@ -133,8 +139,7 @@ pub(super) type Balancing = Box<dyn Fn(SegmentKey, &Call) -> Option<Reply> + Sen
 
 struct Service {
     balancing: Balancing,
-    queries: QueryHandler,
-    control: QueryHandler,
+    handlers: Handlers,
     logs: Weak<Registry>,
     context: Weak<Context>,
     store: Arc<dyn Replicas>,
@@ -170,11 +175,15 @@ impl Handler for Service {
         let reply = match Request::decode(request) {
             Ok(Request {
                 query: Some(query), ..
-            }) => return self.queries.handle(from, query),
+            }) => return self.handlers.queries.handle(from, query),
             Ok(Request {
                 control: Some(message),
                 ..
-            }) => return self.control.handle(from, message),
+            }) => return self.handlers.control.handle(from, message),
+            Ok(Request {
+                follow: Some(message),
+                ..
+            }) => return self.handlers.follow.handle(from, message),
             Ok(request) => self.dispatch(from, request),
             Err(error) => Err(ReplicaError::unavailable(error)),
         };

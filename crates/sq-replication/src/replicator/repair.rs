@@ -32,9 +32,10 @@ use std::time::Duration;
 use sq_meta::LinkState;
 use sq_sim::FileSystem;
 use sq_storage::Scrub;
+use tokio::sync::watch;
 
 use super::registry::Registry;
-use super::{Replicator, ReplicatorConfig};
+use super::{BackgroundRates, Replicator};
 use crate::context::Context;
 use crate::model::messages::ReplicaError;
 use crate::model::repair::Outcome;
@@ -81,8 +82,7 @@ pub(super) struct Repair<F: FileSystem> {
     pub(super) unreplaced: parking_lot::Mutex<Option<SegmentKey>>,
     /// Set once the sizes of the replicas that were found at start-up are known.
     pub(super) is_measured: AtomicBool,
-    bytes_per_second: u64,
-    balance_bytes_per_second: u64,
+    rates: watch::Receiver<BackgroundRates>,
 }
 
 impl<F: FileSystem> Repair<F> {
@@ -90,7 +90,7 @@ impl<F: FileSystem> Repair<F> {
         context: Arc<Context>,
         store: Arc<Store<F>>,
         logs: Arc<Registry>,
-        config: &ReplicatorConfig,
+        rates: watch::Receiver<BackgroundRates>,
     ) -> Self {
         Self {
             context,
@@ -102,8 +102,7 @@ impl<F: FileSystem> Repair<F> {
             copying: parking_lot::Mutex::default(),
             unreplaced: parking_lot::Mutex::default(),
             is_measured: AtomicBool::new(false),
-            bytes_per_second: config.repair_bytes_per_second,
-            balance_bytes_per_second: config.balance_bytes_per_second,
+            rates,
         }
     }
 
@@ -177,7 +176,22 @@ impl<F: FileSystem> Repair<F> {
         false
     }
 
-    pub(super) async fn scrub(self: Arc<Self>, rate: NonZeroU64, pause: Duration) {
+    /// Starts again whenever the scrub's settings change.
+    pub(super) async fn scrub(self: Arc<Self>) {
+        let mut rates = self.rates.clone();
+        loop {
+            let scrub = rates.borrow_and_update().scrub;
+            let (rate, pause) = scrub.unwrap_or((NonZeroU64::MAX, Duration::ZERO));
+            let changed = async { rates.wait_for(|new| new.scrub != scrub).await.is_ok() };
+            tokio::select! {
+                biased;
+                is_changed = changed => if !is_changed { return },
+                () = self.scrub_at(rate, pause), if scrub.is_some() => {}
+            }
+        }
+    }
+
+    async fn scrub_at(&self, rate: NonZeroU64, pause: Duration) {
         let clock = &self.context.clock;
         let scrub = Scrub::new(Arc::clone(clock), rate);
         clock.sleep(pause.min(FIRST_SCRUB_WITHIN)).await;

@@ -5,6 +5,7 @@ use std::fmt;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use subtle::ConstantTimeEq;
 
+use super::bearer::{ACKNOWLEDGEMENT, ClientMessage};
 use super::scram::{self, ITERATIONS, ScramHash, attributes, decode_base64, utf8};
 use super::{Mechanism, SaslError};
 
@@ -13,6 +14,7 @@ pub struct SaslClient(State);
 
 enum State {
     Plain,
+    SentToken,
     SentFirst(FirstMessage),
     SentProof { server_signature: Vec<u8> },
 }
@@ -32,7 +34,7 @@ impl fmt::Debug for SaslClient {
 }
 
 impl SaslClient {
-    /// Starts a login and returns the first token to send.
+    /// Starts a login and returns the first token to send. For OAUTHBEARER, `password` is the bearer token.
     ///
     /// # Errors
     /// The system has no random numbers.
@@ -43,6 +45,9 @@ impl SaslClient {
     ) -> Result<(Self, Vec<u8>), SaslError> {
         Ok(match ScramHash::of(mechanism) {
             Some(hash) => Self::scram(hash, user, password, scram::new_nonce()?),
+            None if mechanism == Mechanism::OAuthBearer => {
+                (Self(State::SentToken), ClientMessage::encode(password))
+            }
             None => (Self(State::Plain), format!("\0{user}\0{password}").into()),
         })
     }
@@ -74,6 +79,8 @@ impl SaslClient {
     pub fn step(&mut self, token: &[u8]) -> Result<Option<Vec<u8>>, SaslError> {
         match &self.0 {
             State::Plain => Ok(None),
+            // The broker gives its reason once its refusal is acknowledged.
+            State::SentToken => Ok((!token.is_empty()).then(|| ACKNOWLEDGEMENT.to_vec())),
             State::SentFirst(first) => {
                 let (message, server_signature) = first.prove(utf8(token)?)?;
                 self.0 = State::SentProof { server_signature };

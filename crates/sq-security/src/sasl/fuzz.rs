@@ -1,6 +1,7 @@
 //! The entry point of the `sasl` fuzz target.
 
 use super::SaslClient;
+use super::bearer::ClientMessage;
 use super::scram::ScramHash;
 use super::server::{ClientFirst, parse_plain};
 
@@ -13,6 +14,7 @@ pub fn fuzz_sasl_parsers(bytes: &[u8]) {
     let [first, last] = [tokens.next(), tokens.next()].map(Option::unwrap_or_default);
     let hash = ScramHash::Sha256;
     let _ = parse_plain(first);
+    let _ = ClientMessage::parse(first).and_then(|message| message.check_user("user"));
     if let Ok(first) = ClientFirst::parse(first) {
         let challenge = first.challenge(hash, hash.credential(b"key", b"salt", 4096), "S");
         assert!(challenge.verify(last).is_err());

@@ -1,5 +1,6 @@
-//! The SASL mechanisms PLAIN (RFC 4616) and SCRAM (RFC 5802), without I/O.
+//! The SASL mechanisms PLAIN (RFC 4616), SCRAM (RFC 5802) and OAUTHBEARER (RFC 7628), without I/O.
 
+pub mod bearer;
 mod client;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;

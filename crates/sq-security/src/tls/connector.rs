@@ -6,8 +6,8 @@ use std::sync::Arc;
 use sq_sim::Stream;
 use tokio::io::BufReader;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::trust::Trust;
 use super::{PemFiles, READ_BUFFER_BYTES, explain, is_disconnect};
@@ -29,6 +29,19 @@ impl Connector {
             Some(identity) => builder.with_client_cert_resolver(identity),
             None => builder.with_no_client_auth(),
         })))
+    }
+
+    /// For a library that insists on a configuration where none is needed.
+    pub(crate) fn trusting_nobody() -> io::Result<Self> {
+        let config = ClientConfig::builder_with_provider(super::provider())
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?
+            .with_root_certificates(RootCertStore::empty());
+        Ok(Self(Arc::new(config.with_no_client_auth())))
+    }
+
+    pub(crate) fn into_config(self) -> ClientConfig {
+        Arc::unwrap_or_clone(self.0)
     }
 
     /// Runs the handshake. The caller applies a timeout.

@@ -19,7 +19,7 @@ pub use acceptor::{Acceptor, ServerStream};
 pub use connector::{ClientStream, Connector};
 pub use errors::{explain, is_disconnect};
 pub use network::TlsNetwork;
-pub use pem::{PemFiles, PemSource};
+pub use pem::{PemFiles, PemSource, system_ca_bundle};
 pub use subject::client_subject;
 
 /// rustls reads 4 KiB at a time, which would take four system calls per record.

@@ -21,6 +21,24 @@ use super::errors::VERSION_1;
 
 pub(super) const MAX_FILE_BYTES: usize = 16 << 20;
 
+/// The system's CA bundle on Debian, Red Hat, SUSE, and macOS or Alpine.
+const CA_BUNDLES: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
+
+pub fn system_ca_bundle() -> Option<PathBuf> {
+    let configured = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
+    configured.or_else(|| {
+        CA_BUNDLES
+            .iter()
+            .map(PathBuf::from)
+            .find(|path| path.exists())
+    })
+}
+
 /// Where certificates or a key come from. Not `Debug`, because it may hold the private key.
 pub enum PemSource {
     /// A file or, for CAs, a directory.

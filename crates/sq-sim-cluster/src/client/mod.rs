@@ -81,6 +81,10 @@ pub(crate) struct Client {
     /// Whether a request got no answer, and so may still take effect.
     pub(crate) has_unanswered: bool,
     pub(crate) timeout: Duration,
+    /// Its `client.rack`, or nothing.
+    rack: &'static str,
+    /// The offset at which a leader last sent it to another replica.
+    redirected_at: Option<i64>,
     connection: Option<Transport>,
     last_request: Bytes,
     timed_out: bool,
@@ -139,12 +143,23 @@ impl Client {
             host,
             has_unanswered: false,
             timeout: TIMEOUT,
+            rack: "",
+            redirected_at: None,
             connection: None,
             last_request: Bytes::new(),
             timed_out: false,
             waits: 0,
             moves: 0,
         }
+    }
+
+    /// Two partitions in three are read within a rack, if the cluster has racks.
+    pub(crate) fn choose_rack(&mut self, partition: TopicPartition) {
+        self.rack = match partition.index % 3 {
+            0 => "b",
+            1 => "a",
+            _ => "",
+        };
     }
 
     /// Backs off and moves to the next broker, except after a first timeout or a request to wait.
@@ -292,15 +307,24 @@ impl Client {
         max_bytes: i32,
     ) -> Result<kafka::fetch_response::PartitionData> {
         let offsets = [(partition.index, offset)];
-        let request =
-            request::fetch(partition.topic, offsets, max_bytes, isolation).with_max_wait_ms(250);
-        let mut response = self.call(11, request).await?;
-        let answer = response
-            .responses
-            .pop()
-            .and_then(|mut topic| topic.partitions.pop())
-            .context("no partition")?;
-        check(answer.error_code).map(|()| answer)
+        let request = request::fetch(partition.topic, offsets, max_bytes, isolation)
+            .with_max_wait_ms(250)
+            .with_rack_id(self.rack.into());
+        loop {
+            let mut response = self.call(11, request.clone()).await?;
+            let answer = response
+                .responses
+                .pop()
+                .and_then(|mut topic| topic.partitions.pop())
+                .context("no partition")?;
+            if answer.preferred_read_replica < 0 {
+                return check(answer.error_code).map(|()| answer);
+            }
+            // It looks for the replica among the other hosts. Back here, it asks the leader again.
+            if self.redirected_at.replace(offset) != Some(offset) {
+                return Err(ResponseError::NotLeaderOrFollower.into());
+            }
+        }
     }
 
     pub(crate) async fn delete_records(

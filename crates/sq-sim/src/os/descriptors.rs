@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::panic::RefUnwindSafe;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::{fmt, io};
 
@@ -24,7 +25,8 @@ use super::direct::{MAX_OPEN, Ring};
 /// Files in use and unlinked files stay open, so they can exceed the bound.
 pub struct DescriptorCache {
     /// The bound on buffered descriptors. Files are not tracked without one.
-    limit: Option<usize>,
+    limit: Option<AtomicUsize>,
+    direct_limit: usize,
     files: Mutex<Files>,
     /// Held shared from a rename until the tracked paths are updated.
     renames: RwLock<()>,
@@ -63,9 +65,18 @@ impl DescriptorCache {
         Self::with_limits(Some(max_open.saturating_sub(direct).max(1)), direct)
     }
 
+    /// Changes the bound. Surplus descriptors are closed when the next one is opened.
+    #[doc(hidden)]
+    pub fn set_max_open(&self, max_open: usize) {
+        if let Some(limit) = &self.limit {
+            limit.store(max_open.saturating_sub(self.direct_limit).max(1), Relaxed);
+        }
+    }
+
     pub(super) fn with_limits(limit: Option<usize>, direct: usize) -> Self {
         Self {
-            limit,
+            limit: limit.map(AtomicUsize::new),
+            direct_limit: direct,
             files: Mutex::new(Files {
                 next_id: 0,
                 by_path: BTreeMap::new(),
@@ -145,7 +156,8 @@ impl DescriptorCache {
 
     /// Evicts files until one more fits, trying each at most once.
     fn make_room(&self) {
-        let Some(limit) = self.limit else { return };
+        let Some(limit) = &self.limit else { return };
+        let limit = limit.load(Relaxed);
         let candidates = self.files.lock().open.len();
         for _ in 0..candidates {
             let mut files = self.files.lock();

@@ -85,7 +85,11 @@ impl<'a> NextSteps<'a> {
             .as_ref()
             .unwrap_or(&config.listen)
             .to_string();
-        let mut lines = vec![summary(restored), self.retention(), String::new()];
+        let mut lines = vec![summary(restored), self.retention()];
+        lines.extend(restored.dynamic_retention.iter().map(|(key, value)| {
+            format!("The source set {key}={value} with `sq config set`. It still applies, and beats the configuration file.")
+        }));
+        lines.push(String::new());
         let variables = match self.loader.settings.remote.url {
             Some(BucketUrl::S3 { .. }) => ", with the same AWS_* variables",
             _ => "",

@@ -9,11 +9,11 @@ use sq_protocol::cluster_admin::{
     AdminCommand, ClusterAdminRequest, ClusterAdminResponse, ClusterStatus,
 };
 use sq_protocol::table::AnyResponse;
-use sq_security::Operation::{Alter, Describe, DescribeConfigs};
+use sq_security::Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
 use sq_security::Resource::{Cluster, Topic};
 
 use super::{Authorizer, Verdict, require};
-use crate::handlers::cluster_admin;
+use crate::handlers::{cluster_admin, quotas};
 
 pub(super) fn create_acls(auth: &Authorizer, request: &kafka::CreateAclsRequest) -> Verdict {
     require(auth.check(Alter, Cluster), |denied| {
@@ -57,6 +57,17 @@ pub(super) fn describe_quotas(auth: &Authorizer) -> Verdict {
         kafka::DescribeClientQuotasResponse::default()
             .with_error_code(denied.code())
             .with_entries(None)
+    })
+}
+
+pub(super) fn alter_quotas(
+    auth: &Authorizer,
+    request: &kafka::AlterClientQuotasRequest,
+) -> Verdict {
+    require(auth.check(AlterConfigs, Cluster), |denied| {
+        let result = |entry| quotas::result(entry, (denied.code(), denied.message()));
+        let entries = request.entries.iter().map(result);
+        kafka::AlterClientQuotasResponse::default().with_entries(entries.collect())
     })
 }
 

@@ -26,7 +26,7 @@ use kafka_protocol::messages as kafka;
 use sq_sim::FileSystem;
 
 use sq_protocol::table::{AnyRequest, AnyResponse};
-use sq_security::Operation::{Describe, Read, Write};
+use sq_security::Operation::{Describe, DescribeConfigs, Read, Write};
 use sq_security::Resource::{Cluster, Group, TransactionalId};
 
 use super::authorizer::{Authorizer, Denied};
@@ -102,7 +102,10 @@ pub(crate) async fn check<F: FileSystem>(
         R::DescribeProducers(r) => transactions::describe_producers(&auth, r),
         R::DescribeTransactions(r) => transactions::describe(auth, r),
         R::ListTransactions(_) => transactions::list(auth),
-        R::Metadata(r) => topics::metadata(auth, broker.config.auto_create_topics, version, r),
+        R::Metadata(r) => {
+            let creates = broker.setting(|settings| settings.config.auto_create_topics);
+            topics::metadata(auth, creates, version, r)
+        }
         R::CreateTopics(r) => topics::create(auth, r),
         R::DeleteTopics(r) => {
             // An id may belong to a topic that another broker has just created.
@@ -135,6 +138,8 @@ pub(crate) async fn check<F: FileSystem>(
         R::DescribeLogDirs(_) => needs!(Describe, Cluster, DescribeLogDirsResponse),
         R::DescribeQuorum(_) => needs!(Describe, Cluster, DescribeQuorumResponse),
         R::DescribeClientQuotas(_) => cluster::describe_quotas(&auth),
+        R::AlterClientQuotas(r) => cluster::alter_quotas(&auth, r),
+        R::ListConfigResources(_) => needs!(DescribeConfigs, Cluster, ListConfigResourcesResponse),
         R::ListPartitionReassignments(_) => {
             needs!(Describe, Cluster, ListPartitionReassignmentsResponse)
         }

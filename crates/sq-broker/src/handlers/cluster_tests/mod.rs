@@ -4,8 +4,10 @@ mod admin;
 mod copies;
 mod mirror;
 mod network;
+mod overrides;
 mod placement;
 mod producers;
+mod racks;
 mod recovery;
 mod slow_reads;
 mod stores;
@@ -167,9 +169,13 @@ impl Cluster {
 
     /// A connection to broker 1.
     fn consumer(&self) -> Consumer {
+        self.connect(1)
+    }
+
+    fn connect(&self, broker: u32) -> Consumer {
         let hurry = watch::Sender::new(false);
         Consumer {
-            broker: Arc::clone(&self.brokers[&1]),
+            broker: Arc::clone(&self.brokers[&broker]),
             caller: Caller {
                 hurry: hurry.subscribe(),
                 turn: watch::channel(true).1,
@@ -207,8 +213,9 @@ impl Consumer {
             .with_max_bytes(1 << 20)
             .with_topics(vec![topic]);
         let nothing = MemoryPermit::nothing();
+        let client = (&self.caller, fetch::Client::default());
         let (answer, memory) =
-            fetch::handle(&self.broker, &self.caller, (12, request), nothing, || None).await;
+            fetch::handle(&self.broker, client, (12, request), nothing, || None).await;
         let partitions = &answer.response.topics[0].partitions;
         let records = partitions.iter().flat_map(|partition| &partition.records);
         assert_eq!(memory.bytes(), records.map(Bytes::len).sum::<usize>());

@@ -13,6 +13,7 @@ use sq_util::budget::Budget;
 use tokio::sync::oneshot;
 
 use super::background::{BackgroundReads, Ready};
+use super::rack::Redirects;
 use super::request::ReadPosition;
 use super::session::SessionSlot;
 
@@ -22,13 +23,14 @@ const HOLD_TIME: Duration = Duration::from_secs(1);
 /// Smaller responses do not trigger a read-ahead.
 const MIN_BYTES: usize = 128 << 10;
 
-/// A connection's read-ahead, for at most one position, its reads from other brokers, and its
-/// fetch session.
+/// A connection's read-ahead, for at most one position, its reads from other brokers, its
+/// fetch session and its redirects.
 #[derive(Debug, Default)]
 pub struct ReadAhead {
     planned: Mutex<Option<Planned>>,
     pub(super) background: BackgroundReads,
     pub(super) session: SessionSlot,
+    pub(super) redirects: Redirects,
 }
 
 /// Dropping this cancels the read or discards its result.

@@ -7,11 +7,13 @@
 mod ahead;
 mod background;
 mod partitions;
+mod rack;
 mod read;
 mod replicated;
 mod request;
 mod session;
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -25,14 +27,15 @@ use sq_util::request_memory::SMALL_BYTES;
 use super::authorizer::Authorizer;
 use super::{Caller, wire_offset};
 use crate::broker::Broker;
+use crate::quota::Meter;
 use partitions::Partitions;
 use read::{Offsets, Outcome, Pass};
 use request::{Fetch, Request, TopicKey};
 use session::Session;
 
 pub use ahead::ReadAhead;
-pub(super) use request::BY_ID;
 pub use request::FetchCursor;
+pub(super) use request::{BY_ID, Client};
 pub(super) use session::NO_SESSION;
 
 /// How long a fetch without a `max_wait` gives opening partitions and remote reads, if it has
@@ -46,12 +49,13 @@ const MEMORY_CHECK: Duration = Duration::from_secs(1);
 /// of a session, which the request does not name.
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
-    caller: &Caller,
+    (caller, client): (&Caller, Client<'_>),
     (version, request): (i16, FetchRequest),
     mut memory: MemoryPermit,
     authorizer: impl FnOnce() -> Option<Authorizer>,
 ) -> (FetchAnswer, MemoryPermit) {
-    let (mut fetch, request) = (Fetch::new(broker, &request), Request::new(version, request));
+    let mut fetch = Fetch::new(broker, &request, client);
+    let request = Request::new(version, request);
     // The fetch may wait a long time and keeps only copies of the topic names. Names of valid
     // length are already charged as elements.
     memory.shrink_to(match request.name_bytes() {
@@ -78,7 +82,9 @@ pub(super) async fn handle<F: FileSystem>(
         partitions.make_all_due();
     }
     partitions.resolve(&broker.topics.current(), version, now);
-    let mut pass = serve(broker, caller, &mut fetch, partitions, deadline).await;
+    let client = (caller, client.meter);
+    let mut pass = serve_within_quota(broker, client, &mut fetch, partitions, deadline).await;
+    record_locality(broker, caller, &fetch, &pass);
     for sent in std::mem::take(&mut pass.background) {
         pass.memory.merge(caller.ahead.background.remove(&sent));
     }
@@ -116,6 +122,75 @@ fn begin<F: FileSystem>(
     Ok(session)
 }
 
+/// Reads, and charges the result. Fetches that share a debt take turns, and hold no records meanwhile.
+async fn serve_within_quota<F: FileSystem>(
+    broker: &Broker<F>,
+    (caller, meter): (&Caller, Option<&Meter>),
+    fetch: &mut Fetch<F>,
+    partitions: &mut Partitions<F>,
+    deadline: Instant,
+) -> Pass {
+    let Some(meter) = meter else {
+        return serve(broker, caller, fetch, partitions, deadline).await;
+    };
+    if meter.try_fetch(0) {
+        let pass = serve(broker, caller, fetch, partitions, deadline).await;
+        if pass.bytes == 0 || meter.try_fetch(pass.bytes) {
+            return pass;
+        }
+    }
+    Box::pin(async {
+        let mut hurry = caller.hurry.clone();
+        let turn = tokio::select! {
+            biased;
+            turn = meter.fetch_turn() => turn,
+            () = wait_out(broker, broker.clock.now() + request::MAX_WAIT) => None,
+            // An error means that the connection is closed.
+            _ = hurry.wait_for(|hurry| *hurry) => None,
+        };
+        fetch.is_withheld = turn.is_none();
+        partitions.make_all_due();
+        let pass = pass(broker, caller, fetch, partitions, broker.clock.now()).await;
+        if let Some(turn) = turn {
+            meter.end_fetch_turn(pass.bytes, turn);
+        }
+        pass
+    })
+    .await
+}
+
+/// Counts the bytes of a response by whether they cross racks, and remembers its redirects.
+fn record_locality<F: FileSystem>(
+    broker: &Broker<F>,
+    caller: &Caller,
+    fetch: &Fetch<F>,
+    pass: &Pass,
+) {
+    if let Some(is_same_rack) = fetch.locality.is_same_rack {
+        let far = if is_same_rack {
+            pass.far_bytes
+        } else {
+            pass.bytes
+        };
+        let racks = &broker.racks;
+        racks.cross_rack_bytes.fetch_add(far as u64, Relaxed);
+        racks
+            .same_rack_bytes
+            .fetch_add((pass.bytes - far) as u64, Relaxed);
+    }
+    let reads = pass
+        .outcomes
+        .iter()
+        .filter_map(|(_, read)| read.as_ref().ok());
+    let redirects: Vec<_> = reads.filter_map(|read| read.redirect).collect();
+    if !redirects.is_empty() {
+        caller
+            .ahead
+            .redirects
+            .record(&redirects, broker.clock.now());
+    }
+}
+
 /// Reads until there is enough data, an error occurs or the deadline passes.
 async fn serve<F: FileSystem>(
     broker: &Broker<F>,
@@ -141,7 +216,7 @@ async fn serve<F: FileSystem>(
             (last.expected(fetch), last.opening, last.finished_reads);
         drop(last);
         loop {
-            let (new, closed) = partitions.take_changes();
+            let (new, closed) = partitions.take_changes(fetch.locality.may_follow);
             readable = readable.saturating_add(new);
             let opened = opening > 0 && !partitions.is_any_opening();
             let fills = fetch.max_wait.is_zero() || readable >= fetch.min_bytes;
@@ -184,6 +259,18 @@ async fn pass<F: FileSystem>(
     deadline: Instant,
 ) -> Pass {
     fetch.wanted = partitions.take_targets();
+    if let Some(follower) = broker
+        .racks
+        .follower
+        .as_ref()
+        .filter(|_| fetch.locality.may_follow)
+    {
+        let wanted = fetch
+            .wanted
+            .iter()
+            .filter_map(|w| w.id().zip(w.partition()));
+        Box::pin(follower.want(wanted.collect())).await;
+    }
     // `Caller::cursor` is public, so it stays a standard mutex.
     let cursor = || caller.cursor.lock().unwrap_or_else(PoisonError::into_inner);
     let start = fetch.start_at(&cursor());
@@ -242,8 +329,11 @@ fn respond<F: FileSystem>(
         let Some(topic) = topics.last_mut() else {
             return;
         };
+        let at = (at, topic.partitions.len());
+        if let Some(redirect) = read.redirect {
+            answer.preferred_replicas.insert(at, redirect.broker);
+        }
         if !read.aborted.is_empty() {
-            let at = (at, topic.partitions.len());
             answer.aborted.insert(at, read.aborted);
         }
         let diverging = read.diverging;

@@ -270,7 +270,7 @@ impl<F: FileSystem> Partitions<F> {
             if std::mem::replace(&mut entry.offsets, offsets) != offsets {
                 self.news.insert(*slot);
             }
-            entry.is_plain = read.is_some_and(|r| r.records.is_empty() && r.diverging.is_none());
+            entry.is_plain = read.is_some_and(|read| read.records.is_empty() && !read.is_urgent());
             if !entry.is_plain
                 || offsets.is_none_or(|offsets| offsets.end != entry.target.asked.offset)
             {
@@ -282,7 +282,7 @@ impl<F: FileSystem> Partitions<F> {
 
     /// Makes the changed partitions due. Returns the bytes appended to them since they were last
     /// read or counted here, and whether one of them is unavailable.
-    pub(super) fn take_changes(&mut self) -> (usize, bool) {
+    pub(super) fn take_changes(&mut self, may_follow: bool) -> (usize, bool) {
         let (mut bytes, mut is_unavailable) = (0_usize, false);
         for slot in self.wakeups.take() {
             if let Some(entry) = self.entries.get_mut(slot)
@@ -291,7 +291,8 @@ impl<F: FileSystem> Partitions<F> {
                 let now = partition.appended_bytes();
                 let new = now.wrapping_sub(std::mem::replace(&mut entry.appended_bytes, now));
                 bytes = bytes.saturating_add(usize::try_from(new).unwrap_or(0));
-                is_unavailable |= partition.is_unavailable();
+                let is_followed = || may_follow && partition.follower_reader().is_some();
+                is_unavailable |= partition.is_unavailable() && !is_followed();
                 self.woken.insert(slot);
                 self.due.insert(slot);
             }

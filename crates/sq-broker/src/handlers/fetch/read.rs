@@ -1,9 +1,11 @@
 //! One pass over the partitions of a fetch.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sq_partition::follower::Outcomes;
 use sq_partition::state::leader_epochs::EpochEnd;
 use sq_partition::{Partition, PartitionReader, ReadError, StoredBatch, Unavailable};
 use sq_protocol::ResponseError;
@@ -13,6 +15,7 @@ use sq_util::budget::{Budget, MemoryPermit};
 
 use super::ahead::ReadAhead;
 use super::background::{Finished, Ready, State, size_bytes, top_up};
+use super::rack::Redirect;
 use super::request::{Fetch, FetchTarget, ReadPosition};
 use super::sleep_until;
 use crate::broker::Broker;
@@ -51,7 +54,15 @@ pub(super) struct Read {
     pub(super) aborted: Vec<AbortedTransaction>,
     /// Set if the client has read records that the log no longer has.
     pub(super) diverging: Option<EpochEnd>,
+    pub(super) redirect: Option<Redirect>,
     pub(super) records: Vec<Bytes>,
+}
+
+impl Read {
+    /// Whether the client has to act before it can read on.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.diverging.is_some() || self.redirect.is_some()
+    }
 }
 
 impl From<Offsets> for Read {
@@ -60,6 +71,7 @@ impl From<Offsets> for Read {
             offsets,
             aborted: Vec::new(),
             diverging: None,
+            redirect: None,
             records: Vec::new(),
         }
     }
@@ -77,7 +89,9 @@ pub(super) struct Pass {
     /// Bytes that count towards `min_bytes`. A partition with more data counts its full limit, as
     /// in Kafka, because whole batches might never add up to it.
     pub(super) readable: usize,
-    /// Whether a partition failed or diverged. Either ends the wait.
+    /// The part of `bytes` that this broker read from other racks. Counted only for consumers in its own.
+    pub(super) far_bytes: usize,
+    /// Whether a partition failed, diverged or is to be read elsewhere. Each ends the wait.
     pub(super) failed: bool,
     /// The number of partitions still opening. Their errors do not end the wait.
     pub(super) opening: usize,
@@ -111,6 +125,7 @@ impl Pass {
             outcomes: Vec::with_capacity(fetch.wanted.len()),
             bytes: 0,
             readable: 0,
+            far_bytes: 0,
             failed: false,
             opening: 0,
             is_reading: false,
@@ -131,7 +146,7 @@ impl Pass {
             let opening = pass.opening;
             let outcome = pass.read(broker, ahead, place, deadline).await;
             pass.failed |= match &outcome {
-                Ok(read) => read.diverging.is_some(),
+                Ok(read) => read.is_urgent(),
                 Err(_) => pass.opening == opening,
             };
             pass.outcomes.push((wanted.slot, outcome));
@@ -147,10 +162,7 @@ impl Pass {
         deadline: Instant,
     ) -> Outcome {
         let partition = wanted.partition().ok_or_else(|| wanted.error_code())?;
-        let reader = partition.try_readable().map_err(|why| {
-            self.opening += usize::from(why == Unavailable::Opening);
-            unavailable(&why)
-        })?;
+        let reader = self.reader(partition, fetch)?;
         let (start, end) = (reader.start_offset(), reader.high_watermark());
         let stable = reader.stable_offset(start, end);
         let mut nothing = Read::from(Offsets::new(start, end, stable));
@@ -158,18 +170,17 @@ impl Pass {
         if nothing.diverging.is_some() {
             return Ok(nothing);
         }
-        let offset = u64::try_from(wanted.asked.offset)
-            .ok()
-            // A group that has moved may be ahead of a mirror. An error would reset its consumers.
-            .filter(|offset| *offset >= start && (*offset <= end || wanted.is_mirrored()))
-            .ok_or(ResponseError::OffsetOutOfRange)?;
+        let offset = check_offset(wanted, &reader, start..=end)?;
+        if offset <= end {
+            nothing.redirect = (fetch.locality).preferred_replica(broker, &ahead.redirects, wanted);
+        }
         let limit = if fetch.is_committed { stable } else { end };
         self.is_held_back |= limit < end;
         #[cfg(feature = "mutants")]
         let limit = end.min(
             limit + u64::from(sq_replication::mutants::Mutant::InclusiveStableOffset.is_planted()),
         );
-        if offset >= limit {
+        if offset >= limit || nothing.redirect.is_some() || fetch.is_withheld {
             return Ok(nothing);
         }
         let room = wanted
@@ -187,24 +198,27 @@ impl Pass {
             self.read_batches(broker, &reader, place, was_read, deadline)
                 .await
         };
-        let (mut batches, mut held) = match found.map_err(|error| error_code(partition, &error))? {
-            Found::Batches(ready) => ready,
-            Found::NoRoom => {
-                self.had_no_room(wanted, at);
-                return Ok(nothing);
-            }
-            Found::Later => {
-                self.is_reading = true;
-                if matches!(ahead.background.state(&place), State::Absent) {
-                    self.no_room_at.get_or_insert(at);
+        let (mut batches, mut held) =
+            match found.map_err(|error| error_code(partition, &reader, &error))? {
+                Found::Batches(ready) => ready,
+                Found::NoRoom => {
+                    self.had_no_room(wanted, at);
+                    return Ok(nothing);
                 }
-                return Ok(nothing);
-            }
-        };
+                Found::Later => {
+                    self.is_reading = true;
+                    if matches!(ahead.background.state(&place), State::Absent) {
+                        self.no_room_at.get_or_insert(at);
+                    }
+                    return Ok(nothing);
+                }
+            };
         let mut aborted = Some(Vec::new());
         if fetch.is_committed {
-            let cut = cut_for_committed(broker, &reader, (offset, limit), &mut batches);
-            aborted = cut.await.map_err(|error| error_code(partition, &error))?;
+            let cut = cut_for_committed(broker, (wanted, &reader), (offset, limit), &mut batches);
+            aborted = cut
+                .await
+                .map_err(|error| error_code(partition, &reader, &error))?;
         }
         let Some(aborted) = aborted else {
             // The response leaves at once, and the client's next fetch reads again.
@@ -216,6 +230,9 @@ impl Pass {
         held.shrink_to(bytes);
         self.memory.merge(held);
         self.bytes += bytes;
+        if fetch.locality.is_same_rack == Some(true) && reader.is_in_other_rack(offset) {
+            self.far_bytes += bytes;
+        }
         let next = batches.last().map_or(end, |batch| batch.end_offset);
         let cut_off_at = (next < limit).then_some(wanted.asked.max_bytes);
         // kafkajs does not move past empty batches, and would ask for them again without a pause.
@@ -245,6 +262,23 @@ impl Pass {
             aborted,
             records,
             ..nothing
+        })
+    }
+
+    fn reader<F: FileSystem>(
+        &mut self,
+        partition: &Partition<F>,
+        fetch: &Fetch<F>,
+    ) -> Result<PartitionReader<F>, ResponseError> {
+        partition.try_readable().or_else(|why| {
+            let followed = fetch
+                .locality
+                .may_follow
+                .then(|| partition.follower_reader());
+            followed.flatten().ok_or_else(|| {
+                self.opening += usize::from(why == Unavailable::Opening);
+                unavailable(&why)
+            })
         })
     }
 
@@ -326,15 +360,41 @@ impl Pass {
     }
 }
 
+/// The offset that the client asks for, if it may read there.
+fn check_offset<F: FileSystem>(
+    wanted: &FetchTarget<F>,
+    reader: &PartitionReader<F>,
+    offsets: RangeInclusive<u64>,
+) -> Result<u64, ResponseError> {
+    match u64::try_from(wanted.asked.offset) {
+        Ok(offset) if offsets.contains(&offset) => Ok(offset),
+        // A follower may be behind.
+        _ if reader.is_follower() => Err(ResponseError::NotLeaderOrFollower),
+        // A group that has moved may be ahead of a mirror. An error would reset its consumers.
+        Ok(offset) if offset > *offsets.end() && wanted.is_mirrored() => Ok(offset),
+        _ => Err(ResponseError::OffsetOutOfRange),
+    }
+}
+
 /// Cuts `batches` to those with a known outcome, and lists the aborted transactions among them.
 /// `None` if the read must be repeated.
 async fn cut_for_committed<F: FileSystem>(
     broker: &Broker<F>,
-    reader: &PartitionReader<F>,
+    (wanted, reader): (&FetchTarget<F>, &PartitionReader<F>),
     (offset, limit): (u64, u64),
     batches: &mut Vec<StoredBatch>,
 ) -> Result<Option<Vec<AbortedTransaction>>, ReadError> {
     batches.retain(|batch| batch.base_offset.max(offset) < limit);
+    if reader.is_follower() {
+        let mut outcomes = Some(Outcomes::default());
+        if let Some(offsets) = reader.unknown_outcomes(offset, batches) {
+            let known = broker.racks.follower.as_ref().zip(wanted.id());
+            let (follower, id) = known.ok_or(ReadError::NotLeader)?;
+            outcomes = Box::pin(follower.outcomes(id, offsets)).await;
+        }
+        let outcomes = outcomes.ok_or(ReadError::NotLeader)?;
+        return Ok(Some(PartitionReader::<F>::cut_by(outcomes, batches)));
+    }
     let doubt = match reader.cut_for_committed(offset, batches) {
         Ok(aborted) => return Ok(aborted),
         Err(doubt) => doubt,
@@ -390,7 +450,15 @@ fn fair_share(memory: &Budget) -> usize {
     }
 }
 
-fn error_code<F: FileSystem>(partition: &Partition<F>, error: &ReadError) -> ResponseError {
+fn error_code<F: FileSystem>(
+    partition: &Partition<F>,
+    reader: &PartitionReader<F>,
+    error: &ReadError,
+) -> ResponseError {
+    // The leader meets the error again, and judges it.
+    if reader.is_follower() {
+        return ResponseError::NotLeaderOrFollower;
+    }
     // Missing files are not damage if the topic was deleted during the read.
     if let Err(why) = partition.try_readable() {
         return unavailable(&why);
@@ -445,7 +513,10 @@ mod tests {
             .with_topic(WireName(text("t")))
             .with_partitions(vec![wanted]);
         let request = FetchRequest::default().with_topics(vec![topic]);
-        let (mut fetch, mut partitions) = (Fetch::new(&broker, &request), Partitions::default());
+        let (mut fetch, mut partitions) = (
+            Fetch::new(&broker, &request, super::super::Client::default()),
+            Partitions::default(),
+        );
         partitions.replace(&Request::new(12, request).topics);
         partitions.resolve(&broker.topics.current(), 12, clock.now());
         fetch.wanted = partitions.take_targets();

@@ -6,14 +6,17 @@ use std::time::Duration;
 use kafka_protocol::messages::fetch_request::FetchPartition;
 use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
 use sq_config::CompressionType;
+use sq_meta::PartitionId;
 use sq_partition::Partition;
 use sq_partition::metadata::TopicId;
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use uuid::Uuid;
 
+use super::rack::Locality;
 use crate::broker::Broker;
 use crate::handlers::{READ_COMMITTED, check_leader_epoch, text};
+use crate::quota::Meter;
 use crate::topics::{Topic, TopicMap};
 
 /// The first version that names topics by id (KIP-516).
@@ -44,7 +47,7 @@ impl ReadPosition {
 }
 
 /// Caps `max_wait_ms`, which bounds how long a vanished client holds resources.
-const MAX_WAIT: Duration = Duration::from_mins(5);
+pub(super) const MAX_WAIT: Duration = Duration::from_mins(5);
 
 /// A topic as a request names it: by name or by id, with the other left empty.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -128,6 +131,13 @@ impl Request {
     }
 }
 
+/// The sender of a fetch.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Client<'a> {
+    pub(crate) meter: Option<&'a Meter>,
+    pub(crate) listener: Option<&'a str>,
+}
+
 /// A fetch.
 pub(super) struct Fetch<F: FileSystem> {
     /// With fewer bytes, the fetch waits until `max_wait` expires.
@@ -139,6 +149,9 @@ pub(super) struct Fetch<F: FileSystem> {
     pub(super) max_bytes: usize,
     /// The partitions that the current pass reads, in order.
     pub(super) wanted: Vec<FetchTarget<F>>,
+    pub(super) locality: Locality,
+    /// Whether it gets no records, because of a quota.
+    pub(super) is_withheld: bool,
 }
 
 /// A partition of a fetch.
@@ -157,8 +170,11 @@ impl<F: FileSystem> Clone for FetchTarget<F> {
 }
 
 impl<F: FileSystem> Fetch<F> {
-    pub(super) fn new(broker: &Broker<F>, request: &FetchRequest) -> Self {
-        let max_bytes = size(request.max_bytes).min(broker.config.limits.max_fetch_bytes);
+    pub(super) fn new(broker: &Broker<F>, request: &FetchRequest, client: Client<'_>) -> Self {
+        let allowed = client.meter.and_then(Meter::max_fetch_bytes);
+        let max_bytes = size(request.max_bytes)
+            .min(broker.config.limits.max_fetch_bytes)
+            .min(allowed.unwrap_or(usize::MAX));
         Self {
             // A minimum above the maximum could never be met.
             min_bytes: size(request.min_bytes).min(max_bytes),
@@ -167,6 +183,8 @@ impl<F: FileSystem> Fetch<F> {
             is_committed: request.isolation_level == READ_COMMITTED,
             max_bytes,
             wanted: Vec::new(),
+            locality: Locality::of(broker, request, client.listener),
+            is_withheld: false,
         }
     }
 
@@ -213,6 +231,14 @@ impl<F: FileSystem> FetchTarget<F> {
         self.source
             .as_ref()
             .is_ok_and(|topic| topic.mirror.is_some())
+    }
+
+    /// The partition's id, if it was resolved.
+    pub(super) fn id(&self) -> Option<PartitionId> {
+        Some(PartitionId {
+            topic: self.topic_id()?,
+            partition: self.asked.partition.try_into().ok()?,
+        })
     }
 
     /// The topic's id, if it was resolved.

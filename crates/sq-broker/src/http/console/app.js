@@ -1,17 +1,19 @@
 // Routing, polling and login. URLs are relative, so the console works behind a path prefix.
 
 import * as admin from './admin.js'
+import { clients, quotas } from './clients.js'
 import { mirrors } from './mirrors.js'
 import * as core from './pages.js'
 import { listen, poll, records } from './records.js'
 import { amend, authorization, empty, get, html, link, patch, route, title } from './ui.js'
 
-const pages = { ...core, ...admin, mirrors, records }
+const pages = { ...core, ...admin, clients, quotas, mirrors, records }
 const SECTIONS = {
   overview: '#/',
   ...Object.fromEntries(['topic', 'partition', 'records', 'consumers', 'settings'].map((view) => [view, '#/topics'])),
   group: '#/groups',
   acls: '#/users',
+  quotas: '#/clients',
 }
 const REFRESH_MS = { partition: 500, records: 1000 }
 /** The padding and border on both sides of a card. */

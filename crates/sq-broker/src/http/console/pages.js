@@ -32,7 +32,13 @@ const TRAFFIC = [
   ['Bytes out', BYTE_RATE],
 ]
 const CHART_GAP = 32
-const SOURCES = { Topic: ['Topic', 'accent'], Broker: ['Broker', 'neutral'], Default: ['Default', 'neutral'] }
+const SOURCES = {
+  Topic: ['Topic', 'accent'],
+  DynamicBroker: ['Broker, at run time', 'accent'],
+  DynamicCluster: ['Cluster, at run time', 'accent'],
+  Broker: ['Broker', 'neutral'],
+  Default: ['Default', 'neutral'],
+}
 
 const healthBadge = ({ health }) => health && badge(...HEALTH[health])
 const groupBadge = ({ state }) => badge(state, { Stable: 'good', Empty: 'neutral' }[state] ?? 'warn')
@@ -196,18 +202,33 @@ function readable({ name, value }) {
 /** Sorts the settings that exist only for Kafka's tools last. */
 const isInert = ({ source, documentation }) => source === 'Default' && documentation.includes('has no effect')
 
+const settingsTable = (rows, more) => table(rows.toSorted((a, b) => isInert(a) - isInert(b)), {
+  'Setting': (row) => row.name,
+  'Value': (row) => [row.value, readable(row) && html('span', { class: 'neutral' }, ` (${readable(row)})`)],
+  'Set by': ({ source }) => badge(...SOURCES[source]),
+  ...more,
+  'Description': (row) => html('p', { class: 'wrapped description' }, row.documentation),
+}, NO_MATCH)
+
 export const settings = ({ data }, { name }) => [
   topicHeader(name, 'settings'),
   !data ? card({ name: 'Settings' }, empty('Settings require DescribeConfigs on the topic.')) : card({
     name: 'Settings',
     hint: ['Change them with ', html('code', {}, `sq topic alter ${name} --config KEY=VALUE`)],
     controls: filterBox('Filter by name'),
-  }, table(data.toSorted((a, b) => isInert(a) - isInert(b)), {
-    'Setting': (row) => row.name,
-    'Value': (row) => [row.value, readable(row) && html('span', { class: 'neutral' }, ` (${readable(row)})`)],
-    'Set by': ({ source }) => badge(...SOURCES[source]),
-    'Description': (row) => html('p', { class: 'wrapped description' }, row.documentation),
-  }, NO_MATCH)),
+  }, settingsTable(data)),
+]
+
+export const config = ({ data }) => [
+  title('Settings'),
+  !data ? card({ name: 'Settings' }, empty('Settings require DescribeConfigs on the cluster.')) : card({
+    name: brokerName(data.shown),
+    hint: ['Change them with ', html('code', {}, 'sq config set KEY=VALUE')],
+    controls: [
+      data.brokers.length > 1 && data.brokers.map((id) => button(String(id), { name: id }, id === data.shown && 'page')),
+      filterBox('Filter by name'),
+    ],
+  }, settingsTable(data.rows, { 'Changes': (row) => (row.is_read_only ? 'At a restart' : 'At once') })),
 ]
 
 function chainCard(data, skip, width) {

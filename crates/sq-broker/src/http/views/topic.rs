@@ -7,7 +7,7 @@ use sq_sim::FileSystem;
 use super::View;
 use crate::handlers::describe_configs::describe_topic;
 use crate::http::browse::MAX_PARTITIONS;
-use crate::http::inspector::Query;
+use crate::http::inspector::{Query, setting_rows};
 use crate::metrics::throughput::{STEP_SECONDS, Traffic, add};
 
 impl<F: FileSystem> View<'_, F> {
@@ -26,16 +26,7 @@ impl<F: FileSystem> View<'_, F> {
         let topics = &self.inspector.broker.topics;
         let mut all = describe_topic(topics, &topic.overrides, topic.replicas.wanted);
         all.retain(|setting| self.matches(setting.name));
-        all.sort_by_key(|setting| setting.source as i8);
-        let rows = all.iter().map(|setting| {
-            json!({
-                "name": setting.name,
-                "value": setting.value,
-                "source": format!("{:?}", setting.source),
-                "documentation": setting.documentation,
-            })
-        });
-        Some(rows.collect())
+        Some(setting_rows(all))
     }
 
     /// The traffic of a topic or of the cluster, summed over brokers.

@@ -25,7 +25,7 @@ use sq_storage::{SegmentIds, WalConfig};
 
 use super::Report;
 use super::copy::{Copier, Folder, accept};
-use super::directory::{Writer, defaults};
+use super::directory::{Writer, defaults, overrides};
 use super::plan::{Planned, bytes, is_internal};
 use super::points::{Chosen, Points, topics};
 use crate::cluster::ids::{BROKER_ID, kafka_text};
@@ -76,6 +76,9 @@ pub struct Restored {
     pub defaults: BTreeMap<String, String>,
     /// Whether they are the source's. Otherwise they keep everything.
     pub has_source_defaults: bool,
+    /// The retention that was set at run time, which beats the new broker's configuration.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub dynamic_retention: BTreeMap<String, String>,
     /// Whether the source was a cluster and not a standalone broker.
     pub was_cluster: bool,
     /// Whether more than one copy of the source may have written manifests.
@@ -199,6 +202,9 @@ fn summarize(ids: (String, String), chosen: &Chosen, planned: &[Planned]) -> Res
         damaged_manifests: chosen.damaged.clone(),
         defaults: defaults(state),
         has_source_defaults: !state.defaults().is_empty(),
+        dynamic_retention: (overrides(state).into_iter().flat_map(|change| change.set))
+            .filter(|(key, _)| sq_config::dynamic::RETENTION_KEYS.contains(&&**key))
+            .collect(),
         was_cluster: state.members().next().is_some(),
         ..Restored::default()
     }

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use sq_config::dynamic::RETENTION_KEYS;
 use sq_coordinator::group::Record;
-use sq_meta::internal::{Backups, Change, TierChange};
+use sq_meta::internal::{Backups, Change, OverrideChange, Scope, TierChange, amount_kept};
 use sq_meta::{
     BrokerId, Command, MetaState, NewPartition, NewTopic, Operation, PartitionId, TopicId,
 };
@@ -41,6 +42,31 @@ pub(super) fn defaults(old: &MetaState) -> BTreeMap<String, String> {
     ["topic.retention.ms", "topic.retention.bytes"]
         .map(unlimited)
         .into()
+}
+
+/// The dynamic settings and the quotas of the new broker.
+pub(super) fn overrides(old: &MetaState) -> Vec<OverrideChange> {
+    let mut all = old.overrides().settings().clone();
+    if old.members().next().is_some() {
+        // A cluster's brokers do not come back, but nothing that one of them kept may be deleted.
+        let of_brokers = all.extract_if(.., |scope, _| matches!(scope, Scope::Broker(_)));
+        for (_, values) in of_brokers.collect::<Vec<_>>() {
+            let cluster = all.entry(Scope::Cluster).or_default();
+            for (key, value) in values {
+                let common = cluster.get(&key).or(old.defaults().get(&key));
+                let keeps_more = common.is_none_or(|c| amount_kept(&value) > amount_kept(c));
+                if RETENTION_KEYS.contains(&&*key) && keeps_more {
+                    cluster.insert(key, value);
+                }
+            }
+        }
+    }
+    let all = all.into_iter().chain(old.overrides().quotas().clone());
+    let changes = all.map(|(scope, set)| OverrideChange {
+        set,
+        ..OverrideChange::new(scope)
+    });
+    changes.collect()
 }
 
 pub(super) struct Writer<'a, F> {
@@ -107,6 +133,7 @@ impl<F: FileSystem> Writer<'_, F> {
             Change::Backups(backups).into(),
             Change::RecordDefaults(defaults(self.old)).into(),
         ];
+        operations.extend(overrides(self.old).into_iter().map(Operation::from));
         let access = self.old.access().to_changes().into_iter();
         operations.extend(access.map(|change| Operation::ChangeAccess(vec![change])));
         for topic in self.topics {

@@ -364,6 +364,58 @@ async fn defaults_travel_with_the_backup_and_unknown_ones_keep_every_record() {
     }
 }
 
+#[test]
+fn a_cluster_passes_on_its_quotas_its_settings_and_the_longest_retention_of_a_broker() {
+    use sq_meta::internal::{EntityName, OverrideChange, Scope};
+    let change = |scope, set: &[(&str, &str)]| OverrideChange {
+        set: set
+            .iter()
+            .map(|(k, v)| ((*k).into(), (*v).into()))
+            .collect(),
+        ..OverrideChange::new(scope)
+    };
+    let (ms, bytes) = ("topic.retention.ms", "topic.retention.bytes");
+    let [group, user] = [
+        change(Scope::Group("g".into()), &[("a", "1")]),
+        change(
+            Scope::Client(Some(EntityName::Default), None),
+            &[("b", "1.0")],
+        ),
+    ];
+    let stored = [
+        change(Scope::Cluster, &[(ms, "50"), (bytes, "-1")]),
+        change(
+            Scope::Broker(sq_meta::BrokerId(1)),
+            &[(ms, "90"), ("log_level", "debug")],
+        ),
+        change(
+            Scope::Broker(sq_meta::BrokerId(2)),
+            &[(ms, "70"), (bytes, "5")],
+        ),
+        group.clone(),
+        user.clone(),
+    ];
+    let mut state = sq_meta::MetaState::default();
+    for change in &stored {
+        state.execute(&change.clone().into()).unwrap();
+    }
+    assert_eq!(super::directory::overrides(&state), stored);
+    let register = sq_meta::Operation::RegisterMember {
+        broker: sq_meta::Broker {
+            id: sq_meta::BrokerId(1),
+            incarnation: 1,
+            host: "a".into(),
+            port: 1,
+            rack: None,
+        },
+        directory: uuid::Uuid::from_u128(1),
+        peer_address: "a:2".into(),
+    };
+    state.execute(&register).unwrap();
+    let cluster = change(Scope::Cluster, &[(ms, "90"), (bytes, "-1")]);
+    assert_eq!(super::directory::overrides(&state), [cluster, group, user]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn points_are_found_by_time_and_listed_in_pages_also_after_a_clock_was_set_back() {
     let bucket = backup().await;

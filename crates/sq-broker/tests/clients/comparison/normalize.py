@@ -78,7 +78,7 @@ class Normalizer:
             return "NONE" if value == 0 else error.message if error.errno == value and error.message else value
         if value in UNSET:
             return value
-        if name in HIDDEN or (name == "SessionId" and value):
+        if name in HIDDEN or (name in ("SessionId", "SessionLifetimeMs") and value):
             return "<set>"
         if name == "AuthBytes":
             # SCRAM's nonce and signature are random.

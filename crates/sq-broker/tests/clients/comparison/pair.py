@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from suite import kafka
+from suite import issuer, kafka
 from suite.deployment import Deployment
 
 from .codec import Protocol
@@ -16,6 +16,8 @@ from .normalize import differences
 from .run import Broker, Run
 from .steps import Receive, Step
 
+OAUTH = "listener.name.sasl_plaintext.oauthbearer"
+OAUTH_CLASSES = "org.apache.kafka.common.security.oauthbearer.OAuthBearer"
 KAFKA_SETTINGS = {
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
     "super.users": "User:ANONYMOUS",
@@ -25,6 +27,11 @@ KAFKA_SETTINGS = {
     "group.consumer.assignor.offload.enable": "false",
     "offsets.topic.num.partitions": 1,
     "transaction.state.log.num.partitions": 1,
+    "sasl.enabled.mechanisms": "PLAIN,SCRAM-SHA-256,SCRAM-SHA-512,OAUTHBEARER",
+    f"{OAUTH}.sasl.jaas.config": f"{OAUTH_CLASSES}LoginModule required;",
+    f"{OAUTH}.sasl.server.callback.handler.class": f"{OAUTH_CLASSES}ValidatorCallbackHandler",
+    "sasl.oauthbearer.expected.issuer": issuer.ISSUER,
+    "sasl.oauthbearer.expected.audience": issuer.AUDIENCE,
     # The rest only shorten waits, or save memory.
     "controller.quorum.append.linger.ms": 0,
     "group.coordinator.append.linger.ms": 0,
@@ -36,7 +43,10 @@ SQ_SETTINGS = """
 listeners = ["PLAINTEXT://127.0.0.1:{port}", "SASL_PLAINTEXT://127.0.0.1:{sasl_port}"]
 group = {{ initial_rebalance_delay_ms = 0, log_partitions = 1 }}
 transaction.log_partitions = 1
-security = {{ authorization = true, super_users = ["User:ANONYMOUS"] }}
+[security]
+authorization = true
+super_users = ["User:ANONYMOUS"]
+oauth = {{ issuer = "{issuer.ISSUER}", audience = "{issuer.AUDIENCE}", jwks_file = "{keys}" }}
 """
 MAX_SHRINK_RUNS = 60
 
@@ -105,8 +115,13 @@ def start(sq: Path, version: str, directory: Path) -> Iterator[tuple[Broker, Bro
     protocol = Protocol(kafka.class_path(version))
     directory.mkdir()
     ours = Deployment(sq, directory, listen=False)
-    (directory / "sq.toml").write_text(SQ_SETTINGS.format(port=ours.port, sasl_port=ours.port + 1))
-    with ours, kafka.Kafka(directory, settings=KAFKA_SETTINGS, version=version) as theirs:
+    keys = directory / "keys.json"
+    keys.write_text(issuer.key_set())
+    config = SQ_SETTINGS.format(port=ours.port, sasl_port=ours.port + 1, issuer=issuer, keys=keys)
+    (directory / "sq.toml").write_text(config)
+    settings = KAFKA_SETTINGS | {"sasl.oauthbearer.jwks.endpoint.url": keys.as_uri()}
+    java = (*kafka.TEST_JAVA, f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={keys.as_uri()}")
+    with ours, kafka.Kafka(directory, settings=settings, version=version, java=java) as theirs:
         brokers = (
             Broker(protocol, theirs.port, theirs.sasl_port, True),
             Broker(protocol, ours.port, ours.port + 1, False),

@@ -28,7 +28,7 @@ RESPONSE_SECONDS = 60
 UNTIL_SECONDS = 20
 COORDINATOR_LOAD_IN_PROGRESS, CONCURRENT_TRANSACTIONS = 14, 51
 METADATA_CHANGES = {"CreateTopics", "DeleteTopics", "CreatePartitions", "AlterConfigs", "IncrementalAlterConfigs"}
-METADATA_CHANGES |= {"CreateAcls", "DeleteAcls", "AlterUserScramCredentials"}
+METADATA_CHANGES |= {"CreateAcls", "DeleteAcls", "AlterUserScramCredentials", "AlterClientQuotas"}
 # Its prefix is that of no run, so listings leave it out.
 BARRIER = {"ResourceType": 2, "ResourceName": "run0000-barrier"}
 

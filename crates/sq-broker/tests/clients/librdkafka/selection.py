@@ -12,7 +12,6 @@ EXCLUDED = {
     "needs a TLS or SASL listener, which this runner does not set up": ("0097", "0135", "0142"),
     "expects a resource without ACLs to be open": ("0081 do_test_DescribeConsumerGroups_with_authorized_ops",),
     "alters a Kerberos setting of the broker": ("0081 do_test_AlterConfigs", "0081 do_test_IncrementalAlterConfigs"),
-    "needs several brokers and fetching from followers": ("0101",),
     "expects eager rebalances, which KIP-848 does not have": ("0045 noautocreate consumer",),
     "skips itself while sasl.mechanism has its default value": ("0113 o_java_interop",),
     "uses only librdkafka's mock broker": ("0139", "0150"),
@@ -24,6 +23,8 @@ PARTIAL = {
     "0045 consumer": ("many_updates", "a regex subtest expects Kafka's delay in resolving a pattern"),
 }
 NEEDS_THREE_BROKERS = ("0098", "0103", "0107", "0111")
+# These get three brokers in three racks, whatever the number of nodes.
+NEEDS_RACKS = ("0101",)
 # Tests that librdkafka runs under only one group protocol.
 ONLY_PROTOCOL = {
     "0081 do_test_DescribeConsumerGroups": "classic",

@@ -164,6 +164,26 @@ def manage_acls(tools: Tools) -> None:
     tools.check("AclCommand", "--list", entry, [("billing", "READ")])
 
 
+def manage_settings(tools: Tools) -> None:
+    tool, quota = "ConfigCommand", "--entity-type users --entity-name billing --entity-type clients --entity-default"
+    for entity, setting in (
+        (quota, "producer_byte_rate=1024"),
+        ("--entity-type ips --entity-name 192.0.2.1", "connection_creation_rate=5"),
+        ("--entity-type brokers --entity-default", "log.retention.ms=999999999"),
+        ("--entity-type brokers --entity-name 1", "max.connections.per.ip=900"),
+        ("--entity-type groups --entity-name billing", "consumer.session.timeout.ms=50000"),
+    ):
+        key, value = setting.split("=")
+        pattern = rf"^(?:Quota.*are|\s+) {re.escape(key)}=(\d+)"
+        tools.run(tool, f"--alter {entity} --add-config {setting}")
+        tools.check(tool, f"--describe {entity}", pattern, [value])
+        tools.run(tool, f"--alter {entity} --delete-config {key}")
+        tools.check(tool, f"--describe {entity}", pattern, [])
+    loggers = "--entity-type broker-loggers --entity-name 1"
+    tools.run(tool, f"--alter {loggers} --add-config sq_roll=WARN")
+    tools.check(tool, f"--describe {loggers}", r"^\s+(\w+)=WARN", ["sq_roll"])
+
+
 def measure(stage: Stage, tools: Tools) -> None:
     stage.topic("create", "load", {})
     flags = "--num-records 2000 --record-size 100 --throughput -1"
@@ -183,4 +203,5 @@ def run(stage: Stage) -> None:
     inspect_a_transaction(stage, tools, ends[0])
     describe_brokers(stage, tools)
     manage_acls(tools)
+    manage_settings(tools)
     measure(stage, tools)

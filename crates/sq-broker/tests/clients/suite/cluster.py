@@ -17,6 +17,7 @@ class Cluster:
         self.sq, self.directory = sq.resolve(), directory
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.ports: dict[int, int] = {}
+        self.has_racks = False
         self._paused: set[int] = set()
         self._first_port, self._guard = reserve_ports()
         (directory / "sq.toml").write_text(config)
@@ -58,7 +59,7 @@ class Cluster:
         outputs = {broker: self.data_dir(broker).with_suffix(".out") for broker in brokers}
         for broker, path in outputs.items():
             command = [str(self.sq), "serve", f"--listen={self.address(broker)}", *flags]
-            command += [f"--peer-listen={self.peer_address(broker)}"]
+            command += [f"--peer-listen={self.peer_address(broker)}", *[f"--rack=RACK{broker}"] * self.has_racks]
             command += [f"--data-dir={self.data_dir(broker)}", f"--config={self.directory / 'sq.toml'}"]
             with path.open("wb") as output, path.with_suffix(".log").open("ab") as log:
                 self.processes[broker] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=log)

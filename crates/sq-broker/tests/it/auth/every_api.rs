@@ -473,6 +473,14 @@ impl Walk {
             kafka::DescribeClientQuotasRequest::default()
         })
         .await;
+        self.check(&[(ALTER_CONFIGS, CLUSTER)], |_| {
+            message!(AlterClientQuotasRequest { entries: one() })
+        })
+        .await;
+        self.check(&[(DESCRIBE_CONFIGS, CLUSTER)], |_| {
+            kafka::ListConfigResourcesRequest::default()
+        })
+        .await;
         self.check(describe, |_| kafka::DescribeAclsRequest::default())
             .await;
         self.check(describe, |_| {
@@ -549,7 +557,7 @@ fn every_api_needs_a_login_and_its_permission() {
         walk.offsets().await;
         walk.transactions().await;
         walk.cluster().await;
-        for (kind, resource) in [(2, TOPIC), (4, CLUSTER), (32, GROUP)] {
+        for (kind, resource) in [(2, TOPIC), (4, CLUSTER), (8, CLUSTER), (32, GROUP)] {
             walk.configs(kind, resource).await;
         }
         walk.topics().await;

@@ -20,6 +20,7 @@ mod every_api;
 mod files;
 mod login;
 mod mirror;
+mod oauth;
 mod profiles;
 mod record_commands;
 mod sessions;

@@ -156,7 +156,7 @@ impl ConsumerGroup {
         let Some(member) = self.members.get_mut(id) else {
             return join_error(id, ResponseError::UnknownMemberId);
         };
-        member.renew_session(cx);
+        member.renew_session(cx, &self.id);
         member.reconcile(cx.now_ms, self.epoch, Some(owned), &mut self.taken);
         member.join_deadline_ms = None;
         member.sync_deadline_ms = Some(cx.now_ms + u64::from(member.profile.rebalance_timeout_ms));
@@ -184,7 +184,7 @@ impl ConsumerGroup {
         if generation != member.epoch {
             return Err(ResponseError::IllegalGeneration);
         }
-        member.renew_session(cx);
+        member.renew_session(cx, &self.id);
         Ok(member)
     }
 

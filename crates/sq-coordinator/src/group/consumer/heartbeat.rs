@@ -232,7 +232,7 @@ impl ConsumerGroup {
         self.member(id, instance_id)?;
         if let Some(member) = self.members.get_mut(id) {
             member.epoch = STATIC_LEAVE_EPOCH;
-            member.renew_session(cx);
+            member.renew_session(cx, &self.id);
             member.release(&mut self.taken);
             self.dirty.insert(id.to_owned());
         }
@@ -324,16 +324,16 @@ impl ConsumerGroup {
             .members
             .get_mut(id)
             .ok_or(ResponseError::UnknownMemberId)?;
-        member.renew_session(cx);
+        member.renew_session(cx, &self.id);
         let before = (member.epoch, member.revoking.len());
         let changed = member.reconcile(cx.now_ms, self.epoch, owned, &mut self.taken);
         if changed || before != (member.epoch, member.revoking.len()) {
             self.dirty.insert(id.to_owned());
         }
-        let mut interval_ms = cx
-            .config
+        let config = (cx.config_of)(&self.id);
+        let mut interval_ms = config
             .consumer_heartbeat_interval_ms
-            .min(cx.config.consumer_session_timeout_ms / 3);
+            .min(config.consumer_session_timeout_ms / 3);
         if (member.revoking.is_empty() && !member.is_reconciled(self.epoch))
             || self.patterns.are_running()
         {

@@ -107,13 +107,14 @@ impl Member {
         self.profile.classic.is_some()
     }
 
-    pub(super) fn renew_session(&mut self, cx: &Context<'_>) {
+    pub(super) fn renew_session(&mut self, cx: &Context<'_>, group_id: &str) {
         let own = self
             .profile
             .classic
             .as_ref()
             .map(|c| u64::from(c.session_timeout_ms));
-        self.session_deadline_ms = cx.now_ms + own.unwrap_or(cx.config.consumer_session_timeout_ms);
+        self.session_deadline_ms =
+            cx.now_ms + own.unwrap_or_else(|| (cx.config_of)(group_id).consumer_session_timeout_ms);
     }
 
     pub(super) fn deadline_ms(&self) -> u64 {

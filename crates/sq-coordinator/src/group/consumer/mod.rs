@@ -74,7 +74,7 @@ impl ConsumerGroup {
     pub(super) fn resume(&mut self, cx: &mut Context<'_>) {
         for member in self.members.values_mut() {
             self.taken.extend(member.held());
-            member.renew_session(cx);
+            member.renew_session(cx, &self.id);
             member.revoke_deadline_ms = cx.now_ms + u64::from(member.profile.rebalance_timeout_ms);
         }
         self.find_untargeted();

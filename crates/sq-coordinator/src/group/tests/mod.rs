@@ -68,6 +68,7 @@ impl World {
     fn run<R>(&mut self, step: impl FnOnce(&mut Groups, &mut Context<'_>) -> R) -> R {
         let mut cx = Context {
             config: &self.config,
+            config_of: &|_| self.config.clone(),
             now_ms: self.now_ms,
             wall_ms: self.now_ms,
             expiry_ms: self.now_ms,

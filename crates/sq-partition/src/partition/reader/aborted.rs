@@ -1,6 +1,7 @@
 //! Tells the batches of aborted transactions from the others, and stops at those in doubt.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use sq_protocol::batch::Marker;
@@ -9,6 +10,7 @@ use sq_sim::FileSystem;
 
 use super::PartitionReader;
 use crate::partition::archive::entry;
+use crate::partition::follower::Outcomes;
 use crate::partition::state::transactions::{AbortedRange, Doubt};
 use crate::partition::{ReadError, StoredBatch};
 
@@ -32,6 +34,11 @@ fn marker(batch: &StoredBatch) -> Option<Marker> {
 struct Aborted(Vec<AbortedRange>);
 
 impl Aborted {
+    fn new(mut ranges: Vec<AbortedRange>) -> Self {
+        ranges.sort_unstable_by_key(|range| (range.producer_id, range.marker_offset));
+        Self(ranges)
+    }
+
     /// The first offset of the transaction of `batch`, if that aborted.
     fn first_offset(&self, batch: &StoredBatch) -> Option<u64> {
         if batch.archived.is_some() || self.0.is_empty() {
@@ -65,6 +72,27 @@ impl Aborted {
         };
         let ambiguous = batches.iter().position(is_ambiguous);
         ambiguous.unwrap_or(batches.len())
+    }
+
+    /// Cuts `batches` to one response, and returns the list that a consumer needs for them.
+    fn cut(&self, batches: &mut Vec<StoredBatch>) -> Vec<AbortedTransaction> {
+        batches.truncate(self.unambiguous_len(batches));
+        let end = batches.last().map_or(0, |last| last.end_offset);
+        let live = self.0.iter().filter(|range| range.first_offset < end);
+        let live = live.map(|range| (range.first_offset, range.producer_id));
+        let archived = batches
+            .iter()
+            .filter_map(|batch| Some((batch.archived?.aborted_from?, batch.header()?.producer_id)));
+        let mut list: Vec<_> = archived
+            .chain(live)
+            .map(|(first_offset, producer_id)| AbortedTransaction {
+                first_offset,
+                producer_id,
+            })
+            .collect();
+        list.sort_unstable();
+        list.dedup();
+        list
     }
 }
 
@@ -103,9 +131,7 @@ impl<F: FileSystem> PartitionReader<F> {
             doubts.extend(batches.iter().enumerate().filter_map(doubt_of));
         }
         drop(state);
-        let mut aborted = Aborted(ranges);
-        let order = |range: &AbortedRange| (range.producer_id, range.marker_offset);
-        aborted.0.sort_unstable_by_key(order);
+        let aborted = Aborted::new(ranges);
         // An aborted range can span unread offsets.
         let is_unknown = |at: usize| {
             batches
@@ -131,26 +157,23 @@ impl<F: FileSystem> PartitionReader<F> {
         from: u64,
         batches: &mut Vec<StoredBatch>,
     ) -> Result<Option<Vec<AbortedTransaction>>, Doubt> {
-        let Some(aborted) = self.aborted_ranges(from, batches)? else {
-            return Ok(None);
-        };
-        batches.truncate(aborted.unambiguous_len(batches));
-        let end = batches.last().map_or(0, |last| last.end_offset);
-        let live = aborted.0.iter().filter(|range| range.first_offset < end);
-        let live = live.map(|range| (range.first_offset, range.producer_id));
-        let archived = batches
-            .iter()
-            .filter_map(|batch| Some((batch.archived?.aborted_from?, batch.header()?.producer_id)));
-        let mut list: Vec<_> = archived
-            .chain(live)
-            .map(|(first_offset, producer_id)| AbortedTransaction {
-                first_offset,
-                producer_id,
-            })
-            .collect();
-        list.sort_unstable();
-        list.dedup();
-        Ok(Some(list))
+        let aborted = self.aborted_ranges(from, batches)?;
+        Ok(aborted.map(|aborted| aborted.cut(batches)))
+    }
+
+    /// For a follower, the offsets of `batches` whose outcomes only the leader knows.
+    #[doc(hidden)]
+    pub fn unknown_outcomes(&self, from: u64, batches: &[StoredBatch]) -> Option<Range<u64>> {
+        let mut live = batches.iter().filter(|batch| batch.archived.is_none());
+        let first = live.find(|batch| data_producer(batch).is_some())?;
+        let offsets = first.base_offset.max(from)..batches.last()?.end_offset;
+        Some(offsets).filter(|offsets| self.followed.is_none_or(|b| offsets.start < b.clean_from))
+    }
+
+    /// Like [`cut_for_committed`](Self::cut_for_committed), for a follower.
+    #[doc(hidden)]
+    pub fn cut_by(outcomes: Outcomes, batches: &mut Vec<StoredBatch>) -> Vec<AbortedTransaction> {
+        Aborted::new(outcomes.aborted).cut(batches)
     }
 
     /// The list for `batches`, if a `read_committed` consumer may get them all.

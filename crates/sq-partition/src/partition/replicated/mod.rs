@@ -29,6 +29,8 @@ pub(super) struct ReplicatedPartition {
     pub(super) log: ReplicatedLog,
     pub(super) state: Arc<ReplicatedState>,
     pub(super) read_errors: LogThrottle,
+    /// Set while consumers in this rack read it from this broker, although another one leads.
+    pub(super) followed: parking_lot::Mutex<Option<super::followed::Followed>>,
 }
 
 impl ReplicatedPartition {
@@ -55,6 +57,7 @@ impl ReplicatedPartition {
             log,
             state,
             read_errors: LogThrottle::default(),
+            followed: None.into(),
         }
     }
 

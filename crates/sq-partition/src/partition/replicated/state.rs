@@ -89,6 +89,14 @@ impl ReplicatedState {
         self.appended_bytes.load(Ordering::Acquire)
     }
 
+    /// Tells waiting fetches of bytes that another broker has committed.
+    pub(crate) fn add_followed_bytes(&self, bytes: u64) {
+        if !self.leadership.borrow().is_serving {
+            self.appended_bytes.fetch_add(bytes, Ordering::Release);
+        }
+        self.waiters.wake();
+    }
+
     pub(crate) fn record_failure(&self, producer: &ProducerStamp) {
         self.record_failure_in(&mut self.lock(), producer);
     }

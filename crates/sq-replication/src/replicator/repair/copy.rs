@@ -90,11 +90,6 @@ impl<F: FileSystem> Repair<F> {
         let context = &self.context;
         let reason = step.map_or(Reason::Repair, |step| step.reason);
         let is_move = reason == Reason::Balance;
-        let (rate, step_bytes) = if is_move {
-            (self.balance_bytes_per_second, MOVE_BYTES)
-        } else {
-            (self.bytes_per_second, COPY_BYTES)
-        };
         let from = step.and_then(|step| {
             let mut replicas = location.replicas.iter();
             replicas.find(|b| !step.replicas.contains(*b))
@@ -117,6 +112,12 @@ impl<F: FileSystem> Repair<F> {
                     "the move gave way to a repair or a pause",
                 ));
             }
+            let rates = *self.rates.borrow();
+            let (rate, step_bytes) = if is_move {
+                (rates.balance, MOVE_BYTES)
+            } else {
+                (rates.repair, COPY_BYTES)
+            };
             let entries = context.read(location, offset, step_bytes.min(rate)).await?;
             let bytes: u64 = entries.iter().map(|entry| entry.payload.len() as u64).sum();
             if let Some(copying) = &mut *self.copying.lock() {

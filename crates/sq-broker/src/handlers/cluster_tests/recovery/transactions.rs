@@ -105,7 +105,10 @@ impl Cluster {
             .with_max_bytes(1 << 20)
             .with_topics(vec![topic]);
         let (consumer, nothing) = (self.consumer(), MemoryPermit::nothing());
-        let (broker, caller) = (&consumer.broker, &consumer.caller);
+        let (broker, caller) = (
+            &consumer.broker,
+            (&consumer.caller, fetch::Client::default()),
+        );
         let (answer, _) = fetch::handle(broker, caller, (12, request), nothing, || None).await;
         let fetched = &answer.response.topics[0].partitions[0];
         assert_eq!(fetched.error_code == 0, !fetched.records.is_empty());

@@ -21,6 +21,7 @@ var franzQuickRetries = []kgo.Opt{
 }
 
 func (f franzGo) options(more ...kgo.Opt) []kgo.Opt {
+	more = append(more, franzLogin()...)
 	return append(more, kgo.SeedBrokers(f.brokers...), kgo.WithLogger(kgo.BasicLogger(os.Stderr, kgo.LogLevelWarn, nil)))
 }
 

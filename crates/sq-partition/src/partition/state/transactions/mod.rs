@@ -43,10 +43,13 @@ pub struct TransactionalProducer {
 }
 
 /// The offsets of an aborted transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(crate) struct AbortedRange {
+    #[prost(int64, tag = "1")]
     pub(crate) producer_id: i64,
+    #[prost(uint64, tag = "2")]
     pub(crate) first_offset: u64,
+    #[prost(uint64, tag = "3")]
     pub(crate) marker_offset: u64,
 }
 
@@ -338,6 +341,15 @@ impl Transactions {
             .filter(|range| range.first_offset < offsets.end);
         let is_complete = offsets.start >= self.pruned_to.max(self.doubts.pruned_to);
         is_complete.then(|| overlapping.copied().collect())
+    }
+
+    /// The offset from which no ended transaction has aborted, is in doubt or is forgotten.
+    pub(crate) fn clean_from(&self) -> u64 {
+        if self.has_doubts() {
+            return u64::MAX;
+        }
+        let after_abort = self.aborted.back().map_or(0, |last| last.marker_offset + 1);
+        after_abort.max(self.pruned_to).max(self.doubts.pruned_to)
     }
 
     /// Forgets the aborted transactions and the doubts that end before the live log's start.

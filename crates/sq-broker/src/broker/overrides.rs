@@ -1,0 +1,59 @@
+//! Keeps a running broker up with the dynamic settings and the quotas in the metadata.
+
+use std::sync::Arc;
+
+use sq_config::Settings;
+use sq_replication::internal::BackgroundRates;
+use sq_sim::{Clock, FileSystem};
+
+use crate::background::BackgroundTasks;
+use crate::quota::Quotas;
+use crate::topics::Topics;
+
+pub(super) fn start<F: FileSystem>(
+    topics: &Arc<Topics<F>>,
+    clock: &Arc<dyn Clock>,
+    background: &mut BackgroundTasks,
+) -> Arc<Quotas> {
+    let (meta, dynamic) = (topics.metadata(), &topics.dynamic);
+    let quotas = Quotas::new(meta.watch(), Arc::clone(clock));
+    let (mut states, followers) = (meta.watch(), (Arc::clone(dynamic), Arc::clone(&quotas)));
+    states.mark_changed();
+    background.spawn(async move {
+        while states.changed().await.is_ok() {
+            followers.0.refresh();
+            followers.1.refresh();
+        }
+    });
+
+    let topic_defaults = |settings: &Settings| {
+        let remote = &settings.remote;
+        let local = (remote.local_retention_ms, remote.local_retention_bytes);
+        (settings.config.topic.clone(), local)
+    };
+    let weak = Arc::downgrade(topics);
+    background.spawn(dynamic.follow(topic_defaults, move |_| {
+        let topics = weak.upgrade();
+        async move {
+            if let Some(topics) = topics {
+                topics.apply_defaults().await;
+            }
+        }
+    }));
+
+    if let Some(replicator) = meta.replicator().cloned() {
+        let rates = |settings: &Settings| {
+            let (cluster, scrub) = (&settings.cluster, &settings.config.scrub);
+            BackgroundRates {
+                repair: cluster.repair_bytes_per_second,
+                balance: cluster.balance_bytes_per_second,
+                scrub: scrub.bytes_per_second.map(|rate| (rate, scrub.pause)),
+            }
+        };
+        background.spawn(dynamic.follow(rates, move |rates| {
+            replicator.set_rates(rates);
+            async {}
+        }));
+    }
+    quotas
+}

@@ -1,0 +1,132 @@
+//! The settings in force on this broker: those that it started with, under the metadata's overrides.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sq_config::dynamic::Layers;
+use sq_config::{GroupConfig, Settings};
+use sq_meta::internal::{Scope, Values};
+use sq_meta::{BrokerId, MetaState};
+use tokio::sync::watch;
+
+#[derive(Debug)]
+pub(crate) struct DynamicSettings {
+    started: Settings,
+    broker: BrokerId,
+    state: watch::Receiver<Arc<MetaState>>,
+    /// The recorded defaults, the cluster's overrides and this broker's, as `layers` has them.
+    inputs: Mutex<[Values; 3]>,
+    layers: watch::Sender<Arc<Layers>>,
+}
+
+impl DynamicSettings {
+    pub(crate) fn new(
+        started: Settings,
+        broker: BrokerId,
+        state: watch::Receiver<Arc<MetaState>>,
+    ) -> Arc<Self> {
+        let layers = Layers::new(started.clone(), &Values::new(), &Values::new());
+        let settings = Self {
+            started,
+            broker,
+            state,
+            inputs: Mutex::default(),
+            layers: watch::Sender::new(Arc::new(layers)),
+        };
+        settings.refresh();
+        Arc::new(settings)
+    }
+
+    /// The settings that the broker started with.
+    pub(crate) fn started(&self) -> &Settings {
+        &self.started
+    }
+
+    pub(crate) fn layers(&self) -> Arc<Layers> {
+        Arc::clone(&self.layers.borrow())
+    }
+
+    /// Reads from the settings in force.
+    pub(crate) fn get<T>(&self, read: impl FnOnce(&Settings) -> T) -> T {
+        read(&self.layers.borrow().effective)
+    }
+
+    pub(crate) fn of_group(&self, id: &str) -> GroupConfig {
+        let common = self.get(|settings| settings.group.clone());
+        let scope = Scope::Group(id.to_owned());
+        common.overridden(self.state.borrow().overrides().of(&scope))
+    }
+
+    /// Runs `task` with what `read` finds, and cancels and starts it again whenever that changes.
+    /// A task that only applies the value may end at once.
+    pub(crate) fn follow<T, R, S, W>(
+        &self,
+        read: R,
+        mut task: S,
+    ) -> impl Future<Output = ()> + Send + use<T, R, S, W>
+    where
+        T: Clone + PartialEq + Send + Sync,
+        R: Fn(&Settings) -> T + Send + Sync,
+        S: FnMut(T) -> W + Send,
+        W: Future<Output = ()> + Send,
+    {
+        let mut layers = self.layers.subscribe();
+        async move {
+            loop {
+                let value = read(&layers.borrow_and_update().effective);
+                let running = task(value.clone());
+                let is_new = |layers: &Arc<Layers>| read(&layers.effective) != value;
+                let mut changed = std::pin::pin!(async { layers.wait_for(is_new).await.is_ok() });
+                let is_open = tokio::select! {
+                    biased;
+                    () = running => changed.await,
+                    is_open = &mut changed => is_open,
+                };
+                if !is_open {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Takes in the current metadata.
+    pub(crate) fn refresh(&self) {
+        let mut inputs = self.inputs.lock();
+        {
+            let state = self.state.borrow();
+            let [cluster, own] = [Scope::Cluster, Scope::Broker(self.broker)];
+            let overrides = state.overrides();
+            let current = [state.defaults(), overrides.of(&cluster), overrides.of(&own)];
+            if inputs.each_ref() == current {
+                return;
+            }
+            *inputs = current.map(Clone::clone);
+        }
+        let ([record, cluster, own], before) = (&*inputs, self.layers());
+        let (mut configured, mut followed) = (self.started.clone(), self.started.clone());
+        let mut taken = followed.inherit(record);
+        // The other recorded settings are read only at a start.
+        configured.config.topic = followed.config.topic;
+        if configured.config.topic != before.configured.config.topic {
+            taken.retain(|(key, _)| key.starts_with("topic."));
+            warn_of_inherited(&taken);
+        }
+        let layers = Layers::new(configured, cluster, own);
+        for error in layers
+            .skipped
+            .iter()
+            .filter(|e| !before.skipped.contains(e))
+        {
+            tracing::warn!(%error, "ignoring a dynamic setting that this broker cannot accept");
+        }
+        self.layers.send_replace(Arc::new(layers));
+    }
+}
+
+pub(crate) fn warn_of_inherited(inherited: &[(&str, String)]) {
+    for (key, value) in inherited {
+        tracing::warn!(target: "sq_broker::broker::defaults",
+            "{key} is not set on this broker, so the recorded value {value} stays in force, because it keeps more than the built-in one; set {key} to confirm or change it"
+        );
+    }
+}

@@ -1,0 +1,160 @@
+//! Changes the settings of the cluster, a broker, a broker's loggers or a group (KIP-226, KIP-412).
+
+use sq_config::dynamic::{self, DynamicError, Layers};
+use sq_config::{ConfigEdit, EditKind, Settings};
+use sq_meta::BrokerId;
+use sq_meta::internal::{OverrideChange, Scope};
+use sq_protocol::ResponseError;
+use sq_security::Principal;
+use sq_sim::FileSystem;
+use sq_util::quote::quote;
+
+use super::admin::{BROKER, BROKER_LOGGER, GROUP, Refusal, invalid_request};
+use super::overrides;
+use crate::broker::Broker;
+
+const LOG_LEVEL: &str = "log_level";
+
+/// A change to one resource.
+pub(super) struct Alteration<'a> {
+    pub(super) resource: (i8, &'a str),
+    pub(super) edits: Vec<ConfigEdit>,
+    /// Whether the overrides that it does not name are removed.
+    pub(super) replaces: bool,
+    pub(super) validate_only: bool,
+}
+
+pub(super) fn is_dynamic(resource_type: i8) -> bool {
+    matches!(resource_type, BROKER | BROKER_LOGGER | GROUP)
+}
+
+pub(super) async fn alter<F: FileSystem>(
+    broker: &Broker<F>,
+    by: &Principal,
+    mut alteration: Alteration<'_>,
+) -> Result<(), Refusal> {
+    broker.topics.dynamic.refresh();
+    let scope = scope(broker, alteration.resource)?;
+    if alteration.resource.0 == BROKER_LOGGER {
+        alteration.edits = vec![edit_loggers(broker, &scope, &alteration)?];
+    }
+    let changes = vec![plan(broker, scope, &alteration)?];
+    overrides::check(broker, &changes)?;
+    if alteration.validate_only {
+        return Ok(());
+    }
+    overrides::commit(broker, by, changes).await
+}
+
+/// Any broker takes a change for any other, so that one that is down can be corrected.
+fn scope<F: FileSystem>(broker: &Broker<F>, (kind, name): (i8, &str)) -> Result<Scope, Refusal> {
+    match (kind, name) {
+        (GROUP, "") => Err(invalid_request("a group id is required")),
+        (GROUP, id) => Ok(Scope::Group(overrides::check_name(id)?)),
+        (BROKER, "") => Ok(Scope::Cluster),
+        (_, id) => {
+            let state = broker.meta.state();
+            let is_known =
+                |id: &BrokerId| *id == broker.meta.broker() || state.broker(*id).is_some();
+            let known = id.parse().ok().map(BrokerId).filter(is_known);
+            let unknown = || invalid_request(format!("there is no broker {:?}", quote(id)));
+            known.map(Scope::Broker).ok_or_else(unknown)
+        }
+    }
+}
+
+fn refusal(error: DynamicError) -> Refusal {
+    match error {
+        error @ DynamicError::NeedsRestart(_) => invalid_request(error.to_string()),
+        error => (ResponseError::InvalidConfig, error.to_string()),
+    }
+}
+
+/// The settings that a change to `scope` is checked against. Another broker's file is unknown here.
+fn base<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Settings {
+    let mut settings = broker.topics.dynamic.layers().configured.clone();
+    if matches!(scope, Scope::Broker(id) if *id != broker.meta.broker()) {
+        settings.connections.ceiling = None;
+    }
+    settings
+}
+
+fn plan<F: FileSystem>(
+    broker: &Broker<F>,
+    scope: Scope,
+    alteration: &Alteration<'_>,
+) -> Result<OverrideChange, Refusal> {
+    let (state, base) = (broker.meta.state(), base(broker, &scope));
+    let (stored, mut change) = (state.overrides().of(&scope), OverrideChange::new(scope));
+    for ConfigEdit { name, kind } in &alteration.edits {
+        let key = match change.scope {
+            // A later release may have stored it.
+            _ if matches!(kind, EditKind::Delete) && stored.contains_key(name) => name,
+            Scope::Group(_) => dynamic::group_key(name).map_err(refusal)?,
+            _ => dynamic::broker_key(name).map_err(refusal)?,
+        };
+        if change.set.contains_key(key) || change.unset.contains(key) {
+            return Err(invalid_request(format!("{key} is named more than once")));
+        }
+        match kind {
+            EditKind::Set(text) => {
+                let value = base.clone().set_dynamic(key, text).map_err(refusal)?;
+                change.set.insert(key.to_owned(), value);
+            }
+            EditKind::Delete => drop(change.unset.insert(key.to_owned())),
+            EditKind::Append(_) | EditKind::Subtract(_) => {
+                let message = format!("{name}: only SET and DELETE apply to this setting");
+                return Err((ResponseError::InvalidConfig, message));
+            }
+        }
+    }
+    if alteration.replaces && alteration.resource.0 != BROKER_LOGGER {
+        change.unset.extend(stored.keys().cloned());
+    }
+    let (cluster, after) = (
+        state.overrides().of(&Scope::Cluster),
+        change.applied_to(stored),
+    );
+    // The cluster's values are checked on their own, like those of a broker without overrides.
+    let [before, after] = [stored, &after].map(|values| match change.scope {
+        Scope::Cluster => Layers::new(base.clone(), values, &[].into()),
+        _ => Layers::new(base.clone(), cluster, values),
+    });
+    after.check_change(&before).map_err(refusal)?;
+    Ok(change)
+}
+
+/// Turns changes to single loggers into one of the broker's `log_level`.
+fn edit_loggers<F: FileSystem>(
+    broker: &Broker<F>,
+    scope: &Scope,
+    alteration: &Alteration<'_>,
+) -> Result<ConfigEdit, Refusal> {
+    if alteration.replaces {
+        return Err(invalid_request("loggers need IncrementalAlterConfigs"));
+    }
+    let state = broker.meta.state();
+    let [cluster, own] = [&Scope::Cluster, scope].map(|scope| state.overrides().of(scope));
+    let level_with = |own| {
+        Layers::new(base(broker, scope), cluster, own)
+            .effective
+            .log_level
+    };
+    let mut level = level_with(own).unwrap_or_default();
+    for ConfigEdit { name, kind } in &alteration.edits {
+        match kind {
+            EditKind::Set(text) => level.set(name, text).map_err(|e| refusal(e.into()))?,
+            EditKind::Delete => level.unset(name),
+            _ => return Err(invalid_request("only SET and DELETE apply to loggers")),
+        }
+    }
+    let is_inherited = level == level_with(&[].into()).unwrap_or_default();
+    Ok(ConfigEdit {
+        name: LOG_LEVEL.to_owned(),
+        kind: if is_inherited {
+            EditKind::Delete
+        } else {
+            EditKind::Set(level.to_string())
+        },
+    })
+}

@@ -1,0 +1,137 @@
+//! Commits changes to dynamic settings and quotas, and writes them to the audit log.
+
+use sq_meta::internal::{OverrideChange, SHARING_LEVEL, Scope};
+use sq_meta::{Operation, ProposeError};
+use sq_protocol::ResponseError;
+use sq_security::Principal;
+use sq_sim::FileSystem;
+
+use super::admin::{Deadline, Refusal, invalid_request};
+use crate::broker::Broker;
+
+/// Limit on a user name, client id or group id.
+const MAX_NAME_BYTES: usize = 4_096;
+
+const MAX_QUOTA_ENTITIES: usize = 100_000;
+/// Lower, because altering a group needs no right on the cluster.
+const MAX_GROUPS: usize = 10_000;
+
+pub(super) fn check_name(name: &str) -> Result<String, Refusal> {
+    if name.len() > MAX_NAME_BYTES {
+        return Err(invalid_request(format!(
+            "a name has at most {MAX_NAME_BYTES} bytes"
+        )));
+    }
+    Ok(name.to_owned())
+}
+
+/// Takes in what other brokers have committed.
+pub(super) async fn catch_up<F: FileSystem>(broker: &Broker<F>) {
+    broker.topics.catch_up().await;
+    broker.topics.dynamic.refresh();
+}
+
+/// Checks that the cluster can store the changes.
+pub(super) fn check<F: FileSystem>(
+    broker: &Broker<F>,
+    changes: &[OverrideChange],
+) -> Result<(), Refusal> {
+    let feature = "changing quotas and settings at run time";
+    let available = broker.meta.require_feature(feature, SHARING_LEVEL);
+    available.map_err(|error| invalid_request(error.to_string()))?;
+    let state = broker.meta.state();
+    let all = state.overrides();
+    let (mut groups, mut entities) = (0, 0);
+    for change in changes {
+        let is_new = usize::from(!change.set.is_empty() && all.of(&change.scope).is_empty());
+        match change.scope {
+            Scope::Cluster | Scope::Broker(_) => {}
+            Scope::Group(_) => groups += is_new,
+            Scope::Client(..) | Scope::Address(_) => entities += is_new,
+        }
+    }
+    let others = all.settings().range(..Scope::Group(String::new())).count();
+    for (new, stored, limit, what) in [
+        (
+            groups,
+            all.settings().len() - others,
+            MAX_GROUPS,
+            "groups with settings",
+        ),
+        (
+            entities,
+            all.quotas().len(),
+            MAX_QUOTA_ENTITIES,
+            "entities with quotas",
+        ),
+    ] {
+        if new > 0 && stored + new > limit {
+            let message = format!("a cluster holds at most {limit} {what}");
+            return Err((ResponseError::PolicyViolation, message));
+        }
+    }
+    Ok(())
+}
+
+/// Returns once the changes are in force on this broker.
+pub(super) async fn commit<F: FileSystem>(
+    broker: &Broker<F>,
+    by: &Principal,
+    changes: Vec<OverrideChange>,
+) -> Result<(), Refusal> {
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let mut records = Vec::new();
+    for change in &changes {
+        let before = broker.meta.state().overrides().of(&change.scope).clone();
+        let after = change.applied_to(&before);
+        let removed = before.keys().filter(|key| !after.contains_key(*key));
+        for key in change.set.keys().chain(removed) {
+            let values = [&before, &after].map(|values| values.get(key).cloned());
+            records.push((change.scope.clone(), key.clone(), values));
+        }
+    }
+    let batch = Operation::Batch(changes.into_iter().map(Operation::from).collect());
+    let (meta, by) = (broker.meta.clone(), by.clone());
+    // A task, so that a client that leaves cannot make a change without a record of it.
+    let proposal = sq_sim::task::spawn(async move {
+        let (outcome, result) = match meta.propose(batch).await {
+            Ok(_) => ("changed", Ok(())),
+            Err(ProposeError::Rejected(error)) => {
+                return Err(invalid_request(format!("{error}; split the request")));
+            }
+            Err(error) => (
+                "may have changed",
+                Err((ResponseError::KafkaStorageError, error.to_string())),
+            ),
+        };
+        for (scope, key, [old, new]) in records {
+            tracing::info!(target: "sq_broker::audit", %by, %scope, key, old, new, "{outcome} a setting or quota");
+        }
+        result
+    });
+    let stopping = |_| {
+        (
+            ResponseError::RequestTimedOut,
+            "the broker is stopping".into(),
+        )
+    };
+    let committed = async { proposal.await.map_err(stopping)? };
+    Deadline::new(broker, 0).run(committed).await?;
+    broker.quotas.refresh();
+    broker.topics.dynamic.refresh();
+    broker.topics.apply_defaults().await;
+    Ok(())
+}
+
+#[test]
+fn limits_match_the_manual() {
+    use sq_util::testing::assert_limit;
+    assert_limit(
+        "Name in a quota or a group's settings, bytes",
+        MAX_NAME_BYTES,
+    );
+    assert_limit("Entities with quotas, per cluster", MAX_QUOTA_ENTITIES);
+    assert_limit("Groups with settings, per cluster", MAX_GROUPS);
+}

@@ -1,0 +1,220 @@
+//! Applies the quotas of one user and client id to one connection.
+
+#![expect(
+    clippy::cast_precision_loss,
+    reason = "the amounts of one request are far below 2^52"
+)]
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sq_config::QuotaKind::{self, Fetch, Mutations, Produce, RequestTime};
+use sq_protocol::message::RequestHead;
+use sq_protocol::table::ApiId;
+use sq_sim::{Clock, Instant};
+use sq_util::work_timer::WorkTimer;
+use tokio::sync::watch;
+
+use super::bucket::{Bucket, Turn};
+use super::usage::Usage;
+
+/// The longest `throttle_time_ms`. A client cannot be called back early when its quota is raised.
+pub(super) const MAX_THROTTLE: Duration = Duration::from_secs(30);
+
+/// The longest wait of a request whose client was not told to wait. It is below clients' request
+/// timeouts, because a client that gives up sends its records again.
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(20);
+
+/// A fetch returns at most this much of its rate, so that none starts a long debt.
+const FETCH_SECONDS: f64 = 0.5;
+
+/// The quota that an API uses besides request time.
+fn kind_of(api: ApiId) -> Option<QuotaKind> {
+    match api {
+        ApiId::Produce => Some(Produce),
+        ApiId::Fetch => Some(Fetch),
+        ApiId::CreateTopics | ApiId::CreatePartitions | ApiId::DeleteTopics => Some(Mutations),
+        _ => None,
+    }
+}
+
+/// Whether the client understands `THROTTLING_QUOTA_EXCEEDED` (KIP-599).
+fn is_refusable(api: ApiId, version: i16) -> bool {
+    match api {
+        ApiId::CreateTopics => version >= 6,
+        ApiId::CreatePartitions => version >= 3,
+        ApiId::DeleteTopics => version >= 5,
+        _ => true,
+    }
+}
+
+/// Valid until the quotas change or the connection uses another client id.
+#[derive(Debug)]
+pub(crate) struct Meter {
+    pub(super) client_id: Box<[u8]>,
+    /// In the order of [`QuotaKind::OF_CLIENTS`].
+    pub(super) buckets: [Option<Arc<Bucket>>; 4],
+    pub(super) usage: Arc<Mutex<Usage>>,
+    /// Set under a quota on request time.
+    pub(super) timer: Option<Arc<WorkTimer>>,
+    pub(super) changes: watch::Receiver<()>,
+    /// The end of the time that has been counted as throttled.
+    pub(super) throttled_until: Mutex<Instant>,
+    pub(super) clock: Arc<dyn Clock>,
+}
+
+impl Meter {
+    pub(crate) fn is_for(&self, client_id: &[u8]) -> bool {
+        *self.client_id == *client_id && !self.is_outdated()
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.changes.has_changed().unwrap_or(false)
+    }
+
+    pub(crate) fn timer(&self) -> Option<&Arc<WorkTimer>> {
+        self.timer.as_ref()
+    }
+
+    fn bucket(&self, kind: QuotaKind) -> Option<&Bucket> {
+        self.buckets.get(kind as usize)?.as_deref()
+    }
+
+    /// Waits until a request of `bytes` may start, and charges it. Returns false, without a charge,
+    /// if the quotas have changed meanwhile.
+    pub(crate) async fn admit(&self, head: RequestHead, bytes: usize, arrived: Instant) -> bool {
+        self.charge_time();
+        let own = kind_of(head.api).filter(|kind| match kind {
+            Mutations => !is_refusable(head.api, head.version),
+            kind => *kind == Produce,
+        });
+        // Only a produce request knows its cost in advance.
+        let produced = if head.api == ApiId::Produce { bytes } else { 0 };
+        for (kind, amount) in [(Some(RequestTime), 0.0), (own, produced as f64)] {
+            let Some(bucket) = kind.and_then(|kind| self.bucket(kind)) else {
+                continue;
+            };
+            if !bucket.try_charge(amount, self.clock.now()) {
+                let _turn = Box::pin(self.wait(bucket, arrived)).await;
+                if self.is_outdated() {
+                    return false;
+                }
+                bucket.charge(amount, self.clock.now());
+            }
+            self.throttle(bucket);
+        }
+        let mut usage = self.usage.lock();
+        let totals = usage.at(arrived);
+        totals.requests += 1;
+        totals.produced_bytes += produced as u64;
+        true
+    }
+
+    /// `None` if the wait ended early.
+    async fn wait<'a>(&self, bucket: &'a Bucket, arrived: Instant) -> Option<Turn<'a>> {
+        let deadline = (arrived + MAX_WAIT).max(*self.throttled_until.lock());
+        let (mut changes, began) = (self.changes.clone(), self.clock.now());
+        let turn = tokio::select! {
+            biased;
+            Ok(()) = changes.changed() => None,
+            turn = bucket.turn(&*self.clock) => Some(turn),
+            () = self.clock.sleep(deadline.saturating_duration_since(began)) => None,
+        };
+        self.count_throttled(began, self.clock.now());
+        turn
+    }
+
+    fn charge_time(&self) {
+        if let Some((timer, bucket)) = self.timer.as_ref().zip(self.bucket(RequestTime)) {
+            bucket.charge(timer.take().as_secs_f64() * 100.0, self.clock.now());
+        }
+    }
+
+    /// The time for which a bucket's debt holds the connection back.
+    fn throttle(&self, bucket: &Bucket) -> Duration {
+        let now = self.clock.now();
+        let time = bucket.debt(now).min(MAX_THROTTLE);
+        if !time.is_zero() {
+            self.count_throttled(now, now + time);
+        }
+        time
+    }
+
+    fn count_throttled(&self, from: Instant, to: Instant) {
+        let mut until = self.throttled_until.lock();
+        let time = to.saturating_duration_since(from.max(*until));
+        *until = to.max(*until);
+        self.usage.lock().throttle(time, to, self.clock.now());
+    }
+
+    /// The `throttle_time_ms` of a response that is about to be sent.
+    pub(crate) fn throttle_time_ms(&self, api: ApiId) -> i32 {
+        self.charge_time();
+        let kinds = [Some(RequestTime), kind_of(api)].into_iter().flatten();
+        let times = kinds.filter_map(|kind| Some(self.throttle(self.bucket(kind)?)));
+        let micros = times.max().unwrap_or_default().as_micros();
+        i32::try_from(micros.div_ceil(1000)).unwrap_or(i32::MAX)
+    }
+
+    /// Charges partitions that are about to be created or deleted. Returns false, without a charge, if
+    /// they are to be refused.
+    pub(crate) fn admit_partitions(&self, count: usize, (api, version): (ApiId, i16)) -> bool {
+        self.bucket(Mutations).is_none_or(|bucket| {
+            if is_refusable(api, version) {
+                return bucket.try_charge(count as f64, self.clock.now());
+            }
+            bucket.charge(count as f64, self.clock.now());
+            true
+        })
+    }
+}
+
+/// A fetch learns its cost only once it has read.
+impl Meter {
+    /// `None` without a quota on fetched bytes.
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "a rate is positive, and the cast saturates"
+    )]
+    pub(crate) fn max_fetch_bytes(&self) -> Option<usize> {
+        let per_second = self.bucket(Fetch)?.balance.lock().per_second();
+        Some((per_second * FETCH_SECONDS).ceil() as usize)
+    }
+
+    /// Charges fetched bytes. Returns false, without a charge, if there is a debt.
+    pub(crate) fn try_fetch(&self, bytes: usize) -> bool {
+        let try_charge = |bucket: &Bucket| bucket.try_charge(bytes as f64, self.clock.now());
+        let is_charged = self.bucket(Fetch).is_none_or(try_charge);
+        if is_charged {
+            self.count_fetched(bytes);
+        }
+        is_charged
+    }
+
+    /// Waits until the debt is paid. `None` if the wait ended early.
+    pub(crate) async fn fetch_turn(&self) -> Option<Turn<'_>> {
+        self.wait(self.bucket(Fetch)?, self.clock.now()).await
+    }
+
+    /// Charges the bytes that were read in a turn.
+    pub(crate) fn end_fetch_turn(&self, bytes: usize, _turn: Turn<'_>) {
+        if let Some(bucket) = self.bucket(Fetch) {
+            bucket.charge(bytes as f64, self.clock.now());
+        }
+        self.count_fetched(bytes);
+    }
+
+    fn count_fetched(&self, bytes: usize) {
+        if bytes > 0 {
+            self.usage.lock().at(self.clock.now()).fetched_bytes += bytes as u64;
+        }
+    }
+}
+
+impl Drop for Meter {
+    fn drop(&mut self) {
+        self.charge_time();
+    }
+}

@@ -1,0 +1,220 @@
+//! Quotas (KIP-13, KIP-124, KIP-599, KIP-612), connection limits, and the use that they apply to.
+//!
+//! The metadata has the rates. Each broker keeps its own balances, in memory.
+//!
+//! 1. A **connection** has a [`Meter`] for its user and client id, which names its balances.
+//! 2. A request waits while a balance is in debt, before its body is read. Then it is charged, at
+//!    whatever size: no batch is refused for a quota. A fetch waits and is charged in its handler.
+//! 3. The response leaves at once, and tells the **client** how long the debt will last (KIP-219).
+//!
+//! Invariant: a waiting request holds no memory that other connections share.
+
+mod balance;
+mod bucket;
+mod connections;
+mod entity;
+mod meter;
+mod registry;
+#[cfg(test)]
+mod tests;
+mod usage;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sq_config::{QuotaKind, Settings};
+use sq_meta::MetaState;
+use sq_meta::internal::{Overrides, TableVersion};
+use sq_security::Principal;
+use sq_sim::Clock;
+use sq_util::log_throttle::LogThrottle;
+use sq_util::quote::quote;
+use sq_util::work_timer::WorkTimer;
+use tokio::sync::watch;
+
+pub(crate) use balance::Balance;
+use bucket::Bucket;
+pub(crate) use connections::{Activity, Closure};
+use connections::{Connections, SlotId};
+use entity::BucketKey;
+pub(crate) use meter::Meter;
+use registry::Registry;
+use usage::Usage;
+pub(crate) use usage::{Amounts, ClientReport};
+
+/// Beyond these, a user's further client ids share a balance, or a row of the reports.
+const MAX_BUCKETS: usize = 100_000;
+const MAX_CLIENTS: usize = 10_000;
+
+/// How long a connection waits for its address's rate before it is closed, as in Kafka.
+const CONNECTION_WAIT: Duration = Duration::from_secs(1);
+
+type Clients = Registry<(String, Option<String>), Mutex<Usage>>;
+
+#[derive(Debug)]
+pub(crate) struct Quotas {
+    state: watch::Receiver<Arc<MetaState>>,
+    clock: Arc<dyn Clock>,
+    version: Mutex<TableVersion>,
+    /// Outdates all meters.
+    changes: watch::Sender<()>,
+    buckets: Mutex<Registry<BucketKey, Bucket>>,
+    clients: Mutex<Clients>,
+    connections: Mutex<Connections>,
+    closures: Mutex<BTreeMap<Closure, (u64, LogThrottle)>>,
+}
+
+/// A connection's place among those of the broker. Dropping it frees the place.
+pub(crate) struct Slot {
+    quotas: Arc<Quotas>,
+    id: SlotId,
+    pub(crate) activity: Arc<Activity>,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.quotas.connections.lock().remove(self.id);
+    }
+}
+
+impl Quotas {
+    pub(crate) fn new(state: watch::Receiver<Arc<MetaState>>, clock: Arc<dyn Clock>) -> Arc<Self> {
+        let version = state.borrow().overrides().quotas_version();
+        let is_paid = |bucket: &Bucket, now| bucket.balance.lock().is_full(now);
+        let is_gone = |usage: &Mutex<Usage>, now| usage.lock().is_idle(now);
+        Arc::new(Self {
+            state,
+            clock,
+            version: Mutex::new(version),
+            changes: watch::Sender::default(),
+            buckets: Mutex::new(Registry::new(MAX_BUCKETS, BucketKey::shared, is_paid)),
+            clients: Mutex::new(Registry::new(
+                MAX_CLIENTS,
+                |(user, _)| (user, None),
+                is_gone,
+            )),
+            connections: Mutex::default(),
+            closures: Mutex::default(),
+        })
+    }
+
+    /// Takes in the current metadata.
+    pub(crate) fn refresh(&self) {
+        let mut seen = self.version.lock();
+        let version = self.state.borrow().overrides().quotas_version();
+        if *seen != version {
+            *seen = version;
+            self.changes.send_replace(());
+        }
+    }
+
+    fn bucket(&self, find: impl FnOnce(&Overrides) -> Option<BucketKey>) -> Option<Arc<Bucket>> {
+        let key = {
+            let state = self.state.borrow();
+            find(Some(state.overrides()).filter(|all| !all.quotas().is_empty())?)?
+        };
+        let (now, per_second) = (self.clock.now(), key.per_second());
+        let new = || Bucket::new(per_second, now);
+        Some(self.buckets.lock().get(key, now, new))
+    }
+
+    pub(crate) fn meter(&self, principal: &Principal, client_id: &[u8]) -> Arc<Meter> {
+        // First, so that a change during the lookups outdates the meter.
+        let changes = self.changes.subscribe();
+        let (principal, now) = (principal.as_str(), self.clock.now());
+        let user = principal.strip_prefix("User:").unwrap_or(principal);
+        let id = String::from_utf8_lossy(client_id);
+        let buckets = QuotaKind::OF_CLIENTS
+            .map(|kind| self.bucket(|all| BucketKey::of_client(all, kind, (user, &id))));
+        let [_, _, request_time, _] = &buckets;
+        let timer = request_time
+            .as_ref()
+            .map(|_| WorkTimer::new(Arc::clone(&self.clock)));
+        let (key, new) = ((quote(user), Some(quote(&id))), || Usage::new(now).into());
+        Arc::new(Meter {
+            client_id: client_id.into(),
+            buckets,
+            usage: self.clients.lock().get(key, now, new),
+            timer,
+            changes,
+            throttled_until: Mutex::new(now),
+            clock: Arc::clone(&self.clock),
+        })
+    }
+
+    /// The clients that have a connection, or had one lately.
+    pub(crate) fn clients(&self) -> Vec<ClientReport> {
+        let (now, mut clients) = (self.clock.now(), self.clients.lock());
+        let reports = clients
+            .all(now)
+            .map(|(key, usage)| usage.lock().report(key, now));
+        reports.collect()
+    }
+}
+
+/// Connections.
+impl Quotas {
+    /// Finds a place for a new connection, if need be by closing another.
+    pub(crate) fn open(self: &Arc<Self>, address: IpAddr, settings: &Settings) -> Option<Slot> {
+        let (address, now) = (address.to_canonical(), self.clock.now());
+        let mut connections = self.connections.lock();
+        let displaced = match connections.make_room(address, settings, now) {
+            Ok(id) => id.and_then(|id| Some((id.0, connections.remove(id)?))),
+            Err(closure) => {
+                self.count(closure, address);
+                return None;
+            }
+        };
+        let activity = Activity::new(now);
+        let id = connections.add(address, Arc::clone(&activity));
+        drop(connections);
+        if let Some((address, displaced)) = displaced {
+            self.count(Closure::Displaced, address);
+            displaced.task.get().inspect(|task| task.abort());
+        }
+        Some(Slot {
+            quotas: Arc::clone(self),
+            id,
+            activity,
+        })
+    }
+
+    /// Waits for the rate of the slot's address. Returns false if the connection is to be closed.
+    pub(crate) async fn pace(&self, slot: &Slot) -> bool {
+        let (address, clock) = (slot.id.0, &*self.clock);
+        let Some(bucket) = self.bucket(|all| BucketKey::of_address(all, address)) else {
+            return true;
+        };
+        let turn = sq_sim::task::timeout(clock, CONNECTION_WAIT, bucket.turn(clock)).await;
+        match turn {
+            Some(_) => bucket.charge(1.0, clock.now()),
+            None => self.count(Closure::AddressRate, address),
+        }
+        turn.is_some()
+    }
+
+    fn count(&self, closure: Closure, peer: IpAddr) {
+        let mut closures = self.closures.lock();
+        let (count, log) = closures.entry(closure).or_default();
+        *count += 1;
+        if let Some(left_out) = log.should_log(self.clock.now()) {
+            tracing::warn!(target: "sq_broker::server::listener", %peer, left_out, "{closure}");
+        }
+    }
+
+    /// How many connections were closed for a reason.
+    pub(crate) fn closures(&self, closure: Closure) -> u64 {
+        self.closures
+            .lock()
+            .get(&closure)
+            .map_or(0, |(count, _)| *count)
+    }
+
+    /// The addresses with the most connections.
+    pub(crate) fn addresses(&self, limit: usize) -> Vec<(IpAddr, usize)> {
+        self.connections.lock().largest().take(limit).collect()
+    }
+}

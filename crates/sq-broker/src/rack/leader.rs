@@ -1,0 +1,189 @@
+//! Tells followers what they may serve.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use prost::Message;
+use sq_meta::{BrokerId, PartitionId};
+use sq_partition::follower::Readable;
+use sq_partition::{Partition, Wakeups, Watch};
+use sq_replication::Replicator;
+use sq_replication::peer::Handler;
+use sq_sim::task::timeout;
+use sq_sim::{Clock, FileSystem, Instant};
+
+use super::messages::{Answer, Call, OutcomesQuery, POLL_TIME, Update};
+use crate::topics::Topics;
+
+/// A subscription that is not polled ends after one to two of these.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) struct Leader<F: FileSystem> {
+    topics: Weak<Topics<F>>,
+    clock: Arc<dyn Clock>,
+    subscribers: Mutex<BTreeMap<BrokerId, Subscriber<F>>>,
+}
+
+struct Subscriber<F: FileSystem> {
+    number: u64,
+    has_polled: bool,
+    subscription: Arc<tokio::sync::Mutex<Subscription<F>>>,
+}
+
+struct Subscription<F: FileSystem> {
+    entries: Vec<Entry<F>>,
+    wakeups: Arc<Wakeups>,
+    /// When all entries were last visited. A lapsed lease, a new log start or a new topic wakes nobody.
+    visited_at: Option<Instant>,
+}
+
+struct Entry<F: FileSystem> {
+    id: PartitionId,
+    watched: Option<(Partition<F>, Watch<F>)>,
+    sent: Option<Readable>,
+}
+
+impl<F: FileSystem> Leader<F> {
+    /// Answers other brokers for as long as the result runs.
+    pub(super) fn serve(
+        topics: &Arc<Topics<F>>,
+        replicator: &Replicator<F>,
+        clock: &Arc<dyn Clock>,
+    ) -> impl Future<Output = ()> + Send + use<F> {
+        let leader = Arc::new(Self {
+            topics: Arc::downgrade(topics),
+            clock: Arc::clone(clock),
+            subscribers: Mutex::default(),
+        });
+        replicator.set_follow_handler(Arc::new(PeerHandler(Arc::downgrade(&leader))));
+        async move {
+            loop {
+                leader.clock.sleep(EXPIRY_INTERVAL).await;
+                let mut subscribers = leader.subscribers.lock();
+                subscribers.retain(|_, each| std::mem::take(&mut each.has_polled));
+            }
+        }
+    }
+
+    fn partition(&self, id: PartitionId) -> Option<Partition<F>> {
+        let topics = self.topics.upgrade()?.current();
+        topics
+            .by_id(id.topic)?
+            .partition(id.partition.cast_signed())
+            .cloned()
+    }
+
+    /// Starts or finds the subscription before it returns, so that calls take effect in their order.
+    fn handle(self: Arc<Self>, from: BrokerId, call: &Call) -> Option<BoxFuture<'static, Answer>> {
+        if let Some(OutcomesQuery {
+            partition,
+            from,
+            end,
+        }) = call.outcomes
+        {
+            let answer = Answer {
+                outcomes: self.partition(partition.into())?.outcomes(&(from..end)),
+                ..Answer::default()
+            };
+            return Some(Box::pin(async { answer }));
+        }
+        let mut subscribers = self.subscribers.lock();
+        if !call.partitions.is_empty() {
+            subscribers.insert(from, Subscriber::new(call));
+        }
+        let subscriber = subscribers
+            .get_mut(&from)
+            .filter(|s| s.number == call.subscription)?;
+        subscriber.has_polled = true;
+        let subscription = Arc::clone(&subscriber.subscription);
+        drop(subscribers);
+        Some(Box::pin(async move {
+            Answer {
+                is_subscribed: true,
+                updates: self.poll(&mut *subscription.lock().await).await,
+                outcomes: None,
+            }
+        }))
+    }
+
+    /// Waits for changes. The first poll returns at once, with the partitions that this broker leads.
+    async fn poll(&self, subscription: &mut Subscription<F>) -> Vec<Update> {
+        loop {
+            let (now, wakeups) = (self.clock.now(), Arc::clone(&subscription.wakeups));
+            let due = subscription.visited_at.map_or(now, |at| at + POLL_TIME);
+            let mut changed: Vec<_> = wakeups.take().into_iter().collect();
+            if now >= due {
+                subscription.visited_at = Some(now);
+                changed = (0..subscription.entries.len()).collect();
+            }
+            let updates = changed.into_iter().filter_map(|position| {
+                self.update(subscription.entries.get_mut(position)?, position, &wakeups)
+            });
+            let updates: Vec<_> = updates.collect();
+            if now >= due || !updates.is_empty() {
+                return updates;
+            }
+            timeout(&*self.clock, due - now, wakeups.wait()).await;
+        }
+    }
+
+    fn update(
+        &self,
+        entry: &mut Entry<F>,
+        position: usize,
+        wakeups: &Arc<Wakeups>,
+    ) -> Option<Update> {
+        if entry.watched.is_none() {
+            let partition = self.partition(entry.id)?;
+            entry.watched = Some((partition.clone(), partition.watch(wakeups, position)));
+        }
+        let readable = entry.watched.as_ref()?.0.readable_by_followers();
+        (readable != entry.sent).then(|| {
+            entry.sent.clone_from(&readable);
+            Update {
+                position: position as u64,
+                readable,
+            }
+        })
+    }
+}
+
+impl<F: FileSystem> Subscriber<F> {
+    fn new(call: &Call) -> Self {
+        let entries = call.partitions.iter().map(|id| Entry {
+            id: (*id).into(),
+            watched: None,
+            sent: None,
+        });
+        let subscription = Subscription {
+            entries: entries.collect(),
+            wakeups: Arc::default(),
+            visited_at: None,
+        };
+        Self {
+            number: call.subscription,
+            has_polled: true,
+            subscription: Arc::new(subscription.into()),
+        }
+    }
+}
+
+/// Weak, because the broker owns its handler.
+struct PeerHandler<F: FileSystem>(Weak<Leader<F>>);
+
+impl<F: FileSystem> Handler for PeerHandler<F> {
+    fn handle(&self, from: BrokerId, message: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
+        let asked = self.0.upgrade().zip(Call::decode(message).ok());
+        let answer = asked.and_then(|(leader, call)| leader.handle(from, &call));
+        Box::pin(async move {
+            match answer {
+                Some(answer) => vec![answer.await.encode_to_vec().into()],
+                None => Vec::new(),
+            }
+        })
+    }
+}

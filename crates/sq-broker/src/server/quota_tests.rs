@@ -1,0 +1,231 @@
+//! Quotas as a client sees them, in virtual time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::future::join_all;
+use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryData, OpData};
+use kafka_protocol::messages::{AlterClientQuotasRequest, MetadataRequest, ProduceRequest};
+use kafka_protocol::protocol::{Request, StrBytes};
+use sq_client::codec;
+use sq_client::request::{Isolation, create_topic, fetch, produce};
+use sq_protocol::{ResponseError, read_frame};
+use sq_sim::{Clock, SystemClock};
+use tokio::io::{AsyncWriteExt, DuplexStream, duplex, split};
+use tokio::sync::watch;
+
+use super::serve_connection;
+use crate::testing::{TestBroker, batch, disk, new_topic, try_start_with};
+
+const RATE: u32 = 10_000;
+const RUN: Duration = Duration::from_secs(30);
+
+struct Client {
+    id: &'static str,
+    stream: DuplexStream,
+    buffer: BytesMut,
+}
+
+impl Client {
+    fn connect(broker: &TestBroker, id: &'static str) -> Self {
+        let ((stream, theirs), broker) = (duplex(1 << 20), Arc::clone(broker));
+        tokio::spawn(async move {
+            let ((reader, writer), (_running, stop)) = (split(theirs), watch::channel(false));
+            serve_connection(&broker, ([127, 0, 0, 1], 1).into(), reader, writer, stop).await
+        });
+        let buffer = BytesMut::new();
+        Self { id, stream, buffer }
+    }
+
+    /// Returns the request's size.
+    async fn send<R: Request>(&mut self, version: i16, request: &R) -> u32 {
+        let body = codec::encode(request, version, 0, self.id).unwrap();
+        self.stream.write_all(&body).await.unwrap();
+        body.len().try_into().unwrap()
+    }
+
+    async fn receive<R: Request>(&mut self, version: i16) -> R::Response {
+        let frame = read_frame(&mut self.stream, &mut self.buffer, usize::MAX).await;
+        codec::decode::<R>(frame.unwrap().unwrap(), version, 0).unwrap()
+    }
+
+    async fn call<R: Request>(&mut self, version: i16, request: &R) -> R::Response {
+        self.send(version, request).await;
+        self.receive::<R>(version).await
+    }
+
+    /// Returns the throttle time.
+    async fn produce(&mut self, bytes: usize) -> i32 {
+        let response = self
+            .call(9, &produce("t", &[0], batch(None, 1, bytes)))
+            .await;
+        assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
+        response.throttle_time_ms
+    }
+}
+
+/// Sets a quota of the client id `flood`.
+async fn set_quota(broker: &TestBroker, key: &'static str, value: Option<f64>) {
+    let entity = EntityData::default()
+        .with_entity_type("client-id".into())
+        .with_entity_name(Some("flood".into()));
+    let operation = OpData::default()
+        .with_key(StrBytes::from_static_str(key))
+        .with_value(value.unwrap_or(0.0))
+        .with_remove(value.is_none());
+    let entry = EntryData::default()
+        .with_entity(vec![entity])
+        .with_ops(vec![operation]);
+    let request = AlterClientQuotasRequest::default().with_entries(vec![entry]);
+    let response = Client::connect(broker, "admin").call(1, &request).await;
+    assert_eq!(response.entries[0].error_code, 0, "{response:?}");
+}
+
+async fn start(key: &'static str, value: f64) -> TestBroker {
+    let set = |config: &mut sq_config::Config| config.topic.retention_ms = None;
+    let broker = try_start_with(&disk(1).await, 1, Arc::new(SystemClock), set).await;
+    let broker = broker.unwrap();
+    broker.topics.create(new_topic("t")).await.unwrap();
+    set_quota(&broker, key, Some(value)).await;
+    broker
+}
+
+#[track_caller]
+fn assert_within_a_tenth(bytes: u32, what: &str) {
+    let allowed = RATE * 30;
+    assert!(bytes.abs_diff(allowed) <= allowed / 10, "{what}: {bytes}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_producer_that_ignores_throttling_keeps_to_its_quota_and_loses_nothing() {
+    for (connections, in_flight, reconnects) in [(1, 1, false), (1, 20, false), (8, 1, true)] {
+        let broker = &start("producer_byte_rate", RATE.into()).await;
+        let (end, request) = (
+            SystemClock.now() + RUN,
+            &produce("t", &[0], batch(None, 1, 2_000)),
+        );
+        let flood = async |_| {
+            let (mut client, mut bytes, mut records) = (Client::connect(broker, "flood"), 0, 0);
+            while SystemClock.now() < end {
+                let mut size = 0;
+                for _ in 0..in_flight {
+                    size = client.send(9, request).await;
+                }
+                for _ in 0..in_flight {
+                    let response = client.receive::<ProduceRequest>(9).await;
+                    assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
+                    bytes += size * u32::from(SystemClock.now() <= end);
+                    records += 1;
+                }
+                if reconnects {
+                    client = Client::connect(broker, "flood");
+                }
+            }
+            (bytes, records)
+        };
+        let (bytes, records): (Vec<u32>, Vec<u64>) = join_all((0..connections).map(flood))
+            .await
+            .into_iter()
+            .unzip();
+        assert_within_a_tenth(bytes.iter().sum(), &format!("{connections} x {in_flight}"));
+        let topics = broker.topics.current();
+        let reader = topics
+            .by_name("t")
+            .unwrap()
+            .partition(0)
+            .unwrap()
+            .try_readable();
+        assert_eq!(
+            reader.unwrap().high_watermark(),
+            records.iter().sum::<u64>()
+        );
+        broker.close().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumers_that_ignore_throttling_share_their_quota() {
+    for connections in [1, 8] {
+        let broker = &start("consumer_byte_rate", RATE.into()).await;
+        let mut quiet = Client::connect(broker, "quiet");
+        for _ in 0..50 {
+            quiet.produce(1_000).await;
+        }
+        let (end, request) = (
+            SystemClock.now() + RUN,
+            &fetch("t", [(0, 0)], 1 << 20, Isolation::ReadUncommitted),
+        );
+        let flood = async |_| {
+            let (mut bytes, mut throttle_ms) = (0, 0);
+            while SystemClock.now() < end {
+                let response = Client::connect(broker, "flood").call(12, request).await;
+                let records = response.responses[0].partitions[0].records.as_ref();
+                if SystemClock.now() <= end {
+                    bytes += u32::try_from(records.map_or(0, Bytes::len)).unwrap();
+                }
+                throttle_ms = response.throttle_time_ms;
+            }
+            assert!(throttle_ms > 0);
+            bytes
+        };
+        let bytes = join_all((0..connections).map(flood)).await;
+        assert_within_a_tenth(bytes.iter().sum(), &format!("{connections} connections"));
+        assert!(bytes.iter().all(|bytes| *bytes > RATE), "{bytes:?}");
+        broker.close().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_debt_delays_only_its_own_client_and_ends_with_its_quota() {
+    let broker = &start("producer_byte_rate", RATE.into()).await;
+    let [mut flood, mut quiet] = ["flood", "quiet"].map(|id| Client::connect(broker, id));
+    let throttle_ms = flood.produce(110_000).await;
+    assert!((10_000..10_100).contains(&throttle_ms), "{throttle_ms}");
+    let began = SystemClock.now();
+    let others = async {
+        assert_eq!(quiet.produce(110_000).await, 0);
+        let mut same = Client::connect(broker, "flood");
+        assert_eq!(
+            same.call(12, &MetadataRequest::default())
+                .await
+                .throttle_time_ms,
+            0
+        );
+        assert!(SystemClock.now() < began + Duration::from_secs(1));
+        let reports = broker.quotas.clients().into_iter();
+        let throttled = reports.filter(|client| client.is_throttled);
+        assert_eq!(
+            throttled.filter_map(|c| c.client_id).collect::<Vec<_>>(),
+            ["flood"]
+        );
+        SystemClock.sleep(Duration::from_secs(3)).await;
+        set_quota(broker, "producer_byte_rate", None).await;
+    };
+    assert_eq!(tokio::join!(flood.produce(110_000), others).0, 0);
+    assert_eq!((SystemClock.now() - began).as_secs(), 3);
+    broker.close().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn partition_changes_are_refused_or_delayed_as_the_client_understands() {
+    let broker = &start("controller_mutation_rate", 1.0).await;
+    let mut client = Client::connect(broker, "flood");
+    let mut create = async |version, name| {
+        let began = SystemClock.now();
+        let response = client.call(version, &create_topic(name, 4, -1, &[])).await;
+        let waited = (SystemClock.now() - began).as_secs_f64().round();
+        (
+            response.topics[0].error_code,
+            (response.throttle_time_ms + 500) / 1000,
+            waited,
+        )
+    };
+    assert_eq!(create(7, "a").await, (0, 3, 0.0));
+    assert_eq!(
+        create(7, "b").await,
+        (ResponseError::ThrottlingQuotaExceeded.code(), 3, 0.0)
+    );
+    assert_eq!(create(5, "b").await, (0, 4, 3.0));
+    broker.close().await;
+}

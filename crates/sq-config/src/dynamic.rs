@@ -1,0 +1,292 @@
+//! The keys that can change while a broker runs, and the layers that give them their values.
+//!
+//! A broker's override beats the cluster's, which beats the value that the broker started with.
+//! Overrides are stored under sq's names, as plain numbers.
+
+use sq_meta::internal::Values;
+use sq_util::quote::quote;
+use toml::Value;
+
+use super::kafka_settings::{self, Equivalent};
+use super::key::variable_name;
+use super::value::unquote;
+use super::{ConfigError, GroupConfig, Settings, keys};
+
+/// A key belongs here only if every reader takes its current value.
+pub const KEYS: [&str; 28] = [
+    "auto_create_topics",
+    "cluster.balance_bytes_per_second",
+    "cluster.rack_local_reads",
+    "cluster.repair_bytes_per_second",
+    "compaction.bytes_per_second",
+    "default_partitions",
+    "group.consumer_heartbeat_interval_ms",
+    "group.consumer_session_timeout_ms",
+    "group.initial_rebalance_delay_ms",
+    "group.max_session_timeout_ms",
+    "group.max_size",
+    "group.min_session_timeout_ms",
+    "limits.max_connection_rate",
+    "limits.max_connections",
+    "limits.max_connections_per_ip",
+    "limits.max_connections_per_ip_overrides",
+    "log_level",
+    "remote.scrub_bytes_per_second",
+    "remote.upload_bytes_per_second",
+    "scrub.bytes_per_second",
+    "topic.local.retention.bytes",
+    "topic.local.retention.ms",
+    "topic.max.message.bytes",
+    "topic.message.timestamp.after.max.ms",
+    "topic.retention.bytes",
+    "topic.retention.ms",
+    "topic.segment.bytes",
+    "topic.segment.ms",
+];
+
+/// The keys that one group can override.
+pub const GROUP_KEYS: [&str; 2] = [
+    "group.consumer_heartbeat_interval_ms",
+    "group.consumer_session_timeout_ms",
+];
+
+/// The keys whose values decide which records retention deletes.
+pub const RETENTION_KEYS: [&str; 2] = ["topic.retention.bytes", "topic.retention.ms"];
+
+/// A change that is refused.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum DynamicError {
+    #[error(transparent)]
+    Invalid(#[from] ConfigError),
+    #[error("{0} needs a restart; set it in sq.toml and restart the broker")]
+    NeedsRestart(&'static str),
+    #[error(
+        "a group has no setting {0:?}; it has consumer.session.timeout.ms and consumer.heartbeat.interval.ms"
+    )]
+    NotOfGroup(String),
+    #[error(
+        "limits.max_connections: the open-file limit allows at most {0}; raise it with `ulimit -n` and restart the broker"
+    )]
+    TooManyConnections(usize),
+    #[error(
+        "group.min_session_timeout_ms ({0}) must not exceed group.max_session_timeout_ms ({1})"
+    )]
+    CrossedTimeouts(u64, u64),
+}
+
+/// sq's name for a broker setting that is named in sq's way or in Kafka's.
+pub fn find(name: &str) -> Option<&'static str> {
+    let kafka = || match kafka_settings::find(name)? {
+        Equivalent::Key(key) => Some(key),
+        _ => None,
+    };
+    keys::find(name).map(|key| key.name).or_else(kafka)
+}
+
+/// Like [`find`], for a setting that is to be changed.
+pub fn broker_key(name: &str) -> Result<&'static str, DynamicError> {
+    match find(&quote(name)) {
+        Some(key) if KEYS.contains(&key) => Ok(key),
+        Some(key) => Err(DynamicError::NeedsRestart(key)),
+        None => Err(keys::unknown(name).into()),
+    }
+}
+
+/// sq's name for a group's setting. Kafka's lacks the prefix.
+pub fn group_key(name: &str) -> Result<&'static str, DynamicError> {
+    let name = quote(name);
+    let spellings = [
+        variable_name(&name),
+        variable_name(&format!("group.{name}")),
+    ];
+    let mut keys = GROUP_KEYS.into_iter();
+    let found = keys.find(|key| spellings.contains(&variable_name(key)));
+    found.ok_or(DynamicError::NotOfGroup(name))
+}
+
+impl Settings {
+    /// A key's value as an override stores it; `None` if it is unset.
+    #[doc(hidden)]
+    pub fn text(&self, key: &str) -> Option<String> {
+        Some(match (keys::find(key)?.get)(self)? {
+            Value::String(text) => text,
+            other => other.to_string(),
+        })
+    }
+
+    /// Sets a dynamic key, and returns the text to store. A failure changes nothing.
+    #[doc(hidden)]
+    pub fn set_dynamic(&mut self, key: &str, text: &str) -> Result<String, DynamicError> {
+        let key = keys::find(broker_key(key)?).ok_or_else(|| keys::unknown(key))?;
+        let mut changed = self.clone();
+        (key.set)(&mut changed, key.name, &unquote(text).into())?;
+        let connections = changed.config.limits.max_connections;
+        if let Some(ceiling) = changed.connections.ceiling.filter(|n| *n < connections) {
+            return Err(DynamicError::TooManyConnections(ceiling));
+        }
+        *self = changed;
+        Ok(self.text(key.name).unwrap_or_default())
+    }
+}
+
+impl GroupConfig {
+    /// The settings of a group that has these overrides.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn overridden(&self, values: &Values) -> Self {
+        let [heartbeat, session] = GROUP_KEYS.map(|key| values.get(key)?.parse().ok());
+        Self {
+            consumer_heartbeat_interval_ms: heartbeat
+                .unwrap_or(self.consumer_heartbeat_interval_ms),
+            consumer_session_timeout_ms: session.unwrap_or(self.consumer_session_timeout_ms),
+            ..self.clone()
+        }
+    }
+}
+
+/// One broker's settings, layer by layer.
+#[derive(Clone, Debug)]
+pub struct Layers {
+    /// From the file, variables and flags, and the recorded defaults.
+    pub configured: Settings,
+    /// The cluster's overrides and the broker's, without those that were skipped.
+    pub cluster: Values,
+    pub broker: Values,
+    /// The settings in force.
+    pub effective: Settings,
+    /// Stored overrides that this broker cannot accept.
+    pub skipped: Vec<DynamicError>,
+}
+
+impl Layers {
+    pub fn new(configured: Settings, cluster: &Values, broker: &Values) -> Self {
+        let (mut effective, mut skipped) = (configured.clone(), Vec::new());
+        let [cluster, broker] = [cluster, broker].map(|values| {
+            let mut accepted = values.clone();
+            accepted.retain(|key, text| {
+                let set = effective.set_dynamic(key, text);
+                set.map_err(|error| skipped.push(error)).is_ok()
+            });
+            accepted
+        });
+        Self {
+            configured,
+            cluster,
+            broker,
+            effective,
+            skipped,
+        }
+    }
+
+    /// Checks constraints between keys. A conflict that `before` had too does not count.
+    pub fn check_change(&self, before: &Self) -> Result<(), DynamicError> {
+        let bounds = |layers: &Self| {
+            let group = &layers.effective.group;
+            (group.min_session_timeout_ms, group.max_session_timeout_ms)
+        };
+        match bounds(self) {
+            (min, max) if min > max && (min, max) != bounds(before) => {
+                Err(DynamicError::CrossedTimeouts(min, max))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn values(pairs: &[(&str, &str)]) -> Values {
+        let owned = pairs.iter().map(|(k, v)| ((*k).into(), (*v).into()));
+        owned.collect()
+    }
+
+    #[test]
+    fn names_of_kafka_and_of_sq_lead_to_the_same_key() {
+        for key in KEYS {
+            assert_eq!(broker_key(key), Ok(key));
+        }
+        for (name, key) in [
+            ("log.retention.ms", "topic.retention.ms"),
+            ("max.connections.per.ip", "limits.max_connections_per_ip"),
+            ("group.max.size", "group.max_size"),
+            ("log.level", "log_level"),
+        ] {
+            assert_eq!(broker_key(name), Ok(key));
+        }
+        for name in ["consumer.session.timeout.ms", GROUP_KEYS[1]] {
+            assert_eq!(group_key(name), Ok(GROUP_KEYS[1]));
+        }
+    }
+
+    #[test]
+    fn a_refusal_gives_the_reason() {
+        let mut settings = Settings::default();
+        settings.connections.ceiling = Some(2000);
+        let before = settings.clone();
+        for (key, text, reason) in [
+            ("log.dirs", "/x", "data_dir needs a restart"),
+            ("log.retention.hours", "1", "use topic.retention.ms"),
+            ("log.retention.ms", "-2", "-2 is not between -1 and"),
+            ("log.retention.ms", "soon", "a duration such as"),
+            ("max.connections", "2001", "allows at most 2000"),
+            ("max.connections.per.ip.overrides", "host:1", "IP:COUNT"),
+            ("log_level", "loud", "off, error, warn"),
+            ("log_level", "a[b]=info", "a module path"),
+        ] {
+            let error = settings.set_dynamic(key, text).unwrap_err().to_string();
+            assert!(error.contains(reason), "{error}");
+        }
+        assert_eq!(settings, before);
+    }
+
+    #[test]
+    fn stored_text_is_canonical() {
+        for (key, text, stored) in [
+            ("log.retention.ms", "2d", "172800000"),
+            ("log.retention.bytes", "unlimited", "-1"),
+            ("auto.create.topics.enable", "off", "false"),
+            ("log_level", "sq_meta=DEBUG", "info,sq_meta=debug"),
+            (
+                "max.connections.per.ip.overrides",
+                "[::1]:0, ::ffff:10.0.0.1:5",
+                "10.0.0.1:5,::1:0",
+            ),
+        ] {
+            for text in [text, stored] {
+                assert_eq!(Settings::default().set_dynamic(key, text).unwrap(), stored);
+            }
+        }
+    }
+
+    #[test]
+    fn a_broker_beats_the_cluster_and_a_bad_value_is_skipped() {
+        let configured = Settings::from_toml("default_partitions = 2\ngroup.max_size = 7").unwrap();
+        let cluster = values(&[("default_partitions", "3"), ("topic.segment.ms", "5")]);
+        let broker = values(&[
+            ("default_partitions", "4"),
+            ("topic.segment.ms", "0"),
+            ("listen", "a:1"),
+            ("of_a_later_release", "1"),
+        ]);
+        let layers = Layers::new(configured.clone(), &cluster, &broker);
+        let mut expected = configured;
+        (
+            expected.config.default_partitions,
+            expected.config.topic.segment_ms,
+        ) = (4, 5);
+        assert_eq!(layers.effective, expected);
+        assert_eq!((layers.broker.len(), layers.skipped.len()), (1, 3));
+    }
+
+    #[test]
+    fn the_manual_lists_the_dynamic_keys() {
+        let manual = sq_util::testing::manual();
+        let (_, section) = manual.split_once("## Changing settings").unwrap();
+        let section = section.split("\n## ").next().unwrap();
+        for key in KEYS {
+            assert!(section.contains(&format!("`{key}`")), "{key}");
+        }
+    }
+}

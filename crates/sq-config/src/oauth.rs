@@ -1,0 +1,86 @@
+//! The `[security.oauth]` settings.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::ConfigError;
+use super::key::{Key, key};
+use super::value::{boolean, list, millis, path, string};
+
+pub(super) const KEYS: &[Key] = &[
+    key!("security.oauth.issuer" => security.oauth.issuer = Some(string())),
+    key!("security.oauth.audience" => security.oauth.audience = list(string)),
+    key!("security.oauth.jwks_url" => security.oauth.jwks_url = Some(string())),
+    key!("security.oauth.jwks_file" => security.oauth.jwks_file = Some(path())),
+    key!("security.oauth.ca_file" => security.oauth.ca_file = Some(path())),
+    key!("security.oauth.jwks_refresh_ms" => security.oauth.jwks_refresh = millis()),
+    key!("security.oauth.principal_claim" => security.oauth.principal_claim = string()),
+    key!("security.oauth.allow_super_users" => security.oauth.allow_super_users = boolean()),
+];
+
+/// Which tokens the OAUTHBEARER mechanism accepts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OAuthSettings {
+    /// `None` turns the mechanism off.
+    pub issuer: Option<String>,
+    /// A token must be meant for one of these.
+    pub audience: Vec<String>,
+    pub jwks_url: Option<String>,
+    pub jwks_file: Option<PathBuf>,
+    /// The CAs of `jwks_url`, in place of the system's.
+    pub ca_file: Option<PathBuf>,
+    pub jwks_refresh: Duration,
+    pub principal_claim: String,
+    /// Whether a token may name one of `security.super_users`.
+    pub allow_super_users: bool,
+}
+
+impl Default for OAuthSettings {
+    fn default() -> Self {
+        Self {
+            issuer: None,
+            audience: Vec::new(),
+            jwks_url: None,
+            jwks_file: None,
+            ca_file: None,
+            jwks_refresh: Duration::from_hours(1),
+            principal_claim: "sub".into(),
+            allow_super_users: false,
+        }
+    }
+}
+
+impl OAuthSettings {
+    /// `is_listed` says whether `security.sasl_mechanisms` has OAUTHBEARER.
+    pub(super) fn validate(&self, is_listed: bool) -> Result<(), ConfigError> {
+        let invalid = |key, wanted, found| Err(ConfigError::WrongType { key, wanted, found });
+        if *self == Self::default() && !is_listed {
+            return Ok(());
+        }
+        if self.issuer.as_deref().is_none_or(str::is_empty) {
+            let wanted = "the iss claim of the tokens, which OAUTHBEARER requires";
+            return invalid("security.oauth.issuer", wanted, "none");
+        }
+        if self.audience.is_empty() || self.audience.iter().any(String::is_empty) {
+            let wanted = "the aud claim of the tokens, which OAUTHBEARER requires";
+            return invalid("security.oauth.audience", wanted, "none");
+        }
+        if self.principal_claim.is_empty() {
+            return invalid("security.oauth.principal_claim", "a claim's name", "none");
+        }
+        let (key, either) = (
+            "security.oauth.jwks_url",
+            "either this or security.oauth.jwks_file",
+        );
+        match (&self.jwks_url, &self.jwks_file) {
+            (None, None) => invalid(key, either, "neither"),
+            (Some(_), Some(_)) => invalid(key, either, "both"),
+            (Some(url), None) if !url.starts_with("https://") && !url.starts_with("http://") => {
+                let wanted = "an https:// or http:// URL, or else security.oauth.jwks_file";
+                invalid(key, wanted, "another scheme")
+            }
+            _ => Ok(()),
+        }
+    }
+}

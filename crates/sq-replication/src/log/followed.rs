@@ -1,0 +1,155 @@
+//! Lets a broker read a log that another one leads.
+//!
+//! 1. The **leader** describes what is committed: the high watermark, and its open segments, which
+//!    can be one switch ahead of the metadata.
+//! 2. The **follower** gets a handle that reads by this description, and by its own metadata below it.
+//!
+//! Invariant: the follower reads only committed offsets, and only in the description's epoch.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sq_meta::{BrokerId, MetaState, Partition, ReplicaSet, SegmentId};
+
+use super::ReplicatedLog;
+use super::api::{Role, Status};
+use super::shared::View;
+use crate::model::health::Condition;
+use crate::model::segment::{Location, SegmentKey};
+
+/// How long a read waits to hear of a seal that the leader has applied.
+const SEAL_WAIT: Duration = Duration::from_secs(2);
+
+/// What a leader has committed.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct CommittedLog {
+    /// The leader epoch.
+    #[prost(uint32, tag = "1")]
+    pub epoch: u32,
+    /// The offset after the last committed record.
+    #[prost(uint64, tag = "2")]
+    pub high_watermark: u64,
+    #[prost(message, repeated, tag = "3")]
+    open: Vec<OpenSegment>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct OpenSegment {
+    #[prost(fixed64, tag = "1")]
+    id: u64,
+    #[prost(uint32, tag = "2")]
+    writer_epoch: u32,
+    #[prost(uint64, tag = "3")]
+    base: u64,
+    #[prost(uint64, tag = "4")]
+    end: u64,
+    #[prost(uint32, repeated, tag = "5")]
+    replicas: Vec<u32>,
+}
+
+#[doc(hidden)]
+impl ReplicatedLog {
+    /// `None` unless this broker leads.
+    pub fn committed(&self) -> Option<CommittedLog> {
+        let View { status, open } = self.shared.view.borrow().clone();
+        let open = open.into_iter().map(|location| OpenSegment {
+            id: location.key.id,
+            writer_epoch: location.key.epoch,
+            base: location.offsets.start,
+            end: location.offsets.end.min(status.high_watermark),
+            replicas: location.replicas.iter().map(|broker| broker.0).collect(),
+        });
+        (status.role == Role::Leader && self.status().role == Role::Leader).then(|| CommittedLog {
+            epoch: status.epoch,
+            high_watermark: status.high_watermark,
+            open: open.collect(),
+        })
+    }
+
+    /// A handle that reads what the leader has described. `None` unless that is of the current epoch.
+    pub fn following(&self, committed: &Arc<CommittedLog>) -> Option<Self> {
+        self.chain_in(committed)?;
+        Some(Self {
+            followed: Some(Arc::clone(committed)),
+            ..self.clone()
+        })
+    }
+
+    /// A broker in `rack` that holds the active segment and is fit to serve consumers.
+    pub fn replica_in_rack(&self, rack: &str) -> Option<BrokerId> {
+        let context = &self.shared.context;
+        let (state, health) = (context.cluster.state(), context.health());
+        let active = &state.partition(self.shared.id)?.active.segment;
+        active.replicas.iter().find(|id| {
+            let is_fit = matches!(
+                health.of(*id),
+                Condition::Healthy | Condition::Draining | Condition::Full
+            );
+            let is_in_rack = state.broker(*id).and_then(|b| b.rack.as_deref()) == Some(rack);
+            is_in_rack && is_fit && !health.is_slow(*id)
+        })
+    }
+
+    /// Whether a read at `offset` needs a broker in another rack.
+    pub fn is_in_other_rack(&self, offset: u64) -> bool {
+        let (me, health) = (
+            self.shared.context.cluster.id(),
+            self.shared.context.health(),
+        );
+        let is_near = |id| health.is_alive(id) && health.racks.between(me, id).is_none();
+        self.replicas_at(offset)
+            .is_some_and(|replicas| !replicas.iter().any(is_near))
+    }
+}
+
+impl ReplicatedLog {
+    /// The chain, if this broker's metadata is current and in the description's epoch.
+    pub(super) fn chain_in(&self, committed: &CommittedLog) -> Option<Arc<Partition>> {
+        let has_lease = self.shared.context.cluster.has_read_lease();
+        let chain = self.shared.chain()?;
+        (has_lease && chain.epoch == committed.epoch).then_some(chain)
+    }
+
+    /// The log start is this broker's own, because it must agree with the archive that this broker knows.
+    pub(super) fn followed_status(&self, committed: &CommittedLog) -> Status {
+        Status {
+            log_start: self.shared.chain().map_or(0, |chain| chain.log_start),
+            high_watermark: committed.high_watermark,
+            ..self.shared.status()
+        }
+    }
+
+    pub(super) fn followed_view(&self, committed: &CommittedLog) -> Option<View> {
+        let open = committed.open.iter().map(|open| {
+            let replicas = open.replicas.iter().copied().map(BrokerId);
+            Some(Location {
+                key: SegmentKey::new(self.shared.id, open.writer_epoch, SegmentId(open.id)),
+                offsets: open.base..open.end,
+                replicas: ReplicaSet::new(replicas.collect::<Vec<_>>()).ok()?,
+            })
+        });
+        Some(View {
+            status: self.followed_status(committed),
+            open: open.collect::<Option<_>>()?,
+        })
+    }
+
+    /// Waits until this broker's metadata lists the segment of `offset`, if the leader has sealed it.
+    pub(super) async fn await_seal(&self, committed: &CommittedLog, offset: u64) {
+        if committed
+            .open
+            .first()
+            .is_some_and(|open| open.base <= offset)
+        {
+            return;
+        }
+        let (context, id) = (&self.shared.context, self.shared.id);
+        let is_listed = |state: &Arc<MetaState>| {
+            let chain = state.partition(id);
+            chain.is_none_or(|chain| chain.active.base > offset || chain.epoch != committed.epoch)
+        };
+        let mut states = context.cluster.watch();
+        let listed = async { states.wait_for(is_listed).await.is_ok() };
+        context.within(SEAL_WAIT, listed).await;
+    }
+}
