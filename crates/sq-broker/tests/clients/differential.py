@@ -105,12 +105,13 @@ def main() -> int:
     every_area = [module.name for module in pkgutil.iter_modules(areas.__path__) if not module.name.startswith("_")]
     names = options.area or every_area
     patterns = known.load()
-    report, versions = Report(), {}
+    report, versions = Report(), dict[str, tuple[int, int]]()
     directory = Path(tempfile.mkdtemp(prefix="run-differential-", dir=TOOLS))
     for version, sequences in select(names, options).items():
         with pair.start(options.sq, version, directory / version) as (reference, sq):
             compare(pair.Pair(reference, sq, patterns, options.verbose), sequences, options, report)
-            versions = advertised(sq)
+            # An older Kafka has another name for some APIs.
+            versions = advertised(sq) if version == kafka.VERSION else versions
     if not options.filters:
         if options.area:
             # Other areas may show the rest of a pattern.

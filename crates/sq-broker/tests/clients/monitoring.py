@@ -17,6 +17,7 @@ from suite.clients import ROOT
 from suite.cluster import Cluster
 from suite.deployment import TIMEOUT, Deployment, wait_until
 from suite.jobs import argument_parser, run_jobs
+from suite.racks import three_racks
 from suite.secured import ADMIN, Secured
 from suite.web import HTTP, MARKUP, RULES, Http, browser, commit, consoles, follow, prometheus, query, run, tile
 
@@ -55,12 +56,18 @@ def test_alerts(_sq: Path, _directory: Path) -> None:
 
 def test_prometheus(sq: Path, directory: Path) -> None:
     config = SMALL_SEGMENTS + '[roll]\nmode = "reactive"\n'
+    config += f'[security.oauth]\nissuer = "i"\naudience = "a"\njwks_file = "{directory}/missing"\n'
     with Deployment(sq, directory, config=config, flags=(HTTP,)) as broker:
         [http] = consoles(directory / "sq.out")
         add_mirror(broker, directory / "source")
         produce(broker.bootstrap, "orders", 40)
         produce(broker.bootstrap, "orders", 1, size=2 << 20)
         commit({"bootstrap.servers": broker.bootstrap}, MARKUP, orders=15)
+        run(broker.sq, "quota", "set", "--client-id=sq", "consumer_byte_rate=900", f"--bootstrap={broker.bootstrap}")
+        run(broker.sq, "consume", "orders", "-n1", f"--bootstrap={broker.bootstrap}")
+        # Only an address with a connection has a series.
+        idle = socket.create_connection(("127.0.0.1", broker.port))
+        wait_until(lambda: "sq_address_connections{" in http.body("/metrics"), "the connection is counted")
         assert (http.body("/healthz"), http.body("/readyz"), http.get("/other")[0]) == ("ok\n", "ready\n", 404)
         subprocess.run(["promtool", "check", "metrics"], input=http.body("/metrics").encode(), check=True)
         exported = set(re.findall(r"(?m)^sq_\w+", http.body("/metrics")))
@@ -68,6 +75,7 @@ def test_prometheus(sq: Path, directory: Path) -> None:
         documented = set(re.findall(r"`(sq_\w+)`", METRICS))
         assert families == documented, families ^ documented
         assert set(re.findall(r"sq_\w+", (RULES / "alerts.yml").read_text())) <= exported
+        idle.close()
         expected = {
             "sq_produced_records_total": 40,
             'sq_request_duration_seconds_count{api="Produce"} - sq_requests_total': 0,
@@ -81,6 +89,8 @@ def test_prometheus(sq: Path, directory: Path) -> None:
             "sq_connections + sq_disk_errors_total + sq_offline_partitions + sq_under_replicated_partitions": 0,
             "sq_raft_is_leader": 1,
             'sq_mirror_paused{mirror="old"}': 1,
+            'sq_client_throttled_seconds_total{client_id="sq"} > bool 0': 1,
+            "sq_oauth_keys_failing": 1,
         }
         with prometheus(directory, http) as server:
             for expression, value in expected.items():
@@ -98,6 +108,7 @@ def test_limits(sq: Path, directory: Path) -> None:
             commit({"bootstrap.servers": broker.bootstrap}, "\n" + "é" * 1000 + str(offset), wide=offset)
         metrics = http.metrics()
         assert [value for name, value in metrics.items() if name.startswith("sq_group_lag")] == [4, 3]
+        assert sum(name.startswith("sq_client_requests") for name in metrics) <= 2
         assert metrics["sq_omitted_series"] == 3 and max(map(len, metrics)) < 300
         assert [len(http.api("topic", name="wide", page=page)["partitions"]) for page in (0, 1, 2**63)] == [50, 10, 10]
         assert [http.get(f"/api/partition?name=wide&partition={n}")[0] for n in (59, 60, -1)] == [200, 404, 400]
@@ -206,6 +217,27 @@ def test_console(sq: Path, directory: Path) -> None:
         assert page.evaluate("document.documentElement.scrollWidth") == 360
         broker.stop()
         expect(page.get_by_role("status")).to_contain_text("Cannot refresh")
+
+
+def test_clients(sq: Path, directory: Path) -> None:
+    with three_racks(sq, directory) as cluster, browser(consoles(directory / "broker-1.out")[0].url) as page:
+        cluster.run("quota", "set", f"--client-id={MARKUP}", "producer_byte_rate=1KiB")
+        cluster.run("config", "set", "log.retention.ms=30d")
+        cluster.run("config", "set", "log.retention.ms=40d", "--broker=2")
+        producer = Producer({"bootstrap.servers": cluster.bootstrap, "client.id": MARKUP, "log_level": 0})
+        producer.produce("orders", bytes(100_000))
+        assert producer.flush(TIMEOUT) == 0
+        follow(page, "Clients")
+        expect(tile(page, "Throttled")).to_have_text("1")
+        expect(page.locator("tbody tr").first).to_contain_text(f"ANONYMOUS{MARKUP}Throttled")
+        follow(page, "Quotas")
+        expect(page.locator("tbody tr")).to_contain_text("1 KiB/s")
+        expect(page.locator("main img")).to_have_count(0)
+        follow(page, "Settings")
+        retention = page.get_by_role("row", name=re.compile(r"^log\.retention\.ms"))
+        expect(retention).to_contain_text("(30 d)Cluster, at run time")
+        follow(page, "2")
+        expect(retention).to_contain_text("(40 d)Broker, at run time")
 
 
 def test_demo(sq: Path, directory: Path) -> None:

@@ -24,6 +24,7 @@ from suite.traffic import PARTITIONS, TOPIC, Traffic
 from tiering import TOPICS, check_all_readers, check_compacted, snapshot, wait_only_in_bucket
 
 OLDEST_LEVEL, RELEASED_LEVEL, CURRENT_LEVEL = 0, 4, 7
+SET_QUOTA = ("quota", "set", "--user=billing", "producer_byte_rate=1MiB")
 # Version 0.1.0 cannot apply this setting.
 NEW_SETTING = ("compression.zstd.level", "5")
 # More than a segment, so that every mix of versions rolls.
@@ -72,6 +73,13 @@ def check_refuses_new_setting(cluster: Cluster, upgraded: int, old: set[int]) ->
         return set(map(int, names[1].split(", "))) == old
 
     wait_until(names_old_brokers, f"the error names brokers {old}")
+
+
+def check_refuses_quota(cluster: Cluster, upgraded: int) -> None:
+    command = [str(cluster.sq), *SET_QUOTA, f"--bootstrap={cluster.address(upgraded)}"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    if result.returncode != 1 or "level" not in result.stderr:
+        raise CheckFailed(f"beside an old broker, a quota got: {result.stderr or 'no error'}")
 
 
 def check_upgraded(cluster: Cluster, released: Path) -> None:
@@ -197,10 +205,14 @@ def upgrade_released(controller_first: bool, options: argparse.Namespace, direct
                 if len(old) == options.nodes // 2:
                     check_tiering(cluster, ledger, load)
                 if old:
+                    check_refuses_quota(cluster, broker)
                     back_up(cluster, ledger, options.sq, min(old))
                     back_up(cluster, ledger, options.released, broker)
                     expect(feature_level(cluster, broker), RELEASED_LEVEL, f"the feature level with old brokers {old}")
             check_upgraded(cluster, options.released)
+            cluster.run(*SET_QUOTA)
+            cluster.run("config", "set", "group.max.size=900")
+            overrides = [cluster.run(what, "list") for what in ("quota", "config")]
             check_tiering(cluster, ledger, load)
             back_up(cluster, ledger, options.released, broker)
             traffic.finish()
@@ -213,6 +225,7 @@ def upgrade_released(controller_first: bool, options: argparse.Namespace, direct
         result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
         expect(result.returncode, 0, f"the exit code of sq restore ({result.stderr})")
         start(restored, 3)
+        expect([restored.run(what, "list") for what in ("quota", "config")], overrides, "the quotas and settings")
         check_all_readers(restored, *snapshot(ledger))
         check_compacted(restored, ledger.logs("compacted"))
         expect(read_traffic(restored), sent, "the traffic after the restore")

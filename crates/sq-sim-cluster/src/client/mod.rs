@@ -317,7 +317,7 @@ impl Client {
                 .pop()
                 .and_then(|mut topic| topic.partitions.pop())
                 .context("no partition")?;
-            if answer.preferred_read_replica < 0 {
+            if answer.preferred_read_replica.0 < 0 {
                 return check(answer.error_code).map(|()| answer);
             }
             // It looks for the replica among the other hosts. Back here, it asks the leader again.

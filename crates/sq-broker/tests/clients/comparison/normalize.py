@@ -25,6 +25,7 @@ UNSET = (None, "", -1, UUID(int=0))
 # The order of a list is not compared if its items have some of these fields. Items are matched by them.
 IDENTITY = ["ResourceType", "ResourceName", "PatternType", "Principal", "Operation", "PermissionType"]
 IDENTITY += ["Name", "Topic", "TopicName", "Key", "GroupId", "TransactionalId", "User", "Mechanism", "ApiKey"]
+IDENTITY += ["EntityType"]
 IDENTITY += ["PartitionIndex", "Partition", "Index", "PartitionId"]
 ORDERED = {"Records", "Synonyms"}
 NOW_MS = 30 * 60_000

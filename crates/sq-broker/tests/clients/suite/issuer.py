@@ -115,7 +115,9 @@ def serve(issue: Callable[[str], str]) -> Iterator[str]:
             self.send_header("Content-Type", "application/json")
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
-            self.wfile.write(body.encode())
+            # A client that is done does not wait for its next token.
+            with contextlib.suppress(ConnectionError):
+                self.wfile.write(body.encode())
 
         def log_message(self, *_: object) -> None:
             pass
