@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sq_config::dynamic::Layers;
+use sq_config::dynamic::{Layers, RETENTION_KEYS};
 use sq_config::{GroupConfig, Settings};
-use sq_meta::internal::{Scope, Values};
+use sq_meta::internal::{Overrides, Scope, Values, amount_kept};
 use sq_meta::{BrokerId, MetaState};
 use tokio::sync::watch;
 
@@ -14,8 +14,9 @@ pub(crate) struct DynamicSettings {
     started: Settings,
     broker: BrokerId,
     state: watch::Receiver<Arc<MetaState>>,
-    /// The recorded defaults, the cluster's overrides and this broker's, as `layers` has them.
-    inputs: Mutex<[Values; 3]>,
+    /// As `layers` has them: the recorded defaults, the cluster's overrides, this broker's, and the
+    /// longest retention of any broker.
+    inputs: Mutex<[Values; 4]>,
     layers: watch::Sender<Arc<Layers>>,
 }
 
@@ -96,13 +97,19 @@ impl DynamicSettings {
             let state = self.state.borrow();
             let [cluster, own] = [Scope::Cluster, Scope::Broker(self.broker)];
             let overrides = state.overrides();
-            let current = [state.defaults(), overrides.of(&cluster), overrides.of(&own)];
+            let longest = &longest_retention(overrides);
+            let current = [
+                state.defaults(),
+                overrides.of(&cluster),
+                overrides.of(&own),
+                longest,
+            ];
             if inputs.each_ref() == current {
                 return;
             }
             *inputs = current.map(Clone::clone);
         }
-        let ([record, cluster, own], before) = (&*inputs, self.layers());
+        let ([record, cluster, own, longest], before) = (&*inputs, self.layers());
         let (mut configured, mut followed) = (self.started.clone(), self.started.clone());
         let mut taken = followed.inherit(record);
         // The other recorded settings are read only at a start.
@@ -111,7 +118,12 @@ impl DynamicSettings {
             taken.retain(|(key, _)| key.starts_with("topic."));
             warn_of_inherited(&taken);
         }
-        let layers = Layers::new(configured, cluster, own);
+        let mut layers = Layers::new(configured, cluster, own);
+        for (key, value) in layers.keep_at_least(longest) {
+            tracing::warn!(
+                "{key}={value} is set for another broker, and applies here too because it keeps more; see `sq config list`"
+            );
+        }
         for error in layers
             .skipped
             .iter()
@@ -121,6 +133,19 @@ impl DynamicSettings {
         }
         self.layers.send_replace(Arc::new(layers));
     }
+}
+
+/// Partitions change leaders, so what one broker is told to keep, no other may delete.
+fn longest_retention(overrides: &Overrides) -> Values {
+    let brokers = Scope::Broker(BrokerId(0))..=Scope::Broker(BrokerId(u32::MAX));
+    let longest = RETENTION_KEYS.into_iter().filter_map(|key| {
+        let all = overrides.settings().range(brokers.clone());
+        let value = all
+            .filter_map(|(_, values)| values.get(key))
+            .max_by_key(|v| amount_kept(v))?;
+        Some((key.to_owned(), value.clone()))
+    });
+    longest.collect()
 }
 
 pub(crate) fn warn_of_inherited(inherited: &[(&str, String)]) {

@@ -64,7 +64,8 @@ pub(super) fn for_key(name: &str) -> Option<Advice> {
 
 /// For an environment variable, without its prefix.
 pub(super) fn for_variable(name: &str) -> Option<Advice> {
-    for_broker(name, variable_name)
+    // `SQ_LOG` is a variable of its own, and no misspelling of `SQ_LOG_LEVEL`.
+    for_broker(name, variable_name).filter(|_| name != "LOG")
 }
 
 /// Words `equivalent` for a broker's settings. `show` spells a key.

@@ -3,7 +3,7 @@
 //! A broker's override beats the cluster's, which beats the value that the broker started with.
 //! Overrides are stored under sq's names, as plain numbers.
 
-use sq_meta::internal::Values;
+use sq_meta::internal::{Values, amount_kept};
 use sq_util::quote::quote;
 use toml::Value;
 
@@ -176,6 +176,15 @@ impl Layers {
             effective,
             skipped,
         }
+    }
+
+    /// Puts each of these retention values in force that keeps more. Returns those.
+    pub fn keep_at_least<'a>(&mut self, retention: &'a Values) -> Vec<(&'a String, &'a String)> {
+        let longer = retention.iter().filter(|(key, value)| {
+            let own = self.effective.text(key).unwrap_or_default();
+            amount_kept(value) > amount_kept(&own) && self.effective.set_dynamic(key, value).is_ok()
+        });
+        longer.collect()
     }
 
     /// Checks constraints between keys. A conflict that `before` had too does not count.

@@ -111,9 +111,7 @@ fn hint_for_ignored(name: &str) -> Option<String> {
         let is_lost = !matches!(equivalent, kafka_settings::Equivalent::Note(_));
         return is_lost.then(|| advice::explain(equivalent, variable_name).text);
     }
-    let rest = name
-        .strip_prefix("SQ_")
-        .filter(|rest| !["PORT", "LOG"].contains(rest))?;
+    let rest = name.strip_prefix("SQ_").filter(|rest| *rest != "PORT")?;
     if let Some(advice) = advice::for_variable(rest) {
         return Some(advice.text);
     }

@@ -9,7 +9,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use sq_config::{ConfigEdit, EditKind, TopicOverrides};
 use sq_protocol::ResponseError;
-use sq_security::Principal;
+use sq_security::Session;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use sq_util::quote::quote;
@@ -23,7 +23,7 @@ const SET: i8 = 0;
 
 pub(super) async fn replace<F: FileSystem>(
     broker: &Broker<F>,
-    by: &Principal,
+    by: &Session,
     request: AlterConfigsRequest,
 ) -> AlterConfigsResponse {
     broker.topics.catch_up().await;
@@ -74,7 +74,7 @@ pub(super) async fn replace<F: FileSystem>(
 
 pub(super) async fn incremental<F: FileSystem>(
     broker: &Broker<F>,
-    by: &Principal,
+    by: &Session,
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
     broker.topics.catch_up().await;

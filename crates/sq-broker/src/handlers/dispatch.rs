@@ -175,8 +175,10 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
             let quota = context.mutations(ApiId::CreatePartitions);
             in_order!(create_partitions::handle(&broker, r, quota))
         }
-        R::AlterConfigs(r) => in_order!(alter_configs::replace(&broker, by, r)),
-        R::IncrementalAlterConfigs(r) => in_order!(alter_configs::incremental(&broker, by, r)),
+        R::AlterConfigs(r) => in_order!(alter_configs::replace(&broker, &context.session, r)),
+        R::IncrementalAlterConfigs(r) => {
+            in_order!(alter_configs::incremental(&broker, &context.session, r))
+        }
         R::DescribeConfigs(r) => in_turn!(describe_configs::handle(&broker, r)),
         R::ListConfigResources(r) => later!(list_config_resources::handle(&broker, version, &r)),
         R::DescribeRolls(r) => in_turn!(describe_rolls::handle(&broker, &r)),

@@ -1,11 +1,13 @@
 //! Changes the settings of the cluster, a broker, a broker's loggers or a group (KIP-226, KIP-412).
 
+use std::net::IpAddr;
+
 use sq_config::dynamic::{self, DynamicError, Layers};
 use sq_config::{ConfigEdit, EditKind, Settings};
 use sq_meta::BrokerId;
 use sq_meta::internal::{OverrideChange, Scope};
 use sq_protocol::ResponseError;
-use sq_security::Principal;
+use sq_security::Session;
 use sq_sim::FileSystem;
 use sq_util::quote::quote;
 
@@ -30,7 +32,7 @@ pub(super) fn is_dynamic(resource_type: i8) -> bool {
 
 pub(super) async fn alter<F: FileSystem>(
     broker: &Broker<F>,
-    by: &Principal,
+    by: &Session,
     mut alteration: Alteration<'_>,
 ) -> Result<(), Refusal> {
     broker.topics.dynamic.refresh();
@@ -38,12 +40,17 @@ pub(super) async fn alter<F: FileSystem>(
     if alteration.resource.0 == BROKER_LOGGER {
         alteration.edits = vec![edit_loggers(broker, &scope, &alteration)?];
     }
-    let changes = vec![plan(broker, scope, &alteration)?];
+    let changes = vec![plan(
+        broker,
+        scope,
+        &alteration,
+        by.peer.ip().to_canonical(),
+    )?];
     overrides::check(broker, &changes)?;
     if alteration.validate_only {
         return Ok(());
     }
-    overrides::commit(broker, by, changes).await
+    overrides::commit(broker, &by.principal, changes).await
 }
 
 /// Any broker takes a change for any other, so that one that is down can be corrected.
@@ -83,6 +90,7 @@ fn plan<F: FileSystem>(
     broker: &Broker<F>,
     scope: Scope,
     alteration: &Alteration<'_>,
+    caller: IpAddr,
 ) -> Result<OverrideChange, Refusal> {
     let (state, base) = (broker.meta.state(), base(broker, &scope));
     let (stored, mut change) = (state.overrides().of(&scope), OverrideChange::new(scope));
@@ -121,6 +129,12 @@ fn plan<F: FileSystem>(
         _ => Layers::new(base.clone(), cluster, values),
     });
     after.check_change(&before).map_err(refusal)?;
+    // No file could undo it, and there may be no other address to undo it from.
+    if [&before, &after].map(|all| all.effective.connections.limit_of(caller) > 0) == [true, false]
+    {
+        let message = format!("this would lock out {caller}, which is the address of this request");
+        return Err((ResponseError::InvalidConfig, message));
+    }
     Ok(change)
 }
 

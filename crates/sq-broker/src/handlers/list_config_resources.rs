@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use kafka_protocol::messages::list_config_resources_response::ConfigResource;
 use kafka_protocol::messages::{ListConfigResourcesRequest, ListConfigResourcesResponse};
+use sq_config::dynamic::RETENTION_KEYS;
 use sq_meta::internal::Scope;
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
@@ -29,7 +30,14 @@ pub(super) async fn handle<F: FileSystem>(
             TOPIC => topics.iter().map(|t| text(&t.record.name)).collect(),
             BROKER | BROKER_LOGGER => {
                 let ids = state.brokers().map(|b| b.id).chain([broker.meta.broker()]);
-                let ids: BTreeSet<_> = ids.filter(|id| !state.is_removed(*id)).collect();
+                // A removed broker's retention still counts, so the operator must be able to find it.
+                let has_retention = |id| {
+                    let own = state.overrides().of(&Scope::Broker(id));
+                    RETENTION_KEYS.iter().any(|key| own.contains_key(*key))
+                };
+                let ids: BTreeSet<_> = ids
+                    .filter(|id| !state.is_removed(*id) || has_retention(*id))
+                    .collect();
                 ids.into_iter().map(text).collect()
             }
             GROUP => {

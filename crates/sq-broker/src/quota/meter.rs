@@ -82,8 +82,14 @@ impl Meter {
     }
 
     /// Waits until a request of `bytes` may start, and charges it. Returns false, without a charge,
-    /// if the quotas have changed meanwhile.
-    pub(crate) async fn admit(&self, head: RequestHead, bytes: usize, arrived: Instant) -> bool {
+    /// if the quotas have changed meanwhile. One that `is_exempt` does not wait.
+    pub(crate) async fn admit(
+        &self,
+        head: RequestHead,
+        bytes: usize,
+        arrived: Instant,
+        is_exempt: bool,
+    ) -> bool {
         self.charge_time();
         let own = kind_of(head.api).filter(|kind| match kind {
             Mutations => !is_refusable(head.api, head.version),
@@ -92,7 +98,10 @@ impl Meter {
         // Only a produce request knows its cost in advance.
         let produced = if head.api == ApiId::Produce { bytes } else { 0 };
         for (kind, amount) in [(Some(RequestTime), 0.0), (own, produced as f64)] {
-            let Some(bucket) = kind.and_then(|kind| self.bucket(kind)) else {
+            let Some(bucket) = kind
+                .filter(|_| !is_exempt)
+                .and_then(|kind| self.bucket(kind))
+            else {
                 continue;
             };
             if !bucket.try_charge(amount, self.clock.now()) {

@@ -49,7 +49,7 @@ pub(crate) use usage::{Amounts, ClientReport};
 const MAX_BUCKETS: usize = 100_000;
 const MAX_CLIENTS: usize = 10_000;
 
-/// How long a connection waits for its address's rate before it is closed, as in Kafka.
+/// A connection that would have to wait longer for its address's rate is closed.
 const CONNECTION_WAIT: Duration = Duration::from_secs(1);
 
 type Clients = Registry<(String, Option<String>), Mutex<Usage>>;
@@ -72,6 +72,8 @@ pub(crate) struct Slot {
     quotas: Arc<Quotas>,
     id: SlotId,
     pub(crate) activity: Arc<Activity>,
+    /// How long the connection has to wait for its address's rate.
+    pub(crate) delay: Duration,
 }
 
 impl Drop for Slot {
@@ -160,6 +162,12 @@ impl Quotas {
     /// Finds a place for a new connection, if need be by closing another.
     pub(crate) fn open(self: &Arc<Self>, address: IpAddr, settings: &Settings) -> Option<Slot> {
         let (address, now) = (address.to_canonical(), self.clock.now());
+        let rate = self.bucket(|all| BucketKey::of_address(all, address));
+        let delay = rate.as_ref().map_or(Duration::ZERO, |rate| rate.debt(now));
+        if delay > CONNECTION_WAIT {
+            self.count(Closure::AddressRate, address);
+            return None;
+        }
         let mut connections = self.connections.lock();
         let displaced = match connections.make_room(address, settings, now) {
             Ok(id) => id.and_then(|id| Some((id.0, connections.remove(id)?))),
@@ -171,6 +179,7 @@ impl Quotas {
         let activity = Activity::new(now);
         let id = connections.add(address, Arc::clone(&activity));
         drop(connections);
+        rate.inspect(|rate| rate.charge(1.0, now));
         if let Some((address, displaced)) = displaced {
             self.count(Closure::Displaced, address);
             displaced.task.get().inspect(|task| task.abort());
@@ -179,21 +188,8 @@ impl Quotas {
             quotas: Arc::clone(self),
             id,
             activity,
+            delay,
         })
-    }
-
-    /// Waits for the rate of the slot's address. Returns false if the connection is to be closed.
-    pub(crate) async fn pace(&self, slot: &Slot) -> bool {
-        let (address, clock) = (slot.id.0, &*self.clock);
-        let Some(bucket) = self.bucket(|all| BucketKey::of_address(all, address)) else {
-            return true;
-        };
-        let turn = sq_sim::task::timeout(clock, CONNECTION_WAIT, bucket.turn(clock)).await;
-        match turn {
-            Some(_) => bucket.charge(1.0, clock.now()),
-            None => self.count(Closure::AddressRate, address),
-        }
-        turn.is_some()
     }
 
     fn count(&self, closure: Closure, peer: IpAddr) {

@@ -95,7 +95,7 @@ async fn request_time_counts_work_but_not_waiting() {
         version: 12,
         correlation_id: 0,
     };
-    assert!(meter.admit(head, 100, clock.now()).await);
+    assert!(meter.admit(head, 100, clock.now(), false).await);
     clock.advance(Duration::from_secs(5));
     assert_eq!(meter.throttle_time_ms(ApiId::Metadata), 0);
     WorkTimer::time(meter.timer(), || clock.advance(Duration::from_millis(300)));
@@ -137,16 +137,23 @@ async fn a_host_that_leaks_connections_keeps_nobody_out() {
 async fn an_address_has_its_limit_and_its_rate() {
     let quotas = quotas([(Scope::Address(Default), QuotaKind::Connections, 2)]);
     let settings = settings(
-        "limits = { max_connections_per_ip = 10, max_connections_per_ip_overrides = '10.0.0.2:1' }",
+        "limits = { max_connections_per_ip = 6, max_connections_per_ip_overrides = '10.0.0.2:1' }",
     );
-    let fill = |address| std::iter::from_fn(|| quotas.open(address, &settings)).collect::<Vec<_>>();
-    let (first, second) = (fill(host(1)), fill("::ffff:10.0.0.2".parse().unwrap()));
-    assert_eq!((first.len(), second.len()), (10, 1));
-    let paced = first.iter().chain(&second).map(|slot| quotas.pace(slot));
-    let admitted = futures_util::future::join_all(paced).await;
-    let count = admitted[..10].iter().filter(|is| **is).count();
-    assert!((4..=5).contains(&count) && admitted[10], "{admitted:?}");
-    assert_eq!(quotas.closures(Closure::AddressRate), 10 - count as u64);
+    let mut slots = Vec::new();
+    let mut delays_ms = |address| {
+        let before = slots.len();
+        slots.extend(std::iter::from_fn(|| quotas.open(address, &settings)));
+        slots[before..]
+            .iter()
+            .map(|slot| slot.delay.as_millis())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(delays_ms(host(1)), [0, 0, 0, 500, 1_000]);
+    assert_eq!(delays_ms("::ffff:10.0.0.2".parse().unwrap()), [0]);
+    SystemClock.sleep(Duration::from_secs(10)).await;
+    assert_eq!(delays_ms(host(1)), [0]);
+    let closed = [Closure::AddressRate, Closure::AddressFull].map(|why| quotas.closures(why));
+    assert_eq!(closed, [1, 2]);
 }
 
 #[test]

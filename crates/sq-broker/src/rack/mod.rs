@@ -8,7 +8,7 @@
 //!    leader about transactions that lie before the partition's last abort.
 //!
 //! Invariant: a follower serves only offsets that the leader of the current epoch has named. In any doubt it
-//! answers `NOT_LEADER_OR_FOLLOWER`, and never `OFFSET_OUT_OF_RANGE`.
+//! sends the consumer back to the leader, and never answers `OFFSET_OUT_OF_RANGE`.
 
 mod follower;
 mod leader;

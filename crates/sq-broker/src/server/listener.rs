@@ -117,16 +117,21 @@ impl Server {
                 }
             };
             let layers = broker.topics.dynamic.layers();
-            pace.count(layers.effective.connections.rate, broker.clock.now());
             let Some(slot) = broker.quotas.open(peer.ip(), &layers.effective) else {
                 continue;
             };
+            // Refused connections do not count, or one host could use up the rate of all.
+            pace.count(layers.effective.connections.rate, broker.clock.now());
             let (broker, stop, activity) = (broker.clone(), stop.clone(), slot.activity.clone());
             let task = connections.spawn(sq_sim::task::boxed(async move {
-                if broker.quotas.pace(&slot).await {
-                    let client = (peer, &*slot.activity);
-                    endpoint.serve(&broker, stream, client, stop).await;
+                // The whole slot, so that it is held until the task ends.
+                let slot = slot;
+                if !slot.delay.is_zero() {
+                    broker.clock.sleep(slot.delay).await;
                 }
+                endpoint
+                    .serve(&broker, stream, (peer, &*slot.activity), stop)
+                    .await;
             }));
             let _ = activity.task.set(task);
         }

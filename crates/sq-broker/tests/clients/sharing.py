@@ -5,9 +5,12 @@ import itertools
 import json
 import os
 import re
+import subprocess
 import sys
+import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -162,6 +165,12 @@ def quotas(cluster: Cluster) -> None:
     cluster.run("quota", "set", "--client-id=flood", "producer_byte_rate=200kB", "consumer_byte_rate=200kB")
     cluster.run("config", "set", "num.partitions=2")
     cluster.run("config", "set", "num.partitions=5", "--broker=3")
+    try:
+        cluster.run("config", "unset", "log.retention.ms")
+    except CheckFailed as error:
+        expect("cannot tell what this would delete: broker 3 is not running" in str(error), True)
+    else:
+        raise CheckFailed("a retention changed without a check of the broker that is down")
     cluster.start(3)
     cluster.wait_healthy()
     for broker, partitions in ((1, 2), (3, 5)):
@@ -223,6 +232,23 @@ def racks(cluster: Cluster) -> None:
     consumer.close()
 
 
+def way_back(cluster: Cluster) -> None:
+    """kcat's old librdkafka leaves a follower at once when that stops serving it."""
+    cluster.run("topic", "create", "t", "--partitions=1")
+    rack = f"RACK{cluster.partitions('t')[0]['leader'] % 3 + 1}"
+    producer = Producer({"bootstrap.servers": cluster.bootstrap, "logger": SILENT})
+    command = ["kcat", "-C", "-b", cluster.bootstrap, "-t", "t", "-o", "beginning", "-c2", f"-Xclient.rack={rack}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as kcat, ExitStack() as stack:
+        stack.callback(kcat.kill)
+        producer.produce("t", b"near")
+        wait_until(lambda: producer.flush(0) == 0 and rack_bytes(cluster)[0] > 0, "a follower has served kcat")
+        cluster.run("config", "set", "cluster.rack_local_reads=false")
+        # A fetch that is still waiting would get the record.
+        time.sleep(2)
+        producer.produce("t", b"far")
+        expect((producer.flush(TIMEOUT), kcat.communicate(timeout=TIMEOUT)[0]), (0, b"near\nfar\n"))
+
+
 def main() -> int:
     options = argument_parser(__doc__, jobs=3).parse_args()
 
@@ -236,7 +262,7 @@ def main() -> int:
 
     # Before the threads start, so that they all get the same keys.
     issuer.key_set()
-    tests = {test.__name__: partial(clustered, test) for test in (racks, quotas)}
+    tests = {test.__name__: partial(clustered, test) for test in (racks, way_back, quotas)}
     for test, library in itertools.product((tokens, renewal), ("java", "librdkafka", "franz-go")):
         tests[f"{test.__name__} {library}"] = partial(secured, test, library)
     return run_jobs(tests, options)

@@ -115,6 +115,10 @@ fn a_refused_change_says_why_and_changes_nothing() {
         ("group.min.session.timeout.ms=1h", "must not exceed"),
         ("max.connections=1000000", "the open-file limit allows"),
         ("default_partitions=3", "more than once"),
+        (
+            "max.connections.per.ip.overrides=127.0.0.1:0",
+            "would lock out 127.0.0.1",
+        ),
         ("log_level=info --broker 7", "there is no broker"),
         ("log_level=info --group g", "a group has no setting"),
     ] {
@@ -262,6 +266,10 @@ fn quotas_are_set_listed_and_removed_also_after_a_crash() {
         let error = broker.sq(&format!("quota set {line}")).unwrap_err();
         assert!(error.contains(reason), "{line}: {error}");
     }
+    broker
+        .sq("quota set --default-user request_percentage=0.000001")
+        .unwrap();
+    broker.sq("quota unset --default-user").unwrap();
     let broker = broker.kill_and_restart();
     let values = |flags| {
         let rows = broker.json(&format!("quota list{flags}"));

@@ -273,23 +273,28 @@ async fn warn_of_no_effect(
     Ok(())
 }
 
+/// Every broker, also one that is down, or every group that has settings.
+async fn scopes_of(client: &mut ClusterClient, types: Vec<i8>) -> Result<Vec<Scope>> {
+    let request = ListConfigResourcesRequest::default().with_resource_types(types);
+    let response = client
+        .call(Route::Any, 1, &request, |r| r.error_code)
+        .await?;
+    check("settings", response.error_code, None)?;
+    let scopes = response.config_resources.iter().filter_map(|resource| {
+        Some(match resource.resource_type {
+            BROKER => Scope::Broker(resource.resource_name.parse().ok()?),
+            _ => Scope::Group(resource.resource_name.to_string()),
+        })
+    });
+    Ok(scopes.collect())
+}
+
 async fn list(target: &Target) -> Result<Table<4>> {
     let client = &mut ClusterClient::connect(&target.connection).await?;
     let mut scopes = vec![target.scope()];
     let lists_all = !matches!(target.scope(), Scope::Cluster);
     if !lists_all {
-        let request =
-            ListConfigResourcesRequest::default().with_resource_types(vec![BROKER, GROUP]);
-        let response = client
-            .call(Route::Any, 1, &request, |r| r.error_code)
-            .await?;
-        check("settings", response.error_code, None)?;
-        scopes.extend(response.config_resources.iter().filter_map(|resource| {
-            Some(match resource.resource_type {
-                BROKER => Scope::Broker(resource.resource_name.parse().ok()?),
-                _ => Scope::Group(resource.resource_name.to_string()),
-            })
-        }));
+        scopes.extend(scopes_of(client, vec![BROKER, GROUP]).await?);
     }
     let mut table = Table::new(["scope", "key", "value", "source"]);
     for (index, scope) in scopes.iter().enumerate() {

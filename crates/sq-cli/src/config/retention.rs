@@ -11,7 +11,7 @@ use kafka_protocol::messages::{DescribeConfigsRequest, DescribeLogDirsRequest};
 use sq_config::{Settings, dynamic};
 use sq_sim::{Clock, SystemClock};
 
-use super::{Edit, Scope};
+use super::{BROKER, Edit, Scope, scopes_of};
 use crate::cluster_client::{ClusterClient, Route, check, text};
 use crate::group::survey;
 use crate::output::{Cell, Format, Table, note};
@@ -19,6 +19,7 @@ use crate::topic::{EARLIEST, LATEST, SET_FOR_TOPIC, TOPIC};
 
 /// The topic settings whose defaults are watched.
 const LIMITS: [&str; 2] = ["retention.ms", "retention.bytes"];
+const UNLIMITED: &str = "-1";
 const TOPICS_PER_REQUEST: usize = 200;
 
 /// Limits in the order of [`LIMITS`].
@@ -67,19 +68,15 @@ async fn lowered(client: &mut ClusterClient, scope: &Scope, edits: &[Edit]) -> R
         };
         let number = |text| Settings::default().set_dynamic(&key, text);
         let value = value.as_deref().map(number).transpose()?;
-        let ids = match scope {
-            Scope::Broker(id) => vec![*id],
-            _ => client
-                .every_broker()
-                .await?
-                .into_iter()
-                .map(|(id, _)| id)
-                .collect(),
+        let brokers = match scope {
+            _ if value.as_deref() == Some(UNLIMITED) => Vec::new(),
+            Scope::Cluster => scopes_of(client, vec![BROKER]).await?,
+            scope => vec![scope.clone()],
         };
-        for id in ids {
-            let settings = Scope::Broker(id).describe(client).await?;
+        for broker in brokers {
+            let settings = broker.describe(client).await?;
             let setting = settings.iter().find(|setting| is_it(&setting.name));
-            let setting = setting.ok_or_else(|| anyhow!("broker {id} does not report {key}"))?;
+            let setting = setting.ok_or_else(|| anyhow!("{broker} does not report {key}"))?;
             let new = new_limit(setting, scope.source(), value.as_deref());
             *limit = limit.iter().copied().chain(new).min();
         }

@@ -1,8 +1,17 @@
-//! What a follower keeps of its leader's last answer.
+//! The parts of a leader's answers that a follower reads by.
 
 use std::sync::Arc;
 
 use sq_replication::internal::CommittedLog;
+
+use super::state::transactions::AbortedRange;
+
+/// The aborted transactions that overlap some offsets.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Outcomes {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) aborted: Vec<AbortedRange>,
+}
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(super) struct Bounds {

@@ -10,9 +10,9 @@ use sq_meta::BrokerId;
 use sq_replication::internal::CommittedLog;
 use sq_sim::FileSystem;
 
+pub use super::followed::Outcomes;
 use super::followed::{Bounds, Followed};
 use super::live::LiveLog;
-use super::state::transactions::AbortedRange;
 use super::{Partition, PartitionReader};
 
 /// What a leader lets its followers serve.
@@ -25,13 +25,6 @@ pub struct Readable {
     /// The leader's count, by which a waiting fetch tells how much is new.
     #[prost(uint64, tag = "3")]
     appended_bytes: u64,
-}
-
-/// The aborted transactions that overlap some offsets.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Outcomes {
-    #[prost(message, repeated, tag = "1")]
-    pub(super) aborted: Vec<AbortedRange>,
 }
 
 /// The leader's part.
@@ -93,6 +86,11 @@ impl<F: FileSystem> Partition<F> {
         partition
             .state
             .add_followed_bytes(bytes.unwrap_or(0).max(1));
+    }
+
+    /// The broker to which a consumer can be sent back.
+    pub fn other_leader(&self) -> Option<BrokerId> {
+        self.as_replicated()?.log.other_leader()
     }
 
     /// A reader of what the current leader has last allowed.

@@ -90,6 +90,13 @@ impl ReplicatedLog {
         })
     }
 
+    /// The leader, if it is another broker that is alive, and this broker's metadata is current.
+    pub fn other_leader(&self) -> Option<BrokerId> {
+        let (context, leader) = (&self.shared.context, self.shared.chain()?.leader);
+        let is_other = leader != context.cluster.id() && context.health().is_alive(leader);
+        (is_other && context.cluster.has_read_lease()).then_some(leader)
+    }
+
     /// Whether a read at `offset` needs a broker in another rack.
     pub fn is_in_other_rack(&self, offset: u64) -> bool {
         let (me, health) = (

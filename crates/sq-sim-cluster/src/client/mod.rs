@@ -310,7 +310,7 @@ impl Client {
         let request = request::fetch(partition.topic, offsets, max_bytes, isolation)
             .with_max_wait_ms(250)
             .with_rack_id(self.rack.into());
-        loop {
+        for _ in 0..2 {
             let mut response = self.call(11, request.clone()).await?;
             let answer = response
                 .responses
@@ -322,9 +322,10 @@ impl Client {
             }
             // It looks for the replica among the other hosts. Back here, it asks the leader again.
             if self.redirected_at.replace(offset) != Some(offset) {
-                return Err(ResponseError::NotLeaderOrFollower.into());
+                break;
             }
         }
+        Err(ResponseError::NotLeaderOrFollower.into())
     }
 
     pub(crate) async fn delete_records(

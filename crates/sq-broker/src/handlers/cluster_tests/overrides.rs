@@ -1,4 +1,4 @@
-//! Background rates that change while work is in progress.
+//! Settings that change while a cluster runs.
 
 use sq_meta::internal::{OverrideChange, Scope};
 use sq_protocol::batch::BatchBuilder;
@@ -7,7 +7,11 @@ use super::*;
 
 impl Cluster {
     async fn set(&self, key: &str, value: &str) {
-        let mut change = OverrideChange::new(Scope::Cluster);
+        self.set_for(Scope::Cluster, key, value).await;
+    }
+
+    async fn set_for(&self, scope: Scope, key: &str, value: &str) {
+        let mut change = OverrideChange::new(scope);
         change.set.insert(key.into(), value.into());
         self.brokers[&1].meta.propose(change.into()).await.unwrap();
         pass(1).await;
@@ -70,6 +74,32 @@ async fn a_compaction_pass_follows_its_rate() {
         )
         .await;
     cluster.add_versions().await;
-    let is_compacted = || cluster.partition(1, 0).try_readable().unwrap().size_bytes() < 100_000;
+    let is_compacted = || {
+        let backlogs = cluster.brokers[&1].compaction.partitions.lock();
+        backlogs.values().map(|backlog| backlog.bytes).eq([0])
+    };
     cluster.assert_paced_by(key, is_compacted).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_leader_deletes_what_another_broker_is_set_to_keep() {
+    let (cluster, key) = (Cluster::start().await, "topic.retention.ms");
+    cluster.set_for(Scope::Broker(BrokerId(3)), key, "-1").await;
+    cluster.set(key, "1000").await;
+    cluster.create(1, 1, &[("segment.bytes", "20000")]).await;
+    cluster.add_versions().await;
+    let start = || {
+        cluster
+            .partition(1, 0)
+            .try_readable()
+            .unwrap()
+            .start_offset()
+    };
+    pass(400).await;
+    assert_eq!(start(), 0);
+    cluster
+        .set_for(Scope::Broker(BrokerId(3)), key, "2000")
+        .await;
+    pass(10).await;
+    assert!(start() > 0);
 }

@@ -61,7 +61,8 @@ impl Cluster {
                 .await;
             let partition = &answer.response.topics[0].partitions[0];
             if let Some(id) = answer.preferred_replicas.values().next() {
-                replica = Some(self.connect(id.cast_unsigned()));
+                let id = Some(id.cast_unsigned()).filter(|id| *id != self.leader());
+                replica = id.map(|id| self.connect(id));
             } else if partition.error_code == NOT_LEADER {
                 replica = None;
                 SystemClock.sleep(Duration::from_millis(100)).await;
@@ -159,8 +160,11 @@ async fn a_follower_in_doubt_sends_the_consumer_to_the_leader() {
     assert_eq!(leader.outcome("b", 0).await, (0, Some(2), 0));
     assert_eq!(follower.outcome("b", 0).await, (0, None, 2));
     assert_eq!(follower.outcome("b", 2).await, (0, None, 0));
-    for (rack, offset) in [("b", 3), ("b", -5), ("c", 0), ("", 0)] {
-        assert_eq!(follower.outcome(rack, offset).await, (NOT_LEADER, None, 0));
+    for offset in [3, -5] {
+        assert_eq!(follower.outcome("b", offset).await, (0, Some(1), 0));
+    }
+    for rack in ["c", ""] {
+        assert_eq!(follower.outcome(rack, 0).await, (NOT_LEADER, None, 0));
     }
     let out_of_range = ResponseError::OffsetOutOfRange.code();
     assert_eq!(

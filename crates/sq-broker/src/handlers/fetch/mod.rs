@@ -305,11 +305,6 @@ fn respond<F: FileSystem>(
     is_full: bool,
     outcomes: Vec<(usize, Outcome)>,
 ) -> FetchAnswer {
-    const UNKNOWN: Offsets = Offsets {
-        start: -1,
-        end: -1,
-        stable: -1,
-    };
     let (mut answer, mut last_topic) = (FetchAnswer::default(), None);
     let topics = &mut answer.response.topics;
     partitions.report(is_full, outcomes, |key, partition_index, outcome| {
@@ -323,7 +318,7 @@ fn respond<F: FileSystem>(
         }
         let (error_code, read) = match outcome {
             Ok(read) => (0, read),
-            Err(error) => (error.code(), UNKNOWN.into()),
+            Err(error) => (error.code(), Offsets::UNKNOWN.into()),
         };
         let at = topics.len() - 1;
         let Some(topic) = topics.last_mut() else {

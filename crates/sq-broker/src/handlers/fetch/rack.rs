@@ -78,6 +78,19 @@ impl Locality {
             .allows(&redirect, broker.clock.now())
             .then_some(redirect)
     }
+
+    /// Names the leader to a consumer that this follower cannot serve. After an error, older versions of
+    /// librdkafka would stay here for five minutes.
+    pub(super) fn way_back<F: FileSystem>(&self, wanted: &FetchTarget<F>) -> Option<Redirect> {
+        let partition = wanted
+            .partition()
+            .filter(|_| self.is_same_rack == Some(true))?;
+        Some(Redirect {
+            broker: partition.other_leader()?.0.cast_signed(),
+            partition: wanted.id()?,
+            offset: wanted.asked.offset,
+        })
+    }
 }
 
 #[derive(Clone, Copy, Debug)]

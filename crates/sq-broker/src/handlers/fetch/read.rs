@@ -41,6 +41,12 @@ pub(super) struct Offsets {
 }
 
 impl Offsets {
+    pub(super) const UNKNOWN: Self = Self {
+        start: -1,
+        end: -1,
+        stable: -1,
+    };
+
     fn new(start: u64, end: u64, stable: u64) -> Self {
         let [start, end, stable] = [start, end, stable].map(wire_offset);
         Self { start, end, stable }
@@ -144,7 +150,15 @@ impl Pass {
             };
             let place = (fetch, wanted, at);
             let opening = pass.opening;
-            let outcome = pass.read(broker, ahead, place, deadline).await;
+            let mut outcome = pass.read(broker, ahead, place, deadline).await;
+            if matches!(outcome, Err(ResponseError::NotLeaderOrFollower))
+                && let redirect @ Some(_) = fetch.locality.way_back(wanted)
+            {
+                outcome = Ok(Read {
+                    redirect,
+                    ..Offsets::UNKNOWN.into()
+                });
+            }
             pass.failed |= match &outcome {
                 Ok(read) => read.is_urgent(),
                 Err(_) => pass.opening == opening,

@@ -10,7 +10,7 @@ use sq_sim::FileSystem;
 
 use super::PartitionReader;
 use crate::partition::archive::entry;
-use crate::partition::follower::Outcomes;
+use crate::partition::followed::Outcomes;
 use crate::partition::state::transactions::{AbortedRange, Doubt};
 use crate::partition::{ReadError, StoredBatch};
 
