@@ -233,7 +233,7 @@ def test_clients(sq: Path, directory: Path) -> None:
         follow(page, "Quotas")
         expect(page.locator("tbody tr")).to_contain_text("1 KiB/s")
         expect(page.locator("main img")).to_have_count(0)
-        follow(page, "Settings")
+        follow(page, "Configuration")
         retention = page.get_by_role("row", name=re.compile(r"^log\.retention\.ms"))
         expect(retention).to_contain_text("(30 d)Cluster, at run time")
         follow(page, "2")

@@ -31,7 +31,7 @@ ALGORITHMS = ("RS256", "RS512", "PS256", "ES256", "ES384")
 WRONG = issuer.WRONG | {"super-user": (lambda: issuer.token(sub="CN=client"), "names a super user")}
 # Java's client refuses these itself.
 NOT_SENT_BY_JAVA = ("no-expiry", "no-subject", "expired", "unsigned")
-SHORT_SECONDS = 6
+SHORT_SECONDS = 10
 JAVA_OAUTH = "org.apache.kafka.common.security.oauthbearer"
 
 

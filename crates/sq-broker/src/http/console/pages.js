@@ -220,7 +220,7 @@ export const settings = ({ data }, { name }) => [
 ]
 
 export const config = ({ data }) => [
-  title('Settings'),
+  title('Configuration'),
   !data ? card({ name: 'Settings' }, empty('Settings require DescribeConfigs on the cluster.')) : card({
     name: brokerName(data.shown),
     hint: ['Change them with ', html('code', {}, 'sq config set KEY=VALUE')],

@@ -49,7 +49,7 @@ class Normalizer:
 
     def _is_foreign(self, item: object) -> bool:
         """Whether an item of a listing belongs to another run."""
-        values = item.values() if isinstance(item, dict) else [item]
+        values = [*item.values(), str(item.get("Entity"))] if isinstance(item, dict) else [item]
         prefixes = {found for value in values if isinstance(value, str) for found in PREFIX.findall(value)}
         return bool(prefixes) and self._prefix not in prefixes
 

@@ -12,7 +12,9 @@ from .cluster import Cluster
 @contextlib.contextmanager
 def three_racks(sq: Path, directory: Path, config: str = "") -> Iterator[Cluster]:
     """Broker N is in the rack `RACKN`, as librdkafka's tests expect."""
-    with contextlib.closing(Cluster(sq, directory, f'{config}\nhttp.listen = "127.0.0.1:0"\n')) as cluster:
+    # On a busy machine a broker may count as slow, and would then get no consumers.
+    config += '\nhttp.listen = "127.0.0.1:0"\ncluster.slow_broker_ms = 0\n'
+    with contextlib.closing(Cluster(sq, directory, config)) as cluster:
         cluster.has_racks = True
         for _ in range(3):
             cluster.add()
