@@ -17,6 +17,7 @@ from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, Producer, ThrottleEvent, TopicPartition, admin
 
+from security import expect
 from suite import issuer, kafka, maven
 from suite.clients import ENVIRONMENT, GO_CLIENT, TOOLS
 from suite.cluster import Cluster
@@ -33,11 +34,6 @@ WRONG = issuer.WRONG | {"super-user": (lambda: issuer.token(sub="CN=client"), "n
 NOT_SENT_BY_JAVA = ("no-expiry", "no-subject", "expired", "unsigned")
 SHORT_SECONDS = 10
 JAVA_OAUTH = "org.apache.kafka.common.security.oauthbearer"
-
-
-def expect(actual: object, expected: object) -> None:
-    if actual != expected:
-        raise CheckFailed(f"expected {expected!r:.500}, got {actual!r:.500}")
 
 
 def issue(client_id: str) -> str:
