@@ -145,14 +145,21 @@ impl<F: FileSystem> Topics<F> {
             ..replicas
         };
         let mut placer = Placer::new(&state, &excluded.collect());
+        // Each broker leads one partition before any leads another. Otherwise balancing would move leaders
+        // seconds later, under the application that has just created the topic.
+        let mut next_leaders = leaders.clone();
         for (index, partition) in partitions.iter_mut().enumerate() {
             if let Some(assignment) = assigned.get(index) {
                 (partition.leader, partition.active.replicas) = assignment.clone();
                 continue;
             }
             partition.leader = placer
-                .choose_leader(partition.active.id, |id| leaders.contains(&id))
+                .choose_leader(partition.active.id, |id| next_leaders.contains(&id))
                 .ok_or_else(|| MetaError::Unavailable("no broker is healthy".into()))?;
+            next_leaders.remove(&partition.leader);
+            if next_leaders.is_empty() {
+                next_leaders.clone_from(&leaders);
+            }
             partition.active.replicas = placer
                 .place(partition.active.id, partition.leader, replicas)
                 .map_err(|error| MetaError::Unavailable(error.to_string()))?;

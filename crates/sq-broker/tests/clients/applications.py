@@ -50,6 +50,7 @@ CONFIGS: dict[Scenario, Callable[[Path, int], str]] = {
     mirror.run_flink: mirror.broker_config,
     mirror_maker.run: mirror_maker.broker_config,
     kafka_tools.run: kafka_tools.broker_config,
+    quixstreams_restore.run: quixstreams_restore.broker_config,
 }
 
 

@@ -308,3 +308,21 @@ async fn a_slow_move_is_reported_and_gives_way_to_a_repair() {
     pass(3).await;
     assert!(cluster.placements().iter().all(|on| *on == set(&[1, 2, 4])));
 }
+
+#[tokio::test(start_paused = true)]
+async fn balancing_moves_no_leader_of_a_new_topic() {
+    let cluster = Cluster::start().await;
+    let leaders = || -> Vec<_> {
+        let state = cluster.brokers[&1].meta.state();
+        let chains = state.topics().flat_map(|topic| &topic.partitions);
+        chains.map(|chain| chain.leader).collect()
+    };
+    for (number, partitions) in [2, 3, 3, 3, 2, 3, 3, 4, 5, 3].into_iter().enumerate() {
+        let mut topic = new_topic(&format!("t{number}"));
+        topic.partitions = partitions;
+        cluster.brokers[&1].topics.create(topic).await.unwrap();
+    }
+    let chosen = leaders();
+    pass(12).await;
+    assert_eq!(leaders(), chosen);
+}
